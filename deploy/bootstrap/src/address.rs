@@ -13,12 +13,12 @@ use tokio_util::sync::CancellationToken;
 const PERIOD: Duration = Duration::from_secs(30);
 /// How long a check waits after a link change. A network service that restarts removes the address
 /// and adds it again, which must not count as a change.
-const SETTLE: Duration = Duration::from_secs(2);
+const SETTLE_DELAY: Duration = Duration::from_secs(2);
 
 /// The environment variable with the address that a server detected when it first started. The
 /// variable is passed on when the server re-executes itself, so that the server can later return to
 /// that address.
-const FIRST_ADDRESS: &str = "CARAVEL_FIRST_ADDRESS";
+const FIRST_ADDRESS_VARIABLE: &str = "CARAVEL_FIRST_ADDRESS";
 
 /// Returns the source address for traffic to `towards`, or for `None` the source address of the
 /// default route. Sends no packets.
@@ -102,7 +102,7 @@ pub async fn stable_address(address: IpAddr, same_family: bool) -> Option<IpAddr
 /// - The machine had fallen back to another address, and `first` is detected again.
 ///
 /// A new default route alone is not a change.
-pub async fn moved(
+pub async fn wait_for_address_change(
     current: IpAddr,
     first: IpAddr,
     interface: Option<&str>,
@@ -132,16 +132,16 @@ pub async fn moved(
             Some(monitor) => drop(tokio::time::timeout(PERIOD, monitor.changed()).await),
             None => tokio::time::sleep(PERIOD).await,
         }
-        tokio::time::sleep(SETTLE).await;
+        tokio::time::sleep(SETTLE_DELAY).await;
     }
 }
 
 /// For a dual-stack machine, waits until its second address changes. `address` is the primary
 /// address, and `current` is the address of the other IP family on the same link. If `current` is
 /// `None`, any address of that family is a change.
-pub async fn second_moved(address: IpAddr, current: Option<IpAddr>) {
+pub async fn wait_for_second_address_change(address: IpAddr, current: Option<IpAddr>) {
     loop {
-        tokio::time::sleep(2 * SETTLE).await;
+        tokio::time::sleep(2 * SETTLE_DELAY).await;
         let _busy = caravel_supervisor::busy();
         let is_lost = match current {
             Some(current) => stable_address(current, true).await != Some(current),
@@ -175,7 +175,7 @@ async fn is_gone(address: IpAddr) -> bool {
 /// Runs a server until `shutdown`. If the `detected` address changes, stops the server and
 /// re-executes the program. Start-up then writes the new address into the certificates, the
 /// kubeconfig and the Raft membership.
-pub async fn restart_on_move(
+pub async fn restart_on_address_change(
     detected: Option<IpAddr>,
     interface: Option<&str>,
     shutdown: CancellationToken,
@@ -185,36 +185,43 @@ pub async fn restart_on_move(
     let Some(current) = detected else {
         return server.await;
     };
-    let first = std::env::var(FIRST_ADDRESS).ok();
+    let first = std::env::var(FIRST_ADDRESS_VARIABLE).ok();
     let first = first.and_then(|text| text.parse().ok()).unwrap_or(current);
-    let moved = Box::pin(moved(current, first, interface, || None));
-    if !run_until_moved(server, &shutdown, moved, crate::signals::received()).await? {
+    let address_changed = Box::pin(wait_for_address_change(current, first, interface, || None));
+    if !run_until_address_changes(
+        server,
+        &shutdown,
+        address_changed,
+        crate::signals::received(),
+    )
+    .await?
+    {
         return Ok(());
     }
     let error = std::process::Command::new(caravel_lab::daemon::program()?)
         .args(std::env::args_os().skip(1))
-        .env(FIRST_ADDRESS, first.to_string())
+        .env(FIRST_ADDRESS_VARIABLE, first.to_string())
         .exec();
     Err(error).context("restart with the new address")
 }
 
-/// Runs `server`, and returns whether it must be restarted. `moved` completes when the address has
-/// changed, which shuts the server down for a restart. `terminated` completes when a shutdown
-/// signal has arrived, after which the result is always false.
-async fn run_until_moved(
+/// Runs `server`, and returns whether it must be restarted. `address_changed` completes when the
+/// address has changed, which shuts the server down for a restart. `terminated` completes when a
+/// shutdown signal has arrived, after which the result is always false.
+async fn run_until_address_changes(
     mut server: impl Future<Output = anyhow::Result<()>> + Unpin,
     shutdown: &CancellationToken,
-    moved: impl Future,
+    address_changed: impl Future,
     terminated: impl Future,
 ) -> anyhow::Result<bool> {
     let mut run = std::pin::pin!(async {
-        let has_moved = tokio::select! {
+        let has_changed = tokio::select! {
             result = &mut server => return result.map(|()| false),
             () = shutdown.cancelled() => false,
-            _ = moved => true,
+            _ = address_changed => true,
         };
         shutdown.cancel();
-        server.await.map(|()| has_moved)
+        server.await.map(|()| has_changed)
     });
     tokio::select! {
         biased;
@@ -239,7 +246,8 @@ mod tests {
                 after(5).await;
                 Ok(())
             });
-            let result = run_until_moved(server, &shutdown, after(10), after(signal)).await;
+            let result =
+                run_until_address_changes(server, &shutdown, after(10), after(signal)).await;
             assert_eq!(result.unwrap(), restarts, "{signal}");
         }
     }

@@ -2,7 +2,7 @@
 //! At the first start, the node uses its join token to request the identity from a server.
 
 use crate::pinned_cluster;
-use crate::service_credentials::{Keys, ServiceCredentials};
+use crate::service_credentials::{ServiceCredentials, ServiceKeys};
 use anyhow::Context as _;
 use caravel_auth::certificate;
 use caravel_auth::join::JoinToken;
@@ -138,7 +138,7 @@ async fn first_join(dir: &Path, joining: Joining<'_>) -> anyhow::Result<Identity
         ..SignNodeRequest::default()
     };
     // Add the signing requests of the DNS server and the Ingress proxy.
-    let service_keys = Keys::request_with(&mut request)?;
+    let service_keys = ServiceKeys::generate_for(&mut request)?;
     let target = JoinTarget {
         servers: joining.servers.to_vec(),
         // The fence tracks which cluster the node belongs to, so that the node refuses servers that

@@ -15,7 +15,7 @@ mod trust;
 
 use crate::joining::{Identity, save_identity};
 use crate::pinned_cluster;
-use crate::service_credentials::Keys;
+use crate::service_credentials::ServiceKeys;
 use anyhow::Context as _;
 use caravel_agent::rotation;
 use caravel_auth::certificate;
@@ -32,13 +32,13 @@ use tokio::sync::watch;
 
 /// In a CA rotation, a node waits this long before it renews, so that the ConfigMap
 /// `kube-root-ca.crt` is updated first. A jitter of up to the same time is added.
-const ROTATION_SPREAD: Duration = Duration::from_secs(2);
+const ROTATION_DELAY: Duration = Duration::from_secs(2);
 const LONGEST_ROTATION_WAIT: Duration = Duration::from_secs(30);
 /// How long each server has to sign the credentials of the DNS server and the Ingress proxy.
 const SERVICES_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval between requests for the services' credentials. New credentials cause the DNS
-/// server and the proxy to be replaced, so the interval is longer than the time that a previously
-/// replaced process takes to drain.
+/// server and the proxy to be replaced. The interval gives the processes of an earlier replacement
+/// enough time to drain.
 const SERVICES_RETRY: Duration = Duration::from_secs(300);
 
 pub struct Renewal<'a> {
@@ -64,7 +64,7 @@ impl Renewal<'_> {
 
     /// Makes one attempt to renew at start-up, if renewal is due or the node's services have no
     /// credentials. Returns the identity to use.
-    pub async fn at_start(&self, old: Identity) -> Identity {
+    pub async fn renew_at_start(&self, old: Identity) -> Identity {
         let mut identity = old;
         if self.is_due(&identity, caravel_host::clock::machine()) {
             match self
@@ -83,13 +83,16 @@ impl Renewal<'_> {
         }
         match identity.services {
             Some(_) => identity,
-            None => self.with_services(&identity).await.unwrap_or(identity),
+            None => self
+                .obtain_service_credentials(&identity)
+                .await
+                .unwrap_or(identity),
         }
     }
 
     /// Waits until the node's services get their own credentials. Never returns if they already
     /// have them.
-    pub async fn when_services_are_signed(&self, old: &Identity) -> Identity {
+    pub async fn wait_for_service_credentials(&self, old: &Identity) -> Identity {
         if old.services.is_some() {
             return std::future::pending().await;
         }
@@ -99,7 +102,7 @@ impl Renewal<'_> {
         );
         loop {
             tokio::time::sleep(SERVICES_RETRY).await;
-            if let Some(new) = self.with_services(old).await {
+            if let Some(new) = self.obtain_service_credentials(old).await {
                 return new;
             }
         }
@@ -108,7 +111,7 @@ impl Renewal<'_> {
     /// Requests the services' credentials from every server, and stores them only if every server
     /// that responds signs them. A server of an earlier release does not sign them, and would not
     /// let a proxy with such a credential read the Ingresses' TLS certificates.
-    async fn with_services(&self, old: &Identity) -> Option<Identity> {
+    async fn obtain_service_credentials(&self, old: &Identity) -> Option<Identity> {
         let requests = self.known_servers(old).into_iter().map(|server| {
             tokio::time::timeout(SERVICES_TIMEOUT, self.request_from(vec![server], old, true))
         });
@@ -125,7 +128,7 @@ impl Renewal<'_> {
 
     /// Waits until the node daemon must reload, and returns the identity to reload with, which may
     /// be unchanged. `balancer` is the port of the node's API load balancer.
-    pub async fn when_outdated(&self, old: &Identity, balancer: u16) -> Identity {
+    pub async fn wait_for_reload(&self, old: &Identity, balancer: u16) -> Identity {
         let config = Config {
             servers: vec![format!("https://127.0.0.1:{balancer}")],
             ca: old.ca.clone(),
@@ -143,31 +146,34 @@ impl Renewal<'_> {
                 return std::future::pending().await;
             }
         };
-        // `trust::report` publishes the certificate's expiry and the trusted CAs on the Node.
-        // `trust::compare` sets `outdated` while the cluster has other CAs than the node, and
-        // returns when the key that signs service account tokens has been rotated.
-        let (outdated, signal) = watch::channel(false);
-        let report = trust::report(client.clone(), old, self.address);
-        let compare = async {
-            trust::compare(client.clone(), old, &outdated).await;
-            tokio::time::sleep(spread(old)).await;
+        // `trust::watch_bundles` sets `ca_is_outdated` while the cluster has other CAs than the
+        // node. It returns when the key that signs service account tokens has been rotated.
+        let (ca_is_outdated, outdated) = watch::channel(false);
+        let annotate_node = trust::keep_node_annotated(client.clone(), old, self.address);
+        let token_key_rotated = async {
+            trust::watch_bundles(client.clone(), old, &ca_is_outdated).await;
+            tokio::time::sleep(jittered_delay(old)).await;
         };
         tokio::select! {
-            never = Box::pin(report) => never,
+            never = Box::pin(annotate_node) => never,
             // The service account token key was rotated. The reload renews the pods' tokens.
-            () = Box::pin(compare) => old.clone(),
-            new = Box::pin(self.with_other_ca(old, signal)) => new,
-            new = Box::pin(self.with_other_settings(old, client.clone())) => new,
-            // The certificate has a placeholder for an address that another machine had, and that
-            // address has become free.
-            new = Box::pin(self.without_placeholder(old)) => new,
-            new = Box::pin(self.when_due(old, &client, url)) => new,
+            () = Box::pin(token_key_rotated) => old.clone(),
+            new = Box::pin(self.renew_on_ca_change(old, outdated)) => new,
+            new = Box::pin(self.renew_on_settings_change(old, client.clone())) => new,
+            // If another machine had one of the node's addresses, the certificate has a placeholder
+            // instead. This branch renews once that address has become free.
+            new = Box::pin(self.replace_placeholder(old)) => new,
+            new = Box::pin(self.renew_when_due(old, &client, url)) => new,
         }
     }
 
-    /// Waits until `outdated` says that the cluster has a new CA, and renews with that CA.
-    async fn with_other_ca(&self, old: &Identity, mut outdated: watch::Receiver<bool>) -> Identity {
-        let mut backoff = Backoff::new(spread(old), LONGEST_ROTATION_WAIT);
+    /// Waits until the cluster has a new CA, and renews with that CA.
+    async fn renew_on_ca_change(
+        &self,
+        old: &Identity,
+        mut outdated: watch::Receiver<bool>,
+    ) -> Identity {
+        let mut backoff = Backoff::new(jittered_delay(old), LONGEST_ROTATION_WAIT);
         loop {
             // The sender outlives this future.
             drop(outdated.wait_for(|outdated| *outdated).await);
@@ -224,20 +230,20 @@ impl Renewal<'_> {
             boot_id: boot_id(),
             ..SignNodeRequest::default()
         };
-        let service_keys = with_services.then(|| Keys::request_with(&mut request));
+        let service_keys = with_services.then(|| ServiceKeys::generate_for(&mut request));
         let service_keys = service_keys.transpose()?;
         let target = JoinTarget {
             servers,
-            // The fence identifies the cluster that this machine belongs to.
+            // The fence makes the node refuse servers from before a restore or reset.
             fence: pinned_cluster::fence(self.dir, &certificate::hashes(&old.ca)),
             ..JoinTarget::default()
         };
         let response = match (
-            Box::pin(by_certificate(&target, old, &request)).await?,
+            Box::pin(renew_with_certificate(&target, old, &request)).await?,
             self.token,
         ) {
             (Err(refusal), Some(token)) if !refusal.is_temporary() => {
-                let joined = Box::pin(by_token(target, old, request, token)).await;
+                let joined = Box::pin(renew_with_token(target, old, request, token)).await;
                 joined.context(remedy::FirstAttempt(refusal))?
             }
             (response, _) => response?,
@@ -259,7 +265,7 @@ impl Renewal<'_> {
 
 /// Renews with the node's old client certificate. The outer error means that the stored CA is
 /// unreadable, and the inner one that the request failed.
-async fn by_certificate(
+async fn renew_with_certificate(
     target: &JoinTarget,
     old: &Identity,
     request: &SignNodeRequest,
@@ -282,7 +288,7 @@ async fn by_certificate(
 
 /// Renews with the join token. Fails for a token of another cluster, so that a node never moves to
 /// another cluster with its pods and volumes.
-async fn by_token(
+async fn renew_with_token(
     target: JoinTarget,
     old: &Identity,
     mut request: SignNodeRequest,
@@ -323,11 +329,11 @@ fn trusted_ca_hashes(token: &JoinToken, ca: &str) -> Vec<String> {
     }
 }
 
-/// Returns `ROTATION_SPREAD` plus a jitter that is derived from the node's key, so that the nodes
+/// Returns `ROTATION_DELAY` plus a jitter that is derived from the node's key, so that the nodes
 /// do not all renew at once.
-fn spread(identity: &Identity) -> Duration {
+fn jittered_delay(identity: &Identity) -> Duration {
     let jitter = identity.client_key.bytes().fold(0, u8::wrapping_add);
-    ROTATION_SPREAD + ROTATION_SPREAD * u32::from(jitter) / 255
+    ROTATION_DELAY + ROTATION_DELAY * u32::from(jitter) / 255
 }
 
 fn boot_id() -> String {

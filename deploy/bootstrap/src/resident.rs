@@ -43,7 +43,7 @@ use std::time::{Duration, Instant};
 static INHERITED: std::sync::OnceLock<String> = std::sync::OnceLock::new();
 
 /// Passes a flag of this daemon on to every process that it starts. Only the first call counts.
-pub fn inherit(flag: String) {
+pub fn pass_flag_to_helpers(flag: String) {
     INHERITED.get_or_init(|| flag);
 }
 
@@ -162,7 +162,7 @@ impl Resident {
             });
             let is_needed = needed();
             if !is_needed
-                || matches!(self.newest(), Ok(Newest::Current(age)) if age >= failures::SETTLED)
+                || matches!(self.newest(), Ok(Newest::Current(age)) if age >= failures::MIN_UPTIME)
             {
                 failures.clear();
             }
@@ -361,7 +361,7 @@ impl Resident {
             .args(self.arguments())
             .env_clear()
             .envs(confinement::environment())
-            .env(failures::SUPERVISED, "1")
+            .env(failures::SUPERVISED_VARIABLE, "1")
             .current_dir(self.file("d"))
             .stdin(Stdio::null())
             .stdout(Stdio::null())

@@ -29,14 +29,14 @@ impl KeyPair {
 }
 
 /// Newly generated private keys whose certificates are not signed yet.
-pub(crate) struct Keys {
+pub(crate) struct ServiceKeys {
     dns: String,
     ingress: String,
 }
 
-impl Keys {
+impl ServiceKeys {
     /// Generates the keys, and adds their signing requests to the node's `request`.
-    pub fn request_with(request: &mut SignNodeRequest) -> anyhow::Result<Self> {
+    pub fn generate_for(request: &mut SignNodeRequest) -> anyhow::Result<Self> {
         let (dns, ingress);
         (dns, request.dns_csr) = certificate::signing_request(&request.node_name)?;
         (ingress, request.ingress_csr) = certificate::signing_request(&request.node_name)?;

@@ -1,6 +1,5 @@
 //! Reads the servers' clock from a response's `Date` header. That clock decides when a node's
-//! certificates expire, because the node's own clock may be wrong. A *step* is a sudden jump of a
-//! clock, as when it is set.
+//! certificates expire, because the node's own clock may be wrong.
 
 use anyhow::Context as _;
 use caravel_api::clock::{Reading, distance};
@@ -13,7 +12,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// the same moment, and the servers need this long to agree on the new time.
 const SETTLE: Duration = Duration::from_secs(4);
 /// A clock jump is ignored unless it exceeds the minimum lifetime of a service account token.
-const MIN_STEP: Duration = Duration::from_secs(caravel_auth::token::MIN_TTL);
+const MIN_JUMP: Duration = Duration::from_secs(caravel_auth::token::MIN_TTL);
 
 /// A simultaneous reading of the server's clock, this machine's clock and the monotonic clock.
 #[derive(Clone, Copy)]
@@ -43,20 +42,20 @@ impl Sample {
     /// late.
     ///
     /// A forward jump of only this machine's clock does not count. Such a jump only causes the
-    /// tokens to be renewed early. The caller reloads the daemon after a step, which would do harm
+    /// tokens to be renewed early. The caller reloads the daemon after a jump, which would do harm
     /// in that case: new connections might reject the servers' certificates as expired.
-    pub fn stepped(&self, earlier: &Self) -> bool {
+    pub fn has_jumped_since(&self, earlier: &Self) -> bool {
         let elapsed = self.at - earlier.at;
-        distance(self.server, earlier.server + elapsed) > MIN_STEP
-            || self.local + MIN_STEP < earlier.local + elapsed
+        distance(self.server, earlier.server + elapsed) > MIN_JUMP
+            || self.local + MIN_JUMP < earlier.local + elapsed
     }
 }
 
 /// Sleeps for `period`, or until shortly after this machine's clock jumps. `before` is an earlier
 /// reading of that clock, and `before.now()` is the time that it would show now without a jump.
-pub(super) async fn sleep_unless_set(period: Duration, before: Reading) {
+pub(super) async fn sleep_unless_clock_jumps(period: Duration, before: Reading) {
     let jumped = async {
-        while distance(before.now(), caravel_host::clock::machine()) <= MIN_STEP {
+        while distance(before.now(), caravel_host::clock::machine()) <= MIN_JUMP {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         tokio::time::sleep(SETTLE).await;
@@ -69,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_step_that_delays_tokens_is_noticed_and_a_constant_offset_is_not() {
+    fn a_jump_that_delays_tokens_is_noticed_and_a_constant_offset_is_not() {
         let start = Instant::now();
         let sample = |elapsed, server, local| Sample {
             server: SystemTime::UNIX_EPOCH + Duration::from_secs(server),
@@ -79,7 +78,7 @@ mod tests {
         };
         // The first three columns are the monotonic, the server's and the local clock, in seconds.
         // In the earlier sample these were 0, 9000 and 0, so the local clock was 9000 s behind.
-        for (elapsed, server, local, stepped) in [
+        for (elapsed, server, local, expected) in [
             (30, 9031, 30, false),
             (5000, 14_000, 5000, false),
             (30, 9030, 9030, false),
@@ -87,8 +86,8 @@ mod tests {
             (30, 30, 30, true),
             (30, 18_000, 9030, true),
         ] {
-            let found = sample(elapsed, server, local).stepped(&sample(0, 9000, 0));
-            assert_eq!(found, stepped, "{elapsed} {server} {local}");
+            let found = sample(elapsed, server, local).has_jumped_since(&sample(0, 9000, 0));
+            assert_eq!(found, expected, "{elapsed} {server} {local}");
         }
     }
 }

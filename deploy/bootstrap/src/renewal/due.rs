@@ -6,7 +6,7 @@
 //! server's clock and this machine's.
 
 use super::Renewal;
-use super::clock::{Sample, sleep_unless_set};
+use super::clock::{Sample, sleep_unless_clock_jumps};
 use super::remedy::tls_remedy;
 use crate::joining::Identity;
 use caravel_api::clock::Reading;
@@ -40,7 +40,7 @@ impl Renewal<'_> {
 
     /// Waits until renewal is due, and returns the new identity. After a clock jump it returns the
     /// old identity. The daemon then restarts the node agent, which renews the pods' tokens.
-    pub(super) async fn when_due(
+    pub(super) async fn renew_when_due(
         &self,
         old: &Identity,
         client: &kube::Client,
@@ -85,10 +85,9 @@ impl Renewal<'_> {
                     Err(error) => failure = failure.or(Some(error)),
                 }
             } else if let Some(sample) = sample
-                // `stepped` is true if one of the clocks has jumped between the two samples.
                 && previous
                     .replace(sample)
-                    .is_some_and(|earlier| sample.stepped(&earlier))
+                    .is_some_and(|earlier| sample.has_jumped_since(&earlier))
             {
                 tracing::info!(
                     "this machine's clock or the server's was set: renewing the pods' tokens"
@@ -104,8 +103,7 @@ impl Renewal<'_> {
                 Warning::problem(message, remedy)
             });
             let is_urgent = sample.is_none() || unauthorized || self.has_new_address(old);
-            // The sleep ends early if this machine's clock jumps.
-            sleep_unless_set(if is_urgent { RETRY } else { PERIOD }, began).await;
+            sleep_unless_clock_jumps(if is_urgent { RETRY } else { PERIOD }, began).await;
         }
     }
 

@@ -18,7 +18,7 @@ const PERIOD: Duration = Duration::from_secs(600);
 impl Renewal<'_> {
     /// Obtains and stores an identity whose serving certificate has fewer placeholders than the
     /// certificate of `old`. Never returns if `old` has no placeholder.
-    pub(super) async fn without_placeholder(&self, old: &Identity) -> Identity {
+    pub(super) async fn replace_placeholder(&self, old: &Identity) -> Identity {
         let addresses = Vec::from_iter(self.addresses());
         let request = || Box::pin(self.request(old));
         loop {

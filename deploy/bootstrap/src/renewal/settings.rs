@@ -5,7 +5,7 @@
 //! the server's response. The node stores the settings together with its certificates, as its
 //! [`Identity`].
 
-use super::{Renewal, spread};
+use super::{Renewal, jittered_delay};
 use crate::joining::Identity;
 use caravel_client::Api;
 use caravel_client::describe;
@@ -26,20 +26,20 @@ const LONGEST_WAIT: Duration = Duration::from_secs(300);
 impl Renewal<'_> {
     /// Waits until the cluster's settings for this node differ from those in `old`, and returns a
     /// renewed identity with the new settings.
-    pub(super) async fn with_other_settings(
+    pub(super) async fn renew_on_settings_change(
         &self,
         old: &Identity,
         client: kube::Client,
     ) -> Identity {
-        let own = summary(old);
+        let own = as_annotation(old);
         let selection = watcher::Config::default().fields("metadata.name=kubernetes");
         let nodes = Api::<Node>::all(client.clone());
         let events = Api::<ServiceCIDR>::all(client).watcher(selection);
         let mut objects = events.default_backoff().applied_objects().boxed();
         let mut published = own.clone();
         let mut has_other_network = false;
-        // `spread` is a delay that differs between nodes, so that they do not all renew at once.
-        let mut backoff = Backoff::new(spread(old), LONGEST_WAIT);
+        // The first delay differs between nodes, so that they do not all renew at once.
+        let mut backoff = Backoff::new(jittered_delay(old), LONGEST_WAIT);
         let mut wait = backoff.next_delay();
         loop {
             tokio::select! {
@@ -54,7 +54,7 @@ impl Renewal<'_> {
                 },
                 () = tokio::time::sleep(wait), if published != own || has_other_network => {
                     let node = Box::pin(nodes.get(&old.node)).await.ok();
-                    if has_other_network || usable(&published, node.as_ref().and_then(pod_ranges)) != own {
+                    if has_other_network || without_unused_families(&published, node.as_ref().and_then(pod_ranges)) != own {
                         match Box::pin(self.refresh(old)).await {
                             Ok(Some(new)) => return new,
                             Ok(None) => {}
@@ -73,7 +73,7 @@ impl Renewal<'_> {
     async fn refresh(&self, old: &Identity) -> anyhow::Result<Option<Identity>> {
         let new = self.request(old).await?;
         let [from, to] =
-            [old, &new].map(|identity| format!("{} {}", summary(identity), identity.network));
+            [old, &new].map(|identity| format!("{} {}", as_annotation(identity), identity.network));
         if from == to {
             return Ok(None);
         }
@@ -117,7 +117,7 @@ pub(super) fn refreshed(old: &Identity, cluster: Option<ClusterConfig>) -> Ident
 
 /// Removes from the `published` settings the ranges of each IP family in which the node has no pod
 /// range. A renewal would not return those ranges, so they must not count as a change.
-fn usable(published: &str, pod_ranges: Option<Cidrs>) -> String {
+fn without_unused_families(published: &str, pod_ranges: Option<Cidrs>) -> String {
     let narrow = |setting: &str| {
         let (name, value) = setting.split_once('=')?;
         let cluster: Cidrs = value.parse().ok()?;
@@ -134,7 +134,7 @@ fn usable(published: &str, pod_ranges: Option<Cidrs>) -> String {
 }
 
 /// Formats the node's current ranges and domain in the same way as the published annotation.
-fn summary(identity: &Identity) -> String {
+fn as_annotation(identity: &Identity) -> String {
     node_settings(
         &identity.cluster_cidr,
         &identity.service_cidr,
@@ -193,7 +193,10 @@ mod tests {
             ("10.42.1.0/24,fd42::/64", &dual),
             ("", &dual),
         ] {
-            assert_eq!(&usable(&dual, pod_ranges.parse().ok()), expected);
+            assert_eq!(
+                &without_unused_families(&dual, pod_ranges.parse().ok()),
+                expected
+            );
         }
     }
 }

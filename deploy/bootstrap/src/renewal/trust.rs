@@ -27,14 +27,18 @@ use tokio::sync::watch;
 const RETRY: Duration = Duration::from_secs(1);
 /// How often the Node is annotated again during a CA rotation. The annotations are written
 /// repeatedly because the Node may have been deleted and registered again.
-const REPEAT: Duration = Duration::from_secs(30);
+const ROTATION_PERIOD: Duration = Duration::from_secs(30);
 /// How often the Node is annotated again while no CA rotation is in progress.
-const REPEAT_RARELY: Duration = Duration::from_secs(900);
+const IDLE_PERIOD: Duration = Duration::from_secs(900);
 
 /// Keeps `outdated` true while the cluster publishes bundles and none of them has exactly the
 /// node's CAs. Returns when a bundle's annotation shows that the key that signs service account
 /// tokens has been rotated.
-pub async fn compare(client: kube::Client, identity: &Identity, outdated: &watch::Sender<bool>) {
+pub async fn watch_bundles(
+    client: kube::Client,
+    identity: &Identity,
+    outdated: &watch::Sender<bool>,
+) {
     let own = hashes(&identity.ca);
     let events = Api::<ClusterTrustBundle>::all(client).watcher(watcher::Config::default());
     let mut events = events.default_backoff().boxed();
@@ -74,7 +78,7 @@ pub async fn compare(client: kube::Client, identity: &Identity, outdated: &watch
 }
 
 /// Annotates the Node with its certificate's expiry and, if the CA was ever replaced, with the CAs that it trusts.
-pub async fn report(client: kube::Client, identity: &Identity, address: IpAddr) -> ! {
+pub async fn keep_node_annotated(client: kube::Client, identity: &Identity, address: IpAddr) -> ! {
     let trusted = hashes(&identity.ca);
     let expiry =
         Validity::of_pem(&identity.client_cert).map(|validity| validity.expiry().to_string());
@@ -85,14 +89,14 @@ pub async fn report(client: kube::Client, identity: &Identity, address: IpAddr) 
     }
     let patch = json!({"metadata": {"annotations": annotations}});
     let nodes = Api::<Node>::all(client);
-    let mut backoff = Backoff::new(RETRY, REPEAT);
+    let mut backoff = Backoff::new(RETRY, ROTATION_PERIOD);
     loop {
         let retry = backoff.next_delay();
         let patched = Box::pin(patch_own(&nodes, &identity.node, address, &patch));
-        let wait = match tokio::time::timeout(REPEAT, patched).await {
+        let wait = match tokio::time::timeout(ROTATION_PERIOD, patched).await {
             // A node trusts several CAs only during a rotation.
-            Ok(Ok(())) if trusted.len() == 1 => REPEAT_RARELY,
-            Ok(Ok(())) => REPEAT,
+            Ok(Ok(())) if trusted.len() == 1 => IDLE_PERIOD,
+            Ok(Ok(())) => ROTATION_PERIOD,
             Ok(Err(error)) => {
                 tracing::debug!(%error, "report the node's certificates");
                 retry
@@ -134,7 +138,7 @@ mod tests {
     const OWN_ADDRESS: &str = "192.0.2.1";
 
     /// Counts the patches that a node at `OWN_ADDRESS` sends to a Node that has `address`, in a
-    /// little over twice `REPEAT_RARELY`.
+    /// little over twice `IDLE_PERIOD`.
     async fn patches(address: &'static str) -> u32 {
         let count = Arc::new(AtomicU32::new(0));
         let counted = count.clone();
@@ -155,8 +159,12 @@ mod tests {
             ..serde_json::from_str(stored).unwrap()
         };
         let client = kube::Client::new(api, "default");
-        let reporting = Box::pin(report(client, &identity, OWN_ADDRESS.parse().unwrap()));
-        let _ = tokio::time::timeout(REPEAT_RARELY * 2 + REPEAT, reporting).await;
+        let reporting = Box::pin(keep_node_annotated(
+            client,
+            &identity,
+            OWN_ADDRESS.parse().unwrap(),
+        ));
+        let _ = tokio::time::timeout(IDLE_PERIOD * 2 + ROTATION_PERIOD, reporting).await;
         count.load(Ordering::Relaxed)
     }
 

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 /// The subdirectory of the working directory that the process can write to.
 pub(super) const OUT: &str = "out";
 /// The size limit in bytes for a file read from `out`. It fits WireGuard's status for 5,000 nodes.
-const MAX_OUTPUT: u64 = 2 << 20;
+const MAX_OUTPUT_BYTES: u64 = 2 << 20;
 
 pub(super) struct Directory {
     pub path: PathBuf,
@@ -84,7 +84,10 @@ impl Directory {
             .open(&taken);
         drop(fs::remove_file(taken));
         let mut content = Vec::new();
-        file.ok()?.take(MAX_OUTPUT).read_to_end(&mut content).ok()?;
+        file.ok()?
+            .take(MAX_OUTPUT_BYTES)
+            .read_to_end(&mut content)
+            .ok()?;
         Some(content)
     }
 }
@@ -112,7 +115,10 @@ mod tests {
         nix::unistd::mkfifo(&file, nix::sys::stat::Mode::S_IRWXU).unwrap();
         assert_eq!(directory.take("file"), Some(Vec::new()));
         fs::write(&file, vec![0; 3 << 20]).unwrap();
-        assert_eq!(directory.take("file").unwrap().len() as u64, MAX_OUTPUT);
+        assert_eq!(
+            directory.take("file").unwrap().len() as u64,
+            MAX_OUTPUT_BYTES
+        );
         assert!(secret.exists() && directory.take("file").is_none());
     }
 
