@@ -25,7 +25,7 @@ pub use daemon::resident::{
 };
 pub use datastore::DatastoreCommand;
 pub use doctor::DoctorArgs;
-pub use install::{InstallArgs, Part, UninstallArgs};
+pub use install::{InstallArgs, MachineRole, UninstallArgs};
 pub use kubeconfig::{AdminArgs, KubeconfigArgs};
 pub use lab::{IpFamily, LabCni, LabCommand, LabDir, LabImageCommand};
 pub use migrate::{MigrateArgs, MigrateCommand};

@@ -68,10 +68,10 @@ pub struct Setting {
     /// Where the key is set, usually as `FILE:LINE`.
     pub place: String,
     /// Whether the setting became a flag of the command.
-    applies: bool,
+    is_applied: bool,
     /// Whether the setting was translated from a key or flag of k3s. Such a setting may repeat a
     /// key without being reported as a duplicate.
-    is_extra: bool,
+    is_from_k3s: bool,
 }
 
 impl Setting {
@@ -80,8 +80,8 @@ impl Setting {
             key: key.to_owned(),
             value,
             place: place.to_owned(),
-            applies: false,
-            is_extra: false,
+            is_applied: false,
+            is_from_k3s: false,
         }
     }
 
@@ -113,15 +113,15 @@ impl Merged {
 
     /// Appends the file and line of each setting that the error `message` names. Messages name
     /// flags, but under systemd the user wrote keys in a file.
-    pub fn locate(&self, message: &str) -> String {
+    pub fn with_setting_locations(&self, message: &str) -> String {
         let words: Vec<&str> = message
             .split(|c: char| !c.is_ascii_alphanumeric() && c != '-')
             .collect();
         let is_named = |key: &str| {
-            // A key without a hyphen, such as `disable`, is also an ordinary word. Unless the
-            // message writes such a key with `--`, the key counts in only one case: it is a
-            // cluster-wide setting (one that has a `default_of`), and the message says that its
-            // value differs from the cluster's.
+            // A key without a hyphen, such as `disable`, is also an ordinary word, so it normally
+            // counts only if the message writes it with `--`. The exception is the message that a
+            // cluster-wide setting differs from the cluster's value. Only cluster-wide settings
+            // have a `default_of`.
             let is_distinct = key.contains('-')
                 || (default_of(key).is_some() && message.contains(&difference_prefix(key)));
             words
@@ -131,7 +131,7 @@ impl Merged {
         let named = self
             .settings
             .iter()
-            .filter(|setting| setting.applies && is_named(&setting.key));
+            .filter(|setting| setting.is_applied && is_named(&setting.key));
         let places: Vec<String> = named
             .map(|setting| format!("{}{IS_SET_IN}{}", setting.key, setting.place))
             .collect();
@@ -143,8 +143,8 @@ impl Merged {
 
     /// Returns the message of a usage error in one line, with the file and line of each setting
     /// that the message names.
-    pub fn explain(&self, error: &clap::Error) -> String {
-        self.locate(&one_line(error))
+    pub fn describe_usage_error(&self, error: &clap::Error) -> String {
+        self.with_setting_locations(&one_line(error))
     }
 }
 
@@ -174,13 +174,13 @@ pub fn merge(
         });
     };
     let is_daemon = DAEMONS.contains(&words[at]);
-    let (gathered, unread) = gather(&words, is_daemon, k3s_flags, env, read)?;
+    let (gathered, ignored) = gather(&words, is_daemon, k3s_flags, env, read)?;
     let k3s::Translated {
         mut settings,
         mut notices,
         mut mistakes,
     } = k3s::translate(gathered, daemon.get_name() == "node");
-    notices.extend(upgraded::notice(&unread));
+    notices.extend(upgraded::notice(&ignored));
     let has_variable = |arg: &Arg| {
         arg.get_env()
             .and_then(|name| name.to_str())
@@ -199,13 +199,13 @@ pub fn merge(
     let mut seen = std::collections::HashSet::new();
     for setting in &mut settings {
         let Setting { key, place, .. } = &*setting;
-        let long = flag(daemon, key).and_then(Arg::get_long);
-        if !setting.is_extra && !seen.insert(long.unwrap_or(key).to_owned()) {
+        let long = find_flag(daemon, key).and_then(Arg::get_long);
+        if !setting.is_from_k3s && !seen.insert(long.unwrap_or(key).to_owned()) {
             mistakes.push(format!("{place}: duplicate key {key:?}"));
             continue;
         }
-        let Some(arg) = flag(daemon, key).or_else(|| flag(cli, key)) else {
-            if !daemons(cli).any(|other| flag(other, key).is_some()) {
+        let Some(arg) = find_flag(daemon, key).or_else(|| find_flag(cli, key)) else {
+            if !daemons(cli).any(|other| find_flag(other, key).is_some()) {
                 mistakes.push(format!(
                     "{place}: unknown key {key:?}{}",
                     hint::for_unknown(cli, key)
@@ -219,8 +219,9 @@ pub fn merge(
         let replaces =
             |other: &&Arg| other.get_action().takes_values() && are_exclusive(daemon, other, arg);
         // A list item that comes from a k3s setting is added to the flags on the command line.
-        let adds =
-            setting.is_extra && matches!(arg.get_action(), ArgAction::Append) && !has_variable(arg);
+        let adds = setting.is_from_k3s
+            && matches!(arg.get_action(), ArgAction::Append)
+            && !has_variable(arg);
         if (is_given(arg) && !adds) || daemon.get_arguments().filter(replaces).any(is_given) {
             continue;
         }
@@ -238,7 +239,7 @@ pub fn merge(
                 }
                 applied.push(arg);
                 flags.extend(own.into_iter().map(OsString::from));
-                setting.applies = true;
+                setting.is_applied = true;
             }
             Err(errors) => {
                 mistakes.extend(errors.iter().map(|why| format!("{place}: {key} {why}")))
@@ -271,7 +272,7 @@ pub fn up_with(keys: &[&str], path: &Path, cli: &Command) -> Result<Vec<String>,
         let up = cli
             .find_subcommand("up")
             .filter(|_| keys.contains(&key.as_str()));
-        let Some(arg) = up.and_then(|up| flag(up, &key)) else {
+        let Some(arg) = up.and_then(|up| find_flag(up, &key)) else {
             continue;
         };
         let name = format!("--{key}=");
@@ -308,7 +309,7 @@ pub fn take_k3s_flags(args: &mut Vec<OsString>, cli: &Command) -> Vec<Setting> {
 /// precedence.
 ///
 /// A machine that was installed with release 0.5.0 or earlier ignores drop-in files and k3s
-/// variables. On such a machine `files.unread` is `Some`, and the second list names what was
+/// variables. On such a machine `files.ignored` is `Some`, and the second list names what was
 /// ignored.
 fn gather(
     words: &[&str],
@@ -334,9 +335,9 @@ fn gather(
     // skips every key for which `is_set` is true.
     let is_set = |key: &str| !is_daemon || settings.iter().any(|setting| setting.key == key);
     let mut variables = k3s::variables(&lookup, &is_set);
-    if let Some(mut unread) = files.unread {
-        unread.extend(variables.into_iter().map(|variable| variable.place));
-        return Ok((settings, unread));
+    if let Some(mut ignored) = files.ignored {
+        ignored.extend(variables.into_iter().map(|variable| variable.place));
+        return Ok((settings, ignored));
     }
     variables.append(&mut settings);
     Ok((variables, Vec::new()))
@@ -356,7 +357,7 @@ pub fn k3s_file(lookup: Lookup<'_>, given: Lookup<'_>) -> Option<String> {
 pub fn reads_k3s_variables(path: &Path) -> bool {
     let read = |path: &str| Ok(caravel_yaml::read_file(path).unwrap_or_default());
     let files = load(Some(path.display().to_string()), &read, &|_| None);
-    !files.is_ok_and(|files| files.unread.is_some())
+    !files.is_ok_and(|files| files.ignored.is_some())
 }
 
 fn flag_value(words: &[&str], key: &str) -> Option<String> {
@@ -373,7 +374,7 @@ fn daemons(cli: &Command) -> impl Iterator<Item = &Command> {
     DAEMONS.iter().filter_map(|name| cli.find_subcommand(name))
 }
 
-fn flag<'a>(command: &'a Command, key: &str) -> Option<&'a Arg> {
+fn find_flag<'a>(command: &'a Command, key: &str) -> Option<&'a Arg> {
     command
         .get_arguments()
         .find(|arg| is_named(arg, key) && !COMMAND_LINE_ONLY.contains(&key))

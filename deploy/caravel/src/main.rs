@@ -63,7 +63,11 @@ fn main() -> ExitCode {
         Err(code) => return code,
     };
     // From here on, an error also names the file and line of each setting that it mentions.
-    let fail = |error: &anyhow::Error| fail(&anyhow::anyhow!(file.locate(&describe(error))));
+    let fail = |error: &anyhow::Error| {
+        fail(&anyhow::anyhow!(
+            file.with_setting_locations(&describe(error))
+        ))
+    };
     log_to_stderr(&cli, &file);
     if let Err(error) = config_file::hazards::refuse_second_cluster(&cli.command, &file) {
         return fail(&error);
@@ -146,9 +150,10 @@ fn parse_command_line(
         Ok(cli) => cli,
         // If the error concerns a setting from the file, report it with its location in the file.
         Err(error)
-            if error.use_stderr() && file.explain(&error) != config_file::one_line(&error) =>
+            if error.use_stderr()
+                && file.describe_usage_error(&error) != config_file::one_line(&error) =>
         {
-            return Err(fail(&anyhow::anyhow!(file.explain(&error))));
+            return Err(fail(&anyhow::anyhow!(file.describe_usage_error(&error))));
         }
         Err(error) => {
             let hint = |role| config_file::hint::for_flag(&cli::Cli::command(), role, &error);
@@ -158,8 +163,8 @@ fn parse_command_line(
             }
         }
     };
-    // Keys that turn a setting off produce no flag, so mark those settings as explicitly set.
-    cli::daemon::cluster_wide::add_keys(&mut cli.command, &file.settings);
+    // A key that turns a setting off produces no flag, so clap has not seen it.
+    cli::daemon::cluster_wide::mark_disabled_settings_explicit(&mut cli.command, &file.settings);
     // As in k3s, a server can join a cluster with the key `server`.
     config_file::hazards::join_by_server_key(&mut cli.command, &file);
     Ok((cli, file))
@@ -280,8 +285,9 @@ async fn run(
         Command::Logs(args) => Box::pin(commands::inspect::logs::run(*args)).await,
         Command::Check(args) => {
             let text = caravel_yaml::read_file(config).unwrap_or_default();
-            let parse =
-                |command| commands::machine::install::settings::daemon(command, &text, config).ok();
+            let parse = |command| {
+                commands::machine::install::settings::parse_daemon(command, &text, config).ok()
+            };
             let daemon = parse("up").or_else(|| parse("node"));
             // Check the configuration even if the default file is missing, as it is before an
             // installation.
@@ -362,7 +368,7 @@ fn log_to_stderr(cli: &cli::Cli, file: &config_file::Merged) {
         subscriber.finish().with(start_report::LogLayer).init()
     }
     if !filter.is_understood {
-        let message = file.locate(&format!("--log {given:?} is not a log filter"));
+        let message = file.with_setting_locations(&format!("--log {given:?} is not a log filter"));
         let remedy = "use error, warn, info, debug, trace or TARGET=LEVEL. Logs go to standard error, and under systemd to the journal";
         caravel_exporter::warnings::Warning::notice(message, remedy).until_restart();
     }

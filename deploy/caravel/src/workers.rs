@@ -10,8 +10,7 @@ const MAX_PER_NODE: usize = 8;
 /// Builds the runtime of this process.
 pub fn runtime(cli: &Cli) -> std::io::Result<tokio::runtime::Runtime> {
     if let Some(workers) = cli.worker_threads.filter(|workers| *workers > 0) {
-        // The node's helper processes, such as the DNS server, get the same flag.
-        caravel_bootstrap::resident::inherit(format!("--worker-threads={workers}"));
+        caravel_bootstrap::resident::pass_flag_to_helpers(format!("--worker-threads={workers}"));
     }
     caravel_host::runtime("worker", count(cli, caravel_host::cores()))
 }

@@ -213,8 +213,8 @@ async fn a_secret_renews_certificates_only_in_the_nodes_own_cluster() {
             servers: &server.urls,
             token,
         };
-        // `at_start` tries one renewal, and returns the old identity if that fails.
-        let new = Box::pin(renewal.at_start(old.clone())).await;
+        // A failed renewal returns the old identity.
+        let new = Box::pin(renewal.renew_at_start(old.clone())).await;
         assert_eq!(!new.client_cert.is_empty(), is_renewed, "{token:?}");
         assert_eq!(new.ca, old.ca);
     }

@@ -4,7 +4,7 @@ use clap::{Args, ValueEnum};
 
 /// The role of a machine: a server, a node, or both.
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum MachineRole {
     /// A server (control plane): API server, datastore, controllers and scheduler.
     Server,
     /// A node (worker): joins a cluster and runs pods.
@@ -17,7 +17,7 @@ pub enum Part {
 pub struct InstallArgs {
     /// Role of this machine.
     #[arg(value_enum)]
-    pub part: Part,
+    pub part: MachineRole,
     /// Print the steps without running them.
     #[arg(long)]
     pub dry_run: bool,

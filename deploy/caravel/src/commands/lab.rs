@@ -243,7 +243,7 @@ async fn take_down(layout: &Layout) -> anyhow::Result<()> {
     loop {
         tokio::select! {
             done = &mut done => return done,
-            () = tokio::time::sleep(Duration::from_millis(500)) => progress.at(|| {
+            () = tokio::time::sleep(Duration::from_millis(500)) => progress.update(|| {
                 format!("stopping it and deleting its files: {} s", begun.elapsed().as_secs())
             }),
         }

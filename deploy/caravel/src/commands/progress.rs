@@ -27,7 +27,7 @@ impl Progress {
     }
 
     /// Prints the progress if the interval has passed since the last update.
-    pub fn at(&mut self, text: impl FnOnce() -> String) {
+    pub fn update(&mut self, text: impl FnOnce() -> String) {
         let interval = if self.terminal {
             TERMINAL_INTERVAL
         } else {
@@ -66,7 +66,7 @@ impl Drop for Progress {
 }
 
 /// Formats byte counts as `12.0 of 48.0 MiB, 25%`.
-pub fn of(bytes: u64, total: u64) -> String {
+pub fn format_bytes(bytes: u64, total: u64) -> String {
     let percent = 100 * bytes / total.max(1);
     format!("{:.1} of {:.1} MiB, {percent}%", mib(bytes), mib(total))
 }
@@ -84,7 +84,7 @@ mod tests {
             (12 << 20, 48 << 20, "12.0 of 48.0 MiB, 25%"),
             (48 << 20, 48 << 20, "48.0 of 48.0 MiB, 100%"),
         ] {
-            assert_eq!(super::of(bytes, total), expected);
+            assert_eq!(super::format_bytes(bytes, total), expected);
         }
     }
 }

@@ -1,10 +1,6 @@
 //! `caravel volume`: backs up, restores and moves local volumes. The command only writes the
 //! requested operation to an annotation of the PersistentVolume, and shows the progress. The Raft
 //! leader carries out the operation (ADR 92).
-//!
-//! `Claim::find` looks up the claim and its volume. If the claim has no volume yet, the second
-//! argument names the node on which to create an empty one. `perform` requests an operation on a
-//! node, and waits for it. `check_pods` refuses to delete a pod that no controller would replace.
 
 mod claim;
 mod recover;
@@ -17,7 +13,7 @@ use caravel_backup::operation::Request;
 use caravel_client::Api;
 use caravel_client::connect::connect;
 use caravel_diagnostics::plain::plain;
-use claim::{Claim, call};
+use claim::{Claim, with_timeout};
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::api::ListParams;
 use std::process::ExitCode;
@@ -31,7 +27,8 @@ pub async fn run(command: VolumeCommand) -> Result<ExitCode> {
         } => {
             let client = connect(&member::kubeconfig(&admin)?.config()).await?;
             let volumes =
-                call(Api::<PersistentVolume>::all(client).list(&ListParams::default())).await?;
+                with_timeout(Api::<PersistentVolume>::all(client).list(&ListParams::default()))
+                    .await?;
             table::volumes(&volumes.items, namespace.as_deref())
         }
         VolumeCommand::List {
@@ -53,19 +50,22 @@ pub async fn run(command: VolumeCommand) -> Result<ExitCode> {
             let other = ready.first().filter(|_| !ready.contains(&claim.node));
             table::backups(
                 &claim
-                    .perform(Request::List, other.unwrap_or(&claim.node))
+                    .run_operation(Request::List, other.unwrap_or(&claim.node))
                     .await?
                     .backups,
             )
         }
         VolumeCommand::Backup(args) => {
             let claim = Claim::find(args, None).await?;
-            claim.perform(Request::Backup, &claim.node).await?.message
+            claim
+                .run_operation(Request::Backup, &claim.node)
+                .await?
+                .message
         }
         VolumeCommand::Verify { claim, backup } => {
             let claim = Claim::find(claim, None).await?;
             claim
-                .perform(Request::Verify { backup }, &claim.node)
+                .run_operation(Request::Verify { backup }, &claim.node)
                 .await?
                 .message
         }
@@ -75,6 +75,7 @@ pub async fn run(command: VolumeCommand) -> Result<ExitCode> {
             to,
             force,
         } => {
+            // A claim that has no volume yet gets an empty one on the node `to`.
             let claim = Claim::find(claim, to.as_deref()).await?;
             let node = to.as_ref().unwrap_or(&claim.node);
             ensure!(
@@ -83,15 +84,15 @@ pub async fn run(command: VolumeCommand) -> Result<ExitCode> {
             );
             let Some(backup) = backup else {
                 show(&table::backups(
-                    &claim.perform(Request::List, node).await?.backups,
+                    &claim.run_operation(Request::List, node).await?.backups,
                 ));
                 bail!(
                     "nothing was restored. Choose a backup with --backup ID: the pods will no longer see what they wrote after it"
                 );
             };
-            claim.check_pods(force).await?;
+            claim.check_pods_have_controllers(force).await?;
             claim
-                .perform(Request::Restore { backup }, node)
+                .run_operation(Request::Restore { backup }, node)
                 .await?
                 .message
         }
@@ -101,8 +102,8 @@ pub async fn run(command: VolumeCommand) -> Result<ExitCode> {
             if claim.node == to && !claim.is_moving {
                 format!("the volume is already on {to}")
             } else {
-                claim.check_pods(force).await?;
-                claim.perform(Request::Move, &to).await?.message
+                claim.check_pods_have_controllers(force).await?;
+                claim.run_operation(Request::Move, &to).await?.message
             }
         }
         VolumeCommand::Cancel(args) => Claim::find(args, None).await?.cancel().await?.message,

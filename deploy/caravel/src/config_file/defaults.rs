@@ -4,14 +4,12 @@
 //! Flags and environment variables take precedence. Unlike a daemon, a command reads only the keys
 //! that it needs. A broken configuration file causes only a warning, because `doctor` and
 //! `snapshot` are needed most when something is wrong.
-//!
-//! `flag(command, name)` looks up the definition of a command's flag.
 
 #[cfg(test)]
 mod tests;
 
 use super::files::load;
-use super::{FileError, Reader, Setting, flag, k3s, positionals, value};
+use super::{FileError, Reader, Setting, find_flag, k3s, positionals, value};
 use caravel_client::describe;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Command};
@@ -75,10 +73,10 @@ impl Defaults<'_> {
         let mut flags = Vec::new();
         let mut kubeconfig = None;
         // A command with `--context` is one that uses a kubeconfig.
-        if flag(self.command, "context").is_some() {
+        if find_flag(self.command, "context").is_some() {
             kubeconfig = self.matches.get_one::<PathBuf>("kubeconfig").cloned();
             if !self.is_given("kubeconfig") {
-                let default = flag(self.command, "kubeconfig").and_then(default_path);
+                let default = find_flag(self.command, "kubeconfig").and_then(default_path);
                 kubeconfig = default.map(|default| self.kubeconfig(default));
                 flags.extend(path_flag("kubeconfig", kubeconfig.clone()));
             }
@@ -155,7 +153,7 @@ impl Defaults<'_> {
     /// Resolves a path setting as a server would: from its environment variable, the file, or its
     /// default.
     fn server_path(&self, key: &str) -> Option<PathBuf> {
-        let arg = flag(self.cli.find_subcommand("server")?, key)?;
+        let arg = find_flag(self.cli.find_subcommand("server")?, key)?;
         let variable = arg
             .get_env()
             .and_then(|name| (self.host.variable)(name.to_str()?));
@@ -176,7 +174,7 @@ impl Defaults<'_> {
 
     /// The flags, as `--NAME=VALUE`, that `daemon` gets from a key of the configuration file.
     fn configured(&self, daemon: &str, key: &str) -> Option<Vec<String>> {
-        let arg = flag(self.cli.find_subcommand(daemon)?, key)?;
+        let arg = find_flag(self.cli.find_subcommand(daemon)?, key)?;
         let setting = self
             .settings()
             .iter()

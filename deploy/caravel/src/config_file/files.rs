@@ -8,10 +8,10 @@ use std::io::ErrorKind;
 
 pub(super) struct Files {
     pub settings: Vec<Setting>,
-    /// The paths of the ignored drop-ins. It is `Some` only on a machine that ignores drop-ins and
-    /// the `K3S_*` variables, because it was installed by an earlier release that did not read
-    /// them.
-    pub unread: Option<Vec<String>>,
+    /// A machine that was installed with release 0.5.0 or earlier ignores drop-ins and the `K3S_*`
+    /// variables. On such a machine, this field lists the paths of the ignored drop-ins. On any
+    /// other machine, it is `None`.
+    pub ignored: Option<Vec<String>>,
 }
 
 /// Reads the file `named`, or the default file, and its drop-ins. A named file may be absent only
@@ -34,8 +34,8 @@ pub(super) fn load(
         text => add(&mut settings, path, text)?,
     }
     if !upgraded::reads_k3s_sources(&mut settings, given) {
-        let unread = Some(drop_ins.unwrap_or_default());
-        return Ok(Files { settings, unread });
+        let ignored = Some(drop_ins.unwrap_or_default());
+        return Ok(Files { settings, ignored });
     }
     let drop_ins = drop_ins.map_err(|source| FileError::Read {
         path: directory,
@@ -47,7 +47,7 @@ pub(super) fn load(
     }
     Ok(Files {
         settings,
-        unread: None,
+        ignored: None,
     })
 }
 

@@ -145,10 +145,9 @@ pub fn warn(command: &Command, file: &Merged) {
     }
     let is_unused =
         |own: &ClusterSettings| own.disable_kube_proxy && own.pod_network != PodNetwork::Cni;
-    // `own` returns this server's settings without those that it inherits from the cluster.
-    // `locate` adds the file and line of the setting to the message.
-    if args.cluster.own().as_ref().is_some_and(is_unused) {
-        let message = file.locate("--disable-kube-proxy has no effect on the built-in network");
+    if args.cluster.own_settings().as_ref().is_some_and(is_unused) {
+        let message = file
+            .with_setting_locations("--disable-kube-proxy has no effect on the built-in network");
         Warning::notice(message, "remove it, or set \"pod-network: cni\"").until_restart();
     }
     for name in args
@@ -156,7 +155,7 @@ pub fn warn(command: &Command, file: &Merged) {
         .iter()
         .filter(|name| !name.is_empty() && !is_host(name))
     {
-        let message = file.locate(&format!(
+        let message = file.with_setting_locations(&format!(
             "tls-san {name:?} is not a hostname or an IP address, so no client matches it"
         ));
         Warning::notice(
@@ -207,7 +206,8 @@ fn warn_node(node: &NodeSettings, file: &Merged) {
         Warning::notice(message, remedy).until_restart();
     }
     if node.node_interface.is_some() && !node.node_ip.is_empty() {
-        let message = file.locate("--node-interface has no effect beside --node-ip");
+        let message =
+            file.with_setting_locations("--node-interface has no effect beside --node-ip");
         Warning::notice(message, "remove one of them").until_restart();
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! No setting is dropped silently. A setting that has no effect in Caravel produces a *notice*,
 //! which the daemon logs. A setting that Caravel cannot honour produces a *mistake*, an error that
-//! keeps the daemon from starting. A key is *foreign* if only k3s has it. A `place` says where a
-//! setting was written, such as a file and line.
+//! keeps the daemon from starting. A `place` says where a setting was written, such as a file and
+//! line.
 
 mod fate;
 mod sources;
@@ -11,17 +11,17 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-pub use fate::{Outcome, is_foreign, judge};
+pub use fate::{Outcome, is_k3s_only, translate_key};
 pub(super) use sources::take_flags;
 pub use sources::variables;
 
 use super::Setting;
 use serde_json::Value;
-use table::{Fate, KEYS};
+use table::{Fate, TOP_LEVEL_SCOPE};
 
 /// The names of k3s's keys.
 pub(super) fn keys() -> impl Iterator<Item = &'static str> {
-    let patterns = table::rows(KEYS).flat_map(|row| &row.patterns);
+    let patterns = table::rows(TOP_LEVEL_SCOPE).flat_map(|row| &row.patterns);
     patterns.filter_map(|pattern| pattern.split('=').next())
 }
 
@@ -33,8 +33,8 @@ pub(super) struct Translated {
     pub mistakes: Vec<String>,
 }
 
-/// Replaces the foreign keys with Caravel's settings. A node skips the keys that are for servers,
-/// just as it skips Caravel's server keys.
+/// Replaces the keys that only k3s has with Caravel's settings. A node skips the keys that are for
+/// servers, just as it skips Caravel's server keys.
 pub(super) fn translate(settings: Vec<Setting>, is_node: bool) -> Translated {
     let is_on = |key: &str| {
         let setting = settings.iter().rfind(|setting| setting.key == key);
@@ -44,8 +44,8 @@ pub(super) fn translate(settings: Vec<Setting>, is_node: bool) -> Translated {
     let mut translated = Translated::default();
     for mut setting in settings {
         // The key's row in the table, if k3s has this key.
-        let row = table::about(KEYS, &setting.key);
-        if !is_foreign(&setting.key) {
+        let row = table::row_for_name(TOP_LEVEL_SCOPE, &setting.key);
+        if !is_k3s_only(&setting.key) {
             // Configuration templates, such as Ansible's, write an unset variable as an empty
             // string.
             if row.is_some() && setting.value == "" {
@@ -70,8 +70,7 @@ pub(super) fn translate(settings: Vec<Setting>, is_node: bool) -> Translated {
         {
             host.insert_str(0, "http://");
         }
-        // `judge` translates the key to settings, notices and mistakes.
-        let mut outcomes = judge(&setting.key, &setting.value);
+        let mut outcomes = translate_key(&setting.key, &setting.value);
         if setting.key.starts_with("etcd-s3-") && !has_s3 && !outcomes.is_empty() {
             outcomes = vec![Outcome::Harmless {
                 subject: setting.key,
@@ -86,7 +85,8 @@ pub(super) fn translate(settings: Vec<Setting>, is_node: bool) -> Translated {
 /// Whether this key's command-line flag adds to the list in the configuration file, instead of
 /// replacing that list. `Fate::Entries` marks a k3s key whose entries are translated one by one.
 pub(super) fn accumulates(key: &str) -> bool {
-    key == "disable" || table::about(KEYS, key).is_some_and(|row| row.fate == Fate::Entries)
+    key == "disable"
+        || table::row_for_name(TOP_LEVEL_SCOPE, key).is_some_and(|row| row.fate == Fate::Entries)
 }
 
 /// Removes from the value of `disable` the k3s components that Caravel does not have, and returns a
@@ -115,10 +115,8 @@ impl Translated {
     fn add(&mut self, outcomes: Vec<Outcome>, place: &str) {
         for outcome in outcomes {
             match outcome {
-                // `is_extra` lets the translated setting repeat a key without counting as a
-                // duplicate.
                 Outcome::Set { key, value } => self.settings.push(Setting {
-                    is_extra: true,
+                    is_from_k3s: true,
                     ..Setting::new(&key, value.into(), place)
                 }),
                 Outcome::Harmless { subject, reason } => self.notices.push((

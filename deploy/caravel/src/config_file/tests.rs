@@ -206,7 +206,9 @@ fn lists_numbers_and_durations_keep_their_meaning() {
 fn an_error_after_parsing_names_the_line_of_its_setting() {
     let (_, file) = parsed("server", "name: a\naudit-policy-file: /p");
     assert_eq!(
-        file.locate("--audit-policy-file needs --audit-log-path, whatever its name"),
+        file.with_setting_locations(
+            "--audit-policy-file needs --audit-log-path, whatever its name"
+        ),
         "--audit-policy-file needs --audit-log-path, whatever its name (audit-policy-file is set in c.yaml:2)"
     );
 }
@@ -214,13 +216,16 @@ fn an_error_after_parsing_names_the_line_of_its_setting() {
 #[test]
 fn an_ordinary_word_in_an_error_is_not_mistaken_for_a_key() {
     let (_, file) = parsed("server", "name: a\ndisable: [ingress]");
-    // `locate` appends the file and line of each setting that a message names.
     for (message, is_located) in [
         ("disable is ingress in this server's configuration", true),
         ("disable the firewall", false),
         ("the name is taken", false),
     ] {
-        assert_eq!(file.locate(message) != message, is_located, "{message}");
+        assert_eq!(
+            file.with_setting_locations(message) != message,
+            is_located,
+            "{message}"
+        );
     }
 }
 

@@ -35,10 +35,10 @@ pub(super) fn reads_k3s_sources(settings: &mut Vec<Setting>, given: Lookup<'_>) 
 }
 
 /// The notice about the files or variables that are not read, and its remedy.
-pub(super) fn notice(unread: &[String]) -> Option<(String, String)> {
-    let message = format!("these are not read: {}", unread.join(", "));
+pub(super) fn notice(ignored: &[String]) -> Option<(String, String)> {
+    let message = format!("these are not read: {}", ignored.join(", "));
     let remedy = format!("remove them, or set \"{KEY}: true\" in the main configuration file");
-    (!unread.is_empty()).then_some((message, remedy))
+    (!ignored.is_empty()).then_some((message, remedy))
 }
 
 fn text<'a>(settings: &'a [Setting], key: &str) -> Option<&'a str> {

@@ -28,7 +28,7 @@ const SERVERS_PERIOD: Duration = Duration::from_secs(1);
 const CA_PERIOD: Duration = Duration::from_secs(30);
 /// How long the process keeps serving its open connections after it is told to exit. Its
 /// replacement accepts the new connections in the meantime.
-pub const DRAIN: Duration = Duration::from_secs(60);
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The process's memory limit in bytes. It is several times what the maximum number of connections
 /// can buffer.
@@ -56,7 +56,7 @@ pub async fn run(args: BalancerArgs) -> anyhow::Result<()> {
         () = pinned_cluster::report(&fence, &pinned, &status, ca.subscribe()) => {}
         () = poll_into(|| servers::read(&args.servers), &list, SERVERS_PERIOD) => {}
         () = poll_into(|| read_ca(&args.kubeconfig), &ca, CA_PERIOD) => {}
-        () = async { end.cancelled().await; tokio::time::sleep(DRAIN).await } => {}
+        () = async { end.cancelled().await; tokio::time::sleep(DRAIN_TIMEOUT).await } => {}
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ mod offline;
 mod reload;
 
 use crate::cli::{MemoryLimitArgs, NodeArgs, NodeSettings};
-use crate::daemons::balancer::{DRAIN, MEMORY_LIMIT};
+use crate::daemons::balancer::{DRAIN_TIMEOUT, MEMORY_LIMIT};
 use anyhow::Context as _;
 use caravel_agent::{DaemonState, Drain, NodeConfig, OfflineMode};
 use caravel_auth::join::JoinToken;
@@ -87,7 +87,7 @@ pub async fn join_and_run(
     let inputs::Inputs {
         name,
         mut address,
-        route,
+        server_url,
     } = inputs::read(&settings, servers).await?;
     let external_ips = &settings.node_external_ip;
     let initial_address = address;
@@ -117,7 +117,7 @@ pub async fn join_and_run(
         };
         let renewal = rotation.renewal();
         identity = tokio::select! {
-            identity = Box::pin(renewal.at_start(identity)) => identity,
+            identity = Box::pin(renewal.renew_at_start(identity)) => identity,
             () = shutdown.cancelled() => return Ok(()),
         };
         let ranges = identity.cluster_cidr.parse::<Cidrs>().ok();
@@ -135,7 +135,7 @@ pub async fn join_and_run(
             detects_second_ip,
             first: initial_address,
             interface: settings.node_interface.clone(),
-            route: route.clone(),
+            server_url: server_url.clone(),
             reload,
         };
         let triggers = vec![
@@ -153,7 +153,12 @@ pub async fn join_and_run(
         config.second_ip = second_ip;
         config.daemon = state.clone();
         let stop = shutdown.child_token();
-        let mut running = Box::pin(run_as(&settings, config, &identity, stop.clone()));
+        let mut running = Box::pin(run_with_identity(
+            &settings,
+            config,
+            &identity,
+            stop.clone(),
+        ));
         let next_reload = async {
             match reloads.recv().await {
                 // A daemon that is stopping its pods is not interrupted.
@@ -163,7 +168,7 @@ pub async fn join_and_run(
         };
         let next_reload = tokio::select! {
             result = &mut running => return result,
-            reload = beside(triggers, &state.statuses, next_reload) => reload?,
+            reload = supervise_during(triggers, &state.statuses, next_reload) => reload?,
         };
         stop.cancel();
         if let Err(error) = running.await {
@@ -185,17 +190,17 @@ pub async fn join_and_run(
 
 /// Supervises `components` while `work` runs. If a component that is marked as essential exits,
 /// `work` is cancelled.
-pub async fn beside<T>(
+pub async fn supervise_during<T>(
     components: Vec<Component>,
     statuses: &Statuses,
     work: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
-    beside_until(&CancellationToken::new(), components, statuses, work).await
+    supervise_during_until(&CancellationToken::new(), components, statuses, work).await
 }
 
-/// Like [`beside`], but the components also stop at `stop`, so that they restart no process while
-/// `work` shuts down.
-async fn beside_until<T>(
+/// Like [`supervise_during`], but the components also stop at `stop`, so that they restart no
+/// process while `work` shuts down.
+async fn supervise_during_until<T>(
     stop: &CancellationToken,
     components: Vec<Component>,
     statuses: &Statuses,
@@ -212,7 +217,7 @@ async fn beside_until<T>(
 }
 
 /// Runs the node with one set of certificates, until `shutdown`.
-async fn run_as(
+async fn run_with_identity(
     settings: &NodeSettings,
     mut config: NodeConfig,
     identity: &Identity,
@@ -254,38 +259,38 @@ async fn run_as(
     // Remove partly written files only now. `delete_cache` must see even a partly written offline
     // cache, to know that the cache's encryption key has to be deleted.
     caravel_agent::remove_leftovers(&config.data_dir);
-    let parts = Parts {
+    let api_clients = ApiClients {
         agent: config,
         dns: dns_client,
         ingress: ingress_client,
         limits: limits.clone(),
     };
     // This file pins the node to its cluster's ID.
-    let pinned = servers.cluster_file();
+    let cluster_file = servers.cluster_file();
     let mut components = vec![balancer];
     components.extend(servers.components(&client, port, balancer_status));
     let clients = async {
         wait_for_balancer(balancer_address).await;
         if has_offline_cache {
-            Box::pin(offline::run(parts, pinned, shutdown.clone())).await
+            Box::pin(offline::run(api_clients, cluster_file, shutdown.clone())).await
         } else {
-            Box::pin(parts.run(shutdown.clone())).await
+            Box::pin(api_clients.run(shutdown.clone())).await
         }
     };
-    beside_until(&shutdown, components, &statuses, Box::pin(clients)).await
+    supervise_during_until(&shutdown, components, &statuses, Box::pin(clients)).await
 }
 
 /// The configuration of a node's three API clients: the agent, the DNS server and the Ingress
 /// proxy.
 #[derive(Clone)]
-struct Parts {
+struct ApiClients {
     agent: NodeConfig,
     dns: Config,
     ingress: Config,
     limits: MemoryLimitArgs,
 }
 
-impl Parts {
+impl ApiClients {
     /// Runs the agent until `stop`, and cancels `stop` if the agent fails. The DNS server and the
     /// proxy keep running afterwards.
     async fn run(self, stop: CancellationToken) -> anyhow::Result<()> {
@@ -297,7 +302,7 @@ impl Parts {
             super::wireguard::component(&config),
         ];
         let statuses = config.daemon.statuses.clone();
-        beside_until(
+        supervise_during_until(
             &stop,
             residents,
             &statuses,
@@ -333,7 +338,7 @@ fn balancer(config: &NodeConfig, balancer_address: SocketAddr, servers: &Servers
         },
         reloads_ca: true,
         residents: config.residents.clone(),
-        grace: DRAIN + Duration::from_secs(5),
+        grace: DRAIN_TIMEOUT + Duration::from_secs(5),
     };
     Component::restarting("api-balancer", Arc::new(resident), |resident| async move {
         // The process is always needed, and takes over from its predecessor at once.
@@ -461,7 +466,7 @@ mod tests {
             stop.cancel();
             Ok(tokio::time::timeout(Duration::from_secs(60), ended.recv()).await?)
         };
-        let received = beside_until(&stop, vec![dns], &statuses, work).await;
+        let received = supervise_during_until(&stop, vec![dns], &statuses, work).await;
         assert_eq!(received.unwrap(), None);
     }
 }

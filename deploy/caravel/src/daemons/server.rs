@@ -20,7 +20,7 @@ pub async fn run(
     let shutdown = CancellationToken::new();
     signals::cancel_after(end, shutdown.clone());
     let server = crate::daemons::api_address::run_server(config, shutdown.clone());
-    caravel_bootstrap::address::restart_on_move(detected, None, shutdown, server).await
+    caravel_bootstrap::address::restart_on_address_change(detected, None, shutdown, server).await
 }
 
 /// Whether the server detects its address, because no flag sets it.

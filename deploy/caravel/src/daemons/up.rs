@@ -60,7 +60,7 @@ pub async fn run(mut args: UpArgs, state: DaemonState) -> anyhow::Result<()> {
     let interface = args.node.node_interface.clone();
     // The embedded registry must be on both in this server's own flags and in the cluster's
     // settings, which may be inherited from other servers.
-    let own_settings = args.server.cluster.own();
+    let own_settings = args.server.cluster.own_settings();
     args.node.embedded_registry =
         own_settings.is_some_and(|own| own.embedded_registry) && config.cluster.embedded_registry;
     let (kubeconfig, url, token_file) = (
@@ -107,8 +107,7 @@ pub async fn run(mut args: UpArgs, state: DaemonState) -> anyhow::Result<()> {
             &state,
             shutdown.clone(),
         ));
-        // Supervise the labelling task while the node runs.
-        node::beside(vec![label.auxiliary()], &state.statuses, node).await
+        node::supervise_during(vec![label.auxiliary()], &state.statuses, node).await
     };
     // If the server or the node exits, the other shuts down too.
     let both = async {
@@ -131,8 +130,7 @@ pub async fn run(mut args: UpArgs, state: DaemonState) -> anyhow::Result<()> {
         server.context("the server")?;
         node.context("the node")
     };
-    // Run both, and restart the program if the detected address changes.
-    caravel_bootstrap::address::restart_on_move(
+    caravel_bootstrap::address::restart_on_address_change(
         detected,
         interface.as_deref(),
         shutdown.clone(),

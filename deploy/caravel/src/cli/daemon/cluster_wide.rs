@@ -29,12 +29,12 @@ pub struct ClusterArgs {
 impl ClusterArgs {
     /// Returns the settings of this server alone: its explicit values, and the defaults for the
     /// rest. Nothing is inherited. Returns `None` if a value is invalid.
-    pub fn own(&self) -> Option<ClusterSettings> {
+    pub fn own_settings(&self) -> Option<ClusterSettings> {
         ClusterSettings::from_values(&self.given).ok()
     }
 
     pub fn api_address(&self) -> Option<IpAddr> {
-        self.own()?.api_address
+        self.own_settings()?.api_address
     }
 }
 
@@ -166,7 +166,7 @@ fn flag(setting: &Declaration) -> Arg {
 /// Handles the keys of the configuration file that turn a setting off. clap never sees those keys,
 /// because `false`, `[]` and `null` produce no flag. This function records the setting's default as
 /// an explicit value, so that the setting is not inherited.
-pub fn add_keys(command: &mut Command, keys: &[Setting]) {
+pub fn mark_disabled_settings_explicit(command: &mut Command, keys: &[Setting]) {
     let (server, node) = match command {
         Command::Server(args) => (Some(&mut args.cluster), None),
         Command::Node(args) => (None, Some(&mut args.settings.cni.network)),

@@ -16,7 +16,7 @@ use kube::api::{ObjectMeta, PostParams};
 use serde_json::json;
 use std::time::Duration;
 
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(100);
 
 pub async fn run(args: &KubeconfigArgs) -> anyhow::Result<()> {
@@ -30,9 +30,9 @@ pub async fn run(args: &KubeconfigArgs) -> anyhow::Result<()> {
     let mut kubeconfig = files.without_plugins()?;
     if let Some(user) = &args.user {
         let admin = files.authenticate()?;
-        let issued = tokio::time::timeout(DEADLINE, Box::pin(issue(&admin, user, args))).await;
+        let issued = tokio::time::timeout(TIMEOUT, Box::pin(issue(&admin, user, args))).await;
         let issued = issued.unwrap_or_else(|_| {
-            bail!("not issued within {DEADLINE:?}; see `kubectl get csr` and `caravel doctor`")
+            bail!("not issued within {TIMEOUT:?}; see `kubectl get csr` and `caravel doctor`")
         });
         kubeconfig.credential =
             issued.with_context(|| format!("request a certificate for {user:?}"))?;

@@ -6,7 +6,9 @@ mod kubeadm;
 use crate::cli::{AdminArgs, TokenCommand, TokenRole};
 use anyhow::{Context as _, bail, ensure};
 use caravel_auth::bootstrap_token::{self, BootstrapToken};
-use caravel_auth::join::{self, DESCRIPTION, SECRET_NAMESPACE, SECRET_TYPE, Scope, StoredToken};
+use caravel_auth::join::{
+    self, DESCRIPTION as MAX_DESCRIPTION_BYTES, SECRET_NAMESPACE, SECRET_TYPE, Scope, StoredToken,
+};
 use caravel_client::Api;
 use caravel_client::{Kubeconfig, connect, grpc};
 use caravel_diagnostics::plain::plain;
@@ -35,7 +37,10 @@ pub async fn run(command: TokenCommand) -> anyhow::Result<()> {
                 TokenRole::Node => Scope::Node,
                 TokenRole::Server => Scope::Server,
             };
-            println!("{}", make(&admin, scope, ttl_hours, &description).await?);
+            println!(
+                "{}",
+                create_join_token(&admin, scope, ttl_hours, &description).await?
+            );
         }
         TokenCommand::List { admin } => {
             let (_, secrets) = admin_api(&admin).await?;
@@ -99,10 +104,9 @@ fn row(secret: &Secret) -> Option<String> {
 }
 
 fn check_description(description: &str) -> anyhow::Result<()> {
-    // `DESCRIPTION` is the maximum length in bytes.
     ensure!(
-        description.len() <= DESCRIPTION,
-        "--description has {} bytes, at most {DESCRIPTION} are kept",
+        description.len() <= MAX_DESCRIPTION_BYTES,
+        "--description has {} bytes, at most {MAX_DESCRIPTION_BYTES} are kept",
         description.len()
     );
     Ok(())
@@ -127,7 +131,7 @@ async fn with_timeout<T>(
 
 /// Creates a join token in the cluster that `admin` selects. With a `ttl` of zero, the token never
 /// expires.
-pub async fn make(
+pub async fn create_join_token(
     admin: &AdminArgs,
     scope: Scope,
     ttl: std::time::Duration,

@@ -26,7 +26,7 @@ use std::time::Duration;
 
 const PAGE_SIZE: u32 = 500;
 /// The timeout for each page of a list.
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub async fn run(args: ExplainPendingArgs) -> Result<ExitCode> {
     let config = Config::load(args.scheduler_config.as_deref())?;
@@ -95,10 +95,10 @@ async fn list<K: Kind>(client: &kube::Client, objects: &mut Listed) -> Result<()
     let api = Api::<K>::all(client.clone());
     let mut params = ListParams::default().limit(PAGE_SIZE);
     loop {
-        let page = match tokio::time::timeout(DEADLINE, api.list(&params)).await {
+        let page = match tokio::time::timeout(TIMEOUT, api.list(&params)).await {
             Ok(Err(kube::Error::Api(status))) => Err(anyhow!("{}", status.message)),
             Ok(page) => page.map_err(Into::into),
-            Err(_) => Err(anyhow!("no response within {} s", DEADLINE.as_secs())),
+            Err(_) => Err(anyhow!("no response within {} s", TIMEOUT.as_secs())),
         };
         let page = page.with_context(|| format!("list {}", K::resource_type().plural))?;
         for mut object in page.items {

@@ -28,8 +28,7 @@ pub async fn run(args: LogsArgs) -> Result<ExitCode> {
         client,
         namespace,
         args: &args,
-        // The search is not restricted to one node or namespace.
-        only: None,
+        only_source: None,
     };
     let started = Instant::now();
     let matches = search.run(Window::Requested).await?;
@@ -48,20 +47,19 @@ pub async fn run(args: LogsArgs) -> Result<ExitCode> {
             eprintln!("No lines found in namespace {}.", plain(namespace));
         }
     }
-    // `gaps` has a warning for each node or namespace whose lines are missing.
-    let gaps = matches.gaps();
+    let missing_sources = matches.missing_sources();
     for warning in matches
         .truncated
         .map(truncation)
         .iter()
-        .chain(gaps.values())
+        .chain(missing_sources.values())
     {
         warn(warning);
     }
     // `Limit::Lines` is the user's own `--tail`, so reaching it is not a failure.
     let hit_search_limit =
         (matches.truncated).is_some_and(|truncated| truncated.limit != Limit::Lines);
-    if hit_search_limit || !gaps.is_empty() {
+    if hit_search_limit || !missing_sources.is_empty() {
         return Ok(INCOMPLETE.into());
     }
     Ok(ExitCode::SUCCESS)

@@ -50,7 +50,7 @@ pub async fn run(args: UiArgs) -> Result<()> {
     // The relay calls this to reload the kubeconfig, and so renew its credentials.
     let reconnect = move || {
         Ok(connect::client(
-            &load::again(&args.admin, &original)?.config(),
+            &load::reload(&args.admin, &original)?.config(),
             &server,
         )?)
     };

@@ -21,6 +21,6 @@ pub fn configured(config: &Path) -> anyhow::Result<PathBuf> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
         read => read.with_context(|| format!("read {}", config.display()))?,
     };
-    let daemon = crate::commands::machine::install::settings::daemon("node", &text, config)?;
+    let daemon = crate::commands::machine::install::settings::parse_daemon("node", &text, config)?;
     of(&daemon).context("cannot parse the settings of `caravel node`")
 }

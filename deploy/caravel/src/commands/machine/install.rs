@@ -5,8 +5,6 @@
 //! are appended to the configuration file as settings. Existing settings are never replaced, except
 //! for the join settings of a daemon that has not joined yet. `install` is idempotent, and reports
 //! success only once the started daemon says that it is running.
-//!
-//! A [`Part`] is the machine's role: `server`, `node`, or `up` for both.
 
 mod announce;
 mod existing;
@@ -14,7 +12,7 @@ mod proxy;
 pub mod settings;
 mod verify;
 
-use crate::cli::{Command, InstallArgs, Part};
+use crate::cli::{Command, InstallArgs, MachineRole};
 use crate::{config_file, daemons::preflight};
 use anyhow::Context as _;
 use caravel_diagnostics::check;
@@ -27,35 +25,35 @@ use verify::{Expected, Listener, StartError};
 pub const PROGRAM: &str = "/usr/local/bin/caravel";
 /// A marker file next to the configuration. It tells `uninstall` that `install`, not the user,
 /// copied the binary.
-pub const COPIED: &str = ".program-copied";
-pub const UNITS: &str = "/etc/systemd/system";
+pub const COPIED_MARKER: &str = ".program-copied";
+pub const UNIT_DIRECTORY: &str = "/etc/systemd/system";
 /// The directories in which a distribution's package installs systemd units.
 const PACKAGED_UNITS: [&str; 2] = ["/lib/systemd/system", "/usr/lib/systemd/system"];
 /// The binary that the packaged units run.
 const PACKAGED_PROGRAM: &str = "/usr/bin/caravel";
 
-impl Part {
+impl MachineRole {
     pub fn command(self) -> &'static str {
         match self {
-            Part::Server => "server",
-            Part::Node => "node",
-            Part::Up => "up",
+            MachineRole::Server => "server",
+            MachineRole::Node => "node",
+            MachineRole::Up => "up",
         }
     }
 
     pub fn unit(self) -> &'static str {
         match self {
-            Part::Server => "caravel-server.service",
-            Part::Node => "caravel-node.service",
-            Part::Up => "caravel.service",
+            MachineRole::Server => "caravel-server.service",
+            MachineRole::Node => "caravel-node.service",
+            MachineRole::Up => "caravel.service",
         }
     }
 
     fn unit_text(self) -> &'static str {
         match self {
-            Part::Server => include_str!("../../../../systemd/caravel-server.service"),
-            Part::Node => include_str!("../../../../systemd/caravel-node.service"),
-            Part::Up => include_str!("../../../../systemd/caravel.service"),
+            MachineRole::Server => include_str!("../../../../systemd/caravel-server.service"),
+            MachineRole::Node => include_str!("../../../../systemd/caravel-node.service"),
+            MachineRole::Up => include_str!("../../../../systemd/caravel.service"),
         }
     }
 }
@@ -107,7 +105,7 @@ fn config_flag(config: &Path) -> String {
 /// Lists the steps of the installation. `before` and `after` are the current and the desired text
 /// of the configuration file.
 fn plan(
-    part: Part,
+    role: MachineRole,
     machine: &Machine,
     (config, before, after): (&Path, &str, &str),
 ) -> Vec<InstallAction> {
@@ -123,7 +121,7 @@ fn plan(
             to: PROGRAM.into(),
         });
         steps.push(InstallAction::Write {
-            path: config.with_file_name(COPIED),
+            path: config.with_file_name(COPIED_MARKER),
             text: format!("{PROGRAM}\n"),
             mode: 0o644,
         });
@@ -139,18 +137,18 @@ fn plan(
     // A packaged unit is enough only if it runs this binary with the default configuration file.
     if !machine.packaged || !flag.is_empty() || program != Path::new(PACKAGED_PROGRAM) {
         steps.push(InstallAction::Write {
-            path: Path::new(UNITS).join(part.unit()),
-            text: part.unit_text().replace(
-                &format!("{PROGRAM} {}", part.command()),
-                &format!("{} {}{flag}", program.display(), part.command()),
+            path: Path::new(UNIT_DIRECTORY).join(role.unit()),
+            text: role.unit_text().replace(
+                &format!("{PROGRAM} {}", role.command()),
+                &format!("{} {}{flag}", program.display(), role.command()),
             ),
             mode: 0o644,
         });
     }
     for words in [
         vec!["daemon-reload"],
-        vec!["enable", part.unit()],
-        vec!["restart", part.unit()],
+        vec!["enable", role.unit()],
+        vec!["restart", role.unit()],
     ] {
         let words = std::iter::once("systemctl").chain(words);
         steps.push(InstallAction::Run(words.map(str::to_owned).collect()));
@@ -159,7 +157,7 @@ fn plan(
 }
 
 /// Returns the path of the configuration file, and the settings to save in it.
-fn requested(part: Part) -> anyhow::Result<(PathBuf, settings::Mapping)> {
+fn requested(role: MachineRole) -> anyhow::Result<(PathBuf, settings::Mapping)> {
     // Removing `install`, `--dry-run` and `--` from this process's arguments gives the daemon's
     // command line. `install` is searched for, because global flags may precede it.
     let mut words =
@@ -167,7 +165,7 @@ fn requested(part: Part) -> anyhow::Result<(PathBuf, settings::Mapping)> {
     if let Some(position) = words.iter().position(|word| word == "install") {
         words.remove(position);
     }
-    let mut given = settings::of_flags(part.command(), &words)?;
+    let mut given = settings::of_flags(role.command(), &words)?;
     let lookup = |name: &str| std::env::var(name).ok();
     let config = given.get("config").and_then(|path| path.as_str());
     let config = config
@@ -209,15 +207,15 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
     // that the flags replace, and `after` is `base` with the flags appended.
     let before = read_config(config)?;
     let base = settings::without_earlier_join(&before, given);
-    let after = settings::added(&base, given, config)?;
+    let after = settings::append_settings(&base, given, config)?;
     // The daemon's parsed command, with the new settings.
-    let daemon = settings::starting(command, &after, config)?;
+    let daemon = settings::parse_for_start(command, &after, config)?;
     existing::check_cluster(&daemon, &settings::new_in(&before, given)).await?;
     if machine.systemd {
         existing::check_role(args.part)?;
     }
     // The same command with the old settings, if that daemon has joined a cluster.
-    let earlier = settings::daemon(command, &before, config)
+    let earlier = settings::parse_daemon(command, &before, config)
         .ok()
         .filter(settings::has_joined);
     let is_running = earlier.is_some() && machine.systemd && existing::is_installed(args.part);
@@ -228,7 +226,7 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
     // that becomes a server, because a server needs a different token.
     if settings::has_joined(&daemon) && !is_new_server {
         // The result is unused. The call fails if a flag differs from a join setting in `before`.
-        settings::added(&before, given, config)?;
+        settings::append_settings(&before, given, config)?;
     }
     let server = Box::pin(preflight::check(&daemon)).await?;
     check_requirements(&daemon, dry_run).await?;
@@ -261,7 +259,7 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
     let listener = Listener::bind(args.part)?;
     perform(&restart)?;
     let expected = Expected {
-        part: args.part,
+        role: args.part,
         config,
         given,
         // Only newly configured taints are verified, because a controller may have removed a taint
@@ -287,7 +285,7 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
         Err(error) => {
             // If the daemon's error names one of the given settings, remove that setting again.
             let kept = settings::without_refused(given, &error.to_string());
-            let corrected = settings::added(&base, &kept, config)?;
+            let corrected = settings::append_settings(&base, &kept, config)?;
             anyhow::ensure!(
                 corrected != after,
                 "{error}. The unit stays enabled, and its settings are in {}",
@@ -304,13 +302,13 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn detect_machine(part: Part) -> anyhow::Result<Machine> {
+fn detect_machine(role: MachineRole) -> anyhow::Result<Machine> {
     Ok(Machine {
         program: std::env::current_exe().context("find this binary's path")?,
         systemd: Path::new("/run/systemd/system").is_dir(),
         packaged: PACKAGED_UNITS
             .iter()
-            .any(|dir| Path::new(dir).join(part.unit()).exists()),
+            .any(|dir| Path::new(dir).join(role.unit()).exists()),
     })
 }
 
@@ -417,7 +415,11 @@ mod tests {
             systemd: true,
             packaged: true,
         };
-        let steps = plan(Part::Node, &machine, (Path::new("/srv/a b.yaml"), "", ""));
+        let steps = plan(
+            MachineRole::Node,
+            &machine,
+            (Path::new("/srv/a b.yaml"), "", ""),
+        );
         let InstallAction::Write { text, .. } = &steps[0] else {
             panic!("no unit: {steps:?}");
         };
@@ -453,7 +455,7 @@ mod tests {
                 "write /etc/caravel/config.yaml",
             ),
         ] {
-            let steps = plan(Part::Node, &machine, (config, "", after));
+            let steps = plan(MachineRole::Node, &machine, (config, "", after));
             let lines: Vec<String> = steps.iter().map(ToString::to_string).collect();
             assert_eq!(lines.join("; "), expected, "{case}");
         }

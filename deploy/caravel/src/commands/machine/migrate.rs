@@ -61,10 +61,12 @@ fn is_unconfirmed(journal: &Journal) -> bool {
 /// Polls until `pending` returns `None`, and meanwhile shows the text that it returns as progress.
 /// There is no deadline, because the wait may be for a person to run the command on the other
 /// machines.
-async fn wait(mut pending: impl AsyncFnMut() -> Result<Option<String>>) -> Result<()> {
+async fn poll_while_pending(
+    mut pending: impl AsyncFnMut() -> Result<Option<String>>,
+) -> Result<()> {
     let mut progress = Progress::begin();
     while let Some(text) = pending().await? {
-        progress.at(|| format!("      {}", plain(&text)));
+        progress.update(|| format!("      {}", plain(&text)));
         tokio::time::sleep(POLL).await;
     }
     Ok(())

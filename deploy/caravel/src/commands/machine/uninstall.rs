@@ -1,21 +1,20 @@
 //! `caravel uninstall`: removes Caravel from this machine, and keeps every file that Caravel did
 //! not create. The command prompts before it deletes data.
 //!
-//! An [`Owned`] is a file name pattern below a directory, which matches only files that Caravel
-//! creates. The module `owned` lists these patterns.
+//! The module `owned` lists the files that Caravel creates, as name patterns below its directories.
 //!
 //! Processes that could restart others are stopped first. The command is idempotent, and resumes an
 //! interrupted run. The test clusters of `caravel lab` are not affected, because their processes
 //! run in other network namespaces.
 
-use crate::cli::{Cli, Command, Part, UninstallArgs};
-use crate::commands::machine::install::{COPIED, PROGRAM, UNITS};
+use crate::cli::{Cli, Command, MachineRole, UninstallArgs};
+use crate::commands::machine::install::{COPIED_MARKER, PROGRAM, UNIT_DIRECTORY};
 use anyhow::Context as _;
 use caravel_bootstrap::joining;
 use caravel_lab::{cgroups, mounts};
 use caravel_runtime::state::Process;
 use clap::{CommandFactory as _, Parser as _};
-use owned::Owned;
+use owned::FilePattern;
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
@@ -52,20 +51,17 @@ const KEYS: [&str; 8] = [
 
 /// The installation's paths on this machine, from its configuration.
 struct InstallPaths {
-    /// The node's data directory.
-    node: PathBuf,
-    /// The cgroup of all pods.
-    pods: String,
+    node_data_dir: PathBuf,
+    pods_cgroup: String,
     /// The cgroup of the node's helper processes, such as the DNS server.
-    services: String,
+    helpers_cgroup: String,
     /// The cgroup of the fencing enforcers: processes that stop pods when the node's Lease expires.
-    enforcers: String,
+    enforcers_cgroup: String,
     /// The cgroup of the processes that mount shared volumes.
-    clients: String,
+    volume_clients_cgroup: String,
     bridge: String,
     cni: caravel_cni::Settings,
-    /// The server's data directory.
-    server: PathBuf,
+    server_data_dir: PathBuf,
     etc: PathBuf,
 }
 
@@ -76,21 +72,23 @@ impl InstallPaths {
             anyhow::bail!("cannot parse the settings of `caravel up`");
         };
         Ok(Self {
-            node: args.node.node_data_dir,
-            pods: format!("{}/kubepods", args.node.cgroup_parent.trim_end_matches('/')),
-            services: caravel_bootstrap::resident::confinement::cgroup(&args.node.cgroup_parent),
-            enforcers: caravel_fencing::enforcer::cgroup(&args.node.cgroup_parent),
-            clients: caravel_volumes::shared::cgroup(&args.node.cgroup_parent),
+            node_data_dir: args.node.node_data_dir,
+            pods_cgroup: format!("{}/kubepods", args.node.cgroup_parent.trim_end_matches('/')),
+            helpers_cgroup: caravel_bootstrap::resident::confinement::cgroup(
+                &args.node.cgroup_parent,
+            ),
+            enforcers_cgroup: caravel_fencing::enforcer::cgroup(&args.node.cgroup_parent),
+            volume_clients_cgroup: caravel_volumes::shared::cgroup(&args.node.cgroup_parent),
             bridge: args.node.bridge,
             cni: args.node.cni.plugins(),
-            server: args.server.server_data_dir,
+            server_data_dir: args.server.server_data_dir,
             etc: args.server.etc_dir,
         })
     }
 
     /// The node's files: images, containers, and pods' directories and logs. The data of volumes is
     /// not included.
-    fn node_files(&self) -> Vec<Owned> {
+    fn node_files(&self) -> Vec<FilePattern> {
         let mut all = owned::below(KUBELET, owned::KUBELET);
         all.extend(owned::below(POD_LOGS, owned::POD_LOGS));
         // Another kubelet on this machine would name its pod directories the same way, so only the
@@ -98,22 +96,22 @@ impl InstallPaths {
         // `network` and `sandboxes` cover the pods that release 0.2.0 started.
         for owned in &mut all {
             owned.pod_records = vec![
-                self.node.join("pods"),
-                self.node.join("network"),
+                self.node_data_dir.join("pods"),
+                self.node_data_dir.join("network"),
                 Path::new(RUN).join("sandboxes"),
             ];
         }
         all.extend(owned::below("/run", &["caravel"]));
-        all.extend(owned::below(&self.node, owned::NODE));
+        all.extend(owned::below(&self.node_data_dir, owned::NODE));
         all.extend(owned::below("/etc/caravel", owned::NODE_KEYS));
         all
     }
 
     /// The data that is deleted unless `--keep-data` is set: volumes, the datastore, keys and the
     /// configuration.
-    fn data(&self) -> Vec<Owned> {
-        let mut all = owned::below(&self.node, owned::VOLUMES);
-        all.extend(owned::below(&self.server, owned::SERVER));
+    fn data(&self) -> Vec<FilePattern> {
+        let mut all = owned::below(&self.node_data_dir, owned::VOLUMES);
+        all.extend(owned::below(&self.server_data_dir, owned::SERVER));
         all.extend(owned::below(&self.etc, owned::ETC));
         all
     }
@@ -145,7 +143,7 @@ pub async fn shut_down(config: &Path) -> anyhow::Result<()> {
 }
 
 pub fn server_directory(config: &Path) -> anyhow::Result<PathBuf> {
-    Ok(InstallPaths::read(config)?.server)
+    Ok(InstallPaths::read(config)?.server_data_dir)
 }
 
 async fn uninstall(
@@ -172,25 +170,28 @@ async fn uninstall(
         println!("nothing was done");
         return Ok(ExitCode::FAILURE);
     }
-    // The marker file `COPIED` shows that `caravel install`, and not the user, copied the binary to
-    // `PROGRAM`.
-    let copied = config.with_file_name(COPIED).exists();
+    // The marker shows that `caravel install`, and not the user, has copied the binary.
+    let copied = config.with_file_name(COPIED_MARKER).exists();
     let installed = stop_units()?;
     stop_processes(&install_paths, is_revert)?;
     remove_cni(&install_paths).await;
     // List the paths again: the daemon may have created more while the prompt was open.
-    let paths: Vec<PathBuf> = to_remove.iter().flat_map(Owned::paths).collect();
+    let paths: Vec<PathBuf> = to_remove.iter().flat_map(FilePattern::paths).collect();
     unmount_below(&paths)?;
     remove_cgroups(&install_paths)?;
     // Remove the bridge, the routes and the nftables rules.
-    caravel_network::leave(&install_paths.bridge, dns_address(&install_paths.node)).await?;
+    caravel_network::leave(
+        &install_paths.bridge,
+        dns_address(&install_paths.node_data_dir),
+    )
+    .await?;
     for path in &paths {
         remove(path)?;
     }
     remove_dangling_log_links()?;
     if !is_revert && (installed || copied) {
         remove(Path::new(PROGRAM))?;
-        remove(&config.with_file_name(COPIED))?;
+        remove(&config.with_file_name(COPIED_MARKER))?;
     }
     caravel_upgrade::installer::remove_uploads(Path::new(PROGRAM))?;
     remove_leftovers(&install_paths, &to_remove);
@@ -199,7 +200,7 @@ async fn uninstall(
     Ok(ExitCode::SUCCESS)
 }
 
-fn print_removals(to_remove: &[Owned]) {
+fn print_removals(to_remove: &[FilePattern]) {
     println!("This stops Caravel and all its containers on this machine, and removes:");
     for owned in to_remove {
         match owned.paths().as_slice() {
@@ -230,17 +231,17 @@ fn stop_processes(install_paths: &InstallPaths, is_revert: bool) -> anyhow::Resu
     if is_revert {
         // If the daemon had crashed, its containers are still running, so they get SIGTERM here.
         // Any that remain are killed below.
-        let pids = cgroups::processes(&install_paths.pods).into_iter();
+        let pids = cgroups::processes(&install_paths.pods_cgroup).into_iter();
         let left = Vec::from_iter(pids.filter_map(Process::of));
         _ = terminate(&left, STOP_TIMEOUT);
     }
-    cgroups::kill_all(&install_paths.pods, STOP_TIMEOUT)?;
+    cgroups::kill_all(&install_paths.pods_cgroup, STOP_TIMEOUT)?;
     terminate(&shims(), Duration::from_secs(2))
 }
 
 /// Detaches the pods from their CNI networks, and removes the built-in plugin.
 async fn remove_cni(install_paths: &InstallPaths) {
-    let records = install_paths.node.join(caravel_cni::DIRECTORY);
+    let records = install_paths.node_data_dir.join(caravel_cni::DIRECTORY);
     for error in caravel_cni::Attachments::open(install_paths.cni.clone(), records)
         .delete_all()
         .await
@@ -264,14 +265,14 @@ fn unmount_below(paths: &[PathBuf]) -> anyhow::Result<()> {
 }
 
 fn remove_cgroups(install_paths: &InstallPaths) -> anyhow::Result<()> {
-    cgroups::remove(&install_paths.pods)?;
-    cgroups::remove(&install_paths.services)?;
-    cgroups::remove(&install_paths.enforcers)?;
+    cgroups::remove(&install_paths.pods_cgroup)?;
+    cgroups::remove(&install_paths.helpers_cgroup)?;
+    cgroups::remove(&install_paths.enforcers_cgroup)?;
     // The client process of a shared volume may still be flushing its writes, so it is not killed.
-    if cgroups::remove(&install_paths.clients).is_err() {
+    if cgroups::remove(&install_paths.volume_clients_cgroup).is_err() {
         println!("a client of a shared volume still waits for its servers");
     }
-    if install_paths.pods.strip_suffix("/kubepods") == Some(DEFAULT_CGROUP) {
+    if install_paths.pods_cgroup.strip_suffix("/kubepods") == Some(DEFAULT_CGROUP) {
         for directory in caravel_runtime::cgroup::Hierarchy::detect().directories(DEFAULT_CGROUP) {
             let _ = fs::remove_dir(directory);
         }
@@ -280,7 +281,7 @@ fn remove_cgroups(install_paths: &InstallPaths) -> anyhow::Result<()> {
 }
 
 /// Removes the plugin sockets, and the directories that are now empty. Failures are ignored.
-fn remove_leftovers(install_paths: &InstallPaths, to_remove: &[Owned]) {
+fn remove_leftovers(install_paths: &InstallPaths, to_remove: &[FilePattern]) {
     let _ = fs::remove_dir(install_paths.etc.join("static-pods"));
     for name in caravel_agent::PLUGIN_SOCKETS {
         let _ = fs::remove_file(Path::new(KUBELET).join(name));
@@ -297,7 +298,7 @@ fn remove_leftovers(install_paths: &InstallPaths, to_remove: &[Owned]) {
 }
 
 /// Names the directories that still contain files which Caravel did not create.
-fn print_kept(to_remove: &[Owned]) {
+fn print_kept(to_remove: &[FilePattern]) {
     let roots = to_remove.iter().map(|owned| owned.root.as_path());
     let has_files = |root: &&Path| fs::read_dir(root).is_ok_and(|mut all| all.next().is_some());
     let left = roots
@@ -339,10 +340,10 @@ fn stop_units() -> anyhow::Result<bool> {
         let output = std::process::Command::new("systemctl").args(words).output();
         output.context("run systemctl")
     };
-    for part in [Part::Server, Part::Node, Part::Up] {
+    for role in [MachineRole::Server, MachineRole::Node, MachineRole::Up] {
         // The exit status is ignored, because this fails for a unit that was never installed.
-        systemctl(&["disable", "--now", part.unit()])?;
-        match fs::remove_file(Path::new(UNITS).join(part.unit())) {
+        systemctl(&["disable", "--now", role.unit()])?;
+        match fs::remove_file(Path::new(UNIT_DIRECTORY).join(role.unit())) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 return Err(error).context("remove the unit");
             }
@@ -470,7 +471,7 @@ mod tests {
             let file = tempfile::NamedTempFile::new().unwrap();
             fs::write(&file, text).unwrap();
             let found = match InstallPaths::read(file.path()) {
-                Ok(paths) => paths.node.display().to_string(),
+                Ok(paths) => paths.node_data_dir.display().to_string(),
                 Err(error) => error.to_string(),
             };
             assert!(found.ends_with(expected), "{found}");

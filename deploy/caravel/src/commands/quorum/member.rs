@@ -29,7 +29,9 @@ pub async fn run(command: MemberCommand) -> anyhow::Result<()> {
         }
         MemberCommand::Add { admin, ttl_hours } => {
             let (kubeconfig, mut client) = connect(&admin).await?;
-            let token = token::make(&admin, Scope::Server, ttl_hours, "for a new server").await?;
+            let token =
+                token::create_join_token(&admin, Scope::Server, ttl_hours, "for a new server")
+                    .await?;
             let members = members(&mut client).await?;
             let urls: Vec<&str> = voters(&members)
                 .map(|voter| voter.api_url.as_str())

@@ -154,9 +154,9 @@ async fn save(
         out.write_all(&piece).with_context(writing)?;
         bytes += piece.len();
         // `about_bytes` is the server's estimate of the total size.
-        progress.at(|| {
+        progress.update(|| {
             let (objects, revision) = (info.objects, info.revision);
-            let amount = progress::of(bytes as u64, info.about_bytes.max(bytes as u64));
+            let amount = progress::format_bytes(bytes as u64, info.about_bytes.max(bytes as u64));
             format!("saving revision {revision}, {objects} objects: about {amount}")
         });
         match stream.message().await {
@@ -190,7 +190,7 @@ fn restore_progress() -> impl FnMut(u64, u64) {
     let mut progress = Progress::begin();
     move |objects, total| {
         if objects < total {
-            progress.at(|| format!("writing: {objects} of {total} objects"));
+            progress.update(|| format!("writing: {objects} of {total} objects"));
         } else {
             progress.next_phase(&format!("opening the {total} restored objects"));
         }

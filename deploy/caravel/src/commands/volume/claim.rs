@@ -37,8 +37,7 @@ pub(super) struct Claim {
     pub is_moving: bool,
 }
 
-/// Awaits an API request, with a timeout.
-pub(super) fn call<T>(
+pub(super) fn with_timeout<T>(
     request: impl Future<Output = kube::Result<T>>,
 ) -> impl Future<Output = Result<T>> {
     let request = Box::pin(timeout(REQUEST_TIMEOUT, request));
@@ -52,9 +51,13 @@ pub(super) fn node_of(volume: &PersistentVolume) -> Option<&str> {
 }
 
 /// The pods that use a claim and have not finished.
-pub(super) async fn users(client: &kube::Client, namespace: &str, claim: &str) -> Result<Vec<Pod>> {
+pub(super) async fn pods_using(
+    client: &kube::Client,
+    namespace: &str,
+    claim: &str,
+) -> Result<Vec<Pod>> {
     let api = Api::<Pod>::namespaced(client.clone(), namespace);
-    let mut pods = call(api.list(&ListParams::default())).await?.items;
+    let mut pods = with_timeout(api.list(&ListParams::default())).await?.items;
     pods.retain(|pod| !is_terminal(pod) && claims_of(pod).any(|name| name == claim));
     Ok(pods)
 }
@@ -68,7 +71,7 @@ fn without_kind(claim: &str) -> &str {
 }
 
 impl Claim {
-    /// As [`Self::bind`], for the claim that a command line names.
+    /// As [`Self::find_or_provision`], for the claim that a command line names.
     pub async fn find(args: ClaimArgs, bind_to: Option<&str>) -> Result<Self> {
         let kubeconfig = member::kubeconfig(&args.admin)?;
         let client = Box::pin(connect(&kubeconfig.config())).await?;
@@ -77,12 +80,12 @@ impl Claim {
             .or(kubeconfig.namespace.clone())
             .unwrap_or_else(|| "default".to_owned());
         let name = ObjectName::new(namespace, without_kind(&args.claim));
-        Box::pin(Self::bind(client, name, bind_to)).await
+        Box::pin(Self::find_or_provision(client, name, bind_to)).await
     }
 
     /// Finds the claim's volume. A claim that is waiting for its first consumer gets an empty
     /// volume on the node `bind_to`.
-    pub async fn bind(
+    pub async fn find_or_provision(
         client: kube::Client,
         name: ObjectName,
         bind_to: Option<&str>,
@@ -92,7 +95,7 @@ impl Claim {
         let deadline = Instant::now() + WAIT_TIMEOUT;
         let mut is_selected = false;
         let volume = loop {
-            let claim = call(claims.get_opt(&name)).await?;
+            let claim = with_timeout(claims.get_opt(&name)).await?;
             let claim = claim.with_context(|| format!("claim {name:?} not found in namespace {namespace:?}. `caravel volume recover` brings back a deleted claim"))?;
             // Before the claim is bound, `volumeName` is unchecked user input, and may name another
             // namespace's volume.
@@ -110,12 +113,13 @@ impl Claim {
             );
             if !has_node {
                 let patch = json!({"metadata": {"annotations": {SELECTED_NODE: node}}});
-                call(claims.patch(&name, &PatchParams::default(), &Patch::Merge(&patch))).await?;
+                with_timeout(claims.patch(&name, &PatchParams::default(), &Patch::Merge(&patch)))
+                    .await?;
                 is_selected = true;
             }
             sleep(POLL).await;
         };
-        let found = call(Api::<PersistentVolume>::all(client.clone()).get(&volume)).await?;
+        let found = with_timeout(Api::<PersistentVolume>::all(client.clone()).get(&volume)).await?;
         let owner = found.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
         let is_own = owner.is_some_and(|owner| {
             owner.namespace.as_ref() == Some(&namespace) && owner.name.as_ref() == Some(&name)
@@ -141,7 +145,8 @@ impl Claim {
 
     pub async fn ready_nodes(&self) -> Result<Vec<String>> {
         let nodes =
-            call(Api::<Node>::all(self.client.clone()).list(&ListParams::default())).await?;
+            with_timeout(Api::<Node>::all(self.client.clone()).list(&ListParams::default()))
+                .await?;
         Ok(nodes
             .items
             .into_iter()
@@ -152,8 +157,8 @@ impl Claim {
 
     /// Like `kubectl drain`, fails if a pod that uses the volume has no controller to replace it,
     /// unless `force` is set.
-    pub async fn check_pods(&self, force: bool) -> Result<()> {
-        for pod in users(&self.client, &self.namespace, &self.name).await? {
+    pub async fn check_pods_have_controllers(&self, force: bool) -> Result<()> {
+        for pod in pods_using(&self.client, &self.namespace, &self.name).await? {
             let is_managed = pod
                 .metadata
                 .owner_references
@@ -170,7 +175,7 @@ impl Claim {
     }
 
     /// Starts the operation unless the same one is already running, and waits for it to succeed.
-    pub async fn perform(&self, request: Request, node: &str) -> Result<Operation> {
+    pub async fn run_operation(&self, request: Request, node: &str) -> Result<Operation> {
         // A listing has an annotation of its own, and all other operations share one.
         let key = request.annotation();
         let is_ready = self.ready_nodes().await?.iter().any(|ready| ready == node);
@@ -198,8 +203,8 @@ impl Claim {
         let mut deadline = Instant::now() + WAIT_TIMEOUT;
         while Instant::now() < deadline {
             sleep(POLL).await;
-            let Ok(volume) = call(self.volumes().get_opt(&self.volume)).await else {
-                progress.at(|| "waiting for the API server".to_owned());
+            let Ok(volume) = with_timeout(self.volumes().get_opt(&self.volume)).await else {
+                progress.update(|| "waiting for the API server".to_owned());
                 continue;
             };
             let operation = Operation::of(&volume.context("the volume was deleted")?, key);
@@ -209,7 +214,7 @@ impl Claim {
             match operation.phase {
                 Phase::Succeeded => return Ok(operation),
                 Phase::Failed => bail!("{}", operation.message),
-                _ => progress.at(|| plain(&operation.message).to_string()),
+                _ => progress.update(|| plain(&operation.message).to_string()),
             }
             // The servers have picked up the operation, so the timeout restarts.
             if operation.updated.is_some() {
@@ -244,10 +249,10 @@ impl Claim {
         decide: impl Fn(Option<Operation>) -> Result<Operation>,
     ) -> Result<Operation> {
         for _ in 0..MAX_CONFLICTS {
-            let volume = Box::new(call(self.volumes().get(&self.volume)).await?);
+            let volume = Box::new(with_timeout(self.volumes().get(&self.volume)).await?);
             let operation = decide(Operation::of(&volume, key).filter(Operation::is_active))?;
             let patch = json!({"metadata": {"resourceVersion": volume.metadata.resource_version, "annotations": {key: serde_json::to_string(&operation)?}}});
-            match call(self.volumes().patch(
+            match with_timeout(self.volumes().patch(
                 &self.volume,
                 &PatchParams::default(),
                 &Patch::Merge(&patch),

@@ -1,8 +1,8 @@
 //! `caravel volume recover`: lists the PersistentVolumeClaims that have backups in a restic
 //! repository, and restores the selected ones, one at a time.
 //!
-//! Listing needs no cluster. Names and tags come from the repository, which `Source` reads, so
-//! `plain` escapes the control characters in them.
+//! Listing needs no cluster. Names and tags come from the repository, so `plain` escapes the
+//! control characters in them.
 
 mod choice;
 mod cluster;
@@ -18,11 +18,11 @@ use caravel_backup::mib;
 use caravel_client::describe;
 use caravel_diagnostics::plain::plain;
 use cluster::{Cluster, Recovered};
-use source::{Source, StoredClaim};
+use source::{BackupRepository, StoredClaim};
 
 /// Runs the command, and returns its last line of output.
 pub(super) async fn run(args: &RecoverArgs) -> Result<String> {
-    let mut source = Source::open(args)?;
+    let mut source = BackupRepository::open(args)?;
     let claims = choice::selected(source.claims().await?, &args.claims)?;
     if let Some(first) = claims.first() {
         // The password file may end in white space. Try on one claim whether that is part of the

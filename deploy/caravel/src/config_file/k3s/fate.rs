@@ -3,10 +3,10 @@
 //! Each row of the table gives a key its *fate*: it is kept, mapped or converted to a Caravel key,
 //! ignored as harmless, or refused. Some keys hold *entries* of the form `name=value`, which have
 //! rows of their own. The *scope* of an entry's row is the key that holds the entry, and the scope
-//! of the keys' own rows is `KEYS`. For example, `kubelet-arg: max-pods=250` looks up `max-pods` in
-//! the scope `kubelet-arg`.
+//! of the keys' own rows is `TOP_LEVEL_SCOPE`. For example, `kubelet-arg: max-pods=250` looks up
+//! `max-pods` in the scope `kubelet-arg`.
 
-use super::table::{self, Fate, KEYS};
+use super::table::{self, Fate, TOP_LEVEL_SCOPE};
 use caravel_api::cron::Schedule;
 use serde_json::{Map, Value};
 
@@ -20,16 +20,19 @@ pub enum Outcome {
 }
 
 /// Whether k3s has the key and Caravel does not.
-pub fn is_foreign(key: &str) -> bool {
-    table::about(KEYS, key).is_some_and(|row| row.fate != Fate::Same)
+pub fn is_k3s_only(key: &str) -> bool {
+    table::row_for_name(TOP_LEVEL_SCOPE, key).is_some_and(|row| row.fate != Fate::Same)
 }
 
-/// Translates a key for which [`is_foreign`] is true.
-pub fn judge(key: &str, value: &Value) -> Vec<Outcome> {
+/// Translates a key for which [`is_k3s_only`] is true.
+pub fn translate_key(key: &str, value: &Value) -> Vec<Outcome> {
     match value {
         Value::Null => Vec::new(),
-        Value::String(text) => apply(KEYS, "", key, text),
-        Value::Array(items) => items.iter().flat_map(|item| judge(key, item)).collect(),
+        Value::String(text) => apply(TOP_LEVEL_SCOPE, "", key, text),
+        Value::Array(items) => items
+            .iter()
+            .flat_map(|item| translate_key(key, item))
+            .collect(),
         _ => vec![Outcome::Refused {
             subject: key.to_owned(),
             remedy: "write it as a string or a list of strings, not as a mapping".to_owned(),
@@ -45,7 +48,7 @@ pub(super) fn apply(scope: &str, parent: &str, name: &str, value: &str) -> Vec<O
         return Vec::new();
     };
     let is_off = value.is_empty() || caravel_yaml::boolean(value) == Some(false);
-    if scope == KEYS && is_off && row_value.is_none() {
+    if scope == TOP_LEVEL_SCOPE && is_off && row_value.is_none() {
         return Vec::new();
     }
     let shown = row_value
@@ -63,7 +66,7 @@ pub(super) fn apply(scope: &str, parent: &str, name: &str, value: &str) -> Vec<O
             // Each value of a key such as `kubelet-arg` is one entry, even if it has commas. Only
             // within an entry, such as `feature-gates=A=true,B=false`, do commas separate further
             // entries.
-            let entries = value.split(|letter: char| letter == ',' && scope != KEYS);
+            let entries = value.split(|letter: char| letter == ',' && scope != TOP_LEVEL_SCOPE);
             let entries = entries.filter(|entry| !entry.trim().is_empty()).map(split);
             let outcomes = entries.flat_map(|(entry, value)| apply(name, &subject, entry, value));
             outcomes.collect()

@@ -1,11 +1,11 @@
 //! Collects the settings that are given as k3s's command-line flags and `K3S_*` environment
 //! variables. They are later translated like keys of k3s's configuration file, by the table in
-//! `docs/reference/k3s.md`. The table's `ALIASES` rows map each variable and short flag to a key,
-//! the row's `target`.
+//! `docs/reference/k3s.md`. The table's `ALIAS_SCOPE` rows map each variable and short flag to a
+//! key, the row's `target`.
 
-use super::fate::{self, is_foreign};
-use super::table::{self, ALIASES};
-use crate::config_file::{Setting, flag};
+use super::fate::{self, is_k3s_only};
+use super::table::{self, ALIAS_SCOPE};
+use crate::config_file::{Setting, find_flag};
 use clap::Command;
 use serde_json::Value;
 use std::ffi::OsString;
@@ -32,11 +32,11 @@ pub(in crate::config_file) fn take_flags(
         let has_next = next.is_some();
         let value = inline.or(next).unwrap_or("true").to_owned();
         // These need translation: `--disable` of a component that only k3s has, a Boolean flag with
-        // `=VALUE`, and a flag that only k3s has (`is_foreign`).
-        let needs_translation = match flag(daemon, key) {
+        // `=VALUE`, and a flag that only k3s has.
+        let needs_translation = match find_flag(daemon, key) {
             Some(_) if key == "disable" => value.split(',').any(|item| !unneeded(item).is_empty()),
             Some(arg) => inline.is_some() && !arg.get_action().takes_values(),
-            None => is_foreign(key),
+            None => is_k3s_only(key),
         };
         if !needs_translation {
             let inline = inline.map(|value| format!("={value}")).unwrap_or_default();
@@ -49,8 +49,7 @@ pub(in crate::config_file) fn take_flags(
         match taken.iter_mut().find(|setting| setting.key == key) {
             Some(earlier) => earlier.append(value.into()),
             None => taken.push(Setting {
-                // This lets the setting repeat a key without being reported as a duplicate.
-                is_extra: true,
+                is_from_k3s: true,
                 ..Setting::new(key, value.into(), "the command line")
             }),
         }
@@ -66,11 +65,11 @@ fn long_flag<'a>(word: &'a str, daemon: &Command) -> Option<(&'a str, Option<&'a
     };
     let key = match name.strip_prefix("--") {
         Some(key) => key,
-        None if name.starts_with('-') => table::about(ALIASES, name)?.target().0,
+        None if name.starts_with('-') => table::row_for_name(ALIAS_SCOPE, name)?.target().0,
         None => return None,
     };
     // k3s's `--server` is `--join` for a Caravel server, which has no flag `--server`.
-    let is_join = key == "server" && flag(daemon, key).is_none();
+    let is_join = key == "server" && find_flag(daemon, key).is_none();
     Some((if is_join { "join" } else { key }, inline))
 }
 
@@ -90,7 +89,7 @@ pub fn variables(
     is_set: &dyn Fn(&str) -> bool,
 ) -> Vec<Setting> {
     let mut settings: Vec<Setting> = Vec::new();
-    for row in table::rows(ALIASES) {
+    for row in table::rows(ALIAS_SCOPE) {
         let key = row.target().0;
         let base_key = key.trim_end_matches("-file");
         let is_taken = |key: &str| is_set(key) || settings.iter().any(|setting| setting.key == key);

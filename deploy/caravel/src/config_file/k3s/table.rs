@@ -11,9 +11,9 @@ use std::sync::LazyLock;
 
 const PAGE: &str = include_str!("../../../../../docs/reference/k3s.md");
 /// The scope of the configuration file's keys.
-pub(super) const KEYS: &str = "";
+pub(super) const TOP_LEVEL_SCOPE: &str = "";
 /// The scope of environment variables and short flags, which are aliases of configuration keys.
-pub(super) const ALIASES: &str = "K3S_*";
+pub(super) const ALIAS_SCOPE: &str = "K3S_*";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fate {
@@ -65,7 +65,7 @@ impl Row {
         };
         let mut scopes = quoted(heading);
         if scopes.is_empty() {
-            scopes.push(KEYS);
+            scopes.push(TOP_LEVEL_SCOPE);
         }
         Some(Self {
             scopes,
@@ -114,7 +114,7 @@ pub(super) fn find(
 }
 
 /// The first row that is about `name`, whatever its value.
-pub(super) fn about(scope: &str, name: &str) -> Option<&'static Row> {
+pub(super) fn row_for_name(scope: &str, name: &str) -> Option<&'static Row> {
     rows(scope).find(|row| {
         row.patterns
             .iter()

@@ -2,14 +2,13 @@
 //! table in `docs/reference/k3s.md`.
 //!
 //! A row's *fate* says how its setting is translated. Its *scope* says where the setting appears:
-//! as a key of the configuration file (`KEYS`), as an environment variable or short flag
-//! (`ALIASES`), or as an entry in the value of a key such as `kubelet-arg`. `about(scope, name)`
-//! finds the row of a setting.
+//! as a key of the configuration file (`TOP_LEVEL_SCOPE`), as an environment variable or short flag
+//! (`ALIAS_SCOPE`), or as an entry in the value of a key such as `kubelet-arg`.
 
-use super::table::{ALIASES, Fate, KEYS, ROWS, about};
+use super::table::{ALIAS_SCOPE, Fate, ROWS, TOP_LEVEL_SCOPE, row_for_name};
 use super::variables;
 use crate::cli::Cli;
-use crate::config_file::{Merged, daemons, flag, merge};
+use crate::config_file::{Merged, daemons, find_flag, merge};
 use clap::{CommandFactory as _, Parser as _};
 use std::ffi::OsString;
 
@@ -35,7 +34,7 @@ fn the_table_agrees_with_the_flags() {
     let is_caravel_flag = |key: &str| {
         daemons(&cli)
             .chain([&cli])
-            .any(|command| flag(command, key).is_some())
+            .any(|command| find_flag(command, key).is_some())
     };
     let page = include_str!("../../../../../docs/reference/k3s.md");
     let lines = page.lines().filter(|line| line.starts_with("| `"));
@@ -45,16 +44,17 @@ fn the_table_agrees_with_the_flags() {
         for pattern in &row.patterns {
             let name = pattern.split('=').next().unwrap();
             let is_valid = match row.fate {
-                _ if scope == ALIASES => {
-                    about(KEYS, target).is_some() || ["config", "cluster-reset"].contains(&target)
+                _ if scope == ALIAS_SCOPE => {
+                    row_for_name(TOP_LEVEL_SCOPE, target).is_some()
+                        || ["config", "cluster-reset"].contains(&target)
                 }
                 Fate::Same => scope == "disable" || name.ends_with('*') || is_caravel_flag(name),
                 // A key that is also a flag of Caravel must have the fate `Same`.
-                _ if scope == KEYS && is_caravel_flag(name) => false,
+                _ if scope == TOP_LEVEL_SCOPE && is_caravel_flag(name) => false,
                 Fate::Mapped => is_caravel_flag(target),
                 // The key's scope needs a catch-all row, or an unknown entry would be dropped
                 // silently.
-                Fate::Entries => about(name, "unknown").is_some(),
+                Fate::Entries => row_for_name(name, "unknown").is_some(),
                 _ => !row.text.is_empty(),
             };
             assert!(is_valid, "{scope} {pattern}");

@@ -20,17 +20,17 @@ pub struct Inputs {
     pub address: IpAddr,
     /// The URL of a server. The node's address is detected as the source address of the route to
     /// that server.
-    pub route: Option<String>,
+    pub server_url: Option<String>,
 }
 
 pub async fn read(settings: &NodeSettings, servers: &[String]) -> anyhow::Result<Inputs> {
     let name = name(settings)?;
     caravel_host::blocking(|| validate(settings))?;
-    let route = match servers.first() {
+    let server_url = match servers.first() {
         Some(url) => Some(url.clone()),
-        None => identity(settings)?.as_ref().and_then(stored_route),
+        None => identity(settings)?.as_ref().and_then(stored_server_url),
     };
-    let towards = || route.as_deref().and_then(socket_of);
+    let towards = || server_url.as_deref().and_then(resolve_url);
     let address = match settings.node_ip.first() {
         Some(address) => *address,
         None => detect(settings.node_interface.as_deref(), towards).await?,
@@ -38,7 +38,7 @@ pub async fn read(settings: &NodeSettings, servers: &[String]) -> anyhow::Result
     Ok(Inputs {
         name,
         address,
-        route,
+        server_url,
     })
 }
 
@@ -131,15 +131,15 @@ pub fn sysctls(settings: &NodeSettings) -> anyhow::Result<Sysctls> {
 
 /// Returns a stored server URL that this machine reaches from an address in the node's serving
 /// certificate. If the node's address is detected from that URL, it stays the same as before.
-fn stored_route(identity: &Identity) -> Option<String> {
+fn stored_server_url(identity: &Identity) -> Option<String> {
     let keeps_address = |url: &&String| {
-        own_address(socket_of(url))
+        own_address(resolve_url(url))
             .is_ok_and(|address| rotation::covers(&identity.server_cert, address))
     };
     identity.servers.iter().find(keeps_address).cloned()
 }
 
-pub fn socket_of(url: &str) -> Option<SocketAddr> {
+pub fn resolve_url(url: &str) -> Option<SocketAddr> {
     url.strip_prefix("https://")?
         .trim_end_matches('/')
         .to_socket_addrs()

@@ -6,8 +6,8 @@
 //! server, it does not switch to the cache in a later outage. The cache lacks the Service endpoints
 //! on other nodes, and those endpoints may still work.
 //!
-//! [`Parts`] configures and runs the node's three API clients: the agent, the DNS server and the
-//! Ingress proxy. A [`Snapshot`] is the content of the cache.
+//! The node's [`ApiClients`] are the agent, the DNS server and the Ingress proxy. A [`Snapshot`] is
+//! the content of the cache.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{Parts, beside};
+use super::{ApiClients, supervise_during};
 
 /// How long to wait for a server after a boot. Static pods wait longer than this before they start
 /// without a server. So the cache is in use by then, and they get the environment variables of
@@ -56,8 +56,8 @@ pub(super) fn delete_cache(data_dir: &Path) {
 }
 
 /// The state that is needed to run the node in either mode.
-struct Switch {
-    parts: Parts,
+struct ModeSwitch {
+    api_clients: ApiClients,
     file: CacheFile,
     /// Reads the identity of the node's cluster, so that another cluster's cache is never used.
     cluster: Arc<dyn Fn() -> Option<Cluster> + Send + Sync>,
@@ -69,23 +69,23 @@ struct Switch {
     shutdown: CancellationToken,
 }
 
-/// Like [`Parts::run`], with the offline cache. `pinned` is the file that identifies the node's
-/// cluster.
+/// Like [`ApiClients::run`], with the offline cache. `cluster_file` is the file that identifies the
+/// node's cluster.
 pub(super) async fn run(
-    parts: Parts,
-    pinned: PathBuf,
+    api_clients: ApiClients,
+    cluster_file: PathBuf,
     shutdown: CancellationToken,
 ) -> anyhow::Result<()> {
-    let config = &parts.agent;
+    let config = &api_clients.agent;
     let ca = config.client.ca.clone();
-    let switch = Switch {
+    let switch = ModeSwitch {
         file: cache_file(&config.data_dir),
-        cluster: Arc::new(move || pinned_cluster::load(&pinned, &ca)),
+        cluster: Arc::new(move || pinned_cluster::load(&cluster_file, &ca)),
         probe: connect::client(&config.client, &config.client.servers[0])?,
         synced_marker: config.run_dir.join(SYNCED_MARKER),
         thread: Arc::new(DedicatedThread::start("offline-cache").context("start a thread")?),
         shutdown: shutdown.clone(),
-        parts,
+        api_clients,
     };
     let mut cache = None;
     if !switch.synced_marker.exists() {
@@ -101,9 +101,9 @@ pub(super) async fn run(
     Ok(())
 }
 
-impl Switch {
+impl ModeSwitch {
     fn config(&self) -> &NodeConfig {
-        &self.parts.agent
+        &self.api_clients.agent
     }
 
     /// Runs the node from the API servers. Returns the cache if the node must switch to it, because
@@ -124,7 +124,7 @@ impl Switch {
             node: self.config().name.clone(),
             cluster: self.cluster.clone(),
             client: self.config().client.clone(),
-            ingress_client: self.parts.ingress.clone(),
+            ingress_client: self.api_clients.ingress.clone(),
             synced: sender,
         };
         let recording = Component::restarting(
@@ -167,10 +167,10 @@ impl Switch {
                 }
             }
         };
-        let mut parts = self.parts.clone();
-        parts.agent.offline = OfflineMode::Standby(CachedObjects(Arc::new(lookup)));
+        let mut api_clients = self.api_clients.clone();
+        api_clients.agent.offline = OfflineMode::Standby(CachedObjects(Arc::new(lookup)));
         let (result, recorder_result, cache) = tokio::join!(
-            Box::pin(parts.run(stop.clone())),
+            Box::pin(api_clients.run(stop.clone())),
             supervise(recording, &self.config().daemon.statuses, stop.clone()),
             stop.run_until_cancelled(fallback)
         );
@@ -184,11 +184,11 @@ impl Switch {
         drop(std::fs::remove_file(&self.synced_marker));
         let server = LocalServer::bind(snapshot).context("serve the offline cache")?;
         let pods = Pods::default();
-        let mut parts = self.parts.clone();
-        parts.agent.offline = OfflineMode::Active(pods.clone());
-        parts.agent.client = server.client(Consumer::Agent);
-        parts.dns = server.client(Consumer::Dns);
-        parts.ingress = server.client(Consumer::Ingress);
+        let mut api_clients = self.api_clients.clone();
+        api_clients.agent.offline = OfflineMode::Active(pods.clone());
+        api_clients.agent.client = server.client(Consumer::Agent);
+        api_clients.dns = server.client(Consumer::Dns);
+        api_clients.ingress = server.client(Consumer::Ingress);
         let serving = self.thread.run(server.run(move || pods.with_status()));
         let serving = async { serving.await.context("serve the offline cache") };
         let server = vec![Component::essential("offline-cache-server", serving)];
@@ -199,9 +199,8 @@ impl Switch {
             self.restart_agent(&stop).await;
             std::future::pending().await
         };
-        // `beside` supervises the local server for as long as the node runs.
         tokio::select! {
-            result = beside(server, &self.config().daemon.statuses, Box::pin(parts.run(stop.clone()))) => result,
+            result = supervise_during(server, &self.config().daemon.statuses, Box::pin(api_clients.run(stop.clone()))) => result,
             never = until_online => never,
         }
     }

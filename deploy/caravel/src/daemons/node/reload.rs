@@ -8,13 +8,13 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use caravel_auth::join::JoinToken;
-use caravel_bootstrap::address::{moved, second_moved};
+use caravel_bootstrap::address::{wait_for_address_change, wait_for_second_address_change};
 use caravel_bootstrap::joining::Identity;
 use caravel_bootstrap::renewal::Renewal;
 use caravel_supervisor::Component;
 use tokio::sync::mpsc::Sender;
 
-use super::inputs::socket_of;
+use super::inputs::resolve_url;
 
 pub(super) enum Reload {
     /// Restart with these certificates and keys.
@@ -58,8 +58,8 @@ impl CertificateRotation {
         let renewal = self.renewal();
         let new = tokio::select! {
             // The node's DNS server and Ingress proxy have received their own certificates.
-            new = Box::pin(renewal.when_services_are_signed(&old)) => new,
-            new = Box::pin(renewal.when_outdated(&old, self.balancer_port)) => new,
+            new = Box::pin(renewal.wait_for_service_credentials(&old)) => new,
+            new = Box::pin(renewal.wait_for_reload(&old, self.balancer_port)) => new,
         };
         _ = self.reload.send(Reload::Identity(Box::new(new))).await;
     }
@@ -78,7 +78,7 @@ pub(super) struct AddressWatch {
     pub interface: Option<String>,
     /// The URL of a server. The node's address is detected as the source address of the route to
     /// that server.
-    pub route: Option<String>,
+    pub server_url: Option<String>,
     pub reload: Sender<Reload>,
 }
 
@@ -90,19 +90,18 @@ impl AddressWatch {
     }
 
     async fn run(self) {
-        // `socket_of` may block on a DNS lookup.
+        // The DNS lookup may block.
         let server_address =
-            || caravel_host::blocking(|| self.route.as_deref().and_then(socket_of));
-        // `moved` and `second_moved` wait until the primary or the second address changes.
-        let moved = moved(
+            || caravel_host::blocking(|| self.server_url.as_deref().and_then(resolve_url));
+        let address_changed = wait_for_address_change(
             self.address,
             self.first,
             self.interface.as_deref(),
             server_address,
         );
         let address = tokio::select! {
-            () = second_moved(self.address, self.second_ip), if self.detects_second_ip => self.address,
-            address = moved, if self.detects_address => address,
+            () = wait_for_second_address_change(self.address, self.second_ip), if self.detects_second_ip => self.address,
+            address = address_changed, if self.detects_address => address,
             else => return,
         };
         _ = self.reload.send(Reload::Address(address)).await;

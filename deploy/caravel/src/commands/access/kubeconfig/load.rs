@@ -36,7 +36,7 @@ pub fn with_ca(admin: &AdminArgs) -> anyhow::Result<Kubeconfig> {
 /// Reloads the kubeconfig to renew a long-running command's credentials. Fails if the user or
 /// server has changed, so that `kubectl config use-context` cannot move the command to another
 /// cluster.
-pub fn again(admin: &AdminArgs, first: &Kubeconfig) -> anyhow::Result<Kubeconfig> {
+pub fn reload(admin: &AdminArgs, first: &Kubeconfig) -> anyhow::Result<Kubeconfig> {
     let current = context(admin)?;
     ensure!(
         current.user == first.user && current.server == first.server,

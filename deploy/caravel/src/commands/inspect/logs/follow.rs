@@ -50,8 +50,7 @@ pub async fn run(
         warn(&truncation(truncated));
     }
     loop {
-        // A gap is a source whose lines are missing from this search.
-        for (source, warning) in matches.gaps() {
+        for (source, warning) in matches.missing_sources() {
             outages.entry(source).or_insert_with(|| {
                 warn(&warning);
                 since
@@ -68,14 +67,14 @@ pub async fn run(
         tokio::time::sleep(INTERVAL).await;
         since = std::mem::replace(&mut started, Instant::now());
         matches = retry(&mut search, &mut kubeconfig, since).await?;
-        let gaps = matches.gaps();
+        let missing_sources = matches.missing_sources();
         let mut ended = outages.clone();
-        ended.retain(|source, _| !gaps.contains_key(source));
+        ended.retain(|source, _| !missing_sources.contains_key(source));
         for (source, start) in ended {
-            search.only = Some(source.clone());
+            search.only_source = Some(source.clone());
             let missed = retry(&mut search, &mut kubeconfig, start).await?;
-            search.only = None;
-            if missed.gaps().contains_key(&source) {
+            search.only_source = None;
+            if missed.missing_sources().contains_key(&source) {
                 // The extra search failed too, so hold back this source's newest lines. Printing
                 // them would advance the source's position, and the older, missed lines would never
                 // be printed.
@@ -118,7 +117,7 @@ async fn retry(
         match search.run(Window::Since(since)).await {
             Ok(matches) => return Ok(matches),
             Err(SearchError::Refused { code: 401, .. }) if !has_reloaded => {
-                *kubeconfig = load::again(&search.args.admin, kubeconfig)?;
+                *kubeconfig = load::reload(&search.args.admin, kubeconfig)?;
                 has_reloaded = true;
             }
             Err(error) if is_transient(&error) && Instant::now() < deadline => {

@@ -17,7 +17,7 @@ use crate::cli::logs::{LogsArgs, Target};
 /// so two remain for another `caravel logs` of the same user.
 const NAMESPACES_AT_ONCE: usize = 2;
 /// The timeout of a request. It is longer than the server's own timeout of 45 seconds.
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// The successive searches of `--follow` overlap by this much. Otherwise a slow request, or a node
 /// whose clock is behind, could make them miss lines.
 const OVERLAP: Duration = Duration::from_secs(10);
@@ -34,7 +34,7 @@ pub enum SearchError {
     NodeNotFound(String),
     #[error("{0}")]
     NamespaceNotFound(String),
-    #[error("the server did not respond within {} s", DEADLINE.as_secs())]
+    #[error("the server did not respond within {} s", TIMEOUT.as_secs())]
     Timeout,
     #[error("search logs")]
     Transport(#[source] Box<kube::Error>),
@@ -114,7 +114,7 @@ impl Matches {
     }
 
     /// A warning for each node and namespace whose lines are missing.
-    pub fn gaps(&self) -> BTreeMap<Source, String> {
+    pub fn missing_sources(&self) -> BTreeMap<Source, String> {
         let nodes = self.failed_nodes.iter().map(|FailedNode { node, reason }| {
             (
                 Source::Node(node.clone()),
@@ -137,7 +137,7 @@ pub struct Search<'a> {
     pub args: &'a LogsArgs,
     /// If set, only this source is searched, so that the lines of other sources do not count
     /// towards the limits. `--follow` sets this to fetch the lines that it missed from one source.
-    pub only: Option<Source>,
+    pub only_source: Option<Source>,
 }
 
 impl Search<'_> {
@@ -155,8 +155,8 @@ impl Search<'_> {
         while let Some((namespace, results)) = responses.next().await {
             match results {
                 Ok(results) => matches.merge(&namespace, results, self.limit(window)),
-                // The node in `only` was deleted, so it has no lines to fetch.
-                Err(SearchError::NodeNotFound(_)) if self.only.is_some() => {}
+                // The only node to search was deleted, so it has no lines to fetch.
+                Err(SearchError::NodeNotFound(_)) if self.only_source.is_some() => {}
                 Err(error) if !self.args.all_namespaces => return Err(error),
                 Err(SearchError::Refused { code: 403, .. }) => {
                     matches.forbidden_namespaces.push(namespace)
@@ -170,7 +170,7 @@ impl Search<'_> {
     }
 
     async fn namespaces(&self) -> Result<Vec<String>, SearchError> {
-        if let Some(Source::Namespace(name)) = &self.only {
+        if let Some(Source::Namespace(name)) = &self.only_source {
             return Ok(vec![name.clone()]);
         }
         if !self.args.all_namespaces {
@@ -214,7 +214,7 @@ impl Search<'_> {
                 ("sinceSeconds", Some(age.as_secs().to_string()))
             }
         };
-        let node = match &self.only {
+        let node = match &self.only_source {
             Some(Source::Node(name)) => Some(name.clone()),
             _ => args.node.clone(),
         };
@@ -239,7 +239,7 @@ impl Search<'_> {
 }
 
 async fn response<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T, SearchError> {
-    let result = tokio::time::timeout(DEADLINE, request).await;
+    let result = tokio::time::timeout(TIMEOUT, request).await;
     result
         .map_err(|_| SearchError::Timeout)?
         .map_err(|error| match error {

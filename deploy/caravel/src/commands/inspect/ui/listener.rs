@@ -39,7 +39,7 @@ async fn connection(stream: TcpStream, relay: Arc<Relay>) {
     // here, and runs once hyper has handed over the connection.
     let tunnel: Mutex<Option<Tunnel>> = Mutex::default();
     let service = service_fn(|request| async {
-        let (response, upgraded) = relay.answer(request).await;
+        let (response, upgraded) = relay.respond(request).await;
         if let Ok(mut tunnel) = tunnel.lock() {
             *tunnel = upgraded;
         }

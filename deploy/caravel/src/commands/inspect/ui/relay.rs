@@ -81,7 +81,7 @@ impl Relay {
         &self.ticket
     }
 
-    pub(super) async fn answer(
+    pub(super) async fn respond(
         &self,
         request: Request<Incoming>,
     ) -> (Response<Body>, Option<Tunnel>) {

@@ -41,7 +41,7 @@ pub async fn outcomes(daemon: Option<Command>) -> Vec<Outcome> {
         _ => return Vec::new(),
     };
     // The cluster settings in this machine's own configuration, if it is a server.
-    let configured = server.and_then(|server| server.cluster.own());
+    let configured = server.and_then(|server| server.cluster.own_settings());
     let configured = configured.unwrap_or_default();
     // A node that has joined a cluster has stored that cluster's settings in its identity.
     let identity = joining::stored(&joining::directory(&node.node_data_dir));

@@ -1,10 +1,10 @@
 //! Refuses an installation that contradicts the cluster or the role that this machine already has.
 //!
 //! A daemon ignores its join settings once it has joined, so it would not report such a conflict
-//! itself. A [`Part`] is the machine's role: `server`, `node`, or `up` for both.
+//! itself.
 
 use super::settings::Mapping;
-use crate::cli::{Command, Part, ServerArgs};
+use crate::cli::{Command, MachineRole, ServerArgs};
 use crate::daemons::join_token;
 use crate::daemons::node::inputs;
 use caravel_auth::certificate;
@@ -36,10 +36,10 @@ pub enum Conflict {
 }
 
 /// Whether systemd runs this role now or after a reboot.
-pub fn is_installed(part: Part) -> bool {
+pub fn is_installed(role: MachineRole) -> bool {
     ["is-enabled", "is-active"].into_iter().any(|verb| {
         let output = std::process::Command::new("systemctl")
-            .args([verb, part.unit()])
+            .args([verb, role.unit()])
             .output();
         output.is_ok_and(|output| output.status.success())
     })
@@ -47,10 +47,10 @@ pub fn is_installed(part: Part) -> bool {
 
 /// Refuses a role that conflicts with an installed one. `server` and `node` can share a machine,
 /// but `up` needs the ports of both.
-pub fn check_role(part: Part) -> Result<(), Conflict> {
-    let conflicting: &[Part] = match part {
-        Part::Up => &[Part::Server, Part::Node],
-        Part::Server | Part::Node => &[Part::Up],
+pub fn check_role(role: MachineRole) -> Result<(), Conflict> {
+    let conflicting: &[MachineRole] = match role {
+        MachineRole::Up => &[MachineRole::Server, MachineRole::Node],
+        MachineRole::Server | MachineRole::Node => &[MachineRole::Up],
     };
     match conflicting.iter().find(|other| is_installed(**other)) {
         Some(other) => Err(Conflict::OtherRole {

@@ -145,7 +145,7 @@ pub fn without_earlier_join(before: &str, settings: &Mapping) -> String {
     });
     let text: String = kept.collect();
     // If removing lines did not give the expected mapping, the text is left unchanged. The function
-    // `added` then reports the conflict.
+    // `append_settings` then reports the conflict.
     match caravel_yaml::from_str(&text) == Ok(expected) {
         true => text,
         false => before.to_owned(),
@@ -194,7 +194,7 @@ fn scalar(text: &str) -> Value {
 
 /// Appends `settings` to the file's existing text. Fails if the file sets a different value for one
 /// of them.
-pub fn added(before: &str, settings: &Mapping, path: &Path) -> anyhow::Result<String> {
+pub fn append_settings(before: &str, settings: &Mapping, path: &Path) -> anyhow::Result<String> {
     let name = path.display();
     let existing_settings: Option<Mapping> =
         caravel_yaml::from_str(before).with_context(|| format!("{name} is not a YAML mapping"))?;
@@ -223,13 +223,13 @@ pub fn added(before: &str, settings: &Mapping, path: &Path) -> anyhow::Result<St
 
 /// Parses `caravel <command>` with the settings in the text `config`. `path` names that file in
 /// error messages.
-pub fn daemon(command: &str, config: &str, path: &Path) -> anyhow::Result<Command> {
+pub fn parse_daemon(command: &str, config: &str, path: &Path) -> anyhow::Result<Command> {
     Ok(parse(command, config, path)?.0)
 }
 
-/// Like [`daemon`], for a daemon that is about to start: also refuses settings that would create a
-/// second cluster by mistake.
-pub fn starting(command: &str, config: &str, path: &Path) -> anyhow::Result<Command> {
+/// Like [`parse_daemon`], for a daemon that is about to start: also refuses settings that would
+/// create a second cluster by mistake.
+pub fn parse_for_start(command: &str, config: &str, path: &Path) -> anyhow::Result<Command> {
     let (command, file) = parse(command, config, path)?;
     config_file::hazards::refuse_second_cluster(&command, &file)?;
     Ok(command)
@@ -247,11 +247,12 @@ fn parse(
     // `config`.
     let file = config_file::merge(words, &cli, &|_| false, &|_| Ok(config.to_owned()))?;
     let matches = cli.try_get_matches_from(&file.args);
-    let matches =
-        matches.map_err(|error| anyhow::anyhow!("{}: {}", path.display(), file.explain(&error)))?;
+    let matches = matches.map_err(|error| {
+        anyhow::anyhow!("{}: {}", path.display(), file.describe_usage_error(&error))
+    })?;
     let mut command = Cli::from_arg_matches(&matches)?.command;
-    // Keys that turn a setting off produce no flag for clap, so mark them as explicitly set.
-    crate::cli::daemon::cluster_wide::add_keys(&mut command, &file.settings);
+    // A key that turns a setting off produces no flag, so clap has not seen it.
+    crate::cli::daemon::cluster_wide::mark_disabled_settings_explicit(&mut command, &file.settings);
     // As in k3s, a server may join with the key `server` instead of `join`.
     config_file::hazards::join_by_server_key(&mut command, &file);
     Ok((command, file))
@@ -269,7 +270,8 @@ mod tests {
                 .map(OsString::from),
         );
         let settings = of_flags("server", &words).map_err(|error| error.to_string())?;
-        added(before, &settings, Path::new("c.yaml")).map_err(|error| format!("{error:#}"))
+        append_settings(before, &settings, Path::new("c.yaml"))
+            .map_err(|error| format!("{error:#}"))
     }
 
     #[test]
@@ -358,8 +360,7 @@ mod tests {
     fn a_setting_that_the_daemon_refuses_is_not_kept() {
         let text = "cluster-cidr: 10.50.0.0/16\npeer-port: 2381\n";
         let (_, file) = parse("server", text, Path::new("c.yaml")).unwrap();
-        // `locate` adds to an error where each setting that it mentions is set.
-        let error = file.locate("the cluster has another cluster-cidr");
+        let error = file.with_setting_locations("the cluster has another cluster-cidr");
         let kept = without_refused(&caravel_yaml::from_str(text).unwrap(), &error);
         assert_eq!(Vec::from_iter(kept.keys()), ["peer-port"]);
     }
@@ -392,7 +393,7 @@ mod tests {
             ("junk: 1", "other.yaml:3: unknown key"),
         ] {
             let text = format!("node-data-dir: /nonexistent\ntoken: t\n{lines}");
-            let result = daemon("node", &text, Path::new("other.yaml"));
+            let result = parse_daemon("node", &text, Path::new("other.yaml"));
             let error = result
                 .err()
                 .map(|error| format!("{error:#}"))
@@ -405,7 +406,8 @@ mod tests {
     #[test]
     fn the_daemon_reads_what_was_written() {
         let text = config_with_flags("", &["--https-listen-port=8443", "--tls-san=x"]).unwrap();
-        let Command::Server(args) = daemon("server", &text, Path::new("c.yaml")).unwrap() else {
+        let Command::Server(args) = parse_daemon("server", &text, Path::new("c.yaml")).unwrap()
+        else {
             panic!("another command");
         };
         assert_eq!(

@@ -1,10 +1,10 @@
 //! Lets `caravel install` verify the daemon that it has started. The daemon sends reports to a Unix
 //! socket, and this module reads the reports until the daemon runs with the requested settings or
-//! fails. A [`Part`] is the machine's role: `server`, `node`, or `up` for both.
+//! fails.
 
 use super::existing::join_settings;
 use super::settings::{Mapping, has_joined};
-use crate::cli::{Command, Part};
+use crate::cli::{Command, MachineRole};
 use crate::config_file;
 use crate::daemons::start_report::{self, Report, Status};
 use anyhow::Context as _;
@@ -27,19 +27,17 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The daemon's warnings are printed only once its start has taken this long. If the daemon is up
 /// sooner, the warnings were transient.
-const QUIET: Duration = Duration::from_secs(3);
+const WARNING_DELAY: Duration = Duration::from_secs(3);
 /// How long the daemon must keep running before it counts as started, because its last start-up
 /// steps may still fail.
-const SETTLE: Duration = Duration::from_millis(500);
+const MIN_UPTIME: Duration = Duration::from_millis(500);
 /// How long to wait for the node to be Ready. It may stay NotReady for a good reason, such as a CNI
 /// plugin that is installed next.
-const NODE_READY: Duration = Duration::from_secs(15);
+const NODE_READY_TIMEOUT: Duration = Duration::from_secs(15);
 /// More starts than this count as a crash loop.
 const MAX_STARTS: u32 = 3;
-/// The maximum size of one report, in bytes.
-const MAX_REPORT: usize = 256 << 10;
-/// The maximum number of the daemon's warnings that are printed.
-const MAX_LINES: usize = 20;
+const MAX_REPORT_BYTES: usize = 256 << 10;
+const MAX_PRINTED_WARNINGS: usize = 20;
 
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
@@ -70,7 +68,7 @@ pub fn timeout(daemon: &Command) -> Duration {
 
 /// The role and settings that the started daemon must have.
 pub struct Expected<'a> {
-    pub part: Part,
+    pub role: MachineRole,
     pub config: &'a Path,
     /// The settings that the user has requested, by their keys in the configuration file.
     pub given: &'a Mapping,
@@ -82,7 +80,7 @@ impl Expected<'_> {
     /// Fails if the daemon's flags or environment, which take precedence over the file, contradict
     /// a requested setting.
     fn check_overrides(&self, overrides: &Mapping) -> Result<(), StartError> {
-        let overridden = |key: &str| Err(StartError::Overridden(key.to_owned(), self.part.unit()));
+        let overridden = |key: &str| Err(StartError::Overridden(key.to_owned(), self.role.unit()));
         let config = overrides.get("config").and_then(|path| path.as_str());
         if Path::new(config.unwrap_or(config_file::DEFAULT)) != self.config {
             return overridden("configuration file");
@@ -96,8 +94,8 @@ impl Expected<'_> {
     }
 
     fn is_running(&self, status: &Status) -> bool {
-        (status.is_serving || self.part == Part::Node)
-            && (status.node.is_some() || self.part == Part::Server)
+        (status.is_serving || self.role == MachineRole::Node)
+            && (status.node.is_some() || self.role == MachineRole::Server)
     }
 
     /// Fails if the status shows that a requested label, setting or taint is not in effect.
@@ -144,8 +142,8 @@ pub struct Listener {
 }
 
 impl Listener {
-    pub fn bind(part: Part) -> anyhow::Result<Self> {
-        let path = start_report::socket_path(part.command());
+    pub fn bind(role: MachineRole) -> anyhow::Result<Self> {
+        let path = start_report::socket_path(role.command());
         let bind = || {
             if let Some(directory) = path.parent() {
                 fs::DirBuilder::new()
@@ -168,14 +166,15 @@ impl Listener {
         timeout: Duration,
     ) -> Result<Status, StartError> {
         let began = Instant::now();
-        let unit = expected.part.unit();
-        let mut buffer = vec![0; MAX_REPORT];
+        let unit = expected.role.unit();
+        let mut buffer = vec![0; MAX_REPORT_BYTES];
         let mut starts = 0;
         let mut running_since = None;
         let mut last_warning: Option<String> = None;
         let mut printed = BTreeSet::new();
         while began.elapsed() < timeout {
-            let Ok(Ok(size)) = tokio::time::timeout(QUIET, self.socket.recv(&mut buffer)).await
+            let Ok(Ok(size)) =
+                tokio::time::timeout(WARNING_DELAY, self.socket.recv(&mut buffer)).await
             else {
                 continue;
             };
@@ -192,15 +191,15 @@ impl Listener {
                 Ok(Report::Status(status)) if expected.is_running(&status) => {
                     let is_ready = status.node.iter().all(|node| node.not_ready.is_none());
                     let running = running_since.get_or_insert_with(Instant::now).elapsed();
-                    if running >= NODE_READY || (is_ready && running >= SETTLE) {
+                    if running >= NODE_READY_TIMEOUT || (is_ready && running >= MIN_UPTIME) {
                         return expected.check_applied(&status).map(|()| status);
                     }
                 }
                 Ok(Report::Status(_)) => {
                     running_since = None;
                     if let Some(line) = &last_warning
-                        && began.elapsed() >= QUIET
-                        && printed.len() < MAX_LINES
+                        && began.elapsed() >= WARNING_DELAY
+                        && printed.len() < MAX_PRINTED_WARNINGS
                         && printed.insert(line.clone())
                     {
                         eprintln!("the daemon warns: {}", plain(line));
@@ -240,7 +239,7 @@ mod tests {
             let directories = ["etc-dir", "node-data-dir", "server-data-dir"];
             let directories = directories.map(|key| format!("{key}: /nonexistent/{key}\n"));
             let text = directories.concat() + text;
-            let daemon = super::super::settings::daemon(command, &text, Path::new("c.yaml"));
+            let daemon = super::super::settings::parse_daemon(command, &text, Path::new("c.yaml"));
             assert_eq!(timeout(&daemon.unwrap()), expected, "{command}: {text}");
         }
     }
@@ -251,7 +250,7 @@ mod tests {
         let taints = json!([{"key": "a", "effect": "NoSchedule"}]);
         let wanted: Vec<Taint> = serde_json::from_value(taints.clone()).unwrap();
         let expected = Expected {
-            part: Part::Up,
+            role: MachineRole::Up,
             config: Path::new(config_file::DEFAULT),
             given: given.as_object().unwrap(),
             taints: &wanted,

@@ -3,7 +3,7 @@
 //! [`Journal`], its saved state.
 
 use super::read_config;
-use crate::commands::machine::install::settings::added;
+use crate::commands::machine::install::settings::append_settings;
 use anyhow::{Context as _, Result};
 use caravel_migration::journal::Journal;
 use caravel_migration::settings::Mapping;
@@ -34,8 +34,8 @@ fn extended(text: &str, settings: &Mapping, path: &Path) -> Result<String> {
         !own.contains_key(key) || key == "node-name" || JOIN.contains(&key.as_str())
     });
     let separator = if text.is_empty() { "" } else { "\n" };
-    // `added` fails if the file has a different value for one of the remaining settings.
-    added(&format!("{text}{separator}{MARKER}"), &settings, path)
+    // This fails if the file has a different value for one of the remaining settings.
+    append_settings(&format!("{text}{separator}{MARKER}"), &settings, path)
 }
 
 /// Replaces the join URL and token of `before` with those of `after`, in the settings that the

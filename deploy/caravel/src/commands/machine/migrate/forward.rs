@@ -5,16 +5,17 @@
 //! - The *first server* is the server on which the user began. It *freezes* the old cluster by
 //!   making an admission policy deny all writes. It then exports the objects, and writes them to
 //!   Caravel's datastore.
-//! - Each server *announces* its phase in an annotation of that policy: `Ready` when it waits for
-//!   the export, and `Released` when it knows that the export is complete. Deleting the policy
-//!   cancels the migration.
+//! - Each server *announces* its phase in an annotation of that policy. `Ready` means that it waits
+//!   for the export. `Released` means that it has learned that the export is complete, and so no
+//!   longer needs the old cluster. Deleting the policy cancels the migration.
 //! - For a while, neither the old API server nor Caravel's is running. A server whose old
 //!   containers have stopped then runs a [`Witness`], a small listener on the old API's port. The
 //!   witness responds with a [`Proof`] that the old installation has stopped.
 
 use super::survey::{self, Import, Survey};
 use super::{
-    config_text, is_unconfirmed, print_lines, read_config, wait, waiting_for, write_config,
+    config_text, is_unconfirmed, poll_while_pending, print_lines, read_config, waiting_for,
+    write_config,
 };
 use crate::cli::MigrateArgs;
 use crate::commands::machine::uninstall::confirmed;
@@ -39,10 +40,10 @@ use std::time::{Duration, Instant};
 use tokio::process::Command;
 
 /// The temporary file through which each image is copied.
-const ARCHIVE: &str = "/var/lib/caravel/migrated-image.tar";
+const IMAGE_ARCHIVE: &str = "/var/lib/caravel/migrated-image.tar";
 /// How long the old API must fail to respond before a server concludes that the other old servers
 /// have stopped.
-const SILENCE: Duration = Duration::from_secs(10);
+const OLD_API_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a server keeps running after all servers have announced `Released`. The other servers
 /// need that time to read the last announcement, before the old cluster loses its quorum.
 const LINGER: Duration = Duration::from_secs(1);
@@ -81,6 +82,8 @@ pub async fn run(args: &MigrateArgs, config: &Path) -> Result<bool> {
         }
     };
     journal.save()?;
+    // Only the first server has a `founding`: the new cluster's CA and join tokens, and the
+    // commands to run on the other machines.
     print_lines(
         journal
             .founding
@@ -115,8 +118,8 @@ pub async fn run(args: &MigrateArgs, config: &Path) -> Result<bool> {
 
 fn confirm_restart() -> Result<bool> {
     print!("Every pod will be restarted. ");
-    // `false` omits the warning about data loss.
-    confirmed(false)
+    let loses_data = false;
+    confirmed(loses_data)
 }
 
 fn old_api(journal: &Journal) -> Result<Api> {
@@ -160,8 +163,7 @@ async fn resume(mut journal: Journal, args: &MigrateArgs, config: &Path) -> Resu
 }
 
 /// On the first server, announces the migration in the old cluster, and creates the join tokens.
-/// The journal's `founding` keeps the tokens and the new CA until they are written to the
-/// datastore.
+/// The journal keeps the tokens and the new CA until they are written to the datastore.
 async fn begin(survey: Survey) -> Result<Journal> {
     let mut journal = survey.journal;
     let Some(authority) = survey
@@ -226,13 +228,13 @@ async fn perform(step: Step, journal: &mut Journal, config: &Path) -> Result<()>
         }
         Step::Release => Box::pin(release(journal)).await,
         Step::AwaitCaravel => {
-            let waiting = Box::pin(wait(async || {
+            let waiting = Box::pin(poll_while_pending(async || {
                 let is_up = proof::is_caravel(&journal.url, &journal.old_ca).await;
                 Ok((!is_up).then(|| format!("waiting for {}", journal.url)))
             }));
-            // If this machine is a server, it has stopped its old installation by now, and its
-            // witness tells the first server so. If it is only a node, it has not stopped yet. A
-            // node's `api_urls` are empty, so its witness serves nothing.
+            // The first server starts Caravel only once all old servers have stopped. So while
+            // another server waits here, its witness proves that it has stopped. A machine that is
+            // only a node has no `api_urls`, so its witness listens on no port.
             let witness = Witness::of_old_stop(&journal.cluster.api_urls).await;
             witness.during(waiting).await
         }
@@ -259,7 +261,7 @@ async fn perform(step: Step, journal: &mut Journal, config: &Path) -> Result<()>
         }
         Step::AwaitOldServers => {
             let urls = &journal.cluster.api_urls;
-            let waiting = Box::pin(wait(async || {
+            let waiting = Box::pin(poll_while_pending(async || {
                 let proofs = proof::collect(urls, &journal.old_ca).await;
                 let mut running = Vec::from_iter(urls.iter().map(String::as_str));
                 running.retain(|url| proofs.get(*url) != Some(&Proof::OldStopped));
@@ -288,7 +290,7 @@ fn caravel(config: &Path) -> Result<Command> {
 /// Copies containerd's images to Caravel's image store. A failed import is only a warning, because
 /// the image can be pulled later.
 async fn import_images(journal: &Journal, config: &Path) -> Result<()> {
-    std::fs::create_dir_all(Path::new(ARCHIVE).with_file_name(""))?;
+    std::fs::create_dir_all(Path::new(IMAGE_ARCHIVE).with_file_name(""))?;
     // If containerd does not respond, the checks before the migration have already reported that.
     let images = containers::images(&journal.installation)
         .await
@@ -296,11 +298,11 @@ async fn import_images(journal: &Journal, config: &Path) -> Result<()> {
     let mut warnings = Vec::new();
     let mut progress = Progress::begin();
     for (index, names) in images.iter().enumerate() {
-        progress.at(|| format!("      {index} of {} images", images.len()));
+        progress.update(|| format!("      {index} of {} images", images.len()));
         let import = async {
-            containers::export_image(&journal.installation, names, ARCHIVE).await?;
+            containers::export_image(&journal.installation, names, IMAGE_ARCHIVE).await?;
             let output = caravel(config)?
-                .args(["image", "import", ARCHIVE])
+                .args(["image", "import", IMAGE_ARCHIVE])
                 .stdin(Stdio::null())
                 .output()
                 .await?;
@@ -318,7 +320,7 @@ async fn import_images(journal: &Journal, config: &Path) -> Result<()> {
                 describe(&error)
             ));
         }
-        _ = std::fs::remove_file(ARCHIVE);
+        _ = std::fs::remove_file(IMAGE_ARCHIVE);
     }
     drop(progress);
     print_lines(warnings);
@@ -329,7 +331,7 @@ async fn import_images(journal: &Journal, config: &Path) -> Result<()> {
 /// `Ready`. The other servers wait until the first server has exported the objects.
 async fn await_servers(step: Step, journal: &Journal) -> Result<()> {
     let (api, servers) = (old_api(journal)?, &journal.cluster.servers);
-    wait(
+    poll_while_pending(
         async || match freeze::announce(&api, &journal.node, Phase::Ready).await {
             Ok(progress) if step == Step::AwaitServers => {
                 Ok(waiting_for(&progress.behind(servers, Phase::Ready)))
@@ -399,15 +401,15 @@ async fn export_and_import(api: &Api, journal: &mut Journal, config: &Path) -> R
 async fn release(journal: &Journal) -> Result<()> {
     let (api, servers) = (old_api(journal)?, &journal.cluster.servers);
     let mut last_response = Instant::now();
-    wait(async || {
+    poll_while_pending(async || {
         let announcement = freeze::announce(&api, &journal.node, Phase::Released);
-        match tokio::time::timeout(SILENCE, announcement).await {
+        match tokio::time::timeout(OLD_API_TIMEOUT, announcement).await {
             Ok(Ok(progress)) => {
                 last_response = Instant::now();
                 Ok(waiting_for(&progress.behind(servers, Phase::Released)))
             }
             Ok(Err(error)) if error.code == Some(404) => Err(anyhow::anyhow!(CANCELLED)),
-            _ => Ok((last_response.elapsed() < SILENCE)
+            _ => Ok((last_response.elapsed() < OLD_API_TIMEOUT)
                 .then(|| "the old API does not respond".to_owned())),
         }
     })

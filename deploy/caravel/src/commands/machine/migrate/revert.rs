@@ -8,7 +8,7 @@
 //! machine's containers have stopped. The last step *unfreezes* the old cluster: it removes the
 //! admission policy that has denied writes since the migration.
 
-use super::{print_lines, read_config, wait, waiting_for, write_config};
+use super::{poll_while_pending, print_lines, read_config, waiting_for, write_config};
 use crate::commands::machine::uninstall::{self, confirmed};
 use anyhow::{Context as _, Result, bail, ensure};
 use caravel_client::describe;
@@ -157,8 +157,7 @@ async fn perform(
             service::enable(&journal.installation).await
         }
         RevertStep::Unfreeze => {
-            // `wait` polls the closure until it returns `None`, and shows its text meanwhile.
-            wait(async || {
+            poll_while_pending(async || {
                 // k3s writes its kubeconfig again when it starts.
                 let api = Api::open(&journal.installation.admin_kubeconfig);
                 let cancelled = async { anyhow::Ok(freeze::cancel(&api?).await?) }.await;
@@ -175,7 +174,7 @@ async fn perform(
 /// node's proof.
 async fn await_old_api(journal: &Journal, skip: &[String]) -> Result<()> {
     let url = &journal.url;
-    wait(async || {
+    poll_while_pending(async || {
         let proofs = proof::collect([url], &journal.old_ca).await;
         let is_done = skip.contains(url) || proofs.get(url.as_str()) == Some(&Proof::OldRunning);
         Ok((!is_done)
@@ -189,7 +188,7 @@ async fn await_machines(journal: &Journal, skip: &[String]) -> Result<()> {
     let cluster = &journal.cluster;
     let mut listeners = cluster.listeners.clone();
     listeners.retain(|_, machine| !skip.contains(machine));
-    wait(async || {
+    poll_while_pending(async || {
         let proofs = proof::collect(listeners.keys(), &journal.old_ca).await;
         let running = Vec::from_iter(proof::unproven(&listeners, &cluster.api_urls, &proofs));
         Ok(waiting_for(&running).map(|text| format!("{text}; --skip names those that are off")))

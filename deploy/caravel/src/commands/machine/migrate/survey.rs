@@ -219,7 +219,7 @@ pub fn daemon_name(journal: &Journal) -> &'static str {
 /// Returns the parsed command that the daemon will run with. On a server, it also returns the
 /// server's configuration.
 pub async fn daemon(journal: &Journal, config: &Path) -> Result<(Command, Option<ServerConfig>)> {
-    let daemon = settings::starting(
+    let daemon = settings::parse_for_start(
         daemon_name(journal),
         &config_text::of(journal, config)?,
         config,

@@ -97,7 +97,7 @@ pub(super) const ETC: &[&str] = &[
 ];
 
 /// One pattern below one directory. Only the last path component of a pattern may have wildcards.
-pub(super) struct Owned {
+pub(super) struct FilePattern {
     pub root: PathBuf,
     pub pattern: &'static str,
     /// Directories that have an entry for each of Caravel's pods, named after the pod's UID. If
@@ -106,11 +106,11 @@ pub(super) struct Owned {
     pub pod_records: Vec<PathBuf>,
 }
 
-pub(super) fn below(root: impl AsRef<Path>, patterns: &[&'static str]) -> Vec<Owned> {
+pub(super) fn below(root: impl AsRef<Path>, patterns: &[&'static str]) -> Vec<FilePattern> {
     // Resolve symlinks, because the caller compares the matches with the kernel's mount table,
     // which has real paths.
     let root = fs::canonicalize(&root).unwrap_or_else(|_| root.as_ref().to_owned());
-    let owned = patterns.iter().map(|pattern| Owned {
+    let owned = patterns.iter().map(|pattern| FilePattern {
         root: root.clone(),
         pattern,
         pod_records: Vec::new(),
@@ -118,7 +118,7 @@ pub(super) fn below(root: impl AsRef<Path>, patterns: &[&'static str]) -> Vec<Ow
     owned.collect()
 }
 
-impl Owned {
+impl FilePattern {
     /// The entries that match now.
     pub fn paths(&self) -> Vec<PathBuf> {
         let (directory, last) = self.pattern.rsplit_once('/').unwrap_or(("", self.pattern));
@@ -208,7 +208,7 @@ mod tests {
             let root = tempfile::tempdir().unwrap();
             fs::create_dir_all(root.path().join(&path)).unwrap();
             let owned = below(root.path(), patterns);
-            let matched = owned.iter().flat_map(Owned::paths).count();
+            let matched = owned.iter().flat_map(FilePattern::paths).count();
             assert_eq!(matched, usize::from(is_caravels), "{path}");
         }
     }

@@ -33,8 +33,7 @@ pub fn mistakes(path: &Path) -> Result<(), String> {
             }
             read => read,
         };
-        // `merge` inserts the file's settings into the arguments as flags. The result's `locate`
-        // and `explain` add the file and line of a setting to an error message.
+        // `merge` inserts the file's settings into the arguments as flags.
         let is_in_environment = |_: &str| false;
         let merged = config_file::merge(args.collect(), &Cli::command(), &is_in_environment, &read);
         let merged = merged.map_err(|error| match error {
@@ -43,10 +42,11 @@ pub fn mistakes(path: &Path) -> Result<(), String> {
         })?;
         match Cli::try_parse_from(&merged.args) {
             Ok(cli) => {
-                load_files(cli.command).map_err(|error| merged.locate(&describe(&error)))?;
+                load_files(cli.command)
+                    .map_err(|error| merged.with_setting_locations(&describe(&error)))?;
                 verdict = Ok(());
             }
-            Err(error) => verdict = verdict.map_err(|_| merged.explain(&error)),
+            Err(error) => verdict = verdict.map_err(|_| merged.describe_usage_error(&error)),
         }
     }
     verdict
@@ -62,17 +62,18 @@ pub async fn of_daemon(arguments: Vec<OsString>) -> anyhow::Result<()> {
         merged => merged?,
     };
     let cli = Cli::try_parse_from(&merged.args);
-    let mut cli = cli.map_err(|error| anyhow::anyhow!(merged.explain(&error)))?;
-    // Apply the same steps as at the daemon's start: note the keys that turn a setting off, treat
-    // the k3s key `server` as `join`, and refuse a new server that has a cluster's token but no URL
-    // to join.
-    crate::cli::daemon::cluster_wide::add_keys(&mut cli.command, &merged.settings);
+    let mut cli = cli.map_err(|error| anyhow::anyhow!(merged.describe_usage_error(&error)))?;
+    // Apply the same steps as at the daemon's start.
+    crate::cli::daemon::cluster_wide::mark_disabled_settings_explicit(
+        &mut cli.command,
+        &merged.settings,
+    );
     config_file::hazards::join_by_server_key(&mut cli.command, &merged);
     config_file::hazards::refuse_second_cluster(&cli.command, &merged)?;
     let loaded = crate::daemons::preflight::check(&cli.command)
         .await
         .map(drop);
-    loaded.map_err(|error| anyhow::anyhow!(merged.locate(&describe(&error))))
+    loaded.map_err(|error| anyhow::anyhow!(merged.with_setting_locations(&describe(&error))))
 }
 
 /// Loads the files that a daemon reads when it starts, to validate them.

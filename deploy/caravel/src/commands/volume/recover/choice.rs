@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 
 /// An annotation on a claim. It is set to [`STARTED`] before the claim has a volume, and to
 /// [`FINISHED`] once the volume is restored.
-pub(super) const RECOVERY: &str = "caravel.io/recovery";
+pub(super) const RECOVERY_ANNOTATION: &str = "caravel.io/recovery";
 pub(super) const STARTED: &str = "started";
 pub(super) const FINISHED: &str = "finished";
 
@@ -112,7 +112,9 @@ pub(super) fn state(claim: &PersistentVolumeClaim, volume: &PersistentVolume) ->
     let is_restoring = operation.is_some_and(|operation| {
         operation.is_active() && matches!(operation.request, Request::Restore { .. })
     });
-    match annotation(&claim.metadata, RECOVERY).filter(|_| is_provisioned_for(claim, name)) {
+    match annotation(&claim.metadata, RECOVERY_ANNOTATION)
+        .filter(|_| is_provisioned_for(claim, name))
+    {
         Some(FINISHED) if is_replaced => State::Restored,
         Some(STARTED) if is_restoring => State::Restoring,
         Some(STARTED) if !is_replaced => State::Empty,
@@ -248,7 +250,7 @@ mod tests {
             ))
         };
         let moved = Some((Request::Move, Phase::Succeeded));
-        // The columns are the claim's RECOVERY annotation, the volume's name, the suffix that a
+        // The columns are the claim's recovery annotation, the volume's name, the suffix that a
         // restore or move adds to its path, and its last operation. Only "pvc-1" was provisioned
         // for the claim.
         for (mark, name, suffix, operation, expected) in [
@@ -281,7 +283,7 @@ mod tests {
             (FINISHED, "pvc-1", "_07", moved, State::Restored),
             (FINISHED, "pvc-1", "", None, State::Occupied),
         ] {
-            let claim = json!({"metadata": {"namespace": "a", "name": "x", "uid": "1", "annotations": {RECOVERY: mark}}});
+            let claim = json!({"metadata": {"namespace": "a", "name": "x", "uid": "1", "annotations": {RECOVERY_ANNOTATION: mark}}});
             let claim: PersistentVolumeClaim = serde_json::from_value(claim).unwrap();
             let path = format!("/volumes/{name}_a_x{suffix}");
             let volume = json!({"metadata": {"name": name}, "spec": {"local": {"path": path}}});

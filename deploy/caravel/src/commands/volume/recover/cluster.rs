@@ -5,14 +5,13 @@
 //! It never changes an existing Secret, the repository that a StorageClass already names, or a
 //! volume that the recovery did not create.
 //!
-//! The claim's annotation `RECOVERY` records the progress: `STARTED` or `FINISHED`. The function
-//! `call` awaits an API request with a timeout.
+//! An annotation on the claim records the progress: `STARTED` or `FINISHED`.
 
-use super::choice::{self, FINISHED, RECOVERY, STARTED, State};
-use super::source::Source;
+use super::choice::{self, FINISHED, RECOVERY_ANNOTATION, STARTED, State};
+use super::source::BackupRepository;
 use crate::cli::RecoverArgs;
 use crate::commands::quorum::member;
-use crate::commands::volume::claim::{Claim, call, users};
+use crate::commands::volume::claim::{Claim, pods_using, with_timeout};
 use anyhow::{Context as _, Result, bail, ensure};
 use caravel_api::storage::{
     LOCAL_PATH, SELECTED_NODE, annotation, claim_class, default_class, has_class,
@@ -43,7 +42,7 @@ pub(super) struct Cluster<'a> {
     client: kube::Client,
     args: &'a RecoverArgs,
     /// The backup repository, with the Secret that gives access to it.
-    source: &'a Source,
+    source: &'a BackupRepository,
 }
 
 pub(super) enum Recovered {
@@ -54,7 +53,7 @@ pub(super) enum Recovered {
 }
 
 impl<'a> Cluster<'a> {
-    pub async fn connect(args: &'a RecoverArgs, source: &'a Source) -> Result<Self> {
+    pub async fn connect(args: &'a RecoverArgs, source: &'a BackupRepository) -> Result<Self> {
         let config = member::kubeconfig(&args.admin)?.config();
         let client = Box::pin(connect(&config)).await?;
         let cluster = Self {
@@ -77,7 +76,7 @@ impl<'a> Cluster<'a> {
 
     pub async fn recover(&self, name: &ObjectName, backups: &[Backup]) -> Result<Recovered> {
         let claims = Api::<PersistentVolumeClaim>::namespaced(self.client.clone(), &name.namespace);
-        let existing = call(claims.get_opt(&name.name)).await?;
+        let existing = with_timeout(claims.get_opt(&name.name)).await?;
         match self.state(existing.as_ref()).await? {
             State::Occupied => bail!("{OCCUPIED}"),
             State::Restored => {
@@ -90,7 +89,7 @@ impl<'a> Cluster<'a> {
                 existing
                     .iter()
                     .try_for_each(|claim| self.check_options(claim))?;
-                let pods = users(&self.client, &name.namespace, &name.name).await?;
+                let pods = pods_using(&self.client, &name.namespace, &name.name).await?;
                 if let Some(pod) = pods.first() {
                     bail!(
                         "pod {} would run on an empty volume: stop it first",
@@ -107,14 +106,18 @@ impl<'a> Cluster<'a> {
             // The resourceVersion makes the patch fail if the claim has been bound in the meantime.
             Some(claim) => {
                 let version = claim.metadata.resource_version;
-                let metadata =
-                    json!({"resourceVersion": version, "annotations": {RECOVERY: STARTED}});
+                let metadata = json!({"resourceVersion": version, "annotations": {RECOVERY_ANNOTATION: STARTED}});
                 patch(&claims, &name.name, metadata).await?
             }
             None => Box::pin(self.create(name, &class, backup, &node)).await?,
         };
         // Find the claim's volume. A claim without one gets an empty volume on `node`.
-        let bound = Box::pin(Claim::bind(self.client.clone(), name.clone(), Some(&node))).await?;
+        let bound = Box::pin(Claim::find_or_provision(
+            self.client.clone(),
+            name.clone(),
+            Some(&node),
+        ))
+        .await?;
         ensure!(
             choice::is_provisioned_for(&claim, &bound.volume),
             "{OCCUPIED}"
@@ -128,11 +131,14 @@ impl<'a> Cluster<'a> {
         let request = Request::Restore {
             backup: backup.id.clone(),
         };
-        report(name, &Box::pin(bound.perform(request, node)).await?.message);
+        report(
+            name,
+            &Box::pin(bound.run_operation(request, node)).await?.message,
+        );
         patch(
             &claims,
             &name.name,
-            json!({"annotations": {RECOVERY: FINISHED}}),
+            json!({"annotations": {RECOVERY_ANNOTATION: FINISHED}}),
         )
         .await?;
         Ok(Recovered::Now)
@@ -158,7 +164,10 @@ impl<'a> Cluster<'a> {
             return Ok(State::Empty);
         };
         let volumes = Api::<PersistentVolume>::all(self.client.clone());
-        Ok(choice::state(claim, &call(volumes.get(volume)).await?))
+        Ok(choice::state(
+            claim,
+            &with_timeout(volumes.get(volume)).await?,
+        ))
     }
 
     async fn class(
@@ -221,7 +230,7 @@ impl<'a> Cluster<'a> {
         let mut secret = self.source.secret.clone();
         secret.metadata.name = Some(secret_name.to_owned());
         create_missing(&secrets, &secret).await?;
-        let stored = call(secrets.get(secret_name)).await?;
+        let stored = with_timeout(secrets.get(secret_name)).await?;
         let policy = Policy {
             secret: secret_name.to_owned(),
             ..self.source.policy.clone()
@@ -275,7 +284,7 @@ impl<'a> Cluster<'a> {
         }
         let mut claim = PersistentVolumeClaim::default();
         claim.metadata.name = Some(name.name.clone());
-        annotate(&mut claim.metadata, RECOVERY, STARTED);
+        annotate(&mut claim.metadata, RECOVERY_ANNOTATION, STARTED);
         annotate(&mut claim.metadata, SELECTED_NODE, node);
         let spec = claim.spec.get_or_insert_default();
         spec.access_modes = Some(modes);
@@ -283,20 +292,20 @@ impl<'a> Cluster<'a> {
         spec.resources.get_or_insert_default().requests =
             Some([("storage".to_owned(), Amount(size))].into());
         let claims = Api::<PersistentVolumeClaim>::namespaced(self.client.clone(), &name.namespace);
-        let created = call(claims.create(&PostParams::default(), &claim)).await?;
+        let created = with_timeout(claims.create(&PostParams::default(), &claim)).await?;
         report(name, &message);
         Ok(created)
     }
 
     async fn list<K: Resource + Codec>(&self) -> Result<Vec<K>> {
         let api = Api::<K>::all(self.client.clone());
-        let list = call(api.list(&ListParams::default())).await?;
+        let list = with_timeout(api.list(&ListParams::default())).await?;
         Ok(list.items)
     }
 }
 
 async fn create_missing<K: Resource + Codec>(api: &Api<K>, object: &K) -> Result<()> {
-    match call(api.create(&PostParams::default(), object)).await {
+    match with_timeout(api.create(&PostParams::default(), object)).await {
         Err(error) if matches!(error.downcast_ref(), Some(kube::Error::Api(status)) if status.is_already_exists()) => {
             Ok(())
         }
@@ -306,7 +315,7 @@ async fn create_missing<K: Resource + Codec>(api: &Api<K>, object: &K) -> Result
 
 async fn patch<K: Resource + Codec>(api: &Api<K>, name: &str, metadata: Value) -> Result<K> {
     let patch = json!({"metadata": metadata});
-    call(api.patch(name, &PatchParams::default(), &Patch::Merge(&patch))).await
+    with_timeout(api.patch(name, &PatchParams::default(), &Patch::Merge(&patch))).await
 }
 
 /// Prints each line of `text` after the claim's name, with control characters escaped.

@@ -14,7 +14,7 @@ pub(super) struct Password {
     /// The file's content with only its trailing newlines removed, if that differs from `text`. A
     /// Secret that was created from the file kept any byte order mark and white space, so the
     /// repository may use this form of the password.
-    pub exact: Option<String>,
+    pub untrimmed: Option<String>,
 }
 
 impl Password {
@@ -31,7 +31,7 @@ impl Password {
             let text = variable.map_or_else(prompt, Ok)?;
             Self {
                 text: text.trim_end_matches('\n').to_owned(),
-                exact: None,
+                untrimmed: None,
             }
         };
         ensure!(!password.text.is_empty(), "the password is empty");
@@ -42,10 +42,10 @@ impl Password {
     /// white space at both ends.
     fn of_file(bytes: &[u8]) -> Result<Self> {
         let text = caravel_yaml::decode(bytes)?.trim().to_owned();
-        let exact = str::from_utf8(bytes).ok();
-        let exact = exact.map(|exact| exact.trim_end_matches('\n').to_owned());
+        let untrimmed = str::from_utf8(bytes).ok();
+        let untrimmed = untrimmed.map(|untrimmed| untrimmed.trim_end_matches('\n').to_owned());
         Ok(Self {
-            exact: exact.filter(|exact| *exact != text),
+            untrimmed: untrimmed.filter(|untrimmed| *untrimmed != text),
             text,
         })
     }
@@ -73,7 +73,7 @@ fn prompt() -> Result<String> {
 mod tests {
     #[test]
     fn a_file_yields_a_trimmed_and_an_untrimmed_password() {
-        for (bytes, exact) in [
+        for (bytes, untrimmed) in [
             (&b"a b\n"[..], None),
             (b"a b\r\n", Some("a b\r")),
             (b"\xef\xbb\xbfa b \n", Some("\u{feff}a b ")),
@@ -81,7 +81,7 @@ mod tests {
         ] {
             let password = super::Password::of_file(bytes).unwrap();
             assert_eq!(password.text, "a b");
-            assert_eq!(password.exact.as_deref(), exact);
+            assert_eq!(password.untrimmed.as_deref(), untrimmed);
         }
     }
 }

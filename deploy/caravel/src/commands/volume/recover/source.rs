@@ -36,13 +36,13 @@ const CONCURRENT_READS: usize = 4;
 const MAX_CLAIMS: usize = 100_000;
 
 /// A repository, with the settings that a cluster needs to use it.
-pub(super) struct Source {
+pub(super) struct BackupRepository {
     pub policy: Policy,
     pub secret: Secret,
     bucket: Option<Remote>,
     ca_file: Option<PathBuf>,
     /// The untrimmed content of the password file, if trimming changed it.
-    exact_password: Option<String>,
+    untrimmed_password: Option<String>,
 }
 
 pub(super) struct StoredClaim {
@@ -51,7 +51,7 @@ pub(super) struct StoredClaim {
     pub backups: Result<Vec<Backup>>,
 }
 
-impl Source {
+impl BackupRepository {
     pub fn open(args: &RecoverArgs) -> Result<Self> {
         // A cluster reads its backup policy from a StorageClass's annotations, so build such a
         // class to parse the repository in the same way.
@@ -101,7 +101,7 @@ impl Source {
             secret,
             bucket,
             ca_file,
-            exact_password: password.exact,
+            untrimmed_password: password.untrimmed,
         })
     }
 
@@ -109,7 +109,7 @@ impl Source {
     /// untrimmed content if only that opens them. The lost cluster's Secret may have been created
     /// from the file, including the file's white space.
     pub async fn choose_password(&mut self, claim: &ObjectName) {
-        let Some(exact) = self.exact_password.take() else {
+        let Some(untrimmed) = self.untrimmed_password.take() else {
             return;
         };
         if Box::pin(self.backups(claim)).await.is_ok() {
@@ -117,7 +117,7 @@ impl Source {
         }
         let original = self.secret.clone();
         let data = self.secret.data.get_or_insert_default();
-        data.insert("password".to_owned(), ByteString(exact.into_bytes()));
+        data.insert("password".to_owned(), ByteString(untrimmed.into_bytes()));
         if Box::pin(self.backups(claim)).await.is_err() {
             self.secret = original;
         }
@@ -176,7 +176,8 @@ impl Source {
         let mut stored = Vec::new();
         while let Some(claim) = reads.next().await {
             stored.push(claim);
-            progress.at(|| format!("reading the repository: {} of {total} claims", stored.len()));
+            progress
+                .update(|| format!("reading the repository: {} of {total} claims", stored.len()));
         }
         stored
     }

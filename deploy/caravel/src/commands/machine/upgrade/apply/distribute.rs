@@ -26,8 +26,8 @@ pub async fn to_all(upgrade: &Upgrade, machines: &[&Machine]) -> anyhow::Result<
     let sent = Cell::new(0);
     let advance = |bytes| {
         sent.set(sent.get() + bytes);
-        let text = || format!("uploading: {}", progress::of(sent.get(), total));
-        upgrade.progress.borrow_mut().at(text);
+        let text = || format!("uploading: {}", progress::format_bytes(sent.get(), total));
+        upgrade.progress.borrow_mut().update(text);
     };
     let uploads = futures::stream::iter(machines).map(Ok);
     let uploads = uploads.try_for_each_concurrent(CONCURRENCY, async |machine| {

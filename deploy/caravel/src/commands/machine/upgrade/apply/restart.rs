@@ -19,9 +19,9 @@ use std::time::{Duration, Instant};
 
 const POLL: Duration = Duration::from_millis(250);
 /// How long the new binary must be healthy before its trial is confirmed.
-const SETTLE: Duration = Duration::from_secs(5);
+const MIN_HEALTHY_TIME: Duration = Duration::from_secs(5);
 /// Time added to the trial's timeout for a rollback: two shutdowns, and the old binary's start.
-const ROLLBACK: Duration = Duration::from_secs(120);
+const ROLLBACK_TIME: Duration = Duration::from_secs(120);
 
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
@@ -32,15 +32,20 @@ enum Step {
     RolledBack,
 }
 
-/// Decides the next step. `checksum` is that of the new binary. `old` is the daemon's instance ID
-/// from before the restart; a daemon picks a new ID at each start. `working` is how long the new
-/// binary has been healthy, or `None` if it is not healthy.
-fn next(status: &Status, checksum: &str, old: &str, working: Option<Duration>) -> Step {
-    match working {
-        _ if status.sha256 != checksum && status.instance == old => Step::Start,
+/// Decides the next step. `checksum` is that of the new binary. `old_instance` is the daemon's
+/// instance ID from before the restart; a daemon picks a new ID at each start. `healthy_for` is
+/// `None` unless the new binary is healthy.
+fn next(
+    status: &Status,
+    checksum: &str,
+    old_instance: &str,
+    healthy_for: Option<Duration>,
+) -> Step {
+    match healthy_for {
+        _ if status.sha256 != checksum && status.instance == old_instance => Step::Start,
         _ if status.sha256 != checksum => Step::RolledBack,
         Some(_) if !status.on_trial => Step::Done,
-        Some(time) if time >= SETTLE && !status.must_lead => Step::Confirm,
+        Some(time) if time >= MIN_HEALTHY_TIME && !status.must_lead => Step::Confirm,
         _ => Step::Wait,
     }
 }
@@ -54,36 +59,36 @@ pub async fn run(upgrade: &Upgrade, machine: &Machine, position: &str) -> anyhow
     // whatever it lacks.
     distribute::to_one(upgrade, machine, &|_| ()).await?;
     let call = async |call| upgrade.client.call(machine.daemon(), &call, &[]).await;
-    let mut deadline = Instant::now() + timeout + ROLLBACK;
-    let (mut old, mut working_since, mut is_confirmed) = (None, None, false);
+    let mut deadline = Instant::now() + timeout + ROLLBACK_TIME;
+    let (mut old_instance, mut healthy_since, mut is_confirmed) = (None, None, false);
     let mut state = "restarting".to_owned();
     // The latest reason why the new binary was not healthy.
     let mut last_problem = None;
     while Instant::now() < deadline {
         let text = || format!("{position} {machine}: {state}");
-        upgrade.progress.borrow_mut().at(text);
+        upgrade.progress.borrow_mut().update(text);
         tokio::time::sleep(POLL).await;
         let status = match call(Call::Status).await {
             Ok(status) => status,
             Err(failure) => {
-                (working_since, last_problem) = (None, Some(failure.to_string()));
+                (healthy_since, last_problem) = (None, Some(failure.to_string()));
                 continue;
             }
         };
-        let old = old.get_or_insert_with(|| status.instance.clone());
+        let old_instance = old_instance.get_or_insert_with(|| status.instance.clone());
         let problem = node_problem(upgrade, machine, &status).await;
-        working_since = match problem {
-            None if status.sha256 == checksum.as_str() => working_since.or(Some(Instant::now())),
+        healthy_since = match problem {
+            None if status.sha256 == checksum.as_str() => healthy_since.or(Some(Instant::now())),
             _ => None,
         };
-        let working = working_since.map(|since| since.elapsed());
-        let sent = match next(&status, checksum.as_str(), old, working) {
+        let healthy_for = healthy_since.map(|since| since.elapsed());
+        let sent = match next(&status, checksum.as_str(), old_instance, healthy_for) {
             Step::Done => return Ok(()),
             Step::RolledBack => anyhow::bail!(rolled_back(&status, &state)),
             Step::Start => call(Call::Start(checksum.clone(), timeout)).await,
             Step::Confirm => {
                 if !std::mem::replace(&mut is_confirmed, true) {
-                    deadline = Instant::now() + timeout + ROLLBACK;
+                    deadline = Instant::now() + timeout + ROLLBACK_TIME;
                 }
                 "installing".clone_into(&mut state);
                 call(Call::Confirm(checksum.clone())).await
@@ -155,7 +160,7 @@ pub async fn next_server(upgrade: &Upgrade, servers: &[&Machine]) -> anyhow::Res
             }
             Err(error) => {
                 let text = || format!("waiting for the quorum: {}", describe(&error));
-                upgrade.progress.borrow_mut().at(text);
+                upgrade.progress.borrow_mut().update(text);
             }
         }
         tokio::time::sleep(POLL).await;
@@ -191,12 +196,18 @@ mod tests {
         // Each case has the running binary, the daemon's instance ID, whether it is on trial, how
         // long it has been healthy, and the next step. The instance ID before the restart is
         // "first".
-        for (program, instance, on_trial, working, expected) in [
+        for (program, instance, on_trial, healthy_for, expected) in [
             ("old", "first", false, None, Step::Start),
             ("new", "second", true, None, Step::Wait),
-            ("new", "second", true, Some(SETTLE / 2), Step::Wait),
-            ("new", "second", true, Some(SETTLE), Step::Confirm),
-            ("new", "first", true, Some(SETTLE), Step::Confirm),
+            (
+                "new",
+                "second",
+                true,
+                Some(MIN_HEALTHY_TIME / 2),
+                Step::Wait,
+            ),
+            ("new", "second", true, Some(MIN_HEALTHY_TIME), Step::Confirm),
+            ("new", "first", true, Some(MIN_HEALTHY_TIME), Step::Confirm),
             ("new", "third", false, None, Step::Wait),
             ("new", "third", false, Some(Duration::ZERO), Step::Done),
             ("old", "third", false, None, Step::RolledBack),
@@ -207,12 +218,12 @@ mod tests {
                 on_trial,
                 ..Status::default()
             };
-            assert_eq!(next(&status, "new", "first", working), expected);
+            assert_eq!(next(&status, "new", "first", healthy_for), expected);
             let follower = Status {
                 must_lead: true,
                 ..status
             };
-            assert_ne!(next(&follower, "new", "first", working), Step::Confirm);
+            assert_ne!(next(&follower, "new", "first", healthy_for), Step::Confirm);
         }
     }
 }

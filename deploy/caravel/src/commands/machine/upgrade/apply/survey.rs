@@ -80,7 +80,7 @@ pub async fn machines(client: &Client, skipped: &[String]) -> anyhow::Result<Vec
             Some(server) => (server.node, server.was_ready) = (node.node, node.was_ready),
             None => machines.push(node),
         }
-        progress.at(|| format!("reached {} of {total} nodes", machines.len() - servers));
+        progress.update(|| format!("reached {} of {total} nodes", machines.len() - servers));
     }
     if let Some(unknown) = skipped
         .iter()
