@@ -74,7 +74,7 @@ fn pod_line(pod: &PodState, state: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::snapshot::parse;
+    use crate::snapshot::parse_snapshot;
 
     #[test]
     fn each_change_is_one_line() {
@@ -104,13 +104,16 @@ mod tests {
                 "pod default/a on n has failed: Evicted; pod default/b on m is starting",
             ),
         ] {
-            assert_eq!(changes(&parse(before), &parse(now)).join("; "), expected);
+            assert_eq!(
+                changes(&parse_snapshot(before), &parse_snapshot(now)).join("; "),
+                expected
+            );
         }
     }
 
     #[test]
     fn elections_restarts_and_new_warnings_are_changes() {
-        let mut before = parse("a@n");
+        let mut before = parse_snapshot("a@n");
         before.warnings.insert("1".into(), "old".into());
         let mut now = before.clone();
         now.leader = Some("server-2".into());

@@ -203,7 +203,7 @@ mod tests {
             ),
             ("node-1 not-in-lab", Fault::Isolate, "node-1", "node-1"),
         ] {
-            let mut cluster = crate::snapshot::parse(nodes);
+            let mut cluster = crate::snapshot::parse_snapshot(nodes);
             for node in cluster.nodes.values_mut() {
                 node.address = Some([10, 0, 0, 1].into());
             }

@@ -34,12 +34,12 @@ use tokio_util::sync::CancellationToken;
 
 const TICK: Duration = Duration::from_millis(250);
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(1);
-const PROGRESS_SECONDS: f64 = 10.0;
+const PROGRESS_INTERVAL_SECONDS: f64 = 10.0;
 /// `RestartSec` of the daemons' systemd units.
 const RESTART_SECONDS: f64 = 2.0;
 /// Before the first fault, the run waits up to this long for pods that are still starting, even if
 /// the checks already pass.
-const START_SECONDS: f64 = 20.0;
+const MAX_STARTUP_WAIT_SECONDS: f64 = 20.0;
 
 /// The state that all episodes of a run share.
 pub(crate) struct Runner<'a> {
@@ -87,7 +87,9 @@ impl Runner<'_> {
         };
         let record_check = |start: Instant, duration: Duration, error: Option<String>| {
             let at = start.duration_since(self.start).as_secs_f64();
-            recording.lock().check(at, duration.as_secs_f64(), error);
+            recording
+                .lock()
+                .add_check(at, duration.as_secs_f64(), error);
         };
         let unsettled = tokio::select! {
             result = Box::pin(self.inject_and_repair(step, &recording, is_first)) => result?,
@@ -161,7 +163,7 @@ impl Runner<'_> {
                 last_seen_starting = now;
             }
             if recording.is_steady(begun) {
-                if !(is_first && is_starting) || now - begun > START_SECONDS {
+                if !(is_first && is_starting) || now - begun > MAX_STARTUP_WAIT_SECONDS {
                     return Ok(());
                 }
             } else if now - last_seen_starting > max_wait {
@@ -185,7 +187,7 @@ impl Runner<'_> {
             if elapsed >= chosen.unwrap_or(step.fault.default_duration(reaction)) {
                 return Ok(());
             }
-            if elapsed - reported_at >= PROGRESS_SECONDS {
+            if elapsed - reported_at >= PROGRESS_INTERVAL_SECONDS {
                 reported_at = elapsed;
                 let (failed, all) = recording.lock().progress();
                 self.print_progress(&format!(
@@ -261,7 +263,7 @@ impl Runner<'_> {
             if now - begun > self.options.settle.as_secs_f64() {
                 return Some(why);
             }
-            if now - reported_at >= PROGRESS_SECONDS {
+            if now - reported_at >= PROGRESS_INTERVAL_SECONDS {
                 reported_at = now;
                 self.print_progress(&format!("waiting, because {why}"));
             }

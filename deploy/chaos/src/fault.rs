@@ -8,16 +8,16 @@ use std::fmt;
 
 /// The shortest default duration of a fault. After 12 s without a quorum, nodes stop the pods that
 /// use fencing. This duration is longer, so that a test shows that effect.
-const SHORTEST: f64 = 15.0;
+const MIN_DEFAULT_SECONDS: f64 = 15.0;
 /// The longest wait for the cluster's [`Reaction`]. By default, a node without heartbeats is
 /// NotReady after 50 s.
-pub(crate) const LONGEST: f64 = 70.0;
+pub(crate) const MAX_REACTION_WAIT_SECONDS: f64 = 70.0;
 /// The time for which a fault outlasts the cluster's reaction, so that the test's checks see the
 /// effect of the reaction.
-const AFTERMATH: f64 = 3.0;
+const AFTER_REACTION_SECONDS: f64 = 3.0;
 /// The default duration of a memory or disk shortage. A node under pressure evicts one pod every 10
 /// s, so this leaves time for several evictions.
-const PRESSURE: f64 = 35.0;
+const SHORTAGE_SECONDS: f64 = 35.0;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
@@ -80,10 +80,12 @@ impl Fault {
     /// cluster's reaction, because a shorter fault would hide effects that a real outage has.
     pub(crate) fn default_duration(self, reaction: Reaction) -> f64 {
         match reaction {
-            Reaction::NotExpected if self.is_shortage() => PRESSURE,
-            Reaction::NotExpected => SHORTEST,
-            Reaction::Awaited => LONGEST,
-            Reaction::SeenAfter(seconds) => (seconds + AFTERMATH).max(SHORTEST),
+            Reaction::NotExpected if self.is_shortage() => SHORTAGE_SECONDS,
+            Reaction::NotExpected => MIN_DEFAULT_SECONDS,
+            Reaction::Awaited => MAX_REACTION_WAIT_SECONDS,
+            Reaction::SeenAfter(seconds) => {
+                (seconds + AFTER_REACTION_SECONDS).max(MIN_DEFAULT_SECONDS)
+            }
         }
     }
 }

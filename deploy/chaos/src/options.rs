@@ -1,7 +1,7 @@
 //! The user's options for a chaos test, and their limits. A *check* is a request or command that is
 //! repeated to show whether the application works. The *lab* is the cluster under test.
 
-use crate::fault::{Fault, LONGEST};
+use crate::fault::{Fault, MAX_REACTION_WAIT_SECONDS};
 use crate::verdict::Thresholds;
 use anyhow::ensure;
 use std::ffi::OsString;
@@ -53,8 +53,10 @@ impl Options {
     /// Fails if a value is out of range for a test that injects `steps` faults.
     pub(crate) fn validate(&self, steps: usize) -> anyhow::Result<()> {
         let (interval, settle) = (self.interval.as_secs_f64(), self.settle.as_secs_f64());
-        // Without `--duration`, assume `LONGEST`, the longest wait for the cluster's reaction.
-        let duration = self.duration.map_or(LONGEST, |given| given.as_secs_f64());
+        // Without `--duration`, assume the longest wait for the cluster's reaction.
+        let duration = self
+            .duration
+            .map_or(MAX_REACTION_WAIT_SECONDS, |given| given.as_secs_f64());
         let round_trip = self.round_trip_ms as f64;
         for (flag, value, range, words) in [
             ("--interval", interval, 0.02..=10.0, "20ms to 10s"),

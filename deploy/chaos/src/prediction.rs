@@ -38,10 +38,10 @@ pub struct Observed {
 
 impl Prediction {
     pub(crate) fn new(report: failure::Report, host: &str, cluster: &Snapshot) -> Self {
-        let gaps = report.incomplete.iter();
-        let gaps = String::from_iter(gaps.map(|why| format!(" (incomplete: {why})")));
+        let incomplete = report.incomplete.iter();
+        let incomplete = String::from_iter(incomplete.map(|why| format!(" (incomplete: {why})")));
         let Some(machine) = report.machines.into_iter().next() else {
-            return Self::missing(&format!("the servers made none{gaps}"));
+            return Self::missing(&format!("the servers made none{incomplete}"));
         };
         let impact = |impact: failure::Impact| Impact {
             observed: pods(cluster, &impact.about).next().map(|_| Observed {
@@ -54,7 +54,7 @@ impl Prediction {
             detail: impact.detail,
         };
         Self {
-            summary: machine.summary + gaps.as_str(),
+            summary: machine.summary + incomplete.as_str(),
             impacts: machine.impacts.into_iter().map(impact).collect(),
         }
     }
@@ -141,7 +141,7 @@ fn ready_elsewhere(cluster: &Snapshot, workload: &Reference, host: &str) -> usiz
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::snapshot::parse;
+    use crate::snapshot::parse_snapshot;
     use serde_json::json;
 
     #[test]
@@ -172,7 +172,7 @@ mod tests {
             let impact = json!({"outcome": "Survives", "about": about, "detail": "", "remedy": ""});
             let machine = json!({"name": "n", "isDown": false, "summary": "", "impacts": [impact], "omitted": 0});
             let report = serde_json::from_value(json!({"machines": [machine], "incomplete": []}));
-            let snapshots = Vec::from_iter(snapshots.split('|').map(parse));
+            let snapshots = Vec::from_iter(snapshots.split('|').map(parse_snapshot));
             let mut prediction = Prediction::new(report.unwrap(), "n", &snapshots[0]);
             for (seconds, now) in snapshots.iter().enumerate() {
                 prediction.observe("n", &snapshots[0], now, seconds as f64);

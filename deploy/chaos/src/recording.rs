@@ -14,16 +14,16 @@ use crate::prediction::Prediction;
 use crate::report::{Entry, Episode};
 use crate::schedule::Step;
 use crate::snapshot::Snapshot;
-use crate::statistics::{Sample, Statistics, bursts, rounded};
+use crate::statistics::{Sample, Statistics, bursts, round_to_millis};
 use crate::verdict::Thresholds;
 
 /// The seconds for which checks must pass to count as steady. The report also includes the checks
 /// of this many seconds before the injection.
-const STEADY: f64 = 2.0;
+const STEADY_SECONDS: f64 = 2.0;
 const MAX_ENTRIES: usize = 300;
-const MAX_TEXT: usize = 300;
+const MAX_TEXT_CHARS: usize = 300;
 /// A warning that repeats within this many seconds is added to the timeline only once.
-const REPETITION: f64 = 10.0;
+const REPEAT_WINDOW_SECONDS: f64 = 10.0;
 
 #[derive(Default)]
 pub(crate) struct Recording {
@@ -32,22 +32,20 @@ pub(crate) struct Recording {
     pub cluster: Snapshot,
     /// The snapshot at the time of the injection.
     before: Snapshot,
-    /// The time at which the latest snapshot was requested.
-    observed: f64,
+    snapshot_requested_at: f64,
     api_down_since: Option<f64>,
     /// The total duration of the API outages that have ended.
     api_outage: f64,
     host: String,
-    /// The times at which the fault was injected and repaired.
-    injected: Option<f64>,
-    repaired: Option<f64>,
+    injected_at: Option<f64>,
+    repaired_at: Option<f64>,
     /// The impact that `caravel doctor --what-if` predicted, which is compared with the snapshots.
     prediction: Prediction,
     timeline: Vec<Entry>,
     omitted_entries: usize,
 }
 
-/// The handling of a line that is repeated within [`REPETITION`].
+/// The handling of a line that is repeated within [`REPEAT_WINDOW_SECONDS`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Repeats {
     Keep,
@@ -55,7 +53,7 @@ enum Repeats {
 }
 
 fn shortened(text: &str) -> String {
-    text.chars().take(MAX_TEXT).collect()
+    text.chars().take(MAX_TEXT_CHARS).collect()
 }
 
 impl Recording {
@@ -69,7 +67,7 @@ impl Recording {
 
     /// Adds a check that started at `at` and took `seconds`. Checks must be added in the order in
     /// which they started.
-    pub fn check(&mut self, at: f64, seconds: f64, error: Option<String>) {
+    pub fn add_check(&mut self, at: f64, seconds: f64, error: Option<String>) {
         let error = error.as_deref().map(shortened);
         self.samples.push(Sample { at, seconds, error });
     }
@@ -95,13 +93,13 @@ impl Recording {
         for warning in new_warnings(&self.cluster, &snapshot) {
             self.add_line(end, warning, Repeats::Skip);
         }
-        if let Some(injected) = self.injected.filter(|_| self.is_faulty()) {
-            let seconds = rounded(end - injected);
+        if let Some(injected_at) = self.injected_at.filter(|_| self.is_faulty()) {
+            let seconds = round_to_millis(end - injected_at);
             self.prediction
                 .observe(&self.host, &self.before, &snapshot, seconds);
         }
         self.cluster = snapshot;
-        self.observed = at;
+        self.snapshot_requested_at = at;
     }
 
     /// Adds a line to the timeline. Lines from before the injection are dropped.
@@ -110,11 +108,15 @@ impl Recording {
     }
 
     fn add_line(&mut self, at: f64, text: &str, repeats: Repeats) {
-        let Some(injected) = self.injected else {
+        let Some(injected_at) = self.injected_at else {
             return;
         };
-        let (at, text) = (rounded((at - injected).max(0.0)), shortened(text));
-        let is_repeated = |entry: &Entry| entry.text == text && at - entry.at < REPETITION;
+        let (at, text) = (
+            round_to_millis((at - injected_at).max(0.0)),
+            shortened(text),
+        );
+        let is_repeated =
+            |entry: &Entry| entry.text == text && at - entry.at < REPEAT_WINDOW_SECONDS;
         if repeats == Repeats::Skip && self.timeline.iter().any(is_repeated) {
             return;
         }
@@ -128,18 +130,18 @@ impl Recording {
     pub fn inject(&mut self, at: f64, prediction: Prediction) {
         self.before = self.cluster.clone();
         self.prediction = prediction;
-        self.injected = Some(at);
+        self.injected_at = Some(at);
         self.api_outage = 0.0;
         self.note(at, "the fault is injected");
     }
 
     pub fn repair(&mut self, at: f64) {
-        self.repaired = Some(at);
+        self.repaired_at = Some(at);
         self.note(at, "the fault is repaired");
     }
 
     pub fn is_faulty(&self) -> bool {
-        self.injected.is_some() && self.repaired.is_none()
+        self.injected_at.is_some() && self.repaired_at.is_none()
     }
 
     /// Whether the latest snapshot shows the cluster's reaction to `fault`: the node is NotReady,
@@ -152,7 +154,7 @@ impl Recording {
             _ => return Reaction::NotExpected,
         };
         if is_seen {
-            Reaction::SeenAfter(self.observed - self.injected.unwrap_or_default())
+            Reaction::SeenAfter(self.snapshot_requested_at - self.injected_at.unwrap_or_default())
         } else {
             Reaction::Awaited
         }
@@ -166,7 +168,7 @@ impl Recording {
             .last();
         first
             .zip(self.samples.last())
-            .is_some_and(|(first, last)| last.end() - first.at >= STEADY)
+            .is_some_and(|(first, last)| last.end() - first.at >= STEADY_SECONDS)
     }
 
     pub fn last_error(&self) -> Option<&str> {
@@ -179,7 +181,7 @@ impl Recording {
     /// Returns a reason if the cluster has not recovered from the fault. Only a snapshot that was
     /// requested after `since` can show a recovery.
     pub fn unsettled(&self, since: f64) -> Option<String> {
-        if self.api_down_since.is_some() || self.observed < since {
+        if self.api_down_since.is_some() || self.snapshot_requested_at < since {
             return Some("the API is unavailable".to_owned());
         }
         self.cluster.worse_than(&self.before)
@@ -187,11 +189,11 @@ impl Recording {
 
     /// Counts the failed checks and all checks since the injection.
     pub fn progress(&self) -> (usize, usize) {
-        let injected = self.injected.unwrap_or_default();
+        let injected_at = self.injected_at.unwrap_or_default();
         let counted = || {
             self.samples
                 .iter()
-                .filter(|sample| sample.end() >= injected)
+                .filter(|sample| sample.end() >= injected_at)
         };
         (
             counted().filter(|sample| sample.error.is_some()).count(),
@@ -208,20 +210,20 @@ impl Recording {
         unsettled: Option<String>,
         thresholds: &Thresholds,
     ) -> Episode {
-        let injected = self.injected.unwrap_or(end);
+        let injected_at = self.injected_at.unwrap_or(end);
         self.samples
-            .retain(|sample| sample.end() >= injected - STEADY);
+            .retain(|sample| sample.end() >= injected_at - STEADY_SECONDS);
         for sample in &mut self.samples {
-            sample.at = rounded(sample.at - injected);
-            sample.seconds = rounded(sample.seconds);
+            sample.at = round_to_millis(sample.at - injected_at);
+            sample.seconds = round_to_millis(sample.seconds);
         }
         // Add a line for each burst of failed checks.
         for (at, text) in bursts(&self.samples) {
-            self.note(at + injected, &text);
+            self.note(at + injected_at, &text);
         }
         self.timeline
             .sort_by(|one, other| one.at.total_cmp(&other.at));
-        let statistics = Statistics::of(&self.samples, end - injected);
+        let statistics = Statistics::of(&self.samples, end - injected_at);
         let mut violations = thresholds.violations(&statistics);
         let is_settled = unsettled.is_none();
         violations.extend(unsettled.map(|why| format!("the lab did not settle: {why}")));
@@ -233,9 +235,9 @@ impl Recording {
             violations,
             settled: is_settled,
             statistics,
-            repaired_after_seconds: rounded(self.repaired.unwrap_or(end) - injected),
-            seconds: rounded(end - injected),
-            api_unavailable_seconds: rounded(self.api_outage + open_outage),
+            repaired_after_seconds: round_to_millis(self.repaired_at.unwrap_or(end) - injected_at),
+            seconds: round_to_millis(end - injected_at),
+            api_unavailable_seconds: round_to_millis(self.api_outage + open_outage),
             prediction: self.prediction,
             timeline: self.timeline,
             omitted_entries: self.omitted_entries,
@@ -247,7 +249,7 @@ impl Recording {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::snapshot::parse;
+    use crate::snapshot::parse_snapshot;
     use crate::statistics::samples;
 
     #[test]
@@ -270,16 +272,16 @@ mod tests {
 
     #[test]
     fn the_times_in_a_report_are_relative_to_the_injection() {
-        // `parse` takes the names of nodes, with `:down` after a NotReady one.
-        let mut recording = Recording::new("n", parse("n m:down"));
-        recording.observe(98.0, 98.0, Some(parse("n m")));
+        // `parse_snapshot` takes the names of nodes, with `:down` after a NotReady one.
+        let mut recording = Recording::new("n", parse_snapshot("n m:down"));
+        recording.observe(98.0, 98.0, Some(parse_snapshot("n m")));
         recording.inject(100.0, Prediction::default());
         assert_eq!(recording.reaction(Fault::Kill), Reaction::Awaited);
         for sample in samples("...xx..") {
-            recording.check(sample.at + 100.0, sample.seconds, sample.error);
+            recording.add_check(sample.at + 100.0, sample.seconds, sample.error);
         }
         recording.observe(101.5, 102.0, None);
-        recording.observe(103.0, 103.5, Some(parse("n:down m")));
+        recording.observe(103.0, 103.5, Some(parse_snapshot("n:down m")));
         assert_eq!(recording.reaction(Fault::Kill), Reaction::SeenAfter(3.0));
         assert_eq!(recording.reaction(Fault::Memory), Reaction::NotExpected);
         recording.repair(104.0);

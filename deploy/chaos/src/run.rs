@@ -11,7 +11,7 @@ use crate::injection::Injector;
 use crate::options::Options;
 use crate::report::{Episode, Report, Skipped};
 use crate::schedule::schedule;
-use crate::statistics::rounded;
+use crate::statistics::round_to_millis;
 use caravel_client::describe;
 use caravel_lab::{Host, Layout, Record, Role, daemon, isolation};
 use std::io::Write as _;
@@ -88,7 +88,7 @@ pub async fn run(
         })
         .collect();
     report.passed = report.skipped.is_empty() && report.faults.iter().all(|episode| episode.passed);
-    report.seconds = rounded(runner.now());
+    report.seconds = round_to_millis(runner.now());
     Ok(report)
 }
 

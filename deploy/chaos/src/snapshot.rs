@@ -197,7 +197,7 @@ fn warning(event: &Event) -> (String, String) {
 /// `n`, and `a@` has no node. A pod may have the suffix `:starting`, `:pending` or `:terminating`.
 /// Any other suffix is the reason for which it failed.
 #[cfg(test)]
-pub(crate) fn parse(text: &str) -> Snapshot {
+pub(crate) fn parse_snapshot(text: &str) -> Snapshot {
     let mut snapshot = Snapshot::default();
     for word in text.split_whitespace() {
         let (subject, state) = word.split_once(':').unwrap_or((word, ""));
@@ -250,7 +250,7 @@ mod tests {
                 "the pod default/a is not ready",
             ),
         ] {
-            let found = parse(now).worse_than(&parse(before));
+            let found = parse_snapshot(now).worse_than(&parse_snapshot(before));
             assert_eq!(found.unwrap_or_default(), expected, "{now}");
         }
     }

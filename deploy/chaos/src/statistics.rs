@@ -8,10 +8,10 @@ use serde::Serialize;
 
 /// Failed checks that are fewer than this many seconds apart form one *burst*, which is reported as
 /// one line.
-const SAME_BURST: f64 = 3.0;
+const BURST_SEPARATION_SECONDS: f64 = 3.0;
 /// A check that passes also counts as a gap if it takes this many seconds longer than the slowest
 /// check before the fault.
-const STALL: f64 = 1.0;
+const STALL_SECONDS: f64 = 1.0;
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Sample {
@@ -41,8 +41,7 @@ impl Sample {
     }
 }
 
-/// Rounds to milliseconds.
-pub(crate) fn rounded(seconds: f64) -> f64 {
+pub(crate) fn round_to_millis(seconds: f64) -> f64 {
     (seconds * 1000.0).round() / 1000.0
 }
 
@@ -67,8 +66,9 @@ impl Statistics {
             recovery = end.max(recovery);
             longest = longest.max(end - start);
         }
-        statistics.longest_gap_seconds = rounded(longest.max(end - gap_start.unwrap_or(end)));
-        statistics.recovery_seconds = gap_start.is_none().then_some(rounded(recovery));
+        statistics.longest_gap_seconds =
+            round_to_millis(longest.max(end - gap_start.unwrap_or(end)));
+        statistics.recovery_seconds = gap_start.is_none().then_some(round_to_millis(recovery));
         statistics
     }
 
@@ -92,7 +92,7 @@ fn stalls(samples: &[Sample]) -> Vec<(f64, f64)> {
         (start, sample.end())
     });
     periods
-        .filter(|(start, end)| end - start > slowest_before + STALL)
+        .filter(|(start, end)| end - start > slowest_before + STALL_SECONDS)
         .collect()
 }
 
@@ -113,7 +113,7 @@ pub(crate) fn bursts(samples: &[Sample]) -> Vec<(f64, String)> {
         };
         (first.at.max(0.0), text)
     };
-    let bursts = failed.chunk_by(|one, next| next.at - one.end() < SAME_BURST);
+    let bursts = failed.chunk_by(|one, next| next.at - one.end() < BURST_SEPARATION_SECONDS);
     bursts.map(describe).collect()
 }
 

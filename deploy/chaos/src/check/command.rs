@@ -12,12 +12,11 @@ use tokio::io::AsyncReadExt as _;
 use tokio::process::{ChildStderr, Command};
 
 /// Only the end of the command's standard error is kept.
-const MAX_OUTPUT: usize = 4096;
+const MAX_STDERR_BYTES: usize = 4096;
 
-/// Kills a process group when it is dropped.
-struct Group(Pid);
+struct KillGroupOnDrop(Pid);
 
-impl Drop for Group {
+impl Drop for KillGroupOnDrop {
     fn drop(&mut self) {
         let _ = killpg(self.0, Signal::SIGKILL);
     }
@@ -54,7 +53,7 @@ pub(super) async fn run(
         .process_group(0)
         .spawn()
         .with_context(|| format!("run {}", program.display()))?;
-    let group = Group(Pid::from_raw(i32::try_from(
+    let group = KillGroupOnDrop(Pid::from_raw(i32::try_from(
         child.id().context("the command has no ID")?,
     )?));
     let errors = child
@@ -77,10 +76,10 @@ pub(super) async fn run(
 }
 
 async fn last_line(mut pipe: ChildStderr) -> String {
-    let (mut tail, mut buffer) = (Vec::new(), vec![0; MAX_OUTPUT]);
+    let (mut tail, mut buffer) = (Vec::new(), vec![0; MAX_STDERR_BYTES]);
     while let Ok(length @ 1..) = pipe.read(&mut buffer).await {
         tail.extend_from_slice(&buffer[..length]);
-        tail.drain(..tail.len().saturating_sub(MAX_OUTPUT));
+        tail.drain(..tail.len().saturating_sub(MAX_STDERR_BYTES));
     }
     let text = String::from_utf8_lossy(&tail);
     text.trim().lines().last().unwrap_or_default().to_owned()

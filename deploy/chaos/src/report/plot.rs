@@ -13,13 +13,12 @@ const LEFT: f64 = 64.0;
 const RIGHT: f64 = 945.0;
 const TOP: f64 = 30.0;
 const BOTTOM: f64 = 180.0;
-/// The width of a column in pixels.
-const COLUMN: f64 = 2.0;
+const COLUMN_WIDTH: f64 = 2.0;
 /// The height of a failed check's bar. It does not fill the plot, so that the shading that marks
 /// the fault's duration stays visible.
-const BAR: f64 = 50.0;
+const BAR_HEIGHT: f64 = 50.0;
 /// The time axis starts this many seconds before the injection.
-const LEAD: f64 = 2.0;
+const LEAD_SECONDS: f64 = 2.0;
 
 const LEGEND: &str = "<circle class=\"good\" cx=\"70\" cy=\"10\" r=\"3\"/><text x=\"80\" y=\"14\">duration of a passed check</text>\
     <rect class=\"bad\" x=\"280\" y=\"3\" width=\"3\" height=\"14\"/><text x=\"290\" y=\"14\">failed check</text>\
@@ -34,12 +33,15 @@ fn round_up(value: f64) -> f64 {
 }
 
 pub(super) fn svg(episode: &Episode) -> String {
-    let span = episode.seconds + LEAD;
-    let x = |seconds: f64| LEFT + (RIGHT - LEFT) * ((seconds + LEAD) / span).clamp(0.0, 1.0);
+    let span = episode.seconds + LEAD_SECONDS;
+    let x =
+        |seconds: f64| LEFT + (RIGHT - LEFT) * ((seconds + LEAD_SECONDS) / span).clamp(0.0, 1.0);
     // Each column has its slowest passed check in milliseconds, and one of its errors.
     let mut columns = BTreeMap::<u32, (Option<f64>, Option<&str>)>::new();
     for sample in &episode.samples {
-        let (slowest, error) = columns.entry((x(sample.at) / COLUMN) as u32).or_default();
+        let (slowest, error) = columns
+            .entry((x(sample.at) / COLUMN_WIDTH) as u32)
+            .or_default();
         match &sample.error {
             Some(text) => *error = Some(text.as_str()),
             None => *slowest = Some(slowest.unwrap_or_default().max(sample.seconds * 1000.0)),
@@ -75,10 +77,10 @@ pub(super) fn svg(episode: &Episode) -> String {
         }
     }
     for (column, (slowest, error)) in columns {
-        let left = f64::from(column) * COLUMN;
+        let left = f64::from(column) * COLUMN_WIDTH;
         if let Some(error) = error {
             shapes.push(format!(
-                "<rect class=\"bad\" x=\"{left}\" y=\"{TOP}\" width=\"{COLUMN}\" height=\"{BAR}\"><title>{}</title></rect>",
+                "<rect class=\"bad\" x=\"{left}\" y=\"{TOP}\" width=\"{COLUMN_WIDTH}\" height=\"{BAR_HEIGHT}\"><title>{}</title></rect>",
                 escape(error)
             ));
         }
