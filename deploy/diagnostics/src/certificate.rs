@@ -20,17 +20,15 @@ use std::time::Duration;
 use tokio::net::ToSocketAddrs;
 use tokio::time::timeout;
 
-/// The timeout for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout for querying a node that sends heartbeats. It is longer than the timeout with which
 /// a server connects to the node, so that the server's error is reported instead of a plain
 /// timeout.
 const LIVE_NODE_TIMEOUT: Duration = Duration::from_secs(11);
 const NODES_AT_ONCE: usize = 64;
-/// The kubelet port.
 const KUBELET_PORT: u16 = 10250;
-/// The CA's value of `whose`, which appears in JSON output. It must not change, because scripts
-/// match it.
+/// The owner's name for the CA's certificate, which appears in JSON output. It must not change,
+/// because scripts match it.
 const CA: &str = "the cluster's authority";
 
 /// A certificate's validity period, in Unix time.

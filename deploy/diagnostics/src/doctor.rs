@@ -39,8 +39,7 @@ impl Diagnosis {
     /// starting pods with that image.
     pub async fn of(kubeconfig: &Kubeconfig, probe_image: Option<&str>) -> Diagnosis {
         let mut facts = facts::gather(kubeconfig).await;
-        // These are the requirements for running pods that this machine does not meet.
-        facts.lacking = facts::lacking();
+        facts.unmet_requirements = facts::unmet_requirements();
         Box::pin(Self::from_facts(kubeconfig, facts, probe_image)).await
     }
 

@@ -22,15 +22,14 @@ pub async fn check(kubeconfig: &Kubeconfig, report: &mut Report) -> anyhow::Resu
     // Send all requests to the first server that responds.
     config.servers = vec![grpc::answering(&config).await?];
     let facts = cluster::observe(&config).await?;
-    // Report the problems of the servers.
-    cluster::judge(&facts, report);
+    cluster::report_server_problems(&facts, report);
     let client = connect::client(&config, &config.servers[0])?;
     let served = discovery::served(&client).await?;
     let oldest_node_version = objects::nodes(&client, report).await?;
     let oldest = facts.versions().chain(oldest_node_version).min();
     // Find the releases whose changes the upgrade applies. The version alone does not identify a
     // build, so the gRPC methods and the resources that the servers lack are considered too.
-    let releases = release::after(oldest, facts.lacks_calls, |resource_type| {
+    let releases = release::not_yet_applied(oldest, facts.lacks_rpcs, |resource_type| {
         served.has(resource_type)
     });
     if oldest == Some(release::Version::own()) && !releases.is_empty() {
@@ -41,7 +40,7 @@ pub async fn check(kubeconfig: &Kubeconfig, report: &mut Report) -> anyhow::Resu
     // Report the changes that affect every cluster, the resources that are no longer served, and
     // then the affected objects and templates.
     general::report(&releases, report);
-    discovery::removed(&client, &served, report).await?;
+    discovery::report_removed_apis(&client, &served, report).await?;
     objects::check(&client, &served, &releases, report).await?;
     Box::pin(templates::check(&client, &served, report)).await
 }

@@ -10,7 +10,7 @@ use nix::sys::socket::{
 
 const IFLA_VXLAN_ID: u16 = 1;
 /// The size of a netlink message's header (`nlmsghdr`).
-const HEADER: usize = 16;
+const HEADER_BYTES: usize = 16;
 
 /// Creates a link of type `kind`. The kernel chooses its name, and loads the module for that type.
 pub fn create(kind: &str) -> nix::Result<()> {
@@ -23,7 +23,7 @@ pub fn create(kind: &str) -> nix::Result<()> {
     let body = [vec![0; 16], attribute(libc::IFLA_LINKINFO, &info)].concat();
     let flags = libc::NLM_F_REQUEST | libc::NLM_F_ACK | libc::NLM_F_CREATE;
     let request = [
-        &((HEADER + body.len()) as u32).to_ne_bytes()[..],
+        &((HEADER_BYTES + body.len()) as u32).to_ne_bytes()[..],
         &libc::RTM_NEWLINK.to_ne_bytes(),
         &(flags as u16).to_ne_bytes(),
         // The sequence number and the port ID.
@@ -39,7 +39,7 @@ pub fn create(kind: &str) -> nix::Result<()> {
     send(kernel.as_raw_fd(), &request.concat(), MsgFlags::empty())?;
     // The kernel has responded by the time that `send` returns. The response is a header, followed
     // by 0 or a negative errno.
-    let mut response = [0; HEADER + 4];
+    let mut response = [0; HEADER_BYTES + 4];
     recv(kernel.as_raw_fd(), &mut response, MsgFlags::MSG_DONTWAIT)?;
     let [.., a, b, c, d] = response;
     match i32::from_ne_bytes([a, b, c, d]) {

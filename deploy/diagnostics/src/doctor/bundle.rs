@@ -17,10 +17,8 @@ use tokio::time::timeout;
 
 /// The timeout for each API request, and for `journalctl`.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The maximum number of lines from the systemd journal in a bundle.
-const MAX_LINES: &str = "5000";
-/// The maximum number of objects of one kind in a bundle.
-const MAX_OBJECTS: usize = 5000;
+const MAX_JOURNAL_LINES: &str = "5000";
+const MAX_OBJECTS_PER_KIND: usize = 5000;
 
 /// The API requests. Each row has the file name in the bundle, the request's path, and the fields
 /// to keep of each object. If no fields are listed, the whole response is kept.
@@ -148,7 +146,7 @@ async fn fetch(client: &kube::Client, path: &str, kept: &[&str]) -> String {
 /// user-supplied values, such as annotations and environment variables.
 fn reduced(list: &Value, kept: &[&str]) -> Value {
     let items = list["items"].as_array().map_or(&[][..], Vec::as_slice);
-    let reduced = items.iter().take(MAX_OBJECTS).map(|item| {
+    let reduced = items.iter().take(MAX_OBJECTS_PER_KIND).map(|item| {
         let mut object = serde_json::Map::new();
         for name in [
             "namespace",
@@ -197,7 +195,13 @@ fn remove_nested_field(value: &mut Value, within: &str, field: &str) {
 /// be read.
 async fn journal() -> String {
     let command = tokio::process::Command::new("journalctl")
-        .args(["--unit", "caravel*", "--no-pager", "--lines", MAX_LINES])
+        .args([
+            "--unit",
+            "caravel*",
+            "--no-pager",
+            "--lines",
+            MAX_JOURNAL_LINES,
+        ])
         .stdin(Stdio::null())
         .kill_on_drop(true)
         .output();

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 /// The timeout for a request to a server.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-const LEASES: &str = "kube-node-lease";
+const NODE_LEASE_NAMESPACE: &str = "kube-node-lease";
 
 /// The facts about one server, from direct requests to it.
 #[derive(Clone, Debug)]
@@ -55,8 +55,7 @@ pub struct NodeFacts {
 }
 
 impl NodeFacts {
-    /// Whether the node has stopped sending heartbeats.
-    pub fn is_silent(&self) -> bool {
+    pub fn has_stopped_heartbeats(&self) -> bool {
         self.ready
             .as_ref()
             .is_some_and(|(status, ..)| status == "Unknown")
@@ -94,7 +93,7 @@ pub struct Facts {
     pub certificates: Vec<(String, Result<Span, String>)>,
     /// This machine's unmet requirements, with their remedies. Empty if the machine was not
     /// checked.
-    pub lacking: Vec<(String, String)>,
+    pub unmet_requirements: Vec<(String, String)>,
 }
 
 impl Facts {
@@ -124,7 +123,7 @@ pub async fn servers(kubeconfig: &Kubeconfig) -> (Result<Vec<Member>, MembersErr
     (members, servers)
 }
 
-/// Gathers all facts except [`Facts::lacking`].
+/// Gathers all facts except [`Facts::unmet_requirements`].
 pub async fn gather(kubeconfig: &Kubeconfig) -> Facts {
     let nodes = async {
         let nodes = nodes(kubeconfig).await;
@@ -142,7 +141,7 @@ pub async fn gather(kubeconfig: &Kubeconfig) -> Facts {
                 (whose, span.map_err(|error| error.to_string()))
             })
             .collect(),
-        lacking: Vec::new(),
+        unmet_requirements: Vec::new(),
     }
 }
 
@@ -202,7 +201,7 @@ async fn nodes(kubeconfig: &Kubeconfig) -> anyhow::Result<Vec<NodeFacts>> {
         let client = connect::connect(&kubeconfig.config()).await?;
         let every = ListParams::default();
         let nodes = Api::<Node>::all(client.clone()).list(&every).await?;
-        let leases = Api::<Lease>::namespaced(client.clone(), LEASES)
+        let leases = Api::<Lease>::namespaced(client.clone(), NODE_LEASE_NAMESPACE)
             .list(&every)
             .await?;
         anyhow::Ok((client, nodes, leases))
@@ -226,7 +225,7 @@ async fn nodes(kubeconfig: &Kubeconfig) -> anyhow::Result<Vec<NodeFacts>> {
                 .items
                 .iter()
                 .find(|lease| lease.metadata.name.as_ref() == Some(&name));
-            one_node(node, name, lease.and_then(clock_skew_ms), certificate)
+            node_facts(node, name, lease.and_then(clock_skew_ms), certificate)
         });
     Ok(facts.collect())
 }
@@ -250,7 +249,7 @@ fn clock_skew_ms(lease: &Lease) -> Option<i64> {
     Some(renewed.as_millisecond() - stored_at.as_millisecond())
 }
 
-fn one_node(
+fn node_facts(
     node: &Node,
     name: String,
     ahead_ms: Option<i64>,
@@ -285,7 +284,7 @@ fn one_node(
 
 /// Returns this machine's unmet requirements. The list is empty unless the caller is root. Other
 /// users cannot run the checks, and may be on a workstation that need not run pods.
-pub fn lacking() -> Vec<(String, String)> {
+pub fn unmet_requirements() -> Vec<(String, String)> {
     if !nix::unistd::geteuid().is_root() {
         return Vec::new();
     }

@@ -13,18 +13,17 @@ use caravel_rpc::cluster::v1::member::Role;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A certificate is overdue for renewal if it has less than `EXPIRES_SOON` seconds left, and less
+/// A certificate is overdue for renewal if it has less than `RENEWAL_MARGIN_SECONDS` left, and less
 /// than 1/`LIFETIME_DIVISOR` of its lifetime.
-const EXPIRES_SOON: i64 = 30 * 86_400;
+const RENEWAL_MARGIN_SECONDS: i64 = 30 * 86_400;
 const LIFETIME_DIVISOR: i64 = 5;
-/// The tolerated clock skew, in milliseconds.
+/// The tolerated skew of a server's clock.
 const MAX_SKEW_MS: i64 = 1_000;
 /// The tolerated skew of a node, in milliseconds. A node's time is read from its Lease. It is known
 /// only to a second, and a Lease renewal may take ten seconds to arrive.
-const NODE_AHEAD: i64 = MAX_SKEW_MS + 1_000;
-const NODE_BEHIND: i64 = MAX_SKEW_MS + 10_000;
-/// The age in seconds at which the newest snapshot is reported as old.
-const MAX_BACKUP_AGE: u64 = 2 * 86_400;
+const MAX_NODE_AHEAD_MS: i64 = MAX_SKEW_MS + 1_000;
+const MAX_NODE_BEHIND_MS: i64 = MAX_SKEW_MS + 10_000;
+const MAX_SNAPSHOT_AGE_SECONDS: u64 = 2 * 86_400;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -43,7 +42,6 @@ pub struct Finding {
     /// The server, node or object that the finding is about. Empty for the whole cluster.
     pub subject: String,
     pub message: String,
-    /// The remedy.
     pub remedy: String,
 }
 
@@ -57,7 +55,7 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
     nodes(facts, &mut found);
     certificates(facts, &mut found);
     backups(facts, &mut found);
-    for (name, remedy) in &facts.lacking {
+    for (name, remedy) in &facts.unmet_requirements {
         found.problem(
             "machine",
             name,
@@ -183,7 +181,7 @@ fn successor(facts: &Facts, server: &Server) -> Option<u64> {
         .max()
 }
 
-const START_SERVER: &str = "run `systemctl start caravel-server` on that machine (caravel for `caravel up`; in a lab: `caravel lab start`). If its address has changed, correct or remove advertise-address in its config.yaml and restart it";
+const START_SERVER_REMEDY: &str = "run `systemctl start caravel-server` on that machine (caravel for `caravel up`; in a lab: `caravel lab start`). If its address has changed, correct or remove advertise-address in its config.yaml and restart it";
 
 fn servers(facts: &Facts, found: &mut Findings) {
     let unreachable = unreachable_servers(facts, found);
@@ -224,11 +222,11 @@ fn unreachable_servers(facts: &Facts, found: &mut Findings) -> BTreeSet<u64> {
                 ),
                 if majority {
                     format!(
-                        "{START_SERVER}. If it is permanently lost, run `caravel member remove {}` and add a new server",
+                        "{START_SERVER_REMEDY}. If it is permanently lost, run `caravel member remove {}` and add a new server",
                         server.member.id
                     )
                 } else {
-                    START_SERVER.to_owned()
+                    START_SERVER_REMEDY.to_owned()
                 },
             );
         }
@@ -326,7 +324,7 @@ fn alarms(facts: &Facts, unreachable: &BTreeSet<u64>, found: &mut Findings) {
     }
 }
 
-pub(super) const SET_CLOCK: &str = "synchronize its clock with NTP (systemd-timesyncd or chrony); certificates, tokens and leases depend on it";
+pub(super) const SET_CLOCK_REMEDY: &str = "synchronize its clock with NTP (systemd-timesyncd or chrony); certificates, tokens and leases depend on it";
 
 fn clocks(facts: &Facts, found: &mut Findings) {
     for server in &facts.servers {
@@ -340,9 +338,9 @@ fn clocks(facts: &Facts, found: &mut Findings) {
                 format!(
                     "the clock of server {} is {} this machine's",
                     server.member.name,
-                    distance(ahead)
+                    describe_skew(ahead)
                 ),
-                SET_CLOCK,
+                SET_CLOCK_REMEDY,
             );
         }
     }
@@ -350,23 +348,23 @@ fn clocks(facts: &Facts, found: &mut Findings) {
         let Some(ahead) = node.ahead_ms else {
             continue;
         };
-        if !(-NODE_BEHIND..=NODE_AHEAD).contains(&ahead) {
+        if !(-MAX_NODE_BEHIND_MS..=MAX_NODE_AHEAD_MS).contains(&ahead) {
             found.problem(
                 "clock-skew",
                 &node.name,
                 format!(
                     "the clock of node {} is {} the servers'",
                     node.name,
-                    distance(ahead)
+                    describe_skew(ahead)
                 ),
-                SET_CLOCK,
+                SET_CLOCK_REMEDY,
             );
         }
     }
 }
 
 /// Describes a clock skew, such as `3.0 s ahead of` or `2 days behind`.
-pub(super) fn distance(ahead_ms: i64) -> String {
+pub(super) fn describe_skew(ahead_ms: i64) -> String {
     let seconds = ahead_ms.abs() as f64 / 1000.0;
     let direction = if ahead_ms > 0 { "ahead of" } else { "behind" };
     match seconds {
@@ -464,11 +462,10 @@ fn nodes(facts: &Facts, found: &mut Findings) {
 }
 
 fn certificates(facts: &Facts, found: &mut Findings) {
-    // A `span` is a certificate's validity period.
-    let in_kubeconfig = facts.certificates.iter().map(|(whose, span)| {
+    let in_kubeconfig = facts.certificates.iter().map(|(whose, validity)| {
         (
             whose.clone(),
-            span,
+            validity,
             "copy /etc/caravel/kubeconfig.yaml again from a server, which keeps it renewed",
         )
     });
@@ -496,11 +493,11 @@ fn certificates(facts: &Facts, found: &mut Findings) {
         };
         (format!("node {}", node.name), &node.certificate, remedy)
     });
-    for (whose, span, remedy) in in_kubeconfig.chain(servers).chain(nodes) {
+    for (whose, validity, remedy) in in_kubeconfig.chain(servers).chain(nodes) {
         let name = display_name(&whose);
-        match span {
-            Ok(span) if is_overdue(span, facts.now) => {
-                let days = (span.until - facts.now).div_euclid(86_400);
+        match validity {
+            Ok(validity) if is_overdue(validity, facts.now) => {
+                let days = (validity.until - facts.now).div_euclid(86_400);
                 let word = match days < 0 {
                     true => "has expired".to_owned(),
                     false => format!("expires in {days} days"),
@@ -523,9 +520,9 @@ fn certificates(facts: &Facts, found: &mut Findings) {
     }
 }
 
-fn is_overdue(span: &Span, now: i64) -> bool {
-    let left = span.until - now;
-    left < EXPIRES_SOON && left < (span.until - span.from) / LIFETIME_DIVISOR
+fn is_overdue(validity: &Span, now: i64) -> bool {
+    let left = validity.until - now;
+    left < RENEWAL_MARGIN_SECONDS && left < (validity.until - validity.from) / LIFETIME_DIVISOR
 }
 
 fn backups(facts: &Facts, found: &mut Findings) {
@@ -540,7 +537,7 @@ fn backups(facts: &Facts, found: &mut Findings) {
             "no snapshot of the cluster's datastore has been saved since it was created or restored"
                 .to_owned()
         }
-        Some(saved) if now.saturating_sub(saved.created) > MAX_BACKUP_AGE => format!(
+        Some(saved) if now.saturating_sub(saved.created) > MAX_SNAPSHOT_AGE_SECONDS => format!(
             "the newest snapshot of the cluster's datastore is {} days old",
             now.saturating_sub(saved.created) / 86_400
         ),

@@ -164,9 +164,8 @@ async fn observe(client: &kube::Client, namespace: &str, image: &str) -> anyhow:
             .filter(|entry| pods::report(entry.1).is_none()),
     );
     Ok(Observed {
-        // `obstacle` explains why a pod did not start or finish.
         stuck: stuck
-            .map(|(node, pod)| (node.clone(), pods::obstacle(pod)))
+            .map(|(node, pod)| (node.clone(), pods::why_stuck(pod)))
             .collect(),
         reports: (clients.iter())
             .filter_map(|(node, pod)| Some((node.clone(), pods::report(pod)?)))

@@ -21,13 +21,13 @@ use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// The leader counts as in contact with a member that it has heard from within this time.
-const SILENT_MS: u64 = 3000;
+const MAX_SILENCE_MS: u64 = 3000;
 const RECENT_BACKUP_HOURS: u64 = 24;
 const MAX_SKEW_DAYS: u64 = 30;
 /// The start of 2025 in Unix time. An earlier time means that a server's clock was never set. Such
 /// a server takes the time from the other servers when it starts, so its clock does not count as
 /// skewed.
-const CLOCK_IS_SET: u64 = 1_735_689_600;
+const EARLIEST_VALID_TIME: u64 = 1_735_689_600;
 
 #[derive(Debug, Default)]
 pub struct Facts {
@@ -38,7 +38,7 @@ pub struct Facts {
     rotates_key: bool,
     rotates_ca: bool,
     /// Whether the servers lack an RPC that this binary has, which reveals an older build.
-    pub lacks_calls: bool,
+    pub lacks_rpcs: bool,
 }
 
 impl Facts {
@@ -69,7 +69,7 @@ pub async fn observe(config: &Config) -> anyhow::Result<Facts> {
     let connected = call(client.health(HealthRequest {})).await?;
     let mut in_contact = BTreeSet::new();
     for member in &members.members {
-        if member.id == members.leader || member.silent_ms.is_some_and(|ms| ms < SILENT_MS) {
+        if member.id == members.leader || member.silent_ms.is_some_and(|ms| ms < MAX_SILENCE_MS) {
             in_contact.insert(member.name.clone());
         }
     }
@@ -102,12 +102,12 @@ pub async fn observe(config: &Config) -> anyhow::Result<Facts> {
         // Either a new key is being distributed, or a server is still re-encrypting its records.
         rotates_key: keys
             .is_ok_and(|keys| keys.next > 0 || keys.members.iter().any(|member| member.resealing)),
-        lacks_calls: (ca.as_ref()).is_err_and(|status| status.code() == tonic::Code::Unimplemented),
+        lacks_rpcs: (ca.as_ref()).is_err_and(|status| status.code() == tonic::Code::Unimplemented),
         rotates_ca: ca.is_ok_and(|response| !response.get_ref().previous_ca.is_empty()),
     })
 }
 
-pub fn judge(facts: &Facts, report: &mut Report) {
+pub fn report_server_problems(facts: &Facts, report: &mut Report) {
     for (name, health) in &facts.servers {
         let subject = format!("server {name}");
         match health {
@@ -171,7 +171,7 @@ pub fn judge(facts: &Facts, report: &mut Report) {
     let valid_clocks = facts
         .healths()
         .map(|health| health.unix_ms / 1000)
-        .filter(|seconds| *seconds >= CLOCK_IS_SET);
+        .filter(|seconds| *seconds >= EARLIEST_VALID_TIME);
     if now
         .zip(valid_clocks.min())
         .is_some_and(|(latest, earliest)| latest - earliest > MAX_SKEW_DAYS * 86_400)
@@ -210,7 +210,7 @@ mod tests {
 
     #[test]
     fn a_clock_skew_of_months_blocks_the_upgrade_but_an_unset_clock_does_not() {
-        let (today, day) = (CLOCK_IS_SET + 100 * 86_400, 86_400);
+        let (today, day) = (EARLIEST_VALID_TIME + 100 * 86_400, 86_400);
         for (other, blocked) in [
             (today + day, false),
             (today + 200 * day, true),
@@ -228,7 +228,7 @@ mod tests {
                 ..Facts::default()
             };
             let mut report = Report::default();
-            judge(&facts, &mut report);
+            report_server_problems(&facts, &mut report);
             assert_eq!(report.is_blocked(), blocked, "{other}");
         }
     }
@@ -284,7 +284,7 @@ mod tests {
                 ..Facts::default()
             };
             let mut report = Report::default();
-            judge(&facts, &mut report);
+            report_server_problems(&facts, &mut report);
             let found = Vec::from_iter(report.findings.iter().map(|finding| finding.code));
             assert_eq!((&found[..], report.is_blocked()), (codes, blocked));
         }

@@ -71,7 +71,7 @@ fn root(api_version: &str) -> String {
 }
 
 /// Visits every object of a kind, a page at a time.
-pub async fn each(
+pub async fn for_each_object(
     client: &kube::Client,
     resource_type: &ResourceType,
     mut visit: impl FnMut(Value),
@@ -155,7 +155,7 @@ pub async fn served(client: &kube::Client) -> anyhow::Result<Served> {
 }
 
 /// Reports the resources that this binary does not serve, and the CRDs that built-in kinds replace.
-pub async fn removed(
+pub async fn report_removed_apis(
     client: &kube::Client,
     served: &Served,
     report: &mut Report,
@@ -166,13 +166,13 @@ pub async fn removed(
     };
     let mut extensions = Extensions::default();
     if let Some(resource_type) = resource_type("CustomResourceDefinition") {
-        each(client, resource_type, |crd| {
+        for_each_object(client, resource_type, |crd| {
             extensions.add_crd(&crd, report)
         })
         .await?;
     }
     if let Some(resource_type) = resource_type("APIService") {
-        each(client, resource_type, |service| {
+        for_each_object(client, resource_type, |service| {
             extensions.add_service(&service)
         })
         .await?;

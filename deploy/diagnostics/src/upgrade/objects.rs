@@ -2,7 +2,7 @@
 //! could no longer be updated.
 
 use super::changes::CHANGES;
-use super::discovery::{Served, each, items, text};
+use super::discovery::{Served, for_each_object, items, text};
 use super::ingress_hosts::IngressHosts;
 use super::release::Version;
 use super::report::{Report, Severity};
@@ -16,7 +16,7 @@ use k8s_openapi::api::core::v1::Node;
 use serde_json::Value;
 
 /// The default of `--terminated-pod-gc-threshold`.
-const TERMINATED_PODS: usize = 12_500;
+const POD_GC_THRESHOLD: usize = 12_500;
 
 pub fn subject(resource_type: &ResourceType, object: &Value) -> String {
     let name = text(object, "/metadata/name");
@@ -50,7 +50,7 @@ pub async fn nodes(client: &kube::Client, report: &mut Report) -> anyhow::Result
             report.add(Severity::Warning, "node-not-ready", subject, why);
         }
     };
-    each(client, Node::resource_type(), visit).await?;
+    for_each_object(client, Node::resource_type(), visit).await?;
     Ok(oldest)
 }
 
@@ -94,11 +94,11 @@ pub async fn check(
                 report.add(Severity::Change, "invalid-object", subject, why);
             }
         };
-        each(client, resource_type, visit).await?;
+        for_each_object(client, resource_type, visit).await?;
     }
-    if releases.contains(&"0.3.0") && terminated_pods > TERMINATED_PODS {
+    if releases.contains(&"0.3.0") && terminated_pods > POD_GC_THRESHOLD {
         let why = format!(
-            "of {terminated_pods} terminated pods, those above --terminated-pod-gc-threshold ({TERMINATED_PODS}) are deleted"
+            "of {terminated_pods} terminated pods, those above --terminated-pod-gc-threshold ({POD_GC_THRESHOLD}) are deleted"
         );
         report.add(Severity::Change, "behaviour", "cluster", why);
     }

@@ -32,15 +32,15 @@ impl std::fmt::Display for Version {
     }
 }
 
-/// Returns the releases whose changes the oldest server or node does not have yet. `lacks_calls`
+/// Returns the releases whose changes the oldest server or node does not have yet. `lacks_rpcs`
 /// says whether the servers lack an RPC that this binary has, and `is_served` says whether they
 /// serve a resource.
-pub fn after(
+pub fn not_yet_applied(
     oldest: Option<Version>,
-    lacks_calls: bool,
+    lacks_rpcs: bool,
     is_served: impl Fn(&ResourceType) -> bool,
 ) -> Vec<&'static str> {
-    let has_whole_api = !lacks_calls && KINDS.iter().all(|resource_type| is_served(resource_type));
+    let has_whole_api = !lacks_rpcs && KINDS.iter().all(|resource_type| is_served(resource_type));
     let has_runtime_classes = KINDS
         .iter()
         .any(|resource_type| resource_type.kind == "RuntimeClass" && is_served(resource_type));

@@ -61,7 +61,7 @@ pub(in crate::doctor) fn healthy() -> Facts {
         servers: vec![server(1), server(2), server(3)],
         nodes: Ok(vec![node("a"), node("b")]),
         certificates: vec![("user admin".into(), valid_certificate())],
-        lacking: vec![],
+        unmet_requirements: vec![],
     }
 }
 
@@ -249,7 +249,7 @@ fn each_problem_is_reported_once() {
         ),
         (
             "this machine lacks a requirement",
-            |facts| facts.lacking = vec![("nft".into(), "install it".into())],
+            |facts| facts.unmet_requirements = vec![("nft".into(), "install it".into())],
             &["machine"],
         ),
         (

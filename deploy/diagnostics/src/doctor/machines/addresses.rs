@@ -14,12 +14,11 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns nothing if pod encryption is on, or if the user may not read that setting.
 pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
-    // A silent node has stopped sending heartbeats.
     let running = facts
         .nodes
         .iter()
         .flatten()
-        .filter(|node| !node.is_silent());
+        .filter(|node| !node.has_stopped_heartbeats());
     let findings = duplicates(running.filter_map(|node| Some((node.name.as_str(), node.address?))));
     if findings.is_empty() {
         return findings;

@@ -5,7 +5,7 @@
 //! credential or a certificate may seem expired. Only the `Date` header of the response is used.
 
 use crate::doctor::facts::Facts;
-use crate::doctor::findings::{Finding, SET_CLOCK, Severity, distance};
+use crate::doctor::findings::{Finding, SET_CLOCK_REMEDY, Severity, describe_skew};
 use caravel_client::Kubeconfig;
 use futures::{StreamExt as _, stream};
 use jiff::Timestamp;
@@ -15,12 +15,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 
-/// The timeouts for one machine, and for all machines together.
-const PER_MACHINE: Duration = Duration::from_secs(2);
-const ALL_MACHINES: Duration = Duration::from_secs(10);
+const PER_MACHINE_TIMEOUT: Duration = Duration::from_secs(2);
+const ALL_MACHINES_TIMEOUT: Duration = Duration::from_secs(10);
 const PARALLEL: usize = 32;
-/// The most bytes of a response that are read.
-const MAX_HEAD: u64 = 8192;
+const MAX_RESPONSE_BYTES: u64 = 8192;
 /// A smaller clock difference does not make certificates look invalid.
 const TOLERANCE_MS: i64 = 60_000;
 
@@ -34,7 +32,7 @@ pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
     let checks = Vec::from_iter(unresponsive(kubeconfig, facts).into_iter().map(check));
     let found = stream::iter(checks)
         .buffered(PARALLEL)
-        .take_until(tokio::time::sleep(ALL_MACHINES));
+        .take_until(tokio::time::sleep(ALL_MACHINES_TIMEOUT));
     found
         .collect::<Vec<_>>()
         .await
@@ -59,7 +57,12 @@ fn unresponsive(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Machine> {
             server.member.api_url.clone(),
         );
     }
-    for node in facts.nodes.iter().flatten().filter(|node| node.is_silent()) {
+    for node in facts
+        .nodes
+        .iter()
+        .flatten()
+        .filter(|node| node.has_stopped_heartbeats())
+    {
         if let Some(address) = node.address {
             add(
                 "node",
@@ -72,17 +75,19 @@ fn unresponsive(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Machine> {
 }
 
 async fn check(Machine { role, name, url }: Machine) -> Option<Finding> {
-    let date = tokio::time::timeout(PER_MACHINE, date(&url)).await.ok()??;
+    let date = tokio::time::timeout(PER_MACHINE_TIMEOUT, date(&url))
+        .await
+        .ok()??;
     let ahead = date.as_millisecond() - caravel_host::clock::machine_now().as_millisecond();
     (ahead.abs() > TOLERANCE_MS).then(|| Finding {
         severity: Severity::Problem,
         code: "clock-skew",
         message: format!(
             "the clock of {role} {name} is {} this machine's",
-            distance(ahead)
+            describe_skew(ahead)
         ),
         subject: name,
-        remedy: SET_CLOCK.to_owned(),
+        remedy: SET_CLOCK_REMEDY.to_owned(),
     })
 }
 
@@ -102,7 +107,7 @@ async fn date(url: &str) -> Option<Timestamp> {
         .await
         .ok()?;
     stream.flush().await.ok()?;
-    let mut lines = BufReader::new(stream.take(MAX_HEAD)).lines();
+    let mut lines = BufReader::new(stream.take(MAX_RESPONSE_BYTES)).lines();
     loop {
         if let Some(date) = lines.next_line().await.ok()??.strip_prefix("date: ") {
             return DateTimeParser::new().parse_timestamp(date).ok();

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(5);
 const ALL_NODES_TIMEOUT: Duration = Duration::from_secs(30);
 const PARALLEL: usize = 32;
-const MAX_REPORT: usize = 1 << 20;
+const MAX_REPORT_BYTES: usize = 1 << 20;
 /// The maximum number of daemons that one finding of `caravel doctor` lists by name.
 const MAX_LISTED: usize = 5;
 
@@ -82,7 +82,7 @@ async fn fetch<T: DeserializeOwned>(
             .body(kube::client::Body::empty())
             .ok()?;
         let response = client.send(request).await.ok()?;
-        let body = Limited::new(response.into_body(), MAX_REPORT)
+        let body = Limited::new(response.into_body(), MAX_REPORT_BYTES)
             .collect()
             .await
             .ok()?;

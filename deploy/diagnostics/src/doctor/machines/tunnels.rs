@@ -16,14 +16,14 @@ const ALL_NODES_TIMEOUT: Duration = Duration::from_secs(30);
 const READ_SETTING_TIMEOUT: Duration = Duration::from_secs(5);
 const PARALLEL: usize = 32;
 /// The delay before a second attempt, in case the node's daemon is reloading.
-const RETRY: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The most nodes that the notice lists by name.
 const MAX_LISTED: usize = 5;
 /// The part of a finding's message that is removed for a stock kubelet.
 const OR_TUNNEL: &str = ", directly or through a tunnel";
 
 /// A node, a server, and the route between them.
-type Observed = (String, String, Route);
+type ObservedRoute = (String, String, Route);
 
 pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
     let healthy = facts.servers.iter().filter(|server| server.health.is_ok());
@@ -63,16 +63,16 @@ pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
     findings
 }
 
-async fn observe(node: String, server: String, client: kube::Client) -> Option<Observed> {
+async fn observe(node: String, server: String, client: kube::Client) -> Option<ObservedRoute> {
     let mut route = node_route::of(&client, &node).await?;
     if matches!(route, Route::Failed(_)) {
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(RETRY_DELAY).await;
         route = node_route::of(&client, &node).await?;
     }
     Some((node, server, route))
 }
 
-fn grouped(routes: impl Iterator<Item = Observed>, is_encrypted: bool) -> Vec<Finding> {
+fn grouped(routes: impl Iterator<Item = ObservedRoute>, is_encrypted: bool) -> Vec<Finding> {
     let mut tunnelled = BTreeSet::new();
     let mut failed = BTreeMap::<String, BTreeMap<String, String>>::new();
     for (node, server, route) in routes {

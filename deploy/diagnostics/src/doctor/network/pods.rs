@@ -120,7 +120,7 @@ pub(super) fn has_failed(pod: &Pod) -> bool {
 }
 
 /// Explains why a test pod did not start or finish.
-pub(super) fn obstacle(pod: &Pod) -> String {
+pub(super) fn why_stuck(pod: &Pod) -> String {
     let waiting = state(pod)
         .and_then(|state| state.waiting.clone())
         .and_then(|waiting| waiting.message.or(waiting.reason));

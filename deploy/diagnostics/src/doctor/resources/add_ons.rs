@@ -51,15 +51,16 @@ const NEED_MORE_THAN_CRI: [(&str, &str); 3] = [
     ),
 ];
 /// Image name fragments of CNI plugins that can be chained to an existing network.
-const CHAINED: [&str; 5] = ["multus", "istio", "linkerd", "kuma", "whereabouts"];
+const CHAINABLE_CNI_IMAGES: [&str; 5] = ["multus", "istio", "linkerd", "kuma", "whereabouts"];
 /// Image name fragments of CNI plugins that must provide the whole pod network.
-const NETWORKS: [&str; 5] = ["flannel", "calico", "antrea", "kube-router", "kube-ovn"];
+const FULL_NETWORK_CNI_IMAGES: [&str; 5] =
+    ["flannel", "calico", "antrea", "kube-router", "kube-ovn"];
 
 /// The `pod-network` setting of each node, by node name: `builtin` for Caravel's own pod network,
 /// `chained` for that network with CNI plugins added to it, or `cni` for a CNI plugin's network.
-type Modes = BTreeMap<String, String>;
-/// An extra value in `Modes`, for a node that runs the upstream kubelet. Such a node has everything
-/// that these add-ons expect.
+type PodNetworkModes = BTreeMap<String, String>;
+/// An extra value in `PodNetworkModes`, for a node that runs the upstream kubelet. Such a node has
+/// everything that these add-ons expect.
 const UPSTREAM_KUBELET: &str = "stock";
 
 /// Findings by code and subject, so that a workload is reported once for all its pods.
@@ -78,7 +79,7 @@ async fn search(kubeconfig: &Kubeconfig, found: &mut Findings) -> anyhow::Result
     let nodes = Api::<Node>::all(client.clone())
         .list(&ListParams::default())
         .await?;
-    let modes = Modes::from_iter(nodes.items.into_iter().filter_map(pod_network));
+    let modes = PodNetworkModes::from_iter(nodes.items.into_iter().filter_map(pod_network));
     let pods = Api::<Pod>::all(client);
     let mut page = Some(ListParams::default().limit(PAGE_SIZE));
     while let Some(params) = page {
@@ -108,7 +109,7 @@ fn pod_network(node: Node) -> Option<(String, String)> {
     ))
 }
 
-fn of_pod(pod: &Pod, modes: &Modes) -> Vec<Finding> {
+fn of_pod(pod: &Pod, modes: &PodNetworkModes) -> Vec<Finding> {
     let Some(spec) = (pod.spec.as_ref()).filter(|_| !is_terminal(pod)) else {
         return Vec::new();
     };
@@ -160,14 +161,16 @@ fn of_pod(pod: &Pod, modes: &Modes) -> Vec<Finding> {
         (paths.iter()).any(|source| Path::new(&source.path).ends_with("cni/net.d"));
     let node = (spec.node_name.as_ref()).filter(|_| configures_cni && kind == "DaemonSet");
     match node.and_then(|node| Some((node, modes.get(node)?.as_str()))) {
-        Some((node, "builtin" | "chained")) if NETWORKS.into_iter().any(has_image) => {
+        Some((node, "builtin" | "chained"))
+            if FULL_NETWORK_CNI_IMAGES.into_iter().any(has_image) =>
+        {
             let message = format!("installs a pod network, but node {node} uses the built-in one");
             let remedy =
                 "set `pod-network: cni` on the nodes, or uninstall it (docs/operate/add-ons.md)";
             found.push(notice("addon-cni-unused", message, remedy.to_owned()));
         }
         Some((node, "builtin")) => {
-            let remedy = if CHAINED.into_iter().any(has_image) {
+            let remedy = if CHAINABLE_CNI_IMAGES.into_iter().any(has_image) {
                 "set `pod-network: chained` on the nodes (docs/operate/add-ons.md)"
             } else {
                 "set `pod-network: cni` on the nodes if it is to be their network, or `chained` if it adds to the built-in one (docs/operate/add-ons.md)"
@@ -272,13 +275,17 @@ mod tests {
             let command = Vec::from_iter(command.split(' '));
             let container = json!({"name": "a", "command": command, "env": [{"name": variable}]});
             let pod = serde_json::from_value(json!({"spec": {"containers": [container]}})).unwrap();
-            assert_eq!(of_pod(&pod, &Modes::new()).len(), findings, "{command:?}");
+            assert_eq!(
+                of_pod(&pod, &PodNetworkModes::new()).len(),
+                findings,
+                "{command:?}"
+            );
         }
     }
 
     #[test]
     fn add_ons_are_recognized_by_their_host_paths() {
-        let modes = Modes::from(
+        let modes = PodNetworkModes::from(
             ["builtin", "chained", "cni"].map(|mode| (mode.to_owned(), mode.to_owned())),
         );
         // Columns: the pod's host paths (`PATH` or `PATH:TYPE`), its image, its node (whose name

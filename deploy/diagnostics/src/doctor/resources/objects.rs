@@ -14,7 +14,7 @@ const PATH: &str = "/api/v1/pods?report=problems&fieldSelector=spec.nodeName%3Dc
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Pairs of a kind and a finding's code. If `caravel doctor` has made that finding about an object
 /// itself, the server's finding about the object is dropped, because its remedy is less helpful.
-const COVERED: [(&str, &str); 4] = [
+const ALREADY_REPORTED: [(&str, &str); 4] = [
     ("Node", "node-not-ready"),
     ("Node", "node-pressure"),
     ("APIService", "api-unavailable"),
@@ -67,7 +67,7 @@ fn merge(report: Report, findings: &mut Vec<Finding>) -> String {
         let kind = finding.about.kind.as_str();
         if findings
             .iter()
-            .any(|own| own.subject == name && COVERED.contains(&(kind, own.code)))
+            .any(|own| own.subject == name && ALREADY_REPORTED.contains(&(kind, own.code)))
         {
             continue;
         }
