@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 pub const DEFAULT_DIR: &str = "/var/lib/caravel-lab/default";
 /// The directories that are private to each host: the path on the host, and the name of the backing
 /// directory below [`Layout::host`].
-pub const OWN: &[(&str, &str)] = &[
+pub const PRIVATE_DIRECTORIES: &[(&str, &str)] = &[
     ("/etc/caravel", "etc"),
     ("/var/lib/caravel", "lib"),
     ("/var/lib/kubelet", "kubelet"),
@@ -31,10 +31,10 @@ impl Layout {
     pub fn new(dir: &Path) -> anyhow::Result<Self> {
         let dir = std::path::absolute(dir)?;
         let dir = dir.canonicalize().unwrap_or(dir);
-        for (own, _) in OWN.iter().chain(&[("/run", "")]) {
+        for (host_path, _) in PRIVATE_DIRECTORIES.iter().chain(&[("/run", "")]) {
             anyhow::ensure!(
-                !dir.starts_with(own),
-                "a lab cannot be inside {own}: every host has its own; choose another --dir"
+                !dir.starts_with(host_path),
+                "a lab cannot be inside {host_path}: every host has its own; choose another --dir"
             );
         }
         let id = hex::encode(&Sha256::digest(dir.as_os_str().as_encoded_bytes())[..3]);
@@ -76,12 +76,12 @@ impl Layout {
         self.dir.join("hosts").join(host)
     }
 
-    /// Translates the path `on_host`, which must be in one of the [`OWN`] directories, to its path
-    /// outside the host.
+    /// Translates the path `on_host`, which must be in one of the [`PRIVATE_DIRECTORIES`]
+    /// directories, to its path outside the host.
     pub fn host_file(&self, host: &str, on_host: &str) -> Option<PathBuf> {
-        OWN.iter().find_map(|(own, dir)| {
+        PRIVATE_DIRECTORIES.iter().find_map(|(host_path, dir)| {
             Path::new(on_host)
-                .strip_prefix(own)
+                .strip_prefix(host_path)
                 .ok()
                 .map(|rest| self.host(host).join(dir).join(rest))
         })

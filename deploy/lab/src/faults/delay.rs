@@ -29,10 +29,10 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 const MAX_ROUND_TRIP_MS: u64 = 10_000;
-/// The most frames in flight. Further ones are dropped.
-const QUEUE: usize = 16_384;
+/// A frame that arrives while this many are waiting is dropped.
+const MAX_QUEUED_FRAMES: usize = 16_384;
 /// The packet mark of a frame that has passed the relay, so that it is not diverted again.
-const RELAYED: u32 = 0xde1a;
+const RELAYED_MARK: u32 = 0xde1a;
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// As the value of [`Delay::to`], this delays all frames that a host sends, including those to the
@@ -174,7 +174,7 @@ pub fn relay(layout: &Layout, from: &str, to: &str) -> anyhow::Result<()> {
     // without IPv6 lacks the file.
     let _ = std::fs::write(format!("/proc/sys/net/ipv6/conf/{link}/disable_ipv6"), "1");
     links::ip(
-        &format!("link set {link} txqueuelen {QUEUE} up\n"),
+        &format!("link set {link} txqueuelen {MAX_QUEUED_FRAMES} up\n"),
         Command::new("ip"),
     )?;
     let table = name(from, to);
@@ -190,14 +190,14 @@ pub fn relay(layout: &Layout, from: &str, to: &str) -> anyhow::Result<()> {
     links::nft(&format!(
         "table netdev {table} {{
            chain divert {{
-             type filter hook egress device eth0 priority 0; meta mark {RELAYED} accept
+             type filter hook egress device eth0 priority 0; meta mark {RELAYED_MARK} accept
              {divert}
            }}
-           chain relayed {{ type filter hook ingress device {link} priority 0; meta mark set {RELAYED} fwd to eth0; }}
+           chain relayed {{ type filter hook ingress device {link} priority 0; meta mark set {RELAYED_MARK} fwd to eth0; }}
          }}\n"
     ))?;
 
-    let (queue, frames) = mpsc::sync_channel::<(Instant, Vec<u8>)>(QUEUE);
+    let (queue, frames) = mpsc::sync_channel::<(Instant, Vec<u8>)>(MAX_QUEUED_FRAMES);
     let out = tap.clone();
     spawn::thread(move || {
         for (due, frame) in frames {

@@ -21,7 +21,7 @@ use std::process::Command;
 
 /// The sizes that a disk may have, in bytes.
 pub const SIZES: RangeInclusive<u64> = (256 << 20)..=(64 << 30);
-/// The host's [private directories](crate::layout::OWN) that are stored on its disk.
+/// The host's [private directories](crate::layout::PRIVATE_DIRECTORIES) that are on its disk.
 const ON_DISK: [&str; 4] = ["lib", "kubelet", "pods", "containers"];
 
 fn mount_point(layout: &Layout, host: &Host) -> PathBuf {

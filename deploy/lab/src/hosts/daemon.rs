@@ -18,7 +18,7 @@ use std::time::Duration;
 
 /// How long a daemon gets to exit. In that time, a server transfers its leadership and closes its
 /// store, and a node writes its last status.
-const GRACE: Duration = Duration::from_secs(20);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The path of the join token on a host.
 pub const TOKEN_FILE: &str = "/etc/caravel/join-token";
 
@@ -111,14 +111,13 @@ pub fn start(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     if running(layout, host).is_some() || host.role == Role::Router {
         return Ok(());
     }
-    // The file `upgraded` exists only once `caravel upgrade apply` has given the host a binary of
-    // its own.
-    let upgraded = layout.host_program(&host.name);
-    if let Some(directory) = upgraded.parent() {
+    // This file exists only once `caravel upgrade apply` has given the host a binary of its own.
+    let upgraded_binary = layout.host_program(&host.name);
+    if let Some(directory) = upgraded_binary.parent() {
         fs::create_dir_all(directory)?;
     }
-    let program = if upgraded.exists() {
-        upgraded.clone()
+    let program = if upgraded_binary.exists() {
+        upgraded_binary.clone()
     } else {
         program()?
     };
@@ -131,7 +130,7 @@ pub fn start(layout: &Layout, host: &Host) -> anyhow::Result<()> {
         host.role.command()
     });
     // Tell the daemon where an upgrade must install the new binary.
-    command.env(caravel_upgrade::installer::INSTALL_PATH, upgraded);
+    command.env(caravel_upgrade::installer::INSTALL_PATH, upgraded_binary);
     spawn(layout, &host.name, command)
 }
 
@@ -180,14 +179,14 @@ pub fn running(layout: &Layout, host: &Host) -> Option<Process> {
 pub fn stop(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     match running(layout, host) {
         Some(process) => resume(layout, host)
-            .and_then(|()| process.end(Signal::SIGTERM, GRACE))
-            .or_else(|_| process.end(Signal::SIGKILL, GRACE)),
+            .and_then(|()| process.end(Signal::SIGTERM, EXIT_TIMEOUT))
+            .or_else(|_| process.end(Signal::SIGKILL, EXIT_TIMEOUT)),
         None => Ok(()),
     }
 }
 
 pub fn kill(layout: &Layout, host: &Host) -> anyhow::Result<()> {
-    running(layout, host).map_or(Ok(()), |process| process.end(Signal::SIGKILL, GRACE))
+    running(layout, host).map_or(Ok(()), |process| process.end(Signal::SIGKILL, EXIT_TIMEOUT))
 }
 
 /// Freezes the daemon with SIGSTOP.

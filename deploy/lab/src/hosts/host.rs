@@ -9,7 +9,7 @@
 use crate::hosts::cgroups;
 use crate::hosts::enter::NAMESPACES;
 use crate::hosts::namespaces;
-use crate::layout::{Layout, OWN};
+use crate::layout::{Layout, PRIVATE_DIRECTORIES};
 use crate::network::links;
 use crate::record::{Host, Record};
 use anyhow::Context as _;
@@ -41,17 +41,16 @@ pub fn create_pins(layout: &Layout) -> anyhow::Result<()> {
 pub fn create(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<()> {
     let system = format!("{}/{}", layout.host_cgroup(&host.name), cgroups::SYSTEM);
     cgroups::create(&system)?;
-    // `OWN` lists each private directory: its path on the host, and the name of the directory in
-    // the lab that backs it.
-    for (own, dir) in OWN {
-        match fs::create_dir_all(own) {
+    for (host_path, backing_name) in PRIVATE_DIRECTORIES {
+        match fs::create_dir_all(host_path) {
             // A CNI directory may be on a read-only file system, such as /opt. No host can then
             // write there, so no host needs a private copy.
             Err(error)
-                if error.kind() == ErrorKind::ReadOnlyFilesystem && dir.starts_with("cni-") => {}
-            created => created.with_context(|| format!("make {own}"))?,
+                if error.kind() == ErrorKind::ReadOnlyFilesystem
+                    && backing_name.starts_with("cni-") => {}
+            created => created.with_context(|| format!("make {host_path}"))?,
         }
-        fs::create_dir_all(layout.host(&host.name).join(dir))?;
+        fs::create_dir_all(layout.host(&host.name).join(backing_name))?;
     }
     let run = layout.host(&host.name).join("run");
     fs::create_dir_all(&run)?;
@@ -85,8 +84,14 @@ fn prepare(layout: &Layout, host: &Host, resolver: &Path) -> anyhow::Result<()> 
         mount(Some(from), to, NONE, MsFlags::MS_BIND, NONE)
             .with_context(|| format!("bind {} to {}", from.display(), to.display()))
     };
-    for (own, dir) in OWN.iter().filter(|(own, _)| Path::new(own).exists()) {
-        bind(&layout.host(&host.name).join(dir), Path::new(own))?;
+    for (host_path, backing_name) in PRIVATE_DIRECTORIES
+        .iter()
+        .filter(|(host_path, _)| Path::new(host_path).exists())
+    {
+        bind(
+            &layout.host(&host.name).join(backing_name),
+            Path::new(host_path),
+        )?;
     }
     mount(
         Some("caravel-lab"),
@@ -122,12 +127,12 @@ fn prepare(layout: &Layout, host: &Host, resolver: &Path) -> anyhow::Result<()> 
 fn hosts_file(record: &Record, host: &Host) -> String {
     let mut text = String::from("127.0.0.1 localhost\n::1 localhost ip6-localhost ip6-loopback\n");
     for other in &record.hosts {
-        let own = if other.name == host.name {
+        let marker = if other.name == host.name {
             " # this host"
         } else {
             ""
         };
-        text.push_str(&format!("{} {}{own}\n", other.address, other.name));
+        text.push_str(&format!("{} {}{marker}\n", other.address, other.name));
     }
     text
 }

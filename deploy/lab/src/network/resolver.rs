@@ -58,19 +58,21 @@ pub async fn run(record: &Record) -> anyhow::Result<()> {
         let (socket, upstreams, record) = (socket.clone(), upstreams.clone(), record.clone());
         spawn::serve(async move {
             let _permit = permit;
-            let Some((name, query_type, end)) = question(&query) else {
+            let Some((name, query_type, end)) = parse_question(&query) else {
                 return;
             };
             let reply = match resolve_in_zone(&record, &name) {
-                Some(address) => answer(
+                Some(address) => build_response(
                     &query[..end],
                     Code::NoError,
                     (query_type == TYPE_A).then_some(address),
                 ),
-                None if upstreams.is_empty() => answer(&query[..end], Code::NoSuchName, None),
+                None if upstreams.is_empty() => {
+                    build_response(&query[..end], Code::NoSuchName, None)
+                }
                 None => forward(&query, &upstreams)
                     .await
-                    .unwrap_or_else(|| answer(&query[..end], Code::ServerFailure, None)),
+                    .unwrap_or_else(|| build_response(&query[..end], Code::ServerFailure, None)),
             };
             let _ = socket.send_to(&reply, client).await;
         });
@@ -128,7 +130,7 @@ fn resolve_in_zone(record: &Record, name: &str) -> Option<Ipv4Addr> {
 
 /// Parses a query with one question. Returns the name (in lower case, without the final dot), the
 /// type, and the offset at which the question ends.
-fn question(query: &[u8]) -> Option<(String, u16, usize)> {
+fn parse_question(query: &[u8]) -> Option<(String, u16, usize)> {
     let header = query.get(..12)?;
     // The response bit and the opcode must be zero. Bytes 4 and 5 are the number of questions.
     let is_query = header[2] & 0xf8 == 0;
@@ -159,7 +161,7 @@ fn question(query: &[u8]) -> Option<(String, u16, usize)> {
 }
 
 /// Builds a response. `query` must be truncated after its question.
-fn answer(query: &[u8], code: Code, address: Option<Ipv4Addr>) -> Vec<u8> {
+fn build_response(query: &[u8], code: Code, address: Option<Ipv4Addr>) -> Vec<u8> {
     let mut reply = query.to_vec();
     // Set the flags: response, authoritative, recursion desired as in the query, recursion
     // available.
@@ -186,12 +188,12 @@ mod tests {
     fn reads_questions_and_answers_them() {
         let mut query = vec![0xab, 0xcd, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
         query.extend(b"\x03WWW\x07caravel\x04test\x00\x00\x01\x00\x01");
-        let (name, query_type, end) = question(&query).unwrap();
+        let (name, query_type, end) = parse_question(&query).unwrap();
         assert_eq!(
             (name.as_str(), query_type, end),
             ("www.caravel.test", TYPE_A, query.len())
         );
-        let reply = answer(
+        let reply = build_response(
             &query[..end],
             Code::NoError,
             Some(Ipv4Addr::new(1, 2, 3, 4)),
@@ -199,7 +201,7 @@ mod tests {
         assert_eq!(&reply[..8], [0xab, 0xcd, 0x85, 0x80, 0, 1, 0, 1]);
         assert_eq!(&reply[reply.len() - 4..], [1, 2, 3, 4]);
         for cut in 0..query.len() {
-            assert!(question(&query[..cut]).is_none(), "{cut}");
+            assert!(parse_question(&query[..cut]).is_none(), "{cut}");
         }
     }
 
