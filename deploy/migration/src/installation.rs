@@ -132,11 +132,10 @@ fn of_kubeadm() -> Result<(Installation, Settings)> {
 
 impl Installation {
     pub fn name(&self) -> &'static str {
-        self.choose("k3s", "kubeadm")
+        self.by_distribution("k3s", "kubeadm")
     }
 
-    /// Returns the argument that belongs to this installation's distribution.
-    fn choose<T>(&self, k3s: T, kubeadm: T) -> T {
+    fn by_distribution<T>(&self, k3s: T, kubeadm: T) -> T {
         match self.distribution {
             Distribution::K3s => k3s,
             Distribution::Kubeadm => kubeadm,
@@ -145,7 +144,7 @@ impl Installation {
 
     pub fn kubelet_kubeconfig(&self) -> PathBuf {
         self.root
-            .join(self.choose("agent/kubelet.kubeconfig", "kubelet.conf"))
+            .join(self.by_distribution("agent/kubelet.kubeconfig", "kubelet.conf"))
     }
 
     /// The node's name and the server CA, from the kubelet's credentials.
@@ -165,7 +164,7 @@ impl Installation {
 
     /// The certificate and the key of the server CA, and the certificate of the client CA.
     pub(crate) fn ca_files(&self) -> [PathBuf; 3] {
-        let names = self.choose(
+        let names = self.by_distribution(
             [
                 "server/tls/server-ca.crt",
                 "server/tls/server-ca.key",
@@ -177,7 +176,7 @@ impl Installation {
     }
 
     pub(crate) fn runtime_socket(&self) -> &'static str {
-        self.choose(
+        self.by_distribution(
             "/run/k3s/containerd/containerd.sock",
             "/run/containerd/containerd.sock",
         )
@@ -185,7 +184,7 @@ impl Installation {
 
     pub(crate) fn static_pods(&self) -> PathBuf {
         self.root
-            .join(self.choose("agent/pod-manifests", "manifests"))
+            .join(self.by_distribution("agent/pod-manifests", "manifests"))
     }
 
     /// The files and directories with the old cluster's state, which `caravel migrate finish`

@@ -8,12 +8,10 @@ const MAX_LISTED: usize = 50;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Section {
-    /// The subject is carried over to Caravel.
-    Moves,
-    /// A built-in component of Caravel replaces the subject.
+    CarriedOver,
+    /// A built-in component of Caravel takes over.
     Replaced,
-    /// The migration stops the subject, or loses its data.
-    Ends,
+    StoppedOrLost,
     Warning,
     Blocker,
 }
@@ -43,9 +41,9 @@ impl Report {
         for ((section, message), subjects) in &self.0 {
             if current.replace(*section) != Some(*section) {
                 let title = match section {
-                    Section::Moves => "MOVES",
+                    Section::CarriedOver => "MOVES",
                     Section::Replaced => "REPLACED BY CARAVEL",
-                    Section::Ends => "ENDED BY THE MOVE",
+                    Section::StoppedOrLost => "ENDED BY THE MOVE",
                     Section::Warning => "WARNINGS",
                     Section::Blocker => "BLOCKERS",
                 };

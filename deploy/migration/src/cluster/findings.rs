@@ -1,11 +1,11 @@
 //! Checks a k3s or kubeadm cluster before its migration to Caravel. It reports which objects are
-//! carried over, which components Caravel replaces, which workloads or data are lost
-//! (`Section::Ends`), and what blocks the migration. It does no I/O.
+//! carried over, which components Caravel replaces, which workloads or data are lost, and what
+//! blocks the migration. It does no I/O.
 
 use super::export::{CONTROL_PLANE, CRDS, Export};
 use super::helm;
 use super::object::{Object, text};
-use super::selection::{Component, HELM_CHARTS, Selection, addon};
+use super::selection::{Component, HELM_CHARTS, Selection, source_manifest};
 use crate::installation::Installation;
 use crate::report::{Report, Section};
 use caravel_pod::status::is_terminal_phase;
@@ -97,7 +97,7 @@ pub fn of_objects(
                     .as_u64()
                     .is_some_and(|active| active > 0) =>
             {
-                report.add(Section::Ends, object, "These Jobs are running. Their pods are stopped, which counts as a failure. Let them finish first.");
+                report.add(Section::StoppedOrLost, object, "These Jobs are running. Their pods are stopped, which counts as a failure. Let them finish first.");
             }
             CRDS if !serves_a_version(object) => {
                 report.add(Section::Blocker, object, "These CRDs serve no version, so their objects cannot be exported. Set `served: true` on a version, or delete them.");
@@ -120,7 +120,7 @@ pub fn of_objects(
     }
     for (resource, count) in counts {
         report.add(
-            Section::Moves,
+            Section::CarriedOver,
             format!("{count:>6} {resource}"),
             "These objects keep their UIDs, status and field ownership.",
         );
@@ -128,10 +128,9 @@ pub fn of_objects(
     let mut replaced = BTreeMap::<Component, usize>::new();
     for (component, object) in &selection.replaced {
         *replaced.entry(*component).or_default() += 1;
-        // `addon` names the k3s manifest that an object came from. The charts that k3s bundles need
-        // no warning, unless Traefik keeps running.
-        let is_bundled = addon(object) == Some("gateway-api-crd")
-            || (addon(object) == Some("traefik") && selection.traefik_users.is_empty());
+        // The charts that k3s bundles need no warning, unless Traefik keeps running.
+        let is_bundled = source_manifest(object) == Some("gateway-api-crd")
+            || (source_manifest(object) == Some("traefik") && selection.traefik_users.is_empty());
         if object.resource == HELM_CHARTS && !is_bundled {
             let message = "The releases of HelmCharts keep running, but Caravel has no Helm controller. Upgrade them with these commands.";
             report.add(Section::Warning, helm::command(object), message);
@@ -175,7 +174,7 @@ fn replacement(component: Component) -> &'static str {
 
 /// Whether `path` is in the old installation's state or storage directories, which `caravel migrate
 /// finish` deletes.
-fn is_in_old_tree(path: &str, installation: &Installation) -> bool {
+fn is_deleted_by_finish(path: &str, installation: &Installation) -> bool {
     let mut trees = installation
         .state()
         .into_iter()
@@ -184,7 +183,7 @@ fn is_in_old_tree(path: &str, installation: &Installation) -> bool {
 }
 
 /// Whether `path` is in one of k3s's local volumes, which the migration moves to another directory.
-fn is_renamed(path: &str, installation: &Installation) -> bool {
+fn is_in_moved_volume(path: &str, installation: &Installation) -> bool {
     let (parent, storage) = (Path::new(path).parent(), installation.storage.as_deref());
     parent
         .zip(storage)
@@ -200,21 +199,21 @@ fn of_pod(pod: &Object, installation: &Installation, report: &mut Report) {
             "Never" => "These pods have no controller and never restart, so they fail.",
             _ => "These pods have no controller. They are stopped, and start again on their nodes.",
         };
-        report.add(Section::Ends, pod, message);
+        report.add(Section::StoppedOrLost, pod, message);
     }
     for volume in pod.items("/spec/volumes") {
         let path = text(volume, "/hostPath/path");
         if volume.get("emptyDir").is_some() {
             let subject = format!("{pod}: {}", text(volume, "/name"));
             report.add(
-                Section::Ends,
+                Section::StoppedOrLost,
                 subject,
                 "These emptyDir volumes start empty.",
             );
-        } else if is_renamed(path, installation) {
+        } else if is_in_moved_volume(path, installation) {
             let message = "These directories are renamed, so the pods would not find their data. Mount them through a PersistentVolume.";
             report.add(Section::Blocker, format!("{pod}: {path}"), message);
-        } else if is_in_old_tree(path, installation) || path.ends_with("containerd.sock") {
+        } else if is_deleted_by_finish(path, installation) || path.ends_with("containerd.sock") {
             let message = "These pods mount files of the old installation, which stop changing, and which `finish` deletes.";
             report.add(Section::Warning, format!("{pod}: {path}"), message);
         }
@@ -239,7 +238,10 @@ fn of_volume(volume: &Object, installation: &Installation, report: &mut Report) 
         }
     }
     let paths = ["/spec/local/path", "/spec/hostPath/path"].map(|pointer| volume.text(pointer));
-    if paths.iter().any(|path| is_in_old_tree(path, installation)) {
+    if paths
+        .iter()
+        .any(|path| is_deleted_by_finish(path, installation))
+    {
         report.add(
             Section::Blocker,
             volume,
@@ -256,7 +258,7 @@ mod tests {
     use crate::installation::Distribution;
 
     fn sections(report: &Report) -> Vec<Section> {
-        let all = [Section::Ends, Section::Warning, Section::Blocker].into_iter();
+        let all = [Section::StoppedOrLost, Section::Warning, Section::Blocker].into_iter();
         all.filter(|section| report.subjects(*section).next().is_some())
             .collect()
     }
@@ -266,12 +268,12 @@ mod tests {
         // Each line is `RESOURCE [NAMESPACE/]NAME YAML`. `ADDON=NAME` stands for the annotations of
         // an object that k3s applied from its manifest NAME.
         for (line, expected) in [
-            ("pods a/bare", Some(Section::Ends)),
+            ("pods a/bare", Some(Section::StoppedOrLost)),
             ("pods a/done {status: {phase: Succeeded}}", None),
             ("pods a/b {metadata: {ownerReferences: [{uid: c}]}}", None),
             (
                 "pods a/b {metadata: {ownerReferences: [{uid: c}]}, spec: {volumes: [{emptyDir: {}}]}}",
-                Some(Section::Ends),
+                Some(Section::StoppedOrLost),
             ),
             (
                 "pods a/b {metadata: {ownerReferences: [{uid: c}]}, spec: {volumes: [{hostPath: {path: /var/lib/rancher/k3s/agent/etc}}]}}",
@@ -285,7 +287,10 @@ mod tests {
                 "persistentvolumes a {spec: {csi: {driver: b}}}",
                 Some(Section::Warning),
             ),
-            ("jobs.batch a/b {status: {active: 1}}", Some(Section::Ends)),
+            (
+                "jobs.batch a/b {status: {active: 1}}",
+                Some(Section::StoppedOrLost),
+            ),
             ("jobs.batch a/b {status: {succeeded: 1}}", None),
             (
                 "persistentvolumes a {spec: {local: {path: /var/lib/rancher/k3s/storage/pvc-1}}}",

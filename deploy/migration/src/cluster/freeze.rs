@@ -14,17 +14,17 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-pub(crate) const NAME: &str = "caravel-migration";
+pub(crate) const POLICY_NAME: &str = "caravel-migration";
 const POLICIES: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies";
 const BINDINGS: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicybindings";
 const FIRST_SERVER: &str = "caravel.io/first-server";
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The time for a write that was admitted before the freeze to be stored.
-const SETTLING: Duration = Duration::from_secs(1);
+const IN_FLIGHT_WRITE_DELAY: Duration = Duration::from_secs(1);
 
 /// The old cluster's API server names the policy that denied a request only in the text of its response.
 fn is_denied_by_policy(error: &RequestError) -> bool {
-    error.message.contains(NAME)
+    error.message.contains(POLICY_NAME)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,7 +73,7 @@ fn annotation(server: &str) -> String {
 pub async fn claim(api: &Api, node: &str) -> Result<()> {
     let rule = |groups: Value, resource: &str| json!({"apiGroups": groups, "apiVersions": ["*"], "operations": ["CREATE", "UPDATE", "DELETE"], "resources": [resource]});
     let policy = json!({
-        "metadata": {"name": NAME, "annotations": {FIRST_SERVER: node}},
+        "metadata": {"name": POLICY_NAME, "annotations": {FIRST_SERVER: node}},
         "spec": {
             "matchConstraints": {
                 "resourceRules": [rule(json!(["*"]), "*/*")],
@@ -93,7 +93,7 @@ pub async fn claim(api: &Api, node: &str) -> Result<()> {
         },
     });
     ignore_status(409, api.send(Method::POST, POLICIES, Some(policy)).await)?;
-    let stored = api.get(&format!("{POLICIES}/{NAME}")).await?;
+    let stored = api.get(&format!("{POLICIES}/{POLICY_NAME}")).await?;
     let first = stored["metadata"]["annotations"][FIRST_SERVER]
         .as_str()
         .unwrap_or_default();
@@ -107,7 +107,7 @@ pub async fn claim(api: &Api, node: &str) -> Result<()> {
 /// Whether another server has begun a new migration, after the migration that began on `node` was
 /// cancelled.
 pub async fn is_superseded(api: &Api, node: &str) -> bool {
-    let stored = api.get(&format!("{POLICIES}/{NAME}")).await;
+    let stored = api.get(&format!("{POLICIES}/{POLICY_NAME}")).await;
     stored.is_ok_and(|policy| policy["metadata"]["annotations"][FIRST_SERVER] != node)
 }
 
@@ -116,14 +116,18 @@ pub async fn is_superseded(api: &Api, node: &str) -> bool {
 pub async fn announce(api: &Api, node: &str, phase: Phase) -> Result<Progress, RequestError> {
     let patch = json!({"metadata": {"annotations": {annotation(node): phase.name()}}});
     let policy = api
-        .send(Method::PATCH, &format!("{POLICIES}/{NAME}"), Some(patch))
+        .send(
+            Method::PATCH,
+            &format!("{POLICIES}/{POLICY_NAME}"),
+            Some(patch),
+        )
         .await?;
     Ok(Progress(policy["metadata"]["annotations"].clone()))
 }
 
 /// Binds the policy, and returns once each API server in `urls` denies writes.
 pub async fn freeze(api: &Api, urls: &[String]) -> Result<()> {
-    let binding = json!({"metadata": {"name": NAME}, "spec": {"policyName": NAME, "validationActions": ["Deny"]}});
+    let binding = json!({"metadata": {"name": POLICY_NAME}, "spec": {"policyName": POLICY_NAME, "validationActions": ["Deny"]}});
     ignore_status(409, api.send(Method::POST, BINDINGS, Some(binding)).await)?;
     let deadline = Instant::now() + TIMEOUT;
     for url in urls {
@@ -143,14 +147,14 @@ pub async fn freeze(api: &Api, urls: &[String]) -> Result<()> {
             }
         }
     }
-    sleep(SETTLING).await;
+    sleep(IN_FLIGHT_WRITE_DELAY).await;
     Ok(())
 }
 
 pub async fn unfreeze(api: &Api) -> Result<(), RequestError> {
     ignore_status(
         404,
-        api.send(Method::DELETE, &format!("{BINDINGS}/{NAME}"), None)
+        api.send(Method::DELETE, &format!("{BINDINGS}/{POLICY_NAME}"), None)
             .await,
     )
 }
@@ -160,7 +164,7 @@ pub async fn unfreeze(api: &Api) -> Result<(), RequestError> {
 pub async fn cancel(api: &Api) -> Result<(), RequestError> {
     ignore_status(
         404,
-        api.send(Method::DELETE, &format!("{POLICIES}/{NAME}"), None)
+        api.send(Method::DELETE, &format!("{POLICIES}/{POLICY_NAME}"), None)
             .await,
     )?;
     unfreeze(api).await

@@ -169,8 +169,9 @@ pub async fn is_caravel(url: &str, old_ca: &str) -> bool {
 /// The machines on which Caravel's containers may still run during a revert. `listeners` maps each
 /// URL to its machine.
 ///
-/// The result is empty if an old API server is running. That server runs only if Caravel never
-/// started, or if the server's machine has already received a proof from every other machine.
+/// The result is empty if an old API server is running. That is safe, because an old API server
+/// runs in only two cases. Either Caravel never started, or the server's machine has already
+/// received a proof from every other machine.
 pub fn unproven<'a>(
     listeners: &'a BTreeMap<String, String>,
     api_urls: &[String],

@@ -16,17 +16,17 @@ use std::path::Path;
 pub(crate) const HELM_CHARTS: &str = "helmcharts.helm.cattle.io";
 pub(crate) const TOKEN_SECRET: &str = "kubernetes.io/service-account-token";
 const OWNER_KIND: &str = "objectset.rio.cattle.io/owner-gvk";
-const ON_NODE: &str = "local.path.provisioner/selected-node";
+const SELECTED_NODE: &str = "local.path.provisioner/selected-node";
 /// The finalizers that are removed from all objects, because only k3s's own controllers would ever
 /// remove them.
-const FINALIZERS: [&str; 3] = [
+const K3S_FINALIZERS: [&str; 3] = [
     "svccontroller.k3s.cattle.io/daemonset",
     "wrangler.cattle.io/managed-etcd-controller",
     "wrangler.cattle.io/node",
 ];
 
 /// The objects that every API server creates for itself.
-const OF_CONTROL_PLANE: [&str; 7] = [
+const CONTROL_PLANE_OBJECTS: [&str; 7] = [
     "configmaps kube-system/extension-apiserver-authentication",
     "configmaps kube-system/kube-apiserver-legacy-service-account-token-tracking",
     "endpointslices.discovery.k8s.io default/kubernetes",
@@ -36,7 +36,7 @@ const OF_CONTROL_PLANE: [&str; 7] = [
     "services default/kubernetes",
 ];
 /// The objects that kubeadm installs, each with the component that it belongs to.
-const OF_KUBEADM: [(&str, Component); 15] = [
+const KUBEADM_OBJECTS: [(&str, Component); 15] = [
     (
         "clusterrolebindings.rbac.authorization.k8s.io kubeadm:node-proxier",
         Component::KubeProxy,
@@ -108,7 +108,7 @@ pub struct Selection {
 }
 
 /// If k3s's deploy controller has applied the object from a manifest, returns that manifest's name.
-pub(crate) fn addon(object: &Object) -> Option<&str> {
+pub(crate) fn source_manifest(object: &Object) -> Option<&str> {
     let is_addon = object.annotation(OWNER_KIND) == Some("k3s.cattle.io/v1, Kind=Addon");
     object
         .annotation("objectset.rio.cattle.io/owner-name")
@@ -116,7 +116,7 @@ pub(crate) fn addon(object: &Object) -> Option<&str> {
 }
 
 /// The component that one of k3s's own manifests belongs to.
-pub(crate) fn bundled(addon: &str) -> Option<Component> {
+pub(crate) fn component_of_manifest(addon: &str) -> Option<Component> {
     Some(match addon {
         "ccm" | "rolebindings" => Component::ControlPlane,
         "coredns" => Component::CoreDns,
@@ -135,7 +135,7 @@ pub(crate) fn bundled(addon: &str) -> Option<Component> {
 pub fn select(objects: Vec<Object>, installation: &Installation) -> Selection {
     let has_traefik = objects
         .iter()
-        .any(|object| object.resource == HELM_CHARTS && addon(object) == Some("traefik"));
+        .any(|object| object.resource == HELM_CHARTS && source_manifest(object) == Some("traefik"));
     let users = objects
         .iter()
         .filter(|object| has_traefik && needs_traefik(object));
@@ -146,7 +146,7 @@ pub fn select(objects: Vec<Object>, installation: &Installation) -> Selection {
             Distribution::K3s => of_k3s(object, replaces_traefik),
             Distribution::Kubeadm => {
                 let id = object.to_string();
-                OF_KUBEADM
+                KUBEADM_OBJECTS
                     .iter()
                     .find(|(known, _)| *known == id)
                     .map(|(_, component)| *component)
@@ -188,12 +188,12 @@ fn is_of_control_plane(object: &Object) -> bool {
         "secrets" => object.text("/type") == "bootstrap.kubernetes.io/token",
         _ => false,
     };
-    // `freeze::NAME` is the admission policy that blocks writes to the old cluster during the
-    // migration.
+    // The freeze policy blocks writes to the old cluster during the migration.
     is_of_kind
         || object.annotation("apf.kubernetes.io/autoupdate-spec") == Some("true")
-        || (object.group() == "admissionregistration.k8s.io" && object.name() == freeze::NAME)
-        || OF_CONTROL_PLANE.contains(&object.to_string().as_str())
+        || (object.group() == "admissionregistration.k8s.io"
+            && object.name() == freeze::POLICY_NAME)
+        || CONTROL_PLANE_OBJECTS.contains(&object.to_string().as_str())
 }
 
 /// The k3s component that the object belongs to, or `None` if the object is carried over.
@@ -232,7 +232,7 @@ fn of_k3s(object: &Object, replaces_traefik: bool) -> Option<Component> {
         // provisioner serves it.
         None
     } else {
-        addon(object).and_then(bundled)
+        source_manifest(object).and_then(component_of_manifest)
     }
 }
 
@@ -296,7 +296,7 @@ fn mark_dependents(objects: &[Object], replacements: &mut [Option<Component>]) -
 
 fn adapt(object: &mut Object, storage: Option<&Path>) {
     if let Some(Value::Array(finalizers)) = object.json.pointer_mut("/metadata/finalizers") {
-        finalizers.retain(|finalizer| !FINALIZERS.iter().any(|name| finalizer == name));
+        finalizers.retain(|finalizer| !K3S_FINALIZERS.iter().any(|name| finalizer == name));
     }
     match object.resource.as_str() {
         "nodes" => {
@@ -327,13 +327,14 @@ fn adapt_volume(volume: &mut Object, storage: Option<&Path>) {
     }
     // Earlier releases of local-path-provisioner did not record the volume's node. Without that
     // annotation, the volume's data would never be deleted.
-    if volume.annotation(PROVISIONED_BY) == Some(LOCAL_PATH) && volume.annotation(ON_NODE).is_none()
+    if volume.annotation(PROVISIONED_BY) == Some(LOCAL_PATH)
+        && volume.annotation(SELECTED_NODE).is_none()
     {
         let node = volume
             .text("/spec/nodeAffinity/required/nodeSelectorTerms/0/matchExpressions/0/values/0")
             .to_owned();
         if !node.is_empty() {
-            volume.json["metadata"]["annotations"][ON_NODE] = node.into();
+            volume.json["metadata"]["annotations"][SELECTED_NODE] = node.into();
         }
     }
 }

@@ -23,10 +23,10 @@ use tonic::transport::{Channel, Endpoint};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(100);
-const MAX_MESSAGE: usize = 64 << 20;
+const MAX_MESSAGE_BYTES: usize = 64 << 20;
 /// The grace period of the old control plane's containers, in seconds. It is short because their
 /// data is exported by now, and an API server whose etcd has stopped never exits by itself.
-const CONTROL_PLANE_GRACE: i64 = 3;
+const CONTROL_PLANE_GRACE_SECONDS: i64 = 3;
 const CONTROL_PLANE: [&str; 4] = [
     "etcd",
     "kube-apiserver",
@@ -44,8 +44,8 @@ fn channel(installation: &Installation) -> Result<Channel> {
 /// The names of each image: its tags, or its digests if it has no tag. A tagged image is listed
 /// without its digests, because the import records them anyway.
 pub async fn images(installation: &Installation) -> Result<Vec<Vec<String>>> {
-    let mut client =
-        ImageServiceClient::new(channel(installation)?).max_decoding_message_size(MAX_MESSAGE);
+    let mut client = ImageServiceClient::new(channel(installation)?)
+        .max_decoding_message_size(MAX_MESSAGE_BYTES);
     let listed = timeout(TIMEOUT, client.list_images(ListImagesRequest::default())).await?;
     let images = listed
         .context("list containerd's images")?
@@ -87,7 +87,8 @@ pub async fn export_image(
 /// remains, the errors of individual stop requests are returned as warnings.
 pub async fn stop_all(installation: &Installation) -> Result<Vec<String>> {
     let is_k3s = installation.distribution == Distribution::K3s;
-    let mut runtime = Runtime::new(channel(installation)?).max_decoding_message_size(MAX_MESSAGE);
+    let mut runtime =
+        Runtime::new(channel(installation)?).max_decoding_message_size(MAX_MESSAGE_BYTES);
     // k3s's containerd has exited with k3s, so it is started again below. It then reconnects to the
     // containers' shims.
     let mut started_containerd = None;
@@ -126,7 +127,7 @@ pub async fn stop_all(installation: &Installation) -> Result<Vec<String>> {
     let (with_remote_volumes, others): (Vec<&Container>, Vec<&Container>) =
         running.partition(|container| {
             let pod = container.labels.get("io.kubernetes.pod.uid");
-            pod.is_some_and(|uid| volumes::has_remote(&Path::new(volumes::PODS).join(uid)))
+            pod.is_some_and(|uid| volumes::has_remote_volume(&Path::new(volumes::PODS).join(uid)))
         });
     let mut results = Vec::new();
     if !with_remote_volumes.is_empty() {
@@ -138,7 +139,7 @@ pub async fn stop_all(installation: &Installation) -> Result<Vec<String>> {
             )
             .await,
         );
-        let kubelet_mount_prefixes = volumes::kubelet_trees();
+        let kubelet_mount_prefixes = volumes::kubelet_mount_prefixes();
         volumes::unmount(&kubelet_mount_prefixes)?;
     }
     results.extend(
@@ -255,7 +256,7 @@ fn grace_period(labels: &BTreeMap<String, String>, annotations: &BTreeMap<String
     if label("io.kubernetes.pod.namespace") == "kube-system"
         && CONTROL_PLANE.contains(&label("io.kubernetes.container.name"))
     {
-        return CONTROL_PLANE_GRACE;
+        return CONTROL_PLANE_GRACE_SECONDS;
     }
     let grace = annotations.get("io.kubernetes.pod.terminationGracePeriod");
     let grace = grace.and_then(|seconds| seconds.parse::<i64>().ok());
@@ -309,7 +310,7 @@ mod tests {
             BTreeMap::from_iter(pairs.iter().map(entry))
         };
         let annotations = map(&[("pod.terminationGracePeriod", "90")]);
-        for (namespace, expected) in [("a", 90), ("kube-system", CONTROL_PLANE_GRACE)] {
+        for (namespace, expected) in [("a", 90), ("kube-system", CONTROL_PLANE_GRACE_SECONDS)] {
             let labels = map(&[("pod.namespace", namespace), ("container.name", "etcd")]);
             assert_eq!(grace_period(&labels, &annotations), expected);
         }

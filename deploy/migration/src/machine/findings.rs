@@ -1,12 +1,9 @@
 //! Checks this machine before its migration from k3s or kubeadm to Caravel: whether its local
 //! volumes can be moved by a rename, and which manifests and configuration files will stop having
 //! an effect. It changes nothing.
-//!
-//! Each finding is added to a section of the report. `Moves` lists what is carried over to Caravel,
-//! `Ends` lists what the migration stops, and `Blocker` lists what prevents the migration.
 
 use super::{containers, volumes};
-use crate::cluster::selection::bundled;
+use crate::cluster::selection::component_of_manifest;
 use crate::installation::{CARAVEL_STORAGE, Distribution, Installation, names_in};
 use crate::report::{Report, Section};
 use std::path::Path;
@@ -29,7 +26,7 @@ pub async fn check(installation: &Installation, report: &mut Report) -> anyhow::
     }
     match containers::images(installation).await {
         Ok(images) => report.add(
-            Section::Moves,
+            Section::CarriedOver,
             format!("{:>6} images", images.len()),
             "These are imported from containerd.",
         ),
@@ -61,7 +58,7 @@ pub async fn check(installation: &Installation, report: &mut Report) -> anyhow::
                 )
             } else if volumes::is_renameable(&path, Path::new(destination), &mount_points) {
                 (
-                    Section::Moves,
+                    Section::CarriedOver,
                     format!("These volumes are renamed into {destination}."),
                 )
             } else {
@@ -78,7 +75,11 @@ pub async fn check(installation: &Installation, report: &mut Report) -> anyhow::
         if !name.starts_with('.') && !CONTROL_PLANE.contains(&name.as_str()) {
             let message =
                 "These static pods stop. To keep one, copy it to /etc/caravel/static-pods.";
-            report.add(Section::Ends, static_pods.join(name).display(), message);
+            report.add(
+                Section::StoppedOrLost,
+                static_pods.join(name).display(),
+                message,
+            );
         }
     }
     if installation.distribution == Distribution::K3s {
@@ -103,7 +104,7 @@ pub async fn check(installation: &Installation, report: &mut Report) -> anyhow::
         for name in names_in(&manifests) {
             let addon = name.split('.').next().unwrap_or_default();
             // Warn only about the user's manifests, and not about those that k3s ships.
-            if bundled(addon).is_none()
+            if component_of_manifest(addon).is_none()
                 && !matches!(
                     addon,
                     "gateway-api-crd" | "metrics-server" | "runtimes" | "traefik"

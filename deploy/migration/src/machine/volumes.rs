@@ -76,7 +76,7 @@ fn rename(from: &Path, to: &Path) -> Result<()> {
 }
 
 /// Whether the pod with this directory has a CSI or NFS volume.
-pub(crate) fn has_remote(pod: &Path) -> bool {
+pub(crate) fn has_remote_volume(pod: &Path) -> bool {
     let plugins = [
         "volumes/kubernetes.io~csi",
         "volumes/kubernetes.io~nfs",
@@ -87,7 +87,7 @@ pub(crate) fn has_remote(pod: &Path) -> bool {
 
 /// The path prefixes of the kubelet's mount points. They are canonicalized, because the kubelet's
 /// directory is often a symbolic link to another disk.
-pub(crate) fn kubelet_trees() -> Vec<String> {
+pub(crate) fn kubelet_mount_prefixes() -> Vec<String> {
     let root = fs::canonicalize(KUBELET).unwrap_or_else(|_| KUBELET.into());
     Vec::from(["pods", "plugins"].map(|name| format!("{}/{name}/", root.display())))
 }
@@ -106,7 +106,7 @@ pub(crate) fn unmount(prefixes: &[String]) -> Result<()> {
 /// Unmounts the volumes and namespaces of the old pods, which must have stopped, and renames
 /// [`PODS`] to [`OLD_PODS`].
 pub fn set_pods_aside() -> Result<()> {
-    let mut prefixes = kubelet_trees();
+    let mut prefixes = kubelet_mount_prefixes();
     prefixes.extend(["/run/k3s/", "/run/netns/cni-"].map(str::to_owned));
     unmount(&prefixes)?;
     rename(Path::new(PODS), Path::new(OLD_PODS))
@@ -149,7 +149,7 @@ mod tests {
         for (plugin, expected) in [("csi", true), ("nfs", true), ("local-volume", false)] {
             let pod = tempfile::tempdir().unwrap();
             fs::create_dir_all(pod.path().join(format!("volumes/kubernetes.io~{plugin}"))).unwrap();
-            assert_eq!(has_remote(pod.path()), expected, "{plugin}");
+            assert_eq!(has_remote_volume(pod.path()), expected, "{plugin}");
         }
     }
 

@@ -22,11 +22,11 @@ const ALIASES: [(&str, &str); 10] = [
 ];
 /// The keys that a `K3S_` variable can set. Other variables are ignored, because k3s's installer
 /// also saves unrelated ones, such as `K3S_VERSION`.
-const VARIABLES: &str = "agent-token agent-token-file config data-dir debug lb-server-port resolv-conf selinux token vpn-auth vpn-auth-file \
+const VARIABLE_KEYS: &str = "agent-token agent-token-file config data-dir debug lb-server-port resolv-conf selinux token vpn-auth vpn-auth-file \
     write-kubeconfig write-kubeconfig-group write-kubeconfig-mode";
 /// The keys that refer to the old cluster and its files. They are dropped, because the migration
 /// replaces that cluster.
-const REPLACED: [&str; 12] = [
+const DROPPED_KEYS: [&str; 12] = [
     "cluster-init",
     "config",
     "data-dir",
@@ -42,7 +42,7 @@ const REPLACED: [&str; 12] = [
 ];
 
 /// The repeatable flags, besides those that end in `-arg`.
-const LISTS: &str = "cluster-cidr cluster-dns disable node-external-ip node-ip node-label node-taint service-cidr tls-san";
+const REPEATABLE_FLAGS: &str = "cluster-cidr cluster-dns disable node-external-ip node-ip node-label node-taint service-cidr tls-san";
 
 /// The systemd service of k3s.
 pub(crate) struct Service {
@@ -51,9 +51,8 @@ pub(crate) struct Service {
     /// All of the service's environment variables.
     variables: BTreeMap<String, String>,
     /// The configuration keys that are set by `K3S_` variables.
-    of_variables: Mapping,
-    /// The configuration keys that are set by flags.
-    of_flags: Mapping,
+    keys_from_variables: Mapping,
+    keys_from_flags: Mapping,
 }
 
 impl Service {
@@ -91,16 +90,16 @@ impl Service {
         let role = words
             .iter()
             .find(|word| matches!(word.as_str(), "server" | "agent"))?;
-        let mut of_flags = Mapping::new();
+        let mut keys_from_flags = Mapping::new();
         for (name, value) in flags(&words) {
-            set(&mut of_flags, key_of(&name), scalar(&value));
+            set(&mut keys_from_flags, key_of(&name), scalar(&value));
         }
-        let mut of_variables = Mapping::new();
+        let mut keys_from_variables = Mapping::new();
         for (name, value) in &variables {
             if let Some(name) = name.strip_prefix("K3S_").filter(|_| !value.is_empty()) {
                 let key = key_of(&name.to_lowercase().replace('_', "-"));
-                if VARIABLES.split_whitespace().any(|known| known == key) {
-                    of_variables.insert(key, scalar(value));
+                if VARIABLE_KEYS.split_whitespace().any(|known| known == key) {
+                    keys_from_variables.insert(key, scalar(value));
                 }
             }
         }
@@ -108,17 +107,17 @@ impl Service {
             program: words.first()?.into(),
             is_server: role == "server",
             variables,
-            of_variables,
-            of_flags,
+            keys_from_variables,
+            keys_from_flags,
         })
     }
 
     pub fn config_file(&self) -> PathBuf {
         // Only for this key, the variable wins over the flag.
         let given = self
-            .of_variables
+            .keys_from_variables
             .get("config")
-            .or(self.of_flags.get("config"));
+            .or(self.keys_from_flags.get("config"));
         let given = given.and_then(Value::as_str);
         given.unwrap_or("/etc/rancher/k3s/config.yaml").into()
     }
@@ -127,7 +126,7 @@ impl Service {
     pub fn merge(&self, files: &[String]) -> Result<Mapping, caravel_yaml::Error> {
         // k3s turns the keys of its files into flags. So the files override variables, and a
         // repeatable setting gets the values of both the files and the command line.
-        let mut merged = self.of_variables.clone();
+        let mut merged = self.keys_from_variables.clone();
         for file in files {
             let keys: Option<Mapping> = caravel_yaml::from_str(file)?;
             for (key, value) in keys.unwrap_or_default() {
@@ -138,7 +137,7 @@ impl Service {
                 }
             }
         }
-        for (key, value) in self.of_flags.clone() {
+        for (key, value) in self.keys_from_flags.clone() {
             set(&mut merged, key, value);
         }
         Ok(merged)
@@ -147,7 +146,7 @@ impl Service {
     /// Converts the result of `merge` to Caravel's settings. `registries` is the path of the file
     /// that configures image registries.
     pub fn settings(self, mut keys: Mapping, registries: Option<&str>) -> Settings {
-        keys.retain(|key, _| !REPLACED.contains(&key.as_str()));
+        keys.retain(|key, _| !DROPPED_KEYS.contains(&key.as_str()));
         keys.extend(registries.map(|path| ("registries".to_owned(), Value::from(path))));
         // Keep each token's secret, so that it still admits new machines. A full token is
         // `K10HASH::USER:SECRET`, and the hash is dropped because it identifies k3s's CA.
@@ -189,7 +188,7 @@ impl Service {
 /// Sets a key from a flag. A repeatable flag adds its value to the list, and any other flag
 /// replaces the earlier value.
 fn set(keys: &mut Mapping, key: String, value: Value) {
-    let is_list = key.ends_with("-arg") || LISTS.split(' ').any(|list| list == key);
+    let is_list = key.ends_with("-arg") || REPEATABLE_FLAGS.split(' ').any(|list| list == key);
     if is_list && keys.contains_key(&key) {
         append(keys, &key, value);
     } else {
