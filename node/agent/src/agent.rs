@@ -48,7 +48,7 @@ impl Agent {
     pub fn drop_kernel_components(&mut self) {
         let dropped = [
             &caravel_network_sync::fake::REPLACED[..],
-            components::ON_SOCKETS,
+            components::SOCKET_COMPONENTS,
         ]
         .concat();
         self.components

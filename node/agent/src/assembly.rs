@@ -46,7 +46,7 @@ use crate::config::rotation;
 use crate::https;
 use crate::machine::node_status;
 use crate::platform::Platform;
-use crate::pod::termination::Demand;
+use crate::pod::termination::StopRequest;
 use crate::pressure::image_collection::CollectorState;
 use crate::sources::static_pods::DesiredPods;
 use crate::sources::static_pods::mirror::Mirrors;
@@ -110,9 +110,8 @@ pub(crate) struct Assembly {
     reported_health: watch::Sender<Health>,
     /// The pods that the node itself wants stopped, for eviction or shutdown, by UID. The task that
     /// runs a pod removes the pod's entry when the task exits.
-    demands: watch::Sender<BTreeMap<String, Demand>>,
-    /// The static pods that the manifests describe.
-    statics: watch::Sender<DesiredPods>,
+    stop_requests: watch::Sender<BTreeMap<String, StopRequest>>,
+    desired_static_pods: watch::Sender<DesiredPods>,
     /// The mirror pods that the API has for this node.
     mirrors: watch::Sender<Mirrors>,
     /// Notified when a container fails to start, which triggers a check of the runtime.
@@ -125,8 +124,7 @@ pub(crate) struct Assembly {
     kept_logs: Arc<KeptLogs>,
     /// Shares images with other nodes.
     image_peers: Option<Arc<ImagePeers>>,
-    /// The state of image garbage collection.
-    collector_state: Arc<CollectorState>,
+    image_gc_state: Arc<CollectorState>,
 }
 
 impl Assembly {
@@ -183,14 +181,14 @@ impl Assembly {
             initial_node: watch::Sender::new(node_status::configured_node(&config, &machine)),
             machine_at_start: Arc::new(machine),
             reported_health: watch::Sender::default(),
-            demands: watch::Sender::default(),
-            statics: watch::Sender::default(),
+            stop_requests: watch::Sender::default(),
+            desired_static_pods: watch::Sender::default(),
             mirrors: watch::Sender::default(),
             start_failed: Arc::default(),
             fencing: Ledger::open(config.fencing.clone(), &config.data_dir, &config.run_dir)
                 .map_err(AssemblyError::Fencing)?
                 .into(),
-            collector_state: Arc::default(),
+            image_gc_state: Arc::default(),
             config: Arc::new(config),
             platform,
             stop,

@@ -13,7 +13,7 @@ use crate::https;
 /// The components that listen on sockets, or connect to pods and plugins. Simulations leave them
 /// out.
 #[cfg(any(test, feature = "test-hooks"))]
-pub(crate) const ON_SOCKETS: &[&str] = &[
+pub(crate) const SOCKET_COMPONENTS: &[&str] = &[
     "cri",
     "device-plugins",
     "feed-relay",

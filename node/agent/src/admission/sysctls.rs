@@ -1,12 +1,11 @@
 //! Rejects a pod whose sysctls this node does not allow. Pure. Follows `pkg/kubelet/sysctl`.
 //!
-//! `Sysctls` is the node's `--allowed-unsafe-sysctls`. `Namespace` is the Linux namespace that a
-//! sysctl belongs to, and `dotted` normalizes a name that is written with slashes.
+//! `Sysctls` is the node's `--allowed-unsafe-sysctls`.
 
 use k8s_openapi::api::core::v1::PodSpec;
 
 use super::Refusal;
-use crate::config::sysctls::{Namespace, Sysctls, dotted};
+use crate::config::sysctls::{Namespace, Sysctls, normalize_name};
 
 impl Sysctls {
     /// Checks that each of the pod's sysctls is allowed, and belongs to a namespace that the pod does not share with the host.
@@ -16,7 +15,7 @@ impl Sysctls {
         for name in wanted
             .into_iter()
             .flatten()
-            .map(|sysctl| dotted(&sysctl.name))
+            .map(|sysctl| normalize_name(&sysctl.name))
         {
             let why = match Namespace::of(&name) {
                 Some(Namespace::Ipc) if spec.host_ipc == Some(true) => {

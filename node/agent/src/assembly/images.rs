@@ -57,7 +57,7 @@ impl Assembly {
             machine: self.platform.machine.clone(),
             pods: self.shared.pods.clone(),
             events: self.shared.events.clone(),
-            state: self.collector_state.clone(),
+            state: self.image_gc_state.clone(),
         }
     }
 
@@ -71,7 +71,7 @@ impl Assembly {
             runtime: self.platform.runtime.clone(),
             machine: self.platform.machine.clone(),
             pods: self.shared.pods.clone(),
-            demands: self.demands.clone(),
+            stop_requests: self.stop_requests.clone(),
             health: self.shared.health.clone(),
             events: self.shared.events.clone(),
             kept_logs: self.kept_logs.clone(),

@@ -90,8 +90,7 @@ impl Assembly {
         let inputs = Registration {
             registrar: self.registrar(),
             connectivity: self.shared.connectivity.clone(),
-            // The static pods.
-            statics: self.statics.subscribe(),
+            desired_static_pods: self.desired_static_pods.subscribe(),
             network: self.network.standalone(),
             health: self.shared.health.clone(),
             node: self.initial_node.clone(),
@@ -170,8 +169,7 @@ impl Assembly {
             drain: self.config.drain.clone(),
             offline: self.config.offline.clone(),
             pods: self.shared.pods.clone(),
-            // The node's own requests to stop pods.
-            demands: self.demands.clone(),
+            stop_requests: self.stop_requests.clone(),
             csi: self.plugins.csi.clone(),
             health: self.shared.health.clone(),
             reported_health: self.reported_health.subscribe(),

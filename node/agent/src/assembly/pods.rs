@@ -46,13 +46,12 @@ impl Assembly {
                 pods: self.shared.pods.clone(),
                 events: self.shared.events.clone(),
                 health: self.shared.health.subscribe(),
-                // The pods that the node itself wants stopped, for eviction or shutdown.
-                demands: self.demands.clone(),
+                stop_requests: self.stop_requests.clone(),
             },
             nodes: self.watches.own_node.store(),
             initial_node: self.initial_node.subscribe(),
             registered: self.gates.registered.subscribe(),
-            statics: self.statics.subscribe(),
+            desired_static_pods: self.desired_static_pods.subscribe(),
             mirrors: self.mirrors.clone(),
             // This channel yields the pod network once it is set up.
             network: self.network.opened(),
@@ -67,7 +66,7 @@ impl Assembly {
         let inputs = ManifestReader::new(
             &self.config,
             self.shared.events.clone(),
-            self.statics.clone(),
+            self.desired_static_pods.clone(),
         );
         Component::restarting("static-pods", inputs, ManifestReader::run).auxiliary()
     }
@@ -78,7 +77,7 @@ impl Assembly {
             api: self.shared.api.clone(),
             events: self.shared.events.clone(),
             nodes: self.watches.own_node.store(),
-            desired: self.statics.subscribe(),
+            desired: self.desired_static_pods.subscribe(),
             mirrors: self.mirrors.subscribe(),
         };
         Component::restarting("mirror-pods", inputs, MirrorPods::run).auxiliary()

@@ -68,7 +68,7 @@ impl Sysctls {
     /// A sysctl is not namespaced, so it would affect the whole machine.
     pub fn allowing(names: &[String]) -> Result<Self, NotNamespaced> {
         let checked = names.iter().map(|name| {
-            let name = dotted(name);
+            let name = normalize_name(name);
             let start = name.strip_suffix('*').unwrap_or(&name);
             match Namespace::of(start) {
                 Some(_) if !start.contains('*') => Ok(name),
@@ -92,7 +92,7 @@ impl Sysctls {
 
 /// Normalizes a sysctl name to dots. If its first separator is a slash, slashes and dots are
 /// swapped, so `net/ipv4/conf/eth0.1/rp_filter` becomes `net.ipv4.conf.eth0/1.rp_filter`.
-pub(crate) fn dotted(name: &str) -> String {
+pub(crate) fn normalize_name(name: &str) -> String {
     let first = name.find(['.', '/']);
     if first.is_none_or(|at| name[at..].starts_with('.')) {
         return name.to_owned();

@@ -12,7 +12,7 @@ use caravel_volumes::{Facts, Objects, downward};
 use indexmap::IndexMap;
 use k8s_openapi::api::core::v1::{Container, EnvVarSource, Pod, Service};
 
-use crate::container::expand::{ExpandError, LONGEST, TOTAL, expand};
+use crate::container::expand::{ExpandError, MAX_ARG_BYTES, MAX_TOTAL_BYTES, expand};
 
 /// Variables by name. The values are bytes, because a Secret's values need not be UTF-8.
 pub(crate) type Environment = IndexMap<String, Vec<u8>>;
@@ -101,8 +101,8 @@ pub(crate) fn environment(
         if value.contains(&0) {
             return Err(invalid(name, ExpandError::Nul));
         }
-        // `LONGEST` is Linux's limit on the length of one `NAME=VALUE`.
-        if name.len() + 1 + value.len() >= LONGEST {
+        // Linux limits the length of each `NAME=VALUE`.
+        if name.len() + 1 + value.len() >= MAX_ARG_BYTES {
             return Err(invalid(name, ExpandError::TooLong));
         }
     }
@@ -121,7 +121,7 @@ struct Bounded {
 impl Bounded {
     fn insert(&mut self, name: String, value: Vec<u8>) -> Result<(), EnvError> {
         self.produced += name.len() + value.len();
-        if self.produced > TOTAL {
+        if self.produced > MAX_TOTAL_BYTES {
             return Err(invalid(&name, ExpandError::TooMuch));
         }
         self.variables.insert(name, value);

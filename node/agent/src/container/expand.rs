@@ -5,17 +5,19 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::core::v1::Container;
 
 /// Linux's limit on the length of one argument or variable (`MAX_ARG_STRLEN`).
-pub(crate) const LONGEST: usize = 128 * 1024;
+pub(crate) const MAX_ARG_BYTES: usize = 128 * 1024;
 /// Linux's limit on all arguments and variables together, however large the stack limit is. It is
 /// enforced during expansion, because each variable can be twice as long as the previous one, as
 /// with `$(A)$(A)`.
-pub(crate) const TOTAL: usize = 6 * 1024 * 1024;
+pub(crate) const MAX_TOTAL_BYTES: usize = 6 * 1024 * 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ExpandError {
-    #[error("is longer than {LONGEST} bytes, the most that Linux passes to a program")]
+    #[error("is longer than {MAX_ARG_BYTES} bytes, the most that Linux passes to a program")]
     TooLong,
-    #[error("takes the total above {TOTAL} bytes, the most that Linux passes to a program")]
+    #[error(
+        "takes the total above {MAX_TOTAL_BYTES} bytes, the most that Linux passes to a program"
+    )]
     TooMuch,
     #[error("contains a NUL byte")]
     Nul,
@@ -48,7 +50,7 @@ pub(crate) fn expand<'a>(
     let mut out = Vec::new();
     let mut rest = text;
     let last_close = text.rfind(')').unwrap_or(0);
-    while let Some(at) = rest.find('$').filter(|_| out.len() < LONGEST) {
+    while let Some(at) = rest.find('$').filter(|_| out.len() < MAX_ARG_BYTES) {
         out.extend(rest[..at].bytes());
         rest = &rest[at + 1..];
         // If no `)` follows, do not search for one: repeating that search for each `$(` would take
@@ -72,7 +74,7 @@ pub(crate) fn expand<'a>(
         }
     }
     out.extend(rest.bytes());
-    if out.len() >= LONGEST {
+    if out.len() >= MAX_ARG_BYTES {
         return Err(ExpandError::TooLong);
     }
     Ok(out)
@@ -121,7 +123,9 @@ pub(crate) fn expand_all<'a>(
     let expanded = list.iter().enumerate().map(|(index, text)| {
         let text = expand_text(text, &value).and_then(|text| {
             total += text.len();
-            (total <= TOTAL).then_some(text).ok_or(ExpandError::TooMuch)
+            (total <= MAX_TOTAL_BYTES)
+                .then_some(text)
+                .ok_or(ExpandError::TooMuch)
         });
         text.map_err(|error| ElementError {
             field,

@@ -10,14 +10,14 @@ use caravel_net::{Nameserver, ResolvConf};
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 
 /// The length of a DNS label, to which the pod's own part of the host name is cut.
-const LONGEST_LABEL: usize = 63;
+const MAX_LABEL_LENGTH: usize = 63;
 const MAX_SERVERS: usize = 3;
 const MAX_SEARCH_DOMAINS: usize = 32;
 /// Some resolvers abort on a longer search domain or search list.
-const LONGEST_DOMAIN: usize = 253;
-const LONGEST_SEARCH_LIST: usize = 2048;
+const MAX_DOMAIN_LENGTH: usize = 253;
+const MAX_SEARCH_LIST_LENGTH: usize = 2048;
 /// The kernel's limit on a host name.
-const LONGEST_HOSTNAME: usize = 64;
+const MAX_HOSTNAME_LENGTH: usize = 64;
 
 /// The node's and the cluster's inputs to a pod's `hosts` and `resolv.conf`.
 #[derive(Clone, Debug)]
@@ -45,7 +45,7 @@ pub(crate) fn hostname(pod: &Pod, dns: &DnsEnvironment<'_>) -> String {
         .or_else(|| pod.metadata.name.clone())
         .unwrap_or_default();
     let name = name
-        .get(..LONGEST_LABEL)
+        .get(..MAX_LABEL_LENGTH)
         .unwrap_or(&name)
         .trim_end_matches(['-', '.'])
         .to_owned();
@@ -59,13 +59,13 @@ pub(crate) fn hostname(pod: &Pod, dns: &DnsEnvironment<'_>) -> String {
 
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the host name {0} has more than {LONGEST_HOSTNAME} characters: shorten it, or remove setHostnameAsFQDN"
+    "the host name {0} has more than {MAX_HOSTNAME_LENGTH} characters: shorten it, or remove setHostnameAsFQDN"
 )]
 pub(crate) struct LongHostname(String);
 
 /// Returns the host name, if the kernel accepts it.
-pub(crate) fn checked(hostname: String) -> Result<String, LongHostname> {
-    if hostname.len() > LONGEST_HOSTNAME {
+pub(crate) fn check_hostname_length(hostname: String) -> Result<String, LongHostname> {
+    if hostname.len() > MAX_HOSTNAME_LENGTH {
         return Err(LongHostname(hostname));
     }
     Ok(hostname)
@@ -198,9 +198,10 @@ fn with_pod_config(mut conf: ResolvConf, spec: &PodSpec) -> ResolvConf {
     conf.nameservers.truncate(MAX_SERVERS);
     seen.clear();
     conf.search.retain(|domain| seen.insert(domain.clone()));
-    conf.search.retain(|domain| domain.len() <= LONGEST_DOMAIN);
+    conf.search
+        .retain(|domain| domain.len() <= MAX_DOMAIN_LENGTH);
     conf.search.truncate(MAX_SEARCH_DOMAINS);
-    while conf.search.join(" ").len() > LONGEST_SEARCH_LIST {
+    while conf.search.join(" ").len() > MAX_SEARCH_LIST_LENGTH {
         conf.search.pop();
     }
     conf
@@ -303,6 +304,9 @@ mod tests {
         let spec = serde_json::json!({"dnsConfig": {"searches": searches}});
         let text = resolv_conf(&pod(&spec.to_string()), &DNS);
         assert!(text.contains(&searches[6]) && !text.contains(&searches[7]));
-        assert!(checked("a".repeat(64)).is_ok() && checked("a".repeat(65)).is_err());
+        assert!(
+            check_hostname_length("a".repeat(64)).is_ok()
+                && check_hostname_length("a".repeat(65)).is_err()
+        );
     }
 }

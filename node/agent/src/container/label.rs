@@ -4,9 +4,9 @@
 use k8s_openapi::api::core::v1::Pod;
 
 pub const CONTAINER: &str = "io.kubernetes.container.name";
-pub const RESTART: &str = "io.kubernetes.container.restartCount";
-/// The number of consecutive restarts, which determines the CrashLoopBackOff delay.
-pub const STREAK: &str = "caravel.io/restart-streak";
+pub const RESTART_COUNT: &str = "io.kubernetes.container.restartCount";
+/// This count determines the CrashLoopBackOff delay.
+pub const CONSECUTIVE_RESTARTS: &str = "caravel.io/restart-streak";
 pub const IMAGE: &str = "caravel.io/image";
 pub const IMAGE_ID: &str = "caravel.io/image-id";
 /// The image exactly as the pod spec names it. If the spec's image changes, the container is replaced.

@@ -16,7 +16,7 @@ use k8s_openapi::api::core::v1::{
     Container, PersistentVolumeClaimVolumeSource, Pod, PodSpec, SeccompProfile, Volume, VolumeMount,
 };
 
-use crate::config::sysctls::dotted;
+use crate::config::sysctls::normalize_name;
 use crate::container::env::Environment;
 use crate::container::expand::expand_all;
 use crate::container::label;
@@ -48,12 +48,11 @@ impl SpecError {
 }
 
 /// The inputs of a container's spec other than the Pod.
-pub(crate) struct Parts<'a> {
+pub(crate) struct SpecInputs<'a> {
     pub id: String,
-    /// The container's restart count.
-    pub restart: u32,
-    /// The number of consecutive restarts, which determines the CrashLoopBackOff delay.
-    pub streak: u32,
+    pub restart_count: u32,
+    /// This count determines the CrashLoopBackOff delay.
+    pub consecutive_restarts: u32,
     pub image: &'a Image,
     pub env: Environment,
     /// The host path of each of the container's volume mounts, in the same order, with subPaths resolved.
@@ -85,7 +84,7 @@ pub(crate) fn sandbox(pod: &Pod, hostname: String) -> SandboxSpec {
         sysctls: sysctls
             .into_iter()
             .flatten()
-            .map(|sysctl| (dotted(&sysctl.name), sysctl.value.clone()))
+            .map(|sysctl| (normalize_name(&sysctl.name), sysctl.value.clone()))
             .collect(),
         qos: qos::qos(spec),
         // The cgroup settings of the whole pod.
@@ -110,7 +109,7 @@ fn pod_labels(pod: &Pod) -> BTreeMap<String, String> {
 pub(crate) fn container(
     pod: &Pod,
     container: &Container,
-    parts: Parts<'_>,
+    parts: SpecInputs<'_>,
 ) -> Result<ContainerSpec, SpecError> {
     let none = PodSpec::default();
     let spec = pod.spec.as_ref().unwrap_or(&none);
@@ -239,7 +238,7 @@ fn environment(image: &ImageConfig, own: Environment) -> (Variables<String>, Var
 fn container_labels(
     pod: &Pod,
     container: &Container,
-    parts: &Parts<'_>,
+    parts: &SpecInputs<'_>,
 ) -> BTreeMap<String, String> {
     let mut labels = pod_labels(pod);
     let signal = container
@@ -249,8 +248,11 @@ fn container_labels(
         .or_else(|| parts.image.config.stop_signal.clone());
     for (name, value) in [
         (label::CONTAINER, container.name.clone()),
-        (label::RESTART, parts.restart.to_string()),
-        (label::STREAK, parts.streak.to_string()),
+        (label::RESTART_COUNT, parts.restart_count.to_string()),
+        (
+            label::CONSECUTIVE_RESTARTS,
+            parts.consecutive_restarts.to_string(),
+        ),
         (label::IMAGE, status_image_name(parts.image, container)),
         (label::IMAGE_ID, image_id(parts.image)),
         (
@@ -537,10 +539,10 @@ mod tests {
                 r#"{"metadata":{"name":"p","namespace":"n","uid":"u"},"spec":{"containers":[]}}"#,
             )
             .unwrap();
-            let parts = Parts {
+            let parts = SpecInputs {
                 id: "i".into(),
-                restart: 2,
-                streak: 1,
+                restart_count: 2,
+                consecutive_restarts: 1,
                 image: &image,
                 env: [("A".to_owned(), b"pod".to_vec())].into_iter().collect(),
                 sources: vec![],
@@ -561,7 +563,7 @@ mod tests {
                 ["B=image", "A=pod"]
             );
             assert_eq!(got.cwd, Some("/w".into()));
-            assert_eq!(got.labels[label::RESTART], "2");
+            assert_eq!(got.labels[label::RESTART_COUNT], "2");
         }
     }
 }

@@ -133,7 +133,7 @@ impl Inventory {
             let sandbox = sandbox.or_insert_with(sandbox_from_labels).clone();
             let label_value = |key: &str| spec.labels.get(key).cloned().unwrap_or_default();
             let name = label_value(label::CONTAINER);
-            let attempt = label_value(label::RESTART).parse().unwrap_or(0);
+            let attempt = label_value(label::RESTART_COUNT).parse().unwrap_or(0);
             let image_ref = label_value(label::IMAGE_ID);
             let image_id = image_ids.entry(image_ref.clone()).or_insert_with(|| {
                 let image = self.images.get(&image_ref).ok().flatten();

@@ -32,11 +32,11 @@ const SOCKET: &str = "cri/cri.sock";
 const MAX_CONNECTIONS: usize = 32;
 /// The limit on concurrent calls for each connection. The client queues further calls.
 const MAX_CALLS: u32 = 32;
-const MAX_REQUEST: usize = 256 << 10;
+const MAX_REQUEST_BYTES: usize = 256 << 10;
 /// The send buffer of each event stream, in bytes.
 const SEND_BUFFER: usize = 32 << 10;
 /// A connection is pinged after this much idle time, and closed if the ping gets no response within the same time.
-const PING: Duration = Duration::from_secs(60);
+const KEEP_ALIVE: Duration = Duration::from_secs(60);
 /// The limit on calls that read from disk concurrently. It keeps CRI clients from taking the
 /// threads that the daemon needs to run pods.
 const MAX_READERS: usize = 2;
@@ -62,8 +62,8 @@ pub(super) async fn serve(server: Arc<CriServer>) -> Result<(), ListenError> {
     let runtime = RuntimeServiceServer::new(Containers::new(server.clone(), readers.clone()));
     let images = ImageServiceServer::new(Images::new(server, readers));
     let services = Services {
-        runtime: runtime.max_decoding_message_size(MAX_REQUEST),
-        images: images.max_decoding_message_size(MAX_REQUEST),
+        runtime: runtime.max_decoding_message_size(MAX_REQUEST_BYTES),
+        images: images.max_decoding_message_size(MAX_REQUEST_BYTES),
     };
     // The budget limits the memory of responses that clients have not read yet.
     let budget = Budget::default();
@@ -102,8 +102,8 @@ async fn connection(stream: UnixStream, services: Services, budget: Budget) {
         .timer(TokioTimer::new())
         .max_concurrent_streams(MAX_CALLS)
         .max_send_buf_size(SEND_BUFFER)
-        .keep_alive_interval(PING)
-        .keep_alive_timeout(PING)
+        .keep_alive_interval(KEEP_ALIVE)
+        .keep_alive_timeout(KEEP_ALIVE)
         // Go's gRPC clients send the socket's path as `:authority`, which hyper would reject, so
         // `AuthorityRewriter` replaces that header.
         .serve_connection(TokioIo::new(AuthorityRewriter::new(stream)), service);

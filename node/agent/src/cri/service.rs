@@ -16,11 +16,11 @@ use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
 
 use super::inventory::{self, Inventory};
-use super::stats::Meter;
+use super::stats::StatsReader;
 use super::streams::Streams;
 use super::{CriServer, events};
 use crate::container::label;
-use crate::pod::plan::LONGEST_GRACE;
+use crate::pod::plan::MAX_GRACE_SECONDS;
 use crate::pod::steps::stop;
 
 type Reply<T> = Result<Response<T>, Status>;
@@ -29,8 +29,7 @@ pub(super) struct Containers {
     server: Arc<CriServer>,
     /// Reads snapshots of the runtime's sandboxes and containers.
     inventory: Inventory,
-    /// Reads resource usage statistics.
-    meter: Meter,
+    stats_reader: StatsReader,
     /// Serves exec, attach and port forwarding.
     streams: Streams,
 }
@@ -47,7 +46,7 @@ impl Containers {
                 pod_logs: server.pod_logs.clone(),
                 readers,
             },
-            meter: Meter::new(runtime.clone(), pods.clone(), server.data_dir.clone()),
+            stats_reader: StatsReader::new(runtime.clone(), pods.clone(), server.data_dir.clone()),
             streams: Streams::new(runtime.clone()),
             server,
         }
@@ -74,7 +73,7 @@ impl Containers {
         let signal = container.spec.labels.get(label::STOP_SIGNAL);
         // Without the container's spec, no hook runs. `after` would list containers that must exit
         // first.
-        let order = stop::Order {
+        let stop_spec = stop::StopSpec {
             pod: pod.unwrap_or_default(),
             container: None,
             id: container.id().to_owned(),
@@ -82,9 +81,16 @@ impl Containers {
             ip: None,
             after: Vec::new(),
         };
-        let grace = Duration::from_secs(grace_seconds.clamp(0, LONGEST_GRACE).unsigned_abs());
+        let grace = Duration::from_secs(grace_seconds.clamp(0, MAX_GRACE_SECONDS).unsigned_abs());
         let (_deadline_sender, deadline) = watch::channel(Instant::now() + grace);
-        match stop::stop(&*self.server.runtime, &self.server.events, order, deadline).await {
+        match stop::stop(
+            &*self.server.runtime,
+            &self.server.events,
+            stop_spec,
+            deadline,
+        )
+        .await
+        {
             Ok(()) | Err(caravel_runtime::RuntimeError::NoContainer(_)) => Ok(()),
             Err(error) => Err(inventory::status(error)),
         }
@@ -255,7 +261,7 @@ impl RuntimeService for Containers {
         request: Request<IdRequest>,
     ) -> Reply<cri::ContainerStatsResponse> {
         let container = self.running(&request.get_ref().id).await?;
-        let stats = self.meter.containers(vec![&container]).await.pop();
+        let stats = self.stats_reader.containers(vec![&container]).await.pop();
         let stats = stats.ok_or_else(|| Status::failed_precondition("the container has exited"))?;
         Ok(Response::new(cri::ContainerStatsResponse {
             stats: Some(stats),
@@ -274,7 +280,7 @@ impl RuntimeService for Containers {
             labels: filter.labels,
             state: None,
         });
-        let stats = self.meter.containers(selected).await;
+        let stats = self.stats_reader.containers(selected).await;
         Ok(Response::new(cri::ListContainerStatsResponse { stats }))
     }
 
@@ -284,7 +290,11 @@ impl RuntimeService for Containers {
     ) -> Reply<cri::PodSandboxStatsResponse> {
         let snapshot = self.inventory.all().await?;
         let sandbox = snapshot.ready_sandbox(&request.get_ref().id)?;
-        let stats = self.meter.sandboxes(&snapshot, vec![sandbox]).await.pop();
+        let stats = self
+            .stats_reader
+            .sandboxes(&snapshot, vec![sandbox])
+            .await
+            .pop();
         let stats = stats.ok_or_else(|| Status::not_found("the sandbox has been deleted"))?;
         Ok(Response::new(cri::PodSandboxStatsResponse {
             stats: Some(stats),
@@ -302,7 +312,7 @@ impl RuntimeService for Containers {
             labels: filter.labels,
             state: None,
         });
-        let stats = self.meter.sandboxes(&snapshot, selected).await;
+        let stats = self.stats_reader.sandboxes(&snapshot, selected).await;
         Ok(Response::new(cri::ListPodSandboxStatsResponse { stats }))
     }
 

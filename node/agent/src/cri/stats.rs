@@ -18,24 +18,24 @@ use tokio::time::Instant;
 /// How long a call waits for the sizes of writable layers. crictl gives up after 2 s.
 const MEASUREMENT_WAIT: Duration = Duration::from_millis(500);
 
-pub(super) struct Meter {
+pub(super) struct StatsReader {
     runtime: Arc<dyn Runtime>,
     pods: Pods,
     data_dir: PathBuf,
     /// Derives CPU usage rates from successive readings.
     rates: Rates,
     /// Caches the sizes of writable layers, which are slow to measure.
-    walks: Walks,
+    size_cache: Walks,
 }
 
-impl Meter {
+impl StatsReader {
     pub fn new(runtime: Arc<dyn Runtime>, pods: Pods, data_dir: PathBuf) -> Self {
         Self {
             runtime,
             pods,
             data_dir,
             rates: Rates::default(),
-            walks: Walks::default(),
+            size_cache: Walks::default(),
         }
     }
 
@@ -99,7 +99,7 @@ impl Meter {
         let owned_id = id.to_owned();
         // `Runtime::written` measures the writable layer by walking its directories.
         let walk = async move { runtime.written(&owned_id).await.ok() };
-        let written = self.walks.size(id, deadline, walk).await;
+        let written = self.size_cache.size(id, deadline, walk).await;
         let directory = &self.data_dir;
         let layer = written.map(|written| stats::file_system(directory, written, sample.at));
         Some(stats::of_container(container, &sample, layer))
@@ -118,7 +118,7 @@ impl Meter {
 
     /// Forgets the measurements of containers and pods that no longer exist.
     fn prune(&self) {
-        self.walks.prune();
+        self.size_cache.prune();
         let pods = self.pods.list();
         let containers = pods.iter().flat_map(|pod| pod.containers.values());
         let ids = containers.filter_map(|container| container.id.as_deref());

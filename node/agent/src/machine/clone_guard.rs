@@ -25,7 +25,7 @@ pub(super) enum Conflict {
     MayBeRunning(String),
 }
 
-const PAUSE: Duration = Duration::from_secs(3);
+const RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// Fails while `node` belongs to another machine. This function sleeps before it fails, to slow
 /// down the caller's retries.
@@ -55,6 +55,6 @@ pub(super) async fn check(
     } else {
         return Ok(());
     };
-    tokio::time::sleep(PAUSE).await;
+    tokio::time::sleep(RETRY_DELAY).await;
     Err(kube::Error::Service(conflict.into()))
 }

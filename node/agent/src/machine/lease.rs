@@ -39,8 +39,8 @@ use super::component_health::failed_reporter;
 use fenced::FencedRenewal;
 
 const NAMESPACE: &str = "kube-node-lease";
-/// The Lease's duration in seconds. A node that does not renew within it is considered down.
-const DURATION: i32 = 40;
+/// A node that does not renew within this time is considered down.
+const LEASE_DURATION_SECONDS: i32 = 40;
 /// The back-off after a failed renewal. Several retries must fit into the Lease's duration.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(7));
 /// How often a lasting problem is reported again, so that its Event does not expire.
@@ -91,7 +91,7 @@ impl Renewer {
                 let spec = lease.spec.as_ref();
                 let seconds = spec
                     .and_then(|spec| spec.lease_duration_seconds)
-                    .unwrap_or(DURATION);
+                    .unwrap_or(LEASE_DURATION_SECONDS);
                 let duration = Duration::from_secs(seconds.max(1).unsigned_abs().into());
                 period = self.period.min(duration / 4);
                 failures = 0;
@@ -189,7 +189,7 @@ fn pause(period: Duration, failures: u32) -> Duration {
 fn spec(name: &str, now: Timestamp) -> LeaseSpec {
     LeaseSpec {
         holder_identity: Some(name.to_owned()),
-        lease_duration_seconds: Some(DURATION),
+        lease_duration_seconds: Some(LEASE_DURATION_SECONDS),
         renew_time: Some(time::micro_time(now)),
         ..LeaseSpec::default()
     }

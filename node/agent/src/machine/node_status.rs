@@ -208,8 +208,10 @@ pub(crate) fn has_conditions_of(node: &Node, health: &Health) -> bool {
         })
 }
 
-/// Whether two statuses are equal, apart from their conditions and their volumes.
-pub(crate) fn has_same_facts(a: Option<&NodeStatus>, b: Option<&NodeStatus>) -> bool {
+pub(crate) fn equal_except_conditions_and_volumes(
+    a: Option<&NodeStatus>,
+    b: Option<&NodeStatus>,
+) -> bool {
     let facts = |status: &NodeStatus| NodeStatus {
         conditions: None,
         volumes_attached: None,

@@ -23,8 +23,7 @@ const WAIT_FOR_SERVER: Duration = Duration::from_secs(10);
 pub(crate) struct Registration {
     pub registrar: Registrar,
     pub connectivity: Connectivity,
-    /// The static pods that the node should run.
-    pub statics: watch::Receiver<DesiredPods>,
+    pub desired_static_pods: watch::Receiver<DesiredPods>,
     /// Sets up the pod network while the node is standalone.
     pub network: Standalone,
     pub health: watch::Sender<Health>,
@@ -73,10 +72,10 @@ impl Registration {
         let Some(saved) = saved_network(&self.registrar.config) else {
             return;
         };
-        let mut statics = self.statics.clone();
+        let mut desired_static_pods = self.desired_static_pods.clone();
         tokio::select! {
             () = self.connectivity.until_standalone_ends() => return,
-            _ = statics.wait_for(|desired| desired.pods.values().any(|pod| needs_address(pod))) => {}
+            _ = desired_static_pods.wait_for(|desired| desired.pods.values().any(|pod| needs_address(pod))) => {}
         }
         self.network.serve(&saved).await;
     }

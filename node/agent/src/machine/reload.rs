@@ -17,7 +17,7 @@ use super::gate::OpenOnDrop;
 /// The polling interval for changes that inotify misses: a directory that appears later, or the target of a symlink.
 const PERIOD: Duration = Duration::from_secs(30);
 /// The delay between an event and the reload, because editors save in several steps.
-const SETTLE: Duration = Duration::from_millis(300);
+const DEBOUNCE: Duration = Duration::from_millis(300);
 
 #[derive(Clone)]
 pub(crate) struct ImageFiles {
@@ -109,7 +109,7 @@ async fn follow(inputs: ImageFiles) -> Infallible {
             imported.send_replace(true);
         }
         let _ = tokio::time::timeout(PERIOD, next_event(events.as_ref())).await;
-        tokio::time::sleep(SETTLE).await;
+        tokio::time::sleep(DEBOUNCE).await;
     }
 }
 

@@ -23,16 +23,16 @@ use crate::admission::shutdown::is_replaced;
 use crate::config::drain::Drain;
 use crate::config::offline::OfflineMode;
 use crate::pod::plan;
-use crate::pod::termination::{Cause, Demand, Termination};
+use crate::pod::termination::{Cause, StopRequest, Termination};
 
 /// Extra time after a grace period. Sidecars and containers with a preStop hook get at least two
 /// more seconds, and an exit takes a moment to notice.
 const SLACK: Duration = Duration::from_secs(5);
 /// How long the final statuses may take to reach the API.
-const REPORT: Duration = Duration::from_secs(5);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the CSI volumes of one priority group may take to unmount.
-const UNMOUNT: Duration = Duration::from_secs(15);
-const POLL: Duration = Duration::from_millis(100);
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Clone)]
 pub(crate) struct GracefulShutdown {
@@ -41,7 +41,7 @@ pub(crate) struct GracefulShutdown {
     pub offline: OfflineMode,
     pub pods: Pods,
     /// The requests to stop pods, by UID. The task that runs each pod carries them out.
-    pub demands: watch::Sender<BTreeMap<String, Demand>>,
+    pub stop_requests: watch::Sender<BTreeMap<String, StopRequest>>,
     pub csi: Csi,
     pub health: watch::Sender<Health>,
     /// The health that was last written to the Node's status.
@@ -83,9 +83,9 @@ impl GracefulShutdown {
             tracing::info!(priority, pods = group.len(), grace, "stopping pods");
             for view in &group {
                 stopped.insert(view.uid.clone());
-                let demand = demand(&view.pod, grace, has_cache);
-                self.demands
-                    .send_modify(|all| drop(all.insert(view.uid.clone(), demand)));
+                let stop_request = stop_request(&view.pod, grace, has_cache);
+                self.stop_requests
+                    .send_modify(|all| drop(all.insert(view.uid.clone(), stop_request)));
             }
             let until = Instant::now() + Duration::from_secs(grace.unsigned_abs());
             // `stopped` has the pods that were told to stop. Wait until none of them has a running
@@ -94,7 +94,7 @@ impl GracefulShutdown {
             self.wait_for_all(until.min(deadline) + SLACK, has_stopped)
                 .await;
             // Unmount now, while the CSI drivers' pods still run. They have a higher priority, so they are stopped later.
-            let until = (Instant::now() + UNMOUNT).min(deadline + SLACK);
+            let until = (Instant::now() + UNMOUNT_TIMEOUT).min(deadline + SLACK);
             let unmounted = futures::future::join_all(group.iter().map(|view| self.unmount(view)));
             let _ = tokio::time::timeout_at(until, unmounted).await;
         }
@@ -104,7 +104,7 @@ impl GracefulShutdown {
         }
         // Wait until the API server has each pod's final status, and then the Node's condition.
         let is_reported = |view: &PodView| !view.runs && view.reported;
-        let until = Instant::now() + REPORT;
+        let until = Instant::now() + REPORT_TIMEOUT;
         self.wait_for_all(until, is_reported).await;
         let mut node = self.reported_health.clone();
         let _ = tokio::time::timeout_at(until, node.wait_for(Health::is_shutting_down)).await;
@@ -123,7 +123,7 @@ impl GracefulShutdown {
 
     async fn wait_for_all(&self, until: Instant, condition: impl Fn(&PodView) -> bool) {
         while Instant::now() < until && !self.pods.list().iter().all(|view| condition(view)) {
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -152,16 +152,16 @@ fn grace_for_next_group(left: i64, wanted: &[i64]) -> i64 {
 }
 
 /// Decides whether the pod is suspended or failed.
-fn demand(pod: &Pod, grace: i64, has_offline_cache: bool) -> Demand {
+fn stop_request(pod: &Pod, grace: i64, has_offline_cache: bool) -> StopRequest {
     let policy = pod
         .spec
         .as_ref()
         .and_then(|spec| spec.restart_policy.as_deref());
     let is_static_pod = pod.metadata.uid.as_deref().is_some_and(is_static);
     if is_static_pod || (has_offline_cache || !is_replaced(pod)) && policy != Some("Never") {
-        return Demand::Suspend(grace);
+        return StopRequest::Suspend(grace);
     }
-    Demand::Terminate(Termination {
+    StopRequest::Terminate(Termination {
         cause: Cause::Shutdown,
         message: "Pod was terminated in response to imminent node shutdown.".into(),
         grace,
@@ -207,7 +207,8 @@ mod tests {
             }));
             let pod = json!({"metadata": {"uid": "u", "ownerReferences": owners}, "spec": {"restartPolicy": policy, "containers": []}});
             let pod = serde_json::from_value(pod).unwrap();
-            let is_failed = |has_cache| matches!(demand(&pod, 5, has_cache), Demand::Terminate(_));
+            let is_failed =
+                |has_cache| matches!(stop_request(&pod, 5, has_cache), StopRequest::Terminate(_));
             assert_eq!(is_failed(false), fails, "{owner:?} {policy}");
             assert_eq!(is_failed(true), policy == "Never", "{owner:?} {policy}");
         }

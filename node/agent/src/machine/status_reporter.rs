@@ -111,12 +111,14 @@ impl StatusReporter {
                 node = (*watched).clone();
                 last_adopted = Some(watched);
             }
-            // `has_same_facts` compares the statuses apart from their conditions and volumes.
             if is_deleted
                 || last_written
                     .as_ref()
                     .is_none_or(|last| last.differs(&observed))
-                || !node_status::has_same_facts(node.status.as_ref(), stored.as_ref())
+                || !node_status::equal_except_conditions_and_volumes(
+                    node.status.as_ref(),
+                    stored.as_ref(),
+                )
                 || !node_status::has_conditions_of(&node, &observed.health)
                 || !self.extended_resource_changes(&node).is_empty()
                 || written_at.elapsed() >= self.config.status_report

@@ -321,7 +321,9 @@ fn version(objects: &Objects, key: &Key) -> Option<u64> {
         Kind::ConfigMap => &objects.config_maps.get(&key.name)?.metadata,
         Kind::Secret => &objects.secrets.get(&key.name)?.metadata,
     };
-    Some(watch_manager::number(metadata.resource_version.as_deref()))
+    Some(watch_manager::parse_revision(
+        metadata.resource_version.as_deref(),
+    ))
 }
 
 /// Returns the objects that could be fetched, and the first error.

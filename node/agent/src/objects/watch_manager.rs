@@ -244,11 +244,11 @@ where
 }
 
 fn revision(object: &caravel_client::Raw) -> u64 {
-    number(object.metadata.resource_version.as_deref())
+    parse_revision(object.metadata.resource_version.as_deref())
 }
 
 /// Parses a resource version, which upstream lets clients compare as a number. Returns 0 if there is none.
-pub(crate) fn number(version: Option<&str>) -> u64 {
+pub(crate) fn parse_revision(version: Option<&str>) -> u64 {
     version.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 

@@ -32,9 +32,9 @@ use super::observed::{ImageState, Observed, ProbeType};
 use super::paths::PodPaths;
 use super::plan::{self, Step, backoff, order, plan};
 use super::resize::{Change, ResizeError};
-use super::status::{SHOW_PULL_ERROR, status};
+use super::status::{PULL_ERROR_DURATION, status};
 use super::steps::container_spec::Start;
-use super::steps::image::{ImagePuller, NoImage};
+use super::steps::image::{ImageError, ImagePuller};
 use super::steps::logs::PodLogs;
 use super::steps::network::SandboxNetwork;
 use super::steps::probe::Verdict;
@@ -47,7 +47,7 @@ use super::unwind::{self, StepError};
 use super::{checkpoint, marker, recovery};
 use crate::admission::{Pending, Refusal};
 use crate::container::label;
-use crate::pod::termination::Demand;
+use crate::pod::termination::StopRequest;
 use crate::probes::handler::ActionError;
 use reported::Reported;
 
@@ -67,11 +67,10 @@ const WRITE_EVERY: Duration = Duration::from_millis(250);
 const BURST: u32 = 6;
 /// How long an unready status is held back after a container's image is changed. The kubelet
 /// replaces the container within one sync, so its pods do not turn unready either.
-const REPLACEMENT: SignedDuration = SignedDuration::from_secs(2);
-/// The delay before a failed refresh of the volumes is retried.
-const REFRESH: Duration = Duration::from_secs(60);
+const UNREADY_HOLD: SignedDuration = SignedDuration::from_secs(2);
+const VOLUME_REFRESH_RETRY: Duration = Duration::from_secs(60);
 /// The actor syncs at least this often, in case a notification was lost.
-const RESYNC: Duration = Duration::from_secs(60);
+const RESYNC_PERIOD: Duration = Duration::from_secs(60);
 
 /// The latest state of a pod from its source, which is the API server or a static manifest.
 #[derive(Clone, Debug)]
@@ -122,14 +121,14 @@ pub(crate) struct NodeHandles {
     pub events: Events,
     pub health: watch::Receiver<Health>,
     /// The pods that the node wants stopped for an eviction or a shutdown, by UID.
-    pub demands: watch::Sender<BTreeMap<String, Demand>>,
+    pub stop_requests: watch::Sender<BTreeMap<String, StopRequest>>,
 }
 
 enum StepResult {
     Sandbox(Result<CreatedSandbox, StepError<SandboxError>>),
     Volumes(Result<BTreeMap<String, PathBuf>, StepError<VolumesError>>),
     /// The container's name, the image in its spec when the step began, and the result.
-    Image(String, String, Result<(), NoImage>),
+    Image(String, String, Result<(), ImageError>),
     Started(Box<Start>, Result<Running, StartError>),
     /// The container's name, its ID, and the result of its postStart hook.
     Hooked(String, String, Result<(), StepError<ActionError>>),
@@ -158,14 +157,12 @@ pub(crate) struct Actor {
     observed: Observed,
     netns: Option<PathBuf>,
     volumes: BTreeMap<String, PathBuf>,
-    /// The status that was computed last.
-    last: Option<PodStatus>,
+    last_status: Option<PodStatus>,
     /// Tracks whether the API server has the current status.
     reported: Reported,
-    /// Whether a status write is in progress.
-    writing: bool,
-    /// Until this time, a status that is not Ready is held back. See `REPLACEMENT`.
-    replaced_by: Option<Timestamp>,
+    is_writing_status: bool,
+    /// Until this time, a status that is not Ready is held back. See `UNREADY_HOLD`.
+    hold_unready_until: Option<Timestamp>,
     /// The token bucket for status writes, which was last refilled at `token_at`.
     tokens: u32,
     token_at: Instant,
@@ -173,7 +170,7 @@ pub(crate) struct Actor {
     jobs: JoinSet<StepResult>,
     /// The SIGKILL deadline of each container that is being stopped, by ID.
     deadlines: BTreeMap<String, watch::Sender<Instant>>,
-    probes: BTreeMap<String, Probing>,
+    probe_tasks: BTreeMap<String, Probing>,
     /// The channel on which probes report that their result has changed.
     verdicts: (mpsc::Sender<Verdict>, mpsc::Receiver<Verdict>),
     /// The channel that reports containers whose mount of a network volume has gone stale.
@@ -189,7 +186,7 @@ pub(crate) struct Actor {
     /// The last attempt to create the sandbox failed because the network was not ready.
     awaits_network: bool,
     /// The pod's labels, annotations or resources have changed, so its downward API volumes need a refresh.
-    relabelled: bool,
+    is_downward_api_stale: bool,
     /// When to retry a failed refresh of the volumes.
     refresh_at: Option<Instant>,
     refreshing: bool,
@@ -275,21 +272,21 @@ impl Actor {
             observed,
             netns: sandbox.and_then(|sandbox| sandbox.netns),
             volumes: BTreeMap::new(),
-            last: None,
-            writing: false,
-            replaced_by: None,
+            last_status: None,
+            is_writing_status: false,
+            hold_unready_until: None,
             tokens: BURST,
             token_at: now,
             jobs: JoinSet::new(),
             deadlines: BTreeMap::new(),
-            probes: BTreeMap::new(),
+            probe_tasks: BTreeMap::new(),
             verdicts: mpsc::channel(64),
             lost_mounts: mpsc::channel(1),
             reported_backoffs: BTreeSet::new(),
             image_failures: BTreeMap::new(),
             setup_failures: 0,
             stop_signals,
-            relabelled: false,
+            is_downward_api_stale: false,
             refresh_at: None,
             refreshing: false,
         }
@@ -300,7 +297,7 @@ impl Actor {
         let mut exits = self.executors.containers.runtime().exits();
         let uid = self.uid().to_owned();
         let volumes_outdated = self.executors.volumes.changes(&uid);
-        let mut demands = self.node.demands.subscribe();
+        let mut stop_requests = self.node.stop_requests.subscribe();
         let mut lease_renewals = self.executors.fencing.attempts();
         let mut health = self.node.health.clone();
         let mut network = self.executors.network.changes();
@@ -313,11 +310,10 @@ impl Actor {
             self.executors.logs.track(&self.pod);
         });
         // Take over the IP address and the probes of a pod that ran before this daemon started.
-        // Then monitor the pod's storage limits, and warn if its fencing annotation is invalid.
         self.adopt_address();
         self.adopt_probes();
-        self.watch_limits();
-        self.check_fencing_value();
+        self.monitor_storage();
+        self.check_fencing_annotation();
         loop {
             let began = std::time::Instant::now();
             // A standalone node has not registered with an API server yet.
@@ -326,17 +322,17 @@ impl Actor {
             let now = caravel_api::time::now_micro();
             super::plan::restart_all::observe(&self.pod, &mut self.observed, now);
             self.observed.has_prepared_claims = self.executors.sandboxes.has_prepared_claims(&uid);
-            let demand = demands.borrow_and_update().get(&uid).cloned();
-            if let Some(demand) = demand {
-                self.apply_demand(demand, now);
+            let stop_request = stop_requests.borrow_and_update().get(&uid).cloned();
+            if let Some(stop_request) = stop_request {
+                self.apply_stop_request(stop_request, now);
             }
-            // Restart the pod with a new IP address if its address is outside the node's pod CIDR.
-            self.follow_pod_range(now);
+            self.replace_outdated_address(now);
             let renewal_error = lease_renewals.borrow_and_update().clone();
-            self.follow_lease(renewal_error, now);
+            self.update_fencing_permit(renewal_error, now);
             let mut sync_at = self.report_status(now);
             self.measure_start();
-            if plan::is_ending(&self.pod, &self.observed, now) || self.observed.suspended.is_some()
+            if plan::is_terminating(&self.pod, &self.observed, now)
+                || self.observed.suspended.is_some()
             {
                 self.observed.terminating_since.get_or_insert(now);
             }
@@ -350,7 +346,7 @@ impl Actor {
                 if let Step::SyncAt(at) = step {
                     sync_at = Some(sync_at.map_or(at, |known: Timestamp| known.min(at)));
                 } else {
-                    self.begin(step);
+                    self.start_step(step);
                 }
             }
             self.refresh_volumes();
@@ -364,7 +360,7 @@ impl Actor {
                 }
                 Some(joined) = self.jobs.join_next() => {
                     match joined {
-                        Ok(step_result) => self.done(step_result),
+                        Ok(step_result) => self.record_result(step_result),
                         // The result is lost, so this actor must restart from the runtime's state.
                         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
                         Err(_) => {}
@@ -374,7 +370,7 @@ impl Actor {
                 Some(lost) = self.lost_mounts.1.recv() => self.restart_for_mount(&lost),
                 () = own_exit(&mut exits, &uid) => {}
                 () = volumes_outdated.notified() => {}
-                Ok(()) = demands.changed() => {}
+                Ok(()) = stop_requests.changed() => {}
                 Ok(()) = lease_renewals.changed(), if self.observed.permit != Permit::NotFenced => {}
                 Ok(()) = health.changed() => {}
                 Ok(()) = network.changed() => {}
@@ -389,7 +385,7 @@ impl Actor {
         caravel_host::blocking(|| marker::remove(self.node.paths.data_dir(), &uid));
         self.node.pods.remove(self.uid());
         // Remove this pod's entry. Returning false avoids waking the other pods' actors.
-        self.node.demands.send_if_modified(|all| {
+        self.node.stop_requests.send_if_modified(|all| {
             all.remove(&uid);
             false
         });
@@ -402,7 +398,7 @@ impl Actor {
     /// Returns when to sync next if nothing else happens. `sync_at` is the earliest time that the plan or the status has requested.
     fn next_sync_time(&self, sync_at: Option<Timestamp>, now: Timestamp) -> Instant {
         let base = Instant::now();
-        let mut next_sync = base + RESYNC;
+        let mut next_sync = base + RESYNC_PERIOD;
         if let Some(at) = sync_at {
             let wait = Duration::try_from(at.duration_since(now)).unwrap_or_default();
             next_sync = next_sync.min(base + wait + Duration::from_millis(5));
@@ -417,7 +413,7 @@ impl Actor {
         // If the current status is not written yet, sync when the next token is available.
         if !self.observed.is_status_written
             && !self.observed.is_object_deleted
-            && !self.writing
+            && !self.is_writing_status
             && self.executors.status.connectivity().can_report()
         {
             next_sync = next_sync.min(self.token_at + WRITE_EVERY);
@@ -436,7 +432,7 @@ impl Actor {
     /// Computes the status, and writes it if it has changed. Returns when to compute it again, if
     /// the passing of time alone will change it.
     fn report_status(&mut self, now: Timestamp) -> Option<Timestamp> {
-        let new = status(&self.pod, &self.observed, self.last.as_ref(), now);
+        let new = status(&self.pod, &self.observed, self.last_status.as_ref(), now);
         let elapsed = self.token_at.elapsed();
         let earned =
             u32::try_from(elapsed.as_millis() / WRITE_EVERY.as_millis()).unwrap_or(u32::MAX);
@@ -448,21 +444,23 @@ impl Actor {
         self.observed.is_status_written =
             self.reported
                 .is_current(&new, is_node_ready, Instant::now());
-        let held_until = (self.replaced_by).filter(|until| now < *until && !is_ready(Some(&new)));
+        let held_until =
+            (self.hold_unready_until).filter(|until| now < *until && !is_ready(Some(&new)));
         let needs_write = !self.observed.is_status_written && !self.observed.is_object_deleted;
         let is_due = needs_write && held_until.is_none();
         if is_due
-            && !self.writing
+            && !self.is_writing_status
             && self.tokens > 0
             && self.executors.status.connectivity().can_report()
         {
             self.tokens -= 1;
-            self.writing = true;
+            self.is_writing_status = true;
             let revision = self.reported.newest_revision(&self.pod);
             self.reported.begin_write();
             let status = Box::new(new.clone());
             self.spawn(move |executors, pod| async move {
-                let result = unwind::catch(executors.status.write(&pod, &status, revision)).await;
+                let result =
+                    unwind::catch_panic(executors.status.write(&pod, &status, revision)).await;
                 // A failed write is not retried at once.
                 if matches!(&result, Err(error) if !is_not_found(error)) {
                     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -470,7 +468,7 @@ impl Actor {
                 StepResult::Wrote(status, result)
             });
         }
-        let previous = self.last.as_ref().or(self.pod.status.as_ref());
+        let previous = self.last_status.as_ref().or(self.pod.status.as_ref());
         if new.reason.as_deref() == Some("DeadlineExceeded")
             && previous.is_none_or(|old| old.reason != new.reason)
         {
@@ -478,8 +476,8 @@ impl Actor {
             (self.node.events).pod(&self.pod, Kind::Normal, "DeadlineExceeded", message);
         }
         self.observed.start_time = new.start_time.as_ref().map(|time| time.0);
-        self.last = Some(new);
-        // A failed pull shows as ErrImagePull at first, and as ImagePullBackOff after `SHOW_PULL_ERROR`.
+        self.last_status = Some(new);
+        // A failed pull shows as ErrImagePull for `PULL_ERROR_DURATION`, then as ImagePullBackOff.
         let mut next = held_until;
         for (container, state) in &self.observed.images {
             let ImageState::Failed {
@@ -497,7 +495,7 @@ impl Actor {
                 .saturating_sub(SignedDuration::from_secs(backoff::after_failures(
                     *failures,
                 )))
-                .and_then(|at| at.saturating_add(SHOW_PULL_ERROR));
+                .and_then(|at| at.saturating_add(PULL_ERROR_DURATION));
             let Ok(shown_at) = shown_at else {
                 continue;
             };
@@ -547,22 +545,24 @@ impl Actor {
             );
         }
         if metadata_changed || resized {
-            self.relabelled = true;
+            self.is_downward_api_stale = true;
         }
         if let Some((old, new)) = specs {
             // A new image or new resources may fix a container, so its back-offs are reset.
-            for name in backoff::forget_repaired(old, new, &mut self.observed) {
+            for name in backoff::reset_for_changed_containers(old, new, &mut self.observed) {
                 self.image_failures.remove(&name);
             }
         }
-        let was_ready = is_ready(self.last.as_ref());
+        let was_ready = is_ready(self.last_status.as_ref());
         if was_ready && specs.is_some_and(|(old, new)| has_new_image(old, new)) {
-            self.replaced_by = caravel_api::time::now_micro().checked_add(REPLACEMENT).ok();
+            self.hold_unready_until = caravel_api::time::now_micro()
+                .checked_add(UNREADY_HOLD)
+                .ok();
         }
         self.reported.observe(new.pod.clone(), Instant::now());
         let old = std::mem::replace(&mut self.pod, new.pod);
         if old.metadata.annotations != self.pod.metadata.annotations {
-            self.check_fencing_value();
+            self.check_fencing_annotation();
         }
         // A datastore restore can bring back an earlier phase. A finished pod must stay finished,
         // although the runtime no longer has the exited containers that would prove it.

@@ -32,7 +32,7 @@ pub(crate) struct Observed {
     pub permit: caravel_fencing::Permit,
     /// Whether the pod was stopped because the Lease was not renewed in time, and has not resumed
     /// since. The value no longer changes once the pod is terminating.
-    pub is_fenced: bool,
+    pub is_stopped_by_fencing: bool,
     /// The error, if any, because of which `permit` does not allow containers to start.
     pub lease_problem: Option<String>,
     /// All containers are being killed for a `RestartAllContainers` rule.
@@ -57,7 +57,7 @@ pub(crate) struct Observed {
     pub devices: BTreeMap<String, Vec<ResourceStatus>>,
     /// Why a container could not be created, by container name. The entry is removed once the
     /// container has been created.
-    pub failures: BTreeMap<String, StartFailure>,
+    pub start_failures: BTreeMap<String, StartFailure>,
     /// The probe results, by container ID.
     pub probes: BTreeMap<String, Probes>,
     /// The containers that are being stopped, by ID, each with the deadline for SIGKILL.
@@ -108,7 +108,7 @@ impl Observed {
                 .attempts
                 .values()
                 .flatten()
-                .all(|attempt| attempt.stale)
+                .all(|attempt| attempt.is_from_old_sandbox)
     }
 
     /// Whether this attempt's postStart hook has not succeeded yet.
@@ -137,7 +137,7 @@ pub(crate) struct Resize {
     /// Whether the cgroups' actual values are unknown, so that all must be written again. This is
     /// the case after a failed resize, and after a restart of the daemon, which may have written
     /// the cgroups without updating the status.
-    pub is_uncertain: bool,
+    pub are_cgroups_unknown: bool,
     /// The state of the resize step. It is never `Ready`, and returns to `Absent` after a success.
     pub stage: Stage<()>,
     /// Why the last resize failed. It is cleared when one succeeds.
@@ -169,10 +169,9 @@ impl<T> Stage<T> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Attempt {
     pub id: String,
-    /// The container's restart count.
-    pub restart: u32,
-    /// The number of consecutive restarts that led to this attempt, which determines the back-off.
-    pub streak: u32,
+    pub restart_count: u32,
+    /// This count determines the back-off.
+    pub consecutive_restarts: u32,
     pub image: String,
     pub image_id: String,
     /// The image exactly as the pod spec named it. `image` is the normalized name.
@@ -186,7 +185,7 @@ pub(crate) struct Attempt {
     /// The container was created but failed to start. `message` has the cause.
     pub start_failed: bool,
     /// The attempt ran in a sandbox that no longer exists: before a reboot, or with an IP address that the node has lost.
-    pub stale: bool,
+    pub is_from_old_sandbox: bool,
     /// The node stops this attempt in order to restart the container, so a new attempt follows
     /// regardless of the exit code.
     pub must_restart: bool,
@@ -206,8 +205,8 @@ pub(crate) struct KillRequest {
 
 impl Attempt {
     /// Marks the attempt as belonging to an earlier sandbox. The next attempt starts without a back-off.
-    pub fn mark_stale(&mut self) {
-        (self.stale, self.streak) = (true, 0);
+    pub fn mark_from_old_sandbox(&mut self) {
+        (self.is_from_old_sandbox, self.consecutive_restarts) = (true, 0);
     }
 
     pub fn running(&self) -> bool {

@@ -55,10 +55,10 @@ impl PodPaths {
         self.pod_logs.join(name)
     }
 
-    pub fn log_path(&self, pod: &Pod, container: &str, restart: u32) -> PathBuf {
+    pub fn log_path(&self, pod: &Pod, container: &str, restart_count: u32) -> PathBuf {
         self.log_directory(pod)
             .join(container)
-            .join(format!("{restart}.log"))
+            .join(format!("{restart_count}.log"))
     }
 
     /// The directory of the symlinks to container logs, normally `/var/log/containers`.
@@ -67,10 +67,10 @@ impl PodPaths {
     }
 
     /// The termination message file of the container's run with this restart count.
-    pub fn message_path(&self, pod: &Pod, container: &str, restart: u32) -> PathBuf {
+    pub fn message_path(&self, pod: &Pod, container: &str, restart_count: u32) -> PathBuf {
         self.directory(pod)
             .join("containers")
             .join(container)
-            .join(format!("termination-{restart}"))
+            .join(format!("termination-{restart_count}"))
     }
 }

@@ -43,10 +43,9 @@ pub(crate) enum Step {
     },
     Start {
         container: String,
-        /// The container's new restart count.
-        restart: u32,
-        /// The number of consecutive restarts, which determines the next back-off.
-        streak: u32,
+        restart_count: u32,
+        /// This count determines the next back-off.
+        consecutive_restarts: u32,
     },
     /// Run a postStart hook that a restart of the daemon interrupted.
     PostStart {
@@ -99,7 +98,7 @@ pub(crate) fn plan(pod: &Pod, observed: &Observed, now: Timestamp) -> Vec<Step> 
     let Some(spec) = &pod.spec else {
         return Vec::new();
     };
-    if is_ending(pod, observed, now) {
+    if is_terminating(pod, observed, now) {
         return end(pod, spec, observed, now);
     }
     // A *suspended* pod is stopped for now, as for a reboot, and runs again later.
@@ -155,7 +154,9 @@ pub(crate) fn plan(pod: &Pod, observed: &Observed, now: Timestamp) -> Vec<Step> 
         }
     }
     // An ephemeral container that ran before a reboot is not run again.
-    for container in order::ephemeral(spec).filter(|added| known_restarts(pod, &added.name) == 0) {
+    for container in
+        order::ephemeral(spec).filter(|added| restart_count_from_status(pod, &added.name) == 0)
+    {
         plan_container(
             pod,
             spec,
@@ -174,7 +175,7 @@ fn is_deleted(pod: &Pod, observed: &Observed) -> bool {
 }
 
 /// Whether the pod is terminating: it is deleted, the node is terminating it, or its outcome is final.
-pub(crate) fn is_ending(pod: &Pod, observed: &Observed, now: Timestamp) -> bool {
+pub(crate) fn is_terminating(pod: &Pod, observed: &Observed, now: Timestamp) -> bool {
     is_deleted(pod, observed)
         || observed.termination.is_some()
         || phase::outcome(pod, observed, now).is_final()
@@ -238,8 +239,8 @@ fn plan_container(
     if observed.starting.contains(name) {
         return;
     }
-    let (restart, streak) = match last {
-        None => (known_restarts(pod, name), 0),
+    let (restart_count, consecutive_restarts) = match last {
+        None => (restart_count_from_status(pod, name), 0),
         Some(last) => {
             // An init container runs again if its last attempt was in an earlier sandbox, unless
             // the restart policy is Never.
@@ -261,12 +262,12 @@ fn plan_container(
                     steps.push(Step::SyncAt(next.at));
                     return;
                 }
-                Some(next) => (last.restart + 1, next.streak),
+                Some(next) => (last.restart_count + 1, next.consecutive_restarts),
                 None => return,
             }
         }
     };
-    if let Some(failure) = observed.failures.get(name)
+    if let Some(failure) = observed.start_failures.get(name)
         && failure.retry_at > now
     {
         steps.push(Step::SyncAt(failure.retry_at));
@@ -281,12 +282,13 @@ fn plan_container(
         ImageState::Failed { .. } => steps.push(get_image(container)),
         ImageState::Present => {
             // A container's limits may not exceed the pod's, so the pod's cgroup is resized first.
-            let is_resizing = resize::holds_starts(spec, observed) || steps.contains(&Step::Resize);
+            let is_resizing =
+                resize::blocks_starts(spec, observed) || steps.contains(&Step::Resize);
             if observed.sandbox.is_ready() && observed.volumes.is_ready() && !is_resizing {
                 steps.push(Step::Start {
                     container: name.clone(),
-                    restart,
-                    streak,
+                    restart_count,
+                    consecutive_restarts,
                 });
             }
         }
@@ -313,7 +315,7 @@ fn stop_all(pod: &Pod, spec: &PodSpec, observed: &Observed, now: Timestamp) -> V
     let min_grace = grace(pod).min(2);
     let grace = (grace(pod).min(grace_limit(observed)) - elapsed).max(min_grace);
     let grace = if observed.is_restarting_all { 0 } else { grace };
-    let resumes = observed.suspended.is_some() && !is_ending(pod, observed, now);
+    let resumes = observed.suspended.is_some() && !is_terminating(pod, observed, now);
     let mut steps = Vec::new();
     for (container, attempt) in observed
         .attempts
@@ -424,7 +426,7 @@ impl PullPolicy {
 
 /// The cap on grace periods, in seconds. The API accepts any 64-bit number, which would overflow
 /// when a deadline is computed.
-pub(crate) const LONGEST_GRACE: i64 = i32::MAX as i64;
+pub(crate) const MAX_GRACE_SECONDS: i64 = i32::MAX as i64;
 
 /// Seconds between SIGTERM and SIGKILL.
 pub(crate) fn grace(pod: &Pod) -> i64 {
@@ -436,12 +438,12 @@ pub(crate) fn grace(pod: &Pod) -> i64 {
         .deletion_grace_period_seconds
         .or(spec)
         .unwrap_or(30)
-        .clamp(0, LONGEST_GRACE)
+        .clamp(0, MAX_GRACE_SECONDS)
 }
 
 /// The restart count for a container of which the runtime has no attempt. After a reboot, the count
 /// continues from the pod's status.
-fn known_restarts(pod: &Pod, container: &str) -> u32 {
+fn restart_count_from_status(pod: &Pod, container: &str) -> u32 {
     let status = pod.status.as_ref();
     let all = status.into_iter().flat_map(|status| {
         status

@@ -55,8 +55,8 @@ pub(super) fn recover(
         observed.resize.pod = Some(cpu_and_memory(&sandbox.spec.resources));
         // The previous daemon may have resized the cgroups without updating the status. If the pod
         // may have been resized, all cgroup values are therefore written again.
-        observed.resize.is_uncertain = caravel_pod::resize::may_be_resized(pod);
-        observed.resize.pod_level = match observed.resize.is_uncertain {
+        observed.resize.are_cgroups_unknown = caravel_pod::resize::may_be_resized(pod);
+        observed.resize.pod_level = match observed.resize.are_cgroups_unknown {
             true => pod
                 .status
                 .as_ref()
@@ -111,14 +111,14 @@ pub(super) fn recover(
             let known = observed.attempts.entry(status.name.clone()).or_default();
             if !known
                 .iter()
-                .any(|other| other.id == attempt.id || other.restart == attempt.restart)
+                .any(|other| other.id == attempt.id || other.restart_count == attempt.restart_count)
             {
                 known.push(attempt);
             }
         }
     }
     for attempts in observed.attempts.values_mut() {
-        attempts.sort_by_key(|attempt| attempt.restart);
+        attempts.sort_by_key(|attempt| attempt.restart_count);
     }
     observed
 }
@@ -154,9 +154,8 @@ fn attempt_from_runtime(found: &RuntimeContainer, now: Timestamp) -> Attempt {
     let text = |name: &str| found.labels().get(name).cloned().unwrap_or_default();
     let mut attempt = Attempt {
         id: found.id().to_owned(),
-        restart: text(label::RESTART).parse().unwrap_or(0),
-        // The number of consecutive restarts, which determines the back-off.
-        streak: text(label::STREAK).parse().unwrap_or(0),
+        restart_count: text(label::RESTART_COUNT).parse().unwrap_or(0),
+        consecutive_restarts: text(label::CONSECUTIVE_RESTARTS).parse().unwrap_or(0),
         image: text(label::IMAGE),
         image_id: text(label::IMAGE_ID),
         // The image name as the spec wrote it, before normalization.
@@ -171,19 +170,19 @@ fn attempt_from_runtime(found: &RuntimeContainer, now: Timestamp) -> Attempt {
         // Serves as the exit time if the runtime has recorded none.
         exit_seen_at: now,
         start_failed: false,
-        stale: false,
+        is_from_old_sandbox: false,
         must_restart: false,
         superseded: false,
     };
     if found.earlier_boot {
-        attempt.mark_stale();
+        attempt.mark_from_old_sandbox();
     }
     attempt
 }
 
 /// Builds the last two attempts of a container from its status. An attempt that the status shows as
 /// running counts as interrupted. `sandbox_since` is when the current sandbox was created, and an
-/// earlier attempt is marked as `stale`, which means that its sandbox no longer exists.
+/// earlier attempt is marked as being from an old sandbox.
 fn attempts_from_status(
     status: &ContainerStatus,
     sandbox_since: Option<Timestamp>,
@@ -194,7 +193,7 @@ fn attempts_from_status(
     };
     let state = status.state.as_ref();
     let started = state.and_then(|state| state.running.as_ref()?.started_at.as_ref());
-    let attempt = |id: &str, restart: u32, ended: Option<&ContainerStateTerminated>| {
+    let attempt = |id: &str, restart_count: u32, ended: Option<&ContainerStateTerminated>| {
         let reason = ended.and_then(|terminated| terminated.reason.as_deref());
         let finished_at = ended
             .and_then(|terminated| terminated.finished_at.as_ref())
@@ -209,8 +208,8 @@ fn attempts_from_status(
         };
         Attempt {
             id: id.to_owned(),
-            restart,
-            streak: 0,
+            restart_count,
+            consecutive_restarts: 0,
             image: status.image.clone(),
             image_id: status.image_id.clone(),
             requested_image: status.image.clone(),
@@ -219,7 +218,7 @@ fn attempts_from_status(
             must_restart: false,
             superseded: false,
             start_failed: reason == Some("StartError"),
-            stale: sandbox_since
+            is_from_old_sandbox: sandbox_since
                 .is_none_or(|since| exit.started_at.as_second() < since.as_second()),
             state: match (ended, reason) {
                 (None, _) | (_, Some("Unknown")) => ContainerState::Interrupted(exit),
@@ -227,7 +226,7 @@ fn attempts_from_status(
             },
         }
     };
-    let restart = u32::try_from(status.restart_count).unwrap_or(0);
+    let restart_count = u32::try_from(status.restart_count).unwrap_or(0);
     let last = status
         .last_state
         .as_ref()
@@ -235,15 +234,15 @@ fn attempts_from_status(
     let last_id = last.and_then(|terminated| id_of(&terminated.container_id));
     if last_id == Some(id) {
         // The container is waiting to restart, so `lastState` describes its latest attempt.
-        return vec![attempt(id, restart, last)];
+        return vec![attempt(id, restart_count, last)];
     }
     let current = attempt(
         id,
-        restart,
+        restart_count,
         state.and_then(|state| state.terminated.as_ref()),
     );
-    let previous = last_id.zip(restart.checked_sub(1));
-    let previous = previous.map(|(id, restart)| attempt(id, restart, last));
+    let previous = last_id.zip(restart_count.checked_sub(1));
+    let previous = previous.map(|(id, restart_count)| attempt(id, restart_count, last));
     previous.into_iter().chain([current]).collect()
 }
 

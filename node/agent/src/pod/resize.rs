@@ -107,11 +107,11 @@ pub(super) fn is_in_progress(spec: &PodSpec, observed: &Observed) -> bool {
             .any(|(container, last)| !outdated(spec, container, &last.id, observed).is_empty())
 }
 
-/// Whether the cgroups should be written now. `is_uncertain` means that their values are unknown,
-/// after a failed resize or a restart of the daemon. The write waits for containers that are
-/// starting, and for those that must be stopped first.
+/// Whether the cgroups should be written now. Their values are unknown after a failed resize or a
+/// restart of the daemon. The write waits for containers that are starting, and for those that must
+/// be stopped first.
 pub(super) fn is_due(spec: &PodSpec, observed: &Observed) -> bool {
-    (observed.resize.is_uncertain || is_in_progress(spec, observed))
+    (observed.resize.are_cgroups_unknown || is_in_progress(spec, observed))
         && observed.sandbox.is_ready()
         && observed.starting.is_empty()
         && !running(spec, observed)
@@ -121,7 +121,7 @@ pub(super) fn is_due(spec: &PodSpec, observed: &Observed) -> bool {
 /// Whether containers must wait before they start. A container's limits may not exceed the pod's,
 /// so the pod's cgroup is written first. A resize that has failed, for example because memory
 /// cannot shrink, does not block starts.
-pub(super) fn holds_starts(spec: &PodSpec, observed: &Observed) -> bool {
+pub(super) fn blocks_starts(spec: &PodSpec, observed: &Observed) -> bool {
     match observed.resize.stage {
         // The cgroups are being written right now.
         Stage::InProgress => true,

@@ -29,12 +29,12 @@ use super::plan::backoff;
 use super::plan::order::{self, Role, image};
 use super::resize;
 use super::termination::FENCED;
-use conditions::Facts;
+use conditions::ConditionInputs;
 use phase::Phase;
 use waiting::waiting;
 
 /// How long a failed pull shows as ErrImagePull before it shows as ImagePullBackOff.
-pub(crate) const SHOW_PULL_ERROR: SignedDuration = SignedDuration::from_secs(3);
+pub(crate) const PULL_ERROR_DURATION: SignedDuration = SignedDuration::from_secs(3);
 
 /// Computes the whole status. `previous` is the last computed status. Its transition times are kept
 /// for the conditions that have not changed.
@@ -98,12 +98,12 @@ pub(crate) fn status(
         .filter(|status| !status.ready)
         .map(|status| status.name.clone())
         .collect();
-    let facts = condition_facts(pod, spec, observed, previous, outcome, unready);
+    let inputs = condition_inputs(pod, spec, observed, previous, outcome, unready);
     let ips = pod_ips(observed, previous);
     let hosts = host_ips(observed, previous);
     PodStatus {
         phase: Some(phase::phase(pod, observed, outcome).as_str().into()),
-        conditions: Some(conditions::conditions(pod, &facts, previous, now)),
+        conditions: Some(conditions::conditions(pod, &inputs, previous, now)),
         message: message.or_else(|| previous.and_then(|old| old.message.clone())),
         reason: reason.or_else(|| previous.and_then(|old| old.reason.clone())),
         host_ip: hosts.iter().flatten().next().cloned(),
@@ -160,38 +160,38 @@ fn reason_and_message(
 }
 
 /// Collects the inputs of the pod's conditions. `unready` names the containers that are not ready.
-fn condition_facts(
+fn condition_inputs(
     pod: &Pod,
     spec: &PodSpec,
     observed: &Observed,
     previous: Option<&PodStatus>,
     outcome: Phase,
     unready: Vec<String>,
-) -> Facts {
+) -> ConditionInputs {
     let was_initialized = previous
         .into_iter()
         .flat_map(|status| status.conditions.iter().flatten())
         .any(|condition| condition.type_ == "Initialized" && condition.status == "True");
-    Facts {
+    ConditionInputs {
         phase: outcome,
-        // `sandbox` becomes the condition PodReadyToStartContainers. A restarted daemon sets up the
-        // volumes again, which must not change that condition for a pod that has already run.
-        sandbox: observed.sandbox.is_ready()
+        // This field becomes the condition PodReadyToStartContainers. A restarted daemon sets up
+        // the volumes again, which must not change that condition for a pod that has already run.
+        is_ready_to_start: observed.sandbox.is_ready()
             && (observed.volumes.is_ready() || !observed.attempts.is_empty())
             && !observed.cleaned,
-        incomplete: if was_initialized {
+        incomplete_init_containers: if was_initialized {
             // A pod stays Initialized even if a sidecar stops or its init containers run again.
             Vec::new()
         } else {
-            // The names of the init containers that have not completed.
             order::incomplete(pod, observed)
         },
-        // `is_fenced` means that the node stopped the pod because the node's Lease was not renewed.
+        // Fencing stops a pod that has opted in to it if the node cannot renew its Lease.
         disruption: (observed.termination.as_ref())
             .filter(|termination| termination.cause.is_disruption())
             .map(|termination| termination.message.clone())
             .or_else(|| {
-                (observed.is_fenced && outcome == Phase::Failed).then(|| FENCED.to_owned())
+                (observed.is_stopped_by_fencing && outcome == Phase::Failed)
+                    .then(|| FENCED.to_owned())
             }),
         // This says whether a `RestartAllContainers` rule is being applied, if the pod has one.
         restarting: may_restart_all(spec)
@@ -310,7 +310,7 @@ fn container(
         container_id: last.map(|attempt| id(&attempt.id)),
         restart_count: i32::try_from(last.map_or_else(
             || before.map_or(0, |old| old.restart_count.unsigned_abs()),
-            |attempt| attempt.restart,
+            |attempt| attempt.restart_count,
         ))
         .unwrap_or(i32::MAX),
         ready,
@@ -461,7 +461,7 @@ fn is_restart_delayed(
     backoff::after(spec, last).is_some_and(|next| next.waits(now))
         || last.superseded
         || observed.lease_problem.is_some()
-        || observed.failures.contains_key(&spec.name)
+        || observed.start_failures.contains_key(&spec.name)
         || matches!(
             observed.images.get(&spec.name),
             Some(ImageState::Failed { .. })

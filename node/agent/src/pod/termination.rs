@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1::Pod;
 use serde::{Deserialize, Serialize};
 
 /// The grace period, in seconds, of an eviction that must free a resource immediately.
-pub(crate) const IMMEDIATE: i64 = 2;
+pub(crate) const IMMEDIATE_GRACE_SECONDS: i64 = 2;
 pub(crate) const DISRUPTION_REASON: &str = "TerminationByKubelet";
 /// The message for a pod that was stopped by fencing. Such a pod has opted in to run only while its
 /// node renews its Lease.
@@ -61,14 +61,14 @@ impl Termination {
         (!caravel_pod::status::is_terminal(pod)).then(|| Self {
             cause,
             message: status.message.clone().unwrap_or_default(),
-            grace: IMMEDIATE,
+            grace: IMMEDIATE_GRACE_SECONDS,
         })
     }
 }
 
 /// The node's request to stop a pod, for an eviction or a shutdown.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Demand {
+pub(crate) enum StopRequest {
     /// Stop the containers, and move the pod to a final phase.
     Terminate(Termination),
     /// Stop the containers within this many seconds, without ending the pod. After the next boot,
@@ -76,7 +76,7 @@ pub(crate) enum Demand {
     Suspend(i64),
 }
 
-impl Demand {
+impl StopRequest {
     pub fn grace(&self) -> i64 {
         match self {
             Self::Terminate(termination) => termination.grace,

@@ -1,8 +1,7 @@
 //! Table tests of `plan` and `status`, which compute a pod's next steps and its status from its
 //! observed state. Times are in seconds.
 //!
-//! An *attempt* is one run of a container, and its *streak* is the number of consecutive restarts,
-//! which determines the back-off.
+//! An *attempt* is one run of a container.
 
 mod actions;
 mod ending;
@@ -42,12 +41,11 @@ fn deleted(mut pod: Pod, grace: i64) -> Pod {
     pod
 }
 
-/// Builds an attempt whose restart count is `restart`.
-fn attempt(restart: u32, streak: u32, state: ContainerState) -> Attempt {
+fn attempt(restart_count: u32, consecutive_restarts: u32, state: ContainerState) -> Attempt {
     Attempt {
-        id: format!("id{restart}"),
-        restart,
-        streak,
+        id: format!("id{restart_count}"),
+        restart_count,
+        consecutive_restarts,
         image: "a:1".into(),
         image_id: "sha".into(),
         requested_image: "a:1".into(),
@@ -55,15 +53,15 @@ fn attempt(restart: u32, streak: u32, state: ContainerState) -> Attempt {
         message: None,
         exit_seen_at: at(0),
         start_failed: false,
-        stale: false,
+        is_from_old_sandbox: false,
         must_restart: false,
         superseded: false,
     }
 }
 
-fn running(restart: u32) -> Attempt {
+fn running(restart_count: u32) -> Attempt {
     attempt(
-        restart,
+        restart_count,
         0,
         ContainerState::Running(Started {
             pid: 1,
@@ -74,10 +72,10 @@ fn running(restart: u32) -> Attempt {
 }
 
 /// Builds an attempt that ran from the time `from` until `to`, and exited with `code`.
-fn ended(restart: u32, streak: u32, code: i32, from: i64, to: i64) -> Attempt {
+fn ended(restart_count: u32, consecutive_restarts: u32, code: i32, from: i64, to: i64) -> Attempt {
     attempt(
-        restart,
-        streak,
+        restart_count,
+        consecutive_restarts,
         ContainerState::Exited(Exit {
             code,
             signal: None,
@@ -121,8 +119,8 @@ fn with(mut observed: Observed, name: &str, attempts: Vec<Attempt>) -> Observed 
     observed
 }
 
-/// Formats the steps. A start is `start CONTAINER RESTART_COUNT/STREAK`, and `again at TIME` says
-/// when the pod is to be planned again.
+/// Formats the steps. A start is `start CONTAINER RESTART_COUNT/CONSECUTIVE_RESTARTS`, and `again
+/// at TIME` says when the pod is to be planned again.
 fn shown(steps: &[Step]) -> String {
     let describe = |step: &Step| match step {
         Step::CreateSandbox => "sandbox".into(),
@@ -133,9 +131,9 @@ fn shown(steps: &[Step]) -> String {
         } => format!("image {container} {policy:?}"),
         Step::Start {
             container,
-            restart,
-            streak,
-        } => format!("start {container} {restart}/{streak}"),
+            restart_count,
+            consecutive_restarts,
+        } => format!("start {container} {restart_count}/{consecutive_restarts}"),
         Step::PostStart { container, .. } => format!("hook {container}"),
         Step::Stop(stop) => format!("stop {} {}s ({})", stop.id, stop.grace, stop.message),
         Step::Remove { id, .. } => format!("remove {id}"),
@@ -209,7 +207,7 @@ fn plans() {
     };
     let misconfigured = {
         let mut observed = ready();
-        observed.failures.insert(
+        observed.start_failures.insert(
             "main".into(),
             StartFailure {
                 reason: "CreateContainerConfigError",
@@ -220,7 +218,8 @@ fn plans() {
         );
         observed
     };
-    // The calls of `ended` read: restart count, streak, exit code, start time, exit time.
+    // The calls of `ended` read: restart count, consecutive restarts, exit code, start time, exit
+    // time.
     for (case, pod, observed, now, want) in [
         (
             "a new pod",

@@ -19,7 +19,7 @@ pub(crate) enum StepError<E> {
 }
 
 /// Resolves to `None` if the step panics.
-pub(crate) fn outcome<F: Future>(step: F) -> impl Future<Output = Option<F::Output>> {
+pub(crate) fn none_on_panic<F: Future>(step: F) -> impl Future<Output = Option<F::Output>> {
     AssertUnwindSafe(step).catch_unwind().map(|result| {
         result
             .inspect_err(|_| tracing::error!("a step of a pod panicked"))
@@ -28,10 +28,10 @@ pub(crate) fn outcome<F: Future>(step: F) -> impl Future<Output = Option<F::Outp
 }
 
 /// Runs a step that may fail. A panic counts as a failure, so the usual event and back-off follow.
-pub(crate) fn catch<T, E>(
+pub(crate) fn catch_panic<T, E>(
     step: impl Future<Output = Result<T, E>>,
 ) -> impl Future<Output = Result<T, StepError<E>>> {
-    outcome(step).map(|result| {
+    none_on_panic(step).map(|result| {
         result
             .ok_or(StepError::Panicked)?
             .map_err(StepError::Failed)
@@ -39,9 +39,9 @@ pub(crate) fn catch<T, E>(
 }
 
 /// Runs a step that has no failure to report, and restarts it after each panic.
-pub(crate) async fn restart<F: Future>(step: impl Fn() -> F) -> F::Output {
+pub(crate) async fn restart_on_panic<F: Future>(step: impl Fn() -> F) -> F::Output {
     loop {
-        if let Some(output) = outcome(step()).await {
+        if let Some(output) = none_on_panic(step()).await {
             return output;
         }
         tokio::time::sleep(RESTART_DELAY).await;
@@ -62,7 +62,7 @@ mod tests {
             (Some(Err(2)), Err(StepError::Failed(2))),
             (None, Err(StepError::Panicked)),
         ] {
-            assert_eq!(catch(async { result.unwrap() }).await, expected);
+            assert_eq!(catch_panic(async { result.unwrap() }).await, expected);
         }
     }
 
@@ -70,7 +70,7 @@ mod tests {
     async fn a_step_restarts_after_a_delay_until_it_returns() {
         let began = tokio::time::Instant::now();
         let runs = Cell::new(0);
-        restart(|| async { assert_eq!(runs.replace(runs.get() + 1), 2) }).await;
+        restart_on_panic(|| async { assert_eq!(runs.replace(runs.get() + 1), 2) }).await;
         assert_eq!(runs.get(), 3);
         assert_eq!(began.elapsed(), RESTART_DELAY * 2);
     }

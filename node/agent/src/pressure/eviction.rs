@@ -32,12 +32,12 @@ use crate::config::allocatable::SystemReserved;
 use crate::config::eviction::{EvictionPolicy, Signal};
 use crate::pod::paths::PodPaths;
 use crate::pod::steps::logs;
-use crate::pod::termination::{Cause, Demand, IMMEDIATE, Termination};
+use crate::pod::termination::{Cause, IMMEDIATE_GRACE_SECONDS, StopRequest, Termination};
 use pressure::{History, Shortage};
 
 const PERIOD: Duration = Duration::from_secs(10);
 /// How long an evicted pod may take to release its resources before the next one is evicted.
-const CLEANUP: Duration = Duration::from_secs(30);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct Eviction {
     pub node: String,
@@ -49,7 +49,7 @@ pub(crate) struct Eviction {
     pub machine: Arc<dyn MachineInfo>,
     pub pods: Pods,
     /// The requests to stop pods, by UID. The task that runs each pod carries them out.
-    pub demands: watch::Sender<BTreeMap<String, Demand>>,
+    pub stop_requests: watch::Sender<BTreeMap<String, StopRequest>>,
     pub health: watch::Sender<Health>,
     pub events: Events,
     /// The archive of the logs of removed containers.
@@ -194,7 +194,7 @@ impl Eviction {
     /// wait for a pod that is being evicted for a soft threshold.
     fn is_waiting(&self, state: &State, shortage: Shortage) -> bool {
         state.last.as_ref().is_some_and(|last| {
-            let is_recent = last.at.elapsed() < CLEANUP;
+            let is_recent = last.at.elapsed() < CLEANUP_TIMEOUT;
             let view = self.pods.by_uid(&last.uid).filter(|view| !view.cleaned);
             view.is_some_and(|view| {
                 if last.soft {
@@ -214,18 +214,18 @@ impl Eviction {
         let _stall_guard = (!signal.is_disk()).then(busy);
         // The grace period in seconds. A negative `max_pod_grace` means no limit.
         let grace = match self.policy.max_pod_grace {
-            _ if !soft => IMMEDIATE,
+            _ if !soft => IMMEDIATE_GRACE_SECONDS,
             ..0 => i64::MAX,
-            limit => limit.max(IMMEDIATE),
+            limit => limit.max(IMMEDIATE_GRACE_SECONDS),
         };
         let mut candidates = measure::candidates(self, signal).await;
         // Skip pods that are already being stopped with this grace period or a shorter one.
         // Otherwise a pod that cannot be stopped would be selected forever.
         candidates.retain(|candidate| {
-            let demands = self.demands.borrow();
-            demands
+            let stop_requests = self.stop_requests.borrow();
+            stop_requests
                 .get(&candidate.uid)
-                .is_none_or(|demand| demand.grace() > grace)
+                .is_none_or(|stop_request| stop_request.grace() > grace)
         });
         let Some(victim) = rank::first(candidates) else {
             return false;
@@ -249,9 +249,9 @@ impl Eviction {
             message,
             grace,
         };
-        let demand = Demand::Terminate(termination);
-        self.demands
-            .send_modify(|all| drop(all.insert(victim.uid.clone(), demand)));
+        let stop_request = StopRequest::Terminate(termination);
+        self.stop_requests
+            .send_modify(|all| drop(all.insert(victim.uid.clone(), stop_request)));
         state.last = Some(LastEviction {
             uid: victim.uid,
             at: Instant::now(),

@@ -21,11 +21,9 @@ pub(super) struct ImageRecord {
     size: u64,
     pinned: bool,
     in_use: bool,
-    /// When the image was first seen. `None` if the image was already present at the daemon's first
-    /// garbage collection.
-    first: Option<Timestamp>,
-    /// When the image was last in use.
-    used: Option<Timestamp>,
+    /// This is `None` if the image was already present at the daemon's first garbage collection.
+    first_seen: Option<Timestamp>,
+    last_used: Option<Timestamp>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,11 +51,13 @@ pub(super) fn plan(
     let wanted = u64::try_from(wanted).unwrap_or(0);
     images.retain(|image| {
         let old = image
-            .first
+            .first_seen
             .is_none_or(|at| now.duration_since(at) >= MIN_AGE);
         old && !image.pinned && !image.in_use
     });
-    images.sort_by(|a, b| (a.used, a.first, &a.id).cmp(&(b.used, b.first, &b.id)));
+    images.sort_by(|a, b| {
+        (a.last_used, a.first_seen, &a.id).cmp(&(b.last_used, b.first_seen, &b.id))
+    });
     let mut plan = Plan {
         wanted,
         images: Vec::new(),
@@ -104,8 +104,8 @@ impl Records {
                 size: image.size,
                 pinned: pinned.contains(&image.id),
                 in_use,
-                first: times.0,
-                used: times.1,
+                first_seen: times.0,
+                last_used: times.1,
             }
         };
         found.iter().map(to_record).collect()
@@ -126,8 +126,8 @@ mod tests {
             size: 10,
             pinned: false,
             in_use: false,
-            first: first.map(at),
-            used: used.map(at),
+            first_seen: first.map(at),
+            last_used: used.map(at),
         }
     }
 
@@ -197,9 +197,15 @@ mod tests {
         let mut records = Records::default();
         let none = BTreeSet::new();
         let first = records.observe(&[image("a")], &|_| false, &none, at(0));
-        assert_eq!((first[0].first, first[0].used), (None, None));
+        assert_eq!((first[0].first_seen, first[0].last_used), (None, None));
         let second = records.observe(&[image("a"), image("b")], &|i| i.id == "a", &none, at(5));
-        assert_eq!((second[0].first, second[0].used), (None, Some(at(5))));
-        assert_eq!((second[1].first, second[1].used), (Some(at(5)), None));
+        assert_eq!(
+            (second[0].first_seen, second[0].last_used),
+            (None, Some(at(5)))
+        );
+        assert_eq!(
+            (second[1].first_seen, second[1].last_used),
+            (Some(at(5)), None)
+        );
     }
 }

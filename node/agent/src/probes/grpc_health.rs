@@ -18,7 +18,7 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 use super::handler::{self, ActionError};
 
 /// The length of the prefix of a gRPC message: a compression flag, and the message's length in four bytes.
-const PREFIX: usize = 5;
+const PREFIX_BYTES: usize = 5;
 
 pub(crate) async fn check(
     container: &Container,
@@ -49,8 +49,7 @@ pub(crate) async fn check(
 async fn read(response: http::Response<Incoming>) -> Result<(), ActionError> {
     // The status is in the headers if the response has no message, and otherwise in the trailers.
     let header_status = response.headers().get("grpc-status").cloned();
-    // `OUTPUT` is the limit on the bytes of a probe's response.
-    let body = Limited::new(response.into_body(), handler::OUTPUT)
+    let body = Limited::new(response.into_body(), handler::MAX_OUTPUT_BYTES)
         .collect()
         .await
         .map_err(ActionError::Body)?;
@@ -73,7 +72,7 @@ fn message(service: &str) -> Bytes {
 
 /// Anything but SERVING is unhealthy.
 fn check_serving(frame: &[u8]) -> Result<(), ActionError> {
-    let response = HealthCheckResponse::decode(frame.get(PREFIX..).unwrap_or_default());
+    let response = HealthCheckResponse::decode(frame.get(PREFIX_BYTES..).unwrap_or_default());
     match response.unwrap_or_default().status() {
         ServingStatus::Serving => Ok(()),
         status => Err(ActionError::NotServing(status.as_str_name())),
@@ -88,7 +87,7 @@ mod tests {
     fn requests_carry_the_whole_service_name() {
         assert_eq!(message(""), b"\0\0\0\0\0"[..]);
         assert_eq!(message("db"), b"\0\0\0\0\x04\x0a\x02db"[..]);
-        assert_eq!(message(&"x".repeat(300)).len(), PREFIX + 3 + 300);
+        assert_eq!(message(&"x".repeat(300)).len(), PREFIX_BYTES + 3 + 300);
     }
 
     #[test]

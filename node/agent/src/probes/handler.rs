@@ -18,7 +18,7 @@ use tokio::net::TcpStream;
 use url::{Position, Url};
 
 /// The most bytes of a command's output or a response's body that are kept, as upstream.
-pub(crate) const OUTPUT: usize = 10 * 1024;
+pub(crate) const MAX_OUTPUT_BYTES: usize = 10 * 1024;
 /// The timeout of a hook. A preStop hook is also bounded by the grace period, but a postStart hook has no other limit.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(3600);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -94,7 +94,9 @@ pub(crate) async fn run(
     if let Some(exec) = &hook.exec {
         let command = exec.command.clone().unwrap_or_default();
         let shown = command.join(" ");
-        let out = runtime.exec_sync(id, command, HOOK_TIMEOUT, OUTPUT).await?;
+        let out = runtime
+            .exec_sync(id, command, HOOK_TIMEOUT, MAX_OUTPUT_BYTES)
+            .await?;
         return match out.code {
             0 => Ok(()),
             code => Err(ActionError::Exit {
@@ -129,7 +131,7 @@ pub(crate) async fn run(
     Err(ActionError::EmptyHook)
 }
 
-/// An HTTP response: the status code, and the first `OUTPUT` bytes of the body.
+/// An HTTP response: the status code, and the first `MAX_OUTPUT_BYTES` bytes of the body.
 pub(crate) type StatusAndBody = (u16, Vec<u8>);
 
 /// Sends the GET request, and returns the final response. Redirects are followed as long as they stay on the same host.
@@ -241,12 +243,12 @@ async fn read(
     // Read the body, so that the server does not see a broken connection.
     let mut frames = response.into_body();
     let mut body = Vec::new();
-    while body.len() < OUTPUT
+    while body.len() < MAX_OUTPUT_BYTES
         && let Some(Ok(frame)) = frames.frame().await
     {
         body.extend(frame.into_data().unwrap_or_default());
     }
-    body.truncate(OUTPUT);
+    body.truncate(MAX_OUTPUT_BYTES);
     Ok(((code, body), location))
 }
 

@@ -44,8 +44,7 @@ use crate::pod::marker;
 use crate::sources::static_pods::DesiredPods;
 use crate::sources::static_pods::mirror::{self, Mirrors};
 
-/// The delay before an actor that panicked is restarted.
-const RESTART: Duration = Duration::from_secs(10);
+const ACTOR_RESTART_DELAY: Duration = Duration::from_secs(10);
 
 /// The task that runs this node's pods, with its inputs. If the daemon's supervisor restarts the
 /// task, the task recovers the pods from the container runtime, as it does at start-up.
@@ -64,8 +63,7 @@ pub(crate) struct PodSource {
     /// configuration, and replaced by the API server's copy when the node registers.
     pub initial_node: watch::Receiver<Node>,
     pub registered: watch::Receiver<bool>,
-    /// The static pods that the manifests describe.
-    pub statics: watch::Receiver<DesiredPods>,
+    pub desired_static_pods: watch::Receiver<DesiredPods>,
     /// This node's mirror pods, or `None` until the pods have been listed.
     pub mirrors: watch::Sender<Mirrors>,
     pub network: OpenedNetwork,
@@ -183,11 +181,10 @@ impl BoundPods {
             loop {
                 tokio::select! {
                     Some(exit) = self.running.join_next() => {
-                        // `follow_statics` starts and stops actors to match the static pods.
                         self.actor_exited(exit).await;
-                        Box::pin(self.follow_statics()).await;
+                        Box::pin(self.sync_static_pods()).await;
                     }
-                    Ok(()) = self.inputs.statics.changed() => Box::pin(self.follow_statics()).await,
+                    Ok(()) = self.inputs.desired_static_pods.changed() => Box::pin(self.sync_static_pods()).await,
                     event = events.next() => match event {
                         Some(Ok(event)) => Box::pin(self.handle(event, &mut listed)).await,
                         Some(Err(error)) => {
@@ -228,12 +225,12 @@ impl BoundPods {
                 }
             }
             Event::InitDone => self.all_listed(std::mem::take(listed)).await,
-            // A mirror pod gets no actor. `mirrored` records whether it exists.
+            // A mirror pod gets no actor.
             Event::Apply(pod) if mirror::static_uid(&pod).is_some() => {
-                Box::pin(self.mirrored(pod, true)).await
+                Box::pin(self.record_mirror(pod, true)).await
             }
             Event::Delete(pod) if mirror::static_uid(&pod).is_some() => {
-                Box::pin(self.mirrored(pod, false)).await
+                Box::pin(self.record_mirror(pod, false)).await
             }
             Event::Apply(pod) => self.apply(pod).await,
             Event::Delete(pod) => {
@@ -243,8 +240,8 @@ impl BoundPods {
                     .as_ref()
                     .and_then(|uid| self.actors.get(uid))
                 {
-                    let is_gone = true;
-                    actor.send_replace(PodUpdate::new(Arc::new(pod), is_gone));
+                    let is_object_deleted = true;
+                    actor.send_replace(PodUpdate::new(Arc::new(pod), is_object_deleted));
                 }
             }
         }
@@ -353,7 +350,7 @@ impl BoundPods {
             initial,
         );
         // Add a running pod to the pod table at once, so that its host ports stay open.
-        actor.show_if_running();
+        actor.publish_if_running();
         let (sender, receiver) = watch::channel(update);
         self.actors.insert(uid.clone(), sender);
         // `isolated` catches a panic, and then yields `None`.
@@ -362,7 +359,7 @@ impl BoundPods {
             let panicked = run.await.is_none();
             if panicked {
                 tracing::error!(uid, "a pod's actor panicked and will be restarted");
-                tokio::time::sleep(RESTART).await;
+                tokio::time::sleep(ACTOR_RESTART_DELAY).await;
             }
             (uid, panicked)
         });
@@ -379,7 +376,7 @@ impl BoundPods {
             // Try again later, through a task that reports another panic.
             self.actors.insert(uid.clone(), watch::Sender::new(update));
             self.running.spawn(async move {
-                tokio::time::sleep(RESTART).await;
+                tokio::time::sleep(ACTOR_RESTART_DELAY).await;
                 (uid, true)
             });
             return;
@@ -398,7 +395,7 @@ impl BoundPods {
     }
 
     /// Handles a complete list of this node's pods. Pods that are missing from the list are marked
-    /// as gone, which frees their resources. Then the listed pods are applied, oldest first, and
+    /// as deleted, which frees their resources. Then the listed pods are applied, oldest first, and
     /// the orphans are terminated.
     async fn all_listed(&mut self, mut listed: BTreeMap<String, Pod>) {
         let mirrors = listed.extract_if(.., |_, pod| mirror::static_uid(pod).is_some());
@@ -430,16 +427,17 @@ impl BoundPods {
         }
         // Only an API server can confirm that a pod was deleted, so an offline node keeps its
         // orphans.
-        self.end_orphans(|uid| !is_static(uid) && !is_offline);
-        self.follow_statics().await;
+        self.terminate_orphans(|uid| !is_static(uid) && !is_offline);
+        self.sync_static_pods().await;
         // Tell the pod table's readers that it now has all of this node's pods.
         self.inputs.node.pods.mark_known();
         self.inputs.rules_changed.notify_one();
         self.inputs.policies.request_sync();
     }
 
-    /// Terminates the orphans whose UID `should_end` accepts. Each gets an actor with a placeholder Pod that is marked as gone.
-    fn end_orphans(&mut self, should_end: impl Fn(&str) -> bool) {
+    /// Terminates the orphans whose UID `should_end` accepts. Each gets an actor with a placeholder
+    /// Pod that is marked as deleted.
+    fn terminate_orphans(&mut self, should_end: impl Fn(&str) -> bool) {
         let orphans: BTreeSet<String> = self
             .containers
             .keys()
@@ -478,8 +476,8 @@ impl BoundPods {
                 spec: Some(Default::default()),
                 status: None,
             };
-            let is_gone = true;
-            self.start_actor(uid, PodUpdate::new(Arc::new(pod), is_gone), None);
+            let is_object_deleted = true;
+            self.start_actor(uid, PodUpdate::new(Arc::new(pod), is_object_deleted), None);
         }
     }
 }

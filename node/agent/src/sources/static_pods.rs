@@ -52,18 +52,18 @@ pub(crate) struct DesiredPods {
     /// The pods, by UID.
     pub pods: BTreeMap<String, Arc<Pod>>,
     /// Whether the directory has been listed since the daemon started.
-    pub has_files: bool,
+    pub is_directory_read: bool,
     /// Whether the URL has responded since the daemon started.
-    pub has_url: bool,
+    pub is_url_read: bool,
 }
 
 impl DesiredPods {
     /// Whether this static pod's source has been read and does not contain the pod.
-    pub fn lacks(&self, uid: &str) -> bool {
+    pub fn is_removed(&self, uid: &str) -> bool {
         let is_read = if uid.starts_with(URL_UID_PREFIX) {
-            self.has_url
+            self.is_url_read
         } else {
-            self.has_files
+            self.is_directory_read
         };
         is_read && !self.pods.contains_key(uid)
     }
@@ -182,14 +182,14 @@ mod tests {
     #[test]
     fn a_pod_counts_as_removed_only_once_its_own_source_was_read() {
         let wanted = DesiredPods {
-            has_files: true,
+            is_directory_read: true,
             ..DesiredPods::default()
         };
         let uid = |source| {
             let pod = for_node(Pod::default(), "n", source).unwrap();
             pod.metadata.uid.unwrap()
         };
-        assert!(wanted.lacks(&uid("file")) && !wanted.lacks(&uid("http")));
+        assert!(wanted.is_removed(&uid("file")) && !wanted.is_removed(&uid("http")));
     }
 
     #[test]

@@ -34,7 +34,7 @@ enum CleanupError {
 
 impl Actor {
     /// Tells the DRA drivers to unprepare the pod's ResourceClaims.
-    pub(super) fn unprepare(&mut self) {
+    pub(super) fn unprepare_resource_claims(&mut self) {
         self.observed.unprepare_started = true;
         self.spawn(move |executors, pod| async move {
             retry(&pod, || executors.sandboxes.unprepare_claims(&pod)).await;
@@ -82,7 +82,7 @@ async fn release(
 /// Repeats `operation` with back-off until it succeeds. A panic counts as a failure.
 async fn retry<E: Error, F: Future<Output = Result<(), E>>>(pod: &Pod, operation: impl Fn() -> F) {
     let mut backoff = BACKOFF;
-    while let Err(error) = unwind::catch(operation()).await {
+    while let Err(error) = unwind::catch_panic(operation()).await {
         tracing::warn!(
             pod = pod.metadata.name,
             namespace = pod.metadata.namespace,

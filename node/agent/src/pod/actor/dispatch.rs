@@ -2,10 +2,8 @@
 //! an image or starting a container.
 //!
 //! The [`Actor`] is the task that manages one pod. The actor marks a step as in progress in the
-//! pod's observed state, and then spawns a task in which an *executor* does the work. The module
-//! `unwind` handles a panic in that task: `catch` turns it into an error, `outcome` turns it into
-//! `None`, and `restart` runs the step again. An *attempt* is one run of a container, with its own
-//! container ID.
+//! pod's observed state, and then spawns a task in which an *executor* does the work. An *attempt*
+//! is one run of a container, with its own container ID.
 
 use caravel_host::spawn_blocking;
 use caravel_node_state::events::Kind;
@@ -14,12 +12,12 @@ use caravel_node_state::metrics::{self, METRICS};
 use super::{Actor, StepResult};
 use crate::pod::observed::{ImageState, Stage};
 use crate::pod::plan::{PullPolicy, Step};
-use crate::pod::steps::image::NoImage;
+use crate::pod::steps::image::ImageError;
 use crate::pod::steps::sandbox_files;
 use crate::pod::unwind;
 
 impl Actor {
-    pub(super) fn begin(&mut self, step: Step) {
+    pub(super) fn start_step(&mut self, step: Step) {
         match step {
             Step::CreateSandbox => self.create_sandbox(),
             Step::SetUpVolumes => self.set_up_volumes(),
@@ -29,12 +27,11 @@ impl Actor {
                 image,
                 policy,
             } => self.get_image(container, image, policy),
-            // `restart` is the restart count, and `streak` is the number of consecutive restarts.
             Step::Start {
                 container,
-                restart,
-                streak,
-            } => self.start(&container, restart, streak),
+                restart_count,
+                consecutive_restarts,
+            } => self.start(&container, restart_count, consecutive_restarts),
             Step::PostStart { container, id } => self.post_start(container, id),
             Step::Stop(stop) => self.stop(stop),
             Step::Remove { container, id } => self.remove_attempt(container, id),
@@ -49,13 +46,12 @@ impl Actor {
                     );
                 }
             }
-            // The DRA drivers unprepare the pod's ResourceClaims.
-            Step::Unprepare => self.unprepare(),
+            Step::Unprepare => self.unprepare_resource_claims(),
             Step::CleanUp => self.clean_up(),
             Step::DeleteObject => {
                 self.observed.delete_started = true;
                 self.spawn(move |executors, pod| async move {
-                    unwind::restart(|| executors.status.delete(&pod)).await;
+                    unwind::restart_on_panic(|| executors.status.delete(&pod)).await;
                     StepResult::Deleted
                 });
             }
@@ -73,7 +69,8 @@ impl Actor {
                 // No container has started in this sandbox, so have its files written afresh.
                 spawn_blocking(move || sandbox_files::discard(&directory)).await;
             }
-            let result = unwind::catch(executors.sandboxes.create(&executors.network, &pod)).await;
+            let result =
+                unwind::catch_panic(executors.sandboxes.create(&executors.network, &pod)).await;
             metrics::count(&METRICS.started_pods, &[]);
             if result.is_err() {
                 metrics::count(&METRICS.started_pods_errors, &[]);
@@ -86,7 +83,7 @@ impl Actor {
         self.observed.volumes = Stage::InProgress;
         self.spawn(move |executors, pod| async move {
             let began = std::time::Instant::now();
-            let result = unwind::catch(executors.volumes.set_up(&pod)).await;
+            let result = unwind::catch_panic(executors.volumes.set_up(&pod)).await;
             METRICS.mounted(&pod, began, result.is_ok());
             StepResult::Volumes(result)
         });
@@ -107,8 +104,8 @@ impl Actor {
                     .pull_images(images, &pod, &container_spec)
                     .await
             };
-            let result = unwind::outcome(pull).await.unwrap_or_else(|| {
-                Err(NoImage {
+            let result = unwind::none_on_panic(pull).await.unwrap_or_else(|| {
+                Err(ImageError {
                     image: image.clone(),
                     reason: "ErrImagePull",
                     message: unwind::PANICKED.to_owned(),
@@ -131,13 +128,15 @@ impl Actor {
         self.observed.resize.containers.remove(&id);
         self.spawn(move |executors, pod| async move {
             let runtime = executors.containers.runtime();
-            if let Err(error) = unwind::catch(runtime.remove(&id)).await {
+            if let Err(error) = unwind::catch_panic(runtime.remove(&id)).await {
                 tracing::warn!(container = id, %error, "old container not removed");
             }
             if let Some(old) = removed {
-                unwind::outcome(spawn_blocking(move || {
+                unwind::none_on_panic(spawn_blocking(move || {
                     checkpoint.remove();
-                    executors.logs.remove_attempt(&pod, &container, old.restart);
+                    executors
+                        .logs
+                        .remove_attempt(&pod, &container, old.restart_count);
                 }))
                 .await;
             }

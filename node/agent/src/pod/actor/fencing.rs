@@ -18,7 +18,7 @@ use crate::pod::termination::FENCED;
 impl Actor {
     /// Warns about an invalid value of the fencing annotation. With a typo the pod is not fenced,
     /// and without the warning nobody would notice until the pod's machine fails.
-    pub(super) fn check_fencing_value(&self) {
+    pub(super) fn check_fencing_annotation(&self) {
         let annotations = self.pod.metadata.annotations.as_ref();
         if annotations
             .and_then(|all| all.get(ANNOTATION))
@@ -34,10 +34,10 @@ impl Actor {
 
     /// Updates the pod's permit from the ledger. `problem` is the error of the last Lease renewal,
     /// if it failed.
-    pub(super) fn follow_lease(&mut self, mut problem: Option<String>, now: Timestamp) {
+    pub(super) fn update_fencing_permit(&mut self, mut problem: Option<String>, now: Timestamp) {
         let ledger = &self.executors.fencing;
         let mut recorded = Ok(());
-        if !is_static(self.uid()) && !plan::is_ending(&self.pod, &self.observed, now) {
+        if !is_static(self.uid()) && !plan::is_terminating(&self.pod, &self.observed, now) {
             // Add the pod to the ledger, or update it, according to its fencing annotation.
             recorded = ledger.follow(&self.pod);
         }
@@ -64,14 +64,13 @@ impl Actor {
             // The containers did not fail, so reset their count of consecutive restarts. They then
             // restart without a back-off.
             for attempt in self.observed.attempts.values_mut().flatten() {
-                attempt.streak = 0;
+                attempt.consecutive_restarts = 0;
             }
         }
-        // `is_fenced` means that the deadline has passed. It keeps its value once the pod has begun
-        // to terminate.
+        // Once the pod is terminating, `is_stopped_by_fencing` keeps its value.
         if self.observed.terminating_since.is_none() && !caravel_pod::status::is_terminal(&self.pod)
         {
-            self.observed.is_fenced = has_expired(permit);
+            self.observed.is_stopped_by_fencing = has_expired(permit);
         }
         self.observed.permit = permit;
         self.observed.lease_problem = problem.filter(|_| !permit.allows_starts());

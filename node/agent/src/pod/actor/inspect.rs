@@ -22,7 +22,7 @@ impl Actor {
         for (name, attempts) in &mut self.observed.attempts {
             for attempt in attempts.iter_mut().filter(|attempt| attempt.running()) {
                 // While this guard lives, the supervisor treats a call that hangs as a stall.
-                let _round = caravel_supervisor::busy();
+                let _stall_guard = caravel_supervisor::busy();
                 let state = match self.executors.containers.runtime().state(&attempt.id).await {
                     Ok(state) => state,
                     Err(caravel_runtime::RuntimeError::NoContainer(_)) => ContainerState::Lost,
@@ -37,7 +37,7 @@ impl Actor {
                     exited.push((
                         name.clone(),
                         attempt.id.clone(),
-                        attempt.restart,
+                        attempt.restart_count,
                         matches!(&state, ContainerState::Exited(e) if e.code == 0),
                     ));
                 }
@@ -73,10 +73,13 @@ impl Actor {
         {
             self.observed.sandbox = Stage::Absent;
         }
-        for (name, id, restart, succeeded) in exited {
+        for (name, id, restart_count, succeeded) in exited {
             self.stop_probes(&id);
-            let file = self.node.paths.message_path(&self.pod, &name, restart);
-            let log = self.node.paths.log_path(&self.pod, &name, restart);
+            let file = self
+                .node
+                .paths
+                .message_path(&self.pod, &name, restart_count);
+            let log = self.node.paths.log_path(&self.pod, &name, restart_count);
             let falls_back = self.container(&name).is_some_and(|container| {
                 container.termination_message_policy.as_deref() == Some("FallbackToLogsOnError")
             });
@@ -124,9 +127,8 @@ impl Actor {
 
     /// Records the pod's start-up latency when it first becomes Running.
     pub(super) fn measure_start(&mut self) {
-        // `last` is the most recently computed status.
         let phase = self
-            .last
+            .last_status
             .as_ref()
             .and_then(|status| status.phase.as_deref());
         let Some(began) = self.first_seen.take_if(|_| phase == Some("Running")) else {

@@ -3,9 +3,9 @@
 //!
 //! A pod's *actor* is the task that runs it, like the kubelet's pod worker.
 //!
-//! A *demand* is the node's request to the actor. A demand either *terminates* the pod for good, or
-//! *suspends* it. A suspended pod's containers are stopped, but run again later. While a pod is
-//! suspended, `observed.suspended` holds the longest grace period for its containers, in seconds.
+//! A stop request from the node either *terminates* the pod for good, or *suspends* it. A suspended
+//! pod's containers are stopped, but run again later. While a pod is suspended,
+//! `observed.suspended` holds the longest grace period for its containers, in seconds.
 
 use std::time::Duration;
 
@@ -17,19 +17,19 @@ use tokio::time::Instant;
 use super::Actor;
 use crate::pod::observed::{Attempt, Stage};
 use crate::pod::status::phase;
-use crate::pod::termination::{Cause, Demand};
+use crate::pod::termination::{Cause, StopRequest};
 use crate::pod::{marker, plan};
 
 impl Actor {
-    /// Applies the node's demand to terminate or suspend the pod. This is idempotent. A pod whose
+    /// Applies the node's request to terminate or suspend the pod. This is idempotent. A pod whose
     /// final phase is already decided is only suspended, so that it keeps that phase.
-    pub(super) fn apply_demand(&mut self, demand: Demand, now: Timestamp) {
-        let grace = demand.grace();
+    pub(super) fn apply_stop_request(&mut self, stop_request: StopRequest, now: Timestamp) {
+        let grace = stop_request.grace();
         let previous_grace = plan::grace_limit(&self.observed);
         let decided = phase::outcome(&self.pod, &self.observed, now).is_final();
-        match (demand, &mut self.observed.termination) {
-            (Demand::Terminate(_), Some(known)) => known.grace = known.grace.min(grace),
-            (Demand::Terminate(termination), unset) if !decided => {
+        match (stop_request, &mut self.observed.termination) {
+            (StopRequest::Terminate(_), Some(known)) => known.grace = known.grace.min(grace),
+            (StopRequest::Terminate(termination), unset) if !decided => {
                 if termination.cause != Cause::Shutdown {
                     let message = termination.message.clone();
                     self.node
@@ -97,7 +97,7 @@ impl Actor {
     /// Restarts the pod with a new IP address if its address is outside the node's pod CIDR, or was
     /// assigned before the node's `pod-network` setting changed. Such a pod is unreachable, and
     /// another node may assign the same address.
-    pub(super) fn follow_pod_range(&mut self, now: Timestamp) {
+    pub(super) fn replace_outdated_address(&mut self, now: Timestamp) {
         // Once the network is ready, a pod that was waiting for it skips the rest of its back-off.
         if self.awaits_network
             && matches!(self.observed.sandbox, Stage::Failed { .. })
@@ -105,7 +105,7 @@ impl Actor {
         {
             self.observed.sandbox = Stage::Absent;
         }
-        if !self.has_outdated_address() || plan::is_ending(&self.pod, &self.observed, now) {
+        if !self.has_outdated_address() || plan::is_terminating(&self.pod, &self.observed, now) {
             return;
         }
         if self.observed.suspended.is_none() {
@@ -116,11 +116,10 @@ impl Actor {
             // Suspend the pod without shortening its grace period.
             self.observed.suspended = Some(i64::MAX);
         }
-        // Once all containers have stopped, forget the old sandbox and resume the pod. `mark_stale`
-        // records that a container's run belongs to a sandbox that no longer exists.
+        // Once all containers have stopped, forget the old sandbox and resume the pod.
         if !self.observed.may_be_running() && !self.node.health.borrow().is_shutting_down() {
             let attempts = self.observed.attempts.values_mut().flatten();
-            attempts.for_each(Attempt::mark_stale);
+            attempts.for_each(Attempt::mark_from_old_sandbox);
             (
                 self.observed.sandbox,
                 self.observed.ip,

@@ -2,8 +2,7 @@
 //!
 //! An `Actor` is the task that runs one pod, like the kubelet's pod worker. It plans the next steps
 //! from the pod's observed state. A *step* is one action, such as pulling an image, and runs in a
-//! task of its own. The functions of `unwind` catch a step's panics. An *attempt* is one run of a
-//! container, with its own container ID.
+//! task of its own. An *attempt* is one run of a container, with its own container ID.
 
 use std::time::Duration;
 
@@ -17,7 +16,7 @@ use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::{Actor, REFRESH, StepResult, is_not_found};
+use super::{Actor, StepResult, VOLUME_REFRESH_RETRY, is_not_found};
 use crate::container::label::pod_format;
 use crate::container::spec::SpecError;
 use crate::pod::checkpoint::{Checkpoint, Stopping};
@@ -25,12 +24,12 @@ use crate::pod::observed::{Attempt, ImageState, ProbeType, Probes, Stage, StartF
 use crate::pod::plan;
 use crate::pod::plan::{backoff, kill, order};
 use crate::pod::steps::container_spec::{Start, TargetNotRunning};
-use crate::pod::steps::image::NoImage;
+use crate::pod::steps::image::ImageError;
 use crate::pod::steps::sandbox::{CreatedSandbox, SandboxError};
 use crate::pod::steps::start::{Running, StartError};
 use crate::pod::steps::stop::{self, signal_number};
 use crate::pod::steps::storage::LostMount;
-use crate::pod::termination::{Cause, Demand, IMMEDIATE, Termination};
+use crate::pod::termination::{Cause, IMMEDIATE_GRACE_SECONDS, StopRequest, Termination};
 use crate::pod::unwind::{self, StepError};
 
 /// The back-off after a failure to set up the sandbox or the volumes.
@@ -39,9 +38,9 @@ const SETUP_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::fr
 const ID_BYTES: usize = 32;
 
 impl Actor {
-    /// Spawns the step that starts the container `name`. `restart` is its restart count, and
-    /// `streak` is the number of consecutive restarts, which determines the back-off.
-    pub(super) fn start(&mut self, name: &str, restart: u32, streak: u32) {
+    /// Spawns the step that starts the container `name`. `consecutive_restarts` determines its next
+    /// back-off.
+    pub(super) fn start(&mut self, name: &str, restart_count: u32, consecutive_restarts: u32) {
         let Some(container) = self.container(name) else {
             return;
         };
@@ -51,8 +50,8 @@ impl Actor {
             pod: self.pod.clone(),
             container,
             id,
-            restart,
-            streak,
+            restart_count,
+            consecutive_restarts,
             ips: self.observed.ips(),
             volumes: self.volumes.clone(),
             // An ephemeral container joins the PID namespace of its target, which must be running.
@@ -85,7 +84,7 @@ impl Actor {
             after,
         } = stop;
         let name = container.as_str();
-        let grace = grace.clamp(0, plan::LONGEST_GRACE);
+        let grace = grace.clamp(0, plan::MAX_GRACE_SECONDS);
         let deadline = Instant::now() + Duration::from_secs(grace.unsigned_abs());
         let until = caravel_api::time::local()
             .saturating_add(SignedDuration::from_secs(grace))
@@ -110,7 +109,12 @@ impl Actor {
             restarts,
         };
         // The readiness probe keeps running, because endpoints report whether a terminating pod is still serving.
-        for (which, probe) in self.probes.get(&id).into_iter().flat_map(|(_, all)| all) {
+        for (which, probe) in self
+            .probe_tasks
+            .get(&id)
+            .into_iter()
+            .flat_map(|(_, all)| all)
+        {
             if *which != ProbeType::Readiness {
                 probe.abort();
             }
@@ -119,7 +123,7 @@ impl Actor {
             .events
             .container(&self.pod, name, Kind::Normal, "Killing", message);
         let signal = self.stop_signal(name);
-        let stop_request = stop::Order {
+        let stop_spec = stop::StopSpec {
             pod: self.pod.clone(),
             container: self.container(name),
             id: id.clone(),
@@ -131,7 +135,8 @@ impl Actor {
         self.spawn(move |executors, _| async move {
             spawn_blocking(move || checkpoint.begin_stop(&stopping)).await;
             let runtime = executors.containers.runtime().as_ref();
-            let result = unwind::catch(stop::stop(runtime, &events, stop_request, receiver)).await;
+            let result =
+                unwind::catch_panic(stop::stop(runtime, &events, stop_spec, receiver)).await;
             if result.is_err() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
@@ -146,10 +151,10 @@ impl Actor {
     }
 
     /// Starts monitoring the pod's storage limits and volumes.
-    pub(super) fn watch_limits(&mut self) {
+    pub(super) fn monitor_storage(&mut self) {
         let lost = self.lost_mounts.0.clone();
         self.spawn(move |executors, pod| async move {
-            let exceeded = unwind::restart(|| executors.storage.watch(&pod, &lost)).await;
+            let exceeded = unwind::restart_on_panic(|| executors.storage.watch(&pod, &lost)).await;
             exceeded.map_or(StepResult::Finished, StepResult::OverLimit)
         });
     }
@@ -182,20 +187,19 @@ impl Actor {
     }
 
     /// Records a finished step's result.
-    pub(super) fn done(&mut self, done: StepResult) {
+    pub(super) fn record_result(&mut self, step_result: StepResult) {
         let now = caravel_api::time::now_micro();
         let wait = SETUP_BACKOFF.delay(self.setup_failures + 1);
         let retry_at = now.saturating_add(wait).unwrap_or(now);
-        match done {
+        match step_result {
             StepResult::Sandbox(Ok(created)) => self.sandbox_created(created),
             StepResult::Sandbox(Err(error)) => self.sandbox_failed(error, retry_at),
             StepResult::Volumes(Ok(paths)) => {
                 self.setup_failures = 0;
                 self.volumes = paths;
                 self.spawn(move |executors, pod| async move {
-                    // Run the periodic work for the pod's CSI volumes, and restart that work if it
-                    // panics.
-                    unwind::restart(|| executors.volumes.claims().maintain(&pod)).await;
+                    // Run the periodic work for the pod's CSI volumes.
+                    unwind::restart_on_panic(|| executors.volumes.claims().maintain(&pod)).await;
                     StepResult::Finished
                 });
                 self.observed.volumes = Stage::Ready(());
@@ -236,7 +240,8 @@ impl Actor {
             StepResult::Wrote(status, result) => self.wrote_status(*status, result),
             StepResult::Refreshed(failures) => {
                 self.refreshing = false;
-                self.refresh_at = (!failures.is_empty()).then(|| Instant::now() + REFRESH);
+                self.refresh_at =
+                    (!failures.is_empty()).then(|| Instant::now() + VOLUME_REFRESH_RETRY);
                 for message in failures {
                     self.node
                         .events
@@ -247,10 +252,10 @@ impl Actor {
                 let termination = Termination {
                     cause: Cause::StorageLimit,
                     message,
-                    grace: IMMEDIATE,
+                    grace: IMMEDIATE_GRACE_SECONDS,
                 };
                 // Evict the pod.
-                self.apply_demand(Demand::Terminate(termination), now);
+                self.apply_stop_request(StopRequest::Terminate(termination), now);
             }
             StepResult::Resized(change, result) => self.resized(*change, result, now),
             StepResult::Finished => {}
@@ -292,7 +297,7 @@ impl Actor {
         self.observed.sandbox = Stage::Failed { message, retry_at };
     }
 
-    fn image_failed(&mut self, container: String, error: NoImage, now: Timestamp) {
+    fn image_failed(&mut self, container: String, error: ImageError, now: Timestamp) {
         let failures = self.image_failures.entry(container.clone()).or_default();
         *failures += 1;
         let retry_at = now
@@ -317,7 +322,7 @@ impl Actor {
         status: PodStatus,
         result: Result<Box<Pod>, StepError<kube::Error>>,
     ) {
-        self.writing = false;
+        self.is_writing_status = false;
         match result {
             Ok(response) => {
                 self.observed.written_phase.clone_from(&status.phase);
@@ -340,8 +345,8 @@ impl Actor {
         self.observed.images.remove(&name);
         let mut attempt = Attempt {
             id: start.id.clone(),
-            restart: start.restart,
-            streak: start.streak,
+            restart_count: start.restart_count,
+            consecutive_restarts: start.consecutive_restarts,
             image: start.container.image.clone().unwrap_or_default(),
             image_id: String::new(),
             requested_image: start.container.image.clone().unwrap_or_default(),
@@ -349,7 +354,7 @@ impl Actor {
             message: None,
             exit_seen_at: now,
             start_failed: false,
-            stale: false,
+            is_from_old_sandbox: false,
             must_restart: false,
             superseded: false,
         };
@@ -357,7 +362,7 @@ impl Actor {
         metrics::count(&METRICS.started_containers, &[kind]);
         match result {
             Ok(running) => {
-                self.observed.failures.remove(&name);
+                self.observed.start_failures.remove(&name);
                 self.reported_backoffs.remove(&name);
                 let resources = start.container.resources.clone().unwrap_or_default();
                 (self.observed.resize.containers).insert(start.id.clone(), resources);
@@ -395,7 +400,7 @@ impl Actor {
             }) => {
                 attempt.image = image;
                 attempt.image_id = image_id;
-                self.observed.failures.remove(&name);
+                self.observed.start_failures.remove(&name);
                 attempt.state = ContainerState::Exited(Exit {
                     code: 128,
                     signal: None,
@@ -430,7 +435,7 @@ impl Actor {
         );
         let failures = self
             .observed
-            .failures
+            .start_failures
             .get(&name)
             .map_or(0, |failure| failure.failures)
             + 1;
@@ -439,7 +444,7 @@ impl Actor {
                 backoff::after_failures(failures).min(30),
             ))
             .unwrap_or(now);
-        self.observed.failures.insert(
+        self.observed.start_failures.insert(
             name,
             StartFailure {
                 reason: error.reason,
@@ -470,7 +475,8 @@ impl Actor {
             .iter()
             .flat_map(|spec| spec.volumes.iter().flatten())
             .any(|volume| volume.downward_api.is_some() || volume.projected.is_some());
-        let downward_api_changed = std::mem::take(&mut self.relabelled) && has_downward_api;
+        let downward_api_changed =
+            std::mem::take(&mut self.is_downward_api_stale) && has_downward_api;
         let due =
             is_timer_due || downward_api_changed || self.executors.volumes.are_stale(self.uid());
         if !due {
@@ -479,7 +485,7 @@ impl Actor {
         self.refreshing = true;
         let ips = self.observed.ips();
         self.spawn(move |executors, pod| async move {
-            let failures = unwind::outcome(executors.volumes.refresh(&pod, &ips)).await;
+            let failures = unwind::none_on_panic(executors.volumes.refresh(&pod, &ips)).await;
             StepResult::Refreshed(failures.unwrap_or_else(|| vec![unwind::PANICKED.to_owned()]))
         });
     }

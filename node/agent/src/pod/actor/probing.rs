@@ -1,8 +1,7 @@
 //! Runs the postStart hook and the probes of a pod's containers, and records their results.
 //!
 //! An [`Actor`] is the task that runs one pod, like the kubelet's pod worker. An *attempt* is one
-//! run of a container, with its own container ID. `observed.probes` has each attempt's probe
-//! results, whereas the actor's own field `probes` has the tasks that run the probes.
+//! run of a container, with its own container ID.
 
 use std::time::Duration;
 
@@ -14,7 +13,7 @@ use tokio::sync::watch;
 use super::{Actor, StepResult};
 use crate::pod::observed::ProbeType;
 use crate::pod::plan::{kill, order};
-use crate::pod::steps::probe::{self, Verdict, Watched};
+use crate::pod::steps::probe::{self, ProbeWorker, Verdict};
 use crate::pod::unwind::{self, StepError};
 use crate::probes::handler::{self, ActionError};
 
@@ -48,8 +47,8 @@ impl Actor {
         let ip = self.observed.ip;
         self.spawn(move |executors, _| async move {
             let runtime = executors.containers.runtime().as_ref();
-            // `unwind::catch` turns a panic into an error.
-            let result = unwind::catch(handler::run(runtime, &id, &container, ip, &hook)).await;
+            let result =
+                unwind::catch_panic(handler::run(runtime, &id, &container, ip, &hook)).await;
             if result.is_ok() {
                 spawn_blocking(move || checkpoint.finish_hook()).await;
             }
@@ -145,7 +144,7 @@ impl Actor {
             if which.of(&container).is_none() || (which == ProbeType::Startup && started) {
                 continue;
             }
-            let watched = Watched {
+            let worker = ProbeWorker {
                 runtime: self.executors.containers.runtime().clone(),
                 pods: self.node.pods.clone(),
                 events: self.node.events.clone(),
@@ -159,19 +158,18 @@ impl Actor {
                 verdicts: self.verdicts.0.clone(),
             };
             let handle = self.jobs.spawn(async move {
-                // Run the probe periodically, and start over after a panic.
-                unwind::restart(|| probe::watch(watched.clone())).await;
+                unwind::restart_on_panic(|| probe::watch(worker.clone())).await;
                 StepResult::Finished
             });
             handles.push((which, handle));
         }
-        self.probes.insert(id.to_owned(), (sender, handles));
+        self.probe_tasks.insert(id.to_owned(), (sender, handles));
     }
 
     pub(super) fn stop_probes(&mut self, id: &str) {
         // The probes' last results stay in effect until the container has exited.
         for (_, handle) in self
-            .probes
+            .probe_tasks
             .remove(id)
             .into_iter()
             .flat_map(|(_, handles)| handles)
@@ -196,7 +194,7 @@ impl Actor {
             (ProbeType::Readiness, healthy) => probes.ready = healthy,
             (ProbeType::Startup, true) => {
                 probes.started = true;
-                if let Some((sender, _)) = self.probes.get(&verdict.id) {
+                if let Some((sender, _)) = self.probe_tasks.get(&verdict.id) {
                     sender.send_replace(true);
                 }
             }

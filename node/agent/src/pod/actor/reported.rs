@@ -11,8 +11,8 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use tokio::time::Instant;
 
-use crate::objects::watch_manager::number;
-use crate::pod::status::conditions::{OWN, RESIZE};
+use crate::objects::watch_manager::parse_revision;
+use crate::pod::status::conditions::{PERMANENT_TYPES, RESIZE_TYPES};
 
 /// A watched copy that is older than the last write usually means that the watch lags. If no newer
 /// copy arrives within this time, the node assumes that the datastore was restored from a backup
@@ -105,7 +105,7 @@ impl Reported {
 }
 
 fn revision(pod: &Pod) -> u64 {
-    number(pod.metadata.resource_version.as_deref())
+    parse_revision(pod.metadata.resource_version.as_deref())
 }
 
 /// The part of a status that the node writes.
@@ -117,8 +117,12 @@ fn owned(status: &PodStatus) -> PodStatus {
         ..status.clone()
     };
     if let Some(conditions) = &mut status.conditions {
-        // `OWN` and `RESIZE` list the condition types that the node sets.
-        conditions.retain(|condition| OWN.iter().chain(&RESIZE).any(|own| condition.type_ == *own));
+        conditions.retain(|condition| {
+            PERMANENT_TYPES
+                .iter()
+                .chain(&RESIZE_TYPES)
+                .any(|own| condition.type_ == *own)
+        });
         conditions.sort_by(|a, b| a.type_.cmp(&b.type_));
         for condition in conditions {
             condition.last_probe_time = None;

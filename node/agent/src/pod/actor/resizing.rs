@@ -19,14 +19,13 @@ impl Actor {
         self.observed.resize.stage = Stage::InProgress;
         let uid = self.uid().to_owned();
         self.spawn(move |executors, _| async move {
-            // `catch` turns a panic into an error.
-            let result = unwind::catch(executors.sandboxes.resize(&uid, &change)).await;
+            let result = unwind::catch_panic(executors.sandboxes.resize(&uid, &change)).await;
             StepResult::Resized(change, result)
         });
     }
 
-    /// Resets the count of consecutive restarts (`streak`) of a container that is stopped for a
-    /// resize, so that it restarts without a back-off. `attempts` has the runs of each container.
+    /// Resets the count of consecutive restarts of a container that is stopped for a resize, so
+    /// that it restarts without a back-off. `attempts` has the runs of each container.
     pub(super) fn note_resize_restart(&mut self, name: &str, id: &str) {
         let container = self.pod.spec.as_ref().zip(self.container(name));
         if container.is_some_and(|(spec, current)| {
@@ -37,7 +36,7 @@ impl Actor {
             .get_mut(name)
             .and_then(|all| all.last_mut())
         {
-            last.streak = 0;
+            last.consecutive_restarts = 0;
         }
     }
 
@@ -61,13 +60,13 @@ impl Actor {
             }
             // The resize may have failed halfway, so the cgroups' values are unknown until all have
             // been written again.
-            (state.error, state.is_uncertain) = (Some(message.clone()), true);
+            (state.error, state.are_cgroups_unknown) = (Some(message.clone()), true);
             let retry_at = now.saturating_add(RETRY).unwrap_or(now);
             state.stage = Stage::Failed { message, retry_at };
             return;
         }
         // If the cgroups were written only because their values were unknown, no Event is emitted.
-        let was_resized = !std::mem::take(&mut state.is_uncertain);
+        let was_resized = !std::mem::take(&mut state.are_cgroups_unknown);
         if state.error.take().is_some() || was_resized {
             events.pod(
                 &self.pod,

@@ -1,8 +1,7 @@
 //! Publishes an actor's view of its pod to the node's pod table, which serves logs, exec and statistics.
 //!
-//! A pod's *actor* is the task that runs it, like the kubelet's pod worker. `last` is the newest
-//! status that the actor has computed. An *attempt* is one run of a container, with its own
-//! container ID.
+//! A pod's *actor* is the task that runs it, like the kubelet's pod worker. An *attempt* is one run
+//! of a container, with its own container ID.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +14,7 @@ impl Actor {
     /// After a restart of the daemon, publishes a running pod before its actor has started. The
     /// rules for host ports are built from the pod table, so the pod's host ports would otherwise
     /// close in the meantime.
-    pub fn show_if_running(&self) {
+    pub fn publish_if_running(&self) {
         if self.observed.ip.is_some() {
             self.publish(false);
             self.executors.network.sync_rules();
@@ -26,8 +25,10 @@ impl Actor {
     /// must also wait for a container that is about to start.
     pub(super) fn publish(&self, will_start: bool) {
         let mut pod = (*self.pod).clone();
-        pod.status.clone_from(&self.last);
-        let log = |name: &str, restart: u32| self.node.paths.log_path(&self.pod, name, restart);
+        pod.status.clone_from(&self.last_status);
+        let log = |name: &str, restart_count: u32| {
+            self.node.paths.log_path(&self.pod, name, restart_count)
+        };
         let mut containers = BTreeMap::new();
         for (name, attempts) in &self.observed.attempts {
             if let Some(attempt) = attempts.last() {
@@ -35,17 +36,17 @@ impl Actor {
                     // `cleaned` means that the pod's containers, network and volumes were released.
                     id: (!self.observed.cleaned).then(|| attempt.id.clone()),
                     running: attempt.running(),
-                    log: Some(log(name, attempt.restart)),
+                    log: Some(log(name, attempt.restart_count)),
                     previous_log: attempt
-                        .restart
+                        .restart_count
                         .checked_sub(1)
-                        .map(|restart| log(name, restart)),
+                        .map(|restart_count| log(name, restart_count)),
                 };
                 containers.insert(name.clone(), view);
             }
         }
         // Containers that terminated before this daemon started appear only in the status, but their logs may still exist.
-        let statuses = self.last.iter().flat_map(|status| {
+        let statuses = self.last_status.iter().flat_map(|status| {
             status
                 .container_statuses
                 .iter()
@@ -54,16 +55,16 @@ impl Actor {
                 .chain(status.ephemeral_container_statuses.iter().flatten())
         });
         for known in statuses.filter(|status| status.container_id.is_some()) {
-            let restart = u32::try_from(known.restart_count).unwrap_or(0);
+            let restart_count = u32::try_from(known.restart_count).unwrap_or(0);
             containers
                 .entry(known.name.clone())
                 .or_insert_with(|| ContainerView {
                     id: None,
                     running: false,
-                    log: Some(log(&known.name, restart)),
-                    previous_log: restart
+                    log: Some(log(&known.name, restart_count)),
+                    previous_log: restart_count
                         .checked_sub(1)
-                        .map(|restart| log(&known.name, restart)),
+                        .map(|restart_count| log(&known.name, restart_count)),
                 });
         }
         let before = self.node.pods.by_uid(self.uid());

@@ -1,12 +1,12 @@
 //! The back-off before a container is restarted (CrashLoopBackOff) or an image is pulled again
 //! (ImagePullBackOff). Pure.
 //!
-//! An *attempt* is one run of a container. A *streak* counts a container's consecutive restarts. As
-//! in the kubelet (client-go's flowcontrol.Backoff), the first restart is immediate, the next waits
-//! 10 s, and the delay then doubles up to 5 min. A run of over 10 min resets the streak.
+//! An *attempt* is one run of a container. As in the kubelet (client-go's flowcontrol.Backoff), the
+//! first restart is immediate, the next waits 10 s, and the delay then doubles up to 5 min. A run
+//! of over 10 min resets the count of consecutive restarts.
 //!
 //! ```text
-//! streak of the attempt that exited   0    1     2     3     4     5      6 or more
+//! consecutive restarts so far         0    1     2     3     4     5      6 or more
 //! delay before the next attempt       0    10s   20s   40s   80s   160s   300s
 //! ```
 
@@ -19,13 +19,11 @@ use k8s_openapi::api::core::v1::{Container, PodSpec};
 use super::order::image;
 use crate::pod::observed::{Attempt, ImageState, Observed};
 
-/// The first delay, in seconds.
-pub(crate) const FIRST: i64 = 10;
-/// The longest delay, in seconds.
-pub(crate) const LONGEST: i64 = 300;
+pub(crate) const FIRST_DELAY_SECONDS: i64 = 10;
+pub(crate) const MAX_DELAY_SECONDS: i64 = 300;
 const BACKOFF: Backoff = Backoff::new(
-    Duration::from_secs(FIRST.unsigned_abs()),
-    Duration::from_secs(LONGEST.unsigned_abs()),
+    Duration::from_secs(FIRST_DELAY_SECONDS.unsigned_abs()),
+    Duration::from_secs(MAX_DELAY_SECONDS.unsigned_abs()),
 );
 
 /// The seconds to wait after `failures` consecutive failures, counting from 1.
@@ -40,8 +38,8 @@ pub(crate) struct Next {
     pub at: Timestamp,
     /// The delay in seconds, for messages.
     pub delay: i64,
-    /// The streak of the next attempt.
-    pub streak: u32,
+    /// The count that the next attempt starts with.
+    pub consecutive_restarts: u32,
 }
 
 impl Next {
@@ -50,7 +48,7 @@ impl Next {
     /// as over.
     pub fn waits(&self, now: Timestamp) -> bool {
         let left = self.at.duration_since(now);
-        self.delay > 0 && left.is_positive() && left.as_secs() <= self.delay + LONGEST
+        self.delay > 0 && left.is_positive() && left.as_secs() <= self.delay + MAX_DELAY_SECONDS
     }
 }
 
@@ -59,14 +57,22 @@ impl Next {
 pub(crate) fn after(container: &Container, last: &Attempt) -> Option<Next> {
     let exit = last.exit()?;
     let has_same_image = last.requested_image == image(container);
-    let streak = if has_same_image { last.streak } else { 0 };
-    Some(next(streak, exit.started_at, exit.finished_at))
+    let consecutive_restarts = if has_same_image {
+        last.consecutive_restarts
+    } else {
+        0
+    };
+    Some(next(
+        consecutive_restarts,
+        exit.started_at,
+        exit.finished_at,
+    ))
 }
 
 /// Resets the back-offs in the pod's observed state for containers whose image or resources have
 /// changed, since the change may have fixed the failure. Returns the names of the containers with a
 /// new image.
-pub(crate) fn forget_repaired(
+pub(crate) fn reset_for_changed_containers(
     old: &PodSpec,
     new: &PodSpec,
     observed: &mut Observed,
@@ -82,11 +88,10 @@ pub(crate) fn forget_repaired(
                 .get_mut(name)
                 .and_then(|all| all.last_mut())
         {
-            last.streak = 0;
+            last.consecutive_restarts = 0;
         }
         if old.image != new.image {
-            // Forget the failures to create the container, and the state of its image pull.
-            observed.failures.remove(name);
+            observed.start_failures.remove(name);
             // A pull of the old image that is still running keeps its state. Its result is
             // discarded later.
             if observed.images.get(name) != Some(&ImageState::Pulling) {
@@ -98,27 +103,27 @@ pub(crate) fn forget_repaired(
     replaced
 }
 
-fn next(streak: u32, started: Timestamp, finished: Timestamp) -> Next {
+fn next(consecutive_restarts: u32, started: Timestamp, finished: Timestamp) -> Next {
     let ran_for = finished.duration_since(started);
-    if streak == 0 || ran_for > SignedDuration::from_secs(2 * LONGEST) {
+    if consecutive_restarts == 0 || ran_for > SignedDuration::from_secs(2 * MAX_DELAY_SECONDS) {
         return Next {
             at: finished,
             delay: 0,
-            streak: 1,
+            consecutive_restarts: 1,
         };
     }
-    let delay = after_failures(streak);
+    let delay = after_failures(consecutive_restarts);
     Next {
         at: finished
             .saturating_add(SignedDuration::from_secs(delay))
             .unwrap_or(finished),
         delay,
-        streak: streak.saturating_add(1),
+        consecutive_restarts: consecutive_restarts.saturating_add(1),
     }
 }
 
 /// Formats seconds as Go prints a duration: `10s`, `1m20s`, `5m0s`.
-pub(crate) fn shown(seconds: i64) -> String {
+pub(crate) fn format_delay(seconds: i64) -> String {
     if seconds < 60 {
         format!("{seconds}s")
     } else {
@@ -142,7 +147,7 @@ mod tests {
     #[test]
     fn the_delay_doubles_up_to_five_minutes_and_resets_after_a_long_run() {
         let at = |seconds: i64| Timestamp::from_second(1_000_000 + seconds).unwrap();
-        for (streak, ran_for, delay, next_streak) in [
+        for (consecutive_restarts, ran_for, delay, next_count) in [
             (0, 1, 0, 1),
             (1, 1, 10, 2),
             (2, 1, 20, 3),
@@ -152,15 +157,15 @@ mod tests {
             (60, 1, 300, 61),
             (5, 601, 0, 1),
         ] {
-            let next = next(streak, at(0), at(ran_for));
+            let next = next(consecutive_restarts, at(0), at(ran_for));
             assert_eq!(
-                (next.delay, next.streak, next.at),
-                (delay, next_streak, at(ran_for + delay)),
-                "streak {streak}"
+                (next.delay, next.consecutive_restarts, next.at),
+                (delay, next_count, at(ran_for + delay)),
+                "{consecutive_restarts}"
             );
         }
         assert_eq!(
-            [10, 40, 80, 300].map(shown),
+            [10, 40, 80, 300].map(format_delay),
             ["10s", "40s", "1m20s", "5m0s"]
         );
     }

@@ -4,8 +4,8 @@
 //! This module does no I/O. It follows `computePodActions` of `pkg/kubelet/kuberuntime`.
 //!
 //! An *attempt* is one run of a container, and `observed.last(name)` is a container's latest
-//! attempt. An attempt is *stale* if it ran in an earlier sandbox, for example before a reboot. It
-//! is *superseded* if a `RestartAllContainers` rule has fired since it began.
+//! attempt. A reboot replaces the sandbox, so earlier attempts are from an old one. An attempt is
+//! *superseded* if a `RestartAllContainers` rule has fired since it began.
 
 pub(crate) use caravel_pod::spec::is_sidecar;
 use k8s_openapi::api::core::v1::{Container, LifecycleHandler, Pod, PodSpec};
@@ -85,7 +85,7 @@ pub(crate) fn incomplete(pod: &Pod, observed: &Observed) -> Vec<String> {
     let has_begun = |container: &Container| {
         observed
             .last(&container.name)
-            .is_some_and(|last| !last.stale && !last.superseded)
+            .is_some_and(|last| !last.is_from_old_sandbox && !last.superseded)
     };
     init.iter()
         .skip(init.iter().rposition(has_begun).unwrap_or(0))
@@ -94,11 +94,12 @@ pub(crate) fn incomplete(pod: &Pod, observed: &Observed) -> Vec<String> {
         .collect()
 }
 
-/// Whether an attempt counts towards initialization. A superseded or stale attempt does not,
-/// because the init containers then run again. The exception is a stale attempt with
-/// `restartPolicy: Never`, under which init containers do not run again in a new sandbox.
+/// Whether an attempt counts towards initialization. An attempt that is superseded or from an old
+/// sandbox does not, because the init containers then run again. The exception is `restartPolicy:
+/// Never`, under which init containers do not run again in a new sandbox.
 pub(crate) fn counts_for_initialization(spec: &PodSpec, attempt: &Attempt) -> bool {
-    !attempt.superseded && (!attempt.stale || spec.restart_policy.as_deref() == Some("Never"))
+    !attempt.superseded
+        && (!attempt.is_from_old_sandbox || spec.restart_policy.as_deref() == Some("Never"))
 }
 
 /// Whether this init container is complete.

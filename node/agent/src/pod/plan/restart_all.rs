@@ -53,7 +53,7 @@ pub(crate) fn observe(pod: &Pod, observed: &mut Observed, now: Timestamp) {
 }
 
 /// The time of the latest exit that triggers the action and has not been handled yet. Exits in an
-/// earlier sandbox (`stale`) do not count.
+/// earlier sandbox do not count.
 fn last_trigger_time(
     pod: &Pod,
     spec: &PodSpec,
@@ -72,7 +72,7 @@ fn last_trigger_time(
     let exits = order::containers(spec).flat_map(|(container, _)| {
         let attempts = observed.attempts.get(&container.name).into_iter().flatten();
         attempts
-            .filter(|attempt| !attempt.stale && !attempt.superseded)
+            .filter(|attempt| !attempt.is_from_old_sandbox && !attempt.superseded)
             .filter_map(|attempt| match &attempt.state {
                 ContainerState::Exited(exit) if restarts_all(container, exit.code) => {
                     Some(exit.finished_at)

@@ -11,12 +11,11 @@ use crate::pod::status::phase::Phase;
 use crate::pod::termination::DISRUPTION_REASON;
 
 /// The inputs from which the conditions are computed.
-pub(crate) struct Facts {
+pub(crate) struct ConditionInputs {
     pub phase: Phase,
     /// Whether the sandbox and the volumes are ready.
-    pub sandbox: bool,
-    /// The names of the init containers that have not completed.
-    pub incomplete: Vec<String>,
+    pub is_ready_to_start: bool,
+    pub incomplete_init_containers: Vec<String>,
     /// The names of the main containers and sidecars that are not ready.
     pub unready: Vec<String>,
     /// The message of `DisruptionTarget`, if the node stops the pod for a reason that is not the
@@ -33,7 +32,7 @@ pub(crate) struct Facts {
 }
 
 /// The condition types that the node always writes.
-pub(crate) const OWN: [&str; 5] = [
+pub(crate) const PERMANENT_TYPES: [&str; 5] = [
     "PodReadyToStartContainers",
     "Initialized",
     "Ready",
@@ -42,7 +41,7 @@ pub(crate) const OWN: [&str; 5] = [
 ];
 
 /// The resize conditions. The node owns these too, but they are present only while they are true.
-pub(crate) const RESIZE: [&str; 2] = [resize::PENDING, resize::IN_PROGRESS];
+pub(crate) const RESIZE_TYPES: [&str; 2] = [resize::PENDING, resize::IN_PROGRESS];
 
 /// The status, reason and message of one condition.
 struct Verdict {
@@ -68,25 +67,25 @@ fn false_because(reason: &'static str, message: String) -> Verdict {
 
 pub(crate) fn conditions(
     pod: &Pod,
-    facts: &Facts,
+    inputs: &ConditionInputs,
     previous: Option<&PodStatus>,
     now: Timestamp,
 ) -> Vec<PodCondition> {
-    let containers = match facts.phase {
+    let containers = match inputs.phase {
         Phase::Succeeded => false_because("PodCompleted", String::new()),
         Phase::Failed => false_because("PodFailed", String::new()),
-        _ if facts.unready.is_empty() => TRUE,
+        _ if inputs.unready.is_empty() => TRUE,
         _ => false_because(
             "ContainersNotReady",
             format!(
                 "containers with unready status: [{}]",
-                facts.unready.join(" ")
+                inputs.unready.join(" ")
             ),
         ),
     };
-    // There is one verdict for each condition type in `OWN`, in the same order.
+    // There is one verdict for each condition type in `PERMANENT_TYPES`, in the same order.
     let verdicts = [
-        if facts.sandbox {
+        if inputs.is_ready_to_start {
             TRUE
         } else {
             Verdict {
@@ -94,17 +93,17 @@ pub(crate) fn conditions(
                 ..TRUE
             }
         },
-        match facts.phase {
+        match inputs.phase {
             Phase::Succeeded => Verdict {
                 reason: Some("PodCompleted"),
                 ..TRUE
             },
-            _ if facts.incomplete.is_empty() => TRUE,
+            _ if inputs.incomplete_init_containers.is_empty() => TRUE,
             _ => false_because(
                 "ContainersNotInitialized",
                 format!(
                     "containers with incomplete status: [{}]",
-                    facts.incomplete.join(" ")
+                    inputs.incomplete_init_containers.join(" ")
                 ),
             ),
         },
@@ -114,28 +113,29 @@ pub(crate) fn conditions(
     ];
     // Controllers set `DisruptionTarget` too, so the node writes that condition only while it is
     // itself disrupting the pod.
-    let disruption = facts.disruption.clone().map(|message| Verdict {
+    let disruption = inputs.disruption.clone().map(|message| Verdict {
         status: true,
         reason: Some(DISRUPTION_REASON),
         message: Some(message),
     });
-    let pending = facts.resize_pending.clone().map(|pending| Verdict {
+    let pending = inputs.resize_pending.clone().map(|pending| Verdict {
         status: true,
         reason: Some(pending.reason),
         message: Some(pending.message),
     });
-    let resizing = facts.is_resizing.then(|| Verdict {
+    let resizing = inputs.is_resizing.then(|| Verdict {
         status: true,
-        reason: facts.resize_error.is_some().then_some("Error"),
-        message: facts.resize_error.clone(),
+        reason: inputs.resize_error.is_some().then_some("Error"),
+        message: inputs.resize_error.clone(),
     });
-    let restarting = facts.restarting.map(|status| Verdict {
+    let restarting = inputs.restarting.map(|status| Verdict {
         status,
         reason: status.then_some("RestartAllContainersStarted"),
         message: status.then(|| "container exited with restart policy rule".into()),
     });
-    let of_resize = RESIZE.into_iter().zip([pending, resizing]);
-    OWN.into_iter()
+    let of_resize = RESIZE_TYPES.into_iter().zip([pending, resizing]);
+    PERMANENT_TYPES
+        .into_iter()
         .zip(verdicts)
         .chain(of_resize.filter_map(|(kind, verdict)| Some((kind, verdict?))))
         .chain(restarting.map(|verdict| ("AllContainersRestarting", verdict)))

@@ -8,7 +8,7 @@ use caravel_pod::resize::may_be_resized;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use serde_json::{Value, json};
 
-use crate::pod::status::conditions::RESIZE;
+use crate::pod::status::conditions::RESIZE_TYPES;
 
 /// The fields that are sent as null when they are empty.
 const CLEARED: [&str; 5] = [
@@ -33,7 +33,7 @@ pub(crate) fn patch(pod: &Pod, status: &PodStatus) -> Value {
             }
             // The resize conditions exist only while they are true. One that is absent from the new
             // status must be deleted explicitly, or the merge would keep it.
-            for kind in RESIZE.into_iter().filter(|_| may_be_resized(pod)) {
+            for kind in RESIZE_TYPES.into_iter().filter(|_| may_be_resized(pod)) {
                 if !conditions.iter().any(|condition| condition["type"] == kind) {
                     conditions.push(json!({"type": kind, "$patch": "delete"}));
                 }

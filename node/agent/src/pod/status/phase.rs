@@ -5,7 +5,7 @@
 //! becomes final only after the last container has exited, because controllers replace a pod as soon as they see a final phase.
 //!
 //! An *attempt* is one run of a container, and `observed.last(name)` is a container's latest
-//! attempt. An attempt is *stale* if it ran in an earlier sandbox, for example before a reboot.
+//! attempt.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
@@ -163,7 +163,9 @@ fn has_lost_sandbox_for_good(spec: &PodSpec, observed: &Observed) -> bool {
     };
     spec.restart_policy.as_deref() == Some("Never")
         && ran().next().is_some()
-        && ran().all(|(container, role, last)| last.stale && !restarts(spec, container, role, last))
+        && ran().all(|(container, role, last)| {
+            last.is_from_old_sandbox && !restarts(spec, container, role, last)
+        })
 }
 
 /// Whether the container is restarted after the attempt `last` has exited.

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{
     Container, ContainerState as ApiState, ContainerStateWaiting, Pod,
 };
 
-use super::SHOW_PULL_ERROR;
+use super::PULL_ERROR_DURATION;
 use crate::container::label::pod_format;
 use crate::pod::observed::{Attempt, ImageState, Observed, Stage};
 use crate::pod::plan::{backoff, restart_all};
@@ -41,7 +41,7 @@ fn why_waiting(
     if let Some(next) = last.and_then(|last| backoff::after(spec, last))
         && next.waits(now)
     {
-        let delay = backoff::shown(next.delay);
+        let delay = backoff::format_delay(next.delay);
         return (
             "CrashLoopBackOff".into(),
             Some(format!(
@@ -55,8 +55,7 @@ fn why_waiting(
     if let Some(problem) = &observed.lease_problem {
         return ("WaitingForLease".into(), Some(problem.clone()));
     }
-    // The container could not be created.
-    if let Some(failure) = observed.failures.get(&spec.name) {
+    if let Some(failure) = observed.start_failures.get(&spec.name) {
         return (failure.reason.into(), Some(failure.message.clone()));
     }
     if let Some(ImageState::Failed {
@@ -74,7 +73,7 @@ fn why_waiting(
                 *failures,
             )))
             .unwrap_or(*retry_at);
-        if *reason == "ErrImagePull" && now.duration_since(failed_at) >= SHOW_PULL_ERROR {
+        if *reason == "ErrImagePull" && now.duration_since(failed_at) >= PULL_ERROR_DURATION {
             return (
                 "ImagePullBackOff".into(),
                 Some(format!(

@@ -20,7 +20,7 @@ use super::volumes::{Volumes, image_source};
 use crate::admission::unsupported;
 use crate::container::env::Environment;
 use crate::container::node_info::NodeInfo;
-use crate::container::spec::{self, Parts, SpecError};
+use crate::container::spec::{self, SpecError, SpecInputs};
 use crate::container::{apparmor, expand, hosts, qos};
 use crate::pod::paths::PodPaths;
 
@@ -29,10 +29,9 @@ pub(crate) struct Start {
     pub pod: Arc<Pod>,
     pub container: Container,
     pub id: String,
-    /// The container's restart count.
-    pub restart: u32,
-    /// The number of consecutive restarts, which determines the CrashLoopBackOff delay.
-    pub streak: u32,
+    pub restart_count: u32,
+    /// This count determines the CrashLoopBackOff delay.
+    pub consecutive_restarts: u32,
     pub ips: Vec<IpAddr>,
     /// The host paths of the pod's volumes, by name.
     pub volumes: BTreeMap<String, PathBuf>,
@@ -102,7 +101,9 @@ impl SpecBuilder {
         // An ephemeral container may use a volume that no other container uses. Set that volume up
         // now.
         let mut volumes = request.volumes.clone();
-        let completed = self.volumes.complete(pod, &container.name, &mut volumes);
+        let completed = self
+            .volumes
+            .set_up_for_ephemeral(pod, &container.name, &mut volumes);
         completed.await.map_err(SpecError::config)?;
         let env = self
             .environments
@@ -121,7 +122,9 @@ impl SpecBuilder {
                     .await?,
             );
         }
-        let log = self.paths.log_path(pod, &container.name, request.restart);
+        let log = self
+            .paths
+            .log_path(pod, &container.name, request.restart_count);
         let files = self.pod_files(request, &directory, &log).map_err(|error| {
             SpecError::create(format!(
                 "write the pod's files in {}: {error}",
@@ -131,10 +134,10 @@ impl SpecBuilder {
         let device_edits = Box::pin(self.devices.allocate(pod, container)).await;
         let device_edits = device_edits.map_err(SpecError::config)?;
         let own_variables = Vec::from_iter(env.keys().cloned());
-        let parts = Parts {
+        let parts = SpecInputs {
             id: request.id.clone(),
-            restart: request.restart,
-            streak: request.streak,
+            restart_count: request.restart_count,
+            consecutive_restarts: request.consecutive_restarts,
             image: &image,
             env,
             sources,
@@ -241,7 +244,7 @@ impl SpecBuilder {
         let hostname = sandbox_files::ensure(directory, HOSTNAME, &hostname)?;
         let messages = directory.join("containers").join(&request.container.name);
         std::fs::create_dir_all(&messages)?;
-        let termination = messages.join(format!("termination-{}", request.restart));
+        let termination = messages.join(format!("termination-{}", request.restart_count));
         std::fs::write(&termination, "")?;
         // The file must be writable for whichever user the container runs as.
         std::fs::set_permissions(

@@ -26,7 +26,7 @@ use crate::pod::plan::PullPolicy;
 /// Why a container's image is unavailable. `reason` becomes the container's waiting reason.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
-pub(crate) struct NoImage {
+pub(crate) struct ImageError {
     /// The container's image, or the image of a volume that the container mounts.
     pub image: String,
     pub reason: &'static str,
@@ -48,10 +48,10 @@ impl ImageEvents<'_> {
     }
 
     /// Records the two warnings of a failure, and returns the error.
-    fn fail(&self, event_reason: &str, reason: &'static str, message: String) -> NoImage {
+    fn fail(&self, event_reason: &str, reason: &'static str, message: String) -> ImageError {
         self.record(Kind::Warning, event_reason, message.clone());
         self.record(Kind::Warning, "Failed", format!("Error: {reason}"));
-        NoImage {
+        ImageError {
             image: self.image.to_owned(),
             reason,
             message,
@@ -119,7 +119,7 @@ impl ImagePuller {
         container: &str,
         image: &str,
         policy: PullPolicy,
-    ) -> Result<(), NoImage> {
+    ) -> Result<(), ImageError> {
         let events = ImageEvents {
             events: &self.events,
             pod,
@@ -203,7 +203,7 @@ impl ImagePuller {
         events: &ImageEvents<'_>,
         credentials: &[Credential],
         policy: PullPolicy,
-    ) -> Result<(), NoImage> {
+    ) -> Result<(), ImageError> {
         let (pod, container, image) = (events.pod, events.container, events.image);
         events.record(
             Kind::Normal,
@@ -220,7 +220,7 @@ impl ImagePuller {
                 self.peer_use(pod, container, image, policy),
             )
             .await
-            .map_err(|error| NoImage {
+            .map_err(|error| ImageError {
                 message: error.message.clone(),
                 ..events.fail(
                     "Failed",

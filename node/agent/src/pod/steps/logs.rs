@@ -14,11 +14,11 @@ use crate::pod::paths::PodPaths;
 /// The size limit of a termination message in bytes, as upstream.
 const MAX_MESSAGE_BYTES: u64 = 4096;
 /// The limits on the log excerpt that replaces an empty termination message, as upstream.
-const LOG_BYTES: usize = 2048;
-const LOG_LINES: usize = 80;
+const MAX_EXCERPT_BYTES: usize = 2048;
+const MAX_EXCERPT_LINES: usize = 80;
 /// The number of bytes to read from the end of a log. It covers the excerpt with its timestamps,
 /// and one more line of the maximum length.
-const LOG_READ: u64 = 64 * 1024;
+const LOG_TAIL_BYTES: u64 = 64 * 1024;
 
 /// Moves the logs of removed containers and pods to the *kept logs*, the node's searchable log archive (see `caravel_logs`).
 #[derive(Clone)]
@@ -37,19 +37,22 @@ impl PodLogs {
         self.kept_logs.track(pod);
     }
 
-    /// Moves the logs of one *attempt*, the container's run with the restart count `restart`, to
-    /// the kept logs. Then removes the attempt's remaining files and symlinks. Blocks.
-    pub fn remove_attempt(&self, pod: &Pod, container: &str, restart: u32) {
+    /// Moves the logs of one *attempt* (one run of a container) to the kept logs. Then removes the
+    /// attempt's remaining files and symlinks. Blocks.
+    pub fn remove_attempt(&self, pod: &Pod, container: &str, restart_count: u32) {
         let now = caravel_api::time::local();
-        (self.kept_logs.archive).keep_run(pod.metadata.uid(), container, restart, now);
-        let log = format!("{restart}.log");
+        (self.kept_logs.archive).keep_run(pod.metadata.uid(), container, restart_count, now);
+        let log = format!("{restart_count}.log");
         for file in entries(&self.paths.log_directory(pod).join(container)) {
             if file.file_name().to_string_lossy().starts_with(&log) {
                 let _ = fs::remove_file(file.path());
             }
         }
-        let _ = fs::remove_file(self.paths.message_path(pod, container, restart));
-        remove_links(&self.paths, &self.paths.log_path(pod, container, restart));
+        let _ = fs::remove_file(self.paths.message_path(pod, container, restart_count));
+        remove_links(
+            &self.paths,
+            &self.paths.log_path(pod, container, restart_count),
+        );
     }
 
     /// Moves the logs of a pod that leaves the node to the kept logs. Blocks.
@@ -87,14 +90,14 @@ fn entries(directory: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
 pub(crate) fn termination_message(file: &Path, log: &Path, fall_back: bool) -> Option<String> {
     let mut text = tail(file, MAX_MESSAGE_BYTES).unwrap_or_default();
     if text.is_empty() && fall_back {
-        let log = tail(log, LOG_READ).ok()?;
+        let log = tail(log, LOG_TAIL_BYTES).ok()?;
         // In the CRI log format, a line's text follows its time, its stream and a tag.
         let lines: Vec<&str> = log
             .lines()
             .map(|line| line.splitn(4, ' ').nth(3).unwrap_or_default())
             .collect();
-        text = lines[lines.len().saturating_sub(LOG_LINES)..].join("\n");
-        text.drain(..text.ceil_char_boundary(text.len().saturating_sub(LOG_BYTES)));
+        text = lines[lines.len().saturating_sub(MAX_EXCERPT_LINES)..].join("\n");
+        text.drain(..text.ceil_char_boundary(text.len().saturating_sub(MAX_EXCERPT_BYTES)));
     }
     Some(text).filter(|text| !text.is_empty())
 }

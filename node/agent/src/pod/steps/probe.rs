@@ -37,13 +37,11 @@ enum ProbeError {
 /// Counts consecutive equal results against the probe's thresholds.
 #[derive(Debug)]
 pub(crate) struct Tally {
-    /// The success threshold.
-    success: u32,
-    /// The failure threshold.
-    failure: u32,
+    success_threshold: u32,
+    failure_threshold: u32,
     last: Option<bool>,
     /// How many times in a row the result has been `last`.
-    run: u32,
+    consecutive: u32,
 }
 
 impl Tally {
@@ -55,29 +53,34 @@ impl Tally {
                 .unwrap_or(default)
         };
         Self {
-            success: or(probe.success_threshold, 1),
-            failure: or(probe.failure_threshold, 3),
+            success_threshold: or(probe.success_threshold, 1),
+            failure_threshold: or(probe.failure_threshold, 3),
             last: None,
-            run: 0,
+            consecutive: 0,
         }
     }
 
     /// Records a result. Returns the result as the verdict if the number of equal results in a row
     /// has reached the success or failure threshold.
     pub fn count(&mut self, success: bool) -> Option<bool> {
-        self.run = if self.last == Some(success) {
-            self.run.saturating_add(1)
+        self.consecutive = if self.last == Some(success) {
+            self.consecutive.saturating_add(1)
         } else {
             1
         };
         self.last = Some(success);
-        (self.run >= if success { self.success } else { self.failure }).then_some(success)
+        (self.consecutive
+            >= if success {
+                self.success_threshold
+            } else {
+                self.failure_threshold
+            })
+        .then_some(success)
     }
 }
 
-/// The inputs of [`watch`].
 #[derive(Clone)]
-pub(crate) struct Watched {
+pub(crate) struct ProbeWorker {
     pub runtime: Arc<dyn Runtime>,
     pub pods: Pods,
     pub events: Events,
@@ -96,8 +99,8 @@ pub(crate) struct Watched {
 
 /// Runs the probe until the task is aborted, the receiver of the verdicts is dropped, or a startup
 /// probe has succeeded.
-pub(crate) async fn watch(mut watched: Watched) {
-    let Some(probe) = watched.which.of(&watched.container).cloned() else {
+pub(crate) async fn watch(mut worker: ProbeWorker) {
+    let Some(probe) = worker.which.of(&worker.container).cloned() else {
         return;
     };
     let seconds = |value: Option<i32>, default: u64| {
@@ -110,12 +113,12 @@ pub(crate) async fn watch(mut watched: Watched) {
     };
     let period = seconds(probe.period_seconds, 10);
     let timeout = seconds(probe.timeout_seconds, 1);
-    let delay = initial_delay(&probe, watched.age);
+    let delay = initial_delay(&probe, worker.age);
     if !delay.is_zero() {
         tokio::time::sleep(delay).await;
     }
-    if watched.which != ProbeType::Startup
-        && watched.started.wait_for(|started| *started).await.is_err()
+    if worker.which != ProbeType::Startup
+        && worker.started.wait_for(|started| *started).await.is_err()
     {
         return;
     }
@@ -128,7 +131,7 @@ pub(crate) async fn watch(mut watched: Watched) {
     // because they are too costly. Neither are probes with a success threshold above 1, because
     // their successes are meant to be a period apart.
     let has_early_probes =
-        watched.which != ProbeType::Liveness && probe.exec.is_none() && tally.success == 1;
+        worker.which != ProbeType::Liveness && probe.exec.is_none() && tally.success_threshold == 1;
     let mut starting_since = has_early_probes.then(tokio::time::Instant::now);
     loop {
         let pause = starting_since.and_then(|since| early_pause(since.elapsed(), period));
@@ -138,28 +141,28 @@ pub(crate) async fn watch(mut watched: Watched) {
             () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => true,
         };
         let began = tokio::time::Instant::now();
-        let uid = watched.pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = worker.pod.metadata.uid.as_deref().unwrap_or_default();
         // A backup can freeze the pod for a moment, which must not count as a failure.
-        if watched.pods.was_paused_since(uid, began) {
+        if worker.pods.was_paused_since(uid, began) {
             continue;
         }
-        let result = run_once(&watched, &probe, timeout).await;
+        let result = run_once(&worker, &probe, timeout).await;
         if result.is_ok() {
             starting_since = None;
-        } else if is_early || watched.pods.was_paused_since(uid, began) {
+        } else if is_early || worker.pods.was_paused_since(uid, began) {
             continue;
         }
         if let Err(error) = &result {
-            let prefix = watched.which.event_prefix();
+            let prefix = worker.which.event_prefix();
             let message = match error {
                 ProbeError::Failed(message) => format!("{prefix} failed: {message}"),
                 ProbeError::Errored(message) => {
                     format!("{prefix} errored and resulted in unknown state: {message}")
                 }
             };
-            watched.events.container(
-                &watched.pod,
-                &watched.container.name,
+            worker.events.container(
+                &worker.pod,
+                &worker.container.name,
                 EventKind::Warning,
                 "Unhealthy",
                 message,
@@ -169,11 +172,11 @@ pub(crate) async fn watch(mut watched: Watched) {
             continue;
         }
         // Count the result for the node's metrics.
-        watched.pods.count_probe(
-            &watched.pod,
+        worker.pods.count_probe(
+            &worker.pod,
             (
-                watched.container.name.clone(),
-                watched.which.title(),
+                worker.container.name.clone(),
+                worker.which.title(),
                 result.is_ok(),
             ),
         );
@@ -185,12 +188,12 @@ pub(crate) async fn watch(mut watched: Watched) {
         }
         reported = Some(healthy);
         let verdict = Verdict {
-            id: watched.id.clone(),
-            which: watched.which,
+            id: worker.id.clone(),
+            which: worker.which,
             healthy,
         };
-        if watched.verdicts.send(verdict).await.is_err()
-            || (watched.which == ProbeType::Startup && healthy)
+        if worker.verdicts.send(verdict).await.is_err()
+            || (worker.which == ProbeType::Startup && healthy)
         {
             return;
         }
@@ -210,21 +213,25 @@ fn early_pause(starting_for: Duration, period: Duration) -> Option<Duration> {
     (pause < period).then_some(pause)
 }
 
-async fn run_once(watched: &Watched, probe: &Probe, timeout: Duration) -> Result<(), ProbeError> {
-    let container = &watched.container;
+async fn run_once(
+    worker: &ProbeWorker,
+    probe: &Probe,
+    timeout: Duration,
+) -> Result<(), ProbeError> {
+    let container = &worker.container;
     if let Some(exec) = &probe.exec {
         let command = exec.command.as_deref().unwrap_or_default();
         let command = crate::container::expand::probe_command(container, command)
             .map_err(|error| ProbeError::Errored(error.to_string()))?;
         let shown = command.join(" ");
-        let runtime = &watched.runtime;
+        let runtime = &worker.runtime;
         let result = runtime
-            .exec_sync(&watched.id, command, timeout, handler::OUTPUT)
+            .exec_sync(&worker.id, command, timeout, handler::MAX_OUTPUT_BYTES)
             .await;
         return exec_result(result, &shown, timeout);
     }
     check_port(container, probe)?;
-    connect(watched, probe, timeout)
+    connect(worker, probe, timeout)
         .await
         .map_err(|error| ProbeError::Failed(error.to_string()))
 }
@@ -260,17 +267,21 @@ fn check_port(container: &Container, probe: &Probe) -> Result<(), ProbeError> {
 }
 
 /// Runs an HTTP, TCP or gRPC probe.
-async fn connect(watched: &Watched, probe: &Probe, timeout: Duration) -> Result<(), ActionError> {
-    let container = &watched.container;
+async fn connect(
+    worker: &ProbeWorker,
+    probe: &Probe,
+    timeout: Duration,
+) -> Result<(), ActionError> {
+    let container = &worker.container;
     if let Some(get) = &probe.http_get {
-        let (code, body) = handler::http_get(container, watched.ip, get, timeout).await?;
+        let (code, body) = handler::http_get(container, worker.ip, get, timeout).await?;
         if (300..400).contains(&code) {
-            let (prefix, body) = (watched.which.event_prefix(), String::from_utf8_lossy(&body));
+            let (prefix, body) = (worker.which.event_prefix(), String::from_utf8_lossy(&body));
             let message =
                 format!("{prefix} warning: Probe terminated redirects, Response body: {body}");
-            let (events, name) = (&watched.events, &container.name);
+            let (events, name) = (&worker.events, &container.name);
             events.container(
-                &watched.pod,
+                &worker.pod,
                 name,
                 EventKind::Warning,
                 "ProbeWarning",
@@ -287,7 +298,7 @@ async fn connect(watched: &Watched, probe: &Probe, timeout: Duration) -> Result<
         return handler::connect(
             container,
             tcp.host.as_deref(),
-            watched.ip,
+            worker.ip,
             &tcp.port,
             timeout,
         )
@@ -295,7 +306,7 @@ async fn connect(watched: &Watched, probe: &Probe, timeout: Duration) -> Result<
         .map(drop);
     }
     if let Some(grpc) = &probe.grpc {
-        return crate::probes::grpc_health::check(container, watched.ip, grpc, timeout).await;
+        return crate::probes::grpc_health::check(container, worker.ip, grpc, timeout).await;
     }
     Err(ActionError::EmptyProbe)
 }

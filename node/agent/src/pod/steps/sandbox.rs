@@ -102,7 +102,7 @@ impl Sandboxes {
         // This is the runtime of the pod's RuntimeClass, or `None` for the built-in runtime.
         let external_runtime = handler::runtime(&self.runtimes_dir, &self.api, pod).await?;
         let hostname = hosts::hostname(pod, &self.node.dns(&self.node.host_files()));
-        let mut spec = spec::sandbox(pod, hosts::checked(hostname)?);
+        let mut spec = spec::sandbox(pod, hosts::check_hostname_length(hostname)?);
         spec.resources.pids = self.max_pids;
         let node_huge_pages = &self.node.capacity().huge_pages;
         spec.resources.hugepages = pod

@@ -68,13 +68,12 @@ impl Containers {
     }
 
     pub async fn start(&self, request: &Start) -> Result<Running, StartError> {
-        // `unwind::outcome` returns `None` if the future panics.
-        if let Some(result) = unwind::outcome(self.build_and_start(request)).await {
+        if let Some(result) = unwind::none_on_panic(self.build_and_start(request)).await {
             return result;
         }
         // The start panicked, perhaps after the container was created. The retry will use a new ID,
         // so nothing else would ever remove this container.
-        if let Err(error) = unwind::catch(self.runtime.remove(&request.id)).await {
+        if let Err(error) = unwind::catch_panic(self.runtime.remove(&request.id)).await {
             tracing::warn!(container = request.id, %error, "container not removed after a panic");
         }
         Err(StartError::Spec(SpecError::create(unwind::PANICKED)))

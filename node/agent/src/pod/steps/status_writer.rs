@@ -12,7 +12,7 @@ use caravel_pod::status::{is_terminal, phase};
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use kube::api::{DeleteParams, Preconditions};
 
-use crate::objects::watch_manager::number;
+use crate::objects::watch_manager::parse_revision;
 use crate::pod::status::patch::patch;
 
 /// The annotation of a mirror pod that holds the UID of its static pod.
@@ -80,7 +80,8 @@ impl StatusWriter {
             && is_terminal(&current)
             && !is_terminal(pod)
             && status.phase.as_deref() != Some(phase(&current));
-        Ok((!was_finished_by_others).then(|| number(current.metadata.resource_version.as_deref())))
+        Ok((!was_finished_by_others)
+            .then(|| parse_revision(current.metadata.resource_version.as_deref())))
     }
 
     /// Returns the UID of a static pod's mirror. A pod that merely has the same name does not count.

@@ -23,7 +23,7 @@ const MIN_GRACE: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(200);
 
 /// The container to stop, and how to stop it.
-pub(crate) struct Order {
+pub(crate) struct StopSpec {
     pub pod: Arc<Pod>,
     /// The container's spec, if the pod's spec has it.
     pub container: Option<Container>,
@@ -38,24 +38,23 @@ pub(crate) struct Order {
 pub(crate) async fn stop(
     runtime: &dyn Runtime,
     events: &Events,
-    order: Order,
+    spec: StopSpec,
     mut deadline: watch::Receiver<Instant>,
 ) -> Result<(), RuntimeError> {
     let mut exits = runtime.exits();
     let begun = Instant::now();
-    let hook = order
+    let hook = spec
         .container
         .as_ref()
         .and_then(|container| container.lifecycle.as_ref())
         .and_then(|lifecycle| lifecycle.pre_stop.as_ref());
     // A hook that outlasts the grace period keeps running while the stop signal is sent. Its future
-    // is therefore kept, because dropping the future would kill the hook's process. `unwind::catch`
-    // turns a panic into an error.
-    let mut running_hook = (hook.zip(order.container.as_ref()))
+    // is therefore kept, because dropping the future would kill the hook's process.
+    let mut running_hook = (hook.zip(spec.container.as_ref()))
         .filter(|_| *deadline.borrow() > begun)
         .map(|(hook, container)| {
-            let run = handler::run(runtime, &order.id, container, order.ip, hook);
-            (container, Box::pin(unwind::catch(run)))
+            let run = handler::run(runtime, &spec.id, container, spec.ip, hook);
+            (container, Box::pin(unwind::catch_panic(run)))
         });
     if let Some((container, run)) = &mut running_hook {
         loop {
@@ -63,7 +62,7 @@ pub(crate) async fn stop(
             tokio::select! {
                 result = &mut *run => {
                     if let Err(message) = result {
-                        events.container(&order.pod, &container.name, Kind::Warning, "FailedPreStopHook", format!("PreStopHook failed: {message}"));
+                        events.container(&spec.pod, &container.name, Kind::Warning, "FailedPreStopHook", format!("PreStopHook failed: {message}"));
                     }
                     break;
                 }
@@ -72,11 +71,11 @@ pub(crate) async fn stop(
             }
         }
     }
-    wait_for_dependents(runtime, &order.id, &order.after, &mut deadline).await;
-    let was_delayed = hook.is_some() || !order.after.is_empty();
+    wait_for_dependents(runtime, &spec.id, &spec.after, &mut deadline).await;
+    let was_delayed = hook.is_some() || !spec.after.is_empty();
     // Without a grace period, the stop signal is skipped.
     if *deadline.borrow() > begun {
-        runtime.signal(&order.id, order.signal).await?;
+        runtime.signal(&spec.id, spec.signal).await?;
     }
     let earliest_kill = if was_delayed {
         Instant::now() + MIN_GRACE
@@ -84,7 +83,7 @@ pub(crate) async fn stop(
         begun
     };
     loop {
-        if !is_running(runtime, &order.id).await {
+        if !is_running(runtime, &spec.id).await {
             return Ok(());
         }
         let grace_end = *deadline.borrow_and_update();
@@ -100,16 +99,16 @@ pub(crate) async fn stop(
             _ = deadline.changed() => {}
         }
     }
-    runtime.signal(&order.id, libc::SIGKILL).await?;
+    runtime.signal(&spec.id, libc::SIGKILL).await?;
     let end = Instant::now() + Duration::from_secs(30);
     while matches!(
-        runtime.state(&order.id).await,
+        runtime.state(&spec.id).await,
         Ok(ContainerState::Running(_) | ContainerState::Creating)
     ) {
         if Instant::now() > end {
             return Err(RuntimeError::Refused(format!(
                 "container {} did not exit after SIGKILL",
-                order.id
+                spec.id
             )));
         }
         tokio::select! {

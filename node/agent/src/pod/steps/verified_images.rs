@@ -37,9 +37,9 @@ impl VerifiedImages {
         containers: impl Iterator<Item = &'a BTreeMap<String, String>>,
     ) {
         let runs = containers.filter_map(|labels| {
-            let restart: u32 = labels.get(label::RESTART)?.parse().ok()?;
+            let restart_count: u32 = labels.get(label::RESTART_COUNT)?.parse().ok()?;
             Some((
-                restart,
+                restart_count,
                 labels.get(label::REQUESTED_IMAGE)?,
                 labels.get(label::IMAGE_ID)?,
             ))

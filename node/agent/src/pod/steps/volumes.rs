@@ -18,7 +18,7 @@ use k8s_openapi::api::core::v1::{Container, ImageVolumeSource, Pod};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::image::{ImagePuller, NoImage};
+use super::image::{ImageError, ImagePuller};
 use crate::container::node_info::NodeInfo;
 use crate::objects::cache::ObjectCache;
 use crate::objects::claims::{self, Claims, ClaimsError};
@@ -85,7 +85,7 @@ impl Volumes {
     /// `paths`. This is done when that container starts, and not with the pod's other volumes. An
     /// ephemeral container cannot be removed from its pod, so its broken volume would otherwise
     /// block the pod's other containers forever.
-    pub async fn complete(
+    pub async fn set_up_for_ephemeral(
         &self,
         pod: &Arc<Pod>,
         container: &str,
@@ -221,7 +221,7 @@ impl Volumes {
         images: &ImagePuller,
         pod: &Pod,
         container: &Container,
-    ) -> Result<(), NoImage> {
+    ) -> Result<(), ImageError> {
         for mount in container.volume_mounts.iter().flatten() {
             if let Some(source) = image_source(pod, &mount.name)
                 && image::mounted(&self.paths.directory(pod), &mount.name, &*self.mounter).is_none()

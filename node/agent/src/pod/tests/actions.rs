@@ -49,14 +49,17 @@ fn observe(pod: &Pod, observed: &mut Observed, name: &str, state: &str) {
                 failures: 1,
                 retry_at: at(9),
             };
-            observed.failures.insert(name.into(), failure).is_none()
+            observed
+                .start_failures
+                .insert(name.into(), failure)
+                .is_none()
         }
         _ => false,
     };
     if has_not_run {
         return;
     }
-    // The arguments of `ended` are the restart count, the number of consecutive crashes, the exit
+    // The arguments of `ended` are the restart count, the number of consecutive restarts, the exit
     // code, and the start and end times.
     let exited = |code| ended(0, 0, code, 0, 1);
     let mut probes = Probes {
@@ -111,7 +114,7 @@ fn observe(pod: &Pod, observed: &mut Observed, name: &str, state: &str) {
         // The container exited in an earlier sandbox.
         _ if state.starts_with("old-") => {
             last = exited(state[4..].parse().unwrap());
-            last.mark_stale();
+            last.mark_from_old_sandbox();
         }
         code => last = exited(code.parse().unwrap()),
     }

@@ -198,21 +198,21 @@ fn claims_are_unprepared_before_the_phase_is_final() {
 
 #[test]
 fn a_pod_that_fails_because_it_was_fenced_gets_the_disruption_target_condition() {
-    // `is_fenced` means that the pod was killed because its node could not renew its Lease.
-    for (policy, is_fenced, expected) in [
+    // Fencing kills a pod that has opted in to it if the node cannot renew its Lease.
+    for (policy, is_stopped_by_fencing, expected) in [
         ("Never", true, true),
         ("Never", false, false),
         ("Always", true, false),
     ] {
         let mut observed = with(ready(), "main", vec![ended(0, 0, 137, 0, 1)]);
-        observed.is_fenced = is_fenced;
+        observed.is_stopped_by_fencing = is_stopped_by_fencing;
         let conditions = status(&one(policy), &observed, None, at(2))
             .conditions
             .unwrap();
         let is_target = conditions
             .iter()
             .any(|condition| condition.type_ == "DisruptionTarget");
-        assert_eq!(is_target, expected, "{policy} {is_fenced}");
+        assert_eq!(is_target, expected, "{policy} {is_stopped_by_fencing}");
     }
 }
 

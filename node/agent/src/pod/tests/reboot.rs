@@ -35,8 +35,14 @@ fn rebooted(mut pod: Pod, before: &Observed, has_records: bool) -> (Pod, Observe
             id: attempt.id.clone(),
             labels: [
                 (label::CONTAINER.into(), name.clone()),
-                (label::RESTART.into(), attempt.restart.to_string()),
-                (label::STREAK.into(), attempt.streak.to_string()),
+                (
+                    label::RESTART_COUNT.into(),
+                    attempt.restart_count.to_string(),
+                ),
+                (
+                    label::CONSECUTIVE_RESTARTS.into(),
+                    attempt.consecutive_restarts.to_string(),
+                ),
             ]
             .into(),
             ..ContainerSpec::default()

@@ -16,7 +16,7 @@ use std::path::Path;
 
 use super::*;
 use crate::pod::checkpoint::{Checkpoint, Stopping, restore};
-use crate::pod::plan::backoff::forget_repaired;
+use crate::pod::plan::backoff::reset_for_changed_containers;
 
 /// Returns the steps that a restarted daemon plans, given the checkpoints in `directory` and the
 /// container's `last` run.
@@ -128,8 +128,7 @@ fn a_new_image_or_new_resources_reset_a_back_off() {
     ] {
         let new = sized(image, memory);
         let mut observed = observed.clone();
-        // Reset the back-offs of the containers that differ between the two specs.
-        forget_repaired(&old, new.spec.as_ref().unwrap(), &mut observed);
+        reset_for_changed_containers(&old, new.spec.as_ref().unwrap(), &mut observed);
         assert_eq!(shown(&plan(&new, &observed, at(2))), expected);
     }
 }
@@ -137,12 +136,11 @@ fn a_new_image_or_new_resources_reset_a_back_off() {
 #[test]
 fn a_sandbox_is_unused_if_all_runs_were_in_an_earlier_sandbox() {
     let finished = ended(0, 0, 0, 0, 1);
-    // A stale attempt ran in an earlier sandbox.
-    let stale = Attempt {
-        stale: true,
+    let old = Attempt {
+        is_from_old_sandbox: true,
         ..finished.clone()
     };
-    for (attempts, expected) in [(vec![], true), (vec![stale], true), (vec![finished], false)] {
+    for (attempts, expected) in [(vec![], true), (vec![old], true), (vec![finished], false)] {
         assert_eq!(
             with(ready(), "init", attempts).is_sandbox_unused(),
             expected

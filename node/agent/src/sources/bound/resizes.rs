@@ -57,8 +57,8 @@ impl BoundPods {
 
     /// Builds the first update for a pod's actor. After a restart of the daemon, the pod's status shows what was allocated.
     pub(super) fn recover_allocation(&mut self, uid: &str, desired: Arc<Pod>) -> PodUpdate {
-        let is_gone = false;
-        let mut update = PodUpdate::new(desired.clone(), is_gone);
+        let is_object_deleted = false;
+        let mut update = PodUpdate::new(desired.clone(), is_object_deleted);
         if may_be_resized(&desired) {
             let reported = as_reported(&desired);
             if resources_differ(&reported, &desired) {

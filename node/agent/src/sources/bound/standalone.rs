@@ -57,7 +57,7 @@ impl BoundPods {
         let mut network = self.inputs.network.clone();
         while self.inputs.connectivity.is_standalone() {
             // Stop the static pods whose manifests are gone, and start the others.
-            for (uid, pod) in self.end_removed_statics().pods {
+            for (uid, pod) in self.stop_removed_static_pods().pods {
                 if !self.actors.contains_key(&uid)
                     && !self.has_terminating_predecessor(&pod)
                     && let Err(reason) = self.start_standalone(&pod, saved).await
@@ -72,7 +72,7 @@ impl BoundPods {
             tokio::select! {
                 () = self.inputs.connectivity.until_standalone_ends() => {}
                 Some(exit) = self.running.join_next() => self.actor_exited(exit).await,
-                Ok(()) = self.inputs.statics.changed() => {}
+                Ok(()) = self.inputs.desired_static_pods.changed() => {}
                 Ok(()) = network.changed() => {}
             }
         }
@@ -110,8 +110,12 @@ impl BoundPods {
         if let Some(refusal) = self.refusal(uid, &pod).await {
             return Err(Waiting::Refused(refusal));
         }
-        let is_gone = false;
-        self.start_actor(uid.to_owned(), PodUpdate::new(Arc::new(pod), is_gone), None);
+        let is_object_deleted = false;
+        self.start_actor(
+            uid.to_owned(),
+            PodUpdate::new(Arc::new(pod), is_object_deleted),
+            None,
+        );
         Ok(())
     }
 }

@@ -17,7 +17,7 @@ use crate::sources::static_pods::{DesiredPods, mirror};
 
 impl BoundPods {
     /// Records that a mirror pod was added or changed, or, if `exists` is false, deleted.
-    pub(super) async fn mirrored(&mut self, pod: Pod, exists: bool) {
+    pub(super) async fn record_mirror(&mut self, pod: Pod, exists: bool) {
         let uid = pod.metadata.uid().to_owned();
         self.inputs.mirrors.send_modify(|known| {
             let known = known.get_or_insert_default();
@@ -26,17 +26,17 @@ impl BoundPods {
                 false => known.remove(&uid),
             };
         });
-        self.follow_statics().await;
+        self.sync_static_pods().await;
     }
 
     /// Starts and stops actors to match the manifests. It does nothing until the node's pods have
     /// been listed from the API, because the admission of a static pod must count the resources of
     /// those pods too.
-    pub(super) async fn follow_statics(&mut self) {
+    pub(super) async fn sync_static_pods(&mut self) {
         let Some(mirrors) = self.inputs.mirrors.borrow().clone() else {
             return;
         };
-        let wanted = self.end_removed_statics();
+        let wanted = self.stop_removed_static_pods();
         for (uid, pod) in &wanted.pods {
             if self.has_terminating_predecessor(pod) {
                 continue;
@@ -54,8 +54,8 @@ impl BoundPods {
     }
 
     /// Stops the pods whose manifests are gone, and returns the static pods that should still run.
-    pub(super) fn end_removed_statics(&mut self) -> DesiredPods {
-        let wanted = self.inputs.statics.borrow_and_update().clone();
+    pub(super) fn stop_removed_static_pods(&mut self) -> DesiredPods {
+        let wanted = self.inputs.desired_static_pods.borrow_and_update().clone();
         for (uid, actor) in &self.actors {
             if is_static(uid) && !wanted.pods.contains_key(uid) {
                 actor.send_if_modified(|update| {
@@ -65,7 +65,7 @@ impl BoundPods {
         }
         // An orphan is a pod that is known only from containers or files on this node. It is
         // stopped only once its source of manifests has been read and does not contain it.
-        self.end_orphans(|uid| is_static(uid) && wanted.lacks(uid));
+        self.terminate_orphans(|uid| is_static(uid) && wanted.is_removed(uid));
         wanted
     }
 

@@ -71,9 +71,7 @@ impl MirrorPods {
     ) -> bool {
         for mirror in mirrors.values() {
             let is_terminating = mirror.metadata.deletion_timestamp.is_some();
-            // `lacks` is true only once the static pod's source has been read and does not contain
-            // it.
-            if is_terminating || static_uid(mirror).is_some_and(|uid| desired.lacks(uid)) {
+            if is_terminating || static_uid(mirror).is_some_and(|uid| desired.is_removed(uid)) {
                 status_writer::delete(&self.api, mirror).await;
             }
         }

@@ -94,15 +94,14 @@ impl ManifestReader {
         let _ = blocking(|| std::fs::create_dir_all(directory));
         let mut sources = self.sources.lock().await;
         let mut url_due = Instant::now();
-        // Whether the directory has been listed successfully at least once.
-        let mut has_files = false;
+        let mut is_directory_read = false;
         loop {
             // The supervisor reports a stall if this guard is held for too long.
             let stall_guard = caravel_supervisor::busy();
             let listed = directory.clone();
             let mut found = match spawn_blocking(move || files(&listed)).await {
                 Ok(files) => {
-                    has_files = true;
+                    is_directory_read = true;
                     sources.retain(|name, _| name == URL || files.contains_key(name));
                     files
                 }
@@ -115,7 +114,7 @@ impl ManifestReader {
             for (name, content) in found {
                 self.update(sources.entry(name.clone()).or_default(), &name, content);
             }
-            let desired = all(&sources, has_files);
+            let desired = all(&sources, is_directory_read);
             self.desired
                 .send_if_modified(|known| std::mem::replace(known, desired) != *known);
             drop(stall_guard);
@@ -163,9 +162,8 @@ impl ManifestReader {
 /// Collects the pods of all sources. If two pods have the same name, the one whose source sorts
 /// first wins.
 ///
-/// `has_files` and `has_url` say whether the directory and the URL have been read. Until then, a
-/// missing pod does not count as removed.
-fn all(sources: &BTreeMap<String, Source>, has_files: bool) -> DesiredPods {
+/// A missing pod does not count as removed until its directory or URL has been read.
+fn all(sources: &BTreeMap<String, Source>, is_directory_read: bool) -> DesiredPods {
     let mut names = BTreeSet::new();
     let pods = sources
         .values()
@@ -175,8 +173,8 @@ fn all(sources: &BTreeMap<String, Source>, has_files: bool) -> DesiredPods {
         pods: pods
             .filter_map(|pod| Some((pod.metadata.uid.clone()?, pod.clone())))
             .collect(),
-        has_files,
-        has_url: sources.get(URL).is_none_or(|url| url.pods.is_some()),
+        is_directory_read,
+        is_url_read: sources.get(URL).is_none_or(|url| url.pods.is_some()),
     }
 }
 

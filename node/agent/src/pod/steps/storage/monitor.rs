@@ -30,7 +30,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::StorageMonitor;
-use super::mounts::{self, LostMount, Suspects};
+use super::mounts::{self, LostMount, PreviouslyLost};
 
 const PERIOD: Duration = Duration::from_secs(10);
 const NOT_RESPONDING: &str = "VolumeNotResponding";
@@ -42,9 +42,9 @@ const COUNT_SHARE: u32 = 50;
 /// but no longer delays the counts of other volumes.
 const MAX_EXCLUSIVE_COUNT: Duration = Duration::from_secs(60);
 /// How often a lasting problem is reported again, so that its Event does not expire.
-const REPEAT: Duration = Duration::from_secs(1800);
+const EVENT_REPEAT_PERIOD: Duration = Duration::from_secs(1800);
 /// A volume counts as full with this many bytes left, because file systems refuse writes a little before the last block.
-const RESERVE: u64 = 1 << 20;
+const FULL_MARGIN_BYTES: u64 = 1 << 20;
 
 /// An Event's reason, and the part of its message that follows the volume's name.
 type Problem = (&'static str, String);
@@ -61,9 +61,9 @@ pub(super) async fn watch(storage: &StorageMonitor, pod: &Pod, lost: &mpsc::Send
             pod,
             volume,
             lost,
-            suspects: Suspects::default(),
-            audited: None,
-            missing: None,
+            previously_lost: PreviouslyLost::default(),
+            checked_device: None,
+            missing_guarantees: None,
             counted: None,
             next_count: Instant::now(),
         };
@@ -78,11 +78,11 @@ struct Monitor<'a> {
     volume: &'a Volume,
     lost: &'a mpsc::Sender<LostMount>,
     /// The containers whose mounts were stale at the last check.
-    suspects: Suspects,
+    previously_lost: PreviouslyLost,
     /// The device number of the mount whose options were last checked.
-    audited: Option<u64>,
+    checked_device: Option<u64>,
     /// The guarantees that this mount lacks, as a phrase for the Event.
-    missing: Option<String>,
+    missing_guarantees: Option<String>,
     /// The result of the last count: the volume's path, the claim's size, and the bytes used.
     counted: Option<(PathBuf, u64, u64)>,
     next_count: Instant,
@@ -116,7 +116,7 @@ impl Monitor<'_> {
                 |last: &Problem| last.0 != reason || reason == NOT_RESPONDING && last.1 != what;
             if reported
                 .as_ref()
-                .is_none_or(|(last, at)| is_new(last) || at.elapsed() > REPEAT)
+                .is_none_or(|(last, at)| is_new(last) || at.elapsed() > EVENT_REPEAT_PERIOD)
             {
                 let message = format!("Volume {:?} {what}", self.volume.name);
                 (self.storage.events).pod(self.pod, Kind::Warning, reason, message);
@@ -134,7 +134,7 @@ impl Monitor<'_> {
         // kind.
         if shared::is_target(path) {
             // These containers' mounts were stale in both this check and the previous check.
-            for holder in self.suspects.confirm(&states) {
+            for holder in self.previously_lost.confirm(&states) {
                 let volume = self.volume.name.clone();
                 let _ = self.lost.send(LostMount { holder, volume }).await;
             }
@@ -153,8 +153,8 @@ impl Monitor<'_> {
             return Some((NOT_RESPONDING, what));
         }
         let space = space?;
-        if self.audited != Some(space.device) {
-            self.audit(path, space.device).await;
+        if self.checked_device != Some(space.device) {
+            self.check_mount_options(path, space.device).await;
         }
         let is_local = path
             .iter()
@@ -168,7 +168,7 @@ impl Monitor<'_> {
             self.counted.as_ref().map(|counted| (counted.1, counted.2)),
         )
         .or_else(|| {
-            let what = format!("is mounted without {}", self.missing.as_ref()?);
+            let what = format!("is mounted without {}", self.missing_guarantees.as_ref()?);
             Some(("VolumeGuaranteeMissing", what))
         })
     }
@@ -202,7 +202,7 @@ impl Monitor<'_> {
 
     /// Compares the actual mount with the volume's mount options. If the comparison cannot be made,
     /// the next check tries again.
-    async fn audit(&mut self, path: &Path, device: u64) -> Option<()> {
+    async fn check_mount_options(&mut self, path: &Path, device: u64) -> Option<()> {
         let mounter = self.storage.mounter.clone();
         let target = path.to_owned();
         let entry = detached(Operation::Check, path, move || mounter.entry(&target));
@@ -213,16 +213,17 @@ impl Monitor<'_> {
             // A CSI driver interprets the options by itself, so they are not checked.
             let is_mounted_by_node = spec.csi.is_none() || shared::is_target(path);
             let options = spec.mount_options.unwrap_or_default();
-            self.missing = missing_guarantees(&mount, &options).filter(|_| is_mounted_by_node);
+            self.missing_guarantees =
+                missing_guarantees(&mount, &options).filter(|_| is_mounted_by_node);
         }
-        self.audited = Some(device);
+        self.checked_device = Some(device);
         Some(())
     }
 
     async fn count(&mut self, path: &Path, disk: &Space) -> Option<()> {
         let size = self.local_path_size().await?;
         // With a quota, the kernel reports the volume's own size and usage, so no count is needed.
-        if disk.bytes.total.abs_diff(size) < RESERVE {
+        if disk.bytes.total.abs_diff(size) < FULL_MARGIN_BYTES {
             return None;
         }
         let permit = self.storage.counting.acquire().await;
@@ -286,7 +287,7 @@ fn problem(space: &Space, counted: Option<(u64, u64)>) -> Option<Problem> {
             && amounts.total > 0
             && amounts.available <= reserve.min(amounts.total / 100)
     };
-    if is_full(space.bytes, RESERVE) {
+    if is_full(space.bytes, FULL_MARGIN_BYTES) {
         let what = match counted {
             Some(_) => "is full: the node's disk has no space left".into(),
             None => format!(

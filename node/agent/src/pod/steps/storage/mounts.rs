@@ -14,7 +14,7 @@ use crate::pod::plan::order;
 
 /// Identifies a container that mounts the volume.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Holder {
+pub(crate) struct ContainerRef {
     pub name: String,
     pub id: String,
 }
@@ -22,7 +22,7 @@ pub(crate) struct Holder {
 /// A running container that can read a network volume again only if it restarts.
 #[derive(Debug)]
 pub(crate) struct LostMount {
-    pub holder: Holder,
+    pub holder: ContainerRef,
     pub volume: String,
 }
 
@@ -32,7 +32,7 @@ pub(super) async fn of_volume(
     runtime: &dyn Runtime,
     view: &PodView,
     volume: &str,
-) -> (Vec<Holder>, Vec<ContainerMount>) {
+) -> (Vec<ContainerRef>, Vec<ContainerMount>) {
     let mut found = Vec::new();
     // `view` has the pod, and the agent's last known state of each container.
     let containers = Vec::from_iter(view.pod.spec.iter().flat_map(order::containers));
@@ -48,7 +48,7 @@ pub(super) async fn of_volume(
             continue;
         };
         for mount in mounts {
-            let holder = Holder {
+            let holder = ContainerRef {
                 name: container.name.clone(),
                 id: id.clone(),
             };
@@ -65,25 +65,27 @@ pub(super) async fn of_volume(
 }
 
 /// Describes the first container that cannot read the volume.
-pub(super) fn describe(states: &[(Holder, MountState)]) -> Option<String> {
-    states.iter().find_map(|(Holder { name, .. }, state)| {
-        let why = match state {
-            MountState::Readable => return None,
-            MountState::Failing(errno) => io::Error::from_raw_os_error(*errno).to_string(),
-            MountState::Lost => "its mount is stale".to_owned(),
-        };
-        Some(format!("cannot be read in container {name}: {why}"))
-    })
+pub(super) fn describe(states: &[(ContainerRef, MountState)]) -> Option<String> {
+    states
+        .iter()
+        .find_map(|(ContainerRef { name, .. }, state)| {
+            let why = match state {
+                MountState::Readable => return None,
+                MountState::Failing(errno) => io::Error::from_raw_os_error(*errno).to_string(),
+                MountState::Lost => "its mount is stale".to_owned(),
+            };
+            Some(format!("cannot be read in container {name}: {why}"))
+        })
 }
 
 /// The containers whose mounts were lost at the last check.
 #[derive(Default)]
-pub(super) struct Suspects(BTreeSet<Holder>);
+pub(super) struct PreviouslyLost(BTreeSet<ContainerRef>);
 
-impl Suspects {
+impl PreviouslyLost {
     /// Returns the containers whose mounts were lost in both this check and the previous one. One check is not enough, because an NFS
     /// server that is starting may reject valid file handles for a moment.
-    pub fn confirm(&mut self, states: &[(Holder, MountState)]) -> Vec<Holder> {
+    pub fn confirm(&mut self, states: &[(ContainerRef, MountState)]) -> Vec<ContainerRef> {
         let lost = states
             .iter()
             .filter(|(_, state)| *state == MountState::Lost);
@@ -102,7 +104,7 @@ mod tests {
 
     #[test]
     fn a_container_is_reported_at_once_and_restarted_after_two_checks() {
-        let mut suspects = Suspects::default();
+        let mut previously_lost = PreviouslyLost::default();
         // The rows are consecutive checks. Each has the container's ID, the state of its mount, and
         // whether the container is restarted.
         for (id, state, restarts) in [
@@ -114,12 +116,12 @@ mod tests {
             ("2", Failing(5), false),
             ("2", Failing(5), false),
         ] {
-            let holder = Holder {
+            let holder = ContainerRef {
                 name: "main".into(),
                 id: id.into(),
             };
             let states = [(holder, state)];
-            assert_eq!(!suspects.confirm(&states).is_empty(), restarts);
+            assert_eq!(!previously_lost.confirm(&states).is_empty(), restarts);
             assert_eq!(describe(&states).is_some(), state != Readable);
         }
     }
