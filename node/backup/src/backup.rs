@@ -63,8 +63,8 @@ pub(crate) fn run(
     restic: &Restic<'_>,
     settings: Settings,
 ) -> Result<Outcome, JobError> {
-    // Fail early if the volume's directory cannot be determined.
-    context.source()?;
+    // Fail early if the volume's directory is missing.
+    context.volume_directory()?;
     let (survey, snapshots) = in_parallel(|| capture::survey(context), || restic.open_or_create());
     let mut run = Run {
         context,
@@ -234,7 +234,7 @@ impl Run<'_> {
         }
         let ids = expired.iter().map(|snapshot| snapshot.short_id.as_str());
         let ids = Vec::from_iter(ids.chain(rejected.iter().map(String::as_str)));
-        self.context.control.report("removing old backups");
+        self.context.control.set_progress("removing old backups");
         if result.as_ref().is_err_and(JobError::is_full) {
             self.restic.forget_without_space(&ids)?;
         } else if !ids.is_empty() {

@@ -46,12 +46,11 @@ impl Control {
         self.progress.lock().clone()
     }
 
-    pub(crate) fn report(&self, progress: impl Into<String>) {
+    pub(crate) fn set_progress(&self, progress: impl Into<String>) {
         *self.progress.lock() = progress.into();
     }
 
-    /// Fails if the job has been cancelled.
-    pub(crate) fn check(&self) -> Result<(), JobError> {
+    pub(crate) fn check_cancelled(&self) -> Result<(), JobError> {
         if self.is_cancelled.load(Ordering::Relaxed) {
             return Err(JobError::Cancelled);
         }
@@ -78,7 +77,7 @@ pub(crate) struct VolumeUser {
 impl Context<'_> {
     /// Returns the volume's directory on this node. If the node's data directory was moved after
     /// the volume was created, this is the volume's new location.
-    pub fn source(&self) -> Result<PathBuf, JobError> {
+    pub fn volume_directory(&self) -> Result<PathBuf, JobError> {
         let path = Path::new(&self.volume.path);
         if !path.is_absolute() || !path.parent().is_some_and(|root| root.ends_with(DIRECTORY)) {
             return Err(JobError::NotAVolume(self.volume.path.clone()));

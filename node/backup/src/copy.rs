@@ -5,9 +5,7 @@
 //! The new directory gets its final name only after it is verified and flushed. A directory with
 //! that name may be in use, and is never written again.
 //!
-//! `context.source()` is the volume's existing directory on this node. `context.control` reports
-//! the job's progress, and its `check` fails once the job is cancelled. `Outcome::Checked` is the
-//! result of a job that has only a size to report.
+//! A job that has only a size to report returns `Outcome::Checked`.
 
 use std::fs::File;
 use std::os::fd::OwnedFd;
@@ -58,7 +56,7 @@ pub(crate) fn check_source(context: &Context<'_>) -> Result<Outcome, JobError> {
 
 /// Deletes the old directory that a restore has replaced. Fails if that directory is not empty.
 pub(crate) fn remove_empty(context: &Context<'_>) -> Result<Outcome, JobError> {
-    let path = context.source()?;
+    let path = context.volume_directory()?;
     let root = path.parent().unwrap_or(&path);
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let remove = || -> std::io::Result<()> {
@@ -84,14 +82,20 @@ pub(crate) fn check_target(context: &Context<'_>, bytes: u64) -> Result<Outcome,
 pub(crate) fn checksum_of_source(context: &Context<'_>) -> Result<Outcome, JobError> {
     let started = Instant::now();
     while !context.users()?.is_empty() {
-        context.control.report("waiting for the containers to stop");
-        context.control.check()?;
+        context
+            .control
+            .set_progress("waiting for the containers to stop");
+        context.control.check_cancelled()?;
         if started.elapsed() > RELEASE_TIMEOUT {
             return Err(JobError::InUse);
         }
         std::thread::sleep(POLL);
     }
-    let checksum = checksum(&context.source()?, context.control, "reading the source")?;
+    let checksum = checksum(
+        &context.volume_directory()?,
+        context.control,
+        "reading the source",
+    )?;
     Ok(Outcome::Checksum {
         checksum,
         bytes: disk_usage(context)?,
@@ -99,13 +103,13 @@ pub(crate) fn checksum_of_source(context: &Context<'_>) -> Result<Outcome, JobEr
 }
 
 pub(crate) fn export(context: &Context<'_>, archive: OwnedFd) -> Result<Outcome, JobError> {
-    let mut command = tar(context, Mount::ReadOnly(&context.source()?))?;
+    let mut command = tar(context, Mount::ReadOnly(&context.volume_directory()?))?;
     command
         .args(["--create", "--format=posix", "--sparse", "."])
         .stdout(archive);
     let mut bytes = 0;
     program::run(context, command, VOLUME_STALL_TIMEOUT, |event| {
-        if let Event::Written(written) = event {
+        if let Event::BytesWritten(written) = event {
             bytes = written;
         }
         Ok(())
@@ -132,8 +136,8 @@ pub(crate) fn import(
             ])
             .stdin(archive);
         program::run(context, command, VOLUME_STALL_TIMEOUT, |event| {
-            if let Event::Written(done) = event {
-                context.control.report(format!(
+            if let Event::BytesWritten(done) = event {
+                context.control.set_progress(format!(
                     "copying: {} of {}",
                     mib(done.min(bytes)),
                     mib(bytes)
@@ -179,7 +183,7 @@ fn check_tar(context: &Context<'_>) -> Result<(), JobError> {
 }
 
 fn disk_usage(context: &Context<'_>) -> Result<u64, JobError> {
-    let scan = scan(&context.source()?, context.control)?;
+    let scan = scan(&context.volume_directory()?, context.control)?;
     Ok(scan.bytes - scan.holes)
 }
 
@@ -209,15 +213,15 @@ fn check_space(context: &Context<'_>, needed: u64) -> Result<(), JobError> {
         .ok_or(JobError::NoSpace { needed, free })
 }
 
-/// The temporary directory `VOLUME.partial`, in which a copy is built. It is deleted on drop unless
+/// The temporary directory `VOLUME.scratch`, in which a copy is built. It is deleted on drop unless
 /// it has been renamed.
-pub(crate) struct Partial<'a> {
+pub(crate) struct ScratchDirectory<'a> {
     context: &'a Context<'a>,
     root: PathBuf,
     name: String,
 }
 
-impl<'a> Partial<'a> {
+impl<'a> ScratchDirectory<'a> {
     pub fn new(context: &'a Context<'a>) -> Result<Self, JobError> {
         Ok(Self {
             context,
@@ -258,7 +262,7 @@ impl<'a> Partial<'a> {
             None => drop(xattr::remove(&target, QUOTA_ATTRIBUTE)),
         }
         filled?;
-        self.context.control.report("flushing the copy");
+        self.context.control.set_progress("flushing the copy");
         rustix::fs::syncfs(directory).map_err(io("flush the copy"))?;
         Ok(target)
     }
@@ -274,7 +278,7 @@ impl<'a> Partial<'a> {
     }
 }
 
-impl Drop for Partial<'_> {
+impl Drop for ScratchDirectory<'_> {
     fn drop(&mut self) {
         let _ = self.discard();
     }
@@ -296,8 +300,8 @@ fn create(
     } else if path.exists() {
         verify(&path)?;
     } else {
-        let partial = Partial::new(context)?;
-        let target = partial.fill(bytes, fill)?;
+        let scratch = ScratchDirectory::new(context)?;
+        let target = scratch.fill(bytes, fill)?;
         verify(&target)?;
         files::rename(&target, &path).map_err(io("rename the copy"))?;
     }

@@ -64,7 +64,7 @@ pub enum JobError {
     )]
     Changed,
     #[error(transparent)]
-    NoView(#[from] Obstacle),
+    NoView(#[from] ViewError),
     #[error("the holes in sparse files add up to {}, which is more than the volume's size", mib(*.0))]
     Sparse(u64),
     #[error("a pod still uses the volume")]
@@ -80,7 +80,7 @@ pub enum JobError {
 ///
 /// In the messages, "it" is the volume.
 #[derive(Debug, thiserror::Error)]
-pub enum Obstacle {
+pub enum ViewError {
     #[error("the list of its files exceeds {}", mib(*.0 as u64))]
     Size(usize),
     #[error("it contains a subvolume")]

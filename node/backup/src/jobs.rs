@@ -1,9 +1,6 @@
 //! Runs the backup, restore and move jobs that the control plane's leader sends to this node, one
 //! at a time for each volume. A new job cancels the volume's running job, which a former leader may
 //! have started.
-//!
-//! A job's `Control` lets the request handler cancel the job and read its progress.
-//! `Control::check` fails once the job is cancelled.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -46,6 +43,7 @@ impl Drop for Slot<'_> {
 
 impl Jobs {
     /// Runs a job on this thread. `archive` is the pipe that an export writes or an import reads.
+    /// Through `control`, the caller can cancel the job and read its progress.
     ///
     /// # Errors
     /// The job failed or was cancelled. The volume is unchanged.
@@ -64,7 +62,7 @@ impl Jobs {
             pausing: &self.pausing,
         };
         let result = dispatch(&context, &job.work, archive);
-        control.check().and(result)
+        control.check_cancelled().and(result)
     }
 
     /// Cleans up after a restart: thaws frozen pods, and removes leftover scratch files and
@@ -87,17 +85,17 @@ impl Jobs {
             _ => job.volume.name.clone(),
         };
         loop {
-            control.check()?;
+            control.check_cancelled()?;
             let mut running = self.running.lock();
             if let Some(earlier) = running.get(&key) {
                 earlier.cancel();
             } else if running.len() < limit(&job.work) {
                 running.insert(key.clone(), control.clone());
-                control.report("starting");
+                control.set_progress("starting");
                 return Ok(Slot(self, key));
             }
             drop(running);
-            control.report("waiting for the node's other jobs");
+            control.set_progress("waiting for the node's other jobs");
             std::thread::sleep(POLL);
         }
     }
@@ -146,7 +144,9 @@ fn dispatch(context: &Context<'_>, work: &Work, archive: OwnedFd) -> Result<Outc
             &Restic::new(context, repository)?,
             backup.as_deref(),
         ),
-        Work::Find => context.source().map(|_| Outcome::Checked { bytes: 0 }),
+        Work::Find => context
+            .volume_directory()
+            .map(|_| Outcome::Checked { bytes: 0 }),
         Work::RemoveEmpty => copy::remove_empty(context),
         Work::CheckSource => copy::check_source(context),
         Work::CheckTarget { bytes } => copy::check_target(context, *bytes),

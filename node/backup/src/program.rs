@@ -40,7 +40,7 @@ use process::Process;
 pub(crate) const DATA: &str = "data";
 const NOSYMFOLLOW: MsFlags = MsFlags::from_bits_retain(256);
 /// The environment variables that the program inherits from the daemon.
-const INHERITED: [&str; 9] = [
+const INHERITED_VARIABLES: [&str; 9] = [
     "PATH",
     "HTTP_PROXY",
     "HTTPS_PROXY",
@@ -56,7 +56,7 @@ const MAX_LINE: usize = 16 << 20;
 /// replaced by a FIFO.
 pub(crate) const VOLUME_STALL_TIMEOUT: Duration = Duration::from_secs(900);
 /// A program counts as making progress each time that it has read this many more bytes.
-const STALL_BYTES: u64 = 64 << 10;
+const MIN_PROGRESS_BYTES: u64 = 64 << 10;
 
 #[derive(Clone, Copy)]
 pub(crate) enum Mount<'a> {
@@ -68,12 +68,10 @@ pub(crate) enum Mount<'a> {
 }
 
 pub(crate) enum Event<'a> {
-    /// A line of standard output.
-    Line(&'a [u8]),
-    /// A line of standard error.
-    Error(&'a [u8]),
+    StdoutLine(&'a [u8]),
+    StderrLine(&'a [u8]),
     /// The total bytes that the program has written. It is reported about 20 times a second.
-    Written(u64),
+    BytesWritten(u64),
 }
 
 /// The programs' working directory, which also holds restic's cache.
@@ -110,7 +108,7 @@ pub(crate) fn command(
         .args([process::COMMAND, program])
         .env_clear()
         .envs(
-            INHERITED
+            INHERITED_VARIABLES
                 .iter()
                 .filter_map(|name| Some((name, std::env::var_os(name)?))),
         )
@@ -174,7 +172,7 @@ pub(crate) fn run(
     stall_timeout: Duration,
     mut observe: impl FnMut(Event<'_>) -> Result<(), JobError>,
 ) -> Result<(), JobError> {
-    context.control.check()?;
+    context.control.check_cancelled()?;
     let program = command.get_args().nth(1).unwrap_or_default();
     let program = program.to_string_lossy().into_owned();
     let mut process = Process::start(context, &program, &mut command)?;
@@ -189,21 +187,23 @@ pub(crate) fn run(
     let mut progress = (Instant::now(), 0);
     let mut written = 0;
     while pipes.iter().any(Option::is_some) {
-        context.control.check()?;
+        context.control.check_cancelled()?;
         read(&mut pipes, &mut buffers).map_err(io("read a program's output"))?;
         let [output, errors] = &mut buffers;
-        take_lines(output, |line| observe(Event::Line(line)))?;
+        take_lines(output, |line| observe(Event::StdoutLine(line)))?;
         take_lines(errors, |line| {
             stderr_summary.push(line);
-            observe(Event::Error(line))
+            observe(Event::StderrLine(line))
         })?;
         // The bytes that the program has read and written, if the kernel counts them.
         let counters = process.counters();
         written = counters.unwrap_or_default().1.max(written);
-        observe(Event::Written(written))?;
+        observe(Event::BytesWritten(written))?;
         let idle = progress.0.elapsed();
         match counters {
-            Some((read, _)) if read > progress.1 + STALL_BYTES => progress = (Instant::now(), read),
+            Some((read, _)) if read > progress.1 + MIN_PROGRESS_BYTES => {
+                progress = (Instant::now(), read)
+            }
             Some(_) if idle > stall_timeout => return Err(JobError::Stalled(program)),
             // Without I/O counters a slow program looks like a hung one, so wait much longer.
             None if idle > stall_timeout * 100 => return Err(JobError::Stalled(program)),
@@ -213,14 +213,13 @@ pub(crate) fn run(
     // This returns at once, since the init process keeps the pipes open until it exits.
     let status = process.child().wait().map_err(io("wait for a program"))?;
     stderr_summary.push(&buffers[1]);
-    // The init process reports a signal that killed the program as the exit code `SIGNALLED` plus
-    // the signal's number.
+    // Like a shell, the init process reports a signal that killed the program in its exit code.
     let signal = status
         .signal()
-        .or(status.code().map(|code| code - process::SIGNALLED));
+        .or(status.code().map(|code| code - process::EXIT_SIGNAL_BASE));
     match status.code() {
         Some(0) => Ok(()),
-        Some(process::NOT_FOUND) => Err(JobError::NotInstalled(program)),
+        Some(process::EXIT_NOT_FOUND) => Err(JobError::NotInstalled(program)),
         _ if signal == Some(Signal::SIGKILL as i32) => Err(JobError::Killed(program)),
         _ => Err(JobError::Program {
             program,

@@ -5,7 +5,7 @@
 //! duration of its *stall timeout*.
 //!
 //! A `Mount` says how a command sees the volume, which is mounted at `DATA` in its working
-//! directory. `context.control` holds the progress message of the running job.
+//! directory.
 
 pub mod damage;
 pub mod directory;
@@ -36,7 +36,7 @@ use directory::Reserve;
 use snapshot::Snapshot;
 
 /// restic's exit code for a snapshot that lacks some files.
-const INCOMPLETE: i32 = 3;
+const EXIT_INCOMPLETE: i32 = 3;
 /// The stall timeout of a command that only queries the repository. restic 0.14 has no timeout, and
 /// 0.17 retries for 15 minutes.
 const QUERY_STALL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -144,7 +144,7 @@ impl<'a> Restic<'a> {
             let command = self.command(Mount::None, args)?;
             program::run(self.context, command, STALL_TIMEOUT, |event| {
                 self.report_progress(&event);
-                if let Event::Line(line) | Event::Error(line) = event {
+                if let Event::StdoutLine(line) | Event::StderrLine(line) = event {
                     read(&String::from_utf8_lossy(line));
                 }
                 Ok(())
@@ -188,23 +188,24 @@ impl<'a> Restic<'a> {
         Ok(())
     }
 
-    /// Removes the locks that this volume's earlier jobs on this node have left, and any that are older than 30 minutes.
+    /// Removes the locks that this volume's earlier jobs on this node have left, and any that are
+    /// older than 30 minutes.
     pub fn unlock(&self) -> Result<(), JobError> {
         let mut command = self.command(Mount::None, &["unlock"])?;
         // Give restic a low PID. With the PID that a stale lock records, it would take the lock for
         // a live one.
-        command.env(process::LOW_PID, "1");
+        command.env(process::LOW_PID_VARIABLE, "1");
         program::run(self.context, command, QUERY_STALL_TIMEOUT, |_| Ok(()))
     }
 
     /// Appends a line such as `[0:12] 40.00%  2 / 5 packs` to the job's progress message.
     fn report_progress(&self, event: &Event<'_>) {
-        if let Event::Line(line @ [b'[', ..]) = event {
+        if let Event::StdoutLine(line @ [b'[', ..]) = event {
             let control = self.context.control;
             let earlier = control.progress();
             let activity = earlier.split(": ").next().unwrap_or_default();
             let line = String::from_utf8_lossy(line.trim_ascii());
-            control.report(format!("{activity}: {line:.80}"));
+            control.set_progress(format!("{activity}: {line:.80}"));
         }
     }
 
@@ -222,7 +223,7 @@ impl<'a> Restic<'a> {
         let mut result = None;
         let command = self.command(Mount::None, args)?;
         program::run(self.context, command, QUERY_STALL_TIMEOUT, |event| {
-            if let (Event::Line(line), None) = (event, &result) {
+            if let (Event::StdoutLine(line), None) = (event, &result) {
                 result = parse(line);
             }
             Ok(())
@@ -244,14 +245,14 @@ impl<'a> Restic<'a> {
     /// As [`Self::snapshots`], but first checks that a directory repository is reachable. A job
     /// starts with this.
     pub fn open(&self) -> Result<Vec<Snapshot>, JobError> {
-        self.context.control.report("reading the repository");
+        self.context.control.set_progress("reading the repository");
         self.visit_directory(Reserve::Leave)?;
         self.snapshots()
     }
 
     /// As [`Self::open`], but creates a repository that does not exist.
     pub fn open_or_create(&self) -> Result<Vec<Snapshot>, JobError> {
-        self.context.control.report("reading the repository");
+        self.context.control.set_progress("reading the repository");
         let listing = match self.repository.base.strip_prefix("s3:") {
             Some(base) => listing::in_bucket(self.repository, base, self.context.control),
             None => directory::visit(self.context, self.repository, Reserve::Fill)?,
@@ -269,9 +270,10 @@ impl<'a> Restic<'a> {
         Ok(())
     }
 
-    /// Checks that the packs in the index exist, and that the index has the blobs of all snapshots. It takes no lock.
+    /// Checks that the packs in the index exist, and that the index has the blobs of all snapshots.
+    /// It takes no lock.
     pub fn check(&self, read_data: Option<Subset>) -> Result<Damage, JobError> {
-        self.context.control.report("checking the repository");
+        self.context.control.set_progress("checking the repository");
         let subset =
             read_data.map(|Subset { index, of }| format!("--read-data-subset={index}/{of}"));
         // The check downloads the index and the trees again. With `--with-cache`, intact cached
@@ -283,18 +285,18 @@ impl<'a> Restic<'a> {
         let result = program::run(self.context, command, STALL_TIMEOUT, |event| {
             self.report_progress(&event);
             match event {
-                Event::Line(line) | Event::Error(line) => {
+                Event::StdoutLine(line) | Event::StderrLine(line) => {
                     damage.read(&String::from_utf8_lossy(line));
                     has_checked_packs |= line.starts_with(b"check snapshots");
                     is_silent = false;
                 }
-                // `Written` arrives about 20 times a second, so two in a row mean that the output
-                // has paused. If restic has reported the lost packs by then, stop it, because
-                // restic 0.14 would retry each lost pack for a minute.
+                // `BytesWritten` arrives about 20 times a second, so two in a row mean that the
+                // output has paused. If restic has reported the lost packs by then, stop it,
+                // because restic 0.14 would retry each lost pack for a minute.
                 _ if damage.has_lost_packs && has_checked_packs && is_silent => {
                     return Err(JobError::Incomplete);
                 }
-                Event::Written(_) => is_silent = true,
+                Event::BytesWritten(_) => is_silent = true,
             }
             Ok(())
         });
@@ -365,7 +367,7 @@ impl<'a> Restic<'a> {
         let mut done = 0;
         let command = self.command(source, &args)?;
         let result = program::run(self.context, command, VOLUME_STALL_TIMEOUT, |event| {
-            if let Event::Line(line) = event
+            if let Event::StdoutLine(line) = event
                 && let Ok(message) = serde_json::from_slice::<BackupMessage>(line)
             {
                 done = message.bytes_done.unwrap_or(done);
@@ -374,7 +376,9 @@ impl<'a> Restic<'a> {
             observe(done)
         });
         let completeness = match result {
-            Err(JobError::Program { status, .. }) if status.code() == Some(INCOMPLETE) => result,
+            Err(JobError::Program { status, .. }) if status.code() == Some(EXIT_INCOMPLETE) => {
+                result
+            }
             result => Ok(result?),
         };
         Ok(Draft {
@@ -408,8 +412,8 @@ impl<'a> Restic<'a> {
             self.command(Mount::Writable(target), &args)?,
             VOLUME_STALL_TIMEOUT,
             |event| {
-                if let Event::Written(done) = event {
-                    self.context.control.report(format!(
+                if let Event::BytesWritten(done) = event {
+                    self.context.control.set_progress(format!(
                         "restoring and verifying: {} of {}",
                         mib(done.min(bytes)),
                         mib(bytes)

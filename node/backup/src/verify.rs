@@ -6,7 +6,7 @@
 use caravel_backup::job::Outcome;
 
 use crate::context::Context;
-use crate::copy::Partial;
+use crate::copy::ScratchDirectory;
 use crate::error::JobError;
 use crate::restic::{Cache, Restic};
 use crate::restic::{damage, snapshot};
@@ -29,7 +29,7 @@ pub(crate) fn run(
     let (backup, fingerprint) = found.ok_or_else(missing)?;
 
     // The scratch directory is deleted when this value is dropped.
-    let scratch = Partial::new(context)?;
+    let scratch = ScratchDirectory::new(context)?;
     let restored = scratch
         .fill(backup.bytes, |target| {
             // Use an empty cache, as a restore on another node would.
@@ -50,7 +50,7 @@ pub(crate) fn run(
         let copy = checksum(&restored, control, "reading the restored files")?;
         // A concurrent write by a pod can make this checksum fail, so the error counts only if the
         // volume is still unchanged afterwards.
-        let original = checksum(&context.source()?, control, "reading the volume");
+        let original = checksum(&context.volume_directory()?, control, "reading the volume");
         was_compared = is_unchanged();
         if was_compared && original? != copy {
             return Err(JobError::Differs(backup.id));

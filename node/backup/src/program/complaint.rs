@@ -7,8 +7,8 @@
 use std::collections::VecDeque;
 use std::fmt;
 
-/// A limit in bytes that applies separately to each line, to all of `first`, and to all of `last`.
-const LIMIT: usize = 400;
+/// This limit applies separately to each line, to all of `first`, and to all of `last`.
+const MAX_BYTES: usize = 400;
 
 #[derive(Default)]
 pub(crate) struct StderrSummary {
@@ -26,16 +26,16 @@ impl StderrSummary {
             .as_str()
             .map(|text| text.replace('\n', "; "));
         let line = message.as_deref().map_or(line, str::as_bytes).trim_ascii();
-        let line = String::from_utf8_lossy(&line[..line.len().min(LIMIT)]).into_owned();
+        let line = String::from_utf8_lossy(&line[..line.len().min(MAX_BYTES)]).into_owned();
         if line.contains("returned error, retrying after") {
             self.latest_retry = Some(line);
         } else if line.is_empty() {
             // Empty lines are dropped.
-        } else if self.last.is_empty() && length(&self.first) + line.len() <= LIMIT {
+        } else if self.last.is_empty() && length(&self.first) + line.len() <= MAX_BYTES {
             self.first.push(line);
         } else {
             self.last.push_back(line);
-            while self.last.len() > 1 && length(&self.last) > LIMIT {
+            while self.last.len() > 1 && length(&self.last) > MAX_BYTES {
                 self.last.pop_front();
             }
         }
@@ -79,7 +79,7 @@ mod tests {
             }
             let message = summary.to_string();
             assert!(message.contains(expected), "{message}");
-            assert!(message.len() < 3 * LIMIT, "{message}");
+            assert!(message.len() < 3 * MAX_BYTES, "{message}");
         }
     }
 }

@@ -15,7 +15,9 @@ use std::process::{Command, ExitCode};
 use caravel_runtime::cgroup::Hierarchy;
 
 pub use crate::program::process::COMMAND;
-use crate::program::process::{CGROUP, LOW_PID, NOT_FOUND, SIGNALLED};
+use crate::program::process::{
+    CGROUP_VARIABLE, EXIT_NOT_FOUND, EXIT_SIGNAL_BASE, LOW_PID_VARIABLE,
+};
 use crate::restic::directory;
 use crate::spawn;
 
@@ -29,7 +31,7 @@ const HIGH_PID: u32 = 1000;
 /// # Errors
 /// The program could not be started.
 pub fn main(program: &OsString, args: &[OsString]) -> std::io::Result<(ExitCode, &'static str)> {
-    if let Ok(group) = std::env::var(CGROUP) {
+    if let Ok(group) = std::env::var(CGROUP_VARIABLE) {
         // With cgroup v1, some hierarchies may reject the process while the others accept it.
         let _ = Hierarchy::detect().attach(&group, std::process::id());
     }
@@ -41,18 +43,17 @@ pub fn main(program: &OsString, args: &[OsString]) -> std::io::Result<(ExitCode,
     let code = match Command::new(program).args(args).status() {
         Ok(status) => status
             .code()
-            .unwrap_or(SIGNALLED + status.signal().unwrap_or_default()),
-        Err(error) if error.kind() == ErrorKind::NotFound => NOT_FOUND,
+            .unwrap_or(EXIT_SIGNAL_BASE + status.signal().unwrap_or_default()),
+        Err(error) if error.kind() == ErrorKind::NotFound => EXIT_NOT_FOUND,
         Err(error) => return Err(error),
     };
     Ok((ExitCode::from(code as u8), ""))
 }
 
 fn choose_next_pid() {
-    if std::env::var_os(LOW_PID).is_some() {
-        // The variable `LOW_PID` is set for `unlock`. On a kernel without `ns_last_pid`, the other
-        // commands run as PID 2. Start a thread only to use up that PID, so that `unlock` gets a
-        // different one.
+    if std::env::var_os(LOW_PID_VARIABLE).is_some() {
+        // The command is `restic unlock`. On a kernel without `ns_last_pid`, the other commands run
+        // as PID 2. Start a thread only to use up that PID, so that `unlock` gets a different one.
         spawn::in_parallel(|| (), || ());
         return;
     }

@@ -15,18 +15,19 @@ use crate::context::{Context, Node};
 use crate::error::{JobError, io};
 use crate::spawn;
 
-/// The hidden subcommand that runs [`crate::program::init::main`], the init process of the PID namespace.
+/// The hidden subcommand that runs [`crate::program::init::main`], the init process of the PID
+/// namespace.
 pub const COMMAND: &str = "backup-init";
 /// The environment variable that names the cgroup to join.
-pub(crate) const CGROUP: &str = "CARAVEL_CGROUP";
+pub(crate) const CGROUP_VARIABLE: &str = "CARAVEL_CGROUP";
 /// The environment variable that makes the init process give the program a low PID. It is set for
 /// `restic unlock`, which would take a stale lock for a live one if its own PID were the PID in
 /// that lock.
-pub(crate) const LOW_PID: &str = "CARAVEL_LOW_PID";
-/// The init process uses a shell's exit codes: `NOT_FOUND` for a missing program, and `SIGNALLED`
-/// plus the signal's number for a killed program.
-pub(crate) const NOT_FOUND: i32 = 127;
-pub(crate) const SIGNALLED: i32 = 128;
+pub(crate) const LOW_PID_VARIABLE: &str = "CARAVEL_LOW_PID";
+/// The init process uses a shell's exit codes: 127 for a missing program, and 128 plus the signal's
+/// number for a killed program.
+pub(crate) const EXIT_NOT_FOUND: i32 = 127;
+pub(crate) const EXIT_SIGNAL_BASE: i32 = 128;
 /// A job waits this long for a killed program to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many unkillable processes of one program may remain for one volume. At this number, the
@@ -73,7 +74,7 @@ impl Process {
         if let Err(error) = create_cgroup(&parent, &process.cgroup) {
             tracing::warn!(program, %error, "a backup's program runs without a memory limit");
         }
-        command.env(CGROUP, &process.cgroup);
+        command.env(CGROUP_VARIABLE, &process.cgroup);
 
         // `unshare` applies the new PID namespace to this thread's next child, which becomes its
         // PID 1.

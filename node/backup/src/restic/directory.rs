@@ -59,7 +59,7 @@ pub(crate) fn visit(
     command.args([action, &repository.base, &repository.claim]);
     let mut listing = None;
     let result = program::run(context, command, STALL_TIMEOUT, |event| {
-        if let Event::Line(line) = event {
+        if let Event::StdoutLine(line) = event {
             listing = LISTINGS
                 .into_iter()
                 .find(|(output, _)| output.as_bytes() == line);

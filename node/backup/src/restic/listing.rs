@@ -29,7 +29,7 @@ pub(crate) enum Listing {
     Unknown,
     /// The response did not come from an S3 store, but perhaps from a proxy in front of it. restic
     /// would mistake a proxy's 404 for a missing config.
-    Foreign,
+    NotS3,
 }
 
 /// Classifies a repository. `names` returns the file names in one of the repository's folders.
@@ -44,8 +44,7 @@ pub(crate) fn classify(names: impl Fn(&str) -> Result<Vec<String>, Listing>) -> 
     Listing::Empty
 }
 
-/// Classifies a repository in S3. `base` is its base URL without the prefix `s3:`. `control`
-/// reports when the backup job is cancelled.
+/// Classifies a repository in S3. `base` is its base URL without the prefix `s3:`.
 pub(crate) fn in_bucket(repository: &Repository, base: &str, control: &Control) -> Listing {
     classify(|folder| {
         let url = signed_url(repository, base, folder);
@@ -66,7 +65,7 @@ fn request_listing(repository: &Repository, url: Url, control: &Control) -> Opti
     let xml = runtime.block_on(async {
         let mut response = std::pin::pin!(get(url, &tls));
         loop {
-            control.check().ok()?;
+            control.check_cancelled().ok()?;
             if let Ok(xml) = tokio::time::timeout(POLL, &mut response).await {
                 return xml;
             }
@@ -134,7 +133,7 @@ async fn get(url: Url, tls: &Tls) -> Option<String> {
 
 /// Returns the last path segment of each key in a listing. A missing bucket counts as empty.
 fn object_names(xml: &str) -> Result<Vec<String>, Listing> {
-    let document = roxmltree::Document::parse(xml).or(Err(Listing::Foreign))?;
+    let document = roxmltree::Document::parse(xml).or(Err(Listing::NotS3))?;
     let texts = |tag: &str| {
         let nodes = document.descendants().filter(|node| node.has_tag_name(tag));
         Vec::from_iter(nodes.filter_map(|node| node.text().map(str::to_owned)))
@@ -143,7 +142,7 @@ fn object_names(xml: &str) -> Result<Vec<String>, Listing> {
         return match texts("Code").first().map(String::as_str) {
             Some("NoSuchBucket") => Ok(Vec::new()),
             Some(_) => Err(Listing::Unknown),
-            None => Err(Listing::Foreign),
+            None => Err(Listing::NotS3),
         };
     }
     let keys = texts("Key");
@@ -196,8 +195,8 @@ mod tests {
                 vec![empty_listing.clone(), error("SlowDown")],
                 Listing::Unknown,
             ),
-            (vec!["404 page not found".to_owned()], Listing::Foreign),
-            (vec!["<html>404</html>".to_owned()], Listing::Foreign),
+            (vec!["404 page not found".to_owned()], Listing::NotS3),
+            (vec!["<html>404</html>".to_owned()], Listing::NotS3),
         ] {
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             let base = format!("http://{}/bucket//a", listener.local_addr().unwrap());

@@ -10,9 +10,9 @@ use crate::restic::listing::Listing;
 use crate::restic::snapshot::Snapshot;
 
 /// The exit code for a missing config, since restic 0.17.
-const NO_REPOSITORY: i32 = 10;
+const EXIT_NO_REPOSITORY: i32 = 10;
 /// Earlier versions report a missing config only by a message, which contains one of these causes.
-const NOT_FOUND: [&str; 3] = [
+const NO_CONFIG_MESSAGES: [&str; 3] = [
     "/config: no such file or directory",
     "Stat: The specified key does not exist",
     "Stat: The specified bucket does not exist",
@@ -24,7 +24,7 @@ const NOT_FOUND: [&str; 3] = [
 ///
 /// - `Empty` and `Occupied` say whether there are any.
 /// - `Unknown` means that the listing failed, so restic's own error decides.
-/// - `Foreign` means that something other than an S3 store responded, such as a proxy. restic would
+/// - `NotS3` means that something other than an S3 store responded, such as a proxy. restic would
 ///   mistake a proxy's 404 for a missing config.
 pub(crate) fn open_or_create(
     listing: Listing,
@@ -33,7 +33,7 @@ pub(crate) fn open_or_create(
 ) -> Result<Vec<Snapshot>, JobError> {
     if listing != Listing::Empty {
         match snapshots() {
-            Err(error) if listing != Listing::Foreign && lacks_config(&error) => {}
+            Err(error) if listing != Listing::NotS3 && lacks_config(&error) => {}
             result => return result,
         }
     }
@@ -51,7 +51,10 @@ fn lacks_config(error: &JobError) -> bool {
     let JobError::Program { status, output, .. } = error else {
         return false;
     };
-    status.code() == Some(NO_REPOSITORY) || NOT_FOUND.iter().any(|cause| output.contains(cause))
+    status.code() == Some(EXIT_NO_REPOSITORY)
+        || NO_CONFIG_MESSAGES
+            .iter()
+            .any(|cause| output.contains(cause))
 }
 
 #[cfg(test)]
@@ -90,7 +93,7 @@ mod tests {
                 (Listing::Empty, true),
                 (Listing::Unknown, is_missing),
                 (Listing::Occupied, false),
-                (Listing::Foreign, false),
+                (Listing::NotS3, false),
             ] {
                 let created = Cell::new(false);
                 let init = || {

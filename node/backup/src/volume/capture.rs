@@ -11,9 +11,8 @@
 //!
 //! A view is a frozen image of the volume, which restic reads through FUSE. It consists of an
 //! [`Index`] with the metadata of all files, and a temporary file, the *spool*, with copies of the
-//! changed files. An [`Obstacle`] is the reason why a view is impossible. A [`Scan`] summarizes the
-//! volume: `fingerprint` is a hash of its metadata, and `changed` is its latest ctime. A [`State`]
-//! is a scan with its index.
+//! changed files. A [`Scan`] summarizes the volume, and its `fingerprint` is a hash of the volume's
+//! metadata.
 
 use std::cell::Cell;
 use std::path::PathBuf;
@@ -31,10 +30,12 @@ use crate::restic::{Draft, Restic};
 use crate::volume::losses::Losses;
 use crate::volume::pause::Pause;
 use crate::volume::scan::{Scan, mapped_inodes, scan, touch};
-use crate::volume::view::{self, Connection, Index, Obstacle, Selection, Spool, State, View};
+use crate::volume::view::{
+    self, Connection, Index, IndexedScan, Selection, Spool, View, ViewError,
+};
 
 /// A write that began this many seconds before a pass is assumed to be complete.
-const WRITE_SECONDS: i64 = 10;
+const MAX_WRITE_SECONDS: i64 = 10;
 /// The number of bytes by which the holes of sparse files may exceed the volume's capacity. Holes
 /// are limited because restic reads every hole.
 const EXTRA_HOLE_BYTES: u64 = 1 << 30;
@@ -46,10 +47,10 @@ const FEW_BYTES: u64 = 128 << 20;
 /// The state of a volume while its pods run.
 pub(crate) struct Survey {
     source: PathBuf,
-    /// The start of the survey minus [`WRITE_SECONDS`], in Unix seconds. A write to a file that has
-    /// changed since this time may still be in progress.
+    /// The start of the survey minus [`MAX_WRITE_SECONDS`], in Unix seconds. A write to a file that
+    /// has changed since this time may still be in progress.
     recent_since: i64,
-    state: State,
+    state: IndexedScan,
     /// The metadata that restic cannot preserve.
     losses: Losses,
 }
@@ -66,12 +67,12 @@ pub(crate) struct Captured {
 }
 
 pub(crate) fn survey(context: &Context<'_>) -> Result<Survey, JobError> {
-    let source = context.source()?;
-    context.control.report("scanning for changes");
+    let source = context.volume_directory()?;
+    context.control.set_progress("scanning for changes");
     let now = caravel_host::clock::kernel()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
-    let recent_since = now.as_secs().cast_signed() - WRITE_SECONDS;
+    let recent_since = now.as_secs().cast_signed() - MAX_WRITE_SECONDS;
     // Update the ctime of the files that the pods have memory-mapped, so that restic reads them
     // again. A write through a mapping may change no timestamp.
     touch(
@@ -81,7 +82,7 @@ pub(crate) fn survey(context: &Context<'_>) -> Result<Survey, JobError> {
         None,
     )?;
     let mut losses = Losses::default();
-    let state = view::read(&source, context.control, None, |entry| {
+    let state = view::scan_and_index(&source, context.control, None, |entry| {
         losses.add(entry);
         Ok(None)
     })?;
@@ -157,7 +158,7 @@ impl Passes<'_> {
     /// pause at all.
     fn try_staged_first(
         &self,
-        state: &State,
+        state: &IndexedScan,
         parent: Option<&Snapshot>,
     ) -> Result<Option<Pass>, JobError> {
         let (Ok(index), Some(parent)) = (&state.index, parent.and_then(Snapshot::backup)) else {
@@ -166,10 +167,10 @@ impl Passes<'_> {
         // A backup captures the volume at the start of its pause, but gets its timestamp
         // afterwards. Subtract the pause, so that no change since that backup is missed.
         let earliest =
-            parent.time.as_second() - (parent.pause_ms / 1000).cast_signed() - WRITE_SECONDS;
+            parent.time.as_second() - (parent.pause_ms / 1000).cast_signed() - MAX_WRITE_SECONDS;
         let since = earliest.min(self.recent_since);
         let (files, bytes) = index.changes_since(since);
-        if state.scan.changed < self.recent_since || files > FEW_FILES || bytes > FEW_BYTES {
+        if state.scan.latest_ctime < self.recent_since || files > FEW_FILES || bytes > FEW_BYTES {
             return Ok(None);
         }
         self.staged(index, &parent.id, since, false).map(Some)
@@ -179,11 +180,11 @@ impl Passes<'_> {
     /// view is possible.
     fn live_first(
         &self,
-        before: State,
+        before: IndexedScan,
         parent: Option<&Snapshot>,
         warnings: &mut Vec<String>,
     ) -> Result<Pass, JobError> {
-        let State {
+        let IndexedScan {
             scan: before,
             index,
         } = before;
@@ -194,8 +195,8 @@ impl Passes<'_> {
                 self.report(done, before.bytes);
                 Ok(())
             })?;
-        let after = self.read(index.ok().as_ref())?;
-        if before.changed < self.recent_since && after.scan.fingerprint == before.fingerprint {
+        let after = self.scan_and_index(index.ok().as_ref())?;
+        if before.latest_ctime < self.recent_since && after.scan.fingerprint == before.fingerprint {
             return self.pass(draft, after);
         }
         let (obstacle, index) = match after.index {
@@ -235,7 +236,7 @@ impl Passes<'_> {
         let pause = Pause::begin(context, self.max_pause)?;
         context
             .control
-            .report("copying the last changes while the pods are paused");
+            .set_progress("copying the last changes while the pods are paused");
         let mapped = &mapped_inodes(&context.users()?);
         let selection = Selection {
             since,
@@ -274,14 +275,14 @@ impl Passes<'_> {
         } = self;
         let control = context.control;
         let pause = Pause::begin(context, self.max_pause)?;
-        control.report("saving the last changes while the pods are paused");
+        control.set_progress("saving the last changes while the pods are paused");
         let mapped = mapped_inodes(&context.users()?);
         touch(source, control, &mapped, Some(self.recent_since))?;
         let before = match earlier {
-            Some(_) => self.read(earlier)?,
-            None => State {
+            Some(_) => self.scan_and_index(earlier)?,
+            None => IndexedScan {
                 scan: scan(source, control)?,
-                index: Err(Obstacle::Size(view::MAX_BYTES)),
+                index: Err(ViewError::Size(view::MAX_BYTES)),
             },
         };
         // `elapsed` fails if the pause has run out, which aborts the upload.
@@ -304,7 +305,7 @@ impl Passes<'_> {
     /// it cannot get while anything reads the repository. In that case the view is saved as another
     /// snapshot, with the tags. That run reads no file contents, because the draft is its parent.
     fn commit(&self, pass: &Pass) -> Result<(), JobError> {
-        self.context.control.report("recording the backup");
+        self.context.control.set_progress("recording the backup");
         let Scan {
             bytes, fingerprint, ..
         } = &pass.scan;
@@ -358,13 +359,13 @@ impl Passes<'_> {
         draft.completeness.map(|()| draft.id)
     }
 
-    /// Scans and indexes the volume. The details of unchanged files are taken from `earlier`.
-    fn read(&self, earlier: Option<&Index>) -> Result<State, JobError> {
-        view::read(&self.source, self.context.control, earlier, |_| Ok(None))
+    /// The extended attributes of unchanged files are taken from `earlier`.
+    fn scan_and_index(&self, earlier: Option<&Index>) -> Result<IndexedScan, JobError> {
+        view::scan_and_index(&self.source, self.context.control, earlier, |_| Ok(None))
     }
 
     /// Accepts `draft` as a pass. `state` must be the state that the draft contains.
-    fn pass(&self, draft: Draft, state: State) -> Result<Pass, JobError> {
+    fn pass(&self, draft: Draft, state: IndexedScan) -> Result<Pass, JobError> {
         draft.completeness?;
         let view = state
             .index
@@ -379,6 +380,6 @@ impl Passes<'_> {
 
     fn report(&self, done: u64, bytes: u64) {
         let progress = format!("saving: {} of {}", mib(done.min(bytes)), mib(bytes));
-        self.context.control.report(progress);
+        self.context.control.set_progress(progress);
     }
 }

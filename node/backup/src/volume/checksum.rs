@@ -27,8 +27,7 @@ use crate::volume::scan::walk;
 const BLOCK: u64 = 1 << 16;
 static ZEROS: [u8; BLOCK as usize] = [0; _];
 
-/// Returns the checksum of the tree at `top`. Progress is reported to `control`, prefixed with
-/// `activity`, and `control` can cancel the work.
+/// Returns the checksum of the tree at `top`. The job's progress message starts with `activity`.
 pub(crate) fn checksum(top: &Path, control: &Control, activity: &str) -> Result<String, JobError> {
     // The walk visits a directory after its entries. Until then, this map holds the XOR of those
     // entries' hashes, by the directory's inode.
@@ -49,8 +48,8 @@ pub(crate) fn checksum(top: &Path, control: &Control, activity: &str) -> Result<
             }
             FileType::RegularFile => hash_content(entry, &mut hash, |bytes| {
                 done += bytes;
-                control.report(format!("{activity}: {}", mib(done)));
-                control.check().map_err(io::Error::other)
+                control.set_progress(format!("{activity}: {}", mib(done)));
+                control.check_cancelled().map_err(io::Error::other)
             })?,
             _ => hash.update(format!("{}:{}", stat.stx_rdev_major, stat.stx_rdev_minor)),
         }

@@ -9,7 +9,8 @@ use rustix::fs::{FileType, readlinkat};
 const KEEPS_ALL_TARGETS: (u32, u32) = (0, 16);
 /// The modification times, in Unix seconds, that restic can restore. It uses a signed number of
 /// nanoseconds, which covers the years 1678 to 2261.
-const SECONDS: RangeInclusive<i64> = i64::MIN / 1_000_000_000..=i64::MAX / 1_000_000_000 - 1;
+const RESTORABLE_MTIMES: RangeInclusive<i64> =
+    i64::MIN / 1_000_000_000..=i64::MAX / 1_000_000_000 - 1;
 
 /// The name of one affected file for each kind of loss.
 #[derive(Default)]
@@ -28,7 +29,7 @@ impl Losses {
         {
             self.link = Some(name());
         }
-        if self.time.is_none() && !SECONDS.contains(&entry.stat.stx_mtime.tv_sec) {
+        if self.time.is_none() && !RESTORABLE_MTIMES.contains(&entry.stat.stx_mtime.tv_sec) {
             self.time = Some(name());
         }
     }

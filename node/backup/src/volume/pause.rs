@@ -41,11 +41,11 @@ pub(crate) struct Pause<'a> {
 impl<'a> Pause<'a> {
     /// Freezes every pod that uses the volume, for at most `limit`.
     pub fn begin(context: &'a Context<'a>, limit: Duration) -> Result<Self, JobError> {
-        context.control.report("pausing the pods");
+        context.control.set_progress("pausing the pods");
         let pausing = context.pausing.try_lock_for(Duration::from_secs(3600));
         let pausing = pausing.ok_or_else(|| JobError::Stalled("another backup".to_owned()))?;
         // The job may have been cancelled while it waited for the lock.
-        context.control.check()?;
+        context.control.check_cancelled()?;
         let users = context.users()?;
         let record = context.node.run_dir.join(RECORD);
         let cgroups = String::from_iter(users.iter().flat_map(|user| [&user.cgroup, "\n"]));

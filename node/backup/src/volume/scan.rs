@@ -30,8 +30,8 @@ pub(crate) struct Scan {
     pub bytes: u64,
     /// The part of `bytes` that uses no disk space.
     pub holes: u64,
-    /// The latest ctime, in Unix seconds.
-    pub changed: i64,
+    /// The time is in Unix seconds.
+    pub latest_ctime: i64,
 }
 
 /// Walks the tree in post-order, so `top` comes last. A mount point inside the volume is an error,
@@ -44,7 +44,7 @@ pub(crate) fn walk(
     let top = File::open(top).map_err(io("open the volume"))?;
     let mut count = 0;
     let walked = caravel_tree::walk(&top, |entry| {
-        control.check().map_err(std::io::Error::other)?;
+        control.check_cancelled().map_err(std::io::Error::other)?;
         count += 1;
         if count > MAX_FILES {
             return Err(std::io::Error::other("it has more than 10 million files"));
@@ -91,7 +91,7 @@ impl Scanner {
         ] {
             hash.update(number.to_le_bytes());
         }
-        scan.changed = scan.changed.max(time.tv_sec);
+        scan.latest_ctime = scan.latest_ctime.max(time.tv_sec);
         if entry.file_type() == FileType::RegularFile {
             // A file is visited once for each hard link, so each visit counts only a part of its
             // size.

@@ -31,7 +31,7 @@ use caravel_tree::Entry;
 use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags, Statx, StatxFlags, openat2, statx};
 
 use crate::context::Control;
-pub(crate) use crate::error::Obstacle;
+pub(crate) use crate::error::ViewError;
 use crate::error::{JobError, io};
 use crate::volume::scan::{Scan, Scanner, walk};
 
@@ -42,40 +42,40 @@ pub(crate) use spool::Spool;
 pub(crate) use stage::{Selection, stage};
 
 /// The result of one walk through a volume.
-pub(crate) struct State {
+pub(crate) struct IndexedScan {
     /// The volume's size, and a hash of its metadata.
     pub scan: Scan,
     /// The index, or the reason why this volume cannot have a view.
-    pub index: Result<Index, Obstacle>,
+    pub index: Result<Index, ViewError>,
 }
 
 /// Walks the volume at `root`, and builds its scan and index. `control` can cancel the walk. The
 /// extended attributes of unchanged files are taken from the index `earlier` instead of being read
 /// again. `visit` is called for each file, and must return the new metadata if it modifies the
 /// file.
-pub(crate) fn read(
+pub(crate) fn scan_and_index(
     root: &Path,
     control: &Control,
     earlier: Option<&Index>,
     mut visit: impl FnMut(&Entry<'_>) -> Result<Option<Statx>, JobError>,
-) -> Result<State, JobError> {
+) -> Result<IndexedScan, JobError> {
     let mut scanner = Scanner::default();
     let mut indexer = Indexer::new(earlier);
     let mut failure = None;
     let walked = walk(root, control, |entry| {
-        let changed = visit(entry).map_err(|error| {
+        let updated = visit(entry).map_err(|error| {
             failure = Some(error);
             io::Error::from(io::ErrorKind::Other)
         })?;
         let entry = Entry {
-            stat: changed.as_ref().unwrap_or(entry.stat),
+            stat: updated.as_ref().unwrap_or(entry.stat),
             ..*entry
         };
         scanner.add(&entry);
         indexer.add(&entry)
     });
     failure.map_or(walked, Err)?;
-    Ok(State {
+    Ok(IndexedScan {
         scan: scanner.finish(),
         index: indexer.finish(),
     })
@@ -104,9 +104,9 @@ impl View {
 
     /// Fails if the view is stale, or if its spool has pushed the disk's free space below the
     /// eviction threshold.
-    pub fn check(&self) -> Result<(), Obstacle> {
+    pub fn check(&self) -> Result<(), ViewError> {
         if self.is_stale.load(Ordering::Relaxed) {
-            return Err(Obstacle::Stale);
+            return Err(ViewError::Stale);
         }
         self.spool.as_ref().map_or(Ok(()), Spool::check_reserve)
     }
@@ -121,9 +121,9 @@ impl View {
             Some((spool, start)) => spool.read_exact_at(&mut buffer, start + offset),
             None => {
                 let path = self.index.path(record);
-                open_unchanged(&self.top, path.as_slice(), inode, record.changed).and_then(|file| {
+                open_unchanged(&self.top, path.as_slice(), inode, record.ctime).and_then(|file| {
                     file.read_exact_at(&mut buffer, offset)?;
-                    check_unchanged(&file, inode, record.changed)
+                    check_unchanged(&file, inode, record.ctime)
                 })
             }
         };
@@ -132,27 +132,27 @@ impl View {
     }
 }
 
-/// Opens a regular file only if it still has this `inode` and the ctime `changed`. A pod may have
-/// put a device or a symbolic link in the file's place.
+/// Opens a regular file only if it still has this `inode` and `ctime`. A pod may have put a device
+/// or a symbolic link in the file's place.
 fn open_unchanged(
     directory: impl AsFd,
     path: impl rustix::path::Arg,
     inode: u64,
-    changed: Time,
+    ctime: Time,
 ) -> io::Result<File> {
     let confined = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let handle = openat2(directory, path, flags, Mode::empty(), confined)?;
-    check_unchanged(&handle, inode, changed)?;
+    check_unchanged(&handle, inode, ctime)?;
     // With `O_NONBLOCK`, a file lease (`F_SETLEASE`) of a paused pod cannot block the call.
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOATIME | OFlags::CLOEXEC;
     let path = format!("/proc/self/fd/{}", handle.as_raw_fd());
     Ok(rustix::fs::open(path, flags, Mode::empty())?.into())
 }
 
-fn check_unchanged(file: impl AsFd, inode: u64, changed: Time) -> io::Result<()> {
+fn check_unchanged(file: impl AsFd, inode: u64, ctime: Time) -> io::Result<()> {
     let stat = statx(file, c"", AtFlags::EMPTY_PATH, StatxFlags::BASIC_STATS)?;
-    if (stat.stx_ino, index::time(stat.stx_ctime)) != (inode, changed) {
+    if (stat.stx_ino, index::time(stat.stx_ctime)) != (inode, ctime) {
         return Err(io::Error::other("a file has changed"));
     }
     Ok(())

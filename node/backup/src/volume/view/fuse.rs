@@ -30,7 +30,7 @@ use rustix::mount::{
 };
 
 use super::index::{Record, Time};
-use super::{Obstacle, View};
+use super::{View, ViewError};
 use crate::context::POLL;
 
 /// A view never changes, so the kernel may cache its metadata for as long as a job can take.
@@ -45,7 +45,7 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    pub fn open() -> Result<Self, Obstacle> {
+    pub fn open() -> Result<Self, ViewError> {
         let open = || {
             let device = File::options().read(true).write(true).open("/dev/fuse")?;
             let context = fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)?;
@@ -65,21 +65,21 @@ impl Connection {
             let mount = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?;
             Ok(Self { device, mount })
         };
-        open().map_err(Obstacle::Fuse)
+        open().map_err(ViewError::Fuse)
     }
 
     /// Starts to serve `view`, and returns the mount. The server holds only a weak reference, so an
     /// unkillable reader cannot keep the spool alive. Every request fails once the view is dropped.
-    pub fn serve(self, view: &Arc<View>) -> Result<OwnedFd, Obstacle> {
+    pub fn serve(self, view: &Arc<View>) -> Result<OwnedFd, ViewError> {
         let server = Server {
             view: Arc::downgrade(view),
             has_xattrs: (view.index.details.values()).any(|file| !file.attributes.is_empty()),
         };
         let config = fuser::Config::default();
         let session = Session::from_fd(server, self.device.into(), SessionACL::Owner, config);
-        let session = session.map_err(Obstacle::Fuse)?;
+        let session = session.map_err(ViewError::Fuse)?;
         caravel_host::spawn_detached("backup-view", move || drop(session.run()))
-            .map_err(Obstacle::Fuse)?;
+            .map_err(ViewError::Fuse)?;
         Ok(self.mount)
     }
 }
@@ -114,14 +114,14 @@ fn swap_root(view: &View, number: u64) -> u64 {
 
 fn attributes(view: &View, record: &Record) -> FileAttr {
     let (major, minor) = record.device;
-    let modified = system_time(record.modified);
+    let modified = system_time(record.mtime);
     FileAttr {
         ino: INodeNo(swap_root(view, record.inode)),
         size: record.size,
         blocks: record.size.div_ceil(512),
         atime: modified,
         mtime: modified,
-        ctime: system_time(record.changed),
+        ctime: system_time(record.ctime),
         crtime: UNIX_EPOCH,
         kind: match record.file_type() {
             Type::Directory => FileType::Directory,

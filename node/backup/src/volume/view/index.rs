@@ -15,7 +15,7 @@ use caravel_tree::Entry;
 use rustix::fs::{FileType, StatxTimestamp, readlinkat};
 use rustix::io::Errno;
 
-use crate::error::Obstacle;
+use crate::error::ViewError;
 
 /// The largest size of an index, in bytes. It protects the daemon's memory, since a tenant decides
 /// how many files a volume has. The limit suffices for about 500,000 files.
@@ -38,10 +38,8 @@ pub(super) struct Record {
     pub parent: u64,
     pub inode: u64,
     pub size: u64,
-    /// The mtime.
-    pub modified: Time,
-    /// The ctime.
-    pub changed: Time,
+    pub mtime: Time,
+    pub ctime: Time,
     pub mode: u16,
     pub links: u32,
     /// The UID and the GID.
@@ -85,7 +83,7 @@ impl Index {
         let files = self.records.chunk_by(|one, other| one.inode == other.inode);
         files
             .map(|links| &links[0])
-            .filter(|file| file.file_type() == FileType::RegularFile && file.changed.0 >= since)
+            .filter(|file| file.file_type() == FileType::RegularFile && file.ctime.0 >= since)
             .fold((0, 0), |(count, bytes), file| {
                 (count + 1, bytes.saturating_add(file.size))
             })
@@ -128,7 +126,7 @@ impl Index {
 /// Builds an index from the entries of a walk, and gives up if the volume has too many files or a
 /// subvolume. The [`Details`] of unchanged files are taken from the `earlier` index.
 pub(super) struct Indexer<'a> {
-    index: Result<Index, Obstacle>,
+    index: Result<Index, ViewError>,
     earlier: Option<&'a Index>,
     /// The device of the volume's file system, taken from the first entry.
     device: Option<(u32, u32)>,
@@ -155,11 +153,11 @@ impl<'a> Indexer<'a> {
             return Ok(());
         };
         let stat = entry.stat;
-        let (inode, changed) = (stat.stx_ino, time(stat.stx_ctime));
+        let (inode, ctime) = (stat.stx_ino, time(stat.stx_ctime));
         let known = self.earlier.filter(|earlier| {
             let record = earlier.record(inode);
-            changed.0 < earlier.began - GRANULARITY_SECONDS
-                && record.is_some_and(|record| record.changed == changed)
+            ctime.0 < earlier.began - GRANULARITY_SECONDS
+                && record.is_some_and(|record| record.ctime == ctime)
         });
         let details = match known {
             Some(earlier) => earlier.details.get(&inode).cloned(),
@@ -177,8 +175,8 @@ impl<'a> Indexer<'a> {
             parent: entry.parent_inode,
             inode,
             size: stat.stx_size,
-            modified: time(stat.stx_mtime),
-            changed,
+            mtime: time(stat.stx_mtime),
+            ctime,
             mode: stat.stx_mode,
             links: stat.stx_nlink,
             owner: (stat.stx_uid, stat.stx_gid),
@@ -191,14 +189,14 @@ impl<'a> Indexer<'a> {
         let device = (stat.stx_dev_major, stat.stx_dev_minor);
         if *self.device.get_or_insert(device) != device {
             // A btrfs subvolume reuses inode numbers, so they would be ambiguous.
-            self.index = Err(Obstacle::Subvolume);
+            self.index = Err(ViewError::Subvolume);
         } else if self.bytes > MAX_BYTES {
-            self.index = Err(Obstacle::Size(MAX_BYTES));
+            self.index = Err(ViewError::Size(MAX_BYTES));
         }
         Ok(())
     }
 
-    pub fn finish(self) -> Result<Index, Obstacle> {
+    pub fn finish(self) -> Result<Index, ViewError> {
         let mut index = self.index?;
         index.records.sort_unstable_by_key(|record| record.inode);
         Ok(index)

@@ -1,7 +1,7 @@
 //! The *spool* holds copies of a volume's recently changed files. A backup makes the copies while
 //! the pods are paused, so that it can upload them after the pods have resumed. The spool is a
-//! single unnamed file, which the kernel frees even if the daemon is killed. An `Obstacle` is a
-//! reason why the pods must stay paused during the upload instead.
+//! single unnamed file, which the kernel frees even if the daemon is killed. If the copying fails,
+//! the pods stay paused during the upload instead.
 //!
 //! On XFS and btrfs, the kernel creates reflinks instead of copies. Copying is therefore limited by
 //! the elapsed time and the disk's free space, and not by the number of bytes copied.
@@ -16,7 +16,7 @@ use std::time::Duration;
 use rustix::io::Errno;
 
 use super::index::Time;
-use crate::error::Obstacle;
+use crate::error::ViewError;
 
 /// A reflink must start at a block boundary. The gaps between copies are holes.
 const ALIGNMENT: u64 = 64 << 10;
@@ -37,8 +37,8 @@ pub(crate) struct Spool {
 impl Spool {
     /// `directory` should be on the volume's file system. Given that file system's capacity,
     /// `reserve` returns its eviction threshold.
-    pub fn new(directory: &Path, reserve: impl Fn(u64) -> u64) -> Result<Self, Obstacle> {
-        let file = tempfile::tempfile_in(directory).map_err(Obstacle::Copy)?;
+    pub fn new(directory: &Path, reserve: impl Fn(u64) -> u64) -> Result<Self, ViewError> {
+        let file = tempfile::tempfile_in(directory).map_err(ViewError::Copy)?;
         let (capacity, free) = space(&file)?;
         let reserve = reserve(capacity);
         Ok(Self {
@@ -57,7 +57,7 @@ impl Spool {
 
     /// Copies `size` bytes of `source`, skipping holes. `observe` receives the number of bytes that
     /// each step has covered, and can cancel by returning an error.
-    pub(super) fn add<E: From<Obstacle>>(
+    pub(super) fn add<E: From<ViewError>>(
         &mut self,
         mut source: &File,
         inode: u64,
@@ -81,50 +81,50 @@ impl Spool {
                 }
                 io::Result::Ok(to)
             };
-            let reached = step().map_err(Obstacle::Copy)?;
+            let reached = step().map_err(ViewError::Copy)?;
             if space(&self.file)?.1 < self.floor {
-                return Err(Obstacle::Space.into());
+                return Err(ViewError::Space.into());
             }
             observe(reached - done)?;
             done = reached;
         }
         self.end = start + size;
-        self.file.set_len(self.end).map_err(Obstacle::Copy)?;
+        self.file.set_len(self.end).map_err(ViewError::Copy)?;
         self.starts.insert(inode, start);
         Ok(())
     }
 
     /// Fails if the free space is below the eviction threshold. That can happen after the copying,
     /// because a reflink uses space only when a pod overwrites the original file.
-    pub(super) fn check_reserve(&self) -> Result<(), Obstacle> {
+    pub(super) fn check_reserve(&self) -> Result<(), ViewError> {
         if self.end > 0 && space(&self.file)?.1 < self.reserve {
-            return Err(Obstacle::Space);
+            return Err(ViewError::Space);
         }
         Ok(())
     }
 
     /// Returns a time `t` such that every earlier change to a file has a ctime of at most `t`, and
     /// every later one a greater ctime. It waits for the file system's clock to advance.
-    pub(super) fn ctime_barrier(&self) -> Result<Time, Obstacle> {
+    pub(super) fn ctime_barrier(&self) -> Result<Time, ViewError> {
         let now = || {
             self.file.set_modified(caravel_host::clock::kernel())?;
             let metadata = self.file.metadata()?;
             Ok((metadata.ctime(), metadata.ctime_nsec() as u32))
         };
-        let first = now().map_err(Obstacle::Copy)?;
+        let first = now().map_err(ViewError::Copy)?;
         for _ in 0..3000 {
-            if now().map_err(Obstacle::Copy)? > first {
+            if now().map_err(ViewError::Copy)? > first {
                 return Ok(first);
             }
             std::thread::sleep(Duration::from_millis(1));
         }
-        Err(Obstacle::Copy(io::Error::other("the clock stands still")))
+        Err(ViewError::Copy(io::Error::other("the clock stands still")))
     }
 }
 
 /// The capacity and the free bytes.
-fn space(file: &File) -> Result<(u64, u64), Obstacle> {
-    let space = rustix::fs::fstatvfs(file).map_err(|errno| Obstacle::Copy(errno.into()))?;
+fn space(file: &File) -> Result<(u64, u64), ViewError> {
+    let space = rustix::fs::fstatvfs(file).map_err(|errno| ViewError::Copy(errno.into()))?;
     let bytes = |blocks: u64| blocks.saturating_mul(space.f_frsize);
     Ok((bytes(space.f_blocks), bytes(space.f_bavail)))
 }

@@ -10,13 +10,13 @@ use caravel_tree::Entry;
 use rustix::fs::{AtFlags, FileType, Statx, StatxFlags, statx};
 
 use super::index::time;
-use super::{Index, Obstacle, Spool, check_unchanged, open_unchanged, read};
+use super::{Index, Spool, ViewError, check_unchanged, open_unchanged, scan_and_index};
 use crate::context::Control;
 use crate::error::{JobError, io};
 use crate::volume::scan::{Scan, touch_entry};
 
 /// The copy rate is extrapolated only after at least this much copying.
-const SAMPLE: Duration = Duration::from_secs(1);
+const MIN_COPY_TIME: Duration = Duration::from_secs(1);
 
 /// The files to copy.
 pub(crate) struct Selection<'a> {
@@ -45,22 +45,20 @@ pub(crate) fn stage(
     let (mut copied, mut copy_time) = (0, Duration::ZERO);
     // Every change to a file from now on gets a ctime that is greater than `barrier`.
     let barrier = spool.ctime_barrier()?;
-    // `read` walks the tree. For a file that it has copied, the closure returns the metadata.
-    let state = read(top, control, Some(earlier), |entry| {
-        let (inode, changed) = (entry.stat.stx_ino, time(entry.stat.stx_ctime));
+    // The closure is called for each file. If it copies the file, it returns the file's metadata.
+    let state = scan_and_index(top, control, Some(earlier), |entry| {
+        let (inode, ctime) = (entry.stat.stx_ino, time(entry.stat.stx_ctime));
         if spool.find(inode).is_some() {
             return Ok(None);
         }
         // A ctime after the barrier means that something wrote during the pause, unless the file
         // already had that ctime in the earlier index. A file can have such a future ctime after
         // the clock was set back.
-        if changed > barrier && earlier.record(inode).map(|record| record.changed) != Some(changed)
-        {
+        if ctime > barrier && earlier.record(inode).map(|record| record.ctime) != Some(ctime) {
             return Err(JobError::Changed);
         }
         let is_mapped = selection.mapped.contains(&inode);
-        if entry.file_type() != FileType::RegularFile
-            || !(is_mapped || changed.0 >= selection.since)
+        if entry.file_type() != FileType::RegularFile || !(is_mapped || ctime.0 >= selection.since)
         {
             return Ok(None);
         }
@@ -68,10 +66,10 @@ pub(crate) fn stage(
         let observe = |bytes| {
             copied += bytes;
             copy_time += std::mem::replace(&mut step, Instant::now()).elapsed();
-            control.check()?;
+            control.check_cancelled()?;
             if started.elapsed() > budget || will_exceed(budget, copy_time, copied, expected_bytes)
             {
-                return Err(Obstacle::Time.into());
+                return Err(ViewError::Time.into());
             }
             Ok(())
         };
@@ -84,18 +82,18 @@ pub(crate) fn stage(
 }
 
 /// Copies a file into the spool, and returns the metadata that matches the copy. With
-/// `must_be_read`, the file's ctime is updated first, so that restic reads the file again.
+/// `updates_ctime`, the file's ctime is updated first, so that restic reads the file again.
 fn copy(
     entry: &Entry<'_>,
-    must_be_read: bool,
+    updates_ctime: bool,
     spool: &mut Spool,
     observe: impl FnMut(u64) -> Result<(), JobError>,
 ) -> Result<Statx, JobError> {
     let inode = entry.stat.stx_ino;
     let file = open_unchanged(entry.parent, entry.name, inode, time(entry.stat.stx_ctime));
-    let file = file.map_err(Obstacle::Copy)?;
+    let file = file.map_err(ViewError::Copy)?;
     let mut stat = *entry.stat;
-    if must_be_read {
+    if updates_ctime {
         touch_entry(entry).map_err(io("mark a file as changed"))?;
         let touched = statx(&file, c"", AtFlags::EMPTY_PATH, StatxFlags::BASIC_STATS);
         stat = touched.map_err(io("read the volume"))?;
@@ -114,5 +112,5 @@ pub(super) fn will_exceed(
     expected_bytes: u64,
 ) -> bool {
     let projected = elapsed.as_secs_f64() * expected_bytes as f64 / copied.max(1) as f64;
-    elapsed >= SAMPLE.max(budget / 10) && projected > budget.as_secs_f64()
+    elapsed >= MIN_COPY_TIME.max(budget / 10) && projected > budget.as_secs_f64()
 }

@@ -104,7 +104,7 @@ fn take_view(
     let control = Control::default();
     // Index the directory first. `stage` then copies the selected files into the spool, a temporary
     // file.
-    let earlier = read(top, &control, None, |_| Ok(None))?.index?;
+    let earlier = scan_and_index(top, &control, None, |_| Ok(None))?.index?;
     let mut spool = Spool::new(top.parent().unwrap(), |_| reserve)?;
     let selection = Selection {
         since,
