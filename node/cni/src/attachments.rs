@@ -46,7 +46,7 @@ pub struct Request<'a> {
 struct Entry {
     record: Record,
     /// Held while a DEL runs for this attachment.
-    busy: Arc<tokio::sync::Mutex<()>>,
+    del_lock: Arc<tokio::sync::Mutex<()>>,
     retries: u32,
     /// Whether the record was written by an earlier daemon.
     is_inherited: bool,
@@ -81,7 +81,7 @@ impl Attachments {
                 record.container_id.clone(),
                 Entry {
                     record,
-                    busy: Arc::default(),
+                    del_lock: Arc::default(),
                     retries: 0,
                     is_inherited: true,
                 },
@@ -125,8 +125,8 @@ impl Attachments {
             .pop()
     }
 
-    /// Whether a plugin was given this capability argument for the pod.
-    pub fn was_given(&self, uid: &str, capability: &str) -> bool {
+    /// Whether the pod's ADD passed this capability's argument to a plugin, in `runtimeConfig`.
+    pub fn has_capability_argument(&self, uid: &str, capability: &str) -> bool {
         let is_given = |record: &Record| {
             record.uid == uid && record.is_live() && record.capabilities.contains_key(capability)
         };
@@ -198,7 +198,7 @@ impl Attachments {
         record.save(&self.directory)?;
         let entry = Entry {
             record: record.clone(),
-            busy: Arc::default(),
+            del_lock: Arc::default(),
             retries: 0,
             is_inherited: false,
         };
@@ -257,10 +257,15 @@ impl Attachments {
 
     /// Runs DEL for one attachment, and removes its record if the DEL succeeds.
     async fn release(&self, id: &str) -> Result<(), CniError> {
-        let Some(busy) = self.entries.lock().get(id).map(|entry| entry.busy.clone()) else {
+        let Some(del_lock) = self
+            .entries
+            .lock()
+            .get(id)
+            .map(|entry| entry.del_lock.clone())
+        else {
             return Ok(());
         };
-        let _busy = busy.lock().await;
+        let _del_guard = del_lock.lock().await;
         let record = self.entries.lock().get_mut(id).map(|entry| {
             entry.record.released = true;
             entry.record.clone()

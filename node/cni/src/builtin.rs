@@ -20,9 +20,8 @@ use crate::{CniError, INTERFACE, Settings, failed};
 
 /// The hidden subcommand that the plugin's script runs.
 pub const COMMAND: &str = "cni-plugin";
-/// The index in `VERSIONS` of the oldest supported version. Earlier CNI versions do not support
-/// chaining.
-const OLDEST: usize = 2;
+/// The CNI versions before this index in `VERSIONS` do not support chaining.
+const MIN_VERSION_INDEX: usize = 2;
 /// The default configuration. It has version 0.4.0, because some plugins that are still common do
 /// not support 1.0.0.
 const DEFAULT_CONFIG: &str = r#"{
@@ -138,10 +137,10 @@ pub fn respond(
     let command = variable("CNI_COMMAND");
     match command.as_str() {
         "VERSION" => Ok(Some(
-            json!({"cniVersion": version, "supportedVersions": VERSIONS[OLDEST..]}),
+            json!({"cniVersion": version, "supportedVersions": VERSIONS[MIN_VERSION_INDEX..]}),
         )),
         "DEL" | "GC" | "STATUS" => Ok(None),
-        "ADD" | "CHECK" if version_index(version) < Some(OLDEST) => {
+        "ADD" | "CHECK" if version_index(version) < Some(MIN_VERSION_INDEX) => {
             Err(error(1, "incompatible CNI version"))
         }
         "ADD" | "CHECK" if variable("CNI_IFNAME") != INTERFACE => {

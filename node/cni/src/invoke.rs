@@ -17,10 +17,10 @@ use tokio::process::{Child, Command};
 const MAX_STDOUT: u64 = 1 << 20;
 const MAX_STDERR: u64 = 4096;
 /// The most characters of a plugin's output that a message quotes.
-const EXCERPT: usize = 400;
+const MAX_EXCERPT_CHARS: usize = 400;
 /// The delay before a retry after ETXTBSY, which means that an installer is still writing the
 /// plugin.
-const BUSY_RETRY: Duration = Duration::from_millis(200);
+const BUSY_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 #[derive(Debug, thiserror::Error)]
 pub enum PluginError {
@@ -59,7 +59,7 @@ pub(crate) fn excerpt(output: &[u8]) -> String {
     String::from_utf8_lossy(output)
         .trim()
         .chars()
-        .take(EXCERPT)
+        .take(MAX_EXCERPT_CHARS)
         .collect()
 }
 
@@ -87,9 +87,9 @@ pub(crate) async fn run(
         loop {
             match blocking(|| command.spawn()) {
                 Err(error) if error.kind() == io::ErrorKind::ExecutableFileBusy => {
-                    tokio::time::sleep(BUSY_RETRY).await
+                    tokio::time::sleep(BUSY_RETRY_DELAY).await
                 }
-                child => return Group(child?).finish(input).await,
+                child => return ProcessGroup(child?).finish(input).await,
             }
         }
     };
@@ -100,9 +100,9 @@ pub(crate) async fn run(
 
 /// The process group of a plugin and of the plugins that it calls. Dropping this value kills the
 /// whole group, unless the plugin has already been reaped.
-struct Group(Child);
+struct ProcessGroup(Child);
 
-impl Group {
+impl ProcessGroup {
     async fn finish(&mut self, input: &[u8]) -> Result<Vec<u8>, PluginError> {
         let pipes = (
             self.0.stdin.take(),
@@ -144,7 +144,7 @@ impl Group {
     }
 }
 
-impl Drop for Group {
+impl Drop for ProcessGroup {
     fn drop(&mut self) {
         if let Some(pid) = self.0.id().and_then(|pid| i32::try_from(pid).ok()) {
             let _ = killpg(Pid::from_raw(pid), Signal::SIGKILL);

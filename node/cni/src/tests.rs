@@ -12,8 +12,7 @@ use super::*;
 use crate::attachments::MAX_RETRIES;
 use crate::record::Record;
 
-/// The script of a successful ADD.
-const GOOD: &str = r#"echo '{"ips": [{"address": "10.42.0.2/24"}]}'"#;
+const SUCCESSFUL_ADD: &str = r#"echo '{"ips": [{"address": "10.42.0.2/24"}]}'"#;
 
 /// The directories of a node. Each plugin logs its call, and saves its input and its environment.
 struct Node(tempfile::TempDir);
@@ -143,8 +142,8 @@ fn request(uid: &str) -> Request<'_> {
 #[tokio::test]
 async fn plugins_run_in_order_for_add_and_in_reverse_with_the_cached_result_for_del() {
     let Some(node) = Node::new() else { return };
-    node.plugin("first", GOOD, ":");
-    node.plugin("second", GOOD, ":");
+    node.plugin("first", SUCCESSFUL_ADD, ":");
+    node.plugin("second", SUCCESSFUL_ADD, ":");
     let result =
         |version: &str| json!({"cniVersion": version, "ips": [{"address": "10.42.0.2/24"}]});
     // Version 0.3.1 passes no cached result to DEL.
@@ -181,7 +180,7 @@ async fn plugins_run_in_order_for_add_and_in_reverse_with_the_cached_result_for_
 #[tokio::test]
 async fn a_failed_cni_add_reports_a_clear_error_and_is_rolled_back() {
     let Some(node) = Node::new() else { return };
-    node.plugin("good", GOOD, ":");
+    node.plugin("good", SUCCESSFUL_ADD, ":");
     let attachments = node.open();
     for (script, expected) in [
         (
@@ -245,7 +244,7 @@ async fn a_failed_cni_add_reports_a_clear_error_and_is_rolled_back() {
 #[tokio::test]
 async fn a_hung_cni_plugin_is_killed_and_does_not_delay_other_pods() {
     let Some(node) = Node::new() else { return };
-    node.plugin("good", GOOD, ":");
+    node.plugin("good", SUCCESSFUL_ADD, ":");
     node.plugin("bad", HANGS, ":");
     let attachments = node.open();
     let stuck = attachments.add(node.network("1.1.0", &["bad"]), request("u1"));
@@ -291,7 +290,7 @@ async fn a_restarted_daemon_runs_del_after_a_crash_or_a_reboot() {
     assert_eq!(node.calls(), "bad ADD, bad DEL");
     assert!(!node.has_leftovers());
 
-    node.plugin("good", GOOD, ":");
+    node.plugin("good", SUCCESSFUL_ADD, ":");
     node.open()
         .add(node.network("1.0.0", &["good"]), request("u2"))
         .await
@@ -308,7 +307,7 @@ async fn a_restarted_daemon_runs_del_after_a_crash_or_a_reboot() {
 #[tokio::test]
 async fn a_restarted_daemon_kills_a_del_that_hangs() {
     let Some(node) = Node::new() else { return };
-    node.plugin("bad", GOOD, HANGS);
+    node.plugin("bad", SUCCESSFUL_ADD, HANGS);
     let crashed = node.open();
     crashed
         .add(node.network("1.0.0", &["bad"]), request("u1"))
@@ -323,7 +322,7 @@ async fn a_restarted_daemon_kills_a_del_that_hangs() {
     until_killed(&pid).await;
     // Remove the file first, because the killed shell may still have it open.
     fs::remove_file(node.path("bad")).unwrap();
-    node.plugin("bad", GOOD, ":");
+    node.plugin("bad", SUCCESSFUL_ADD, ":");
     restarted.delete("u1").await.unwrap();
     assert!(!node.has_leftovers());
 }
@@ -340,7 +339,7 @@ async fn a_del_that_finds_nothing_has_succeeded() {
     ] {
         node.plugin(
             "old",
-            GOOD,
+            SUCCESSFUL_ADD,
             &format!(r#"echo '{{"msg": "{message}"}}'; exit 1"#),
         );
         let attachments = node.open();
@@ -362,7 +361,7 @@ async fn a_del_that_finds_nothing_has_succeeded() {
 #[tokio::test]
 async fn a_del_that_fails_after_a_reboot_does_not_block_a_new_add() {
     let Some(node) = Node::new() else { return };
-    node.plugin("bad", GOOD, "exit 1");
+    node.plugin("bad", SUCCESSFUL_ADD, "exit 1");
     let network = node.network("1.0.0", &["bad"]);
     node.open()
         .add(network.clone(), request("u1"))
@@ -376,8 +375,8 @@ async fn a_del_that_fails_after_a_reboot_does_not_block_a_new_add() {
 #[tokio::test]
 async fn a_failed_cni_del_is_retried_up_to_a_limit() {
     let Some(node) = Node::new() else { return };
-    node.plugin("good", GOOD, ":");
-    node.plugin("bad", GOOD, "exit 1");
+    node.plugin("good", SUCCESSFUL_ADD, ":");
+    node.plugin("bad", SUCCESSFUL_ADD, "exit 1");
     let (attachments, network) = (node.open(), node.network("1.0.0", &["good", "bad"]));
     attachments
         .add(network.clone(), request("u1"))
@@ -408,7 +407,7 @@ async fn status_and_gc_need_version_1_1() {
     let Some(node) = Node::new() else { return };
     node.plugin(
         "new",
-        GOOD,
+        SUCCESSFUL_ADD,
         r#"[ $CNI_COMMAND = GC ] || { echo '{"code": 50, "msg": "no agent"}'; exit 1; }"#,
     );
     let attachments = node.open();
