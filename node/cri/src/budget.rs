@@ -13,7 +13,7 @@ pub(crate) const CONNECTION_LIMIT: usize = 16 << 20;
 pub(crate) const TOTAL_LIMIT: usize = 64 << 20;
 /// A response up to this size is not counted, so that it is sent even when large responses have
 /// used up the budget.
-pub(crate) const SMALL: usize = 16 << 10;
+pub(crate) const MAX_UNCOUNTED_BYTES: usize = 16 << 10;
 
 /// The memory that one connection may still use. Each permit stands for one byte.
 #[derive(Clone)]
@@ -23,12 +23,12 @@ pub struct Budget {
 }
 
 /// A response that returns its permits when it is dropped.
-struct Held {
+struct CountedResponse {
     bytes: Bytes,
     _permits: [OwnedSemaphorePermit; 2],
 }
 
-impl AsRef<[u8]> for Held {
+impl AsRef<[u8]> for CountedResponse {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -56,12 +56,12 @@ impl Budget {
 
     /// Wraps `bytes` so that they count against the budget until they are written or dropped. Returns `None` if they do not fit.
     pub fn hold(&self, bytes: Bytes) -> Option<Bytes> {
-        if bytes.len() <= SMALL {
+        if bytes.len() <= MAX_UNCOUNTED_BYTES {
             return Some(bytes);
         }
         let length = u32::try_from(bytes.len()).ok()?;
         let take = |pool: &Arc<Semaphore>| pool.clone().try_acquire_many_owned(length).ok();
         let _permits = [take(&self.connection)?, take(&self.total)?];
-        Some(Bytes::from_owner(Held { bytes, _permits }))
+        Some(Bytes::from_owner(CountedResponse { bytes, _permits }))
     }
 }

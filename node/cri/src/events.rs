@@ -28,7 +28,7 @@ use crate::snapshot::Snapshot;
 
 pub(crate) const MAX_SUBSCRIBERS: usize = 32;
 /// The number of transitions that may be queued for one subscriber.
-pub(crate) const BACKLOG: usize = 1024;
+pub(crate) const MAX_QUEUED_TRANSITIONS: usize = 1024;
 const STAGES: [Stage; 4] = [
     Stage::Created,
     Stage::Started,
@@ -62,7 +62,7 @@ impl Feed {
         let mut subscribers = self.0.lock();
         subscribers.retain(|subscriber| !subscriber.is_closed());
         (subscribers.len() < MAX_SUBSCRIBERS).then(|| {
-            let (sender, receiver) = mpsc::channel(BACKLOG);
+            let (sender, receiver) = mpsc::channel(MAX_QUEUED_TRANSITIONS);
             subscribers.push(sender);
             receiver
         })

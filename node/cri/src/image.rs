@@ -108,14 +108,16 @@ pub fn credential(auth: &cri::Auth, image: &Reference) -> Result<Option<Credenti
     if !server.is_empty() && server != image.registry {
         return Ok(None);
     }
-    // `of_caller` creates a credential that is marked as coming from a CRI request.
     if !auth.username.is_empty() {
-        Ok(Some(Credential::of_caller(&auth.username, &auth.password)))
+        Ok(Some(Credential::from_cri_request(
+            &auth.username,
+            &auth.password,
+        )))
     } else if !auth.identity_token.is_empty() {
-        Ok(Some(Credential::of_caller("", &auth.identity_token)))
+        Ok(Some(Credential::from_cri_request("", &auth.identity_token)))
     } else if !auth.auth.is_empty() {
         let invalid = || Status::invalid_argument("auth is not base64 of USERNAME:PASSWORD");
-        Credential::decode_of_caller(&auth.auth)
+        Credential::from_cri_auth(&auth.auth)
             .map(Some)
             .ok_or_else(invalid)
     } else if !auth.registry_token.is_empty() {

@@ -244,7 +244,7 @@ fn an_image_name_takes_precedence_over_an_id_prefix() {
 #[test]
 fn a_login_is_sent_only_to_its_registry() {
     // `YTpi` is the base64 of `a:b`.
-    let login = Some(Credential::of_caller("a", "b"));
+    let login = Some(Credential::from_cri_request("a", "b"));
     for (server, auth, expected) in [
         ("", "YTpi", Ok(login.clone())),
         ("https://index.docker.io/v1/", "YTpi", Ok(login)),
@@ -322,12 +322,12 @@ fn a_cri_subscriber_that_never_reads_is_dropped_and_others_are_not() {
     let feed = Feed::default();
     let stalled = feed.subscribe().unwrap();
     let mut reading = feed.subscribe().unwrap();
-    for _ in 0..2 * events::BACKLOG {
+    for _ in 0..2 * events::MAX_QUEUED_TRANSITIONS {
         feed.publish(|| Transition::Removed { id: "a".into() });
         assert!(reading.try_recv().is_ok());
     }
     assert!(stalled.is_closed());
-    assert_eq!(stalled.len(), events::BACKLOG);
+    assert_eq!(stalled.len(), events::MAX_QUEUED_TRANSITIONS);
     let others = Vec::from_iter(std::iter::from_fn(|| feed.subscribe()));
     assert_eq!(others.len() + 1, events::MAX_SUBSCRIBERS);
 }
@@ -345,7 +345,11 @@ fn unread_cri_responses_are_limited_per_connection_and_in_total() {
     let others = Vec::from_iter((0..10).flat_map(|_| fill(&first.for_another_connection())));
     assert_eq!((unread.len() + others.len()) << 20, budget::TOTAL_LIMIT);
     // A small response is not counted, so it is sent even when the budget is used up.
-    assert!(first.hold(response.slice(..budget::SMALL)).is_some());
+    assert!(
+        first
+            .hold(response.slice(..budget::MAX_UNCOUNTED_BYTES))
+            .is_some()
+    );
     drop(unread);
     assert!(first.hold(response).is_some());
 }
