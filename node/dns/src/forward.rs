@@ -25,9 +25,8 @@ use exchange::exchange;
 pub(crate) use exchange::{read_frame, write_frame};
 pub use nameservers::Nameservers;
 
-/// `TIMEOUT` applies to one nameserver, and `DEADLINE` to all attempts together.
-const TIMEOUT: Duration = Duration::from_secs(2);
-const DEADLINE: Duration = Duration::from_secs(5);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 const CHECK_PAUSE: Duration = Duration::from_millis(500);
 /// A nameserver is down after this many failed health checks.
@@ -59,13 +58,13 @@ impl Forwarder {
     /// Forwards a query, and returns the first NOERROR or NXDOMAIN reply, or else the last reply,
     /// with the reply's size on the wire. As in libc, the next nameserver is tried if one refuses
     /// or fails.
-    pub async fn ask(
+    pub async fn forward(
         &self,
         question: &Question,
         nameservers: &[SocketAddr],
         transport: Transport,
     ) -> Option<(Reply, usize)> {
-        let deadline = Instant::now() + DEADLINE;
+        let deadline = Instant::now() + TOTAL_TIMEOUT;
         let mut last = None;
         let mut queue = VecDeque::from(self.order(nameservers));
         while let Some((is_down, address)) = queue.pop_front() {
@@ -75,7 +74,7 @@ impl Forwarder {
                 break;
             }
             let response = exchange(question, address, transport);
-            let result = timeout_at(deadline.min(start + TIMEOUT), response).await;
+            let result = timeout_at(deadline.min(start + ATTEMPT_TIMEOUT), response).await;
             // After a timeout, the query may merely have been lost, so queue the nameserver again.
             // It is queued as down, so it is skipped if another nameserver has replied by then.
             if result.is_err() {

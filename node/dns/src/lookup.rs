@@ -15,10 +15,10 @@ use crate::zone::{Answer, Data, QueryType, Zone};
 /// The TTL of local answers in seconds, as in CoreDNS's `kubernetes` plugin.
 const TTL: u32 = 5;
 /// The most ExternalName Services that one query follows. This also stops CNAME loops.
-const MAX_CHAIN: usize = 8;
+const MAX_CNAME_CHAIN: usize = 8;
 /// An answer with more SRV records than this gets no glue (the addresses of their targets), because
 /// so many records would not fit in a datagram anyway.
-const MAX_GLUE: usize = 32;
+const MAX_GLUE_TARGETS: usize = 32;
 
 /// A snapshot of the names that this server answers itself.
 #[derive(Clone, Debug, Default)]
@@ -57,7 +57,7 @@ impl View {
     pub fn lookup(&self, mut question: Question) -> Lookup {
         let mut reply = Reply::empty(ResponseCode::NoError);
         reply.authoritative = true;
-        for _ in 0..=MAX_CHAIN {
+        for _ in 0..=MAX_CNAME_CHAIN {
             let Some(answer) = self.answer(&question) else {
                 break;
             };
@@ -123,7 +123,7 @@ impl View {
     /// Returns the glue records: the addresses of the targets of SRV and NS records.
     fn glue(&self, data: &[Data]) -> Vec<Record> {
         let mut targets = Vec::new();
-        for value in data.iter().filter(|_| data.len() <= MAX_GLUE) {
+        for value in data.iter().filter(|_| data.len() <= MAX_GLUE_TARGETS) {
             if let Data::Srv { target, .. } | Data::Ns(target) = value {
                 targets.push(target);
             }

@@ -4,14 +4,14 @@ use hickory_proto::op::{Edns, Message, Metadata, OpCode, ResponseCode};
 use hickory_proto::rr::{DNSClass, Name, Record, RecordType};
 use rand::seq::SliceRandom as _;
 
-const HEADER: usize = 12;
+const HEADER_BYTES: usize = 12;
 /// The largest UDP response, for clients that advertise this much with EDNS.
 pub(crate) const MAX_DATAGRAM: u16 = 4096;
 /// The largest TCP response. It stays below 65,535 bytes, because at that size the DNS library
 /// would cut a message in the middle of a record.
 const MAX_TCP_RESPONSE: usize = 64_000;
 /// The size of an A record with a compressed name.
-const SMALLEST_RECORD: usize = 16;
+const MIN_RECORD_BYTES: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
@@ -91,7 +91,7 @@ impl Request {
     /// Returns `None` for a packet that gets no response: one that is too short, or itself a
     /// response. A malformed query becomes a request without a question.
     pub fn parse(bytes: &[u8], transport: Transport) -> Option<Self> {
-        let header: &[u8; HEADER] = bytes.first_chunk()?;
+        let header: &[u8; HEADER_BYTES] = bytes.first_chunk()?;
         // This is the QR bit, which marks a response.
         if header[2] & 0x80 != 0 {
             return None;
@@ -190,7 +190,7 @@ impl Request {
 /// records are dropped first, because a client can do without them.
 fn encode(mut response: Message, max_size: usize) -> Vec<u8> {
     // Start with a lower bound of the size, to avoid encoding a message that cannot fit.
-    let mut size = response.answers.len() * SMALLEST_RECORD;
+    let mut size = response.answers.len() * MIN_RECORD_BYTES;
     loop {
         if size <= max_size {
             let Ok(bytes) = response.to_vec() else {

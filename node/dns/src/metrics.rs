@@ -17,9 +17,9 @@ use crate::message::{Request, Transport};
 #[rustfmt::skip] // a table
 const SIZE_BUCKETS: [f64; 14] = [0., 100., 200., 300., 400., 511., 1023., 2047., 4095., 8291., 16e3, 32e3, 48e3, 64e3];
 /// The constant labels that CoreDNS puts on its server, cache and proxy metrics.
-const SERVER: &[(&str, &str)] = &[("server", "dns://:53"), ("zone", "."), ("view", "")];
-const CACHE: &[(&str, &str)] = &[("server", "dns://:53"), ("zones", "."), ("view", "")];
-const PROXY: &[(&str, &str)] = &[("proxy_name", "forward")];
+const SERVER_LABELS: &[(&str, &str)] = &[("server", "dns://:53"), ("zone", "."), ("view", "")];
+const CACHE_LABELS: &[(&str, &str)] = &[("server", "dns://:53"), ("zones", "."), ("view", "")];
+const PROXY_LABELS: &[(&str, &str)] = &[("proxy_name", "forward")];
 
 pub(crate) struct Metrics {
     registry: Registry,
@@ -69,18 +69,18 @@ impl Metrics {
         let version = concat!("caravel-", env!("CARGO_PKG_VERSION"));
         gauges(opts("build_info", "The version of the DNS server.", &[]), &["version"])?.with_label_values(&[version]).set(1);
         Ok(Self {
-            requests: counters(opts("dns_requests_total", "Queries by protocol, IP family and type.", SERVER), &["proto", "family", "type"])?,
-            dnssec_requests: counter(opts("dns_do_requests_total", "Queries with the DO bit.", SERVER))?,
-            request_size: histograms(opts("dns_request_size_bytes", "Size of queries.", SERVER), &["proto"], &SIZE_BUCKETS)?,
-            duration: histograms(opts("dns_request_duration_seconds", "Time from query to response.", SERVER), &[], &time_buckets)?,
-            responses: counters(opts("dns_responses_total", "Responses by code and origin.", SERVER), &["rcode", "plugin"])?,
-            response_size: histograms(opts("dns_response_size_bytes", "Size of responses.", SERVER), &["proto"], &SIZE_BUCKETS)?,
-            cache_entries: gauges(opts("cache_entries", "Entries in the cache.", CACHE), &["type"])?,
-            cache_requests: counter(opts("cache_requests_total", "Lookups in the cache.", CACHE))?,
-            cache_hits: counters(opts("cache_hits_total", "Lookups that found an entry.", CACHE), &["type"])?,
-            cache_misses: counter(opts("cache_misses_total", "Lookups that found no entry.", CACHE))?,
-            forward_duration: histograms(opts("proxy_request_duration_seconds", "Response time of upstream nameservers.", PROXY), &["to", "rcode"], &time_buckets)?,
-            failed_checks: counters(opts("proxy_healthcheck_failures_total", "Failed health checks of upstream nameservers.", PROXY), &["to"])?,
+            requests: counters(opts("dns_requests_total", "Queries by protocol, IP family and type.", SERVER_LABELS), &["proto", "family", "type"])?,
+            dnssec_requests: counter(opts("dns_do_requests_total", "Queries with the DO bit.", SERVER_LABELS))?,
+            request_size: histograms(opts("dns_request_size_bytes", "Size of queries.", SERVER_LABELS), &["proto"], &SIZE_BUCKETS)?,
+            duration: histograms(opts("dns_request_duration_seconds", "Time from query to response.", SERVER_LABELS), &[], &time_buckets)?,
+            responses: counters(opts("dns_responses_total", "Responses by code and origin.", SERVER_LABELS), &["rcode", "plugin"])?,
+            response_size: histograms(opts("dns_response_size_bytes", "Size of responses.", SERVER_LABELS), &["proto"], &SIZE_BUCKETS)?,
+            cache_entries: gauges(opts("cache_entries", "Entries in the cache.", CACHE_LABELS), &["type"])?,
+            cache_requests: counter(opts("cache_requests_total", "Lookups in the cache.", CACHE_LABELS))?,
+            cache_hits: counters(opts("cache_hits_total", "Lookups that found an entry.", CACHE_LABELS), &["type"])?,
+            cache_misses: counter(opts("cache_misses_total", "Lookups that found no entry.", CACHE_LABELS))?,
+            forward_duration: histograms(opts("proxy_request_duration_seconds", "Response time of upstream nameservers.", PROXY_LABELS), &["to", "rcode"], &time_buckets)?,
+            failed_checks: counters(opts("proxy_healthcheck_failures_total", "Failed health checks of upstream nameservers.", PROXY_LABELS), &["to"])?,
             all_down: counter(opts("forward_healthcheck_broken_total", "Queries for which every nameserver was down.", &[]))?,
             rejects: counter(opts("forward_max_concurrent_rejects_total", "Queries refused because too many were waiting.", &[]))?,
             registry: registry.clone(),

@@ -86,7 +86,7 @@ impl Records {
 
     /// Returns the hosts that the Service's own name resolves to: the cluster IPs, or all ready
     /// endpoints if the Service is headless.
-    pub fn own_hosts(&self) -> &[Host] {
+    pub fn hosts_of_service_name(&self) -> &[Host] {
         match self.with_label("") {
             [] => &self.hosts,
             cluster_ips => cluster_ips,

@@ -172,7 +172,10 @@ impl Resolver {
             Some(configured) => configured.to_vec(),
             None => self.nameservers.read().clone(),
         };
-        let received = self.forwarder.ask(question, &nameservers, transport).await;
+        let received = self
+            .forwarder
+            .forward(question, &nameservers, transport)
+            .await;
         let entry = received.map(|(reply, size)| Arc::new(Entry::new(reply, size, Instant::now())));
         if let Some(entry) = &entry {
             self.cache

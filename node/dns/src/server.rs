@@ -32,7 +32,7 @@ use crate::{socket, source, spawn};
 /// The time that a TCP client has to send each query, and to read each response.
 const TCP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The grace period at shutdown for queries that wait for a nameserver.
-const DRAIN: Duration = Duration::from_secs(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause after a failed `accept`, as when file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -102,7 +102,7 @@ pub async fn run(
     let deadline = async {
         shutdown.await;
         stop.cancel();
-        sleep(DRAIN).await;
+        sleep(DRAIN_TIMEOUT).await;
     };
     tokio::select! {
         biased;

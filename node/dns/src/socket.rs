@@ -8,16 +8,15 @@ use std::net::SocketAddr;
 use socket2::{Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
 
-/// The listen backlog.
-const BACKLOG: i32 = 128;
-/// The size of the UDP buffers in bytes, large enough for a burst of datagrams.
-const BUFFER: usize = 1 << 20;
+const LISTEN_BACKLOG: i32 = 128;
+/// The buffers are large enough for a burst of datagrams.
+const UDP_BUFFER_BYTES: usize = 1 << 20;
 
 pub(crate) fn udp(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = bound(address, Type::DGRAM)?;
     // The kernel grants at most `net.core.rmem_max`.
-    socket.set_recv_buffer_size(BUFFER)?;
-    socket.set_send_buffer_size(BUFFER)?;
+    socket.set_recv_buffer_size(UDP_BUFFER_BYTES)?;
+    socket.set_send_buffer_size(UDP_BUFFER_BYTES)?;
     UdpSocket::from_std(socket.into())
 }
 
@@ -27,7 +26,7 @@ pub(crate) fn udp(address: SocketAddr) -> io::Result<UdpSocket> {
 /// Binding fails, for example because another program has bound the port without SO_REUSEPORT.
 pub fn listener(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = bound(address, Type::STREAM)?;
-    socket.listen(BACKLOG)?;
+    socket.listen(LISTEN_BACKLOG)?;
     TcpListener::from_std(socket.into())
 }
 

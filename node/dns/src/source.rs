@@ -29,11 +29,11 @@ use crate::settings::{CONFIG_MAP, Settings};
 use crate::zone::Zone;
 
 /// Changes that arrive within this time are applied together.
-const GATHER: Duration = Duration::from_millis(20);
+const DEBOUNCE: Duration = Duration::from_millis(20);
 const RESOLV_CONF_PERIOD: Duration = Duration::from_secs(2);
 /// How long startup waits for the ConfigMap. The wait is limited because API servers of release
 /// 0.3.0 do not let a node read that ConfigMap.
-const SETTINGS_WITHIN: Duration = Duration::from_secs(3);
+const CONFIG_MAP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The state that the server reports to its supervisor.
 #[derive(Clone, Debug, Default)]
@@ -55,12 +55,18 @@ pub(crate) struct Listed {
     settings: bool,
 }
 
-/// Waits until the Services and the Nodes have been listed. Then waits up to `SETTINGS_WITHIN` for
-/// the ConfigMap.
+/// Waits until the Services and the Nodes have been listed. Then waits up to `CONFIG_MAP_TIMEOUT`
+/// for the ConfigMap.
 pub(crate) async fn until_listed(listed: &watch::Sender<Listed>) {
     let mut listed = listed.subscribe();
     drop(listed.wait_for(|listed| listed.zone && listed.nodes).await);
-    drop(timeout(SETTINGS_WITHIN, listed.wait_for(|listed| listed.settings)).await);
+    drop(
+        timeout(
+            CONFIG_MAP_TIMEOUT,
+            listed.wait_for(|listed| listed.settings),
+        )
+        .await,
+    );
 }
 
 /// Watches the cluster's objects, and updates the resolver's local names and settings. Never
@@ -169,7 +175,7 @@ async fn follow_zone(
     let mut nodes = Reduced::new(|node: &Node| node::addresses(node, "InternalIP"));
     while let Some(first) = updates.next().await {
         let mut nodes_changed = false;
-        let more = updates.by_ref().take_until(sleep(GATHER));
+        let more = updates.by_ref().take_until(sleep(DEBOUNCE));
         let mut gathered = std::pin::pin!(futures::stream::iter([first]).chain(more));
         while let Some(update) = gathered.next().await {
             match update {

@@ -186,7 +186,6 @@ impl Zone {
     }
 
     /// Returns the PTR records of an address. A cluster IP gets only its Service's name, even if
-    /// Returns the PTR records of an address. A cluster IP gets only its Service's name, even if
     /// another Service lists that address as an endpoint. An endpoint without a hostname is named
     /// by its dashed IP, as in `10-42-1-4`, but such names are left out if any Service gives the
     /// address a hostname.
@@ -228,13 +227,14 @@ impl Zone {
             let target = external.trim_end_matches('.').to_owned();
             return found_if(is_followed, || vec![Data::Cname(target)]);
         }
-        // `own_hosts` are the cluster IPs, or all ready endpoints of a headless Service.
+        // The Service's name resolves to its cluster IPs, or to all ready endpoints if it is
+        // headless.
         let (hosts, wanted) = match *below {
-            [] => (records.own_hosts(), None),
+            [] => (records.hosts_of_service_name(), None),
             [label] => (records.with_label(label), None),
             [port, protocol] => {
                 let wanted = [port, protocol].map(|label| label.strip_prefix('_').unwrap_or(label));
-                (records.own_hosts(), Some(wanted))
+                (records.hosts_of_service_name(), Some(wanted))
             }
             _ => return Answer::NoName,
         };

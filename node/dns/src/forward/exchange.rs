@@ -17,10 +17,10 @@ use tokio::time::timeout;
 use crate::message::{MAX_DATAGRAM, Question, Reply, Transport};
 
 /// The advertised EDNS payload size, which fits every link without fragmentation.
-const ADVERTISED_DATAGRAM: u16 = 1232;
+const EDNS_PAYLOAD_BYTES: u16 = 1232;
 /// The timeout of the TCP retry after a truncated response. If a firewall drops TCP, the
 /// truncated response is used.
-const TCP_RETRY: Duration = Duration::from_secs(1);
+const TCP_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the nameserver's reply, and its size on the wire.
 pub(super) async fn exchange(
@@ -37,7 +37,7 @@ pub(super) async fn exchange(
     }
     if received.0.metadata.truncation
         && transport == Transport::Udp
-        && let Ok(Ok(complete)) = timeout(TCP_RETRY, over_tcp(&query, nameserver)).await
+        && let Ok(Ok(complete)) = timeout(TCP_RETRY_TIMEOUT, over_tcp(&query, nameserver)).await
     {
         received = complete;
     }
@@ -58,7 +58,7 @@ fn query(question: &Question) -> Message {
     let mut entry = Query::query(question.name.to_lowercase(), question.kind);
     entry.query_class = question.class;
     let mut edns = Edns::new();
-    edns.set_max_payload(ADVERTISED_DATAGRAM)
+    edns.set_max_payload(EDNS_PAYLOAD_BYTES)
         .set_dnssec_ok(question.dnssec_ok);
     let mut query = Message::query();
     query.metadata.recursion_desired = true;
