@@ -13,9 +13,9 @@ use crate::cache::{Cache, Change, name_of};
 use crate::trim::{PortBudget, Trim};
 use crate::update::Update;
 
-/// Replacements for endpoint addresses, as node name -> internal IP -> bridge address. If a node's
-/// internal IP is not routed through WireGuard, endpoints with that IP are reached at the address
-/// of the node's pod bridge instead.
+/// Replacements for endpoint addresses, as node name -> internal IP -> bridge address. In a cluster
+/// that encrypts pod traffic, some nodes' internal IPs are not routed through WireGuard. An
+/// endpoint with such an IP is reached at the address of that node's pod bridge instead.
 pub type BridgeAddresses = BTreeMap<String, BTreeMap<IpAddr, IpAddr>>;
 
 #[derive(Default)]

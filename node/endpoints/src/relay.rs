@@ -24,17 +24,17 @@ use tokio::time::timeout;
 use crate::message::{Message, SOCKET};
 use crate::update::events_between;
 
-const HEARTBEAT: Duration = Duration::from_secs(2);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// The connection limit. A client process needs two connections, and so does its replacement while
 /// both run.
 const MAX_CLIENTS: usize = 8;
 /// A client that takes longer than this to read one update is disconnected.
 const SEND_TIMEOUT: Duration = Duration::from_secs(120);
-/// A client that has no feed watches the API server itself. This is how long to wait for the feed
-/// to reach the revision that the client saw there, so that the client does not go back to older
-/// data. The wait can time out, because the feed omits writes that change only fields that it does
-/// not carry.
-const CATCH_UP: Duration = Duration::from_secs(3);
+/// While the agent has no feed, a client watches the API server itself. When the feed returns, it
+/// may be behind that watch, and the client would go back to older data. The relay therefore waits
+/// up to this long for the feed to reach the client's revision. The feed may never reach it,
+/// because the feed omits writes that change only fields that it does not carry.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Default)]
 pub enum FeedState {
@@ -104,7 +104,7 @@ impl Relay {
         let mut sent = None;
         loop {
             sent = timeout(SEND_TIMEOUT, self.send(&mut socket, sent)).await??;
-            if let Ok(changed) = timeout(HEARTBEAT, self.state.changed()).await {
+            if let Ok(changed) = timeout(HEARTBEAT_INTERVAL, self.state.changed()).await {
                 changed.map_err(io::Error::other)?;
             }
         }
@@ -125,7 +125,7 @@ impl Relay {
             socket.flush().await?;
             let seen = socket.read_u64().await?;
             let is_caught_up = |state: &FeedState| !matches!(state, FeedState::Synced(table) if table.revision < seen);
-            drop(timeout(CATCH_UP, self.state.wait_for(is_caught_up)).await);
+            drop(timeout(CATCH_UP_TIMEOUT, self.state.wait_for(is_caught_up)).await);
             state = self.state.borrow_and_update().clone();
         }
         let (final_message, table) = match state {

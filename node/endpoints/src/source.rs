@@ -30,7 +30,7 @@ const PAGE_SIZE: u32 = 100;
 /// The watches start once the agent has been silent for a random time between `GRACE` and twice
 /// that. That is longer than a restart of the agent takes.
 const GRACE: Duration = Duration::from_secs(5);
-const RECONNECT: Duration = Duration::from_millis(200);
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
 #[derive(Clone)]
 pub struct Source {
@@ -45,7 +45,7 @@ impl Source {
         let reader = Reader {
             source: self.clone(),
             kinds,
-            seen: Arc::default(),
+            highest_revision: Arc::default(),
         };
         let switch = Switch {
             agent: reader.clone().agent(),
@@ -114,7 +114,7 @@ struct Reader {
     source: Source,
     kinds: &'static [Kind],
     /// The highest resource version from the watches.
-    seen: Arc<AtomicU64>,
+    highest_revision: Arc<AtomicU64>,
 }
 
 struct Connection {
@@ -133,7 +133,7 @@ impl Reader {
             loop {
                 match reader.read(connection.take()).await {
                     Ok((signal, connection)) => return Some((signal, (reader, Some(connection)))),
-                    Err(_) => sleep(RECONNECT).await,
+                    Err(_) => sleep(RECONNECT_DELAY).await,
                 }
             }
         });
@@ -151,7 +151,7 @@ impl Reader {
         if connection.owes_revision {
             connection
                 .socket
-                .write_u64(self.seen.swap(0, Relaxed))
+                .write_u64(self.highest_revision.swap(0, Relaxed))
                 .await?;
         }
         // A list arrives faster than it is decoded, so the read below might never wait. Yield,
@@ -183,14 +183,14 @@ impl Reader {
     where
         K: k8s_openapi::Resource + kube::Resource + Codec + Send + 'static,
     {
-        let seen = self.seen.clone();
+        let highest_revision = self.highest_revision.clone();
         let watcher = Api::<K>::all(self.source.client.clone())
             .watcher(Config::default().page_size(PAGE_SIZE));
         let updates = events(watcher).map(move |event| {
             if let Event::InitApply(object) | Event::Apply(object) | Event::Delete(object) = &event
             {
                 let version = object.meta().resource_version.as_deref();
-                seen.fetch_max(
+                highest_revision.fetch_max(
                     version.and_then(|text| text.parse().ok()).unwrap_or(0),
                     Relaxed,
                 );
