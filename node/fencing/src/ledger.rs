@@ -70,7 +70,7 @@ impl Permit {
 struct Entry {
     name: ObjectName,
     /// False once the pod's fencing annotation is removed.
-    is_wanted: bool,
+    is_opted_in: bool,
     /// Whether a consistent read after a renewal has shown that the pod still belongs to this node.
     is_confirmed: bool,
     actor: Actor,
@@ -156,13 +156,13 @@ impl Ledger {
     pub fn follow(&self, pod: &Pod) -> io::Result<()> {
         let uid = pod.metadata.uid();
         let name = || ObjectName::new(pod.metadata.namespace(), pod.metadata.name());
-        let is_wanted = caravel_pod::fencing::is_requested(pod);
+        let is_opted_in = caravel_pod::fencing::is_requested(pod);
         if let Some(entry) = self.entries.lock().get_mut(uid) {
-            entry.is_wanted = is_wanted;
+            entry.is_opted_in = is_opted_in;
             entry.name = name();
             return Ok(());
         }
-        if is_wanted {
+        if is_opted_in {
             // Write outside the lock, since a slow disk must not delay renewals.
             caravel_host::blocking(|| self.record(uid, &name()))?;
             self.entries
@@ -234,7 +234,7 @@ impl Entry {
     fn new(name: ObjectName) -> Self {
         Self {
             name,
-            is_wanted: true,
+            is_opted_in: true,
             is_confirmed: false,
             actor: Actor::Absent,
         }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 /// Deadlines are set this much before the lease expires, so that an enforcer notices a deadline
 /// before the lease has expired.
-const LEAD: Duration = Duration::from_millis(500);
+const DEADLINE_LEAD_TIME: Duration = Duration::from_millis(500);
 const MAX_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug)]
@@ -55,7 +55,7 @@ impl Settings {
     /// The deadline that a renewal grants. `sent_after` is the clock's reading just before the
     /// renewal was sent.
     pub(crate) fn deadline(&self, sent_after: Duration) -> Duration {
-        sent_after + self.lease.saturating_sub(LEAD)
+        sent_after + self.lease.saturating_sub(DEADLINE_LEAD_TIME)
     }
 
     /// The seconds that the leader must wait after a renewal before it lets the node's pods run
@@ -63,7 +63,7 @@ impl Settings {
     /// `lease` if the daemon was restarted with a shorter lease. `watchdog` is the watchdog's
     /// timeout.
     pub(crate) fn wait(&self, left: Duration, watchdog: Duration) -> u32 {
-        let wait = self.lease.max(left + LEAD) + self.margin + watchdog;
+        let wait = self.lease.max(left + DEADLINE_LEAD_TIME) + self.margin + watchdog;
         u32::try_from(wait.as_millis().div_ceil(1000)).unwrap_or(u32::MAX)
     }
 }

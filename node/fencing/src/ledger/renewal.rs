@@ -70,8 +70,7 @@ impl Ledger {
         let (listed, unlisted) = entries
             .keys()
             .cloned()
-            // `is_wanted` is false once the pod has opted out.
-            .partition(|uid| entries[uid].is_wanted);
+            .partition(|uid| entries[uid].is_opted_in);
         drop(entries);
         Renewal {
             listed,
