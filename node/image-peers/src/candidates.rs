@@ -15,13 +15,13 @@ use k8s_openapi::api::core::v1::Node;
 
 /// The label of *tag sources*. If any Node has it, only such nodes are trusted to resolve a tag to
 /// an image. A node cannot set the label on itself.
-const TAG_SOURCE: &str = "node-restriction.kubernetes.io/image-source";
+const TAG_SOURCE_LABEL: &str = "node-restriction.kubernetes.io/image-source";
 
 const MAX_CANDIDATES: usize = 12;
-/// The most candidates that are selected only because they have the `TAG_SOURCE` label.
+/// The most candidates that are selected only because they have the `TAG_SOURCE_LABEL` label.
 const MAX_TAG_SOURCES: usize = 4;
 /// `status.images` has at most this many entries, so a full list may omit the image.
-const MAX_LISTED: usize = 50;
+const MAX_STATUS_IMAGES: usize = 50;
 
 /// The hint that a Node's `status.images` gives. The variants sort from most to least likely to have the
 /// image.
@@ -51,7 +51,7 @@ fn hint(node: &Node, names: &[String], repository: &str, separators: &[char]) ->
         Hint::ListsImage
     } else if listed().any(is_of_repository) {
         Hint::ListsRepository
-    } else if images.len() >= MAX_LISTED {
+    } else if images.len() >= MAX_STATUS_IMAGES {
         Hint::ListIsFull
     } else {
         Hint::Nothing
@@ -63,7 +63,7 @@ fn name(node: &Node) -> &str {
 }
 
 fn is_tag_source(node: &Node) -> bool {
-    (node.metadata.labels.as_ref()).is_some_and(|labels| labels.contains_key(TAG_SOURCE))
+    (node.metadata.labels.as_ref()).is_some_and(|labels| labels.contains_key(TAG_SOURCE_LABEL))
 }
 
 /// Whether the node is alive and shares its images with peers.
@@ -161,14 +161,14 @@ mod tests {
             "image" | "me" | "off" | "dead" => vec!["r.test/app:1"],
             "repository" => vec!["r.test/app:0"],
             "copy" => vec!["r.test/app@sha256:0"],
-            "full" => vec!["r.test/other:1"; MAX_LISTED],
+            "full" => vec!["r.test/other:1"; MAX_STATUS_IMAGES],
             _ => vec!["r.test/application:1"],
         };
         let node = json!({
             "metadata": {
                 "name": name,
                 "annotations": {EMBEDDED_REGISTRY: (name != "off").to_string()},
-                "labels": if name == "source" { json!({TAG_SOURCE: "true"}) } else { json!({}) },
+                "labels": if name == "source" { json!({TAG_SOURCE_LABEL: "true"}) } else { json!({}) },
             },
             "status": {
                 "conditions": [{"type": "Ready", "status": if name == "dead" { "Unknown" } else { "True" }}],

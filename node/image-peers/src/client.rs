@@ -24,7 +24,7 @@ pub const PATH: &str = "/images/v1";
 /// The timeout of the TCP handshake. It leaves time to retransmit the SYN twice.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The delay between the connection attempts to a peer's successive addresses.
-const STAGGER: Duration = Duration::from_millis(300);
+const ATTEMPT_DELAY: Duration = Duration::from_millis(300);
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CredentialError {
@@ -116,7 +116,7 @@ impl Client {
         let mut attempts = Vec::new();
         for (position, address) in (0..).zip(addresses) {
             attempts.push(
-                self.attempt(name.clone(), *address, STAGGER * position)
+                self.attempt(name.clone(), *address, ATTEMPT_DELAY * position)
                     .boxed(),
             );
         }

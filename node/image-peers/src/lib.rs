@@ -35,7 +35,7 @@ pub use setting::SettingSync;
 /// How long a peer that has failed is avoided.
 const AVOID_FOR: Duration = Duration::from_secs(300);
 /// The limit on concurrent lookups in the image store for requests from peers.
-const LOOKUPS: usize = 2;
+const MAX_CONCURRENT_LOOKUPS: usize = 2;
 
 pub struct ImagePeers {
     /// This node's name.
@@ -71,7 +71,7 @@ impl ImagePeers {
             failures: Mutex::default(),
             images: images.clone(),
             uploads: uploads::Uploads::default(),
-            lookups: FairSemaphore::new(LOOKUPS),
+            lookups: FairSemaphore::new(MAX_CONCURRENT_LOOKUPS),
         })
     }
 
@@ -80,7 +80,7 @@ impl ImagePeers {
     }
 
     /// Applies the control plane's cluster-wide setting of `embedded-registry`. Blocks.
-    fn switch(&self, is_on_for_all: bool) {
+    fn apply_cluster_setting(&self, is_on_for_all: bool) {
         let is_on = is_on_for_all || self.is_always_on;
         store_setting(&self.images, is_on);
         self.is_on.store(is_on, Ordering::Relaxed);

@@ -42,7 +42,7 @@ impl SettingSync {
                 let annotations = default.metadata.annotations.as_ref();
                 let is_on_for_cluster =
                     annotations.is_some_and(|all| all.contains_key(EMBEDDED_REGISTRY));
-                caravel_host::blocking(|| self.peers.switch(is_on_for_cluster));
+                caravel_host::blocking(|| self.peers.apply_cluster_setting(is_on_for_cluster));
             }
             let value = self.peers.is_on().then(|| "true".to_owned());
             self.annotations.set(EMBEDDED_REGISTRY, value);
