@@ -17,14 +17,14 @@ use std::path::{Path, PathBuf};
 use caravel_host::spawn_blocking;
 use futures::{StreamExt, TryStreamExt};
 
-use crate::formats::compression::{BUFFER, Window, decompressed};
+use crate::formats::compression::{BUFFER_BYTES, Window, decompressed};
 use crate::formats::tarball::{Kind, Reader};
 use crate::image::Image;
 use crate::store::blobs::Blobs;
 use crate::store::lease::Lease;
 use crate::store::{ImageStore, StoreError};
 use crate::unpack::rooted::clean;
-use crate::unpack::{Names, PARALLEL_LAYERS};
+use crate::unpack::{IndexEntry, PARALLEL_LAYERS};
 use layout::LayoutError;
 
 const MAX_FILES: usize = 100_000;
@@ -47,21 +47,20 @@ impl ImageStore {
         self.import_archive(path, true).await
     }
 
-    /// `moves_existing` says whether a tag that already names another image is moved to the
+    /// `moves_existing_tags` says whether a tag that already names another image is moved to the
     /// imported image.
     async fn import_archive(
         &self,
         path: &Path,
-        moves_existing: bool,
+        moves_existing_tags: bool,
     ) -> Result<Vec<Image>, ImportError> {
         let store_error = |source| ImportError::Store {
             path: path.to_owned(),
             source,
         };
         let store = self.clone();
-        // The lease blocks garbage collection, which would delete blobs that are not in the index
-        // yet.
-        let lease = spawn_blocking(move || store.inner.lease_all())
+        // Garbage collection would delete blobs that are not in the index yet.
+        let lease = spawn_blocking(move || store.inner.block_gc())
             .await
             .map_err(store_error)?;
         let blobs = self.inner.blobs.clone();
@@ -86,18 +85,17 @@ impl ImageStore {
         });
         let mut images = Vec::new();
         for (manifest, references) in found.await? {
-            let names = Names {
+            let entry = IndexEntry {
                 references,
                 // No credentials are recorded, so any pod may use the image.
                 proofs: Vec::new(),
-                moves_existing,
-                // The image may be sent to other nodes.
+                moves_existing_tags,
                 is_shared: true,
                 // The tag was not resolved by another node.
                 is_peer_tag: false,
             };
             images.push(
-                self.import_image(manifest, names, &lease)
+                self.import_image(manifest, entry, &lease)
                     .await
                     .map_err(store_error)?,
             );
@@ -109,7 +107,7 @@ impl ImageStore {
     async fn import_image(
         &self,
         manifest: String,
-        names: Names,
+        entry: IndexEntry,
         lease: &Lease,
     ) -> Result<Image, StoreError> {
         let layers = self.layers_of(&manifest).await?;
@@ -121,7 +119,7 @@ impl ImageStore {
             .buffer_unordered(PARALLEL_LAYERS)
             .try_collect::<()>()
             .await?;
-        self.commit(manifest, names, lease).await
+        self.commit(manifest, entry, lease).await
     }
 
     /// Imports each archive in `directory` that is new or has changed since its last import. One
@@ -160,7 +158,7 @@ impl ImageStore {
 /// resolved.
 fn read(blobs: &Blobs, path: &Path) -> io::Result<BTreeMap<PathBuf, String>> {
     let content = decompressed(File::open(path)?, Window::Largest)?;
-    let mut archive = Reader::new(BufReader::with_capacity(BUFFER, content));
+    let mut archive = Reader::new(BufReader::with_capacity(BUFFER_BYTES, content));
     let mut files = BTreeMap::new();
     let mut links = Vec::new();
     while let Some(header) = archive.next_header()? {
@@ -174,7 +172,7 @@ fn read(blobs: &Blobs, path: &Path) -> io::Result<BTreeMap<PathBuf, String>> {
         match header.kind {
             Kind::File => {
                 let writer = blobs.writer(header.size).map_err(io::Error::other)?;
-                let mut writer = io::BufWriter::with_capacity(BUFFER, writer);
+                let mut writer = io::BufWriter::with_capacity(BUFFER_BYTES, writer);
                 io::copy(&mut archive, &mut writer)?;
                 let writer = writer
                     .into_inner()

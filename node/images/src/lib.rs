@@ -3,8 +3,8 @@
 //! docs/operate/images.md.
 //!
 //! A *blob* is a file that is stored under its digest. A *document* is an image index, a manifest
-//! or a configuration. A *diff ID* (`diff` in the code) is the digest of a layer's uncompressed
-//! tar. A *peer* is another node of the cluster.
+//! or a configuration. A *diff ID* is the digest of a layer's uncompressed tar. A *peer* is another
+//! node of the cluster.
 //!
 //! The store accepts what containerd and the kubelet accept, but trusts no archive, registry or
 //! peer: every blob is verified against its digest, and every layer is unpacked beneath one

@@ -36,12 +36,12 @@ use crate::store::ImageStore;
 use crate::store::blobs::digest_of;
 use crate::store::ingest;
 use crate::store::lease::Lease;
-use crate::unpack::Names;
+use crate::unpack::IndexEntry;
 use caravel_host::spawn_blocking;
 use credentials::{Credential, Login};
 use failure::Failure;
 use flights::{PullError, Pulled, Reason};
-use peers::{Patience, Swarm};
+use peers::{PeerLimits, Swarm};
 use repository::Repository;
 
 /// The parts of an image that a pull may get from other nodes.
@@ -124,7 +124,8 @@ impl ImageStore {
         for endpoint in
             registries.endpoints(&name.registry, self.inner.settings.disable_default_endpoint)
         {
-            // Each attempt has a login, and the proofs that `Pull::run` records for that login.
+            // Each attempt has a login and its *proofs*, which are strings that identify the
+            // credential. They are stored with a private image, to decide which pods may use it.
             let mut attempts: Vec<(Option<Login>, Vec<String>)> = credentials
                 .iter()
                 .map(|credential| (Some(credential.login.clone()), credential.proofs()))
@@ -188,7 +189,7 @@ impl ImageStore {
         let store = self.inner.clone();
         let lease = lease.clone();
         spawn_blocking(move || {
-            let _block_garbage_collection = store.lease_all()?;
+            let _guard = store.block_gc()?;
             store.blobs.put(&config)?;
             let digest = store.blobs.put(&manifest)?;
             store.pin_image(&lease, &digest)?;
@@ -204,7 +205,7 @@ impl ImageStore {
         let store = self.inner.clone();
         let store_index = move || {
             if store.is_sharing() {
-                let _block_garbage_collection = store.lease_all()?;
+                let _guard = store.block_gc()?;
                 store.blobs.put(&index)?;
             }
             Ok::<_, Failure>(())
@@ -235,7 +236,6 @@ impl Pull<'_> {
     /// needed, the proofs are stored with the image, and only pods with the same credentials may
     /// use the image.
     async fn run(self, mut proofs: Vec<String>) -> Result<Pulled, Failure> {
-        // The places from which layers were downloaded.
         let mut origins = BTreeSet::new();
         let mut index = None;
         // `top_digest` is the digest that the reference resolves to, which may be that of an index.
@@ -253,19 +253,19 @@ impl Pull<'_> {
                 };
                 // The swarm is the set of peers that are asked for layers before the registry.
                 let swarm = match self.peers {
-                    Some(peers) => {
-                        Some(Swarm::new(self.store, peers, &wanted, Patience::WITH_REGISTRY).await)
-                    }
+                    Some(peers) => Some(
+                        Swarm::new(self.store, peers, &wanted, PeerLimits::WITH_REGISTRY).await,
+                    ),
                     None => None,
                 };
-                let source = download::Source {
+                let source = download::LayerSources {
                     store: self.store,
                     registry: Some(&self.repository),
                     peers: self.peers.map(|peers| &**peers),
                     name: self.name.name(),
                     lease: self.lease,
                 };
-                origins = source.layers(&manifest, swarm.as_ref()).await?;
+                origins = source.download_layers(&manifest, swarm.as_ref()).await?;
                 (top_digest, manifest)
             }
         };
@@ -280,11 +280,10 @@ impl Pull<'_> {
             .store
             .commit(
                 manifest,
-                Names {
+                IndexEntry {
                     references,
                     proofs,
-                    // A tag that names another image is moved to this image.
-                    moves_existing: true,
+                    moves_existing_tags: true,
                     is_shared: self.repository.is_anonymous(),
                     is_peer_tag: false,
                 },
@@ -351,8 +350,8 @@ impl Pull<'_> {
         let lease = self.lease.clone();
         let reference = self.name.at(digest);
         spawn_blocking(move || {
-            let _block_garbage_collection = store.inner.lease_all()?;
-            // `index` returns a copy of the store's list of images, so nothing is really removed.
+            let _guard = store.inner.block_gc()?;
+            // The entry is removed only from a copy of the store's index.
             let manifest = store.inner.index()?.references.remove(&reference);
             if let Some(manifest) = &manifest {
                 store.inner.pin_image(&lease, manifest)?;
@@ -373,8 +372,12 @@ impl Pull<'_> {
     /// Returns the path at which a document is cached. The path is pinned, and is noted for
     /// deletion after a successful pull.
     async fn document_path(&self, digest: &str) -> Result<PathBuf, Failure> {
-        let path = ingest::path(self.store.inner.blobs.ingest(), &self.name.name(), digest)
-            .with_extension("json");
+        let path = ingest::path(
+            self.store.inner.blobs.download_directory(),
+            &self.name.name(),
+            digest,
+        )
+        .with_extension("json");
         lock(&self.documents).push(path.clone());
         let store = self.store.inner.clone();
         let lease = self.lease.clone();
@@ -400,7 +403,7 @@ impl Pull<'_> {
             download::verify(&expected, digest_of(&bytes))?;
             let write = || {
                 let mut file = std::fs::File::create(&path)?;
-                crate::store::space::check(&file)?;
+                crate::store::space::ensure_free(&file)?;
                 std::io::Write::write_all(&mut file, &bytes)
             };
             write().map_err(|source| Failure::Disk { path, source })?;

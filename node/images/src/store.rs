@@ -13,10 +13,9 @@
 //! directory gets its final name only when the layer is complete. Garbage collection never deletes
 //! a layer that its caller reports as in use.
 //!
-//! A *diff ID* (`diff` in the code) is the digest of a layer's uncompressed tar. A *private* image
-//! was pulled with a pod's credentials, and only pods with the same credentials may use it. A
-//! *peer* is another node, and *sharing* is the setting that prepares new images for being sent to
-//! peers.
+//! A *diff ID* is the digest of a layer's uncompressed tar. A *private* image was pulled with a
+//! pod's credentials, and only pods with the same credentials may use it. A *peer* is another node,
+//! and *sharing* is the setting that prepares new images for being sent to peers.
 
 pub mod blobs;
 pub mod collection;
@@ -38,7 +37,7 @@ use caravel_host::fair::FairSemaphore;
 use rustix::fs::FlockOperation;
 
 use crate::formats::json;
-use crate::formats::manifest::{Config, Document, MAX_DOCUMENT};
+use crate::formats::manifest::{Config, Document, MAX_DOCUMENT_BYTES};
 use crate::formats::reference::{InvalidReference, Reference, is_digest};
 use crate::image::{Image, ImageConfig};
 use crate::mutex::lock;
@@ -53,7 +52,7 @@ use settings::Settings;
 /// The most layers that one process unpacks at a time.
 const MAX_UNPACKS: usize = 4;
 /// An empty file, present while the node shares images.
-const SHARING: &str = "sharing";
+const SHARING_FILE: &str = "sharing";
 
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
@@ -88,12 +87,13 @@ pub enum StoreError {
 /// The image store of one machine. Cheap to clone.
 #[derive(Clone)]
 pub struct ImageStore {
-    pub(crate) inner: Arc<Inner>,
+    pub(crate) inner: Arc<StoreState>,
     /// The Kubernetes namespace that this handle pulls for. See [`Self::for_namespace`].
     pub(crate) namespace: Arc<str>,
 }
 
-pub(crate) struct Inner {
+/// The state that all handles of an [`ImageStore`] share.
+pub(crate) struct StoreState {
     root: PathBuf,
     pub(crate) blobs: Blobs,
     pub(crate) registries: Mutex<Arc<Registries>>,
@@ -146,7 +146,7 @@ impl ImageStore {
     /// Sets whether images that are added from now on are prepared for peers. The setting is stored
     /// on disk, since `caravel image` does not read the node's configuration. Blocks.
     pub fn set_sharing(&self, is_on: bool) -> Result<(), StoreError> {
-        let path = self.inner.root.join(SHARING);
+        let path = self.inner.root.join(SHARING_FILE);
         let changed = match (self.inner.is_sharing(), is_on) {
             (false, true) => File::create(&path).map(drop),
             (true, false) => std::fs::remove_file(&path),
@@ -178,7 +178,7 @@ impl ImageStore {
             path: layers,
             source,
         })?;
-        let inner = Inner {
+        let inner = StoreState {
             root: root.to_owned(),
             blobs,
             registries: Mutex::new(Arc::new(registries)),
@@ -255,7 +255,7 @@ impl ImageStore {
 
     /// The image's OCI configuration, as JSON. Blocks.
     pub fn configuration(&self, image: &Image) -> Result<Vec<u8>, StoreError> {
-        Ok(self.inner.blobs.read(&image.id, MAX_DOCUMENT)?)
+        Ok(self.inner.blobs.read(&image.id, MAX_DOCUMENT_BYTES)?)
     }
 
     /// Lists the images by ID, each with the references of all its manifests. An unreadable image
@@ -301,29 +301,29 @@ impl ImageStore {
         };
         let mut removed = false;
         self.inner
-            .change(|index| removed = keys.iter().any(|key| index.remove(key)))?;
+            .update_index(|index| removed = keys.iter().any(|key| index.remove(key)))?;
         Ok(removed)
     }
 }
 
-impl Inner {
-    pub(crate) fn layers(&self) -> PathBuf {
+impl StoreState {
+    pub(crate) fn layers_directory(&self) -> PathBuf {
         self.root.join("layers")
     }
 
     pub(crate) fn is_sharing(&self) -> bool {
-        self.root.join(SHARING).exists()
+        self.root.join(SHARING_FILE).exists()
     }
 
-    pub(crate) fn tar_splits(&self) -> PathBuf {
+    pub(crate) fn tar_split_directory(&self) -> PathBuf {
         self.root.join("tar-split")
     }
 
-    /// The path of the tar-split record that is needed to send the layer `diff` to a peer.
-    pub(crate) fn tar_split(&self, diff: &str) -> Result<PathBuf, StoreError> {
-        let layer = self.layer(diff)?;
+    /// The path of the tar-split record that is needed to send the layer `diff_id` to a peer.
+    pub(crate) fn tar_split_path(&self, diff_id: &str) -> Result<PathBuf, StoreError> {
+        let layer = self.layer_path(diff_id)?;
         Ok(self
-            .tar_splits()
+            .tar_split_directory()
             .join(layer.file_name().unwrap_or_default()))
     }
 
@@ -390,7 +390,7 @@ impl Inner {
     }
 
     /// Modifies the index under its lock, and writes it if it changed.
-    pub(crate) fn change(&self, change: impl FnOnce(&mut Index)) -> Result<(), StoreError> {
+    pub(crate) fn update_index(&self, change: impl FnOnce(&mut Index)) -> Result<(), StoreError> {
         let _lock = self.lock("index.lock", FlockOperation::LockExclusive)?;
         // Bypass the cache: another process may have written a file with the same length and mtime.
         lock(&self.cache).read_at = None;
@@ -416,7 +416,7 @@ impl Inner {
 
     /// Reads the manifest with this digest, and the image configuration that it names.
     pub(crate) fn documents(&self, digest: &str) -> Result<(Document, Config), StoreError> {
-        let document: Document = json::from_slice(&self.blobs.read(digest, MAX_DOCUMENT)?)
+        let document: Document = json::from_slice(&self.blobs.read(digest, MAX_DOCUMENT_BYTES)?)
             .map_err(|source| StoreError::Document {
                 what: "manifest",
                 digest: digest.to_owned(),
@@ -430,12 +430,14 @@ impl Inner {
             .config
             .as_ref()
             .ok_or_else(|| malformed("its manifest names no configuration"))?;
-        let config: Config = json::from_slice(&self.blobs.read(&config.digest, MAX_DOCUMENT)?)
-            .map_err(|source| StoreError::Document {
-                what: "configuration",
-                digest: config.digest.clone(),
-                source,
-            })?;
+        let config: Config = json::from_slice(
+            &self.blobs.read(&config.digest, MAX_DOCUMENT_BYTES)?,
+        )
+        .map_err(|source| StoreError::Document {
+            what: "configuration",
+            digest: config.digest.clone(),
+            source,
+        })?;
         if document.layers(&config).is_none() {
             return Err(malformed(
                 "its configuration and its manifest differ in the number of layers",
@@ -451,9 +453,9 @@ impl Inner {
         let (document, config) = self.documents(digest)?;
         // An image may have an extra top layer that restores the attributes of directories (see
         // `crate::unpack::implied`). That layer is named after the manifest's digest.
-        let mut layers = Vec::from_iter(Some(self.layer(digest)?).filter(|top| top.exists()));
-        for diff in config.rootfs.diff_ids.iter().rev() {
-            let path = self.layer(diff)?;
+        let mut layers = Vec::from_iter(Some(self.layer_path(digest)?).filter(|top| top.exists()));
+        for diff_id in config.rootfs.diff_ids.iter().rev() {
+            let path = self.layer_path(diff_id)?;
             // A layer may occur twice (an empty one, say); overlayfs refuses the same directory twice.
             if !layers.contains(&path) {
                 layers.push(path);
@@ -493,10 +495,10 @@ impl Inner {
         Ok(image)
     }
 
-    pub(crate) fn layer(&self, diff: &str) -> Result<PathBuf, StoreError> {
-        match diff.strip_prefix("sha256:") {
-            Some(hex) if is_digest(diff) => Ok(self.layers().join(hex)),
-            _ => Err(BlobError::NotADigest(diff.to_owned()).into()),
+    pub(crate) fn layer_path(&self, diff_id: &str) -> Result<PathBuf, StoreError> {
+        match diff_id.strip_prefix("sha256:") {
+            Some(hex) if is_digest(diff_id) => Ok(self.layers_directory().join(hex)),
+            _ => Err(BlobError::NotADigest(diff_id.to_owned()).into()),
         }
     }
 }

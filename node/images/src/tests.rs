@@ -351,7 +351,7 @@ async fn leftovers_of_interrupted_pulls_are_deleted_but_recent_downloads_stay() 
         .import(&fixture.file("a.tar", &docker_archive(&layer, &sha(&layer))))
         .await
         .unwrap();
-    let staged = format!("layers/{}a", *crate::unpack::STAGED);
+    let staged = format!("layers/{}a", *crate::unpack::STAGED_PREFIX);
     let blob = format!("blobs/sha256/{}", sha(&layer));
     // Each row has a path in the store, its age in seconds, and whether it is kept. `ingest` holds
     // partial downloads. A *staged* layer is fully unpacked but not yet renamed to its final name.

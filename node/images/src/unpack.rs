@@ -6,11 +6,11 @@
 //! final name is therefore complete even after a power cut. A staged layer is reused after the
 //! process was killed, but not after a reboot, which may have lost unsynced data.
 //!
-//! A layer's directory has these names in turn, where `<diff>` is its *diff ID*, the digest of its
+//! A layer's directory has these names in turn, where the *diff ID* is the digest of its
 //! uncompressed tar:
 //!
 //! ```text
-//! .unpack-XXXX-<diff>/root  ->  .staged-<boot ID>-<diff>  ->  <diff>
+//! .unpack-XXXX-<diff ID>/root  ->  .staged-<boot ID>-<diff ID>  ->  <diff ID>
 //! ```
 //!
 //! A *lease* protects files from garbage collection. If the node shares images with *peers* (other
@@ -30,24 +30,24 @@ use std::sync::{Arc, LazyLock, Mutex, Weak};
 
 use caravel_host::spawn_blocking;
 
-use crate::formats::compression::{BUFFER, Window, decompressed, needs_larger_window};
+use crate::formats::compression::{BUFFER_BYTES, Window, decompressed, needs_larger_window};
 use crate::formats::manifest::Descriptor;
 use crate::image::Image;
 use crate::mutex::lock;
 use crate::store::blobs::Hashing;
 use crate::store::lease::Lease;
 use crate::store::scratch::Scratch;
-use crate::store::{ImageStore, Inner, StoreError};
+use crate::store::{ImageStore, StoreError, StoreState};
 use layer::LayerError;
 use tar_split::{Splitter, Tee};
 
 /// The number of an image's layers that are downloaded or unpacked at a time.
 pub(crate) const PARALLEL_LAYERS: usize = 4;
 /// The free disk space is checked each time that this many bytes of a layer have been read.
-const CHECK_SPACE: usize = 1 << 20;
+const SPACE_CHECK_BYTES: usize = 1 << 20;
 
 /// The name prefix of the layers that were staged in this boot.
-pub(crate) static STAGED: LazyLock<String> = LazyLock::new(|| {
+pub(crate) static STAGED_PREFIX: LazyLock<String> = LazyLock::new(|| {
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id");
     let boot = boot.unwrap_or_else(|_| {
         caravel_host::clock::machine_now()
@@ -62,13 +62,13 @@ pub(crate) static STAGED: LazyLock<String> = LazyLock::new(|| {
 static LARGEST_WINDOW: Mutex<()> = Mutex::new(());
 
 /// The references and access rules with which an image is added to the store's index of images.
-pub(crate) struct Names {
+pub(crate) struct IndexEntry {
     pub references: Vec<String>,
     /// Strings that identify the credentials that pulled the image, such as `secret:<uid>`. A pod
     /// needs one of them to use the image. If there are none, any pod may use it.
     pub proofs: Vec<String>,
     /// Whether a reference that already names another image is moved to this one.
-    pub moves_existing: bool,
+    pub moves_existing_tags: bool,
     /// Whether the image may be sent to any node, because no credential was needed to get it.
     pub is_shared: bool,
     /// Whether the tag's digest came from a peer, and was not confirmed by the registry.
@@ -87,31 +87,32 @@ impl ImageStore {
         let (document, config) = spawn_blocking(move || store.inner.documents(&manifest)).await?;
         let mut layers = document.layers(&config).unwrap_or_default();
         let mut seen = std::collections::BTreeSet::new();
-        layers.retain(|(_, diff)| seen.insert(*diff));
+        layers.retain(|(_, diff_id)| seen.insert(*diff_id));
         layers.sort_by_key(|(blob, _)| std::cmp::Reverse(blob.size));
         Ok(layers
             .into_iter()
-            .map(|(blob, diff)| (blob.clone(), diff.to_owned()))
+            .map(|(blob, diff_id)| (blob.clone(), diff_id.to_owned()))
             .collect())
     }
 
-    /// Stages the layer `diff` from `file`, which has the digest `blob`. The work stops when the future is dropped.
+    /// Stages the layer `diff_id` from `file`, which has the digest `blob`. The work stops when the
+    /// future is dropped.
     pub(crate) async fn unpack(
         &self,
         file: PathBuf,
         blob: String,
-        diff: String,
+        diff_id: String,
         lease: &Lease,
     ) -> Result<(), StoreError> {
         // The number of concurrent unpacks is limited, and shared fairly between namespaces.
         let permit = self.inner.unpacks.acquire(&self.namespace).await;
         // This `Arc` is dropped with the future, which the job notices through its weak reference.
         let caller = Arc::new(());
-        let job = Job {
+        let job = UnpackJob {
             store: self.clone(),
             file,
             blob,
-            diff,
+            diff_id,
             caller: Arc::downgrade(&caller),
             _lease: lease.clone(),
         };
@@ -131,12 +132,12 @@ impl ImageStore {
         .await
     }
 
-    /// Adds the image `manifest` to the index under `names`. All its layers must be staged or
-    /// present. The work stops when the future is dropped.
+    /// Adds the image `manifest` to the index, as `entry` describes. All its layers must be staged
+    /// or present. The work stops when the future is dropped.
     pub(crate) async fn commit(
         &self,
         manifest: String,
-        mut names: Names,
+        mut entry: IndexEntry,
         lease: &Lease,
     ) -> Result<Image, StoreError> {
         let store = self.clone();
@@ -156,23 +157,23 @@ impl ImageStore {
                 store.publish_layers(&manifest, &caller)?;
             }
             // An image that every pod may already use needs no credentials.
-            if !names.proofs.is_empty()
-                && store.is_usable_by_all_pods(&manifest, &names.references)?
+            if !entry.proofs.is_empty()
+                && store.is_usable_by_all_pods(&manifest, &entry.references)?
             {
-                names.proofs.clear();
+                entry.proofs.clear();
             }
-            let is_shared = names.is_shared && store.is_sharing();
-            let shared = is_shared.then(|| names.references.clone());
-            store.change(|index| {
-                if !names.moves_existing {
-                    names
+            let is_shared = entry.is_shared && store.is_sharing();
+            let shared = is_shared.then(|| entry.references.clone());
+            store.update_index(|index| {
+                if !entry.moves_existing_tags {
+                    entry
                         .references
                         .retain(|name| !index.references.contains_key(name));
                 }
-                index.add(&manifest, &names.references, &names.proofs);
-                if names.is_peer_tag {
+                index.add(&manifest, &entry.references, &entry.proofs);
+                if entry.is_peer_tag {
                     // A reference with `@` is a digest, and not a tag.
-                    let tags = names.references.iter().filter(|name| !name.contains('@'));
+                    let tags = entry.references.iter().filter(|name| !name.contains('@'));
                     index.peer_tags.extend(tags.cloned());
                 }
                 if let Some(references) = shared {
@@ -187,12 +188,10 @@ impl ImageStore {
     }
 }
 
-// `Inner` is the state that all handles of an `ImageStore` share. `layer(diff)` is the final path
-// of a layer's directory, and `documents(digest)` reads an image's manifest and configuration.
-impl Inner {
+impl StoreState {
     /// Whether the layer is present, either staged or under its final name.
-    pub(crate) fn has_layer(&self, diff: &str) -> Result<bool, StoreError> {
-        let path = self.layer(diff)?;
+    pub(crate) fn has_layer(&self, diff_id: &str) -> Result<bool, StoreError> {
+        let path = self.layer_path(diff_id)?;
         // Check the staged name first, since another process may rename it between the two checks.
         Ok(staged(&path).exists() || path.exists())
     }
@@ -223,7 +222,7 @@ impl Inner {
         let work = tempfile::Builder::new()
             .prefix(".unpack-")
             .suffix(&suffix)
-            .tempdir_in(self.layers())?;
+            .tempdir_in(self.layers_directory())?;
         let work = Scratch(work.keep());
         let root = work.0.join("root");
         fs::create_dir(&root)?;
@@ -235,10 +234,14 @@ impl Inner {
     /// entry.
     fn publish_layers(&self, manifest: &str, caller: &Weak<()>) -> Result<(), StoreError> {
         let (_, config) = self.documents(manifest)?;
-        let layers = config.rootfs.diff_ids.iter().map(|diff| self.layer(diff));
+        let layers = config
+            .rootfs
+            .diff_ids
+            .iter()
+            .map(|diff_id| self.layer_path(diff_id));
         let layers: Vec<PathBuf> = layers.collect::<Result<_, _>>()?;
-        let top = self.layer(manifest)?;
-        let sync = || io::Result::Ok(rustix::fs::syncfs(File::open(self.layers())?)?);
+        let top = self.layer_path(manifest)?;
+        let sync = || io::Result::Ok(rustix::fs::syncfs(File::open(self.layers_directory())?)?);
         let publish = || {
             if !layers.iter().all(|layer| layer.exists()) {
                 sync()?;
@@ -254,11 +257,11 @@ impl Inner {
                 rename(&root, &top)?;
             }
             // Flush the renames, so that they reach the disk before the updated index does.
-            File::open(self.layers())?.sync_all()
+            File::open(self.layers_directory())?.sync_all()
         };
         publish().map_err(|source| StoreError::Io {
             operation: "add layers to",
-            path: self.layers(),
+            path: self.layers_directory(),
             source,
         })
     }
@@ -274,7 +277,7 @@ fn check_caller(caller: &Weak<()>) -> io::Result<()> {
 
 fn staged(layer: &Path) -> PathBuf {
     let name = layer.file_name().unwrap_or_default().to_string_lossy();
-    layer.with_file_name(format!("{}{name}", *STAGED))
+    layer.with_file_name(format!("{}{name}", *STAGED_PREFIX))
 }
 
 /// Renames a layer, unless `to` exists. In that case another pull was faster, and containers may be
@@ -287,22 +290,22 @@ fn rename(from: &Path, to: &Path) -> io::Result<()> {
         .or_else(|error| if to.exists() { Ok(()) } else { Err(error) })
 }
 
-struct Job {
+struct UnpackJob {
     store: ImageStore,
     file: PathBuf,
     blob: String,
-    diff: String,
+    diff_id: String,
     /// Has no strong reference left once the future that started the job is dropped.
     caller: Weak<()>,
     _lease: Lease,
 }
 
-impl Job {
+impl UnpackJob {
     fn run(&self, window: Window) -> Result<(), StoreError> {
         let store = &self.store.inner;
-        let record = store.tar_split(&self.diff)?;
+        let record = store.tar_split_path(&self.diff_id)?;
         let needs_record = store.is_sharing() && !record.exists();
-        if store.has_layer(&self.diff)? && !needs_record {
+        if store.has_layer(&self.diff_id)? && !needs_record {
             return Ok(());
         }
         let failed = |source| StoreError::Io {
@@ -310,9 +313,9 @@ impl Job {
             path: self.file.clone(),
             source,
         };
-        let (work, root) = store.scratch(&self.diff).map_err(failed)?;
+        let (work, root) = store.scratch(&self.diff_id).map_err(failed)?;
         let content = self.content(window, &root).map_err(failed)?;
-        let mut tar = BufReader::with_capacity(BUFFER, Hashing::new(content));
+        let mut tar = BufReader::with_capacity(BUFFER_BYTES, Hashing::new(content));
         let draft = work.0.join("tar-split");
         let splitter = needs_record.then(|| RefCell::new(Splitter::create(&draft)));
         let limits = store.settings.limits;
@@ -329,36 +332,36 @@ impl Job {
             source,
         })?;
         let actual = tar.into_inner().digest();
-        if actual != self.diff {
+        if actual != self.diff_id {
             return Err(StoreError::WrongDiff {
                 digest: self.blob.clone(),
-                expected: self.diff.clone(),
+                expected: self.diff_id.clone(),
                 actual,
             });
         }
         if let Some(splitter) = splitter {
             let save = || {
                 self.finish(splitter.into_inner(), &draft, window, &root)?;
-                fs::create_dir_all(store.tar_splits())?;
+                fs::create_dir_all(store.tar_split_directory())?;
                 caravel_host::files::rename(&draft, &record)
             };
             if let Err(error) = save() {
-                tracing::warn!(layer = self.diff, %error, "layer cannot be sent to peers");
+                tracing::warn!(layer = self.diff_id, %error, "layer cannot be sent to peers");
             }
             // If the layer is already present, it was unpacked again only to write its record.
-            if store.has_layer(&self.diff)? {
+            if store.has_layer(&self.diff_id)? {
                 return Ok(());
             }
         }
-        rename(&root, &staged(&store.layer(&self.diff)?)).map_err(failed)
+        rename(&root, &staged(&store.layer_path(&self.diff_id)?)).map_err(failed)
     }
 
     fn content<'a>(&'a self, window: Window, root: &'a Path) -> io::Result<impl Read + 'a> {
-        Ok(Guarded {
+        Ok(GuardedReader {
             content: decompressed(File::open(&self.file)?, window)?,
             root,
             caller: &self.caller,
-            unchecked: CHECK_SPACE,
+            unchecked: SPACE_CHECK_BYTES,
         })
     }
 
@@ -378,7 +381,7 @@ impl Job {
         drop(splitter);
         let splitter = RefCell::new(Splitter::create(draft));
         let mut tar = Tee {
-            input: BufReader::with_capacity(BUFFER, self.content(window, root)?),
+            input: BufReader::with_capacity(BUFFER_BYTES, self.content(window, root)?),
             splitter: &splitter,
         };
         io::copy(&mut tar, &mut io::sink())?;
@@ -387,7 +390,7 @@ impl Job {
 }
 
 /// A reader that fails when the unpacking is cancelled or the disk is nearly full.
-struct Guarded<'a, R> {
+struct GuardedReader<'a, R> {
     content: R,
     root: &'a Path,
     caller: &'a Weak<()>,
@@ -395,12 +398,12 @@ struct Guarded<'a, R> {
     unchecked: usize,
 }
 
-impl<R: Read> Read for Guarded<'_, R> {
+impl<R: Read> Read for GuardedReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         check_caller(self.caller)?;
-        if self.unchecked >= CHECK_SPACE {
+        if self.unchecked >= SPACE_CHECK_BYTES {
             self.unchecked = 0;
-            crate::store::space::check(File::open(self.root)?)?;
+            crate::store::space::ensure_free(File::open(self.root)?)?;
         }
         let read = self.content.read(buffer)?;
         self.unchecked += read;

@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-const IMPORTED: &str = "imported.json";
+const IMPORTED_FILE: &str = "imported.json";
 /// The version of the import logic. Increment it when an import starts to record more data. Every
 /// archive is then imported again.
-const GENERATION: u32 = 2;
+const IMPORT_VERSION: u32 = 2;
 /// The suffix of an [`Archive::mark`] if sharing was on during the import.
-const SHARED: &str = " shared";
+const SHARED_SUFFIX: &str = " shared";
 
 #[derive(Serialize, Deserialize)]
 struct Imported {
@@ -26,23 +26,23 @@ struct Imported {
 
 pub(super) struct Archive {
     pub path: PathBuf,
-    /// Identifies this import: the file's length and modification time, `GENERATION`, and whether
-    /// sharing is on.
+    /// Identifies this import: the file's length and modification time, `IMPORT_VERSION`, and
+    /// whether sharing is on.
     mark: String,
-    /// Whether the same file was imported before, with an earlier `GENERATION` or without sharing.
-    /// Its tags may since have moved to newer images, and must not be moved back.
+    /// Whether the same file was imported before, with an earlier `IMPORT_VERSION` or without
+    /// sharing. Its tags may since have moved to newer images, and must not be moved back.
     pub was_imported: bool,
 }
 
-fn imported(root: &Path) -> BTreeMap<PathBuf, Imported> {
-    let bytes = std::fs::read(root.join(IMPORTED)).unwrap_or_default();
+fn load_imported(root: &Path) -> BTreeMap<PathBuf, Imported> {
+    let bytes = std::fs::read(root.join(IMPORTED_FILE)).unwrap_or_default();
     serde_json::from_slice(&bytes).unwrap_or_default()
 }
 
 /// Lists the archives in `directory` that are new or have changed, sorted by name. If `is_sharing`,
 /// the list also has the archives that were imported while sharing was off.
 pub(super) fn changed(root: &Path, directory: &Path, is_sharing: bool) -> Vec<Archive> {
-    let known = imported(root);
+    let known = load_imported(root);
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let paths: BTreeSet<PathBuf> = entries
         .map(|entry| entry.path())
@@ -55,8 +55,8 @@ pub(super) fn changed(root: &Path, directory: &Path, is_sharing: bool) -> Vec<Ar
             .get(&path)
             .is_some_and(|previous| previous.mark.starts_with(&version));
         let mark = format!(
-            "{version} {GENERATION}{}",
-            if is_sharing { SHARED } else { "" }
+            "{version} {IMPORT_VERSION}{}",
+            if is_sharing { SHARED_SUFFIX } else { "" }
         );
         Some(Archive {
             path,
@@ -68,16 +68,16 @@ pub(super) fn changed(root: &Path, directory: &Path, is_sharing: bool) -> Vec<Ar
         .filter(|archive| {
             known.get(&archive.path).is_none_or(|previous| {
                 previous.mark != archive.mark
-                    && previous.mark.strip_suffix(SHARED) != Some(&archive.mark)
+                    && previous.mark.strip_suffix(SHARED_SUFFIX) != Some(&archive.mark)
             })
         })
         .collect()
 }
 
 pub(super) fn record(root: &Path, Archive { path, mark, .. }: Archive, images: Vec<String>) {
-    let mut known = imported(root);
+    let mut known = load_imported(root);
     known.insert(path, Imported { mark, images });
-    let path = root.join(IMPORTED);
+    let path = root.join(IMPORTED_FILE);
     if let Ok(bytes) = serde_json::to_vec_pretty(&known)
         && let Err(error) = std::fs::write(&path, bytes)
     {
@@ -88,7 +88,9 @@ pub(super) fn record(root: &Path, Archive { path, mark, .. }: Archive, images: V
 /// Returns the IDs of the imported images whose archives still exist. These images must not be
 /// garbage collected.
 pub(super) fn pinned(root: &Path) -> BTreeSet<String> {
-    let present = imported(root).into_iter().filter(|(path, _)| path.exists());
+    let present = load_imported(root)
+        .into_iter()
+        .filter(|(path, _)| path.exists());
     present.flat_map(|(_, archive)| archive.images).collect()
 }
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use serde::de::DeserializeOwned;
 
 use crate::formats::json;
-use crate::formats::manifest::{Descriptor, DockerImage, Document, MAX_DOCUMENT};
+use crate::formats::manifest::{Descriptor, DockerImage, Document, MAX_DOCUMENT_BYTES};
 use crate::formats::platform::{self, Documents, SelectError};
 use crate::formats::reference::{InvalidReference, Reference};
 use crate::store::blobs::{BlobError, Blobs};
@@ -80,7 +80,7 @@ fn parse<T: DeserializeOwned>(
     name: &'static str,
     digest: &str,
 ) -> Result<T, LayoutError> {
-    json::from_slice(&blobs.read(digest, MAX_DOCUMENT)?)
+    json::from_slice(&blobs.read(digest, MAX_DOCUMENT_BYTES)?)
         .map_err(|error| LayoutError::Unreadable(name, error))
 }
 
@@ -157,11 +157,11 @@ impl Documents for Blobs {
     type Error = LayoutError;
 
     async fn manifest(&self, digest: &str) -> Result<Vec<u8>, LayoutError> {
-        Ok(self.read(digest, MAX_DOCUMENT)?)
+        Ok(self.read(digest, MAX_DOCUMENT_BYTES)?)
     }
 
     async fn config(&self, blob: &Descriptor) -> Result<Vec<u8>, LayoutError> {
-        Ok(self.read(&blob.digest, MAX_DOCUMENT)?)
+        Ok(self.read(&blob.digest, MAX_DOCUMENT_BYTES)?)
     }
 }
 

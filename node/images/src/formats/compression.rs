@@ -5,7 +5,7 @@ use std::io::{self, BufRead, BufReader, Read};
 
 use zstd::zstd_safe::zstd_sys::ZSTD_ErrorCode::ZSTD_error_frameParameter_windowTooLarge;
 
-pub(crate) const BUFFER: usize = 256 << 10;
+pub(crate) const BUFFER_BYTES: usize = 256 << 10;
 
 /// The largest zstd window that is accepted, as a power of two. It bounds the decoder's memory.
 #[derive(Clone, Copy)]
@@ -20,7 +20,7 @@ pub(crate) fn decompressed<'a>(
     raw: impl Read + 'a,
     window: Window,
 ) -> io::Result<Box<dyn Read + 'a>> {
-    let mut raw = BufReader::with_capacity(BUFFER, raw);
+    let mut raw = BufReader::with_capacity(BUFFER_BYTES, raw);
     Ok(match raw.fill_buf()? {
         [0x1f, 0x8b, 8, ..] => Box::new(flate2::bufread::MultiGzDecoder::new(raw)),
         // The magic number of a zstd frame, or of a skippable zstd frame.

@@ -8,7 +8,7 @@
 use serde::{Deserialize, Serialize};
 
 /// The size limit for a manifest, an index or a configuration.
-pub(crate) const MAX_DOCUMENT: u64 = 8 << 20;
+pub(crate) const MAX_DOCUMENT_BYTES: u64 = 8 << 20;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -12,7 +12,7 @@ use crate::formats::manifest::{Descriptor, Document, Platform};
 const MAX_DOCUMENTS: usize = 32;
 /// Digests from an index are truncated to this length, which bounds their memory. Every valid
 /// digest is shorter.
-const MAX_DIGEST: usize = 200;
+const MAX_DIGEST_LENGTH: usize = 200;
 
 /// A source of verified documents by digest, such as a registry or an archive.
 pub(crate) trait Documents: Sync {
@@ -65,7 +65,7 @@ pub(crate) async fn select<D: Documents>(
                 .take(MAX_DOCUMENTS)
                 .rev()
             {
-                let digest = entry.digest.chars().take(MAX_DIGEST).collect();
+                let digest = entry.digest.chars().take(MAX_DIGEST_LENGTH).collect();
                 pending.push((digest, declared_platform(entry).is_none() && !is_only_entry));
             }
             continue;

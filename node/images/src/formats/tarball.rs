@@ -11,7 +11,7 @@ mod sparse;
 
 use std::io::{self, BufRead, Read};
 
-use header::{BLOCK, Block, MAX_METADATA, invalid};
+use header::{BLOCK, Block, MAX_METADATA_BYTES, invalid};
 pub(crate) use header::{Extent, Header, Kind};
 use pax::Records;
 
@@ -106,7 +106,7 @@ impl<R: BufRead> Reader<R> {
     }
 
     fn read_extended_header(&mut self) -> io::Result<Vec<u8>> {
-        if self.unread > MAX_METADATA {
+        if self.unread > MAX_METADATA_BYTES {
             return Err(invalid("an extended header is longer than 1 MiB"));
         }
         let mut bytes = Vec::new();

@@ -34,13 +34,12 @@ pub(crate) enum Shape {
     /// A mapping with any keys that pass the check.
     Map(Check, &'static Shape),
     List(&'static Shape),
-    Text(Check),
-    /// A boolean.
-    Flag,
+    String(Check),
+    Bool,
 }
 
-pub(crate) const ANY: Check = |_| Ok(());
-pub(crate) const TEXT: Shape = Shape::Text(ANY);
+pub(crate) const ACCEPT_ALL: Check = |_| Ok(());
+pub(crate) const ANY_STRING: Shape = Shape::String(ACCEPT_ALL);
 
 pub(crate) trait Schema: DeserializeOwned {
     const SHAPE: Shape;
@@ -89,8 +88,8 @@ impl<'de> DeserializeSeed<'de> for Walk<'_> {
         match self.0 {
             Shape::Fields(_) | Shape::Map(..) => deserializer.deserialize_map(self),
             Shape::List(_) => deserializer.deserialize_seq(self),
-            Shape::Flag => bool::deserialize(deserializer).map(|_| Vec::new()),
-            Shape::Text(check) => check(&String::deserialize(deserializer)?)
+            Shape::Bool => bool::deserialize(deserializer).map(|_| Vec::new()),
+            Shape::String(check) => check(&String::deserialize(deserializer)?)
                 .map(|()| Vec::new())
                 .map_err(de::Error::custom),
         }

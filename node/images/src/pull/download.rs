@@ -3,8 +3,8 @@
 //! progress.
 //!
 //! To *stage* a layer is to unpack it under a temporary name, until its whole image is added to the
-//! store. `diff_id` is the digest of a layer's uncompressed tar. An `Ingest` is a partial download
-//! on disk. A `Lease` protects the files that a pull has *pinned* from garbage collection.
+//! store. `diff_id` is the digest of a layer's uncompressed tar. A `Lease` protects the files that
+//! a pull has *pinned* from garbage collection.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -20,16 +20,16 @@ use crate::formats::manifest::Descriptor;
 use crate::pull::repository::{RegistryError, Repository};
 use crate::sharing::{Origin, Peers};
 use crate::store::blobs::BlobError;
-use crate::store::ingest::{self, Ingest};
+use crate::store::ingest::{self, PartialDownload};
 use crate::store::lease::Lease;
 use crate::store::{ImageStore, StoreError};
 use crate::unpack::PARALLEL_LAYERS;
 use crate::unpack::layer::LayerError;
 
 /// How many bytes are buffered for one write.
-const BATCH: usize = 512 << 10;
+const WRITE_BATCH_BYTES: usize = 512 << 10;
 /// How often to check whether another pull has finished the same layer.
-const POLL: Duration = Duration::from_millis(50);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) fn verify(expected: &str, actual: String) -> Result<(), BlobError> {
     if actual != expected {
@@ -42,7 +42,7 @@ pub(super) fn verify(expected: &str, actual: String) -> Result<(), BlobError> {
 }
 
 /// The places from which one pull may download its layers.
-pub(super) struct Source<'a> {
+pub(super) struct LayerSources<'a> {
     pub store: &'a ImageStore,
     pub registry: Option<&'a Repository>,
     pub peers: Option<&'a dyn Peers>,
@@ -51,10 +51,10 @@ pub(super) struct Source<'a> {
     pub lease: &'a Lease,
 }
 
-impl Source<'_> {
+impl LayerSources<'_> {
     /// Downloads and stages the missing layers of a stored manifest, and returns where they came
     /// from. `swarm` has the peers to try first.
-    pub async fn layers(
+    pub async fn download_layers(
         &self,
         manifest: &str,
         swarm: Option<&Swarm<'_>>,
@@ -63,7 +63,9 @@ impl Source<'_> {
         // The inventories tell which peer has which layer.
         let inventories = swarm.map(|swarm| swarm.inventories(&layers));
         let mut downloads = futures::stream::iter(layers)
-            .map(|(blob, diff_id)| Box::pin(self.layer(blob, diff_id, inventories.as_ref())))
+            .map(|(blob, diff_id)| {
+                Box::pin(self.download_layer(blob, diff_id, inventories.as_ref()))
+            })
             .buffer_unordered(PARALLEL_LAYERS);
         let mut origins = BTreeSet::new();
         while let Some(origin) = downloads.try_next().await? {
@@ -76,7 +78,7 @@ impl Source<'_> {
     }
 
     /// Stages the layer `diff_id`, unless the store has it.
-    async fn layer(
+    async fn download_layer(
         &self,
         blob: Descriptor,
         diff_id: String,
@@ -93,18 +95,19 @@ impl Source<'_> {
             }
             .into());
         }
-        let path = ingest::path(store.blobs.ingest(), &self.name, &blob.digest);
-        let Some(ingest) = self.lock_download(&path, &blob, &diff_id).await? else {
+        let path = ingest::path(store.blobs.download_directory(), &self.name, &blob.digest);
+        let Some(partial) = self.lock_download(&path, &blob, &diff_id).await? else {
             return Ok(None);
         };
         if let Some(inventories) = inventories {
-            // Try to get the layer from a peer. `sender` is the peer that supplied it.
-            let sender = inventories.layer(&blob, &diff_id, self.lease).await?;
+            let sender = inventories
+                .download_layer(&blob, &diff_id, self.lease)
+                .await?;
             // Delete the download file if a peer sent the layer, or if it is empty and there is no
             // registry to fill it. Otherwise keep it, so that a download from the registry can
             // resume.
-            if sender.is_some() || self.registry.is_none() && ingest.length() == 0 {
-                spawn_blocking(move || ingest.delete()).await;
+            if sender.is_some() || self.registry.is_none() && partial.length() == 0 {
+                spawn_blocking(move || partial.delete()).await;
                 let sender = sender.ok_or_else(|| inventories.missing(&diff_id))?;
                 return Ok(Some(Origin::Peer(sender)));
             }
@@ -113,7 +116,7 @@ impl Source<'_> {
             }
         }
         let registry = self.registry.ok_or(BlobError::Missing(diff_id.clone()))?;
-        let ingest = self.download(registry, ingest, &blob).await?;
+        let partial = self.download(registry, partial, &blob).await?;
         let unpacked = self
             .store
             .unpack(path, blob.digest, diff_id, self.lease)
@@ -121,7 +124,7 @@ impl Source<'_> {
         // Delete the downloaded file after success, or to free a full disk. After any other failure
         // the file is kept, so that a retry need not download it again.
         if unpacked.as_ref().err().is_none_or(is_disk_full) {
-            spawn_blocking(move || ingest.delete()).await;
+            spawn_blocking(move || partial.delete()).await;
         }
         unpacked?;
         Ok(Some(Origin::Registry(registry.host.clone())))
@@ -134,7 +137,7 @@ impl Source<'_> {
         path: &std::path::Path,
         blob: &Descriptor,
         diff_id: &str,
-    ) -> Result<Option<Ingest>, Failure> {
+    ) -> Result<Option<PartialDownload>, Failure> {
         loop {
             let store = self.store.clone();
             let (path, blob, diff_id) = (path.to_owned(), blob.clone(), diff_id.to_owned());
@@ -146,13 +149,13 @@ impl Source<'_> {
                     return Ok(Some(None));
                 }
                 store.inner.pin(&lease, &path)?;
-                let ingest =
-                    Ingest::open(&path, &blob).map_err(|source| Failure::Disk { path, source })?;
-                Ok(ingest.map(Some))
+                let partial = PartialDownload::open(&path, &blob)
+                    .map_err(|source| Failure::Disk { path, source })?;
+                Ok(partial.map(Some))
             });
             match locked.await? {
-                Some(ingest) => return Ok(ingest),
-                None => tokio::time::sleep(POLL).await,
+                Some(partial) => return Ok(partial),
+                None => tokio::time::sleep(LOCK_POLL_INTERVAL).await,
             }
         }
     }
@@ -161,22 +164,22 @@ impl Source<'_> {
     async fn download(
         &self,
         registry: &Repository,
-        mut ingest: Ingest,
+        mut partial: PartialDownload,
         blob: &Descriptor,
-    ) -> Result<Ingest, Failure> {
+    ) -> Result<PartialDownload, Failure> {
         loop {
-            let is_resumed = ingest.length() > 0;
-            ingest = self.transfer(registry, ingest, blob).await?;
-            let Err(mismatch) = verify(&blob.digest, ingest.digest()) else {
-                return Ok(ingest);
+            let is_resumed = partial.length() > 0;
+            partial = self.transfer(registry, partial, blob).await?;
+            let Err(mismatch) = verify(&blob.digest, partial.digest()) else {
+                return Ok(partial);
             };
             if !is_resumed {
-                spawn_blocking(move || ingest.delete()).await;
+                spawn_blocking(move || partial.delete()).await;
                 return Err(mismatch.into());
             }
             // A power cut may have damaged the part from an earlier attempt, so start again from
             // zero.
-            ingest = self.on_disk(ingest, Ingest::clear).await?;
+            partial = self.on_disk(partial, PartialDownload::clear).await?;
         }
     }
 
@@ -184,58 +187,58 @@ impl Source<'_> {
     async fn transfer(
         &self,
         registry: &Repository,
-        mut ingest: Ingest,
+        mut partial: PartialDownload,
         blob: &Descriptor,
-    ) -> Result<Ingest, Failure> {
+    ) -> Result<PartialDownload, Failure> {
         let mut retry = Retry::new();
-        while ingest.length() < blob.size {
-            let before = ingest.length();
+        while partial.length() < blob.size {
+            let before = partial.length();
             let mut body = registry.blob(blob, before).await?;
-            let outcome = loop {
-                let mut batch = Vec::with_capacity(2 * BATCH);
-                // `Ok(true)` means that more data follows.
-                let outcome = body.read(&mut batch, BATCH).await;
-                if ingest.length() + batch.len() as u64 > blob.size {
-                    spawn_blocking(move || ingest.delete()).await;
+            let has_more = loop {
+                let mut batch = Vec::with_capacity(2 * WRITE_BATCH_BYTES);
+                let has_more = body.read(&mut batch, WRITE_BATCH_BYTES).await;
+                if partial.length() + batch.len() as u64 > blob.size {
+                    spawn_blocking(move || partial.delete()).await;
                     return Err(BlobError::TooLong(blob.size).into());
                 }
-                ingest = self
-                    .on_disk(ingest, move |ingest| ingest.append(&batch))
+                partial = self
+                    .on_disk(partial, move |partial| partial.append(&batch))
                     .await?;
-                if !matches!(outcome, Ok(true)) {
-                    break outcome;
+                if !matches!(has_more, Ok(true)) {
+                    break has_more;
                 }
             };
-            if ingest.length() > before {
+            if partial.length() > before {
                 retry.progress();
             }
             // A manifest may overstate the size, so a shorter blob is complete if its digest
             // matches.
-            if ingest.length() == blob.size || outcome.is_ok() && ingest.digest() == blob.digest {
+            if partial.length() == blob.size || has_more.is_ok() && partial.digest() == blob.digest
+            {
                 break;
             }
             if !retry.wait(None).await {
-                return Err(outcome.err().unwrap_or(RegistryError::Truncated).into());
+                return Err(has_more.err().unwrap_or(RegistryError::Truncated).into());
             }
         }
-        Ok(ingest)
+        Ok(partial)
     }
 
     /// Runs `work` on a blocking thread. If it fails, the download is deleted to free its space.
     async fn on_disk(
         &self,
-        mut ingest: Ingest,
-        work: impl FnOnce(&mut Ingest) -> io::Result<()> + Send + 'static,
-    ) -> Result<Ingest, Failure> {
-        let done = spawn_blocking(move || match work(&mut ingest) {
-            Ok(()) => Ok(ingest),
+        mut partial: PartialDownload,
+        work: impl FnOnce(&mut PartialDownload) -> io::Result<()> + Send + 'static,
+    ) -> Result<PartialDownload, Failure> {
+        let done = spawn_blocking(move || match work(&mut partial) {
+            Ok(()) => Ok(partial),
             Err(error) => {
-                ingest.delete();
+                partial.delete();
                 Err(error)
             }
         });
         done.await.map_err(|source| Failure::Disk {
-            path: self.store.inner.blobs.ingest().to_owned(),
+            path: self.store.inner.blobs.download_directory().to_owned(),
             source,
         })
     }

@@ -32,34 +32,34 @@ use crate::store::lease::Lease;
 /// The timeout for a whole response. It does not apply to layers.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The size limit for a JSON response, such as an inventory.
-const MAX_JSON: u64 = 64 << 10;
+const MAX_JSON_BYTES: u64 = 64 << 10;
 /// The delay before busy peers are tried again.
 const BUSY_PAUSE: Duration = Duration::from_millis(500);
 
 /// How slow peers may be. The limits are more generous if there is no registry to fall back on.
 #[derive(Clone, Copy)]
-pub(super) struct Patience {
-    /// The bytes that a peer must send in each period of `transfer::WINDOW`.
+pub(super) struct PeerLimits {
+    /// The bytes that a peer must send in each period of `transfer::SPEED_PERIOD`.
     min_bytes: u64,
     /// How long a layer's download waits for a busy peer.
-    busy: Duration,
+    busy_timeout: Duration,
     /// How long a layer's download waits for a peer's inventory.
-    inventory: Duration,
+    inventory_timeout: Duration,
     /// Whether peers that failed in earlier pulls are tried.
     retries_failed: bool,
 }
 
-impl Patience {
+impl PeerLimits {
     pub const WITH_REGISTRY: Self = Self {
         min_bytes: 4 << 20,
-        busy: Duration::from_secs(5),
-        inventory: Duration::from_secs(10),
+        busy_timeout: Duration::from_secs(5),
+        inventory_timeout: Duration::from_secs(10),
         retries_failed: false,
     };
     pub const WITHOUT_REGISTRY: Self = Self {
         min_bytes: 128 << 10,
-        busy: Duration::from_secs(120),
-        inventory: RESPONSE_TIMEOUT,
+        busy_timeout: Duration::from_secs(120),
+        inventory_timeout: RESPONSE_TIMEOUT,
         retries_failed: true,
     };
 }
@@ -69,7 +69,7 @@ pub(super) struct Swarm<'a> {
     pub store: &'a ImageStore,
     peers: &'a dyn Peers,
     pub repository: String,
-    patience: Patience,
+    limits: PeerLimits,
     pub candidates: Vec<Peer>,
     failures: Mutex<BTreeMap<String, PeerError>>,
 }
@@ -88,17 +88,17 @@ impl<'a> Swarm<'a> {
         store: &'a ImageStore,
         peers: &'a Arc<dyn Peers>,
         image: &Reference,
-        patience: Patience,
+        limits: PeerLimits,
     ) -> Self {
         let peers_for_task = peers.clone();
         let name = image.clone();
         let mut candidates = spawn_blocking(move || peers_for_task.candidates(&name)).await;
-        candidates.retain(|peer| patience.retries_failed || !peer.has_failed_recently);
+        candidates.retain(|peer| limits.retries_failed || !peer.has_failed_recently);
         Self {
             store,
             peers: &**peers,
             repository: image.name(),
-            patience,
+            limits,
             candidates,
             failures: Mutex::default(),
         }
@@ -175,7 +175,7 @@ impl<'a> Swarm<'a> {
         peer: &str,
         request: &PeerRequest,
     ) -> Option<T> {
-        let parsed = serde_json::from_slice(&self.fetch(peer, request, MAX_JSON).await?);
+        let parsed = serde_json::from_slice(&self.fetch(peer, request, MAX_JSON_BYTES).await?);
         let invalid =
             |_| self.record_error(peer, PeerError::Damaged("the response is invalid".into()));
         parsed.map_err(invalid).ok()
@@ -185,7 +185,7 @@ impl<'a> Swarm<'a> {
 impl Inventories<'_> {
     /// Downloads and unpacks the layer `diff_id`. Returns the peer that sent it, or `None` if no
     /// peer did. `lease` protects the layer from garbage collection.
-    pub async fn layer(
+    pub async fn download_layer(
         &self,
         blob: &Descriptor,
         diff_id: &str,
@@ -197,13 +197,15 @@ impl Inventories<'_> {
             repository: swarm.repository.clone(),
             ticket: ticket.clone(),
         };
-        let deadline = Instant::now() + swarm.patience.busy;
+        let deadline = Instant::now() + swarm.limits.busy_timeout;
         let mut tried = BTreeSet::new();
         loop {
             let mut busy = Vec::new();
             while let Some(peer) = self.next_peer_with_layer(&ticket, &tried).await {
                 tried.insert(peer);
-                match transfer::layer(swarm, peer, &request, (blob, diff_id), lease).await? {
+                match transfer::download_layer(swarm, peer, &request, (blob, diff_id), lease)
+                    .await?
+                {
                     Ok(()) => return Ok(Some(peer.to_owned())),
                     Err(error) => {
                         busy.extend((error == PeerError::Busy).then_some(peer));
@@ -248,7 +250,7 @@ impl Inventories<'_> {
     ) -> Option<&'p str> {
         let fetch = async {
             let listed = self.swarm.fetch_json(peer, &self.request);
-            let listed = tokio::time::timeout(self.swarm.patience.inventory, listed).await;
+            let listed = tokio::time::timeout(self.swarm.limits.inventory_timeout, listed).await;
             let listed = listed.map_err(|_| self.swarm.record_error(peer, PeerError::TooSlow));
             listed.ok().flatten().unwrap_or_default()
         };

@@ -36,8 +36,7 @@ pub(crate) struct Endpoint {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TlsFiles {
     pub ca: Option<PathBuf>,
-    /// The client's certificate and key.
-    pub identity: Vec<PathBuf>,
+    pub cert_and_key: Vec<PathBuf>,
     pub skip_verify: bool,
 }
 
@@ -57,7 +56,7 @@ impl Registries {
     /// Lists the configured certificate and key files that do not exist.
     pub fn missing_files(&self) -> Vec<PathBuf> {
         let files = self.0.configs.values().filter_map(tls_files);
-        let paths = files.flat_map(|files| files.ca.into_iter().chain(files.identity));
+        let paths = files.flat_map(|files| files.ca.into_iter().chain(files.cert_and_key));
         paths.filter(|path| !path.exists()).collect()
     }
 
@@ -88,7 +87,7 @@ impl Registries {
         }
         if !is_loopback(registry)
             || default_endpoint.tls.ca.is_some()
-            || !default_endpoint.tls.identity.is_empty()
+            || !default_endpoint.tls.cert_and_key.is_empty()
         {
             endpoints.push(default_endpoint);
             return endpoints;
@@ -163,7 +162,7 @@ fn tls_files(config: &RegistryConfig) -> Option<TlsFiles> {
     let path = |text: &String| (!text.is_empty()).then(|| PathBuf::from(text));
     Some(TlsFiles {
         ca: path(&tls.ca_file),
-        identity: [&tls.cert_file, &tls.key_file]
+        cert_and_key: [&tls.cert_file, &tls.key_file]
             .into_iter()
             .filter_map(path)
             .collect(),

@@ -24,7 +24,7 @@ pub(crate) use response::{Body, RegistryError};
 use response::{document, successful};
 use token::Challenge;
 
-const MANIFESTS: &str = "application/vnd.oci.image.manifest.v1+json, application/vnd.oci.image.index.v1+json, \
+const MANIFEST_MEDIA_TYPES: &str = "application/vnd.oci.image.manifest.v1+json, application/vnd.oci.image.index.v1+json, \
     application/vnd.docker.distribution.manifest.v2+json, application/vnd.docker.distribution.manifest.list.v2+json, */*";
 /// How many of a descriptor's external `urls` are tried.
 const MAX_URLS: usize = 4;
@@ -43,7 +43,7 @@ pub(crate) struct Repository {
     name: String,
     /// If the endpoint is a mirror, the name of the image's original registry. It is sent as the
     /// query parameter `ns`.
-    namespace: Option<String>,
+    mirrored_registry: Option<String>,
     login: Option<Login>,
     has_sent_login: AtomicBool,
     has_client_certificate: bool,
@@ -65,10 +65,10 @@ impl Repository {
             client: spawn_blocking(move || response::client(&tls)).await?,
             url: url.parse().map_err(|_| RegistryError::Url(url))?,
             name,
-            namespace: endpoint.is_mirror.then(|| image.registry.clone()),
+            mirrored_registry: endpoint.is_mirror.then(|| image.registry.clone()),
             login,
             has_sent_login: AtomicBool::new(false),
-            has_client_certificate: !endpoint.tls.identity.is_empty(),
+            has_client_certificate: !endpoint.tls.cert_and_key.is_empty(),
             host: endpoint.host.clone(),
             authorization: Mutex::new(Authorization::Anonymous),
         })
@@ -91,7 +91,7 @@ impl Repository {
         let url = self.url_of("manifests", reference);
         let response = self
             .send(Method::HEAD, url, |request| {
-                request.header(ACCEPT, MANIFESTS)
+                request.header(ACCEPT, MANIFEST_MEDIA_TYPES)
             })
             .await?;
         if !response.status().is_success() && response.status() != StatusCode::TOO_MANY_REQUESTS {
@@ -106,7 +106,7 @@ impl Repository {
     }
 
     pub async fn manifest(&self, reference: &str) -> Result<Vec<u8>, RegistryError> {
-        self.get_document(self.url_of("manifests", reference), MANIFESTS)
+        self.get_document(self.url_of("manifests", reference), MANIFEST_MEDIA_TYPES)
             .await
     }
 
@@ -154,8 +154,8 @@ impl Repository {
     fn url_of(&self, kind: &str, reference: &str) -> Url {
         let mut url = self.url.clone();
         url.set_path(&format!("{}{kind}/{reference}", self.url.path()));
-        if let Some(namespace) = &self.namespace {
-            url.query_pairs_mut().append_pair("ns", namespace);
+        if let Some(mirrored_registry) = &self.mirrored_registry {
+            url.query_pairs_mut().append_pair("ns", mirrored_registry);
         }
         url
     }

@@ -15,10 +15,10 @@ use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 
-use super::download::Source;
+use super::download::LayerSources;
 use super::failure::Failure;
-use super::peers::{Patience, Swarm};
-use crate::formats::manifest::{Descriptor, MAX_DOCUMENT, Platform};
+use super::peers::{PeerLimits, Swarm};
+use crate::formats::manifest::{Descriptor, MAX_DOCUMENT_BYTES, Platform};
 use crate::formats::platform::{self, Documents};
 use crate::formats::reference::{Reference, is_digest};
 use crate::pull::flights::Pulled;
@@ -26,13 +26,13 @@ use crate::sharing::{Offer, PeerError, PeerRequest, Peers};
 use crate::store::ImageStore;
 use crate::store::blobs::digest_of;
 use crate::store::lease::Lease;
-use crate::unpack::Names;
+use crate::unpack::IndexEntry;
 
 /// The error if no peer has the image. It follows the prefix `peers: `.
-const ABSENT: &str =
+const NOT_SHARED_MESSAGE: &str =
     "none shares the image; a node shares only what it got with embedded-registry on";
-/// The addition to `ABSENT` if some peers are not trusted to resolve tags.
-const ONLY_SOURCES: &str =
+/// The addition to `NOT_SHARED_MESSAGE` if some peers are not trusted to resolve tags.
+const TAG_SOURCES_HINT: &str =
     "; only nodes with the label node-restriction.kubernetes.io/image-source are queried for a tag";
 
 /// Pulls the image `name` from the peers. `registry_digest` is set if a registry resolved the tag
@@ -48,7 +48,7 @@ pub(super) async fn pull(
         digest: name.digest.clone().or(registry_digest),
         ..name.clone()
     };
-    let swarm = Swarm::new(store, peers, &wanted, Patience::WITHOUT_REGISTRY).await;
+    let swarm = Swarm::new(store, peers, &wanted, PeerLimits::WITHOUT_REGISTRY).await;
     // `top_digest` identifies an index or a manifest. `resolved_by` is the peer that resolved the
     // tag.
     let (top_digest, resolved_by) = match &wanted.digest {
@@ -75,26 +75,25 @@ pub(super) async fn pull(
         Some(swarm.manifest(&top_digest).await?)
     };
     let manifest = store.put_documents(manifest, config, lease).await?;
-    let source = Source {
+    let source = LayerSources {
         store,
         registry: None,
         peers: Some(&**peers),
         name: name.name(),
         lease,
     };
-    // Download the missing layers.
-    let origins = source.layers(&manifest, Some(&swarm)).await?;
+    let origins = source.download_layers(&manifest, Some(&swarm)).await?;
     let mut references = vec![name.at(&top_digest)];
     references.extend(name.digest.is_none().then(|| name.to_string()));
-    let names = Names {
+    let entry = IndexEntry {
         references,
         // No credentials are required, so any pod may use the image.
         proofs: Vec::new(),
-        moves_existing: resolved_by.is_none(),
+        moves_existing_tags: resolved_by.is_none(),
         is_shared: true,
         is_peer_tag: resolved_by.is_some(),
     };
-    let image = store.commit(manifest, names, lease).await?;
+    let image = store.commit(manifest, entry, lease).await?;
     store.store_index_for_peers(index).await;
     Ok(Pulled {
         image,
@@ -145,7 +144,7 @@ impl Swarm<'_> {
         // private and this pod may not use it. The error must not reveal that the image is on this
         // node, so return the usual error for a missing image.
         if spawn_blocking(move || store.get(&tag)).await?.is_some() {
-            return Err(self.failure(ABSENT));
+            return Err(self.failure(NOT_SHARED_MESSAGE));
         }
         let mut requests = Vec::new();
         for peer in self.candidates.iter().filter(|peer| peer.may_resolve_tags) {
@@ -155,11 +154,11 @@ impl Swarm<'_> {
         let Some(id) = agreed_id(&offers).map_err(|problem| self.failure(&problem))? else {
             let has_untrusted_peers = self.candidates.iter().any(|peer| !peer.may_resolve_tags);
             let hint = if has_untrusted_peers {
-                ONLY_SOURCES
+                TAG_SOURCES_HINT
             } else {
                 ""
             };
-            return Err(self.failure(&format!("{ABSENT}{hint}")));
+            return Err(self.failure(&format!("{NOT_SHARED_MESSAGE}{hint}")));
         };
         let mut tried = BTreeSet::new();
         for (peer, offer) in offers {
@@ -198,7 +197,7 @@ impl Swarm<'_> {
                 return Ok(bytes);
             }
         }
-        Err(self.failure(ABSENT))
+        Err(self.failure(NOT_SHARED_MESSAGE))
     }
 
     async fn document_of(&self, peer: &str, digest: &str) -> Option<Vec<u8>> {
@@ -206,7 +205,7 @@ impl Swarm<'_> {
             repository: self.repository.clone(),
             digest: digest.to_owned(),
         };
-        let bytes = self.fetch(peer, &request, MAX_DOCUMENT).await?;
+        let bytes = self.fetch(peer, &request, MAX_DOCUMENT_BYTES).await?;
         let (actual, bytes) = spawn_blocking(move || (digest_of(&bytes), bytes)).await;
         if actual != digest {
             let why = format!("document {digest} has the digest {actual}");

@@ -35,7 +35,7 @@ pub(super) struct Reply {
     pub headers: String,
     pub body: Vec<u8>,
     /// If set, the connection closes after this many bytes of the body.
-    pub cut: Option<usize>,
+    pub close_after_bytes: Option<usize>,
 }
 
 impl Reply {
@@ -44,7 +44,7 @@ impl Reply {
             status,
             headers: headers.into(),
             body: body.into(),
-            cut: None,
+            close_after_bytes: None,
         }
     }
 }
@@ -98,7 +98,7 @@ impl Content {
             status: 200,
             headers,
             body: body.clone(),
-            cut: None,
+            close_after_bytes: None,
         }
     }
 }
@@ -109,11 +109,11 @@ pub(super) struct Registry {
 }
 
 impl Registry {
-    /// Starts a registry that serves `content`. `change` receives each request together with the
-    /// default reply, and returns the reply to send. The default reply ignores `Range` headers.
+    /// Starts a registry that serves `content`. `edit_reply` receives each request together with
+    /// the default reply, and returns the reply to send. The default reply ignores `Range` headers.
     pub async fn start(
         content: Content,
-        change: impl Fn(&Request, Reply) -> Reply + Send + 'static,
+        edit_reply: impl Fn(&Request, Reply) -> Reply + Send + 'static,
     ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let registry = Self {
@@ -131,8 +131,8 @@ impl Registry {
                     status,
                     headers,
                     mut body,
-                    cut,
-                } = change(&request, content.reply(&request));
+                    close_after_bytes,
+                } = edit_reply(&request, content.reply(&request));
                 let head = format!(
                     "HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: {}\r\n{headers}\r\n",
                     body.len()
@@ -140,7 +140,7 @@ impl Registry {
                 body.truncate(if request.0.starts_with("head") {
                     0
                 } else {
-                    cut.unwrap_or(usize::MAX)
+                    close_after_bytes.unwrap_or(usize::MAX)
                 });
                 requests.lock().unwrap().push(request);
                 let _ = stream.write_all(&[head.into_bytes(), body].concat()).await;
@@ -150,7 +150,7 @@ impl Registry {
     }
 
     /// Counts the requests that contain `text`.
-    pub fn count(&self, text: &str) -> usize {
+    pub fn count_requests_with(&self, text: &str) -> usize {
         self.requests
             .lock()
             .unwrap()

@@ -1,9 +1,8 @@
 //! Tests of pulls from honest and misbehaving registries.
 //!
-//! `Registry::start(content, change)` starts a fake registry. The closure `change` gets each
-//! request with the correct reply, and returns the reply to send. Setting `Reply::cut` closes the
-//! connection after that many bytes of the body. `registry.store()` opens an image store that pulls
-//! `a.test` from this registry, and `registry.count(text)` counts the requests that contain `text`.
+//! `Registry::start(content, edit_reply)` starts a fake registry. The closure gets each request
+//! with the correct reply, and returns the reply to send. `registry.store()` opens an image store
+//! that pulls `a.test` from this registry.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -82,7 +81,7 @@ async fn concurrent_pulls_share_one_download_and_later_pulls_send_only_head() {
     // Each of the three pulls sends one HEAD. Only the first sends GETs, for the manifest, the
     // configuration and the layer. All six requests name the mirrored registry in `ns`.
     assert_eq!(
-        ["HEAD /", "GET /", "?ns=a.test "].map(|text| registry.count(text)),
+        ["HEAD /", "GET /", "?ns=a.test "].map(|text| registry.count_requests_with(text)),
         [3, 3, 6]
     );
     // No partial download is left.
@@ -96,8 +95,8 @@ async fn concurrent_pulls_share_one_download_and_later_pulls_send_only_head() {
 
 #[tokio::test]
 async fn pulls_succeed_despite_the_quirks_of_registries() {
-    type Change = fn(&Request, Reply) -> Reply;
-    let table: [(&str, Change); 6] = [
+    type EditReply = fn(&Request, Reply) -> Reply;
+    let table: [(&str, EditReply); 6] = [
         ("HEAD is unauthorized", |request, reply| {
             if request.has("HEAD /") {
                 Reply::new(401, "", "")
@@ -126,26 +125,26 @@ async fn pulls_succeed_despite_the_quirks_of_registries() {
         (
             "every connection breaks after 300 bytes",
             |request, reply| Reply {
-                cut: is_layer(&reply).then_some(300),
+                close_after_bytes: is_layer(&reply).then_some(300),
                 ..ranged(request, reply)
             },
         ),
         (
             "the connection breaks and Range is ignored",
             |request, reply| Reply {
-                cut: (is_layer(&reply) && !request.has("range:")).then_some(300),
+                close_after_bytes: (is_layer(&reply) && !request.has("range:")).then_some(300),
                 ..reply
             },
         ),
     ];
-    for (case, change) in table {
-        let registry = Registry::start(content().0, change).await;
+    for (case, edit_reply) in table {
+        let registry = Registry::start(content().0, edit_reply).await;
         let (_directory, store) = registry.store();
         // On loopback, plain HTTP needs no configuration.
         let pulled = store.pull(&format!("{}/app:1", registry.host), &[]).await;
         assert_eq!(text(&pulled.expect(case)), "hello");
         // The registry is not used as a mirror, so no request has the parameter `ns`.
-        assert_eq!(registry.count("ns="), 0);
+        assert_eq!(registry.count_requests_with("ns="), 0);
     }
 }
 
@@ -163,7 +162,7 @@ async fn the_next_pull_resumes_a_download_and_repairs_a_damaged_one() {
             }
             reply.body[0] ^= u8::from(is_damaged);
             Reply {
-                cut: Some(700),
+                close_after_bytes: Some(700),
                 ..reply
             }
         })
@@ -174,7 +173,10 @@ async fn the_next_pull_resumes_a_download_and_repairs_a_damaged_one() {
         registry.requests.lock().unwrap().clear();
         assert_eq!(text(&store.pull(APP, &[]).await.unwrap()), "hello");
         assert_eq!(
-            [registry.count("range: bytes=700-"), registry.count("GET /")],
+            [
+                registry.count_requests_with("range: bytes=700-"),
+                registry.count_requests_with("GET /")
+            ],
             [1, 1 + usize::from(is_damaged)]
         );
     }
@@ -258,8 +260,8 @@ async fn tokens_are_fetched_by_get_or_by_oauth2_post() {
         store.pull(APP, &[]).await.expect(token_request);
         assert_eq!(
             [
-                registry.count(token_request),
-                registry.count("GET /v2/proxy/new/app/")
+                registry.count_requests_with(token_request),
+                registry.count_requests_with("GET /v2/proxy/new/app/")
             ],
             [1, 3]
         );
@@ -279,7 +281,7 @@ async fn a_redirect_to_another_registry_is_followed_without_the_login() {
     };
     let (_directory, store) = Registry::start(Content::default(), redirect).await.store();
     store.pull(APP, &secret("ann", "p")).await.unwrap();
-    assert_eq!(real.count("Basic "), 0);
+    assert_eq!(real.count_requests_with("Basic "), 0);
     assert!(
         store.get_for(APP, &[]).unwrap().is_some(),
         "an image that needed no login is usable by every pod"
@@ -429,7 +431,7 @@ async fn the_login_is_not_forwarded_after_any_number_of_redirects() {
     .await;
     let (_directory, store) = registry.store();
     store.pull(APP, &secret("ann", "p")).await.unwrap();
-    assert_eq!(storage.count("authorization:"), 0);
+    assert_eq!(storage.count_requests_with("authorization:"), 0);
 }
 
 #[tokio::test]
@@ -479,12 +481,12 @@ async fn garbage_collection_during_a_pull_keeps_only_the_files_of_that_pull() {
     let collector = shared.clone();
     let registry = Registry::start(content().0, move |request, reply| {
         let store = collector.get().unwrap();
-        let garbage = store.inner.layers().join("0".repeat(64));
+        let garbage = store.inner.layers_directory().join("0".repeat(64));
         std::fs::create_dir(&garbage).unwrap();
         store.gc(&Default::default()).unwrap();
         assert!(!garbage.exists());
         Reply {
-            cut: is_layer(&reply).then_some(700),
+            close_after_bytes: is_layer(&reply).then_some(700),
             ..ranged(request, reply)
         }
     })

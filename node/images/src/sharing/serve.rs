@@ -1,5 +1,4 @@
-//! Serves images from this node's image store to a peer (another node). `Inner` is the store's
-//! internal state.
+//! Serves images from this node's image store to a peer (another node).
 //!
 //! An image's *documents* (its index, manifest and configuration) are sent only if the image is
 //! *shared*: imported, or pulled without any credential. A layer is sent only for a valid *ticket*:
@@ -19,10 +18,10 @@ use serde::Serialize;
 use sha2::{Digest, Sha256};
 
 use super::{Offer, PeerRequest, ticket};
-use crate::formats::manifest::MAX_DOCUMENT;
+use crate::formats::manifest::MAX_DOCUMENT_BYTES;
 use crate::store::index;
 use crate::store::lease::Lease;
-use crate::store::{ImageStore, Inner, StoreError};
+use crate::store::{ImageStore, StoreError, StoreState};
 use crate::unpack::tar_split::Assembler;
 
 /// The zstd level. It is fast enough for a small CPU, and about as compact as gzip.
@@ -45,7 +44,9 @@ impl ImageStore {
             } => {
                 let layers = store.layers_for(peer, repository)?;
                 let can_send = |ticket: &&String| {
-                    let record = layers.get(*ticket).map(|diff_id| store.tar_split(diff_id));
+                    let record = layers
+                        .get(*ticket)
+                        .map(|diff_id| store.tar_split_path(diff_id));
                     matches!(record, Some(Ok(record)) if record.exists())
                 };
                 Ok(json(&Vec::from_iter(tickets.iter().filter(can_send))))
@@ -64,7 +65,7 @@ fn json(value: &impl Serialize) -> Response {
     Some(Box::new(io::Cursor::new(serde_json::to_vec(value).ok()?)))
 }
 
-impl Inner {
+impl StoreState {
     /// Describes the image that has this tag. A tag that this node itself got from a peer is not
     /// offered, so that a false tag does not spread.
     fn offer(&self, tag: &str) -> Result<Option<Offer>, StoreError> {
@@ -74,7 +75,7 @@ impl Inner {
             return Ok(None);
         };
         let id = self.image(manifest)?.id;
-        let config = self.blobs.read(&id, MAX_DOCUMENT)?;
+        let config = self.blobs.read(&id, MAX_DOCUMENT_BYTES)?;
         Ok(Some(Offer {
             id,
             platform: crate::formats::json::from_slice(&config).unwrap_or_default(),
@@ -97,7 +98,7 @@ impl Inner {
         if !index.references.iter().any(belongs_to) {
             return Ok(None);
         }
-        match self.blobs.read(digest, MAX_DOCUMENT) {
+        match self.blobs.read(digest, MAX_DOCUMENT_BYTES) {
             Ok(bytes) => Ok(Some(Box::new(io::Cursor::new(bytes)))),
             Err(crate::store::blobs::BlobError::Missing(_)) => Ok(None),
             Err(error) => Err(error.into()),
@@ -128,8 +129,8 @@ impl Inner {
 
     /// Returns the layer as a zstd-compressed tar, or `None` if it has no record.
     fn upload(&self, diff_id: String) -> Result<Response, StoreError> {
-        let root = self.layer(&diff_id)?;
-        let record = self.tar_split(&diff_id)?;
+        let root = self.layer_path(&diff_id)?;
+        let record = self.tar_split_path(&diff_id)?;
         let lease = self.lease()?;
         self.pin(&lease, &root)?;
         let failed = |source| StoreError::Io {

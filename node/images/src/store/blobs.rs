@@ -60,7 +60,7 @@ impl Blobs {
     }
 
     /// The directory of files that are still being written.
-    pub fn ingest(&self) -> &Path {
+    pub fn download_directory(&self) -> &Path {
         &self.ingest
     }
 
@@ -184,8 +184,7 @@ impl Write for BlobWriter {
         if buffer.len() as u64 > self.remaining {
             return Err(io::Error::other(BlobError::TooLong(self.max_bytes)));
         }
-        // Fail if the file system is nearly full.
-        crate::store::space::check(self.file.as_file())?;
+        crate::store::space::ensure_free(self.file.as_file())?;
         let written = self.file.write(buffer)?;
         self.hash.update(&buffer[..written]);
         self.remaining -= written as u64;

@@ -16,12 +16,12 @@ use caravel_host::clock;
 use rustix::fs::FlockOperation;
 
 use crate::mutex::lock;
-use crate::store::lease::USERS;
+use crate::store::lease::LEASE_LOCK_FILE;
 use crate::store::{ImageStore, StoreError};
-use crate::unpack::STAGED;
+use crate::unpack::STAGED_PREFIX;
 
 /// How long the files of an interrupted pull are kept for resuming. A pod retries within 5 minutes.
-const RESUMABLE: Duration = Duration::from_secs(3600);
+const RESUME_PERIOD: Duration = Duration::from_secs(3600);
 
 impl ImageStore {
     /// Deletes everything that belongs to no referenced image, except the layer directories
@@ -45,7 +45,9 @@ impl ImageStore {
     fn collect(&self, in_use: Option<&BTreeSet<PathBuf>>) -> Result<Option<u64>, StoreError> {
         let store = &self.inner;
         // Skip this collection if anything else, such as an import, holds the store's lock.
-        let Some(_exclusive) = store.lock(USERS, FlockOperation::NonBlockingLockExclusive)? else {
+        let Some(_exclusive) =
+            store.lock(LEASE_LOCK_FILE, FlockOperation::NonBlockingLockExclusive)?
+        else {
             return Ok(None);
         };
         // Check the leases before reading the index. A pull adds its image to the index before it
@@ -56,10 +58,10 @@ impl ImageStore {
                 .filter(|entry| !lease.is_pinned_by_others(&entry.path()))
                 .collect()
         };
-        let downloads = unleased(store.blobs.ingest());
-        let directories = unleased(&store.layers());
+        let downloads = unleased(store.blobs.download_directory());
+        let directories = unleased(&store.layers_directory());
         // A layer's tar-split record is the data from which its tar is rebuilt for other nodes.
-        let records = unleased(&store.tar_splits());
+        let records = unleased(&store.tar_split_directory());
         let mut digests = store.blobs.digests();
         digests.retain(|digest| {
             !store
@@ -68,11 +70,10 @@ impl ImageStore {
                 .is_ok_and(|path| lease.is_pinned_by_others(&path))
         });
 
-        // Make `store.index()` read the index from disk again.
+        // Invalidate the cache, so that the index is read from disk.
         lock(&store.cache).read_at = None;
-        // These two sets collect what must be kept.
-        let mut blobs = BTreeSet::new();
-        let mut layers = in_use.cloned().unwrap_or_default();
+        let mut kept_blobs = BTreeSet::new();
+        let mut kept_layers = in_use.cloned().unwrap_or_default();
         let index = store.index()?;
         // Keep the OCI image index (the multi-platform manifest list) of each image that is shared
         // with other nodes. A node that pulls by that list's digest needs the list to verify the
@@ -81,18 +82,18 @@ impl ImageStore {
             if let Some((_, index_digest)) = name.split_once('@')
                 && index.is_shared(name, manifest)
             {
-                blobs.insert(index_digest.to_owned());
+                kept_blobs.insert(index_digest.to_owned());
             }
         }
         let referenced: BTreeSet<String> = index.references.into_values().collect();
         for digest in &referenced {
             let (manifest, config) = store.documents(digest)?;
-            blobs.insert(digest.clone());
-            blobs.extend(manifest.config.map(|config| config.digest));
+            kept_blobs.insert(digest.clone());
+            kept_blobs.extend(manifest.config.map(|config| config.digest));
             // An image may have an extra top layer that restores the modes of directories. That
             // layer is named after the manifest's digest.
             for diff_id in config.rootfs.diff_ids.iter().chain([digest]) {
-                layers.insert(store.layer(diff_id)?);
+                kept_layers.insert(store.layer_path(diff_id)?);
             }
         }
         lock(&store.cache)
@@ -100,7 +101,10 @@ impl ImageStore {
             .retain(|digest, _| referenced.contains(digest));
 
         let mut garbage = Vec::new();
-        for digest in digests.iter().filter(|digest| !blobs.contains(*digest)) {
+        for digest in digests
+            .iter()
+            .filter(|digest| !kept_blobs.contains(*digest))
+        {
             garbage.push(store.blobs.path(digest)?);
         }
         let is_full_gc = in_use.is_some();
@@ -114,9 +118,9 @@ impl ImageStore {
             let name = entry.file_name().to_string_lossy().into_owned();
             // Unfinished layers have names that start with a dot. A *staged* one is fully unpacked
             // and only awaits its final name, so it is kept for a while for a retry.
-            let is_leftover =
-                name.starts_with('.') && (!name.starts_with(&*STAGED) || is_abandoned(&entry));
-            if is_leftover || is_full_gc && !layers.contains(&entry.path()) {
+            let is_leftover = name.starts_with('.')
+                && (!name.starts_with(&*STAGED_PREFIX) || is_abandoned(&entry));
+            if is_leftover || is_full_gc && !kept_layers.contains(&entry.path()) {
                 garbage.push(entry.path());
             }
         }
@@ -135,11 +139,11 @@ fn entries(directory: &Path) -> impl Iterator<Item = DirEntry> {
     fs::read_dir(directory).into_iter().flatten().flatten()
 }
 
-/// Whether the entry's mtime is more than `RESUMABLE` away from now. It can be in the future if the
-/// clock was set back.
+/// Whether the entry's mtime is more than `RESUME_PERIOD` away from now. It can be in the future if
+/// the clock was set back.
 fn is_abandoned(entry: &DirEntry) -> bool {
     let modified = entry.metadata().and_then(|metadata| metadata.modified());
-    modified.is_ok_and(|time| clock::distance(time, clock::kernel()) > RESUMABLE)
+    modified.is_ok_and(|time| clock::distance(time, clock::kernel()) > RESUME_PERIOD)
 }
 
 /// Deletes a file or a directory, and returns the bytes freed.

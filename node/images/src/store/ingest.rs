@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 
 use sha2::{Digest, Sha256};
 
-use crate::formats::compression::BUFFER;
+use crate::formats::compression::BUFFER_BYTES;
 use crate::formats::manifest::Descriptor;
 
-pub(crate) struct Ingest {
+pub(crate) struct PartialDownload {
     path: PathBuf,
     /// The downloaded bytes. The file is locked exclusively while this value exists.
     file: File,
@@ -28,7 +28,7 @@ pub(crate) fn path(directory: &Path, repository: &str, digest: &str) -> PathBuf 
     ))))
 }
 
-impl Ingest {
+impl PartialDownload {
     /// Opens and locks the file, and hashes the bytes that are already downloaded. Returns `None`
     /// while another pull holds the lock.
     pub fn open(path: &Path, blob: &Descriptor) -> io::Result<Option<Self>> {
@@ -51,7 +51,7 @@ impl Ingest {
         }
         let mut hash = Sha256::new();
         let mut length = 0;
-        let mut earlier = BufReader::with_capacity(BUFFER, &file);
+        let mut earlier = BufReader::with_capacity(BUFFER_BYTES, &file);
         while let chunk @ [_, ..] = earlier.fill_buf()? {
             let read = chunk.len();
             hash.update(chunk);
@@ -75,7 +75,7 @@ impl Ingest {
     }
 
     pub fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        crate::store::space::check(&self.file)?;
+        crate::store::space::ensure_free(&self.file)?;
         self.file.write_all(bytes)?;
         self.hash.update(bytes);
         self.length += bytes.len() as u64;

@@ -22,9 +22,9 @@ use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use rustix::fs::FlockOperation;
 
-use crate::store::{Inner, StoreError};
+use crate::store::{StoreError, StoreState};
 
-pub(crate) const USERS: &str = "users.lock";
+pub(crate) const LEASE_LOCK_FILE: &str = "users.lock";
 /// The most layers that overlayfs can mount.
 const MAX_LAYERS: usize = 500;
 
@@ -36,11 +36,10 @@ pub(crate) struct Lease {
     _whole_store: Option<Arc<File>>,
 }
 
-// `Inner` is the shared state of an `ImageStore`.
-impl Inner {
+impl StoreState {
     /// Returns an empty lease, which protects nothing until something is pinned.
     pub(crate) fn lease(&self) -> Result<Lease, StoreError> {
-        let path = self.root().join(USERS);
+        let path = self.root().join(LEASE_LOCK_FILE);
         let pins = File::options()
             .read(true)
             .append(true)
@@ -59,8 +58,8 @@ impl Inner {
 
     /// Returns a lease that blocks all garbage collection. Never hold it while waiting for the
     /// network.
-    pub(crate) fn lease_all(&self) -> Result<Lease, StoreError> {
-        let whole_store = self.lock(USERS, FlockOperation::LockShared)?;
+    pub(crate) fn block_gc(&self) -> Result<Lease, StoreError> {
+        let whole_store = self.lock(LEASE_LOCK_FILE, FlockOperation::LockShared)?;
         Ok(Lease {
             _whole_store: whole_store.map(Arc::new),
             ..self.lease()?
@@ -69,7 +68,7 @@ impl Inner {
 
     /// Pins every file and directory whose name ends with the same digest as `path`'s.
     pub(crate) fn pin(&self, lease: &Lease, path: &Path) -> Result<(), StoreError> {
-        let _no_collection = self.lock(USERS, FlockOperation::LockShared)?;
+        let _no_collection = self.lock(LEASE_LOCK_FILE, FlockOperation::LockShared)?;
         if let Some(byte_lock) = byte_lock(path, libc::F_RDLCK) {
             fcntl(&lease.pins, FcntlArg::F_OFD_SETLK(&byte_lock)).map_err(|errno| {
                 StoreError::Io {
@@ -98,7 +97,7 @@ impl Inner {
         // A pin depends only on the digest, so the layer's path also pins a blob with that digest.
         digests
             .iter()
-            .try_for_each(|digest| self.pin(lease, &self.layer(digest)?))
+            .try_for_each(|digest| self.pin(lease, &self.layer_path(digest)?))
     }
 }
 

@@ -10,7 +10,7 @@ const MAX_RESERVED_INODES: u64 = 1 << 16;
 /// Fails with `StorageFull` if the file system of `file` has fewer free bytes or inodes than its
 /// reserve. The reserve is `RESERVED_PERCENT` of the total, up to `MAX_RESERVED` bytes or
 /// `MAX_RESERVED_INODES` inodes.
-pub(crate) fn check(file: impl AsFd) -> io::Result<()> {
+pub(crate) fn ensure_free(file: impl AsFd) -> io::Result<()> {
     let disk = rustix::fs::fstatvfs(file)?;
     let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
     if is_full(bytes(disk.f_blocks), bytes(disk.f_bavail), MAX_RESERVED)

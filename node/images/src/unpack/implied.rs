@@ -25,15 +25,15 @@ use rustix::io::Errno;
 use crate::unpack::rooted;
 
 /// The extended attribute with which the unpacker marks an implied directory.
-pub(crate) const IMPLIED: &str = "trusted.caravel.implied";
-/// The marker that replaces `IMPLIED` if the directory's own entry comes later in the tar. The
-/// entry sets the mode and owner, so only the extended attributes are inherited.
-pub(crate) const LISTED_LATE: &str = "trusted.caravel.listed-late";
-pub(crate) const OPAQUE: &str = "trusted.overlay.opaque";
+pub(crate) const IMPLIED_XATTR: &str = "trusted.caravel.implied";
+/// The marker that replaces `IMPLIED_XATTR` if the directory's own entry comes later in the tar.
+/// The entry sets the mode and owner, so only the extended attributes are inherited.
+pub(crate) const LISTED_LATE_XATTR: &str = "trusted.caravel.listed-late";
+pub(crate) const OPAQUE_XATTR: &str = "trusted.overlay.opaque";
 
 /// A directory with a longer path is not restored, because that path could exceed `PATH_MAX` once
 /// it is joined to the layer's path.
-const LONGEST_PATH: usize = 3072;
+const MAX_PATH_BYTES: usize = 3072;
 /// Deeper directories are not restored, since the cost of a directory grows with its depth.
 const MAX_DEPTH: usize = 128;
 /// The work on one image stops after this many lookups. A lookup is one path component in one
@@ -99,7 +99,7 @@ pub(crate) fn restore(
             for entry in fs::read_dir(&directory)? {
                 let entry = entry?;
                 let kind = entry.file_type()?;
-                if kind.is_dir() && depth < MAX_DEPTH && path.as_os_str().len() <= LONGEST_PATH {
+                if kind.is_dir() && depth < MAX_DEPTH && path.as_os_str().len() <= MAX_PATH_BYTES {
                     pending.push(path.join(entry.file_name()));
                 }
                 has_whiteout |= kind.is_char_device() && entry.metadata()?.rdev() == 0;
@@ -128,8 +128,7 @@ pub(crate) fn restore(
             if (shows_whiteout || has_wrong_attributes)
                 && !upper.iter().any(|layer| covers(layer, &path))
             {
-                // Fail if the disk is nearly full.
-                crate::store::space::check(fs::File::open(top)?)?;
+                crate::store::space::ensure_free(fs::File::open(top)?)?;
                 create(layers, &path, top)?;
                 is_needed = true;
             }
@@ -165,7 +164,7 @@ fn intended(layers: &[PathBuf], path: &Path) -> io::Result<Attributes> {
     let mut attributes = Attributes::of(&directory)?;
     // A new directory takes the group of a set-group-ID parent, which may itself inherit its
     // attributes from a lower layer.
-    if has_xattr(&directory, IMPLIED)
+    if has_xattr(&directory, IMPLIED_XATTR)
         && let Some(parent) = lowest.parent()
         && let Some((level, parent)) = self::inheritance_chain(&layers[..=level], parent).pop()
         && let Ok(parent) = Attributes::of(&layers[level].join(parent))
@@ -175,7 +174,7 @@ fn intended(layers: &[PathBuf], path: &Path) -> io::Result<Attributes> {
     }
     for (level, path) in inheritance_chain.iter().rev() {
         let directory = layers[*level].join(path);
-        if has_xattr(&directory, LISTED_LATE) {
+        if has_xattr(&directory, LISTED_LATE_XATTR) {
             let inherited = std::mem::replace(&mut attributes, Attributes::of(&directory)?);
             for (name, value) in inherited.xattrs {
                 attributes.xattrs.entry(name).or_insert(value);
@@ -226,7 +225,7 @@ fn resolve(layer: &Path, path: &Path) -> io::Result<PathBuf> {
 }
 
 fn inherits(directory: &Path) -> bool {
-    has_xattr(directory, IMPLIED) || has_xattr(directory, LISTED_LATE)
+    has_xattr(directory, IMPLIED_XATTR) || has_xattr(directory, LISTED_LATE_XATTR)
 }
 
 /// Whether `layer` contains `path`, or hides the lower layers' `path` with a whiteout, a file or an
@@ -237,7 +236,9 @@ fn covers(layer: &Path, path: &Path) -> bool {
         ancestor.push(name);
         match ancestor.symlink_metadata() {
             Err(_) => return false,
-            Ok(metadata) if !metadata.is_dir() || has_xattr(&ancestor, OPAQUE) => return true,
+            Ok(metadata) if !metadata.is_dir() || has_xattr(&ancestor, OPAQUE_XATTR) => {
+                return true;
+            }
             Ok(_) => {}
         }
     }

@@ -18,9 +18,9 @@ use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, Uid};
 use rustix::io::Errno;
 
 use crate::formats::tarball::{Header, Kind, Reader};
-use crate::unpack::implied::{IMPLIED, LISTED_LATE, OPAQUE};
+use crate::unpack::implied::{IMPLIED_XATTR, LISTED_LATE_XATTR, OPAQUE_XATTR};
 use crate::unpack::rooted::clean;
-use root::{Root, file_type, mark, set_mtime};
+use root::{Root, file_type, set_marker_xattr, set_mtime};
 
 /// Limits on the size of one layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -123,7 +123,7 @@ fn unpack_entries(
         }
         if count - count_at_last_check >= SPACE_CHECK_INTERVAL {
             count_at_last_check = count;
-            crate::store::space::check(unpacker.root.fd()).map_err(failed)?;
+            crate::store::space::ensure_free(unpacker.root.fd()).map_err(failed)?;
         }
     }
     // This restores the mtime of the last directory that was entered.
@@ -161,11 +161,11 @@ impl Unpacker<'_> {
         let existing = file_type(at, name);
         let is_merged = header.kind == Kind::Directory && existing == Some(FileType::Directory);
         if is_merged {
-            // An implied directory has the extended attribute `IMPLIED`, so that it later inherits
-            // its metadata from the lower layers. `LISTED_LATE` replaces that attribute now, so
-            // that the directory keeps this entry's mode and owner.
-            if fs::fremovexattr(root::open_child(at, name)?, IMPLIED).is_ok() {
-                mark(at, name, LISTED_LATE)?;
+            // The directory may have been created earlier, as the parent of another entry. It was
+            // then marked as *implied*, to inherit its metadata from the lower layers. Now that it
+            // has its own entry, change the mark, so that it keeps this mode and owner.
+            if fs::fremovexattr(root::open_child(at, name)?, IMPLIED_XATTR).is_ok() {
+                set_marker_xattr(at, name, LISTED_LATE_XATTR)?;
             }
         } else if header.kind == Kind::HardLink {
             self.root.invalidate();
@@ -182,7 +182,7 @@ impl Unpacker<'_> {
             }
             create(at, name, header, content)?;
             if replaces_whiteout && header.kind == Kind::Directory {
-                mark(at, name, OPAQUE)?;
+                set_marker_xattr(at, name, OPAQUE_XATTR)?;
             }
         }
         set_metadata(at, name, header, || {
@@ -241,12 +241,17 @@ fn apply_whiteout(at: BorrowedFd<'_>, hidden: &[u8]) -> io::Result<()> {
     let name = OsStr::from_bytes(hidden);
     match hidden {
         // `.wh..wh..opq` makes its directory opaque: it hides all that the lower layers have there.
-        b".wh..opq" => Ok(fs::fsetxattr(at, OPAQUE, b"y", fs::XattrFlags::empty())?),
+        b".wh..opq" => Ok(fs::fsetxattr(
+            at,
+            OPAQUE_XATTR,
+            b"y",
+            fs::XattrFlags::empty(),
+        )?),
         // Ignore invalid names, and the `.wh..wh.*` files that aufs uses internally.
         b"" | b"." | b".." | [b'.', b'w', b'h', b'.', ..] => Ok(()),
         _ => match file_type(at, name) {
             // A directory of this same layer stays, and hides the lower layers' contents.
-            Some(FileType::Directory) => mark(at, name, OPAQUE),
+            Some(FileType::Directory) => set_marker_xattr(at, name, OPAQUE_XATTR),
             existing => {
                 if existing.is_some() {
                     fs::unlinkat(at, name, AtFlags::empty())?;

@@ -27,7 +27,7 @@ const FILE: u8 = b'F';
 /// How many literal bytes are buffered for one segment.
 const LITERAL_BUFFER: usize = 64 << 10;
 /// The longest literal or path that is accepted when a record is read.
-const MAX_SEGMENT: u32 = 1 << 20;
+const MAX_SEGMENT_BYTES: u32 = 1 << 20;
 
 /// Writes a record.
 pub(crate) struct Splitter {
@@ -166,7 +166,7 @@ impl Assembler {
             return Ok(None);
         }
         let length = u32::from_be_bytes(read_array(&mut self.record)?);
-        if length > MAX_SEGMENT {
+        if length > MAX_SEGMENT_BYTES {
             return Err(invalid());
         }
         let mut bytes = vec![0; length as usize];

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 pub(super) const BLOCK: usize = 512;
 /// The size limit for a pax header, a GNU long name or a sparse map.
-pub(super) const MAX_METADATA: u64 = 1 << 20;
+pub(super) const MAX_METADATA_BYTES: u64 = 1 << 20;
 const CHECKSUM: Range<usize> = 148..156;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,7 +4,7 @@
 
 use std::io::{self, Read};
 
-use super::header::{self, BLOCK, Block, Extent, Header, MAX_METADATA, invalid};
+use super::header::{self, BLOCK, Block, Extent, Header, MAX_METADATA_BYTES, invalid};
 use super::pax::{Records, decimal};
 
 pub(super) struct Map {
@@ -51,7 +51,7 @@ pub(super) fn gnu_map(block: &Block, archive: &mut impl Read) -> io::Result<Map>
     let mut numbers = Vec::new();
     // Bytes 386 to 482 of the header are four extents and a flag, and the file's size follows them.
     let mut table = block.0[386..483].to_vec();
-    for _ in 0..MAX_METADATA / BLOCK as u64 {
+    for _ in 0..MAX_METADATA_BYTES / BLOCK as u64 {
         for extent in table
             .as_chunks::<24>()
             .0
@@ -111,7 +111,7 @@ pub(super) fn pax_map(records: &Records, content: &mut impl Read) -> io::Result<
 fn leading_map(content: &mut impl Read) -> io::Result<Vec<u64>> {
     let mut numbers: Vec<u64> = Vec::new();
     let mut line = Vec::new();
-    for _ in 0..MAX_METADATA / BLOCK as u64 {
+    for _ in 0..MAX_METADATA_BYTES / BLOCK as u64 {
         let mut block = [0; BLOCK];
         content.read_exact(&mut block)?;
         for byte in block {

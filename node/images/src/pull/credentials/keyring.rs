@@ -70,7 +70,7 @@ pub struct Credential {
 
 impl Credential {
     /// A login that came with a CRI request.
-    pub fn of_caller(username: &str, password: &str) -> Self {
+    pub fn from_cri_request(username: &str, password: &str) -> Self {
         let login = Login {
             username: username.to_owned(),
             password: password.to_owned(),
@@ -79,9 +79,9 @@ impl Credential {
         Self { login, owner }
     }
 
-    /// As [`Self::of_caller`], from base64 of `USERNAME:PASSWORD`.
-    pub fn decode_of_caller(auth: &str) -> Option<Self> {
-        Login::decode(auth).map(|login| Self::of_caller(&login.username, &login.password))
+    /// As [`Self::from_cri_request`], from base64 of `USERNAME:PASSWORD`.
+    pub fn from_cri_auth(auth: &str) -> Option<Self> {
+        Login::decode(auth).map(|login| Self::from_cri_request(&login.username, &login.password))
     }
 
     /// Returns this credential's *proofs*: strings that identify it without revealing the password.

@@ -22,7 +22,7 @@ use crate::mutex::lock;
 use crate::pull::config_file::ConfigError;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-const MAX_OUTPUT: u64 = 1 << 20;
+const MAX_OUTPUT_BYTES: u64 = 1 << 20;
 const MAX_CACHED: usize = 1000;
 const MAX_CACHE_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
 
@@ -298,7 +298,7 @@ impl Provider {
 async fn output(pipe: Option<impl AsyncRead + Unpin>) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     if let Some(pipe) = pipe {
-        pipe.take(MAX_OUTPUT).read_to_end(&mut bytes).await?;
+        pipe.take(MAX_OUTPUT_BYTES).read_to_end(&mut bytes).await?;
     }
     Ok(bytes)
 }

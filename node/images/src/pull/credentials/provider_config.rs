@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use crate::pull::config_file::{self, ConfigError, Schema, Shape, TEXT};
+use crate::pull::config_file::{self, ANY_STRING, ConfigError, Schema, Shape};
 
 const GROUP: &str = "credentialprovider.kubelet.k8s.io";
 
@@ -50,41 +50,49 @@ pub struct TokenAttributes {
     pub(super) optional_service_account_annotation_keys: Vec<String>,
 }
 
-/// The fields that the file may have, with their types. `TEXT` is any string, and `Shape::Text` is
-/// a string that must pass the given check.
+/// The fields that the file may have, with their types.
 impl Schema for File {
     const SHAPE: Shape = Shape::Fields(&[
         (
             "apiVersion",
-            Shape::Text(|text| check_api_version(text, "kubelet.config.k8s.io")),
+            Shape::String(|text| check_api_version(text, "kubelet.config.k8s.io")),
         ),
-        ("kind", TEXT),
+        ("kind", ANY_STRING),
         (
             "providers",
             Shape::List(&Shape::Fields(&[
-                ("name", TEXT),
-                ("matchImages", Shape::List(&TEXT)),
+                ("name", ANY_STRING),
+                ("matchImages", Shape::List(&ANY_STRING)),
                 (
                     "defaultCacheDuration",
-                    Shape::Text(|text| duration(text).map(drop)),
+                    Shape::String(|text| duration(text).map(drop)),
                 ),
                 (
                     "apiVersion",
-                    Shape::Text(|text| check_api_version(text, GROUP)),
+                    Shape::String(|text| check_api_version(text, GROUP)),
                 ),
-                ("args", Shape::List(&TEXT)),
+                ("args", Shape::List(&ANY_STRING)),
                 (
                     "env",
-                    Shape::List(&Shape::Fields(&[("name", TEXT), ("value", TEXT)])),
+                    Shape::List(&Shape::Fields(&[
+                        ("name", ANY_STRING),
+                        ("value", ANY_STRING),
+                    ])),
                 ),
                 (
                     "tokenAttributes",
                     Shape::Fields(&[
-                        ("serviceAccountTokenAudience", TEXT),
-                        ("cacheType", TEXT),
-                        ("requireServiceAccount", Shape::Flag),
-                        ("requiredServiceAccountAnnotationKeys", Shape::List(&TEXT)),
-                        ("optionalServiceAccountAnnotationKeys", Shape::List(&TEXT)),
+                        ("serviceAccountTokenAudience", ANY_STRING),
+                        ("cacheType", ANY_STRING),
+                        ("requireServiceAccount", Shape::Bool),
+                        (
+                            "requiredServiceAccountAnnotationKeys",
+                            Shape::List(&ANY_STRING),
+                        ),
+                        (
+                            "optionalServiceAccountAnnotationKeys",
+                            Shape::List(&ANY_STRING),
+                        ),
                     ]),
                 ),
             ])),

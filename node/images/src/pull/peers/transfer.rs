@@ -21,8 +21,8 @@ use crate::store::blobs::Hashing;
 use crate::store::lease::Lease;
 
 /// How many bytes are buffered for one write.
-const BATCH: usize = 512 << 10;
-/// A peer is too slow if it sends fewer than `swarm.patience.min_bytes` in this period.
+const WRITE_BATCH_BYTES: usize = 512 << 10;
+/// A peer is too slow if it sends fewer than `swarm.limits.min_bytes` in this period.
 const SPEED_PERIOD: Duration = Duration::from_secs(30);
 
 /// The most bytes that a peer may send. The manifest has only the size of the registry's blob, and
@@ -39,7 +39,7 @@ fn max_uncompressed(blob: &Descriptor) -> u64 {
 /// Downloads, verifies and unpacks the layer. `swarm` has the image store and the peers of this
 /// pull. The inner error is the peer's fault. The outer error is the fault of this machine or of
 /// the image.
-pub(super) async fn layer(
+pub(super) async fn download_layer(
     swarm: &Swarm<'_>,
     peer: &str,
     request: &PeerRequest,
@@ -47,11 +47,10 @@ pub(super) async fn layer(
     lease: &Lease,
 ) -> Result<Result<(), PeerError>, Failure> {
     let store = swarm.store;
-    // `limit` is the configured size limit, and `ingest` is the directory for downloads.
     let limit = store.inner.settings.limits.bytes;
-    let directory = store.inner.blobs.ingest().to_owned();
+    let directory = store.inner.blobs.download_directory().to_owned();
     let disk_error = |source| Failure::Disk {
-        path: store.inner.blobs.ingest().to_owned(),
+        path: store.inner.blobs.download_directory().to_owned(),
         source,
     };
     // The name ends with the diff ID, so the pull's `lease` protects the file from garbage
@@ -98,7 +97,7 @@ async fn receive(
     };
     let mut batch = Vec::new();
     let mut received = 0;
-    let mut next_target = swarm.patience.min_bytes;
+    let mut next_target = swarm.limits.min_bytes;
     loop {
         let next = timeout_at(deadline, body.next()).await;
         let chunk = match next.unwrap_or(Some(Err(PeerError::TooSlow))) {
@@ -111,14 +110,14 @@ async fn receive(
             return Ok(Err(PeerError::TooLong(max)));
         }
         batch.extend(chunk);
-        if batch.len() >= BATCH {
+        if batch.len() >= WRITE_BATCH_BYTES {
             // A slow disk is not the peer's fault, so the time of the write extends the deadline.
             let began = Instant::now();
             append(file, std::mem::take(&mut batch)).await?;
             deadline += began.elapsed();
         }
         if received >= next_target {
-            next_target = received + swarm.patience.min_bytes;
+            next_target = received + swarm.limits.min_bytes;
             deadline = Instant::now() + SPEED_PERIOD;
         }
     }
@@ -126,8 +125,10 @@ async fn receive(
 
 async fn append(file: &File, bytes: Vec<u8>) -> io::Result<()> {
     let mut file = file.try_clone()?;
-    spawn_blocking(move || crate::store::space::check(&file).and_then(|()| file.write_all(&bytes)))
-        .await
+    spawn_blocking(move || {
+        crate::store::space::ensure_free(&file).and_then(|()| file.write_all(&bytes))
+    })
+    .await
 }
 
 /// Checks the download against its diff ID. The check decompresses in the same way as unpacking, so

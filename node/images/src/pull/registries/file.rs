@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::Deserialize;
 
-use crate::pull::config_file::{ANY, Schema, Shape, TEXT};
+use crate::pull::config_file::{ACCEPT_ALL, ANY_STRING, Schema, Shape};
 use crate::pull::credentials::Login;
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -55,36 +55,36 @@ pub(super) struct Tls {
 }
 
 // These shapes describe the same structure as the types above. They are used to validate the file.
-// `Text` takes a check of the value, and `Map` takes a check of the keys and the shape of the
+// `String` takes a check of the value, and `Map` takes a check of the keys and the shape of the
 // values.
-const ENDPOINTS: Shape = Shape::List(&Shape::Text(|url| Address::parse(url).map(drop)));
+const ENDPOINTS: Shape = Shape::List(&Shape::String(|url| Address::parse(url).map(drop)));
 const AUTH: Shape = Shape::Fields(&[
-    ("username", TEXT),
-    ("password", TEXT),
-    ("auth", Shape::Text(check_auth)),
-    ("identity_token", TEXT),
-    ("identitytoken", TEXT),
+    ("username", ANY_STRING),
+    ("password", ANY_STRING),
+    ("auth", Shape::String(check_auth)),
+    ("identity_token", ANY_STRING),
+    ("identitytoken", ANY_STRING),
 ]);
 const TLS: Shape = Shape::Fields(&[
-    ("ca_file", TEXT),
-    ("cert_file", TEXT),
-    ("key_file", TEXT),
-    ("insecure_skip_verify", Shape::Flag),
+    ("ca_file", ANY_STRING),
+    ("cert_file", ANY_STRING),
+    ("key_file", ANY_STRING),
+    ("insecure_skip_verify", Shape::Bool),
 ]);
 const MIRROR: Shape = Shape::Fields(&[
     ("endpoint", ENDPOINTS),
     ("endpoints", ENDPOINTS),
-    ("rewrite", Shape::Map(check_pattern, &TEXT)),
+    ("rewrite", Shape::Map(check_pattern, &ANY_STRING)),
 ]);
 
 impl Schema for File {
     const SHAPE: Shape = Shape::Fields(&[
-        ("mirrors", Shape::Map(ANY, &MIRROR)),
+        ("mirrors", Shape::Map(ACCEPT_ALL, &MIRROR)),
         (
             "configs",
-            Shape::Map(ANY, &Shape::Fields(&[("auth", AUTH), ("tls", TLS)])),
+            Shape::Map(ACCEPT_ALL, &Shape::Fields(&[("auth", AUTH), ("tls", TLS)])),
         ),
-        ("auths", Shape::Map(ANY, &AUTH)),
+        ("auths", Shape::Map(ACCEPT_ALL, &AUTH)),
     ]);
 }
 

@@ -26,7 +26,7 @@ fn describe_endpoints(file: &str, registry: &str, disable_default: bool) -> Stri
                 .tls
                 .ca
                 .iter()
-                .chain(&endpoint.tls.identity)
+                .chain(&endpoint.tls.cert_and_key)
                 .map(|path| path.display().to_string()),
         );
         words.extend(

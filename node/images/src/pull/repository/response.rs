@@ -11,7 +11,7 @@ use reqwest::{Client, Response, StatusCode};
 use serde::Deserialize;
 
 use crate::formats::json;
-use crate::formats::manifest::MAX_DOCUMENT;
+use crate::formats::manifest::MAX_DOCUMENT_BYTES;
 use crate::pull::registries::TlsFiles;
 
 /// The longest time that [`Body::read`] holds received bytes before it returns them. The caller can
@@ -32,7 +32,7 @@ pub(crate) enum RegistryError {
     NoToken,
     #[error("the registry requests the password at {0}, which is not HTTPS")]
     PlainRealm(String),
-    #[error("the response is longer than {MAX_DOCUMENT} bytes")]
+    #[error("the response is longer than {MAX_DOCUMENT_BYTES} bytes")]
     TooLong,
     #[error("the response takes longer than {DOCUMENT_TIMEOUT:?}")]
     TooSlow,
@@ -91,8 +91,11 @@ pub(super) fn client(files: &TlsFiles) -> Result<Client, RegistryError> {
             source,
         })
     };
-    // The identity is the client's certificate and key.
-    let identity: Vec<_> = files.identity.iter().map(read).collect::<Result<_, _>>()?;
+    let identity: Vec<_> = files
+        .cert_and_key
+        .iter()
+        .map(read)
+        .collect::<Result<_, _>>()?;
     let tls = Tls {
         roots: files
             .ca
@@ -138,11 +141,14 @@ pub(super) async fn document(response: Response) -> Result<Vec<u8>, RegistryErro
     let mut body = Body { response, skip: 0 };
     let mut bytes = Vec::new();
     let deadline = tokio::time::Instant::now() + DOCUMENT_TIMEOUT;
-    while body.read(&mut bytes, MAX_DOCUMENT as usize + 1).await? {
+    while body
+        .read(&mut bytes, MAX_DOCUMENT_BYTES as usize + 1)
+        .await?
+    {
         if tokio::time::Instant::now() > deadline {
             return Err(RegistryError::TooSlow);
         }
-        if bytes.len() as u64 > MAX_DOCUMENT {
+        if bytes.len() as u64 > MAX_DOCUMENT_BYTES {
             return Err(RegistryError::TooLong);
         }
     }

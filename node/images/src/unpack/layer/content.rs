@@ -11,7 +11,7 @@ use crate::formats::tarball::{Extent, Header};
 static ZEROS: [u8; 32 << 10] = [0; 32 << 10];
 /// A file of at least this size starts being written to disk at once. Its write-back then overlaps
 /// with unpacking, instead of delaying the final sync.
-const WRITE_BACK: u64 = 256 << 10;
+const MIN_WRITE_BACK_BYTES: u64 = 256 << 10;
 
 pub(super) fn write(content: &mut impl BufRead, header: &Header, file: &File) -> io::Result<()> {
     let whole_file = [Extent {
@@ -41,7 +41,7 @@ pub(super) fn write(content: &mut impl BufRead, header: &Header, file: &File) ->
     if written_to < header.size {
         file.set_len(header.size)?;
     }
-    if written_to >= WRITE_BACK {
+    if written_to >= MIN_WRITE_BACK_BYTES {
         // This queues the dirty pages for writing, and they stay cached. It is only a hint, so
         // errors are ignored.
         let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);

@@ -16,7 +16,7 @@ use std::rc::Rc;
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, ResolveFlags, Timespec, Timestamps};
 use rustix::io::Errno;
 
-use crate::unpack::implied::{IMPLIED, OPAQUE};
+use crate::unpack::implied::{IMPLIED_XATTR, OPAQUE_XATTR};
 use crate::unpack::rooted;
 
 const DIRECTORY: OFlags = OFlags::DIRECTORY
@@ -77,11 +77,11 @@ impl Directory {
             if is_whiteout {
                 // The whiteout hid the lower layers' content, so the new directory must hide it
                 // too.
-                mark(self.fd(), name, OPAQUE)?;
+                set_marker_xattr(self.fd(), name, OPAQUE_XATTR)?;
             } else {
                 // The mark lets the directory inherit its mode from the lower layers later. Only
                 // the root user may set the mark. Without it, the directory keeps the default mode.
-                let _ = mark(self.fd(), name, IMPLIED);
+                let _ = set_marker_xattr(self.fd(), name, IMPLIED_XATTR);
             }
             self.restore_mtime()?;
         }
@@ -172,7 +172,11 @@ pub(super) fn open_child(at: BorrowedFd<'_>, name: &OsStr) -> io::Result<OwnedFd
 }
 
 /// Sets the extended attribute `attribute` on the subdirectory `directory` of `at`.
-pub(super) fn mark(at: BorrowedFd<'_>, directory: &OsStr, attribute: &str) -> io::Result<()> {
+pub(super) fn set_marker_xattr(
+    at: BorrowedFd<'_>,
+    directory: &OsStr,
+    attribute: &str,
+) -> io::Result<()> {
     Ok(fs::fsetxattr(
         open_child(at, directory)?,
         attribute,

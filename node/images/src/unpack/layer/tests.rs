@@ -464,7 +464,7 @@ fn a_deleted_and_recreated_directory_is_opaque_and_unsafe_devices_become_whiteou
     result.unwrap();
     let root = directory.path().join("root");
     for name in ["a", "b", "c"] {
-        assert!(xattr::get(root.join(name), OPAQUE).unwrap().is_some());
+        assert!(xattr::get(root.join(name), OPAQUE_XATTR).unwrap().is_some());
         assert!(root.join(name).join("new").exists());
     }
     assert_eq!(listing(&root), "a/ a/new b/ b/new c/ c/new disk- mem-");
