@@ -57,7 +57,7 @@ pub async fn run(config: Config, shutdown: impl Future<Output = bool>) -> anyhow
         current.clone(),
         certificates.clone(),
         runtimes,
-        &limits::shares::Backends::default(),
+        &limits::shares::BackendLimits::default(),
     );
     let server = Arc::new(server?);
     let states = current.subscribe();
@@ -88,15 +88,14 @@ pub async fn run(config: Config, shutdown: impl Future<Output = bool>) -> anyhow
         certificates,
         config.run_dir.clone(),
     );
-    // The two `telemetry` futures report traffic and load to the node's daemon. `spawn::source`
-    // runs a future as its own task, and aborts the task when it is dropped.
+    // The two `telemetry` futures report traffic and load to the node's daemon.
     tokio::select! {
         () = telemetry::traffic::serve(&config.run_dir, traffic_counters) => {}
-        () = spawn::source(telemetry::reporter::serve(config.run_dir.clone(), server.loads(), server.open_requests.clone())) => {}
-        () = spawn::source(Box::pin(certificate_feed)) => {}
-        () = spawn::source(Box::pin(egress)) => {}
-        () = spawn::source(Box::pin(ingress_watch)) => {}
-        () = spawn::source(Box::pin(state_updates)) => {}
+        () = spawn::long_lived(telemetry::reporter::serve(config.run_dir.clone(), server.loads(), server.open_requests.clone())) => {}
+        () = spawn::long_lived(Box::pin(certificate_feed)) => {}
+        () = spawn::long_lived(Box::pin(egress)) => {}
+        () = spawn::long_lived(Box::pin(ingress_watch)) => {}
+        () = spawn::long_lived(Box::pin(state_updates)) => {}
         () = Box::pin(server.serve(&config, shutdown)) => {}
     }
     Ok(())

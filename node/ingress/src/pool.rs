@@ -22,7 +22,7 @@ use std::time::Duration;
 use http::{Request, Response};
 use http_body::Body as _;
 
-use crate::limits::shares::{Account, Backends};
+use crate::limits::shares::{Account, BackendLimits};
 use crate::proxy::body::{self, Body};
 use crate::server::socket::Io;
 use crate::telemetry::busy::{OpenRequest, OpenRequests};
@@ -33,7 +33,7 @@ use response::{Link, PodBody};
 
 pub(crate) use failure::Failure;
 
-const TRIES: usize = 4;
+const MAX_ATTEMPTS: usize = 4;
 
 /// The pods that may serve a request, and how to connect to them.
 pub(crate) struct Target<'a> {
@@ -44,7 +44,7 @@ pub(crate) struct Target<'a> {
     pub is_http2: bool,
     /// Whether to omit the packet mark by which NetworkPolicies recognize the proxy's connections.
     /// This is supported only for HTTP/1.1.
-    pub is_anonymous: bool,
+    pub hides_proxy_identity: bool,
     /// The request's timeout, so that the connection's own timeouts can be extended to match. Zero
     /// keeps their defaults.
     pub timeout: Duration,
@@ -55,7 +55,7 @@ pub(crate) struct Pool {
     requests: OpenRequests,
     /// Admits a new connection if its namespace is within its limit, and returns the connection's
     /// `Account`.
-    backends: Backends,
+    backends: BackendLimits,
     idle: Arc<http1::Idle>,
     /// The HTTP/2 connections, which requests share.
     shared: http2::Connections,
@@ -70,7 +70,7 @@ impl<'a> Target<'a> {
             pods,
             tls,
             is_http2: false,
-            is_anonymous: false,
+            hides_proxy_identity: false,
             timeout: Duration::ZERO,
         }
     }
@@ -79,7 +79,7 @@ impl<'a> Target<'a> {
         Peer {
             address: self.pods.addresses[index],
             tls: self.tls,
-            is_anonymous: self.is_anonymous,
+            hides_proxy_identity: self.hides_proxy_identity,
             timeout: self.timeout,
         }
     }
@@ -105,7 +105,7 @@ impl<'a> Target<'a> {
 }
 
 impl Pool {
-    pub fn new(backends: Backends, requests: OpenRequests) -> Self {
+    pub fn new(backends: BackendLimits, requests: OpenRequests) -> Self {
         Self {
             requests,
             backends,
@@ -177,7 +177,9 @@ impl Pool {
                     }));
                 }
                 Err(failure)
-                    if request.is_none() || failure.is_final() || tried.len() + 1 == TRIES =>
+                    if request.is_none()
+                        || failure.is_final()
+                        || tried.len() + 1 == MAX_ATTEMPTS =>
                 {
                     return Err(failure);
                 }
@@ -203,7 +205,7 @@ impl Pool {
             target.record_outcome(pod, opened.as_ref().err());
             match opened {
                 Ok(stream) => return Ok((stream, account, self.requests.begin(pod.address.ip()))),
-                Err(failure) if tried.len() + 1 == TRIES => return Err(failure),
+                Err(failure) if tried.len() + 1 == MAX_ATTEMPTS => return Err(failure),
                 Err(_) => tried.push(index),
             }
         }

@@ -30,8 +30,8 @@ use crate::server::informational::Informational;
 use crate::source::state::State;
 use crate::telemetry::access_log::Line;
 use body::Body;
-use exchange::Exchange;
-use page::{LocalResponse, Page, TIMED_OUT};
+use exchange::RequestContext;
+use page::{ErrorPage, LocalResponse, TIMED_OUT};
 
 pub(crate) use backend::Timeout;
 
@@ -51,9 +51,9 @@ pub(crate) async fn handle(
         forwarded::read(&head.headers, peer, &state.settings.trusted_proxies).unwrap_or(peer);
 
     // 2. Validate the host and the path.
-    let authority = headers::check(&mut head).map_err(Page::bad_request)?;
+    let authority = headers::check(&mut head).map_err(ErrorPage::bad_request)?;
     if headers::is_looping(&head) {
-        return Err(Page::new(
+        return Err(ErrorPage::new(
             StatusCode::LOOP_DETECTED,
             "the request keeps returning to this proxy\n",
         )
@@ -79,7 +79,7 @@ pub(crate) async fn handle(
         .access_log
         .then(|| (head.method.clone(), head.uri.clone()));
 
-    let exchange = Exchange {
+    let context = RequestContext {
         connection,
         state,
         informational,
@@ -90,7 +90,7 @@ pub(crate) async fn handle(
         started,
     };
     // Steps 4 to 6 are in `serve`. Its error is a response that the proxy itself gives.
-    let mut response = serve(&exchange, destination, head, body)
+    let mut response = serve(&context, destination, head, body)
         .await
         .unwrap_or_else(|local| *local);
 
@@ -115,7 +115,7 @@ pub(crate) async fn handle(
 }
 
 async fn serve(
-    exchange: &Exchange<'_>,
+    context: &RequestContext<'_>,
     destination: Result<Destination<'_>, LocalResponse>,
     head: Parts,
     body: Body,
@@ -123,24 +123,24 @@ async fn serve(
     // 4. Check access and limits. If the route has no backend to call, as with a redirect,
     // `destination` is an `Err` with the response. Such a response needs no authentication, but
     // `admit` must first allow the client's address.
-    guards::admit(exchange, &head)?;
+    guards::admit(context, &head)?;
     let destination = destination?;
     // Apply the rate limits, reserve memory for the request, and then authenticate it.
-    let admission = guards::reserve(exchange, &head, &body)?;
-    let granted = access::check(exchange, &admission.account, &head).await?;
+    let admission = guards::reserve(context, &head, &body)?;
+    let granted = access::check(context, &admission.account, &head).await?;
 
     // 5. Count the request. A tally holds this worker's request counts for the route and Service.
-    let tally = exchange.connection.worker.tallies.of(destination.counter);
-    let arrival = tally.arrival(exchange.started);
+    let tally = context.connection.worker.tallies.of(destination.counter);
+    let arrival = tally.arrival(context.started);
 
     // 6. Call the backend.
     let call = backend::Call {
-        exchange,
+        context,
         destination: &destination,
         tally: &tally,
         granted: granted.as_deref(),
     };
-    let sent = match exchange.route.deadline.map(|limit| Instant::now() + limit) {
+    let sent = match context.route.deadline.map(|limit| Instant::now() + limit) {
         None => call.send(admission, head, body).await,
         Some(deadline) => {
             let sent = Box::pin(timeout_at(deadline, call.send(admission, head, body))).await;

@@ -34,7 +34,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::limits::shares::{Backends, Clients};
+use crate::limits::shares::{BackendLimits, ClientLimits};
 use crate::proxy::headers::Client;
 use crate::source::certificates::LoadedCertificates;
 use crate::source::state::{Current, State};
@@ -47,11 +47,11 @@ use worker::Worker;
 const HTTP: u16 = 80;
 const HTTPS: u16 = 443;
 /// The grace period for open requests after the ports are closed.
-const DRAIN: Duration = Duration::from_secs(30);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a port stays open while waiting for a replacement process to open it.
-const HANDOVER: Duration = Duration::from_secs(30);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest time from `shutdown` until the process exits.
-pub const LONGEST_EXIT: Duration = HANDOVER.saturating_add(DRAIN);
+pub const LONGEST_EXIT: Duration = HANDOVER_TIMEOUT.saturating_add(DRAIN_TIMEOUT);
 
 /// The proxy's configuration.
 pub struct Config {
@@ -76,7 +76,7 @@ pub(crate) struct Server {
     /// routing `State`.
     pub shared: Arc<Shared>,
     /// The limits on connections and memory, which are shared fairly among client addresses.
-    clients: Clients,
+    clients: ClientLimits,
     /// Tracks the clients' connections. The tracker is closed from the start, so that its `wait`
     /// completes whenever no connection is open.
     open: TaskTracker,
@@ -106,7 +106,7 @@ impl Server {
         current: Current,
         certificates: LoadedCertificates,
         runtimes: Vec<Handle>,
-        backends: &Backends,
+        backends: &BackendLimits,
     ) -> anyhow::Result<Self> {
         let open = TaskTracker::new();
         open.close();
@@ -121,7 +121,7 @@ impl Server {
         Ok(Self {
             tls: certificate::server_config(&current, &certificates)?,
             shared: Shared::new(current, certificates).into(),
-            clients: Clients::default(),
+            clients: ClientLimits::default(),
             open,
             workers,
             open_requests,
@@ -144,10 +144,11 @@ impl Server {
         };
         tokio::join!(end, self.ports(config, &stop));
         self.shared.drain();
-        _ = timeout(DRAIN, self.open.wait()).await;
+        _ = timeout(DRAIN_TIMEOUT, self.open.wait()).await;
     }
 
-    /// Keeps ports 80 and 443 and the Gateways' node ports open. Returns after `stop`, once all are closed.
+    /// Keeps ports 80 and 443 and the Gateways' node ports open. Returns after `stop`, once all are
+    /// closed.
     async fn ports(self: &Arc<Self>, config: &Config, stop: &Stop) {
         let mut states = self.shared.current.subscribe();
         let (mut serving, mut numbers) = (FuturesUnordered::new(), HashSet::new());
@@ -186,7 +187,7 @@ impl Server {
         let close = async {
             ended().await;
             if stop.has_successor.load(Ordering::Relaxed) {
-                _ = timeout(HANDOVER, port.handed_over()).await;
+                _ = timeout(HANDOVER_TIMEOUT, port.handed_over()).await;
             }
         };
         self.accept(&port.listener, number, close).await;
@@ -260,7 +261,7 @@ impl Server {
         };
         let (server, open) = (self.clone(), self.open.token());
         spawn::serving(account, async move {
-            match timeout(tls::HANDSHAKE, proxy_protocol::read(&mut stream)).await {
+            match timeout(tls::HANDSHAKE_TIMEOUT, proxy_protocol::read(&mut stream)).await {
                 Ok(Ok(announced)) => {
                     let (ip, port) = announced.unwrap_or((peer.ip, peer.port));
                     // The load balancer may have terminated TLS.

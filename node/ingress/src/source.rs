@@ -37,13 +37,13 @@ const MIN_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The compiled routes of Ingresses and Gateways. The API objects themselves are not kept.
 #[derive(Default)]
-struct Ingresses {
+struct CompiledRoutes {
     routes: Routes,
     gateways: gateway::Builder,
     upstreams: Upstreams,
 }
 
-impl Ingresses {
+impl CompiledRoutes {
     /// `class` is the built-in IngressClass. Without it, no Ingress is served.
     fn state(&self, class: Option<&IngressClass>, configs: &Configs) -> State {
         State {
@@ -77,7 +77,7 @@ pub(crate) async fn follow(
     let mut service_updates = source.updates(&[Kind::EndpointSlice, Kind::Service]);
     let mut certificates = certificates.subscribe();
     let mut classes = Cache::<IngressClass>::default();
-    let mut ingresses = Ingresses::default();
+    let mut compiled = CompiledRoutes::default();
     let mut services = ServiceIndex::default();
     let mut configs = Configs::default();
     // `due` is when the pending changes will be published. `earliest` enforces `MIN_INTERVAL`.
@@ -102,18 +102,18 @@ pub(crate) async fn follow(
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() && is_listed => {
                 due = None;
                 blocking(|| {
-                    ingresses.apply(&changes, &services);
+                    compiled.apply(&changes, &services);
                     for (name, config) in configs.take() {
-                        ingresses.gateways.set(name, config, &mut ingresses.upstreams, &services);
+                        compiled.gateways.set(name, config, &mut compiled.upstreams, &services);
                     }
                 });
-                let state = ingresses.state(classes.iter().find(|class| is_built_in(class)), &configs);
+                let state = compiled.state(classes.iter().find(|class| is_built_in(class)), &configs);
                 // If the state has anything to serve, publish it only once the TLS certificates are
                 // loaded. Otherwise a proxy process that is replacing an old one would accept
                 // connections that it cannot serve.
                 let is_complete = certificates.borrow().is_some() || !state.is_needed();
                 blocking(|| {
-                    ingresses.upstreams.update(&mut services, state.settings.allows_external_names);
+                    compiled.upstreams.update(&mut services, state.settings.allows_external_names);
                     if is_complete {
                         current.send_replace(Some(Arc::new(state)));
                     }
@@ -139,12 +139,12 @@ mod tests {
             let spec = json!({"ingressClassName": "caravel", "defaultBackend": backend, "rules": [{"host": host}]});
             from_value(json!({"metadata": {"namespace": "a", "name": name}, "spec": spec})).unwrap()
         };
-        let (mut ingresses, services) = (Ingresses::default(), ServiceIndex::default());
+        let (mut compiled, services) = (CompiledRoutes::default(), ServiceIndex::default());
         let changes = Changes::default();
         changes.add(Event::Apply(ingress("kept", "a")));
         changes.add(Event::Apply(ingress("deleted", "b")));
-        ingresses.apply(&changes, &services);
-        let (_, target) = ingresses.routes.route("a", "/").unwrap();
+        compiled.apply(&changes, &services);
+        let (_, target) = compiled.routes.route("a", "/").unwrap();
         // Count one request with a 200 response.
         crate::telemetry::traffic::Tallies::default()
             .of(&target.counter)
@@ -152,13 +152,13 @@ mod tests {
             .answered(http::StatusCode::OK);
         let changed = Event::InitApply(ingress("kept", "c"));
         for event in [Event::Init, changed, Event::InitDone] {
-            assert!(ingresses.routes.route("b", "/").is_some());
+            assert!(compiled.routes.route("b", "/").is_some());
             changes.add(event);
-            ingresses.apply(&changes, &services);
+            compiled.apply(&changes, &services);
         }
-        let is_routed = ["a", "b", "c"].map(|host| ingresses.routes.route(host, "/").is_some());
+        let is_routed = ["a", "b", "c"].map(|host| compiled.routes.route(host, "/").is_some());
         assert_eq!(is_routed, [false, false, true]);
-        let counts = ingresses
+        let counts = compiled
             .routes
             .traffic()
             .into_iter()

@@ -39,7 +39,7 @@ pub(crate) fn serving(account: Arc<Account>, work: impl Future + Send + 'static)
 /// Runs long-lived `work`, such as a watch of the cluster, as its own task, so that compiling a
 /// large Ingress delays neither connections nor certificates. Dropping the returned future aborts
 /// the task.
-pub(crate) async fn source(work: impl Future<Output = ()> + Send + 'static) {
+pub(crate) async fn long_lived(work: impl Future<Output = ()> + Send + 'static) {
     if let Err(error) = tokio_util::task::AbortOnDropHandle::new(caravel_host::spawn(work)).await {
         tracing::error!(%error, "the proxy no longer watches the cluster");
     }

@@ -33,16 +33,14 @@ use crate::source::changes::PAGE_SIZE;
 /// The NetworkPolicy annotation that lists, separated by commas, the `auth-url` hosts that are
 /// exempt from the policies of that NetworkPolicy's namespace.
 const AUTH_HOSTS: &str = "ingress.caravel.io/auth-hosts";
-/// The size limit of that annotation, in bytes.
-const MAX_AUTH_HOSTS: usize = 1024;
-// The limits of the DNS cache: its names, the addresses of each name, and how long a successful
-// and a failed lookup are kept.
+const MAX_AUTH_HOSTS_BYTES: usize = 1024;
+// These four constants limit the DNS cache.
 const MAX_NAMES: usize = 256;
 const MAX_ADDRESSES: usize = 8;
-const KEEP_ADDRESSES: Duration = Duration::from_secs(30);
-const KEEP_FAILURE: Duration = Duration::from_secs(2);
+const SUCCESS_TTL: Duration = Duration::from_secs(30);
+const FAILURE_TTL: Duration = Duration::from_secs(2);
 
-const ISOLATED: &str = "a NetworkPolicy may forbid the request to the authentication service; list its host in the policy's annotation ingress.caravel.io/auth-hosts\n";
+const BLOCKED_BY_POLICY: &str = "a NetworkPolicy may forbid the request to the authentication service; list its host in the policy's annotation ingress.caravel.io/auth-hosts\n";
 
 /// The cluster's network settings that the proxy needs.
 #[derive(Clone)]
@@ -52,21 +50,21 @@ pub struct Network {
     pub pod_ranges: Vec<IpNet>,
 }
 
-/// A DNS cache: the addresses of each `host:port`, and when they expire.
-pub(crate) type Resolved = HashMap<String, (Vec<IpAddr>, Instant)>;
+/// The addresses of each `host:port`, and when they expire.
+pub(crate) type DnsCache = HashMap<String, (Vec<IpAddr>, Instant)>;
 
-/// A watch cache, which is `None` until the first list has completed.
-type Listed<T> = watch::Sender<Option<BTreeMap<ObjectName, T>>>;
+/// The cache is `None` until the first list has completed.
+type WatchCache<T> = watch::Sender<Option<BTreeMap<ObjectName, T>>>;
 
 #[derive(Default)]
 pub(crate) struct Egress {
     network: OnceLock<Network>,
     /// Starts the watches, on the first request that needs them.
     is_needed: Notify,
-    policies: Listed<Policy>,
-    service_ranges: Listed<Vec<IpNet>>,
+    policies: WatchCache<Policy>,
+    service_ranges: WatchCache<Vec<IpNet>>,
     /// The load balancer addresses, external IPs and node ports of each Service that has any.
-    exposed: Listed<Exposed>,
+    exposed: WatchCache<Exposed>,
 }
 
 struct Policy {
@@ -150,7 +148,7 @@ impl Egress {
         if enters && passes(from, |policy| policy.limits_egress) {
             Ok(())
         } else {
-            Err(ISOLATED)
+            Err(BLOCKED_BY_POLICY)
         }
     }
 
@@ -177,21 +175,21 @@ impl Egress {
     /// to the returned addresses, and not resolve the name again.
     pub async fn resolve(
         &self,
-        resolved: &Arc<tokio::sync::Mutex<Resolved>>,
+        dns_cache: &Arc<tokio::sync::Mutex<DnsCache>>,
         host: &str,
         port: u16,
     ) -> Result<Vec<SocketAddr>, &'static str> {
-        let mut resolved = resolved.clone().lock_owned().await;
+        let mut dns_cache = dns_cache.clone().lock_owned().await;
         let name = format!("{host}:{port}");
-        let known = resolved
+        let known = dns_cache
             .get(&name)
             .filter(|(_, expires)| Instant::now() < *expires);
         let mut all = if let Some((all, _)) = known {
             let all = all.clone();
-            drop(resolved);
+            drop(dns_cache);
             all
         } else {
-            caravel_host::spawn_blocking(move || look_up(&mut resolved, name)).await
+            caravel_host::spawn_blocking(move || look_up(&mut dns_cache, name)).await
         };
         self.listed(&self.service_ranges).await;
         all.retain(|ip| !self.is_in_cluster(*ip));
@@ -218,7 +216,7 @@ impl Egress {
     }
 
     /// Starts the watches if necessary, and waits until this cache is filled.
-    async fn listed<T>(&self, listed: &Listed<T>) {
+    async fn listed<T>(&self, listed: &WatchCache<T>) {
         if listed.borrow().is_none() {
             self.is_needed.notify_one();
             _ = listed.subscribe().wait_for(Option::is_some).await;
@@ -240,7 +238,7 @@ impl Policy {
             limits_ingress: types.iter().any(|kind| kind == "Ingress"),
             limits_egress: types.iter().any(|kind| kind == "Egress"),
             auth_hosts: hosts
-                .filter(|hosts| hosts.len() <= MAX_AUTH_HOSTS)
+                .filter(|hosts| hosts.len() <= MAX_AUTH_HOSTS_BYTES)
                 .unwrap_or_default(),
         }
     }
@@ -249,7 +247,7 @@ impl Policy {
 /// Keeps `listed` current with what `reduce` returns for each object.
 async fn follow<K: k8s_openapi::Metadata<Ty = ObjectMeta> + Send + 'static, T>(
     mut events: impl Stream<Item = Event<K>> + Unpin,
-    listed: &Listed<T>,
+    listed: &WatchCache<T>,
     reduce: impl Fn(K) -> Option<T>,
 ) {
     let name =
@@ -272,7 +270,7 @@ async fn follow<K: k8s_openapi::Metadata<Ty = ObjectMeta> + Send + 'static, T>(
 }
 
 /// Resolves `name`, which is `host:port`, and caches the allowed addresses. Blocks.
-fn look_up(resolved: &mut Resolved, name: String) -> Vec<IpAddr> {
+fn look_up(dns_cache: &mut DnsCache, name: String) -> Vec<IpAddr> {
     let found = std::net::ToSocketAddrs::to_socket_addrs(&name)
         .into_iter()
         .flatten();
@@ -281,15 +279,15 @@ fn look_up(resolved: &mut Resolved, name: String) -> Vec<IpAddr> {
         .take(MAX_ADDRESSES)
         .filter(|address| is_routable(address.ip()) && is_remote_or_web_port(*address));
     let all = Vec::from_iter(allowed.map(|address| address.ip()));
-    if resolved.len() >= MAX_NAMES {
-        resolved.clear();
+    if dns_cache.len() >= MAX_NAMES {
+        dns_cache.clear();
     }
     let keep = if all.is_empty() {
-        KEEP_FAILURE
+        FAILURE_TTL
     } else {
-        KEEP_ADDRESSES
+        SUCCESS_TTL
     };
-    resolved.insert(name, (all.clone(), Instant::now() + keep));
+    dns_cache.insert(name, (all.clone(), Instant::now() + keep));
     all
 }
 

@@ -18,23 +18,23 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Limited};
 use tokio::time::timeout;
 
-use crate::limits::shares::{Account, MAX_BUFFER, size_of_headers, size_of_target};
+use crate::limits::shares::{Account, MAX_BUFFER_BYTES, size_of_headers, size_of_target};
 use crate::pool::Target;
 use crate::pool::backend_tls::BackendTls;
 use crate::pool::balancer::Pods;
 use crate::proxy::body::{self, AbortReason};
-use crate::proxy::page::Page;
+use crate::proxy::page::ErrorPage;
 use crate::routing::routes::Routes;
 use crate::routing::upstreams::Upstream;
 use crate::server::connection::Connection;
 
 const DEADLINE: Duration = Duration::from_secs(10);
 /// The time limit for reading the response's body, which is read only to reuse the connection.
-const DRAIN: Duration = Duration::from_millis(50);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
 
-const INVALID: Page =
-    Page::bad_request("the request cannot be sent to the authentication service\n");
-const TIMED_OUT: Page = Page::new(
+const INVALID: ErrorPage =
+    ErrorPage::bad_request("the request cannot be sent to the authentication service\n");
+const TIMED_OUT: ErrorPage = ErrorPage::new(
     StatusCode::GATEWAY_TIMEOUT,
     "the authentication service did not respond in time\n",
 );
@@ -61,13 +61,13 @@ enum Location {
 impl Call<'_> {
     /// Sends the authentication request. `forwarded` is the client's request head as an HTTP/1.1
     /// backend would get it.
-    pub async fn send(&self, forwarded: Parts) -> Result<(StatusCode, HeaderMap), Page> {
+    pub async fn send(&self, forwarded: Parts) -> Result<(StatusCode, HeaderMap), ErrorPage> {
         timeout(DEADLINE.min(self.timeout), self.exchange(forwarded))
             .await
             .unwrap_or(Err(TIMED_OUT))
     }
 
-    async fn exchange(&self, mut head: Parts) -> Result<(StatusCode, HeaderMap), Page> {
+    async fn exchange(&self, mut head: Parts) -> Result<(StatusCode, HeaderMap), ErrorPage> {
         prepare(self.external, self.request, &mut head).ok_or(INVALID)?;
         // Charge the head twice, because a copy is kept for a retry.
         let size = 2 * (size_of_headers(&head.headers) + size_of_target(&head.uri));
@@ -75,21 +75,24 @@ impl Call<'_> {
             .account
             .charge(size)
             .map_err(|_| AbortReason::OverShare)?;
-        let (location, tls) = self.locate(&mut head).await.map_err(Page::unavailable)?;
-        let (pods, is_anonymous) = match &location {
+        let (location, tls) = self
+            .locate(&mut head)
+            .await
+            .map_err(ErrorPage::unavailable)?;
+        let (pods, hides_proxy_identity) = match &location {
             Location::Service(upstream) => (upstream.pods(), false),
-            // NetworkPolicies recognize and admit the proxy by a packet mark. Connect anonymously,
-            // without that mark, because an outside address can still lead to a pod: another node
-            // may forward it, as for a `hostPort`.
+            // NetworkPolicies recognize and admit the proxy by a packet mark. Connect without that
+            // mark, because an outside address can still lead to a pod: another node may forward
+            // it, as for a `hostPort`.
             Location::Outside(addresses) => (Pods::at(addresses), true),
         };
         if pods.addresses.is_empty() {
-            return Err(Page::unavailable(
+            return Err(ErrorPage::unavailable(
                 "the authentication service has no endpoints\n",
             ));
         }
         let target = Target {
-            is_anonymous,
+            hides_proxy_identity,
             ..Target::new(&self.ingress.namespace, pods, tls.as_ref())
         };
         let sent = self
@@ -104,13 +107,17 @@ impl Call<'_> {
                 "the authentication service of {} failed: {failure}",
                 self.ingress
             ));
-            Page::new(
+            ErrorPage::new(
                 StatusCode::BAD_GATEWAY,
                 "the authentication service cannot be reached\n",
             )
         })?;
         let (head, body) = response.into_parts();
-        _ = timeout(DRAIN, Limited::new(body, MAX_BUFFER).collect()).await;
+        _ = timeout(
+            DRAIN_TIMEOUT,
+            Limited::new(body, MAX_BUFFER_BYTES).collect(),
+        )
+        .await;
         Ok((head.status, head.headers))
     }
 
@@ -154,7 +161,7 @@ impl Call<'_> {
             .tenants
             .get(&ingress.namespace)
             .ok_or("the Ingress is not served\n")?;
-        let addresses = egress.resolve(&tenant.resolved, host, url.port()).await?;
+        let addresses = egress.resolve(&tenant.dns_cache, host, url.port()).await?;
         egress
             .permit_addresses(&ingress.namespace, &addresses, host)
             .await?;
@@ -257,7 +264,7 @@ fn prepare(external: &External, request: &Variables<'_>, head: &mut Parts) -> Op
             headers.insert(name, value.try_into().ok()?);
         }
     }
-    (size_of_headers(headers) <= 4 * MAX_BUFFER).then_some(())
+    (size_of_headers(headers) <= 4 * MAX_BUFFER_BYTES).then_some(())
 }
 
 /// For an HTTPS URL, returns TLS settings that verify `host` against the node's CAs.

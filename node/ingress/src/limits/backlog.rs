@@ -1,7 +1,7 @@
 //! Accounts for a body's *backlog*: its data that is buffered in the proxy.
 //!
 //! The proxy's memory is divided among its clients. An [`Account`] tracks how much one connection
-//! uses, and a [`Charge`] is an amount in that account, and dropping the `Charge` releases it.
+//! uses. A [`Charge`] is an amount in that account, which is released when the `Charge` is dropped.
 //!
 //! The HTTP libraries do not report how much they buffer, so the most that they could buffer is
 //! charged. Data piles up only while an earlier frame has not been written. All unwritten frames of
@@ -13,7 +13,9 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use http::Version;
 
-use crate::limits::shares::{Account, Charge, FREE_BUFFER, Full, MAX_BUFFER, STREAM_WINDOW};
+use crate::limits::shares::{
+    Account, Charge, Full, INITIAL_BUFFER_BYTES, MAX_BUFFER_BYTES, STREAM_WINDOW,
+};
 
 pub(crate) struct Backlog {
     /// The account that is charged.
@@ -40,11 +42,12 @@ impl<T> AsRef<[u8]> for Charged<T> {
 impl Backlog {
     /// `version` is the HTTP version of the `source` connection.
     pub fn new(client: &Arc<Account>, source: &Arc<Account>, version: Version) -> Self {
-        // `STREAM_WINDOW` is the flow control window, and `MAX_BUFFER` the largest read buffer.
+        // The source's read buffers fill up, and with HTTP/2 so does the stream's flow control
+        // window.
         let capacity = if version == Version::HTTP_2 {
-            STREAM_WINDOW + MAX_BUFFER
+            STREAM_WINDOW + MAX_BUFFER_BYTES
         } else {
-            3 * MAX_BUFFER
+            3 * MAX_BUFFER_BYTES
         };
         Self {
             client: client.clone(),
@@ -82,10 +85,10 @@ impl Backlog {
             return Ok(charge);
         }
         // Even a short frame keeps its whole read buffer alive, so charge at least the initial size
-        // of a buffer, `FREE_BUFFER`.
+        // of a buffer.
         let bytes = length
             .unwrap_or(u64::MAX)
-            .clamp(FREE_BUFFER as u64, self.capacity as u64);
+            .clamp(INITIAL_BUFFER_BYTES as u64, self.capacity as u64);
         let charge = Arc::new(self.client.charge(bytes as usize)?);
         self.charge = Arc::downgrade(&charge);
         Ok(charge)

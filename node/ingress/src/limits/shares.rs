@@ -13,7 +13,8 @@
 //! 192.0.2.2 sends a request:        a connection of 192.0.2.1 is closed to make room.
 //! ```
 //!
-//! The pools are separate, so that idle connections cannot take the memory that their own requests need.
+//! The pools are separate, so that idle connections cannot take the memory that their own requests
+//! need.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -28,7 +29,7 @@ use crate::server::timeouts::StallLimit;
 
 /// The most client connections. A TLS connection that has not released its buffers takes about 36
 /// KiB.
-const CONNECTIONS: usize = 10_240;
+const MAX_CLIENT_CONNECTIONS: usize = 10_240;
 /// The memory for requests, and for the data that their clients or backends have not read yet.
 const CLIENT_BYTES: usize = 160 << 20;
 const BACKEND_BYTES: usize = 128 << 20;
@@ -37,16 +38,16 @@ const BACKEND_BYTES: usize = 128 << 20;
 pub(crate) const BACKEND_COST: usize = 20 << 10;
 /// The size limit of a connection's read buffer, and so of a message's *head* (its first line and
 /// headers).
-pub(crate) const MAX_BUFFER: usize = 64 << 10;
+pub(crate) const MAX_BUFFER_BYTES: usize = 64 << 10;
 /// The initial size of each of a connection's buffers. Only growth beyond this size is charged.
-pub(crate) const FREE_BUFFER: usize = 8 << 10;
+pub(crate) const INITIAL_BUFFER_BYTES: usize = 8 << 10;
 /// The most concurrent streams on a client's HTTP/2 connection.
 pub(crate) const MAX_STREAMS: usize = 128;
 /// The flow control window of an HTTP/2 stream, from a client or a pod.
 pub(crate) const STREAM_WINDOW: usize = 256 << 10;
 /// A connection keeps up to this much of its released charges, so that its next requests need not
 /// lock the pool.
-const RESERVE: usize = 64 << 10;
+const MAX_RESERVE_BYTES: usize = 64 << 10;
 /// The overhead of one header in a map, and in the copy that is kept for a retry.
 const HEADER_COST: usize = 192;
 
@@ -67,7 +68,7 @@ pub(crate) enum Holder {
 }
 
 /// The two pools for connections from clients.
-pub(crate) struct Clients {
+pub(crate) struct ClientLimits {
     connections: Pool<Holder>,
     bytes: Arc<Memory>,
 }
@@ -84,7 +85,7 @@ struct Memory {
 
 /// The pool of memory for connections to pods.
 #[derive(Clone)]
-pub(crate) struct Backends(Arc<Memory>);
+pub(crate) struct BackendLimits(Arc<Memory>);
 
 /// One connection's part of the pools.
 pub(crate) struct Account {
@@ -96,7 +97,7 @@ pub(crate) struct Account {
     holder: Holder,
     bytes: Permit<Holder>,
     /// The permit from the pool of client connections. Only a client's connection has one, and only
-    /// such a connection keeps a [`RESERVE`].
+    /// such a connection keeps a [`MAX_RESERVE_BYTES`].
     slot: Option<Permit<Holder>>,
     buffers: Mutex<Buffers>,
 }
@@ -125,13 +126,13 @@ struct Buffers {
 /// Bytes of an account, returned on drop.
 pub(crate) struct Charge(Arc<Account>, usize);
 
-impl Default for Clients {
+impl Default for ClientLimits {
     fn default() -> Self {
-        Self::new(CONNECTIONS, CLIENT_BYTES)
+        Self::new(MAX_CLIENT_CONNECTIONS, CLIENT_BYTES)
     }
 }
 
-impl Clients {
+impl ClientLimits {
     pub fn new(connections: usize, bytes: usize) -> Self {
         Self {
             connections: Pool::new(connections),
@@ -153,13 +154,13 @@ impl Clients {
     }
 }
 
-impl Default for Backends {
+impl Default for BackendLimits {
     fn default() -> Self {
         Self::new(BACKEND_BYTES)
     }
 }
 
-impl Backends {
+impl BackendLimits {
     pub fn new(bytes: usize) -> Self {
         Self(Memory::new(bytes))
     }
@@ -316,11 +317,12 @@ impl Account {
 impl Buffers {
     fn size(&self) -> usize {
         // hyper doubles a read buffer when it is full.
-        let read = (2 * self.most_unparsed.min(MAX_BUFFER / 2)).saturating_sub(FREE_BUFFER);
-        let kept = read + self.largest_head.saturating_sub(FREE_BUFFER);
+        let read =
+            (2 * self.most_unparsed.min(MAX_BUFFER_BYTES / 2)).saturating_sub(INITIAL_BUFFER_BYTES);
+        let kept = read + self.largest_head.saturating_sub(INITIAL_BUFFER_BYTES);
         if self.is_blocked {
             // Add a full write buffer, and the HTTP/2 heads that may be queued.
-            kept + MAX_BUFFER + self.all_heads.min(MAX_STREAMS * self.largest_head)
+            kept + MAX_BUFFER_BYTES + self.all_heads.min(MAX_STREAMS * self.largest_head)
         } else {
             kept
         }
@@ -333,7 +335,7 @@ impl Drop for Charge {
         let mut buffers = account.buffers.lock();
         let free = buffers.reserve + self.1;
         buffers.reserve = if account.has_spare() && account.slot.is_some() {
-            free.min(RESERVE)
+            free.min(MAX_RESERVE_BYTES)
         } else {
             0
         };
@@ -367,34 +369,34 @@ mod tests {
     /// pool.
     #[test]
     fn connection_reserves_and_large_http2_windows_use_at_most_half_of_the_memory_pool() {
-        let clients = Clients::new(100, 10 * RESERVE);
+        let clients = ClientLimits::new(100, 10 * MAX_RESERVE_BYTES);
         let accounts =
             Vec::from_iter((0..50).map(|host| clients.admit([192, 0, 2, host].into()).unwrap()));
         for account in &accounts {
-            drop(account.charge(RESERVE).unwrap());
+            drop(account.charge(MAX_RESERVE_BYTES).unwrap());
         }
-        assert_eq!(clients.bytes.pool.used(), 5 * RESERVE);
+        assert_eq!(clients.bytes.pool.used(), 5 * MAX_RESERVE_BYTES);
         assert!(accounts[49].charge_spare(1).is_none());
         for account in &accounts {
             account.release_reserve();
         }
         assert_eq!(clients.bytes.pool.used(), 0);
-        let charges = [0, 0, 1].map(|client| accounts[client].charge_spare(RESERVE));
+        let charges = [0, 0, 1].map(|client| accounts[client].charge_spare(MAX_RESERVE_BYTES));
         assert_eq!(charges.map(|charge| charge.is_some()), [true, false, true]);
     }
 
     #[test]
     fn large_headers_and_blocked_writes_disconnect_only_the_client_using_the_most_memory() {
         let floods: [fn(&Account); 3] = [
-            |account| account.note_sent_head(MAX_BUFFER, false),
-            |account| account.note_received(MAX_BUFFER),
+            |account| account.note_sent_head(MAX_BUFFER_BYTES, false),
+            |account| account.note_received(MAX_BUFFER_BYTES),
             |account| {
                 account.set_blocked(true);
                 account.note_sent_head(1000, true);
             },
         ];
         for flood in floods {
-            let clients = Clients::new(100, 10 * MAX_BUFFER);
+            let clients = ClientLimits::new(100, 10 * MAX_BUFFER_BYTES);
             let connect = |address: String| {
                 let account = clients.admit(address.parse().unwrap()).unwrap();
                 flood(&account);

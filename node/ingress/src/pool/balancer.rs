@@ -14,7 +14,7 @@ use tokio::time::Instant;
 const RETEST_PERIOD: Duration = Duration::from_secs(3);
 /// While a request waits for its response, it checks at this interval whether the pod's node has
 /// become unreachable.
-const RECHECK: Duration = Duration::from_millis(250);
+const REACHABILITY_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The pods among which a request's backend is chosen.
 #[derive(Clone, Copy)]
@@ -73,7 +73,7 @@ impl Failures {
     /// never takes the lock, which all worker threads share.
     pub async fn until_unreachable(&self, pod: SocketAddr) {
         loop {
-            tokio::time::sleep(RECHECK).await;
+            tokio::time::sleep(REACHABILITY_CHECK_INTERVAL).await;
             if self.unreachable.lock().binary_search(&pod).is_ok() {
                 return;
             }

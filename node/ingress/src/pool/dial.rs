@@ -17,13 +17,14 @@ use crate::server::socket::{Io, Socket};
 pub(super) const HTTP1: &[u8] = b"http/1.1";
 /// The connect timeout is short, because a connection attempt to a pod that was just deleted is not
 /// refused, but gets no response.
-const CONNECT: Duration = Duration::from_secs(2);
-const HANDSHAKE: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The fixed size of the socket's receive buffer. Otherwise the kernel would grow the buffer to
 /// megabytes, which would stay filled while the proxy's client does not read.
 const RECEIVE_BUFFER: usize = 256 << 10;
 
-/// The connection pool's key: the address, the ID of the TLS settings, and `Peer::is_anonymous`.
+/// The connection pool's key: the address, the ID of the TLS settings, and
+/// `Peer::hides_proxy_identity`.
 pub(super) type Key = (SocketAddr, Option<u64>, bool);
 
 #[derive(Clone, Copy)]
@@ -32,14 +33,18 @@ pub(super) struct Peer<'a> {
     pub tls: Option<&'a BackendTls>,
     /// Whether to use the default IP TTL. Otherwise the packets get a special TTL, by which
     /// NetworkPolicies recognize the ingress proxy.
-    pub is_anonymous: bool,
+    pub hides_proxy_identity: bool,
     /// The request's timeout.
     pub timeout: Duration,
 }
 
 impl Peer<'_> {
     pub fn key(&self) -> Key {
-        (self.address, self.tls.map(|tls| tls.id), self.is_anonymous)
+        (
+            self.address,
+            self.tls.map(|tls| tls.id),
+            self.hides_proxy_identity,
+        )
     }
 
     /// Connects, with TLS if the peer needs it. `protocol` is offered by ALPN, and the connection's
@@ -60,11 +65,11 @@ impl Peer<'_> {
         let mut socket = Socket::new(stream, account.clone());
         // An HTTP/1.1 backend may respond to an upload early and close the connection. Ignore write
         // errors, so that its response is still read.
-        socket.reads_after_reset = protocol == Some(HTTP1);
+        socket.ignores_write_errors = protocol == Some(HTTP1);
         let Some(tls) = self.tls else {
             return Ok(Box::new(socket));
         };
-        let stream = timeout(HANDSHAKE, Box::pin(tls.connect(socket, protocol)))
+        let stream = timeout(HANDSHAKE_TIMEOUT, Box::pin(tls.connect(socket, protocol)))
             .await
             .unwrap_or_else(|late| Err(late.into()));
         Ok(Box::new(stream.map_err(|error| {
@@ -81,13 +86,13 @@ impl Peer<'_> {
         };
         // NetworkPolicies recognize the proxy by this TTL.
         let ttl = caravel_net::ingress_identity::TTL.into();
-        match (self.is_anonymous, is_ipv4) {
+        match (self.hides_proxy_identity, is_ipv4) {
             (true, _) => {}
             (false, true) => SockRef::from(&socket).set_ttl_v4(ttl)?,
             (false, false) => SockRef::from(&socket).set_unicast_hops_v6(ttl)?,
         }
         let stream = timeout(
-            CONNECT,
+            CONNECT_TIMEOUT,
             caravel_host::net::connect_socket(socket, self.address),
         )
         .await??;

@@ -24,16 +24,16 @@ use tokio_util::sync::DropGuard;
 use super::dial::{HTTP1, Key, Peer};
 use super::failure::Failure;
 use super::{is_repeatable, take_request};
-use crate::limits::shares::{Account, Full, MAX_BUFFER, size_of_headers, size_of_target};
+use crate::limits::shares::{Account, Full, MAX_BUFFER_BYTES, size_of_headers, size_of_target};
 use crate::proxy::body::{self, Body};
-use crate::server::wakes::{Relay, poll_when_woken};
+use crate::server::wakes::{TrackingWaker, poll_when_woken};
 use crate::spawn;
 
 const MAX_IDLE_PER_POD: usize = 256;
 const MAX_IDLE_TIME: Duration = Duration::from_secs(30);
 /// A request that is unsafe to repeat avoids connections that have been idle for longer than this,
 /// because the pod may be about to close such a connection.
-const FRESH: Duration = Duration::from_millis(900);
+const MAX_IDLE_FOR_UNSAFE_REQUEST: Duration = Duration::from_millis(900);
 /// The most headers in a response.
 const MAX_HEADERS: usize = 400;
 /// How many times in a row a connection is polled before the polling task yields.
@@ -50,7 +50,7 @@ struct Connection {
     /// dropped.
     io: Option<BoxFuture<'static, ()>>,
     /// The waker with which `io` is polled. It records whether `io` needs to be polled again.
-    relay: Relay,
+    tracking_waker: TrackingWaker,
     account: Arc<Account>,
 }
 
@@ -145,7 +145,7 @@ impl Idle {
         let mut pods = self.0.lock();
         let idle = pods.get_mut(&key)?;
         idle.back()
-            .filter(|(_, since)| is_repeatable || since.elapsed() < FRESH)?;
+            .filter(|(_, since)| is_repeatable || since.elapsed() < MAX_IDLE_FOR_UNSAFE_REQUEST)?;
         idle.pop_back().map(|(connection, _)| connection)
     }
 
@@ -193,7 +193,7 @@ impl Connection {
             .preserve_header_case(true)
             .title_case_headers(true)
             .max_headers(MAX_HEADERS)
-            .max_buf_size(MAX_BUFFER)
+            .max_buf_size(MAX_BUFFER_BYTES)
             .allow_spaces_after_header_name_in_responses(true)
             .allow_obsolete_multiline_headers_in_responses(true)
             .ignore_invalid_headers_in_responses(true);
@@ -213,7 +213,7 @@ impl Connection {
         Ok(Self {
             sender,
             io: Some(Box::pin(io)),
-            relay: Relay::default(),
+            tracking_waker: TrackingWaker::default(),
             account,
         })
     }
@@ -226,8 +226,8 @@ impl Connection {
         mut result: impl FnMut(&mut Context<'_>) -> Poll<T>,
     ) -> Poll<T> {
         for _ in 0..MAX_POLLS {
-            let result = result(&mut self.relay.context());
-            if result.is_ready() || !self.relay.take_wake(task.waker()) {
+            let result = result(&mut self.tracking_waker.context());
+            if result.is_ready() || !self.tracking_waker.take_wake(task.waker()) {
                 return result;
             }
             self.poll_io();
@@ -237,8 +237,11 @@ impl Connection {
     }
 
     fn poll_io(&mut self) {
-        self.io
-            .take_if(|io| io.as_mut().poll(&mut self.relay.context()).is_ready());
+        self.io.take_if(|io| {
+            io.as_mut()
+                .poll(&mut self.tracking_waker.context())
+                .is_ready()
+        });
     }
 
     /// Polls the connection once, and returns whether it can take a request.

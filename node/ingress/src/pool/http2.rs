@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use super::dial::{Key, Peer};
 use super::failure::Failure;
 use super::take_request;
-use crate::limits::shares::{Account, BACKEND_COST, Charge, Full, MAX_BUFFER, STREAM_WINDOW};
+use crate::limits::shares::{Account, BACKEND_COST, Charge, Full, MAX_BUFFER_BYTES, STREAM_WINDOW};
 use crate::pool::backend_tls::BackendTls;
 use crate::proxy::body::{self, Body};
 use crate::spawn;
@@ -209,13 +209,13 @@ async fn connect(
     builder
         .initial_max_send_streams(0)
         .initial_stream_window_size(STREAM_WINDOW as u32)
-        .max_send_buf_size(MAX_BUFFER)
+        .max_send_buf_size(MAX_BUFFER_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW);
     let pod = Peer {
         address,
         tls: tls.as_ref(),
-        // Mark the packets as the proxy's, so that NetworkPolicies recognize them.
-        is_anonymous: false,
+        // NetworkPolicies must be able to recognize the proxy.
+        hides_proxy_identity: false,
         timeout: Duration::ZERO,
     };
     let stream = pod.connect(Some(b"h2"), &account).await?;
@@ -309,10 +309,10 @@ mod tests {
         let pod = Peer {
             address,
             tls: None,
-            is_anonymous: false,
+            hides_proxy_identity: false,
             timeout: Duration::ZERO,
         };
-        let backends = crate::limits::shares::Backends::default();
+        let backends = crate::limits::shares::BackendLimits::default();
         let admit = || backends.admit("a");
         let burst = (0..5).map(|_| connections.stream(pod, admit));
         let mut streams = futures::future::try_join_all(burst).await.unwrap();

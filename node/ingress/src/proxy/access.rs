@@ -1,8 +1,7 @@
 //! Authenticates a request as its route requires, and applies the resulting header changes to the
 //! request and its response.
 //!
-//! A route may have basic authentication, an external authentication service, or both. An
-//! `Exchange` is one request in progress, with its route and its client's connection. A
+//! A route may have basic authentication, an external authentication service, or both. A
 //! `LocalResponse` is a response from the proxy itself, such as a denial.
 
 use std::sync::Arc;
@@ -11,14 +10,14 @@ use caravel_ingress_rules::{Basic, External, Features, acme};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, StatusCode, header};
 
-use super::exchange::{Exchange, MALFORMED};
+use super::exchange::{MALFORMED, RequestContext};
 use crate::guards::basic::Denial;
 use crate::guards::external::Call;
 use crate::limits::shares::{Account, Charge, size_of_headers};
 use crate::proxy::body::AbortReason;
-use crate::proxy::page::{self, LocalResponse, Page};
+use crate::proxy::page::{self, ErrorPage, LocalResponse};
 
-const UNAUTHORIZED: Page = Page::new(StatusCode::UNAUTHORIZED, "401 unauthorized\n");
+const UNAUTHORIZED: ErrorPage = ErrorPage::new(StatusCode::UNAUTHORIZED, "401 unauthorized\n");
 
 /// The result of a successful authentication.
 pub(super) struct Granted<'a> {
@@ -30,18 +29,18 @@ pub(super) struct Granted<'a> {
 }
 
 struct Access<'a> {
-    exchange: &'a Exchange<'a>,
+    context: &'a RequestContext<'a>,
     account: &'a Arc<Account>,
     head: &'a Parts,
 }
 
 /// Authenticates the request. Returns `None` for a route without authentication.
 pub(super) async fn check<'a>(
-    exchange: &Exchange<'a>,
+    context: &RequestContext<'a>,
     account: &Arc<Account>,
     head: &Parts,
 ) -> Result<Option<Box<Granted<'a>>>, LocalResponse> {
-    let Some(features) = exchange
+    let Some(features) = context
         .route
         .features()
         .filter(|features| features.authenticates())
@@ -49,10 +48,10 @@ pub(super) async fn check<'a>(
         return Ok(None);
     };
     // Count the request as open during authentication, so that the connection is not idle.
-    let _busy = exchange.connection.track(exchange.route.timeout);
+    let _busy = context.connection.track(context.route.timeout);
     let headers = Box::pin(
         Access {
-            exchange,
+            context,
             account,
             head,
         }
@@ -62,7 +61,7 @@ pub(super) async fn check<'a>(
     let charge = account
         .charge(2 * size_of_headers(&headers))
         // The client is over its share of the proxy's memory.
-        .map_err(|_| Page::from(AbortReason::OverShare))?;
+        .map_err(|_| ErrorPage::from(AbortReason::OverShare))?;
     Ok(Some(Box::new(Granted {
         features,
         headers,
@@ -72,13 +71,13 @@ pub(super) async fn check<'a>(
 
 impl Access<'_> {
     async fn check(self, features: &Features) -> Result<HeaderMap, LocalResponse> {
-        let route = self.exchange.route;
+        let route = self.context.route;
         // With `satisfy: any`, a client on the IP allowlist needs no other authentication.
         let allowlist_suffices = features.satisfy_any && !route.options.allowed.is_empty();
         // ACME challenges need no authentication. cert-manager may add the challenge's path to the
         // protected Ingress itself, and the CA has no credentials.
         let is_challenge = route.path.starts_with(acme::PATH);
-        if (allowlist_suffices || is_challenge) && route.options.admits(self.exchange.client.ip) {
+        if (allowlist_suffices || is_challenge) && route.options.admits(self.context.client.ip) {
             return Ok(HeaderMap::new());
         }
         let by_password = match &features.basic {
@@ -106,7 +105,7 @@ impl Access<'_> {
     }
 
     async fn basic(&self, basic: &Basic) -> Result<(), LocalResponse> {
-        let passwords = &self.exchange.connection.shared.passwords;
+        let passwords = &self.context.connection.shared.passwords;
         let checked = passwords.check(&basic.users, &self.head.headers).await;
         checked.map_err(|denial| match denial {
             Denial::Unauthorized => {
@@ -116,31 +115,31 @@ impl Access<'_> {
                     .insert(header::WWW_AUTHENTICATE, basic.challenge.clone());
                 denied
             }
-            Denial::NoUsers => {
-                Page::unavailable("the Secret of auth-secret is missing or has no usable user\n")
-                    .into()
-            }
+            Denial::NoUsers => ErrorPage::unavailable(
+                "the Secret of auth-secret is missing or has no usable user\n",
+            )
+            .into(),
             Denial::Busy => {
-                Page::unavailable("too many passwords are waiting to be checked\n").into()
+                ErrorPage::unavailable("too many passwords are waiting to be checked\n").into()
             }
         })
     }
 
     async fn external(&self, external: &External) -> Result<HeaderMap, LocalResponse> {
-        let exchange = self.exchange;
-        let request = &exchange.request(self.head);
+        let context = self.context;
+        let request = &context.request(self.head);
         let call = Call {
             external,
-            ingress: exchange.route.owner,
-            timeout: exchange.route.timeout,
+            ingress: context.route.owner,
+            timeout: context.route.timeout,
             request,
-            routes: &exchange.state.routes,
-            connection: exchange.connection,
+            routes: &context.state.routes,
+            connection: context.connection,
             account: self.account,
         };
         // The service gets the request's headers as a backend would.
         let mut forwarded = self.head.clone();
-        exchange.forward(&mut forwarded)?;
+        context.forward(&mut forwarded)?;
         let (status, headers) = call.send(forwarded).await?;
         let mut denied = match (status, &external.signin) {
             _ if status.is_success() => return Ok(headers),
@@ -153,8 +152,8 @@ impl Access<'_> {
                 copy(&header::WWW_AUTHENTICATE, &headers, denied.headers_mut());
                 denied
             }
-            (StatusCode::FORBIDDEN, _) => Page::new(status, "403 forbidden\n").into(),
-            _ => Page::new(
+            (StatusCode::FORBIDDEN, _) => ErrorPage::new(status, "403 forbidden\n").into(),
+            _ => ErrorPage::new(
                 StatusCode::INTERNAL_SERVER_ERROR,
                 "the authentication service returned a status other than 2xx, 401 or 403\n",
             )

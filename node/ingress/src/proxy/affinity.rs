@@ -1,8 +1,7 @@
 //! Session affinity by cookie and by `upstream-hash-by`: finds a request's preferred pod, and
 //! builds the cookie for the pod that served it.
 //!
-//! An `Exchange` is one request on its way through the proxy. `pod_for` picks a pod by consistent
-//! hashing of a key.
+//! `pod_for` picks a pod by consistent hashing of a key.
 
 use std::net::SocketAddr;
 
@@ -10,17 +9,17 @@ use caravel_ingress_rules::pod_for;
 use http::HeaderValue;
 use http::request::Parts;
 
-use super::exchange::Exchange;
+use super::exchange::RequestContext;
 use crate::pool::balancer::{Pods, Preference};
 
 /// Returns the pod that the request should go to. A strict preference holds even if that pod has
 /// failed.
 pub(super) fn preference(
-    exchange: &Exchange<'_>,
+    context: &RequestContext<'_>,
     head: &Parts,
     pods: &Pods<'_>,
 ) -> Option<Preference> {
-    let (features, request) = (exchange.route.features()?, exchange.request(head));
+    let (features, request) = (context.route.features()?, context.request(head));
     let Some(affinity) = &features.affinity else {
         let key = features.hash_by.as_ref()?.expand(&request, &[])?;
         return Some(Preference {
@@ -42,17 +41,17 @@ pub(super) fn preference(
 
 /// The value of `Set-Cookie` for `pod`. `service` is the hash that identifies the pod's Service.
 pub(super) fn cookie(
-    exchange: &Exchange<'_>,
+    context: &RequestContext<'_>,
     service: u64,
     pod: SocketAddr,
 ) -> Option<HeaderValue> {
-    let affinity = exchange.route.features()?.affinity.as_ref()?;
+    let affinity = context.route.features()?.affinity.as_ref()?;
     affinity
         .cookie(
             service,
             pod,
-            exchange.route.path,
-            exchange.client.is_tls,
+            context.route.path,
+            context.client.is_tls,
             caravel_host::clock::machine(),
         )
         .try_into()

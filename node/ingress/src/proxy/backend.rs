@@ -1,9 +1,8 @@
 //! The last step of handling a request: forwards it to a pod, and returns the pod's response.
 //!
-//! A `Page` is an error response of the proxy's own. An `Upstream` is the pods behind a Service's
-//! port. An `account` tracks the memory of one connection, and a `Backlog` charges a body's
-//! buffered data to it. `connection.shared.hold_queue` is the queue of requests that wait for a
-//! Service to scale up from zero.
+//! An `Upstream` is the pods behind a Service's port. An `account` tracks the memory of one
+//! connection, and a `Backlog` charges a body's buffered data to it. `connection.shared.hold_queue`
+//! is the queue of requests that wait for a Service to scale up from zero.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -18,14 +17,14 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::access::Granted;
 use super::affinity;
-use super::exchange::Exchange;
+use super::exchange::RequestContext;
 use super::guards::Admission;
 use super::upgrade::Upgrade;
 use crate::limits::backlog::Backlog;
 use crate::pool::balancer::Pods;
 use crate::pool::{Failure, Target};
 use crate::proxy::body::{self, AbortReason, Body, Limits, Progress};
-use crate::proxy::page::{NAMESPACE_IS_FULL, Page, TIMED_OUT};
+use crate::proxy::page::{ErrorPage, NAMESPACE_IS_FULL, TIMED_OUT};
 use crate::proxy::{buffering, headers};
 use crate::routing::destination::Destination;
 use crate::routing::route::Change;
@@ -40,7 +39,7 @@ pub(crate) struct Timeout(pub Duration);
 #[derive(Clone, Copy)]
 pub(super) struct Call<'a> {
     /// The request's connection, client and route.
-    pub exchange: &'a Exchange<'a>,
+    pub context: &'a RequestContext<'a>,
     pub destination: &'a Destination<'a>,
     /// This worker's request metrics for the route and Service.
     pub tally: &'a Arc<Tally>,
@@ -56,16 +55,16 @@ impl Call<'_> {
         admission: Admission,
         mut head: Parts,
         mut body: Body,
-    ) -> Result<Response<Body>, Page> {
-        let (exchange, destination) = (self.exchange, self.destination);
-        let (connection, route) = (exchange.connection, exchange.route);
+    ) -> Result<Response<Body>, ErrorPage> {
+        let (context, destination) = (self.context, self.destination);
+        let (connection, route) = (context.connection, context.route);
         if body.size_hint().lower() > route.options.max_body {
             return Err(AbortReason::TooLarge.into());
         }
         let upstream = destination.upstream.read().clone();
         if !upstream.is_available() {
             self.tally.refused();
-            return Err(Page::unavailable("no endpoints available\n"));
+            return Err(ErrorPage::unavailable("no endpoints available\n"));
         }
         // These guards count the request as open for limits, autoscaling and metrics. They are kept
         // until the response's body or the WebSocket is finished.
@@ -74,21 +73,21 @@ impl Call<'_> {
             connection.shared.hold_queue.loads.open(&upstream.load),
             self.tally.begin(),
         );
-        // A Service is asleep while it is scaled to zero, or its first pod does not listen yet.
-        // `external` is set for an ExternalName Service.
-        let awaited = if upstream.is_asleep() || upstream.external.is_some() {
+        // A request must wait while its Service is scaled to zero, or the first pod does not listen
+        // yet. `external` is set for an ExternalName Service.
+        let awaited = if upstream.must_wait_for_pod() || upstream.external.is_some() {
             Some(Box::pin(self.await_pods(&upstream)).await?)
         } else {
             None
         };
         let mut pods = awaited.as_deref().map_or_else(|| upstream.pods(), Pods::at);
-        pods.preference = affinity::preference(exchange, &head, &pods);
+        pods.preference = affinity::preference(context, &head, &pods);
 
         let is_http2_client = head.version == Version::HTTP_2;
         let speaks_http2 = upstream.h2c || destination.is_grpc || headers::is_grpc(&head);
         let upgrade = Upgrade::take(&mut head, speaks_http2);
         // `informational` relays the backend's 1xx responses to the client.
-        exchange.informational.begin(&head);
+        context.informational.begin(&head);
         // `progress` records the last activity of both bodies, for the idle timeout.
         let progress = connection.track(route.timeout);
         let limits = |bytes, backlog| Limits {
@@ -117,17 +116,17 @@ impl Call<'_> {
             }
         }
         let target = Target {
-            namespace: exchange.namespace(),
+            namespace: context.namespace(),
             pods,
             tls: destination.tls.as_ref(),
             is_http2: speaks_http2 && upgrade.is_none(),
-            // Mark the connection, so that NetworkPolicies recognize the proxy.
-            is_anonymous: false,
+            // NetworkPolicies must be able to recognize the proxy.
+            hides_proxy_identity: false,
             timeout: route.timeout,
         };
         let sent = pin!({
             let mut request = self.prepare(head, body, upgrade.as_ref())?;
-            exchange.informational.collect(&mut request, &progress);
+            context.informational.collect(&mut request, &progress);
             connection.worker.pool.send(&target, request)
         });
         let mut response = self.await_response(sent, &progress).await?;
@@ -136,14 +135,14 @@ impl Call<'_> {
         let (pod, backend_account) = (response.body().pod, response.body().account.clone());
         if upstream.external.is_none()
             && pods.preference.is_none_or(|preferred| preferred.pod != pod)
-            && let Some(cookie) = affinity::cookie(exchange, destination.affinity_key, pod)
+            && let Some(cookie) = affinity::cookie(context, destination.affinity_key, pod)
         {
             response.headers_mut().append(header::SET_COOKIE, cookie);
         }
         // An HTTP/1.0 backend must not end the client's keep-alive.
         let version = std::mem::replace(response.version_mut(), Version::HTTP_11);
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-            let upgrade = upgrade.ok_or(Page::new(
+            let upgrade = upgrade.ok_or(ErrorPage::new(
                 StatusCode::BAD_GATEWAY,
                 "the backend switched protocols without an upgrade request\n",
             ))?;
@@ -158,7 +157,7 @@ impl Call<'_> {
             return Ok(Response::from_parts(head, body::empty()));
         }
         headers::forward_response(response.headers_mut())
-            .map_err(|why| Page::new(StatusCode::BAD_GATEWAY, why))?;
+            .map_err(|why| ErrorPage::new(StatusCode::BAD_GATEWAY, why))?;
         if is_http2_client {
             response.extensions_mut().insert(Timeout(route.timeout));
         }
@@ -171,10 +170,10 @@ impl Call<'_> {
         &self,
         mut sent: impl Future<Output = Result<T, Failure>> + Unpin,
         progress: &Mutex<Progress>,
-    ) -> Result<T, Page> {
+    ) -> Result<T, ErrorPage> {
         // Each frame of the request's body extends the deadline, so that a long upload does not
         // count as a silent backend.
-        let deadline = || progress.lock().last_frame + self.exchange.route.timeout;
+        let deadline = || progress.lock().last_frame + self.context.route.timeout;
         loop {
             match timeout_at(deadline(), &mut sent).await {
                 Ok(Ok(response)) => return Ok(response),
@@ -182,7 +181,7 @@ impl Call<'_> {
                     return Err(progress
                         .lock()
                         .abort_reason
-                        .map_or_else(|| self.failed(&failure), Page::from));
+                        .map_or_else(|| self.failed(&failure), ErrorPage::from));
                 }
                 Err(_) if Instant::now() < deadline() => {}
                 // The client, and not the backend, has stopped sending.
@@ -193,15 +192,17 @@ impl Call<'_> {
     }
 
     /// Resolves an ExternalName, or waits until a Service that was scaled to zero has a pod.
-    async fn await_pods(&self, upstream: &Upstream) -> Result<Arc<[SocketAddr]>, Page> {
-        let (connection, limit) = (self.exchange.connection, self.exchange.route.timeout);
+    async fn await_pods(&self, upstream: &Upstream) -> Result<Arc<[SocketAddr]>, ErrorPage> {
+        let (connection, limit) = (self.context.connection, self.context.route.timeout);
         let _busy = connection.track(limit);
         if let Some(external) = &upstream.external {
             let resolved = timeout(limit, external.addresses(&connection.shared.egress)).await;
-            return resolved.map_err(|_| TIMED_OUT)?.map_err(Page::unavailable);
+            return resolved
+                .map_err(|_| TIMED_OUT)?
+                .map_err(ErrorPage::unavailable);
         }
         let accepts = |pods: Arc<[SocketAddr]>| async move {
-            let target = Target::new(self.exchange.namespace(), Pods::at(&pods), None);
+            let target = Target::new(self.context.namespace(), Pods::at(&pods), None);
             connection.worker.pool.open(&target).await.is_ok()
         };
         let woken = connection
@@ -211,7 +212,7 @@ impl Call<'_> {
             .await;
         woken.map_err(|refusal| {
             let (status, text) = refusal.page();
-            Page::new(status, text).temporary()
+            ErrorPage::new(status, text).temporary()
         })
     }
 
@@ -221,14 +222,14 @@ impl Call<'_> {
         mut head: Parts,
         body: Body,
         upgrade: Option<&Upgrade>,
-    ) -> Result<Request<Body>, Page> {
-        let exchange = self.exchange;
-        exchange.forward(&mut head)?;
+    ) -> Result<Request<Body>, ErrorPage> {
+        let context = self.context;
+        context.forward(&mut head)?;
         if let Some(granted) = self.granted {
             granted.remove_password(&mut head.headers);
         }
         let mut request = Request::from_parts(head, body);
-        for change in &exchange.route.changes {
+        for change in &context.route.changes {
             match change {
                 Change::Target(uri) => *request.uri_mut() = uri.clone(),
                 Change::SetHeader(name, value) => {
@@ -237,10 +238,10 @@ impl Call<'_> {
                 Change::RequestHeaders(modifier) => modifier.apply(request.headers_mut()),
                 Change::Edits(edits) => edits.request(request.headers_mut()),
                 Change::Mirror(mirror) if upgrade.is_none() => {
-                    let connection = exchange.connection;
+                    let connection = context.connection;
                     connection.shared.mirrors.send(
                         &connection.worker.pool,
-                        exchange.namespace(),
+                        context.namespace(),
                         mirror,
                         &mut request,
                     );
@@ -257,20 +258,20 @@ impl Call<'_> {
         Ok(request)
     }
 
-    fn failed(&self, failure: &Failure) -> Page {
+    fn failed(&self, failure: &Failure) -> ErrorPage {
         if matches!(failure, Failure::Full(_)) {
             return NAMESPACE_IS_FULL;
         }
-        let Exchange {
+        let RequestContext {
             connection,
             host,
             route,
             ..
-        } = self.exchange;
+        } = self.context;
         connection.shared.failures.log(format_args!(
             "a backend of {host} in {} failed: {failure}",
             route.owner
         ));
-        Page::new(StatusCode::BAD_GATEWAY, failure.text())
+        ErrorPage::new(StatusCode::BAD_GATEWAY, failure.text())
     }
 }

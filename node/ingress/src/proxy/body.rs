@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::limits::backlog::Backlog;
-use crate::server::timeouts::STALL;
+use crate::server::timeouts::STALL_GRACE_PERIOD;
 
 pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 pub(crate) type Body = UnsyncBoxBody<Bytes, BoxError>;
@@ -172,9 +172,9 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin, T> Limited
             let mut deadline = since.max(progress.last_frame) + limits.timeout;
             // Once the response has begun, the request's body gets extra time, for two reasons. If
             // the backend is silent, the response's body should time out first. And a client may
-            // leave the response unread for the duration `STALL` beyond the timeout.
+            // leave the response unread for `STALL_GRACE_PERIOD` beyond the timeout.
             if limits.is_request && progress.has_response {
-                deadline += STALL;
+                deadline += STALL_GRACE_PERIOD;
             }
             if deadline <= timer.deadline() {
                 return Poll::Ready(());

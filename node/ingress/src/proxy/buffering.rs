@@ -53,14 +53,14 @@ pub(crate) async fn collect(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limits::shares::Clients;
+    use crate::limits::shares::ClientLimits;
 
     #[tokio::test]
     async fn an_upload_too_large_to_buffer_is_streamed_intact_without_content_length() {
         // The columns are the upload's size in MiB, the memory for all clients in MiB, and whether
         // the upload gets a `Content-Length`.
         for (mib, pool, has_length) in [(16, 160, true), (17, 160, false), (3, 2, false)] {
-            let account = Clients::new(1, pool << 20)
+            let account = ClientLimits::new(1, pool << 20)
                 .admit([192, 0, 2, 1].into())
                 .unwrap();
             let parts = Vec::from_iter((0..mib).map(|byte| vec![byte; 1 << 20]));

@@ -8,15 +8,15 @@ use http::uri::Authority;
 use tokio::time::Instant;
 
 use crate::proxy::headers::{self, Client};
-use crate::proxy::page::Page;
+use crate::proxy::page::ErrorPage;
 use crate::routing::route::Route;
 use crate::server::connection::Connection;
 use crate::server::informational::Informational;
 use crate::source::state::State;
 
-pub(super) const MALFORMED: Page = Page::bad_request("the request cannot be forwarded\n");
+pub(super) const MALFORMED: ErrorPage = ErrorPage::bad_request("the request cannot be forwarded\n");
 
-pub(super) struct Exchange<'a> {
+pub(super) struct RequestContext<'a> {
     pub connection: &'a Arc<Connection>,
     pub state: &'a State,
     /// The queue of 1xx responses for the client.
@@ -29,7 +29,7 @@ pub(super) struct Exchange<'a> {
     pub started: Instant,
 }
 
-impl Exchange<'_> {
+impl RequestContext<'_> {
     /// The request's values for nginx variables, such as `$host`.
     pub fn request<'a>(&'a self, head: &'a Parts) -> Variables<'a> {
         self.client.request(head, self.authority, self.host)
@@ -40,7 +40,7 @@ impl Exchange<'_> {
     }
 
     /// Turns `head` into the request to an HTTP/1.1 backend.
-    pub fn forward(&self, head: &mut Parts) -> Result<(), Page> {
+    pub fn forward(&self, head: &mut Parts) -> Result<(), ErrorPage> {
         let address = self.connection.address_header(self.client.ip);
         headers::forward(head, self.authority, self.client, address).map_err(|_| MALFORMED)
     }

@@ -1,7 +1,5 @@
 //! The Ingress proxy's checks of a request that need no I/O: the HTTPS redirect, the client's
 //! address, the client's rate limits and the client's share of the proxy's memory.
-//!
-//! An `Exchange` is one request with its connection and its route. A `Page` is an error response.
 
 use std::sync::Arc;
 
@@ -10,20 +8,20 @@ use http::StatusCode;
 use http::request::Parts;
 use http_body::Body as _;
 
-use super::exchange::Exchange;
+use super::exchange::RequestContext;
 use crate::limits::backlog::Backlog;
 use crate::limits::rate_limit::Open;
 use crate::limits::shares::{Account, BACKEND_COST, Charge, size_of_headers, size_of_target};
 use crate::proxy::body::{AbortReason, Body};
-use crate::proxy::page::{self, FORBIDDEN, LocalResponse, NAMESPACE_IS_FULL, Page};
+use crate::proxy::page::{self, ErrorPage, FORBIDDEN, LocalResponse, NAMESPACE_IS_FULL};
 
 /// The memory charged for a request, in addition to its head. The charge includes the cost of a
 /// connection to a pod, so that one client reaches its own limit before it exhausts the limit of a
 /// namespace.
 const REQUEST_COST: usize = (8 << 10) + BACKEND_COST;
 /// The status is 503, as in ingress-nginx.
-const RATE_EXCEEDED: Page =
-    Page::unavailable("this address exceeds the limit of this Ingress\n").temporary();
+const RATE_EXCEEDED: ErrorPage =
+    ErrorPage::unavailable("this address exceeds the limit of this Ingress\n").temporary();
 
 pub(super) struct Admission {
     /// The account to which the request's memory is charged. It is the client's account, unless the
@@ -38,26 +36,22 @@ pub(super) struct Admission {
 
 /// Returns the proxy's own response as the error, if the request is redirected to HTTPS, is
 /// refused, or is a CORS preflight.
-pub(super) fn admit(exchange: &Exchange<'_>, head: &Parts) -> Result<(), LocalResponse> {
-    let route = exchange.route;
+pub(super) fn admit(context: &RequestContext<'_>, head: &Parts) -> Result<(), LocalResponse> {
+    let route = context.route;
     if route.requires_https {
-        let url = format!(
-            "https://{}{}",
-            exchange.host,
-            exchange.request(head).target()
-        );
+        let url = format!("https://{}{}", context.host, context.request(head).target());
         return Err(page::redirect(StatusCode::PERMANENT_REDIRECT, url));
     }
     // The route has a refusal if its rule is invalid, or refuses this request.
     if let Some(refusal) = route.refusal {
         return Err(refusal.into());
     }
-    if !route.options.may_admit(exchange.client.ip) {
+    if !route.options.may_admit(context.client.ip) {
         return Err(FORBIDDEN.into());
     }
     match route.cors {
         Some((_, status)) if cors::is_preflight(&head.method, &head.headers) => {
-            Err(Page::new(status, "").into())
+            Err(ErrorPage::new(status, "").into())
         }
         _ => Ok(()),
     }
@@ -65,16 +59,16 @@ pub(super) fn admit(exchange: &Exchange<'_>, head: &Parts) -> Result<(), LocalRe
 
 /// Applies the rate limits, and reserves memory for the request.
 pub(super) fn reserve(
-    exchange: &Exchange<'_>,
+    context: &RequestContext<'_>,
     head: &Parts,
     body: &Body,
-) -> Result<Admission, Page> {
-    let rate_limit_slot = limit_rate(exchange)?;
-    let connection_account = &exchange.connection.account;
-    let (account, over_limit_page) = if exchange.client.is_forwarded {
+) -> Result<Admission, ErrorPage> {
+    let rate_limit_slot = limit_rate(context)?;
+    let connection_account = &context.connection.account;
+    let (account, over_limit_page) = if context.client.is_forwarded {
         (
             connection_account
-                .for_namespace(exchange.namespace())
+                .for_namespace(context.namespace())
                 .map_err(|_| NAMESPACE_IS_FULL)?,
             NAMESPACE_IS_FULL,
         )
@@ -82,9 +76,9 @@ pub(super) fn reserve(
         (connection_account.clone(), AbortReason::OverShare.into())
     };
     let request_line_size =
-        head.method.as_str().len() + exchange.authority.as_str().len() + size_of_target(&head.uri);
+        head.method.as_str().len() + context.authority.as_str().len() + size_of_target(&head.uri);
     let size =
-        REQUEST_COST + request_line_size + size_of_headers(&head.headers) + exchange.route.size();
+        REQUEST_COST + request_line_size + size_of_headers(&head.headers) + context.route.size();
     let charge = account.charge(size).map_err(|_| over_limit_page)?;
     let mut backlog = Backlog::new(&account, connection_account, head.version);
     backlog
@@ -97,18 +91,18 @@ pub(super) fn reserve(
     })
 }
 
-fn limit_rate(exchange: &Exchange<'_>) -> Result<Option<Open>, Page> {
-    let route = exchange.route;
+fn limit_rate(context: &RequestContext<'_>) -> Result<Option<Open>, ErrorPage> {
+    let route = context.route;
     if let Some(limits) = route
         .features()
         .and_then(|features| features.limits.as_ref())
-        && let Some(tenant) = exchange.state.routes.tenants.get(exchange.namespace())
+        && let Some(tenant) = context.state.routes.tenants.get(context.namespace())
     {
         let admitted = tenant.limiter.admit(
             &route.owner.name,
             limits,
-            exchange.client.ip,
-            exchange.started,
+            context.client.ip,
+            context.started,
         );
         return admitted.map_err(|_| RATE_EXCEEDED);
     }

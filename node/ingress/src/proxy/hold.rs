@@ -2,8 +2,7 @@
 //! connections (ADR 62).
 //!
 //! A [`Load`] is the shared state of one Service port, with its current pods and its waiting
-//! requests. The flag `can_sleep` means that the Service may be scaled to zero, and that a waiting
-//! request makes the autoscaler scale it up.
+//! requests. If the Service scales to zero, a waiting request makes the autoscaler scale it up.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -24,7 +23,7 @@ const MAX_HELD_OF_SERVICE: u64 = 1024;
 const LONGEST_HOLD: Duration = Duration::from_secs(300);
 /// The bounds of the delay between connection attempts to a pod that is ready but does not listen
 /// yet. The delay is an eighth of the time waited so far.
-const RETRY: [Duration; 2] = [Duration::from_millis(2), Duration::from_millis(250)];
+const RETRY_DELAY_BOUNDS: [Duration; 2] = [Duration::from_millis(2), Duration::from_millis(250)];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
@@ -97,13 +96,13 @@ async fn listening<F: Future<Output = bool>>(
     loop {
         let pods = changes.borrow_and_update().clone();
         if pods.addresses.is_empty() {
-            if !pods.can_sleep {
+            if !pods.scales_to_zero {
                 return Err(Refusal::NoEndpoints);
             }
             _ = changes.changed().await;
             continue;
         }
-        if !pods.can_sleep || load.is_listening.load(SeqCst) {
+        if !pods.scales_to_zero || load.is_listening.load(SeqCst) {
             return Ok(pods.addresses);
         }
         let waited = ready_since.get_or_insert_with(Instant::now).elapsed();
@@ -111,7 +110,7 @@ async fn listening<F: Future<Output = bool>>(
             if accepts(pods.addresses.clone()).await {
                 load.is_listening.store(true, SeqCst);
             } else {
-                sleep((waited / 8).clamp(RETRY[0], RETRY[1])).await;
+                sleep((waited / 8).clamp(RETRY_DELAY_BOUNDS[0], RETRY_DELAY_BOUNDS[1])).await;
             }
         };
         tokio::select! {
@@ -134,8 +133,8 @@ mod tests {
 
     fn scaled_to_zero(namespace: &str) -> Arc<Load> {
         let load = Load::of(&ObjectName::new(namespace, "web"));
-        // The arguments are `can_sleep` and the pods' addresses.
-        load.publish(true, &[]);
+        // The arguments are `scales_to_zero` and the pods' addresses.
+        load.set_pods(true, &[]);
         load
     }
 
@@ -150,9 +149,8 @@ mod tests {
         let requests = join_all((0..100).map(|_| queue.hold(&load, MINUTE, accepts)));
         let scale_up = async {
             sleep(MINUTE / 2).await;
-            // `is_urgent` is set when a Service gets its first waiting request.
-            assert!(queue.loads.is_urgent.load(SeqCst));
-            load.publish(true, &[pod()]);
+            assert!(queue.loads.has_new_waiter.load(SeqCst));
+            load.set_pods(true, &[pod()]);
         };
         let (results, ()) = tokio::join!(requests, scale_up);
         assert_eq!(results, vec![Ok([pod()].into()); 100]);
@@ -164,7 +162,7 @@ mod tests {
         let (queue, load) = (Queue::default(), scaled_to_zero("a"));
         let disable = async {
             sleep(MINUTE / 2).await;
-            load.publish(false, &[]);
+            load.set_pods(false, &[]);
         };
         let (result, ()) = tokio::join!(queue.hold(&load, MINUTE, |_| ready(true)), disable);
         assert_eq!(result, Err(Refusal::NoEndpoints));
@@ -182,7 +180,7 @@ mod tests {
             assert_eq!(waiting, [1024, 1024, 0, 0]);
             let scale_up = async {
                 sleep(MINUTE / 4).await;
-                other.publish(true, &[pod()]);
+                other.set_pods(true, &[pod()]);
             };
             tokio::join!(hold(&other), scale_up).0
         };

@@ -23,21 +23,21 @@ use crate::limits::shares::{Account, size_of_headers};
 use crate::proxy::body::Body;
 
 /// The minimum time between two list calls, however many challenge requests arrive.
-const PAUSE: Duration = Duration::from_millis(200);
+const MIN_LIST_INTERVAL: Duration = Duration::from_millis(200);
 /// The timeout of one list call. A challenge request may have to wait for two calls, and CAs wait
 /// only about 10 s for the response.
-const READ_TIMEOUT: Duration = Duration::from_secs(3);
+const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The memory charged for a waiting request, in addition to its headers.
-const COST: usize = 8 << 10;
+const WAITING_REQUEST_COST: usize = 8 << 10;
 
 #[derive(Default)]
 pub(crate) struct Challenges {
     client: OnceLock<kube::Client>,
-    last: Mutex<Option<Read>>,
+    last: Mutex<Option<ListCall>>,
 }
 
 /// The start time of a list call, and its result unless the call was cancelled.
-type Read = (Instant, Option<Arc<[Challenge]>>);
+type ListCall = (Instant, Option<Arc<[Challenge]>>);
 
 impl Challenges {
     /// Sets the API client. Until then, no challenge is answered.
@@ -57,7 +57,9 @@ impl Challenges {
     ) -> Option<Response<Body>> {
         let token = token(head)?;
         let client = self.client.get()?;
-        let _charge = account.charge(COST + size_of_headers(&head.headers)).ok()?;
+        let _charge = account
+            .charge(WAITING_REQUEST_COST + size_of_headers(&head.headers))
+            .ok()?;
         let challenges = Box::pin(self.current(|| read(client))).await;
         // A challenge lists its *frontends*: the Ingress ports or the Gateways that may answer it.
         let frontend = gateway.map_or(Frontend::Ingress, |uid| Frontend::Gateway(uid.to_owned()));
@@ -81,13 +83,13 @@ impl Challenges {
         if let Some((started, challenges)) = &*last {
             match challenges {
                 Some(challenges) if *started >= arrived => return challenges.clone(),
-                _ => sleep_until(*started + PAUSE).await,
+                _ => sleep_until(*started + MIN_LIST_INTERVAL).await,
             }
         }
         // Record the start time before the call. A client that disconnects cancels the call, and
-        // the next call must still wait for `PAUSE`.
+        // the next call must still wait for `MIN_LIST_INTERVAL`.
         let (_, result) = last.insert((Instant::now(), None));
-        let challenges = timeout(READ_TIMEOUT, read()).await.unwrap_or_default();
+        let challenges = timeout(LIST_TIMEOUT, read()).await.unwrap_or_default();
         result.insert(challenges.into()).clone()
     }
 }

@@ -11,7 +11,7 @@ use http::request::Parts;
 
 use crate::proxy::body::Body;
 use crate::proxy::headers::Client;
-use crate::proxy::page::{MISDIRECTED, NOT_FOUND, Page};
+use crate::proxy::page::{ErrorPage, MISDIRECTED, NOT_FOUND};
 use crate::routing::route::{Matched, gateway, ingress};
 use crate::routing::shared_ports;
 use crate::server::connection::{Connection, Handshake};
@@ -57,17 +57,17 @@ pub(super) fn find<'a>(
     state: &'a State,
     request: &Variables<'_>,
     port: u16,
-) -> Result<Matched<'a>, Page> {
+) -> Result<Matched<'a>, ErrorPage> {
     let path = path::normal(request.head.uri.path());
     // A backend might interpret the path in other ways, such as `%2F` as a slash. None of these
-    // `readings` may match a rule with stricter access restrictions.
-    let readings = path::other_readings(&path);
+    // `interpretations` may match a rule with stricter access restrictions.
+    let interpretations = path::other_readings(&path);
     // If no frontend serves the host, the Ingresses do.
     let Some(frontend) = shared_ports::frontend(state, connection.port, request.host) else {
         if matches!(connection.handshake, Some(Handshake::Gateway(..))) {
             return Err(MISDIRECTED);
         }
-        return ingress::find(&state.routes, request, &path, &readings);
+        return ingress::find(&state.routes, request, &path, &interpretations);
     };
     let listener = frontend.port.listener(request.host).ok_or(NOT_FOUND)?;
     // The connection's TLS handshake must fit this listener. Otherwise a client could skip the
@@ -95,5 +95,5 @@ pub(super) fn find<'a>(
         port,
         certificates: &connection.shared.certificates,
     };
-    listener.find(request, &path, &readings)
+    listener.find(request, &path, &interpretations)
 }

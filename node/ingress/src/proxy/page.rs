@@ -7,30 +7,32 @@ use crate::proxy::body::{self, AbortReason, Body};
 /// A response that the proxy gives in place of a backend's.
 pub(crate) type LocalResponse = Box<Response<Body>>;
 
-/// An error page: a status with a fixed text.
+/// A status with a fixed text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Page {
+pub(crate) struct ErrorPage {
     status: StatusCode,
     text: &'static str,
     closes: bool,
     is_temporary: bool,
 }
 
-pub(crate) const FORBIDDEN: Page = Page::new(StatusCode::FORBIDDEN, "403 forbidden\n").closing();
-pub(crate) const NOT_FOUND: Page = Page::new(StatusCode::NOT_FOUND, "404 page not found\n");
-pub(crate) const MISDIRECTED: Page = Page::new(
+pub(crate) const FORBIDDEN: ErrorPage =
+    ErrorPage::new(StatusCode::FORBIDDEN, "403 forbidden\n").closing();
+pub(crate) const NOT_FOUND: ErrorPage =
+    ErrorPage::new(StatusCode::NOT_FOUND, "404 page not found\n");
+pub(crate) const MISDIRECTED: ErrorPage = ErrorPage::new(
     StatusCode::MISDIRECTED_REQUEST,
     "open a new connection for this host\n",
 )
 .closing();
-pub(crate) const NAMESPACE_IS_FULL: Page =
-    Page::unavailable("too many open requests to this namespace\n").temporary();
-pub(crate) const TIMED_OUT: Page = Page::new(
+pub(crate) const NAMESPACE_IS_FULL: ErrorPage =
+    ErrorPage::unavailable("too many open requests to this namespace\n").temporary();
+pub(crate) const TIMED_OUT: ErrorPage = ErrorPage::new(
     StatusCode::GATEWAY_TIMEOUT,
     "the backend did not respond in time\n",
 );
 
-impl Page {
+impl ErrorPage {
     pub const fn new(status: StatusCode, text: &'static str) -> Self {
         Self {
             status,
@@ -65,7 +67,7 @@ impl Page {
     }
 }
 
-impl From<AbortReason> for Page {
+impl From<AbortReason> for ErrorPage {
     fn from(abort_reason: AbortReason) -> Self {
         let page = match abort_reason {
             AbortReason::TooLarge => Self::new(
@@ -89,8 +91,8 @@ impl From<AbortReason> for Page {
     }
 }
 
-impl From<Page> for LocalResponse {
-    fn from(page: Page) -> Self {
+impl From<ErrorPage> for LocalResponse {
+    fn from(page: ErrorPage) -> Self {
         let mut response = Response::new(body::full(page.text));
         *response.status_mut() = page.status;
         let headers = response.headers_mut();
@@ -109,7 +111,7 @@ impl From<Page> for LocalResponse {
 }
 
 pub(crate) fn redirect(status: StatusCode, url: String) -> LocalResponse {
-    let mut response = LocalResponse::from(Page::new(status, ""));
+    let mut response = LocalResponse::from(ErrorPage::new(status, ""));
     let location = HeaderValue::try_from(url).map(|url| (header::LOCATION, url));
     response.headers_mut().extend(location);
     response

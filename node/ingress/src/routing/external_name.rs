@@ -10,7 +10,7 @@ use caravel_endpoints::ServiceIndex;
 use caravel_ingress_rules::Port;
 use tokio::sync::Mutex;
 
-use crate::guards::egress::{Egress, Resolved};
+use crate::guards::egress::{DnsCache, Egress};
 
 /// A name outside the cluster, which is resolved when a request needs it.
 #[derive(Clone, Debug)]
@@ -18,7 +18,7 @@ pub(crate) enum External {
     /// The IngressClass does not allow ExternalName backends.
     Forbidden,
     /// The host name, the port, and the DNS cache of the Service's namespace.
-    Host(String, u16, Arc<Mutex<Resolved>>),
+    Host(String, u16, Arc<Mutex<DnsCache>>),
 }
 
 pub(crate) enum Target {
@@ -31,7 +31,7 @@ pub(crate) struct ExternalNames {
     pub are_allowed: bool,
     /// The DNS cache of each namespace. It is locked during a lookup, so a hanging nameserver
     /// blocks only one thread per namespace.
-    resolved: HashMap<String, Weak<Mutex<Resolved>>>,
+    dns_caches: HashMap<String, Weak<Mutex<DnsCache>>>,
 }
 
 impl PartialEq for External {
@@ -55,10 +55,10 @@ impl External {
     /// Fails if the name is forbidden or has no usable address. The error is the body of the 503
     /// response.
     pub async fn addresses(&self, egress: &Egress) -> Result<Arc<[SocketAddr]>, &'static str> {
-        let Self::Host(host, port, resolved) = self else {
+        let Self::Host(host, port, cache) = self else {
             return Err("ExternalName backends are not allowed\n");
         };
-        let found = egress.resolve(resolved, host, *port).await;
+        let found = egress.resolve(cache, host, *port).await;
         (found.map(Arc::from)).map_err(|_| "the backend's ExternalName has no usable address\n")
     }
 }
@@ -113,22 +113,22 @@ impl ExternalNames {
         if let Some(other) = in_cluster(name).filter(|other| index.service(other).is_some()) {
             return Some(Target::Service(other, Port::Number(number)));
         }
-        let (port, resolved) = (number.try_into().ok()?, self.dns_cache(&service.namespace));
+        let (port, cache) = (number.try_into().ok()?, self.dns_cache(&service.namespace));
         Some(Target::External(External::Host(
             name.to_owned(),
             port,
-            resolved,
+            cache,
         )))
     }
 
     /// Returns the namespace's DNS cache, and creates it if necessary.
-    fn dns_cache(&mut self, namespace: &str) -> Arc<Mutex<Resolved>> {
-        if let Some(known) = self.resolved.get(namespace).and_then(Weak::upgrade) {
+    fn dns_cache(&mut self, namespace: &str) -> Arc<Mutex<DnsCache>> {
+        if let Some(known) = self.dns_caches.get(namespace).and_then(Weak::upgrade) {
             return known;
         }
-        self.resolved.retain(|_, cache| cache.strong_count() > 0);
+        self.dns_caches.retain(|_, cache| cache.strong_count() > 0);
         let new = Arc::default();
-        self.resolved
+        self.dns_caches
             .insert(namespace.to_owned(), Arc::downgrade(&new));
         new
     }

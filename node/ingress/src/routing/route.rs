@@ -14,7 +14,7 @@ use caravel_gateway::filters::Headers;
 use caravel_ingress_rules::{Edits, Features, Options};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 
-use crate::proxy::page::{LocalResponse, Page};
+use crate::proxy::page::{ErrorPage, LocalResponse};
 use crate::routing::destination::Destination;
 
 pub(crate) struct Route<'a> {
@@ -28,7 +28,7 @@ pub(crate) struct Route<'a> {
     pub options: &'a Options,
     pub requires_https: bool,
     /// The error response, if the rule is invalid or refuses this request.
-    pub refusal: Option<Page>,
+    pub refusal: Option<ErrorPage>,
     /// The CORS settings, with the status of a preflight's response.
     pub cors: Option<(&'a Cors, StatusCode)>,
     /// The idle timeout. It limits the wait for the backend's response, and the time between two
@@ -87,13 +87,13 @@ impl Route<'_> {
 impl Change<'_> {
     /// Builds a rewrite, and rejects a path with dot segments. Rewriting `/static(.*)` to
     /// `/files/$1` would otherwise turn `/static../secret` into `/files/../secret`.
-    fn target(text: String) -> Result<Self, Page> {
+    fn target(text: String) -> Result<Self, ErrorPage> {
         let is_resolved = |path: &str| {
             caravel_gateway::path::resolved(path).is_ok_and(|resolved| resolved == path)
         };
         match http::uri::PathAndQuery::try_from(text) {
             Ok(target) if is_resolved(target.path()) => Ok(Self::Target(target.into())),
-            _ => Err(Page::bad_request("the rewritten path is not valid\n")),
+            _ => Err(ErrorPage::bad_request("the rewritten path is not valid\n")),
         }
     }
 

@@ -27,7 +27,7 @@ pub(crate) struct Upstream {
     /// Whether the pods speak HTTP/2 without TLS.
     pub h2c: bool,
     /// Whether the Service scales to zero, so that an autoscaler starts a pod when a request waits.
-    pub can_sleep: bool,
+    pub scales_to_zero: bool,
     /// The state that outlives changes of the pods: request counts and recent failures.
     pub load: Arc<Load>,
     /// The destination of an ExternalName Service, used in place of `addresses`.
@@ -36,12 +36,12 @@ pub(crate) struct Upstream {
 
 impl Upstream {
     pub fn is_available(&self) -> bool {
-        !self.addresses.is_empty() || self.can_sleep || self.external.is_some()
+        !self.addresses.is_empty() || self.scales_to_zero || self.external.is_some()
     }
 
     /// Whether a request has to wait until the Service has a pod that listens.
-    pub fn is_asleep(&self) -> bool {
-        self.can_sleep && (self.addresses.is_empty() || !self.load.is_listening.load(SeqCst))
+    pub fn must_wait_for_pod(&self) -> bool {
+        self.scales_to_zero && (self.addresses.is_empty() || !self.load.is_listening.load(SeqCst))
     }
 
     pub fn pods(&self) -> Pods<'_> {
@@ -161,7 +161,7 @@ fn resolve(
         // ExternalName Service, so they would never scale that target up from zero. They must
         // therefore not wait for a scale-up.
         Some(Target::Service(service, port)) => Upstream {
-            can_sleep: false,
+            scales_to_zero: false,
             ..upstream(index, &service, &port, &mut unreachable).unwrap_or_default()
         },
         Some(Target::External(external)) => Upstream {
@@ -171,7 +171,7 @@ fn resolve(
     };
     load.failures.set_unreachable(unreachable);
     // Tell the requests that are waiting for a pod about the new addresses.
-    load.publish(upstream.can_sleep, &upstream.addresses);
+    load.set_pods(upstream.scales_to_zero, &upstream.addresses);
     Arc::new(Upstream { load, ..upstream })
 }
 
@@ -198,7 +198,7 @@ fn upstream(
     })?;
     let name = port.name.as_deref().unwrap_or_default();
     let mut candidates = Vec::new();
-    let mut can_sleep = false;
+    let mut scales_to_zero = false;
     let hasher = BuildHasherDefault::<DefaultHasher>::new();
     // Use one IP family, because a dual-stack Service lists each pod twice.
     let family = caravel_net::balancer::families(service)[0];
@@ -207,9 +207,9 @@ fn upstream(
         .filter(|slice| slice.address_type == family.name())
     {
         // `ASLEEP` means that the slice's pods are deleted or about to be stopped.
-        let scale_to_zero = annotation(&slice.metadata, SCALE_TO_ZERO);
-        can_sleep |= scale_to_zero.is_some();
-        if scale_to_zero == Some(ASLEEP) {
+        let sleep_state = annotation(&slice.metadata, SCALE_TO_ZERO);
+        scales_to_zero |= sleep_state.is_some();
+        if sleep_state == Some(ASLEEP) {
             continue;
         }
         let mut ports = slice.ports.iter().flatten();
@@ -226,7 +226,7 @@ fn upstream(
                 )
             });
             let conditions = endpoint.conditions.clone().unwrap_or_default();
-            if scale_to_zero.is_some() && conditions.terminating == Some(true) {
+            if sleep_state.is_some() && conditions.terminating == Some(true) {
                 continue;
             }
             let is_ready = conditions.ready != Some(false);
@@ -255,7 +255,7 @@ fn upstream(
         addresses: pods.iter().map(|(address, _)| *address).collect(),
         nodes: pods.iter().map(|(_, node)| *node).collect(),
         h2c,
-        can_sleep,
+        scales_to_zero,
         ..Upstream::default()
     })
 }

@@ -16,7 +16,7 @@ use crate::limits::shares::Account;
 use crate::proxy::body::Progress;
 use crate::proxy::headers::{self, Client};
 use crate::routing::gateway::{Frontend, Mirrors};
-use crate::server::timeouts::STALL;
+use crate::server::timeouts::STALL_GRACE_PERIOD;
 use crate::server::worker::Worker;
 use crate::source::certificates::LoadedCertificates;
 use crate::source::state::{Current, State};
@@ -96,11 +96,10 @@ struct Requests {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Activity {
-    /// No request has arrived yet.
-    Silent,
+    NoRequestYet,
     Busy,
-    /// A request has made no progress for its timeout plus the grace period `STALL`, as when the
-    /// client stops reading.
+    /// A request has made no progress for its timeout plus `STALL_GRACE_PERIOD`, as when the client
+    /// stops reading.
     Stalled,
     Idle(Duration),
 }
@@ -162,8 +161,7 @@ impl Connection {
         self.may_release_buffers.load(Relaxed)
     }
 
-    /// Sets [`Self::may_release_buffers`].
-    pub fn allow_release(&self, is_allowed: bool) {
+    pub fn set_may_release_buffers(&self, is_allowed: bool) {
         self.may_release_buffers.store(is_allowed, Relaxed);
     }
 
@@ -205,10 +203,10 @@ impl Connection {
             Some(progress.upgrade()?.lock().last_frame + *timeout)
         });
         match (deadlines.min(), requests.last_busy) {
-            (Some(first), _) if first + STALL < now => Activity::Stalled,
+            (Some(first), _) if first + STALL_GRACE_PERIOD < now => Activity::Stalled,
             (Some(_), _) => Activity::Busy,
             (None, Some(last)) => Activity::Idle(now - last),
-            (None, None) => Activity::Silent,
+            (None, None) => Activity::NoRequestYet,
         }
     }
 }
@@ -225,7 +223,7 @@ mod tests {
             port: 443,
             is_forwarded: false,
         };
-        let account = crate::limits::shares::Clients::default()
+        let account = crate::limits::shares::ClientLimits::default()
             .admit(client.ip)
             .unwrap();
         let worker = Worker::start(
@@ -239,7 +237,7 @@ mod tests {
             Instant::now(),
         );
         let after = |seconds| connection.activity(start + Duration::from_secs(seconds));
-        assert_eq!(after(1), Activity::Silent);
+        assert_eq!(after(1), Activity::NoRequestYet);
         connection.note_request();
         let request = connection.track(Duration::from_secs(10));
         assert_eq!(after(70), Activity::Busy);

@@ -4,8 +4,8 @@
 //! is idle, the stream is taken back from hyper, and a new hyper instance is created when the next
 //! request arrives.
 //!
-//! [`Phase`] infers hyper's `Stage` from its I/O: `Fresh` before the first request, `Flushed` after
-//! a response was sent, and `Idle` once hyper has then found nothing to read.
+//! [`StageTracker`] infers hyper's `Stage` from its I/O: `Fresh` before the first request,
+//! `Flushed` after a response was sent, and `Idle` once hyper has then found nothing to read.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -21,10 +21,10 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::io::AsyncWriteExt as _;
 
-use super::linger::Unread;
-use super::phase::{Phase, Reported, Stage};
+use super::linger::UnreadBody;
+use super::phase::{Stage, StageTracker, TrackedBody};
 use super::stream::ClientStream;
-use crate::limits::shares::{MAX_BUFFER, size_of_headers};
+use crate::limits::shares::{MAX_BUFFER_BYTES, size_of_headers};
 use crate::proxy;
 use crate::proxy::body;
 use crate::proxy::headers;
@@ -72,17 +72,17 @@ async fn serve_until_idle(
     connection: &Arc<Connection>,
 ) -> Option<(ClientStream, Ending)> {
     let informational = stream.informational.clone();
-    let phase = stream.phase.get_or_insert_default().clone();
-    phase.reset();
+    let stage_tracker = stream.stage_tracker.get_or_insert_default().clone();
+    stage_tracker.reset();
     let service = service_fn(|request: Request<Incoming>| {
-        phase.note_request(!request.body().is_end_stream());
+        stage_tracker.note_request(!request.body().is_end_stream());
         // The future is boxed, or hyper would reserve its memory even between requests.
-        Box::pin(respond(connection, &informational, &phase, request))
+        Box::pin(respond(connection, &informational, &stage_tracker, request))
     });
     let mut served = Builder::new()
         .preserve_header_case(true)
         .title_case_headers(true)
-        .max_buf_size(MAX_BUFFER)
+        .max_buf_size(MAX_BUFFER_BYTES)
         .serve_connection(TokioIo::new(stream), service)
         .with_upgrades();
     let ended = poll_fn(|context| {
@@ -94,20 +94,22 @@ async fn serve_until_idle(
         // Buffers are released only occasionally, so that a busy connection rarely allocates new
         // ones.
         let may_release = connection.may_release_buffers();
-        if polled.is_pending() && may_release && phase.stage() == Stage::Flushed {
+        if polled.is_pending() && may_release && stage_tracker.stage() == Stage::Flushed {
             // Let hyper try to read the next request. If there is none, the stage becomes `Idle`.
             polled = Pin::new(&mut served).poll(context);
         }
         match polled {
             Poll::Ready(Err(error)) if !error.is_parse() => Poll::Ready(None),
             Poll::Ready(_) => Poll::Ready(Some(Ending::Closed)),
-            Poll::Pending if may_release && phase.stage() == Stage::Idle => {
-                connection.allow_release(false);
+            Poll::Pending if may_release && stage_tracker.stage() == Stage::Idle => {
+                connection.set_may_release_buffers(false);
                 Poll::Ready(Some(Ending::Idle))
             }
             // This hyper instance has not seen a request yet. Its graceful shutdown would wait for
             // the rest of a partial first request, so close the connection here.
-            Poll::Pending if is_closing && phase.stage() == Stage::Fresh => Poll::Ready(None),
+            Poll::Pending if is_closing && stage_tracker.stage() == Stage::Fresh => {
+                Poll::Ready(None)
+            }
             Poll::Pending => Poll::Pending,
         }
     });
@@ -121,9 +123,9 @@ async fn serve_until_idle(
 async fn respond(
     connection: &Arc<Connection>,
     informational: &Informational,
-    phase: &Arc<Phase>,
+    stage_tracker: &Arc<StageTracker>,
     request: Request<Incoming>,
-) -> Result<Response<Reported>, &'static str> {
+) -> Result<Response<TrackedBody>, &'static str> {
     let state = connection.state().ok_or("the port is no longer served")?;
     // `unread` receives the rest of the request's body if the proxy does not read all of it.
     let (version, mut unread) = (request.version(), None);
@@ -131,7 +133,7 @@ async fn respond(
         if incoming.is_end_stream() {
             return body::empty();
         }
-        let (body, rest) = Unread::watch(incoming.map_err(Into::into).boxed_unsync());
+        let (body, rest) = UnreadBody::watch(incoming.map_err(Into::into).boxed_unsync());
         unread = Some(rest);
         body
     });
@@ -158,7 +160,10 @@ async fn respond(
     // and its body was not read. The client may or may not still send that body, so the next bytes
     // would be ambiguous.
     if connection.shared.is_draining()
-        || expects_continue && unread.as_ref().is_some_and(Unread::exists)
+        || expects_continue
+            && unread
+                .as_ref()
+                .is_some_and(UnreadBody::was_dropped_before_end)
     {
         headers
             .entry(header::CONNECTION)
@@ -172,7 +177,11 @@ async fn respond(
         .account
         .note_sent_head(size_of_headers(headers), false);
     // After an upgrade, the connection must never count as idle. So the end of this response is not
-    // reported to `phase`.
-    let phase = (response.status() != StatusCode::SWITCHING_PROTOCOLS).then(|| phase.clone());
-    Ok(response.map(|body| Reported { body, phase }))
+    // reported to `stage_tracker`.
+    let stage_tracker =
+        (response.status() != StatusCode::SWITCHING_PROTOCOLS).then(|| stage_tracker.clone());
+    Ok(response.map(|body| TrackedBody {
+        body,
+        stage_tracker,
+    }))
 }

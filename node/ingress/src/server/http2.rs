@@ -20,13 +20,13 @@ use http_body_util::BodyExt as _;
 use tokio::time::{sleep, timeout};
 
 use super::http2_upload::Upload;
-use super::linger::Unread;
+use super::linger::UnreadBody;
 use super::stream::ClientStream;
-use crate::limits::shares::{MAX_BUFFER, MAX_STREAMS, STREAM_WINDOW, size_of_headers};
+use crate::limits::shares::{MAX_BUFFER_BYTES, MAX_STREAMS, STREAM_WINDOW, size_of_headers};
 use crate::proxy::body::{self, Body};
 use crate::server::connection::Connection;
 use crate::server::informational::Informational;
-use crate::server::timeouts::{STALL, StallLimit};
+use crate::server::timeouts::{STALL_GRACE_PERIOD, StallLimit};
 use crate::{proxy, spawn};
 
 const PING_PERIOD: Duration = Duration::from_secs(75);
@@ -46,8 +46,8 @@ pub(super) async fn serve(stream: ClientStream, connection: &Arc<Connection>) ->
         .max_pending_accept_reset_streams(MAX_CANCELLED)
         .initial_window_size(STREAM_WINDOW as u32)
         .initial_connection_window_size(CONNECTION_WINDOW)
-        .max_send_buffer_size(MAX_BUFFER)
-        .max_header_list_size(MAX_BUFFER as u32)
+        .max_send_buffer_size(MAX_BUFFER_BYTES)
+        .max_header_list_size(MAX_BUFFER_BYTES as u32)
         .handshake::<_, Bytes>(stream);
     let mut session = handshake.await.ok()?;
     // The bytes received so far by the largest upload that has made progress since this value was
@@ -126,7 +126,7 @@ async fn respond(
     } else {
         // `unread` gets the request's body back if the body is dropped before its end.
         let (body, unread) =
-            Unread::watch(Upload::new(stream, &head.headers, uploaded).boxed_unsync());
+            UnreadBody::watch(Upload::new(stream, &head.headers, uploaded).boxed_unsync());
         (body, Some(unread))
     };
     let response = {
@@ -158,8 +158,8 @@ async fn respond(
         unread.discard(&connection.account);
     }
     let (mut head, body) = response.into_parts();
-    // The client may stop reading for the route's timeout plus `STALL`.
-    let stall = STALL
+    // The client may stop reading for the route's timeout plus `STALL_GRACE_PERIOD`.
+    let stall = STALL_GRACE_PERIOD
         + head
             .extensions
             .get()

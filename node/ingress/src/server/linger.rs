@@ -26,16 +26,16 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 const TASK_COST: usize = 2 << 10;
 
 /// Receives the rest of a request's body if the body is dropped before it was read to its end.
-pub(super) struct Unread(oneshot::Receiver<Body>);
+pub(super) struct UnreadBody(oneshot::Receiver<Body>);
 
-/// A body that sends its remainder to [`Unread`] when it is dropped.
+/// A body that sends its remainder to [`UnreadBody`] when it is dropped.
 struct ReturnedOnDrop {
     inner: Body,
-    /// The channel to [`Unread`], or `None` once the body has ended.
+    /// The channel to [`UnreadBody`], or `None` once the body has ended.
     owner: Option<oneshot::Sender<Body>>,
 }
 
-impl Unread {
+impl UnreadBody {
     /// Wraps `inner`. Returns the body to pass on, and the receiver of its unread rest.
     pub fn watch(inner: Body) -> (Body, Self) {
         let (owner, unread) = oneshot::channel();
@@ -49,15 +49,15 @@ impl Unread {
         )
     }
 
-    /// Whether the body has been dropped before its end.
-    pub fn exists(&self) -> bool {
+    pub fn was_dropped_before_end(&self) -> bool {
         !self.0.is_empty()
     }
 
     /// Drains the body in the background, now or once the backend stops reading it.
     pub fn discard(mut self, account: &Arc<Account>) {
         // A closed, empty channel means that the body was read to its end.
-        if !self.exists() && matches!(self.0.try_recv(), Err(oneshot::error::TryRecvError::Closed))
+        if !self.was_dropped_before_end()
+            && matches!(self.0.try_recv(), Err(oneshot::error::TryRecvError::Closed))
         {
             return;
         }

@@ -1,6 +1,6 @@
 //! Infers when hyper is between two HTTP/1 requests, which hyper does not expose. The proxy needs
-//! to know this to release the buffers of an idle connection. A [`Phase`] tracks the [`Stage`] of
-//! one connection, which it derives from hyper's reads, writes and flushes:
+//! to know this to release the buffers of an idle connection. A [`StageTracker`] tracks the
+//! [`Stage`] of one connection, which it derives from hyper's reads, writes and flushes:
 //!
 //! ```text
 //! Fresh       no request has arrived yet
@@ -32,24 +32,25 @@ pub(super) enum Stage {
 }
 
 #[derive(Default)]
-pub(super) struct Phase(Mutex<State>);
+pub(super) struct StageTracker(Mutex<State>);
 
 #[derive(Default)]
 struct State {
     stage: Stage,
     /// The requests whose responses hyper has not dropped yet.
     open: usize,
-    /// Whether the latest request has a body. A read may then be for that body, so the connection never counts as idle.
+    /// Whether the latest request has a body. A read may then be for that body, so the connection
+    /// never counts as idle.
     has_body: bool,
 }
 
-/// A response body that tells `phase` when it is dropped.
-pub(super) struct Reported {
+/// A response body that tells `stage_tracker` when it is dropped.
+pub(super) struct TrackedBody {
     pub body: Body,
-    pub phase: Option<Arc<Phase>>,
+    pub stage_tracker: Option<Arc<StageTracker>>,
 }
 
-impl Phase {
+impl StageTracker {
     pub fn stage(&self) -> Stage {
         self.0.lock().stage
     }
@@ -86,7 +87,7 @@ impl Phase {
     }
 }
 
-impl http_body::Body for Reported {
+impl http_body::Body for TrackedBody {
     type Data = Bytes;
     type Error = BoxError;
 
@@ -106,10 +107,10 @@ impl http_body::Body for Reported {
     }
 }
 
-impl Drop for Reported {
+impl Drop for TrackedBody {
     fn drop(&mut self) {
-        if let Some(phase) = &self.phase {
-            phase.0.lock().open -= 1;
+        if let Some(stage_tracker) = &self.stage_tracker {
+            stage_tracker.0.lock().open -= 1;
         }
     }
 }

@@ -21,9 +21,8 @@ use super::Config;
 
 const BACKLOG: i32 = 4096;
 const RETRY: Duration = Duration::from_secs(2);
-/// The number of failed attempts between two Events. That is half an hour, and Events expire after
-/// an hour.
-const REPORT_EVERY: u64 = 900;
+/// This many attempts take half an hour, and Events expire after an hour.
+const FAILURES_PER_EVENT: u64 = 900;
 
 pub(super) struct Port {
     pub listener: TcpListener,
@@ -81,7 +80,7 @@ pub(super) async fn open(port: u16, config: &Config) -> Port {
     loop {
         match try_open((config.listen, port).into(), &config.run_dir) {
             Ok(port) => return port,
-            Err(error) if failures % REPORT_EVERY == 0 => {
+            Err(error) if failures % FAILURES_PER_EVENT == 0 => {
                 let message = format!(
                     "{} not served on port {port} of this node: {error}",
                     if matches!(port, super::HTTP | super::HTTPS) {

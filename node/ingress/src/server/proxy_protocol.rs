@@ -8,28 +8,28 @@ use ppp::{v1, v2};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 /// The length of the shortest header, `PROXY UNKNOWN\r\n`.
-const SHORTEST: usize = 15;
-const LONGEST_LINE: usize = 107;
+const MIN_HEADER_BYTES: usize = 15;
+const MAX_TEXT_HEADER_BYTES: usize = 107;
 /// The length of a binary header's fixed part, which ends with the length of the rest.
-const FIXED: usize = 16;
+const FIXED_PART_BYTES: usize = 16;
 /// The length limit of a binary header, including its TLVs.
-const LONGEST_BINARY: usize = 4096;
+const MAX_BINARY_HEADER_BYTES: usize = 4096;
 
 /// Returns the client's address and the port that it connected to, or `None` for the load
 /// balancer's own connection, such as a health check. The caller must apply a timeout.
 pub(super) async fn read(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> io::Result<Option<(IpAddr, u16)>> {
-    let mut header = vec![0; SHORTEST];
+    let mut header = vec![0; MIN_HEADER_BYTES];
     stream.read_exact(&mut header).await?;
     if header.starts_with(v2::PROTOCOL_PREFIX) {
         header.push(stream.read_u8().await?);
-        let length = FIXED + usize::from(u16::from_be_bytes([header[14], header[15]]));
-        if length > LONGEST_BINARY {
+        let length = FIXED_PART_BYTES + usize::from(u16::from_be_bytes([header[14], header[15]]));
+        if length > MAX_BINARY_HEADER_BYTES {
             return Err(io::Error::other("the PROXY protocol header is too long"));
         }
         header.resize(length, 0);
-        stream.read_exact(&mut header[FIXED..]).await?;
+        stream.read_exact(&mut header[FIXED_PART_BYTES..]).await?;
         let header = v2::Header::try_from(&header[..]).map_err(io::Error::other)?;
         return Ok(match (header.command, header.addresses) {
             (v2::Command::Proxy, v2::Addresses::IPv4(addresses)) => {
@@ -45,7 +45,7 @@ pub(super) async fn read(
     if !header.starts_with(b"PROXY ") {
         return Err(io::Error::other("it sent no PROXY protocol header"));
     }
-    while !header.ends_with(b"\n") && header.len() < LONGEST_LINE {
+    while !header.ends_with(b"\n") && header.len() < MAX_TEXT_HEADER_BYTES {
         header.push(stream.read_u8().await?);
     }
     let header = v1::Header::try_from(&header[..]).map_err(io::Error::other)?;

@@ -17,17 +17,17 @@ use crate::server::wakes::poll_when_woken;
 
 /// The idle timeout between requests. It exceeds the 60 s of common load balancers, so that a load
 /// balancer closes the connection before this proxy does.
-const KEEP_ALIVE: Duration = Duration::from_secs(75);
-/// The interval between activity checks. A connection is closed at the first check if no complete
-/// request head has arrived by then.
-const CHECK: Duration = Duration::from_secs(10);
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(75);
+/// A connection is closed at the first activity check if no complete request head has arrived by
+/// then.
+const ACTIVITY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The delay between the start of a shutdown and the graceful close of a connection. In that time,
 /// a busy client learns from its next response that the connection will close.
-const DRAIN_CHECK: Duration = Duration::from_secs(2);
+const DRAIN_CLOSE_DELAY: Duration = Duration::from_secs(2);
 
 /// Serves the connection until it is closed. The return value only exists so that `?` can be used.
 pub(super) async fn serve(io: Box<dyn Io>, connection: Arc<Connection>) -> Option<()> {
-    let first_check = Instant::now() + CHECK;
+    let first_check = Instant::now() + ACTIVITY_CHECK_INTERVAL;
     let (stream, is_http2) = timeout_at(first_check, ClientStream::detect(io))
         .await
         .ok()??;
@@ -59,19 +59,18 @@ async fn supervise(connection: &Connection, mut next_check: Instant, is_http2: b
             .await
             .is_none()
         {
-            sleep(DRAIN_CHECK).await;
+            sleep(DRAIN_CLOSE_DELAY).await;
         }
         let now = Instant::now();
-        next_check = now + CHECK;
+        next_check = now + ACTIVITY_CHECK_INTERVAL;
         // Give back the memory that the connection has reserved for its next requests, and let it
         // free its buffers when it is next idle.
         connection.account.release_reserve();
-        connection.allow_release(true);
+        connection.set_may_release_buffers(true);
         let idle = match connection.activity(now) {
             // With HTTP/2, only the stalled stream is reset, and the connection stays open.
             Activity::Stalled if is_http2 => Duration::ZERO,
-            // `Silent` means that the client has not sent its first request.
-            Activity::Silent | Activity::Stalled => return,
+            Activity::NoRequestYet | Activity::Stalled => return,
             Activity::Busy => Duration::ZERO,
             Activity::Idle(time) => time,
         };
@@ -81,11 +80,11 @@ async fn supervise(connection: &Connection, mut next_check: Instant, is_http2: b
         if idle > connection.account.stall_limit.get() {
             return;
         }
-        if idle < KEEP_ALIVE {
-            next_check = next_check.min(now + (KEEP_ALIVE - idle));
+        if idle < KEEP_ALIVE_TIMEOUT {
+            next_check = next_check.min(now + (KEEP_ALIVE_TIMEOUT - idle));
         }
         // `state` returns `None` if the connection's port is no longer served.
-        if idle >= KEEP_ALIVE || draining.is_cancelled() || connection.state().is_none() {
+        if idle >= KEEP_ALIVE_TIMEOUT || draining.is_cancelled() || connection.state().is_none() {
             connection.close();
         }
     }

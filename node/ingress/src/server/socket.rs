@@ -12,8 +12,8 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-use crate::limits::shares::{Account, MAX_BUFFER};
-use crate::server::timeouts::{self, UNRESPONSIVE};
+use crate::limits::shares::{Account, MAX_BUFFER_BYTES};
+use crate::server::timeouts::{self, MIN_STALL_LIMIT};
 
 /// Up to this size, copying the slices into one buffer for `send` is faster than `writev`.
 const MAX_COPIED: usize = 1024;
@@ -23,9 +23,9 @@ pub(crate) trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
 
 pub(crate) struct Socket {
-    /// Whether to ignore write errors. A backend may respond to an upload early and close the
-    /// connection, and its response must still be read.
-    pub reads_after_reset: bool,
+    /// A backend may respond to an upload early and close the connection, and its response must
+    /// still be read.
+    pub ignores_write_errors: bool,
     stream: TcpStream,
     account: Arc<Account>,
     is_blocked: bool,
@@ -37,13 +37,13 @@ impl Socket {
     pub fn new(stream: TcpStream, account: Arc<Account>) -> Self {
         // Limit the unsent data. Otherwise the kernel would buffer megabytes for a peer that does
         // not read, and those buffers would count against the process's memory limit.
-        _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(MAX_BUFFER as u32);
+        _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(MAX_BUFFER_BYTES as u32);
         Self {
             stream,
             account,
             is_blocked: false,
-            stall_limit: UNRESPONSIVE,
-            reads_after_reset: false,
+            stall_limit: MIN_STALL_LIMIT,
+            ignores_write_errors: false,
         }
     }
 
@@ -63,7 +63,7 @@ impl Socket {
             self.account.set_blocked(is_blocked);
         }
         match written {
-            Poll::Ready(Err(_)) if self.reads_after_reset && !self.account.is_upgraded() => {
+            Poll::Ready(Err(_)) if self.ignores_write_errors && !self.account.is_upgraded() => {
                 Poll::Ready(Ok(length))
             }
             written => written,
@@ -132,7 +132,7 @@ mod tests {
     use tokio::io::AsyncWriteExt as _;
 
     use super::*;
-    use crate::limits::shares::Backends;
+    use crate::limits::shares::BackendLimits;
 
     #[tokio::test]
     async fn tcp_user_timeout_follows_the_longest_request_timeout_and_keepalive_stays_on() {
@@ -140,7 +140,7 @@ mod tests {
         let stream = caravel_host::net::connect(listener.local_addr().unwrap());
         let stream = stream.await.unwrap();
         timeouts::detect_dead_peer(&socket2::SockRef::from(&stream)).unwrap();
-        let mut socket = Socket::new(stream, Backends::default().admit("a").unwrap());
+        let mut socket = Socket::new(stream, BackendLimits::default().admit("a").unwrap());
         // Columns: a request's timeout, and the socket's `TCP_USER_TIMEOUT` afterwards, in seconds.
         // `TCP_USER_TIMEOUT` is a minute more than the longest request timeout so far, and at least
         // 120. It is unset after a very long request timeout.

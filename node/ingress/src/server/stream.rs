@@ -10,7 +10,7 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::phase::Phase;
+use super::phase::StageTracker;
 use crate::server::informational::Informational;
 use crate::server::socket::Io;
 
@@ -28,7 +28,7 @@ pub(super) struct ClientStream {
     /// The queue of 1xx responses to write.
     pub informational: Informational,
     /// Tracks whether hyper is between two requests. It is set only for HTTP/1.
-    pub phase: Option<Arc<Phase>>,
+    pub stage_tracker: Option<Arc<StageTracker>>,
 }
 
 impl ClientStream {
@@ -39,7 +39,7 @@ impl ClientStream {
             unread: Vec::new(),
             unwritten: Vec::new(),
             informational: Informational::default(),
-            phase: None,
+            stage_tracker: None,
         };
         while HTTP2_PREFACE.starts_with(&stream.unread) {
             poll_fn(|context| stream.poll_more(context)).await?;
@@ -58,11 +58,14 @@ impl ClientStream {
         Poll::Ready(read.ok().filter(|()| !buffer.filled().is_empty()))
     }
 
-    /// Records a write in `phase`. If `data` is hyper's empty 400 for an unparsable request, this
-    /// queues a version with an explanatory body instead, and returns true.
+    /// Records a write in `stage_tracker`. If `data` is hyper's empty 400 for an unparsable
+    /// request, this queues a version with an explanatory body instead, and returns true.
     fn intercept_write(&mut self, data: &[u8]) -> bool {
         // `note_write` is true between requests, when only hyper's own responses are written.
-        if self.phase.as_ref().is_some_and(|phase| phase.note_write())
+        if self
+            .stage_tracker
+            .as_ref()
+            .is_some_and(|stage_tracker| stage_tracker.note_write())
             && let Ok(head) = str::from_utf8(data)
             && head.get(8..13) == Some(" 400 ")
             && let Some((start, end)) = head.split_once("Content-Length: 0")
@@ -96,8 +99,8 @@ impl AsyncRead for ClientStream {
     ) -> Poll<io::Result<()>> {
         if self.unread.is_empty() {
             let read = Pin::new(&mut self.io).poll_read(context, buffer);
-            if let Some(phase) = self.phase.as_ref().filter(|_| read.is_pending()) {
-                phase.note_waiting_read();
+            if let Some(stage_tracker) = self.stage_tracker.as_ref().filter(|_| read.is_pending()) {
+                stage_tracker.note_waiting_read();
             }
             return read;
         }
@@ -160,8 +163,8 @@ impl AsyncWrite for ClientStream {
         }
         ready!(self.poll_unwritten(context))?;
         ready!(Pin::new(&mut self.io).poll_flush(context))?;
-        if let Some(phase) = &self.phase {
-            phase.note_flush();
+        if let Some(stage_tracker) = &self.stage_tracker {
+            stage_tracker.note_flush();
         }
         Poll::Ready(Ok(()))
     }

@@ -1,8 +1,8 @@
 //! Tests the Ingress proxy with real clients and backends on loopback, mostly with low limits on
 //! connections and memory. A client is identified by a number `N`, and connects from 127.0.0.N.
 //!
-//! `Clients::new` takes the limits on connections and on bytes, for all clients together.
-//! `Backends::new` takes the limit on the memory of all connections to pods.
+//! `ClientLimits::new` takes the limits on connections and on bytes, for all clients together.
+//! `BackendLimits::new` takes the limit on the memory of all connections to pods.
 
 mod idle;
 mod messages;
@@ -29,7 +29,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpSocket;
 
 use super::*;
-use crate::limits::shares::{BACKEND_COST, Backends};
+use crate::limits::shares::{BACKEND_COST, BackendLimits};
 use crate::proxy::body::{self, Body, BoxError};
 use crate::routing::routes::Routes;
 use crate::routing::upstreams::{Upstream, Upstreams};
@@ -72,13 +72,13 @@ async fn pod() -> SocketAddr {
 
 /// Starts a proxy for the namespaces `a` and `b`, each with one pod. The host `a` routes to the
 /// namespace `a`, and likewise for `b`. With `h2c`, the pods speak HTTP/2 without TLS.
-async fn proxy(clients: Clients, backends: Backends, h2c: bool) -> SocketAddr {
+async fn proxy(clients: ClientLimits, backends: BackendLimits, h2c: bool) -> SocketAddr {
     start(clients, backends, h2c).await.0
 }
 
 async fn start(
-    clients: Clients,
-    backends: Backends,
+    clients: ClientLimits,
+    backends: BackendLimits,
     h2c: bool,
 ) -> (SocketAddr, Arc<State>, Arc<Server>) {
     let (mut routes, mut upstreams) = (Routes::default(), Upstreams::default());
@@ -168,7 +168,12 @@ async fn assert_served(client: u8, proxy: SocketAddr, url: &str) {
 /// first client's newest connection is closed to make room.
 #[tokio::test]
 async fn a_client_that_fills_the_connection_pool_is_rejected_and_cannot_lock_out_others() {
-    let proxy = proxy(Clients::new(3, PLENTY), Backends::default(), false).await;
+    let proxy = proxy(
+        ClientLimits::new(3, PLENTY),
+        BackendLimits::default(),
+        false,
+    )
+    .await;
     let mut held = Vec::new();
     for _ in 0..3 {
         let mut session = session(2, proxy, 1 << 16).await;
@@ -192,7 +197,12 @@ async fn a_client_that_fills_memory_with_open_streams_does_not_block_other_clien
         ("http://a/endless", false, 3..8),
         ("http://a/endless", true, 2..6),
     ] {
-        let proxy = proxy(Clients::new(10, 1 << 20), Backends::default(), h2c).await;
+        let proxy = proxy(
+            ClientLimits::new(10, 1 << 20),
+            BackendLimits::default(),
+            h2c,
+        )
+        .await;
         let (mut greedy, mut unread) = (session(2, proxy, 0).await, Vec::new());
         while unread.len() < fit.end
             && let Ok(response) = get(&mut greedy, url).await
@@ -207,7 +217,12 @@ async fn a_client_that_fills_memory_with_open_streams_does_not_block_other_clien
 
 #[tokio::test]
 async fn behind_a_trusted_proxy_one_namespace_cannot_use_up_the_memory_of_another() {
-    let proxy = proxy(Clients::new(10, 1 << 20), Backends::default(), false).await;
+    let proxy = proxy(
+        ClientLimits::new(10, 1 << 20),
+        BackendLimits::default(),
+        false,
+    )
+    .await;
     let (mut session, mut open) = (session(TRUSTED, proxy, 0).await, Vec::new());
     let refusal = loop {
         match get(&mut session, "http://a/silent").await.unwrap() {
@@ -225,7 +240,12 @@ async fn a_hung_backend_causes_rejections_only_for_its_own_namespace() {
     // Columns: whether the pod speaks HTTP/2, and how many requests fit. With HTTP/2, the
     // connection itself costs as much as one request.
     for (h2c, fit) in [(false, 8), (true, 7)] {
-        let proxy = proxy(Clients::default(), Backends::new(8 * BACKEND_COST), h2c).await;
+        let proxy = proxy(
+            ClientLimits::default(),
+            BackendLimits::new(8 * BACKEND_COST),
+            h2c,
+        )
+        .await;
         let (mut session, mut open) = (session(2, proxy, 1 << 16).await, Vec::new());
         for _ in 0..10 {
             open.push(get(&mut session, "http://a/silent").await.unwrap());
@@ -257,7 +277,7 @@ async fn until(what: &str, holds: impl Fn() -> bool) {
 
 #[tokio::test]
 async fn a_pod_is_busy_until_its_response_ends() {
-    let (proxy, _, server) = start(Clients::default(), Backends::default(), false).await;
+    let (proxy, _, server) = start(ClientLimits::default(), BackendLimits::default(), false).await;
     let mut session = session(2, proxy, 1 << 16).await;
     let response = get(&mut session, "http://a/silent").await.unwrap();
     until("busy", || busy_pods(&server.open_requests).len() == 1).await;
@@ -268,7 +288,8 @@ async fn a_pod_is_busy_until_its_response_ends() {
 
 #[tokio::test]
 async fn refused_held_and_abandoned_requests_count_as_load() {
-    let (proxy, state, server) = start(Clients::default(), Backends::default(), false).await;
+    let (proxy, state, server) =
+        start(ClientLimits::default(), BackendLimits::default(), false).await;
     let target = state.routes.route("a", "/").unwrap().1;
     let traffic = || target.counter.read(&caravel_api::ObjectName::default(), "");
     let mut session = session(2, proxy, 1 << 16).await;
@@ -282,11 +303,11 @@ async fn refused_held_and_abandoned_requests_count_as_load() {
 
     // A Service that is scaled to zero. Its requests are held until it has a pod.
     let asleep = Upstream {
-        can_sleep: true,
+        scales_to_zero: true,
         ..Upstream::default()
     };
     // The arguments are whether the Service scales to zero, and the addresses of its pods.
-    asleep.load.publish(true, &[]);
+    asleep.load.set_pods(true, &[]);
     *target.upstream.write() = Arc::new(asleep);
     tokio::select! {
         response = get(&mut session, "http://a/") => panic!("not held: {response:?}"),
@@ -297,6 +318,5 @@ async fn refused_held_and_abandoned_requests_count_as_load() {
         traffic().requests == [0, 0, 0, 1, 1]
     })
     .await;
-    // `started` lists the Service ports that were idle and have received a request.
-    assert_eq!(server.loads().started.lock().len(), 1);
+    assert_eq!(server.loads().newly_active_ports.lock().len(), 1);
 }

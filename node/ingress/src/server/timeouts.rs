@@ -12,12 +12,12 @@ use std::time::Duration;
 use socket2::{Socket, TcpKeepalive};
 
 /// How long a peer may leave data unread, beyond the request's own timeout.
-pub(crate) const STALL: Duration = Duration::from_secs(60);
-/// The smallest stall limit, which is the default request timeout plus `STALL`. It is also the time
-/// that keepalive probes take to find a dead peer.
-pub(crate) const UNRESPONSIVE: Duration = Duration::from_secs(120);
+pub(crate) const STALL_GRACE_PERIOD: Duration = Duration::from_secs(60);
+/// The smallest stall limit, which is the default request timeout plus `STALL_GRACE_PERIOD`. It is
+/// also the time that keepalive probes take to find a dead peer.
+pub(crate) const MIN_STALL_LIMIT: Duration = Duration::from_secs(120);
 /// Linux gives up on data that is not acknowledged after about this time (`tcp_retries2`).
-const KERNEL_LIMIT: Duration = Duration::from_secs(15 * 60);
+const KERNEL_RETRANSMIT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// How long a connection's peer may read nothing.
 #[derive(Default)]
@@ -37,7 +37,7 @@ impl StallLimit {
 
     pub fn get(&self) -> Duration {
         let longest = Duration::from_secs(self.longest.load(Relaxed).into());
-        (longest + STALL).max(UNRESPONSIVE)
+        (longest + STALL_GRACE_PERIOD).max(MIN_STALL_LIMIT)
     }
 }
 
@@ -45,19 +45,19 @@ impl StallLimit {
 /// options from their listener.
 pub(crate) fn detect_dead_peer(socket: &Socket) -> io::Result<()> {
     let probes = TcpKeepalive::new()
-        .with_time(UNRESPONSIVE / 2)
-        .with_interval(UNRESPONSIVE / 8)
+        .with_time(MIN_STALL_LIMIT / 2)
+        .with_interval(MIN_STALL_LIMIT / 8)
         .with_retries(4);
     socket.set_tcp_keepalive(&probes)?;
-    set_stall_limit(socket, UNRESPONSIVE)
+    set_stall_limit(socket, MIN_STALL_LIMIT)
 }
 
-/// Sets `TCP_USER_TIMEOUT`, or clears it if the limit exceeds `KERNEL_LIMIT`.
+/// Sets `TCP_USER_TIMEOUT`, or clears it if the limit exceeds `KERNEL_RETRANSMIT_TIMEOUT`.
 ///
 /// That option cannot distinguish a peer that has stopped reading from one that has vanished, and
 /// the option overrides the number of keepalive probes. A long value would therefore keep dead
 /// connections open. So a long limit is enforced only by the proxy's own timers, and the kernel's
 /// defaults still find a dead peer.
 pub(crate) fn set_stall_limit(socket: &Socket, limit: Duration) -> io::Result<()> {
-    socket.set_tcp_user_timeout(Some(limit).filter(|limit| *limit <= KERNEL_LIMIT))
+    socket.set_tcp_user_timeout(Some(limit).filter(|limit| *limit <= KERNEL_RETRANSMIT_TIMEOUT))
 }

@@ -23,7 +23,7 @@ use crate::routing::upstreams::Upstream;
 use crate::server::connection::{Connection, Handshake};
 use crate::server::socket::{Io, Socket};
 
-pub(super) const HANDSHAKE: Duration = Duration::from_secs(10);
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size limit of a ClientHello. A real one has about 2 KiB, with post-quantum key shares.
 const MAX_HELLO: usize = 16 << 10;
 /// The memory charged for a tunnel's buffers in both directions.
@@ -52,7 +52,7 @@ pub(super) async fn accept(
     connection: &Connection,
     ingresses: &Arc<ServerConfig>,
 ) -> Option<(Box<dyn Io>, Handshake)> {
-    let deadline = Instant::now() + HANDSHAKE;
+    let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
     let (hello, bytes) = timeout_at(deadline, read_hello(&mut client)).await.ok()??;
     let hello = match hello {
         Ok(hello) => hello,

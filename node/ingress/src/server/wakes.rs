@@ -11,7 +11,7 @@ use futures::task::AtomicWaker;
 
 /// A waker for one future. It records that the future was woken, and then wakes the task that polls
 /// the future. The task may change between polls.
-pub(crate) struct Relay {
+pub(crate) struct TrackingWaker {
     signal: Arc<Signal>,
     waker: Waker,
 }
@@ -32,7 +32,7 @@ impl Wake for Signal {
     }
 }
 
-impl Default for Relay {
+impl Default for TrackingWaker {
     fn default() -> Self {
         let signal = Arc::new(Signal {
             is_woken: true.into(),
@@ -45,7 +45,7 @@ impl Default for Relay {
     }
 }
 
-impl Relay {
+impl TrackingWaker {
     /// Returns the context with which to poll the future.
     pub fn context(&self) -> Context<'_> {
         Context::from_waker(&self.waker)
@@ -70,13 +70,13 @@ impl Relay {
 /// wakes the same task. The caller must pin `future`. Pinning it here would need an `async fn`,
 /// whose state would store the future twice.
 pub(crate) fn poll_when_woken<F: Future + Unpin>(mut future: F) -> impl Future<Output = F::Output> {
-    let relay = Relay::default();
+    let tracking_waker = TrackingWaker::default();
     poll_fn(move |task| {
-        if !relay.take_wake(task.waker()) {
+        if !tracking_waker.take_wake(task.waker()) {
             return Poll::Pending;
         }
-        relay.signal.task.register(task.waker());
-        Pin::new(&mut future).poll(&mut relay.context())
+        tracking_waker.signal.task.register(task.waker());
+        Pin::new(&mut future).poll(&mut tracking_waker.context())
     })
 }
 

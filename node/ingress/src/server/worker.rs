@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 
-use crate::limits::shares::Backends;
+use crate::limits::shares::BackendLimits;
 use crate::pool::Pool;
 use crate::spawn;
 use crate::telemetry::busy::OpenRequests;
 use crate::telemetry::traffic::Tallies;
 
 /// How often a worker closes its old idle connections and merges its request counts.
-const SWEEP: Duration = Duration::from_secs(2);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) struct Worker {
     pub runtime: Handle,
@@ -25,7 +25,7 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
-    pub fn start(runtime: Handle, backends: Backends, requests: OpenRequests) -> Arc<Self> {
+    pub fn start(runtime: Handle, backends: BackendLimits, requests: OpenRequests) -> Arc<Self> {
         let worker = Arc::new(Self {
             runtime,
             pool: Pool::new(backends, requests).into(),
@@ -34,7 +34,7 @@ impl Worker {
         let weak = Arc::downgrade(&worker);
         spawn::on(&worker.runtime, async move {
             loop {
-                tokio::time::sleep(SWEEP).await;
+                tokio::time::sleep(SWEEP_INTERVAL).await;
                 let Some(worker) = weak.upgrade() else { return };
                 // Run unconstrained, or tokio's task budget would stop the sweep before it has
                 // polled every idle connection.

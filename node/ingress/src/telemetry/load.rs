@@ -36,7 +36,7 @@ pub(crate) struct Load {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Pods {
     /// Whether the Service scales to zero, and is scaled up when a request waits for it.
-    pub can_sleep: bool,
+    pub scales_to_zero: bool,
     pub addresses: Arc<[SocketAddr]>,
 }
 
@@ -56,14 +56,14 @@ impl Load {
         })
     }
 
-    pub fn publish(&self, can_sleep: bool, addresses: &[SocketAddr]) {
+    pub fn set_pods(&self, scales_to_zero: bool, addresses: &[SocketAddr]) {
         if addresses.is_empty() {
             self.is_listening.store(false, SeqCst);
         }
         self.failures.retain(addresses);
         let addresses = addresses.into();
         self.pods.send_replace(Pods {
-            can_sleep,
+            scales_to_zero,
             addresses,
         });
     }
@@ -73,9 +73,9 @@ impl Load {
 #[derive(Default)]
 pub(crate) struct Loads {
     /// The ports that were idle and now have a request.
-    pub started: Mutex<Vec<Arc<Load>>>,
+    pub newly_active_ports: Mutex<Vec<Arc<Load>>>,
     /// Whether a request has begun to wait for a Service that had no waiting request before.
-    pub is_urgent: AtomicBool,
+    pub has_new_waiter: AtomicBool,
     pub changed: Notify,
 }
 
@@ -91,7 +91,7 @@ impl Loads {
         load.requests.fetch_add(1, SeqCst);
         load.open.fetch_add(1, SeqCst);
         if !load.is_sampled.load(SeqCst) && !load.is_sampled.swap(true, SeqCst) {
-            self.started.lock().push(load.clone());
+            self.newly_active_ports.lock().push(load.clone());
             self.changed.notify_one();
         }
         Open(load.clone())
@@ -101,7 +101,7 @@ impl Loads {
     pub fn wait<'a>(&self, load: &'a Load, limit: u64) -> Option<Waiting<'a>> {
         let (earlier, waiting) = (load.waiting.fetch_add(1, SeqCst), Waiting(load));
         if earlier == 0 {
-            self.is_urgent.store(true, SeqCst);
+            self.has_new_waiter.store(true, SeqCst);
             self.changed.notify_one();
         }
         (earlier < limit).then_some(waiting)

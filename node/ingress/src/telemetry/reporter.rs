@@ -41,14 +41,14 @@ struct Sampled {
 }
 
 impl Sampled {
-    /// Whether to report the Service as in use, which keeps it from being scaled to zero. A
-    /// Service that can scale to zero (`can_sleep`) is in use for as long as it is sampled.
+    /// Whether to report the Service as in use, which keeps it from being scaled to zero. A Service
+    /// that can scale to zero is in use for as long as it is sampled.
     ///
     /// Sampling outlasts the last request by more than the interval between two metrics scrapes.
     /// The autoscaler therefore sees that request before it scales the Service to zero. If it saw
     /// the request only afterwards, it would scale the Service up again.
     fn is_in_use(&self) -> bool {
-        self.load.pods.borrow().can_sleep
+        self.load.pods.borrow().scales_to_zero
     }
 
     /// Returns whether to keep sampling the port, and otherwise marks it as not sampled. A request
@@ -79,8 +79,8 @@ struct Reporter {
 impl Reporter {
     /// Starts to sample the ports that were idle and now have a request.
     fn start_sampling(&mut self, loads: &Loads) {
-        self.has_news |= loads.is_urgent.swap(false, SeqCst);
-        let started = std::mem::take(&mut *loads.started.lock());
+        self.has_news |= loads.has_new_waiter.swap(false, SeqCst);
+        let started = std::mem::take(&mut *loads.newly_active_ports.lock());
         self.sampled.extend(started.into_iter().map(|load| Sampled {
             load,
             requests: Detector::default(),
@@ -189,7 +189,7 @@ mod tests {
             ["sleeper", "plain"].map(|name| Load::of(&ObjectName::new("a", name)));
         // Only `sleeper` can scale to zero. In `in_use`, the flag says whether a request is
         // waiting.
-        sleeper.publish(true, &[]);
+        sleeper.set_pods(true, &[]);
         let (request, waiting) = (loads.open(&sleeper), loads.wait(&sleeper, 1));
         (0..10).for_each(|_| drop(loads.open(&plain)));
         reporter.start_sampling(&loads);

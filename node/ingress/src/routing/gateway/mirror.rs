@@ -22,11 +22,11 @@ use crate::routing::destination::Destination;
 use crate::spawn;
 
 /// The memory limit for the heads and body chunks that mirrors have not read yet.
-const MEMORY: usize = 32 << 20;
+const MAX_MEMORY_BYTES: usize = 32 << 20;
 /// The memory that is charged for one mirrored request, in addition to its head.
 const TASK_COST: usize = 16 << 10;
 /// The most body chunks that may wait for a mirror.
-const FRAMES: usize = 16;
+const MAX_QUEUED_CHUNKS: usize = 16;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The memory pool for mirrored requests, shared between the routes' namespaces.
@@ -39,7 +39,7 @@ type Part = Option<Bytes>;
 
 impl Default for Mirrors {
     fn default() -> Self {
-        Self(shares::Pool::new(MEMORY))
+        Self(shares::Pool::new(MAX_MEMORY_BYTES))
     }
 }
 
@@ -84,7 +84,7 @@ impl Mirrors {
 
 /// Splits a body into the one for the original request, and a copy for the mirror.
 fn tee(inner: Body, permit: &Permit) -> (Body, Body) {
-    let (sender, receiver) = mpsc::channel::<Part>(FRAMES);
+    let (sender, receiver) = mpsc::channel::<Part>(MAX_QUEUED_CHUNKS);
     let frames = futures::stream::unfold(
         (receiver, permit.clone()),
         async |(mut receiver, permit)| {
@@ -160,7 +160,10 @@ mod tests {
 
     #[tokio::test]
     async fn request_mirroring_copies_the_whole_body_or_fails_without_delaying_the_original() {
-        for (frames, expected) in [(FRAMES - 1, Some(FRAMES - 1)), (FRAMES + 1, None)] {
+        for (frames, expected) in [
+            (MAX_QUEUED_CHUNKS - 1, Some(MAX_QUEUED_CHUNKS - 1)),
+            (MAX_QUEUED_CHUNKS + 1, None),
+        ] {
             let permit = Arc::new(Mirrors::default().0.take(String::new(), 0).unwrap());
             let parts = (0..frames).map(|_| Ok::<_, BoxError>(Frame::data(Bytes::from("x"))));
             let (original, copy) = tee(

@@ -1,8 +1,7 @@
 //! Matches a request against the HTTPRoutes, GRPCRoutes and TLSRoutes of a Gateway's listener.
 //!
 //! The result for an HTTP request is a `Route`: the timeouts and changes that the proxy applies to
-//! the request, built from the matching rule and the chosen backend. A `Page` is an error response
-//! from the proxy itself.
+//! the request, built from the matching rule and the chosen backend.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -14,7 +13,7 @@ use caravel_ingress_rules::{Options, Variables};
 use http::{StatusCode, header};
 
 use super::{Change, Matched, Route};
-use crate::proxy::page::{self, FORBIDDEN, NOT_FOUND, Page};
+use crate::proxy::page::{self, ErrorPage, FORBIDDEN, NOT_FOUND};
 use crate::routing::destination::Destination;
 use crate::routing::gateway::{Frontend, Gateways, Target, choose};
 use crate::source::certificates::LoadedCertificates;
@@ -38,21 +37,21 @@ pub(crate) struct Listener<'a> {
 }
 
 impl<'a> Listener<'a> {
-    /// Matches a request. `path` is its normalized path, and `readings` are other ways in which a
-    /// backend might interpret that path.
+    /// Matches a request. `path` is its normalized path, and `interpretations` are other ways in
+    /// which a backend might interpret that path.
     ///
     /// A *guard* is a rule that sends its requests to no backend, for example to hide `/admin`. So
-    /// that no spelling bypasses a guard, the request is refused if a reading matches a guard but
-    /// `path` does not.
+    /// that no spelling bypasses a guard, the request is refused if one of the `interpretations`
+    /// matches a guard but `path` does not.
     pub fn find(
         &self,
         request: &Variables<'_>,
         path: &str,
-        readings: &[String],
-    ) -> Result<Matched<'a>, Page> {
+        interpretations: &[String],
+    ) -> Result<Matched<'a>, ErrorPage> {
         let found = self.rule(request, path)?.ok_or(NOT_FOUND)?;
-        for reading in readings {
-            if let Some(other) = self.rule(request, reading)?
+        for interpretation in interpretations {
+            if let Some(other) = self.rule(request, interpretation)?
                 && other.rule.is_guard()
                 && !found.rule.is_guard()
             {
@@ -75,7 +74,7 @@ impl<'a> Listener<'a> {
         &self,
         request: &Variables<'_>,
         path: &str,
-    ) -> Result<Option<Found<'a, Vec<Target>>>, Page> {
+    ) -> Result<Option<Found<'a, Vec<Target>>>, ErrorPage> {
         let to_match = matcher::Request {
             method: request.head.method.as_str(),
             path,
@@ -86,18 +85,24 @@ impl<'a> Listener<'a> {
             self.gateways
                 .table
                 .route((&self.frontend.uid, self.name), request.host, to_match);
-        found.map_err(|_| Page::bad_request("the request is too long for this host's matches\n"))
+        found.map_err(|_| {
+            ErrorPage::bad_request("the request is too long for this host's matches\n")
+        })
     }
 
-    fn route(&self, found: &Found<'a, Vec<Target>>, url: Url<'_>) -> Result<Matched<'a>, Page> {
+    fn route(
+        &self,
+        found: &Found<'a, Vec<Target>>,
+        url: Url<'_>,
+    ) -> Result<Matched<'a>, ErrorPage> {
         let (rule, is_grpc) = (found.rule, found.compiled.route.is_grpc);
         // The Gateway API prescribes UNAVAILABLE for gRPC requests, and gRPC clients map 503 to
         // that code.
         let failure = |text| {
             if is_grpc {
-                Page::unavailable(text)
+                ErrorPage::unavailable(text)
             } else {
-                Page::new(StatusCode::INTERNAL_SERVER_ERROR, text)
+                ErrorPage::new(StatusCode::INTERNAL_SERVER_ERROR, text)
             }
         };
         let mut route = Route {

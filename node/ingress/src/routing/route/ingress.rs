@@ -5,25 +5,26 @@ use http::{HeaderName, StatusCode, header};
 
 use super::{Change, Matched, Route};
 use crate::pool::backend_tls::BackendTls;
-use crate::proxy::page::{self, FORBIDDEN, LocalResponse, NOT_FOUND, Page};
+use crate::proxy::page::{self, ErrorPage, FORBIDDEN, LocalResponse, NOT_FOUND};
 use crate::proxy::{body, headers};
 use crate::routing::destination::Destination;
 use crate::routing::routes::Routes;
 
 /// Matches a request. Returns its route, with either a backend or a response from the proxy itself.
 ///
-/// `path` is the request's normalized path, and `readings` are other ways in which a backend might
-/// interpret that path. A *guard* is an annotation that restricts access, such as authentication.
-/// The request is refused if a reading matches a guarded rule of a different Ingress.
+/// `path` is the request's normalized path, and `interpretations` are other ways in which a backend
+/// might interpret that path. A *guard* is an annotation that restricts access, such as
+/// authentication. The request is refused if one of the `interpretations` matches a guarded rule of
+/// a different Ingress.
 pub(crate) fn find<'a>(
     routes: &'a Routes,
     request: &Variables<'_>,
     path: &str,
-    readings: &[String],
-) -> Result<Matched<'a>, Page> {
+    interpretations: &[String],
+) -> Result<Matched<'a>, ErrorPage> {
     let rule = routes.table.find(request.host, path).ok_or(NOT_FOUND)?;
     let (owner, options) = (&*rule.backend.ingress, &*rule.backend.options);
-    let mut others = readings
+    let mut others = interpretations
         .iter()
         .filter_map(|path| routes.table.find(request.host, path));
     let evades_guard = others.any(|other| {
@@ -144,12 +145,12 @@ fn choose_backend<'a>(
         .unwrap_or(main)
 }
 
-fn refused(why: Refusal) -> Page {
+fn refused(why: Refusal) -> ErrorPage {
     match why {
         Refusal::TooCostly => {
-            Page::bad_request("the path is too long for this host's regular expressions\n")
+            ErrorPage::bad_request("the path is too long for this host's regular expressions\n")
         }
-        Refusal::LineBreak => Page::bad_request("the path must not contain a line break\n"),
+        Refusal::LineBreak => ErrorPage::bad_request("the path must not contain a line break\n"),
         // The Ingress has a guard that cannot be enforced.
         Refusal::Closed => FORBIDDEN,
     }

@@ -8,7 +8,7 @@ use caravel_api::ObjectName;
 use caravel_endpoints::ServiceIndex;
 use caravel_ingress_rules::{Port, Rules, Table};
 
-use crate::guards::egress::Resolved;
+use crate::guards::egress::DnsCache;
 use crate::limits::rate_limit::Limiter;
 use crate::routing::upstreams::{UpstreamSlot, Upstreams};
 
@@ -23,8 +23,8 @@ pub(crate) struct Tenants {
 #[derive(Default)]
 pub(crate) struct Tenant {
     pub limiter: Arc<Limiter>,
-    /// The DNS cache. It is locked during a lookup, so a hanging nameserver blocks only one thread.
-    pub resolved: Arc<tokio::sync::Mutex<Resolved>>,
+    /// The cache is locked during a lookup, so a hanging nameserver blocks only one thread.
+    pub dns_cache: Arc<tokio::sync::Mutex<DnsCache>>,
 }
 
 impl Tenants {

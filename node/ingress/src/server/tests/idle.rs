@@ -6,7 +6,7 @@ use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::io::AsyncWriteExt as _;
 
-use super::messages::{read_until, scripted, send};
+use super::messages::{proxy_with_scripted_pod, read_until, send};
 use super::peers::{Peers, Protocols};
 use super::*;
 use crate::allocations::ALLOCATED;
@@ -16,7 +16,7 @@ async fn an_idle_connection_holds_no_buffers() {
     const COUNT: usize = 200;
     // Start a proxy whose host `b` responds with `ok`. `ALLOCATED` counts the bytes in use. The
     // baseline is taken after the first connection, to exclude one-time allocations.
-    let (proxy, _) = scripted(&[]).await;
+    let (proxy, _) = proxy_with_scripted_pod(&[]).await;
     let (mut clients, mut before) = (Vec::with_capacity(COUNT + 1), None);
     for _ in 0..=COUNT {
         let mut client = connect(2, proxy).await;

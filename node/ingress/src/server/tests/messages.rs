@@ -11,8 +11,8 @@ const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
 
 /// Starts a proxy whose host `a` routes to `others` and to the returned listener, on which the test
 /// acts as the pod. The host `b` has an ordinary pod, which responds with `ok`.
-pub(super) async fn scripted(others: &[SocketAddr]) -> (SocketAddr, TcpListener) {
-    let (proxy, state, _) = start(Clients::default(), Backends::default(), false).await;
+pub(super) async fn proxy_with_scripted_pod(others: &[SocketAddr]) -> (SocketAddr, TcpListener) {
+    let (proxy, state, _) = start(ClientLimits::default(), BackendLimits::default(), false).await;
     let (listener, address) = listen().await;
     let addresses = [others, &[address]].concat();
     *state.routes.route("a", "/").unwrap().1.upstream.write() = Arc::new(Upstream {
@@ -54,7 +54,7 @@ async fn messages_are_forwarded_with_only_the_necessary_changes() {
         ("GET / HTTP/1.1", "GET", "nonsense", "not valid HTTP"),
     ];
     for (request, forwarded, response, returned) in cases {
-        let (proxy, listener) = scripted(&[]).await;
+        let (proxy, listener) = proxy_with_scripted_pod(&[]).await;
         let mut client = connect(2, proxy).await;
         send(&mut client, &format!("{request}\r\nHost: a\r\n\r\n")).await;
         let mut pod = listener.accept().await.unwrap().0;
@@ -67,7 +67,7 @@ async fn messages_are_forwarded_with_only_the_necessary_changes() {
 
 #[tokio::test]
 async fn a_request_that_cannot_be_parsed_gets_a_400_with_the_reason() {
-    let (proxy, _) = scripted(&[]).await;
+    let (proxy, _) = proxy_with_scripted_pod(&[]).await;
     // Columns: the number of valid requests that are sent first on the connection, and the invalid
     // request's target.
     for (earlier, target) in [(0, &b"/a`b"[..]), (1, b"/?a=\xe9"), (2, b"/?a=<")] {
@@ -98,7 +98,7 @@ async fn a_burst_of_cancelled_requests_closes_the_connection_only_if_it_is_a_flo
     };
     // In HPACK: GET, http, the path / and the authority b.
     let request = |stream| frame(1, 5, stream, b"\x82\x86\x84\x01\x01b");
-    let (proxy, _) = scripted(&[]).await;
+    let (proxy, _) = proxy_with_scripted_pod(&[]).await;
     for (cancelled, expected) in [(200, "ok"), (1000, "too_many_resets")] {
         let mut bytes = [
             &b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..],
@@ -122,7 +122,7 @@ async fn a_grpc_call_loses_the_trailers_of_its_request_and_keeps_those_of_its_re
         fields.insert(name, http::HeaderValue::from_static("0"));
         fields
     };
-    let (proxy, listener) = scripted(&[]).await;
+    let (proxy, listener) = proxy_with_scripted_pod(&[]).await;
     let (mut sender, connection) = h2::client::handshake(connect(2, proxy).await)
         .await
         .unwrap();
@@ -155,7 +155,7 @@ async fn a_client_that_uploads_before_reading_still_gets_the_error_response() {
     const SIZE: usize = 16 << 20;
     // The proxy itself responds with 404 and 400. The 413 comes from the pod.
     for (target, status) in [("http://none/", " 404 "), ("/..", " 400 "), ("/", " 413 ")] {
-        let (proxy, listener) = scripted(&[]).await;
+        let (proxy, listener) = proxy_with_scripted_pod(&[]).await;
         spawn::connection(async move {
             let mut pod = listener.accept().await.unwrap().0;
             read_until(&mut pod, "\r\n\r\n").await;
@@ -177,7 +177,7 @@ async fn a_client_that_uploads_before_reading_still_gets_the_error_response() {
 
 #[tokio::test]
 async fn a_failure_is_blamed_on_the_side_that_caused_it() {
-    let (proxy, listener) = scripted(&[]).await;
+    let (proxy, listener) = proxy_with_scripted_pod(&[]).await;
     let mut client = connect(2, proxy).await;
     send(
         &mut client,
@@ -195,7 +195,7 @@ async fn a_failure_is_blamed_on_the_side_that_caused_it() {
 async fn requests_skip_a_pod_that_refuses_connections_and_share_a_connection_to_the_other_pod() {
     let closed = TcpSocket::new_v4().unwrap();
     closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
-    let (proxy, listener) = scripted(&[closed.local_addr().unwrap()]).await;
+    let (proxy, listener) = proxy_with_scripted_pod(&[closed.local_addr().unwrap()]).await;
     spawn::connection(async move {
         let mut pod = listener.accept().await.unwrap().0;
         drop(listener);
@@ -216,7 +216,7 @@ async fn requests_skip_a_pod_that_refuses_connections_and_share_a_connection_to_
 
 #[tokio::test]
 async fn a_stalled_download_resets_only_its_own_stream() {
-    let (proxy, listener) = scripted(&[]).await;
+    let (proxy, listener) = proxy_with_scripted_pod(&[]).await;
     let mut session = session(2, proxy, 1 << 16).await;
     // The client never reads `paused`. It keeps reading `ticks` on the same connection.
     let paused = get(&mut session, "http://b/endless").await.unwrap();
@@ -246,7 +246,7 @@ async fn a_stalled_download_resets_only_its_own_stream() {
 
 #[tokio::test]
 async fn a_large_upload_gets_a_wider_flow_control_window() {
-    let (proxy, listener) = scripted(&[]).await;
+    let (proxy, listener) = proxy_with_scripted_pod(&[]).await;
     spawn::connection(async move {
         _ = tokio::io::copy(
             &mut listener.accept().await.unwrap().0,
@@ -271,7 +271,7 @@ async fn a_large_upload_gets_a_wider_flow_control_window() {
 
 #[tokio::test]
 async fn a_stream_reset_by_the_backend_reaches_the_client_with_its_error_code() {
-    let (proxy, listener) = scripted(&[]).await;
+    let (proxy, listener) = proxy_with_scripted_pod(&[]).await;
     spawn::connection(async move {
         let mut pod = h2::server::handshake(listener.accept().await.unwrap().0)
             .await

@@ -41,8 +41,7 @@ pub(super) struct Call {
 }
 
 impl Protocols {
-    /// Chooses both protocols at random.
-    pub fn draw(random: &mut StdRng) -> Self {
+    pub fn choose_randomly(random: &mut StdRng) -> Self {
         Self {
             is_http2_client: random.random(),
             is_http2_pod: random.random(),
@@ -87,7 +86,7 @@ pub(super) fn server(state: Arc<State>) -> Arc<Server> {
             current,
             LoadedCertificates::default(),
             runtimes,
-            &Backends::default(),
+            &BackendLimits::default(),
         )
         .unwrap(),
     )

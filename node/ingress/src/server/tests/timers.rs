@@ -40,7 +40,7 @@ impl Case {
     fn new(seed: u64) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
         let seconds = *[5, 60, 200, 1000].choose(&mut random).unwrap();
-        let protocols = Protocols::draw(&mut random);
+        let protocols = Protocols::choose_randomly(&mut random);
         let annotations = json!({"ingress.caravel.io/timeout-seconds": seconds.to_string()});
         Self {
             random,

@@ -27,7 +27,7 @@ async fn a_removed_header_does_not_arrive_as_a_trailer() {
         json!({"nginx.ingress.kubernetes.io/configuration-snippet": "proxy_set_header X-Role '';"});
     for seed in 0..32 {
         let random = &mut StdRng::seed_from_u64(seed);
-        let protocols = Protocols::draw(random);
+        let protocols = Protocols::choose_randomly(random);
         let annotations = if random.random() {
             &snippet
         } else {
