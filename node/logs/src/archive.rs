@@ -99,16 +99,16 @@ impl Archive {
         let Some((live_directory, kept_directory)) = directories.filter(|_| max_bytes > 0) else {
             return;
         };
-        let mut live = files::live(&live_directory);
+        let mut live = files::list_live(&live_directory);
         live.retain(|file| selects(&file.name));
         for file in live {
             // The lock is not held here, because a move across file systems is a copy.
-            let to = kept_directory.join(file.name.kept());
+            let to = kept_directory.join(file.name.archive_name());
             // If the file is larger than `max_bytes`, only its end is kept.
             match files::move_tail(&file.path, &to, max_bytes, now) {
                 Ok(size) => {
                     let kept = KeptFile {
-                        kept: now,
+                        kept_at: now,
                         name: file.name,
                         pod_uid: uid.to_owned(),
                     };
@@ -129,7 +129,7 @@ impl Archive {
         let oldest = now.checked_sub(self.retention.max_age);
         let oldest = oldest.unwrap_or(Timestamp::MIN);
         let mut index = self.index.lock();
-        index.delete_where(&|_, file| file.kept < oldest);
+        index.delete_where(&|_, file| file.kept_at < oldest);
         index.shrink_to(self.retention.max_bytes);
         for uid in Vec::from_iter(index.pods.keys().cloned()) {
             index.remove_if_unused(&uid);
@@ -149,7 +149,7 @@ impl Archive {
     pub(crate) fn sources(&self, namespace: &Namespace) -> Vec<Source> {
         let index = self.index.lock();
         let pods = index.pods.values();
-        pods.filter(|pod| pod.record.is_of(namespace, pod.is_live))
+        pods.filter(|pod| pod.record.belongs_to(namespace, pod.is_live))
             .map(|pod| Source {
                 record: pod.record.clone(),
                 is_live: pod.is_live,

@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use jiff::Timestamp;
 
 /// The suffix of a file that is being written.
-pub(crate) const PARTIAL: &str = ".part";
+pub(crate) const PARTIAL_SUFFIX: &str = ".part";
 
 /// One file of a container's CRI log.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LogName {
     /// When the container last wrote to the file.
-    pub written: Timestamp,
+    pub last_written: Timestamp,
     pub container: String,
     /// The container's restart count.
     pub restart: u32,
@@ -23,9 +23,9 @@ pub(crate) struct LogName {
 }
 
 impl LogName {
-    fn new(container: &str, written: Timestamp, original: &str) -> Option<Self> {
+    fn new(container: &str, last_written: Timestamp, original: &str) -> Option<Self> {
         Some(Self {
-            written,
+            last_written,
             container: container.to_owned(),
             restart: original.split_once(".log")?.0.parse().ok()?,
             original: original.to_owned(),
@@ -34,16 +34,17 @@ impl LogName {
 
     /// The file's name in the archive: `CONTAINER.NANOSECONDS.ORIGINAL`. The time distinguishes the runs of a static pod, which may come
     /// back with the same UID.
-    pub fn kept(&self) -> String {
-        let written = self.written.as_nanosecond();
-        format!("{}.{written}.{}", self.container, self.original)
+    pub fn archive_name(&self) -> String {
+        let last_written = self.last_written.as_nanosecond();
+        format!("{}.{last_written}.{}", self.container, self.original)
     }
 
     pub fn parse_kept(name: &str) -> Option<Self> {
         let (container, rest) = name.split_once('.')?;
-        let (written, original) = rest.split_once('.')?;
-        let written = Timestamp::from_nanosecond(written.parse::<i64>().ok()?.into()).ok()?;
-        Self::new(container, written, original).filter(|_| !name.ends_with(PARTIAL))
+        let (last_written, original) = rest.split_once('.')?;
+        let last_written =
+            Timestamp::from_nanosecond(last_written.parse::<i64>().ok()?.into()).ok()?;
+        Self::new(container, last_written, original).filter(|_| !name.ends_with(PARTIAL_SUFFIX))
     }
 }
 
@@ -59,7 +60,7 @@ pub(crate) fn entries(directory: &Path) -> impl Iterator<Item = fs::DirEntry> + 
 
 /// The logs in a pod's directory below `/var/log/pods`, oldest first. Symbolic links and empty
 /// files are left out.
-pub(crate) fn live(directory: &Path) -> Vec<LiveFile> {
+pub(crate) fn list_live(directory: &Path) -> Vec<LiveFile> {
     let file = |container: &fs::DirEntry, entry: fs::DirEntry| {
         let metadata = entry.metadata().ok().filter(fs::Metadata::is_file)?;
         let name = LogName::new(

@@ -21,13 +21,13 @@ use tokio::time::Instant;
 use crate::{Archive, PodRecord, Retention};
 
 /// How often the size and age limits are enforced.
-const SWEEP: Duration = Duration::from_secs(60);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// How often all namespaces are read again, to find deleted ones. Until then, a new namespace of
 /// the same name still cannot read the old logs, because a search selects records by the
 /// namespace's UID.
-const RECHECK: Duration = Duration::from_secs(600);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(600);
 /// The delay before namespaces are read, so that pods that start together share one request.
-const BATCH: Duration = Duration::from_secs(1);
+const BATCH_DELAY: Duration = Duration::from_secs(1);
 
 pub struct KeptLogs {
     pub archive: Archive,
@@ -69,7 +69,7 @@ impl KeptLogs {
         loop {
             let now = Instant::now();
             if now >= sweep_at {
-                sweep_at = now + SWEEP;
+                sweep_at = now + SWEEP_INTERVAL;
                 let logs = self.clone();
                 let _stall_guard = caravel_supervisor::busy();
                 caravel_host::spawn_blocking(move || {
@@ -79,7 +79,7 @@ impl KeptLogs {
             }
             let only_unbound = now < recheck_at;
             if !only_unbound {
-                recheck_at = now + RECHECK;
+                recheck_at = now + RECHECK_INTERVAL;
             }
             if let Some(api) = &api {
                 for name in caravel_host::blocking(|| self.archive.namespaces(only_unbound)) {
@@ -91,7 +91,7 @@ impl KeptLogs {
                 }
             }
             let _ = tokio::time::timeout_at(sweep_at, self.unbound.notified()).await;
-            tokio::time::sleep(BATCH).await;
+            tokio::time::sleep(BATCH_DELAY).await;
         }
     }
 

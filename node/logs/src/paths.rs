@@ -8,7 +8,7 @@ const MAX_FILE_NAME: usize = 255;
 /// The fewest digits of the container's ID that a link's name must keep. The kubelet truncates a
 /// long name at its end, where the ID is. With fewer digits, two runs of a container could get the
 /// same link.
-const MIN_ID: usize = 8;
+const MIN_ID_DIGITS: usize = 8;
 const SUFFIX: &str = ".log";
 
 /// The name of a pod's directory in `/var/log/pods`. A pod name that was parsed from the result,
@@ -24,7 +24,7 @@ pub fn log_directory(namespace: &str, pod: &str, uid: &str) -> String {
 pub fn log_link(namespace: &str, pod: &str, container: &str, id: &str) -> String {
     let middle = format!("_{namespace}_{container}-");
     let free = MAX_FILE_NAME.saturating_sub(pod.len() + middle.len() + SUFFIX.len());
-    if free >= MIN_ID {
+    if free >= MIN_ID_DIGITS {
         return format!("{pod}{middle}{id:.free$}{SUFFIX}");
     }
     let pod = truncate_pod_name(pod, middle.len() + id.len() + SUFFIX.len());

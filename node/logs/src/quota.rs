@@ -15,14 +15,14 @@ use crate::files::LogName;
 pub(crate) const MAX_FILES: u64 = 10_000;
 /// The bytes that are added to each file's size. They account for its pod's directory and metadata,
 /// and for the file's partly used last disk block.
-const OVERHEAD: u64 = 16 << 10;
+const FILE_OVERHEAD_BYTES: u64 = 16 << 10;
 /// A namespace's only file is halved repeatedly, down to this size, before it is deleted.
-const SMALLEST_TAIL: u64 = 8 << 10;
+const MIN_TAIL_BYTES: u64 = 8 << 10;
 
 /// A file in the archive. Files sort by when they were kept, oldest first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct KeptFile {
-    pub kept: Timestamp,
+    pub kept_at: Timestamp,
     pub name: LogName,
     pub pod_uid: String,
 }
@@ -32,7 +32,7 @@ pub(crate) struct Victim {
     pub namespace: String,
     pub file: KeptFile,
     /// If set, the file is shortened to this many of its last bytes instead of being deleted.
-    pub tail: Option<u64>,
+    pub shorten_to: Option<u64>,
 }
 
 /// The space that one namespace uses.
@@ -58,7 +58,7 @@ impl Quota {
     }
 
     fn cost(&self, size: u64) -> u64 {
-        (size + OVERHEAD).max(self.min_cost)
+        (size + FILE_OVERHEAD_BYTES).max(self.min_cost)
     }
 
     pub fn used(&self) -> u64 {
@@ -92,11 +92,11 @@ impl Quota {
         }
         let (namespace, usage) = self.namespaces.iter().max_by_key(|(_, usage)| usage.cost)?;
         let (file, size) = usage.files.first_key_value()?;
-        let can_be_halved = usage.files.len() == 1 && *size >= 2 * SMALLEST_TAIL;
+        let can_be_halved = usage.files.len() == 1 && *size >= 2 * MIN_TAIL_BYTES;
         Some(Victim {
             namespace: namespace.clone(),
             file: file.clone(),
-            tail: (can_be_halved && max_bytes > 0).then_some(size / 2),
+            shorten_to: (can_be_halved && max_bytes > 0).then_some(size / 2),
         })
     }
 }
@@ -109,14 +109,14 @@ mod tests {
 
     fn add(quota: &mut Quota, max_bytes: u64, namespace: &str, number: i64, size: u64) {
         let file = KeptFile {
-            kept: Timestamp::from_second(number).unwrap(),
+            kept_at: Timestamp::from_second(number).unwrap(),
             name: LogName::parse_kept("main.0.0.log").unwrap(),
             pod_uid: number.to_string(),
         };
         quota.insert(namespace, file, size);
         while let Some(victim) = quota.victim(max_bytes) {
-            match victim.tail {
-                Some(tail) => quota.insert(&victim.namespace, victim.file, tail),
+            match victim.shorten_to {
+                Some(shorten_to) => quota.insert(&victim.namespace, victim.file, shorten_to),
                 None => quota.remove(&victim.namespace, &victim.file),
             }
         }
@@ -151,6 +151,6 @@ mod tests {
         }
         let files = &quota.namespaces["churn"].files;
         assert!((MAX_FILES - 1..=MAX_FILES).contains(&(files.len() as u64)));
-        assert!(files.first_key_value().unwrap().0.kept.as_second() >= 50);
+        assert!(files.first_key_value().unwrap().0.kept_at.as_second() >= 50);
     }
 }

@@ -47,7 +47,7 @@ impl PodRecord {
     /// Whether the pod is known to belong to this namespace, and not to an earlier one of the same
     /// name. This compares UIDs or resource versions, never clocks. `is_live` says whether the pod
     /// is still on the node.
-    pub(crate) fn is_of(&self, namespace: &Namespace, is_live: bool) -> bool {
+    pub(crate) fn belongs_to(&self, namespace: &Namespace, is_live: bool) -> bool {
         self.namespace == namespace.name
             && match (self.revision, &self.namespace_uid) {
                 // A static pod keeps running while its namespace is deleted and created again.
@@ -106,8 +106,8 @@ mod tests {
                 revision,
                 ..PodRecord::default()
             };
-            assert_eq!(record.is_of(&current, is_live), expected, "{case}");
-            assert!(!record.is_of(&namespace("other", "new", 100), is_live));
+            assert_eq!(record.belongs_to(&current, is_live), expected, "{case}");
+            assert!(!record.belongs_to(&namespace("other", "new", 100), is_live));
         }
     }
 

@@ -36,9 +36,8 @@ pub struct Search {
     max_scanned_bytes: u64,
     /// The pods that the query selects.
     sources: Vec<Source>,
-    /// The unfinished files, each with its pod's index in `sources`. The key is the cursor's
-    /// *bound* (the latest possible time of its unread lines) and a number that makes the key
-    /// unique.
+    /// The unfinished files, each with its pod's index in `sources`. The key is the latest possible
+    /// time of the file's unread lines, and a number that makes the key unique.
     cursors: BTreeMap<(Timestamp, usize), (Cursor, usize)>,
     /// The newest matches so far, up to the requested number of lines.
     newest: Newest,
@@ -67,8 +66,8 @@ impl Search {
             };
             for mut cursor in open(source, query.container.as_deref()) {
                 cursor.restrict(since, query.until);
-                if let Some(bound) = cursor.bound() {
-                    cursors.insert((bound, cursors.len()), (cursor, index));
+                if let Some(unread_until) = cursor.unread_until() {
+                    cursors.insert((unread_until, cursors.len()), (cursor, index));
                 }
             }
         }
@@ -85,8 +84,8 @@ impl Search {
 
     /// The latest possible time of an unread line, if such a line could still be a result.
     fn unread_until(&self) -> Option<Timestamp> {
-        let ((bound, _), _) = self.cursors.last_key_value()?;
-        self.newest.wants(*bound).then_some(*bound)
+        let ((unread_until, _), _) = self.cursors.last_key_value()?;
+        self.newest.wants(*unread_until).then_some(*unread_until)
     }
 
     fn is_over_budget(&self) -> bool {
@@ -105,9 +104,8 @@ impl Search {
             self.scanned_bytes += cursor.read_block(&mut |line, since| {
                 // Skip lines after `until` before matching them. A client continues a truncated
                 // search with an earlier `until`, and a costly pattern must not spend the time
-                // limit on the same lines again. `name.written` is the time of the file's last
-                // write.
-                let is_too_new = name.written > self.until
+                // limit on the same lines again.
+                let is_too_new = name.last_written > self.until
                     && line
                         .timestamp
                         .parse()
@@ -122,8 +120,8 @@ impl Search {
                 }
                 !should_pause()
             });
-            if let Some(bound) = cursor.bound() {
-                self.cursors.insert((bound, number), (cursor, index));
+            if let Some(unread_until) = cursor.unread_until() {
+                self.cursors.insert((unread_until, number), (cursor, index));
             }
             if should_pause() {
                 break;
@@ -164,8 +162,8 @@ fn selects(query: &Query, selector: &Selector, Source { record, .. }: &Source) -
 /// both directories. It gets only one cursor, for the kept copy.
 fn open(source: &Source, container: Option<&str>) -> impl Iterator<Item = Cursor> {
     let mut cursors = BTreeMap::new();
-    for file in files::live(&source.live_directory) {
-        let kept = source.kept_directory.join(file.name.kept());
+    for file in files::list_live(&source.live_directory) {
+        let kept = source.kept_directory.join(file.name.archive_name());
         let cursor = Cursor::new(file.name.clone(), file.path, kept, &file.metadata);
         cursors.insert(file.name, cursor);
     }

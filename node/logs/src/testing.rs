@@ -60,7 +60,7 @@ impl Node {
     }
 
     /// Tells the archive about a new pod. The pod's UID is its name, and its revision is 10.
-    pub fn start(&self, namespace: &str, name: &str) -> PodRecord {
+    pub fn start_pod(&self, namespace: &str, name: &str) -> PodRecord {
         let record = PodRecord {
             namespace: namespace.into(),
             name: name.into(),
@@ -96,7 +96,7 @@ impl Node {
     }
 
     /// Deletes a pod at the time `second`, after its logs were saved in the archive.
-    pub fn delete(&self, pod: &PodRecord, second: i64) {
+    pub fn delete_pod(&self, pod: &PodRecord, second: i64) {
         self.archive.keep_pod(&pod.uid, at(second));
         let _ = fs::remove_dir_all(self.directory(pod));
         self.archive.untrack(&pod.uid);
@@ -105,7 +105,7 @@ impl Node {
     /// Returns the matching lines, without a limit on the bytes that are scanned.
     pub fn search(&self, namespace: &Namespace, parameters: &str) -> Vec<String> {
         let search = Search::new(&self.archive, &request(namespace, parameters), u64::MAX);
-        complete(search.unwrap()).0
+        run_to_end(search.unwrap()).0
     }
 
     pub fn kept_pods(&self) -> usize {
@@ -114,7 +114,7 @@ impl Node {
 }
 
 /// Runs a search to its end, and returns the text of the matching lines.
-pub(crate) fn complete(mut search: Search) -> (Vec<String>, Summary) {
+pub(crate) fn run_to_end(mut search: Search) -> (Vec<String>, Summary) {
     // The closure says whether to pause the search.
     while search.advance(&mut || false) {}
     let (lines, summary) = search.finish();

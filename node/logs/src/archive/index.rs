@@ -14,11 +14,11 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 
-use crate::files::{self, LogName, PARTIAL};
+use crate::files::{self, LogName, PARTIAL_SUFFIX};
 use crate::quota::{KeptFile, Quota};
 use crate::record::PodRecord;
 
-const RECORD: &str = "pod.json";
+const RECORD_FILE: &str = "pod.json";
 
 pub(super) struct Pod {
     /// The pod's record. Running log searches hold references to it.
@@ -60,7 +60,7 @@ impl Index {
             quota: Quota::new(max_bytes),
         };
         for directory in files::entries(&index.root).map(|entry| entry.path()) {
-            let json = fs::read(directory.join(RECORD)).unwrap_or_default();
+            let json = fs::read(directory.join(RECORD_FILE)).unwrap_or_default();
             match serde_json::from_slice::<PodRecord>(&json) {
                 Ok(record) if directory.ends_with(&record.uid) => index.load_pod(record),
                 _ => remove_directory(&directory),
@@ -74,7 +74,7 @@ impl Index {
         self.pods.insert(uid.clone(), Pod::new(record, true));
         for entry in files::entries(&self.directory(&uid)) {
             let name = entry.file_name().to_string_lossy().into_owned();
-            if name.ends_with(PARTIAL) {
+            if name.ends_with(PARTIAL_SUFFIX) {
                 let _ = fs::remove_file(entry.path());
             } else if let Some(name) = LogName::parse_kept(&name)
                 && let Ok(metadata) = entry.metadata()
@@ -84,7 +84,7 @@ impl Index {
                     .ok()
                     .and_then(|time| time.try_into().ok());
                 let file = KeptFile {
-                    kept: kept.unwrap_or(name.written),
+                    kept_at: kept.unwrap_or(name.last_written),
                     name,
                     pod_uid: uid.clone(),
                 };
@@ -102,7 +102,7 @@ impl Index {
     }
 
     /// Creates or updates the record of a pod that is on this node. Returns true if the UID of the
-    /// pod's namespace is still unknown. [`Self::bind`] records that UID.
+    /// pod's namespace is still unknown.
     pub fn track(&mut self, mut record: PodRecord) -> bool {
         let uid = record.uid.clone();
         let pod = (self.pods.entry(uid.clone())).or_insert_with(|| Pod::new(record.clone(), false));
@@ -125,8 +125,7 @@ impl Index {
         Some((from, self.directory(uid)))
     }
 
-    /// Records the UID of the pod's namespace.
-    pub fn bind(&mut self, uid: &str, namespace_uid: &str) {
+    pub fn set_namespace_uid(&mut self, uid: &str, namespace_uid: &str) {
         if let Some(pod) = self.pods.get_mut(uid) {
             Arc::make_mut(&mut pod.record).namespace_uid = Some(namespace_uid.to_owned());
             pod.is_saved = false;
@@ -141,7 +140,7 @@ impl Index {
         };
         let created = (DirBuilder::new().recursive(true).mode(0o700)).create(&directory);
         let saved = created.and_then(|()| {
-            files::replace(&directory.join(RECORD), |file| {
+            files::replace(&directory.join(RECORD_FILE), |file| {
                 file.write_all(&serde_json::to_vec(&*pod.record)?)
             })
         });
@@ -158,9 +157,9 @@ impl Index {
         };
         // The file may already be in the index, if it was shortened or kept twice. It is kept twice
         // if the daemon was killed before it deleted the original.
-        if let Some(kept) = pod.files.insert(file.name.clone(), file.kept) {
+        if let Some(kept_at) = pod.files.insert(file.name.clone(), file.kept_at) {
             let replaced = KeptFile {
-                kept,
+                kept_at,
                 ..file.clone()
             };
             self.quota.remove(&pod.record.namespace, &replaced);
@@ -169,12 +168,13 @@ impl Index {
     }
 
     /// Deletes or shortens kept files until they take at most `max_bytes`. The quota selects each
-    /// file. If `victim.tail` is set, the file keeps that many of its last bytes.
+    /// file.
     pub fn shrink_to(&mut self, max_bytes: u64) {
         while let Some(victim) = self.quota.victim(max_bytes) {
             let path = self.path(&victim.file);
-            let shorten = |tail| files::move_tail(&path, &path, tail, victim.file.kept).ok();
-            match victim.tail.and_then(shorten) {
+            let shorten =
+                |shorten_to| files::move_tail(&path, &path, shorten_to, victim.file.kept_at).ok();
+            match victim.shorten_to.and_then(shorten) {
                 Some(size) => self.insert(victim.file, size),
                 None => self.delete(&victim.namespace, &victim.file),
             }
@@ -184,9 +184,9 @@ impl Index {
     pub fn delete_where(&mut self, selects: &dyn Fn(&Pod, &KeptFile) -> bool) {
         let mut selected = Vec::new();
         for (uid, pod) in &self.pods {
-            for (name, kept) in &pod.files {
+            for (name, kept_at) in &pod.files {
                 let file = KeptFile {
-                    kept: *kept,
+                    kept_at: *kept_at,
                     name: name.clone(),
                     pod_uid: uid.clone(),
                 };
@@ -201,7 +201,7 @@ impl Index {
     }
 
     fn path(&self, file: &KeptFile) -> PathBuf {
-        self.directory(&file.pod_uid).join(file.name.kept())
+        self.directory(&file.pod_uid).join(file.name.archive_name())
     }
 
     fn delete(&mut self, namespace: &str, file: &KeptFile) {

@@ -64,9 +64,9 @@ impl Archive {
             if bound.is_some() {
                 of_deleted_namespace.insert(record.uid.clone());
             }
-            // `is_of` says whether the pod is known to belong to this namespace. That is true for a
-            // running static pod even if its record was bound to the deleted namespace.
-            if record.is_of(namespace, pod.is_live) {
+            // A running static pod belongs to the current namespace even if its record was bound to
+            // the deleted namespace.
+            if record.belongs_to(namespace, pod.is_live) {
                 to_bind.push((record.uid.clone(), &namespace.uid));
             } else if bound.is_none() {
                 undecided.push(PodRecord::clone(record));
@@ -76,7 +76,7 @@ impl Archive {
             index.delete_where(&|pod, _| of_deleted_namespace.contains(&pod.record.uid));
         }
         for (uid, namespace_uid) in to_bind {
-            index.bind(&uid, namespace_uid);
+            index.set_namespace_uid(&uid, namespace_uid);
         }
         undecided
     }
@@ -85,6 +85,6 @@ impl Archive {
     /// longer exists. The record is then bound to an empty UID, so that no search finds it.
     pub fn bind(&self, pod_uid: &str, namespace_uid: Option<&str>) {
         let namespace_uid = namespace_uid.unwrap_or_default();
-        self.index.lock().bind(pod_uid, namespace_uid);
+        self.index.lock().set_namespace_uid(pod_uid, namespace_uid);
     }
 }

@@ -2,10 +2,11 @@
 //!
 //! `Node::new` takes the archive's size limit, and archived logs expire after an hour. `Node::open`
 //! simulates a restart of the daemon, in the same directory `top`. `keep_run` archives the log of
-//! one run of a container, `delete` archives all logs of a pod, and `sweep` enforces the limits.
+//! one run of a container, `delete_pod` archives all logs of a pod, and `sweep` enforces the
+//! limits.
 //!
 //! Times are in seconds, and each log line is written with its time. `namespace` takes a name, a
-//! UID and a resource version. `Node::start` creates pods at the resource version 10.
+//! UID and a resource version. `Node::start_pod` creates pods at the resource version 10.
 
 use std::fs;
 use std::path::Path;
@@ -19,13 +20,13 @@ const MIB: u64 = 1 << 20;
 fn logs_survive_container_restarts_pod_deletion_and_daemon_restarts_until_they_expire() {
     let node = Node::new(MIB);
     let shop = namespace("shop", "1", 1);
-    let pod = node.start("shop", "web");
+    let pod = node.start_pod("shop", "web");
     node.write(&pod, "main/0.log.20260101-000000.0", &[(1, "rotated")]);
     node.write(&pod, "main/0.log", &[(2, "crashed")]);
     node.write(&pod, "main/1.log", &[(3, "running")]);
     node.archive.keep_run("web", "main", 0, at(10));
     assert_eq!(node.search(&shop, ""), ["rotated", "crashed", "running"]);
-    node.delete(&pod, HOUR);
+    node.delete_pod(&pod, HOUR);
 
     let node = Node::open(node.top, MIB);
     node.archive.sweep(at(HOUR + 5));
@@ -39,11 +40,11 @@ fn logs_survive_container_restarts_pod_deletion_and_daemon_restarts_until_they_e
 #[test]
 fn a_pod_that_was_deleted_while_the_node_was_off_keeps_its_logs() {
     let node = Node::new(MIB);
-    let pod = node.start("shop", "web");
+    let pod = node.start_pod("shop", "web");
     node.write(&pod, "main/0.log", &[(1, "last words")]);
     let node = Node::open(node.top, MIB);
     node.archive.sweep(at(2));
-    node.delete(&pod, 3);
+    node.delete_pod(&pod, 3);
     let found = node.search(&namespace("shop", "1", 1), "labelSelector=app=web");
     assert_eq!(found, ["last words"]);
 }
@@ -52,15 +53,15 @@ fn a_pod_that_was_deleted_while_the_node_was_off_keeps_its_logs() {
 fn without_retention_only_running_pods_are_found() {
     let node = Node::new(MIB);
     let [earlier, deleted, running] = ["earlier", "deleted", "running"].map(|name| {
-        let pod = node.start("shop", name);
+        let pod = node.start_pod("shop", name);
         node.write(&pod, "main/0.log", &[(1, name)]);
         pod
     });
-    node.delete(&earlier, 2);
+    node.delete_pod(&earlier, 2);
     let node = Node::open(node.top, 0);
     // The restarted daemon registers the pods that are still on the node.
     node.archive.track(running);
-    node.delete(&deleted, 2);
+    node.delete_pod(&deleted, 2);
     node.archive.sweep(at(3));
     assert_eq!(node.search(&namespace("shop", "1", 1), ""), ["running"]);
     assert_eq!(node.kept_pods(), 1);
@@ -69,13 +70,13 @@ fn without_retention_only_running_pods_are_found() {
 #[test]
 fn an_oversized_log_keeps_its_last_lines_and_disk_pressure_can_empty_the_archive() {
     let node = Node::new(MIB / 4);
-    let quiet = node.start("quiet", "quiet");
+    let quiet = node.start_pod("quiet", "quiet");
     node.write(&quiet, "main/0.log", &[(1, "needed")]);
-    node.delete(&quiet, 2);
-    let flood = node.start("flood", "flood");
+    node.delete_pod(&quiet, 2);
+    let flood = node.start_pod("flood", "flood");
     let lines = Vec::from_iter((0..1000).map(|n| (n, format!("{n:01000}"))));
     node.write(&flood, "main/0.log", &lines);
-    node.delete(&flood, 1000);
+    node.delete_pod(&flood, 1000);
 
     let tail = node.search(&namespace("flood", "1", 1), "");
     assert!((60..250).contains(&tail.len()), "{}", tail.len());
@@ -98,20 +99,20 @@ fn a_namespace_that_is_created_again_gets_none_of_the_kept_logs() {
         node.archive.reconcile(&pods, current)
     };
     let (old, new) = (namespace("shop", "old", 1), namespace("shop", "new", 20));
-    let bound = node.start("shop", "bound");
+    let bound = node.start_pod("shop", "bound");
     // A static pod has no resource version, and keeps running while its namespace is recreated.
     let static_pod = PodRecord {
         revision: None,
-        ..node.start("shop", "static")
+        ..node.start_pod("shop", "static")
     };
     node.archive.track(static_pod.clone());
     assert_eq!(reconcile(Some(&old)), []);
-    let unbound = node.start("shop", "unbound");
+    let unbound = node.start_pod("shop", "unbound");
     for pod in [&bound, &unbound, &static_pod] {
         node.write(pod, "main/0.log", &[(1, &pod.name)]);
     }
-    node.delete(&bound, 2);
-    node.delete(&unbound, 2);
+    node.delete_pod(&bound, 2);
+    node.delete_pod(&unbound, 2);
     node.archive.keep_run("static", "main", 0, at(2));
     node.write(&static_pod, "main/1.log", &[(3, "before"), (7, "after")]);
     assert_eq!(node.search(&old, "").len(), 5);
@@ -127,7 +128,7 @@ fn a_namespace_that_is_created_again_gets_none_of_the_kept_logs() {
     node.archive.bind("unbound", None);
     assert_eq!(reconcile(Some(&new)), []);
     assert_eq!(node.kept_pods(), 1);
-    node.delete(&static_pod, 8);
+    node.delete_pod(&static_pod, 8);
     assert_eq!(node.search(&new, ""), ["after"]);
     reconcile(None);
     assert_eq!(node.kept_pods(), 0);

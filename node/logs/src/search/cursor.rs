@@ -12,11 +12,11 @@ use jiff::{SignedDuration, Timestamp};
 
 use crate::files::{self, LogName};
 
-/// The block size in bytes. It is several times the longest line that a shim, the process that
-/// supervises a container, writes.
-const BLOCK: u64 = 64 << 10;
+/// A block is several times the longest line that a shim, the process that supervises a container,
+/// writes.
+const BLOCK_BYTES: u64 = 64 << 10;
 /// The tolerance on a file's modification time, which comes from a coarser clock than the timestamps of its lines.
-const SLACK: SignedDuration = SignedDuration::from_secs(1);
+const MTIME_TOLERANCE: SignedDuration = SignedDuration::from_secs(1);
 
 pub(super) struct Cursor {
     pub name: LogName,
@@ -30,9 +30,9 @@ pub(super) struct Cursor {
     /// The start of the searched time range.
     since: Timestamp,
     /// No unread line in the time range is newer than this.
-    bound: Timestamp,
-    /// Whether the file may end with lines that are newer than `bound`. If so, the first read seeks
-    /// back past those lines.
+    unread_until: Timestamp,
+    /// Whether the file may end with lines that are newer than `unread_until`. If so, the first
+    /// read seeks back past those lines.
     must_seek: bool,
 }
 
@@ -44,8 +44,10 @@ impl Cursor {
         metadata: &fs::Metadata,
     ) -> Self {
         Self {
-            // `written` is the time of the container's last write to the file.
-            bound: name.written.checked_add(SLACK).unwrap_or(Timestamp::MAX),
+            unread_until: name
+                .last_written
+                .checked_add(MTIME_TOLERANCE)
+                .unwrap_or(Timestamp::MAX),
             name,
             path,
             archive_path,
@@ -60,13 +62,13 @@ impl Cursor {
     /// Limits the search to a time range.
     pub fn restrict(&mut self, since: Timestamp, until: Timestamp) {
         self.since = since;
-        self.must_seek = until < self.bound;
-        self.bound = self.bound.min(until);
+        self.must_seek = until < self.unread_until;
+        self.unread_until = self.unread_until.min(until);
     }
 
     /// The latest possible time of an unread line, or `None` once the time range has been read.
-    pub fn bound(&self) -> Option<Timestamp> {
-        (self.end > 0 && self.bound >= self.since).then_some(self.bound)
+    pub fn unread_until(&self) -> Option<Timestamp> {
+        (self.end > 0 && self.unread_until >= self.since).then_some(self.unread_until)
     }
 
     /// Opens the file, even if it was rotated or moved to the archive since it was listed.
@@ -96,7 +98,7 @@ impl Cursor {
             if std::mem::take(&mut self.must_seek) {
                 self.seek(&file);
             }
-            read(&file, self.end.saturating_sub(BLOCK), self.end)
+            read(&file, self.end.saturating_sub(BLOCK_BYTES), self.end)
         });
         let Some(block) = block else {
             self.end = 0;
@@ -124,18 +126,19 @@ impl Cursor {
         // Skip a block that has no complete line. A shim never writes a line that long.
         self.end = if position < end { position } else { start };
         if let Some(time) = oldest.and_then(|text| text.parse().ok()) {
-            self.bound = self.bound.min(time);
+            self.unread_until = self.unread_until.min(time);
         }
         end - self.end
     }
 
-    /// Bisects the file, and moves `end` to within a block of the last line that is not newer than `bound`.
+    /// Bisects the file, and moves `end` to within a block of the last line that is not newer than
+    /// `unread_until`.
     fn seek(&mut self, file: &File) {
         let mut low = 0;
-        while self.end - low > BLOCK {
+        while self.end - low > BLOCK_BYTES {
             let middle = low + (self.end - low) / 2;
             match first_line(file, middle, self.end) {
-                Some((offset, time)) if time > self.bound => self.end = offset,
+                Some((offset, time)) if time > self.unread_until => self.end = offset,
                 _ => low = middle,
             }
         }
@@ -150,7 +153,7 @@ fn read(file: &File, start: u64, end: u64) -> Option<Vec<u8>> {
 
 /// The offset and the time of the first line that starts after `start`.
 fn first_line(file: &File, start: u64, end: u64) -> Option<(u64, Timestamp)> {
-    let block = read(file, start, end.min(start + BLOCK / 2))?;
+    let block = read(file, start, end.min(start + BLOCK_BYTES / 2))?;
     let mut lines = block.split(|byte| *byte == b'\n');
     let offset = start + lines.next()?.len() as u64 + 1;
     Some((offset, line::parse(lines.next()?)?.timestamp.parse().ok()?))

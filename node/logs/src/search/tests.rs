@@ -3,8 +3,7 @@
 //!
 //! Times are in seconds, which `at` formats. `namespace` takes a name, a UID and a resource
 //! version. The last argument of `Search::new` is the most bytes to scan. `advance` searches until
-//! its callback returns true, and returns whether work remains. `complete` runs a search to its
-//! end.
+//! its callback returns true, and returns whether work remains.
 
 use std::fs;
 
@@ -12,7 +11,7 @@ use caravel_log_search::Limit;
 use rand::{RngExt as _, SeedableRng as _};
 
 use crate::Search;
-use crate::testing::{Node, at, complete, namespace, request};
+use crate::testing::{Node, at, namespace, request, run_to_end};
 
 const GIB: u64 = 1 << 30;
 
@@ -32,11 +31,11 @@ fn a_search_finds_the_newest_matches_in_its_range() {
             all.push(line);
         }
         for (index, lines) in logs.iter().enumerate() {
-            let pod = node.start("shop", &format!("pod-{index}"));
+            let pod = node.start_pod("shop", &format!("pod-{index}"));
             node.write(&pod, "main/0.log", lines);
             if index == 0 {
                 // This pod's log is searched in the archive of deleted pods.
-                node.delete(&pod, 2000);
+                node.delete_pod(&pod, 2000);
             }
         }
         for _ in 0..10 {
@@ -50,7 +49,7 @@ fn a_search_finds_the_newest_matches_in_its_range() {
             );
             let mut search = Search::new(&node.archive, &request(&shop, &parameters), GIB).unwrap();
             while search.advance(&mut || random.random_ratio(1, 50)) {}
-            let (found, summary) = complete(search);
+            let (found, summary) = run_to_end(search);
             let matching = (all.iter())
                 .filter(|(second, text)| (since..=until).contains(second) && text.contains("7 "));
             let matching: Vec<&str> = matching.map(|(_, text)| text.as_str()).collect();
@@ -65,7 +64,7 @@ fn a_search_finds_the_newest_matches_in_its_range() {
 fn a_truncated_log_search_reports_where_to_resume() {
     let shop = namespace("shop", "1", 1);
     let node = Node::new(GIB);
-    let pod = node.start("shop", "web");
+    let pod = node.start_pod("shop", "web");
     let lines = Vec::from_iter((0..900).map(|n| (n, format!("{n:0500}"))));
     node.write(&pod, "main/0.log", &lines);
 
@@ -80,7 +79,7 @@ fn a_truncated_log_search_reports_where_to_resume() {
     let mut rounds = 0;
     while let Some(time) = until {
         let request = request(&shop, &format!("untilTime={time}"));
-        let (found, summary) = complete(Search::new(&node.archive, &request, 150_000).unwrap());
+        let (found, summary) = run_to_end(Search::new(&node.archive, &request, 150_000).unwrap());
         assert!(summary.scanned_bytes < 150_000 + (64 << 10));
         let truncated = summary.truncated;
         assert!(truncated.is_none_or(|cut| cut.limit == Limit::ScannedBytes && cut.until < time));
@@ -97,7 +96,7 @@ fn a_search_tolerates_rotated_archived_and_corrupt_files() {
     let shop = namespace("shop", "1", 1);
     let node = Node::new(GIB);
     let [rotated, deleted, damaged] = ["rotated", "deleted", "damaged"].map(|name| {
-        let pod = node.start("shop", name);
+        let pod = node.start_pod("shop", name);
         node.write(&pod, "main/0.log", &[(1, name)]);
         pod
     });
@@ -108,7 +107,7 @@ fn a_search_tolerates_rotated_archived_and_corrupt_files() {
     bytes.extend(b"\n1970-01-01T00:00:02Z stdout F unfinished");
     fs::write(&log, bytes).unwrap();
     // The search must not follow a symlink to another namespace's log.
-    let other = node.start("other", "other");
+    let other = node.start_pod("other", "other");
     node.write(&other, "main/0.log", &[(1, "another tenant's")]);
     let link = node.directory(&damaged).join("main/1.log");
     std::os::unix::fs::symlink(node.directory(&other).join("main/0.log"), link).unwrap();
@@ -117,8 +116,8 @@ fn a_search_tolerates_rotated_archived_and_corrupt_files() {
     let log = node.directory(&rotated).join("main/0.log");
     fs::rename(&log, log.with_extension("log.1")).unwrap();
     node.write(&rotated, "main/0.log", &[(5, "after the search began")]);
-    node.delete(&deleted, 5);
-    let mut found = complete(search).0;
+    node.delete_pod(&deleted, 5);
+    let mut found = run_to_end(search).0;
     found.sort();
     assert_eq!(found, ["damaged", "deleted", "rotated"]);
     assert_eq!(node.search(&shop, "pod=deleted"), ["deleted"]);
