@@ -25,8 +25,7 @@ use crate::peers::routes::RoutePlan;
 use crate::peers::tunnel::{self, Tunnel};
 use ipam::{Ipam, IpamError, gateway};
 
-/// The prefix of the names of the pods' veths on the host.
-pub(crate) const VETH: &str = "cv";
+pub(crate) const VETH_PREFIX: &str = "cv";
 
 /// The configuration of one node's pod network.
 #[derive(Debug, Clone)]
@@ -116,8 +115,8 @@ impl PodNetwork {
         let bridge = prepare(&self.links, &self.config, mtu).await?;
         self.bridge.store(bridge, Ordering::Relaxed);
         self.mtu.store(mtu, Ordering::Relaxed);
-        // Maps the name of each link that is up and on a bridge to (bridge index, MTU).
-        let ports = self.links.ports().await?;
+        // Each value is the index of the port's bridge, and the port's MTU.
+        let ports = self.links.bridge_ports().await?;
         for (uid, netns) in pods {
             if let Some(ip) = ipam.get(uid)
                 && ports.get(&veth_name(uid)) != Some(&(bridge, mtu))
@@ -365,7 +364,7 @@ pub fn veth_name(uid: &str) -> String {
         .filter(char::is_ascii_alphanumeric)
         .take(13)
         .collect();
-    format!("{VETH}{hex}")
+    format!("{VETH_PREFIX}{hex}")
 }
 
 #[cfg(test)]
@@ -471,7 +470,7 @@ mod tests {
                 assert!(monitor.drain(), "the monitor reports the deletion");
                 reopened.repair(&pods, 1450).await.unwrap();
                 let bridge = reopened.links.index("caravel0").await.unwrap();
-                let ports = reopened.links.ports().await.unwrap();
+                let ports = reopened.links.bridge_ports().await.unwrap();
                 assert_eq!(
                     ports[&veth_name(uid)],
                     (bridge.unwrap(), 1450),
@@ -489,7 +488,7 @@ mod tests {
             assert!(!reopened.links.is_local(former_gateway).await.unwrap());
 
             reopened.retain(|_| false).await.unwrap();
-            assert!(reopened.links.names(VETH).await.unwrap().is_empty());
+            assert!(reopened.links.names(VETH_PREFIX).await.unwrap().is_empty());
         });
     }
 }

@@ -81,7 +81,7 @@ pub struct Machine {
     pub api: SocketAddr,
     /// The addresses of the Service `default/kubernetes` and of its endpoints. A rule that allows
     /// one of them also allows `api`, through which pods really reach the API servers.
-    pub api_aliases: Vec<SocketAddr>,
+    pub api_service_addresses: Vec<SocketAddr>,
     /// The source addresses that host processes on other nodes use when they connect to this node's
     /// pods.
     pub nodes: Arc<BTreeSet<IpAddr>>,

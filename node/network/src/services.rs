@@ -25,7 +25,7 @@ mod turns;
 mod usage;
 
 pub use catalog::{Catalog, HealthCheck, Inputs};
-pub use dataplane::conntrack::forget_address;
+pub use dataplane::conntrack::delete_flows_of;
 pub use dataplane::diff::RuleDiff;
 pub use dataplane::nft::Nft;
 pub use dataplane::reset::{Cluster, Connections, Released};
@@ -57,7 +57,7 @@ pub trait Firewall: Send {
     /// Deletes the conntrack entries of UDP flows to the destinations in `routes`, unless a flow's
     /// endpoint is still usable. If the endpoint is unusable only because its node is unreachable,
     /// the entry is restored when that node returns.
-    fn forget_stale(&mut self, routes: &UdpRoutes) -> std::io::Result<()>;
+    fn delete_stale_udp_flows(&mut self, routes: &UdpRoutes) -> std::io::Result<()>;
     /// Whether Caravel's table exists. Another program may have flushed the ruleset.
-    fn present(&mut self, family: caravel_net::Family) -> Result<bool, FirewallError>;
+    fn has_table(&mut self, family: caravel_net::Family) -> Result<bool, FirewallError>;
 }

@@ -18,19 +18,17 @@
 use std::cmp::Ordering;
 use std::time::{Duration, Instant};
 
-/// The time between an owner's advertisements.
-pub(super) const INTERVAL: Duration = Duration::from_millis(300);
+pub(super) const ADVERTISEMENT_INTERVAL: Duration = Duration::from_millis(300);
 /// Without an advertisement for this long, the owner counts as dead.
-const SILENCE: Duration = Duration::from_millis(1200);
-/// The upper limit of a candidate's skew, in milliseconds.
-const SKEW_MS: u64 = 300;
+const OWNER_TIMEOUT: Duration = Duration::from_millis(1200);
+const MAX_SKEW_MS: u64 = 300;
 /// A candidate becomes the owner if no greater claim arrives within this time.
-const OBJECTION: Duration = Duration::from_millis(150);
-/// A new owner sends this many announcements, `REPEAT` apart. A former owner that was killed keeps
-/// the address on its link for a few seconds. The announcements must continue until that address
-/// has expired.
+const CLAIM_DURATION: Duration = Duration::from_millis(150);
+/// A new owner sends this many announcements, `ANNOUNCEMENT_INTERVAL` apart. A former owner that
+/// was killed keeps the address on its link for a few seconds. The announcements must continue
+/// until that address has expired.
 const ANNOUNCEMENTS: u8 = 8;
-const REPEAT: Duration = Duration::from_millis(500);
+const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How suitable a machine is as an owner.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -87,8 +85,8 @@ pub(super) struct Step {
 impl Election {
     /// `seed` differs between machines and between addresses, which spreads the addresses over the machines.
     pub fn new(id: u64, seed: u64, now: Instant) -> Self {
-        let skew = Duration::from_millis(seed % SKEW_MS);
-        let until = now + SILENCE + skew;
+        let skew = Duration::from_millis(seed % MAX_SKEW_MS);
+        let until = now + OWNER_TIMEOUT + skew;
         Self {
             id,
             skew,
@@ -126,7 +124,7 @@ impl Election {
         // `soon` is when this machine would claim a vacant address. A poor machine waits longer
         // than any skew, so that all other candidates claim first.
         let soon = match fitness {
-            Fitness::Poor => now + self.skew + Duration::from_millis(SKEW_MS),
+            Fitness::Poor => now + self.skew + Duration::from_millis(MAX_SKEW_MS),
             _ => now + self.skew,
         };
         let is_vacant =
@@ -137,7 +135,7 @@ impl Election {
         match &mut self.state {
             State::Standby { until } if is_vacant => *until = soon.min(*until),
             _ if sender_wins => {
-                let until = soon + SILENCE;
+                let until = soon + OWNER_TIMEOUT;
                 self.state = State::Standby { until };
             }
             State::Owner {
@@ -154,7 +152,8 @@ impl Election {
         }
     }
 
-    /// Advances the timers, and returns what to send. Call it several times per [`INTERVAL`].
+    /// Advances the timers, and returns what to send. Call it several times per
+    /// [`ADVERTISEMENT_INTERVAL`].
     pub fn tick(&mut self, now: Instant) -> Step {
         self.reclaim_after_pause(now);
         let mut step = Step {
@@ -163,7 +162,7 @@ impl Election {
         };
         match self.state {
             State::Standby { until } if until <= now => {
-                let until = now + OBJECTION;
+                let until = now + CLAIM_DURATION;
                 (self.state, step.advertise) = (State::Claiming { until }, true);
             }
             State::Claiming { until } if until <= now => {
@@ -185,7 +184,8 @@ impl Election {
             && *announcements > 0
             && *next <= now
         {
-            (*announcements, *next, step.announce) = (*announcements - 1, now + REPEAT, true);
+            (*announcements, *next, step.announce) =
+                (*announcements - 1, now + ANNOUNCEMENT_INTERVAL, true);
         }
         step
     }
@@ -194,9 +194,10 @@ impl Election {
     /// Another machine may have taken over meanwhile. That machine must keep the address, but could
     /// lose it if both claimed to be the owner.
     fn reclaim_after_pause(&mut self, now: Instant) {
-        let paused = now.duration_since(std::mem::replace(&mut self.last_tick, now)) > SILENCE;
+        let paused =
+            now.duration_since(std::mem::replace(&mut self.last_tick, now)) > OWNER_TIMEOUT;
         if paused && self.is_owner() {
-            let until = now + OBJECTION;
+            let until = now + CLAIM_DURATION;
             (self.state, self.must_object) = (State::Claiming { until }, true);
         }
     }

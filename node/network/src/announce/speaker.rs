@@ -5,8 +5,7 @@
 //! the strongest claim wins. With `Delivery::Local`, the owner also *leases* the IP: it adds the IP
 //! to its link with a lifetime of two seconds, and keeps renewing that lifetime.
 //!
-//! A *link* is a network interface, its *segments* are its subnets, and a `Wire` is a packet socket
-//! on it.
+//! A *link* is a network interface, and its *segments* are its subnets.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,16 +16,16 @@ use std::time::{Duration, Instant};
 use futures::future::{OptionFuture, select_all};
 use tokio::sync::watch;
 
-use super::election::{Claim, Election, Fitness, INTERVAL};
+use super::election::{ADVERTISEMENT_INTERVAL, Claim, Election, Fitness};
 use super::frames::{self, Mac, ReceivedFrame};
-use super::wire::{self, Wire};
+use super::wire::{self, PacketSocket};
 use crate::Monitor;
 use crate::kernel::links::{Interface, LinkError, Links};
 
 const TICK: Duration = Duration::from_millis(50);
-/// Links are listed again `SETTLE` after a netlink event, and otherwise every `PERIOD`.
-const SETTLE: Duration = Duration::from_millis(100);
-const PERIOD: Duration = Duration::from_secs(10);
+/// The delay between a netlink event and the next listing of the links.
+const LIST_LINKS_DELAY: Duration = Duration::from_millis(100);
+const LIST_LINKS_PERIOD: Duration = Duration::from_secs(10);
 /// The kernel removes the address of a killed or frozen owner after this many seconds.
 const LEASE_SECONDS: u32 = 2;
 
@@ -70,7 +69,7 @@ struct Speaker {
     links: Links,
     entries: BTreeMap<IpAddr, Entry>,
     /// The packet sockets, by link index and EtherType.
-    sockets: BTreeMap<(u32, u16), Wire>,
+    sockets: BTreeMap<(u32, u16), PacketSocket>,
     next_advertisement: Instant,
 }
 
@@ -107,7 +106,7 @@ pub async fn announce(
                 .filter(|_| is_needed)
                 .or_else(|| is_needed.then(Monitor::links)?.ok());
             speaker.set_addresses(&addresses).await;
-            list_links_at = Instant::now() + PERIOD;
+            list_links_at = Instant::now() + LIST_LINKS_PERIOD;
         }
         let fitness = wanted.borrow().fitness;
         speaker.receive_frames(fitness);
@@ -126,7 +125,7 @@ pub async fn announce(
             () = &mut stop => break,
             Ok(()) = wanted.changed() => list_links_at = Instant::now(),
             Some(()) = OptionFuture::from(monitor.as_ref().map(Monitor::changed)) => {
-                list_links_at = list_links_at.min(Instant::now() + SETTLE);
+                list_links_at = list_links_at.min(Instant::now() + LIST_LINKS_DELAY);
             }
             Some(_) = readable => {}
             () = tokio::time::sleep_until(if is_idle { list_links_at } else { tick_at }.into()) => {}
@@ -221,7 +220,7 @@ impl Speaker {
         }
         for key in sockets {
             if let std::collections::btree_map::Entry::Vacant(slot) = self.sockets.entry(key) {
-                slot.insert(Wire::open(key.0, key.1)?);
+                slot.insert(PacketSocket::open(key.0, key.1)?);
             }
         }
         let group = match address {
@@ -295,7 +294,7 @@ impl Speaker {
         let now = Instant::now();
         let is_advertisement_due = self.next_advertisement <= now;
         if is_advertisement_due {
-            self.next_advertisement = now + INTERVAL;
+            self.next_advertisement = now + ADVERTISEMENT_INTERVAL;
         }
         let mut claims = BTreeMap::<_, Vec<_>>::new();
         for (&address, entry) in &mut self.entries {

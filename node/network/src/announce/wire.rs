@@ -13,13 +13,12 @@ use super::frames::{self, ReceivedFrame};
 
 /// The most frames that one call of `receive` reads, so that a flood does not delay the frames that
 /// this machine has to send.
-const BATCH: usize = 256;
-/// The size of the largest Ethernet frame, in bytes.
-const MAX_FRAME: usize = 1514;
+const MAX_BATCH: usize = 256;
+const MAX_FRAME_BYTES: usize = 1514;
 
-pub(super) struct Wire(AsyncFd<Socket>);
+pub(super) struct PacketSocket(AsyncFd<Socket>);
 
-impl Wire {
+impl PacketSocket {
     #[allow(unsafe_code)]
     pub fn open(interface_index: u32, ether_type: u16) -> io::Result<Self> {
         // The socket is created without a protocol, so that it receives nothing until it has its
@@ -59,12 +58,12 @@ impl Wire {
 
     /// Returns the frames that have arrived, without waiting.
     pub fn receive(&self) -> Vec<ReceivedFrame> {
-        let mut buffer = [0; MAX_FRAME];
+        let mut buffer = [0; MAX_FRAME_BYTES];
         let next = || {
             let length = self.0.get_ref().read(&mut buffer).ok()?;
             Some(frames::parse(&buffer[..length]))
         };
-        std::iter::from_fn(next).take(BATCH).flatten().collect()
+        std::iter::from_fn(next).take(MAX_BATCH).flatten().collect()
     }
 }
 
@@ -94,7 +93,7 @@ fn filter(ether_type: u16) -> Vec<SockFilter> {
             SockFilter::new(RETURN, 0, 0, 0),
         ]
     };
-    let accept = SockFilter::new(RETURN, 0, 0, MAX_FRAME as u32);
+    let accept = SockFilter::new(RETURN, 0, 0, MAX_FRAME_BYTES as u32);
     checks.into_iter().flat_map(check).chain([accept]).collect()
 }
 

@@ -11,9 +11,9 @@ use nix::sys::socket::{
 };
 use tokio::io::unix::AsyncFd;
 
-/// The numbers of nftables transactions that this process has begun and has finished.
-static BEGUN: AtomicU64 = AtomicU64::new(0);
-static ENDED: AtomicU64 = AtomicU64::new(0);
+/// These counters include only this process's own nftables transactions.
+static TRANSACTIONS_BEGUN: AtomicU64 = AtomicU64::new(0);
+static TRANSACTIONS_ENDED: AtomicU64 = AtomicU64::new(0);
 
 /// Marks a running nftables transaction of this process.
 ///
@@ -25,14 +25,14 @@ pub(crate) struct OwnTransaction(());
 
 impl OwnTransaction {
     pub fn begin() -> Self {
-        BEGUN.fetch_add(1, SeqCst);
+        TRANSACTIONS_BEGUN.fetch_add(1, SeqCst);
         Self(())
     }
 }
 
 impl Drop for OwnTransaction {
     fn drop(&mut self) {
-        ENDED.fetch_add(1, SeqCst);
+        TRANSACTIONS_ENDED.fetch_add(1, SeqCst);
     }
 }
 
@@ -40,8 +40,8 @@ impl Drop for OwnTransaction {
 pub struct Monitor {
     socket: AsyncFd<OwnedFd>,
     is_relevant: fn(&[u8]) -> bool,
-    /// The value of `ENDED` at the last call of `drain`. It is `None` unless the subscription is
-    /// for nftables.
+    /// The value of `TRANSACTIONS_ENDED` at the last call of `drain`. It is `None` unless the
+    /// subscription is for nftables.
     ended_at_last_drain: Option<AtomicU64>,
 }
 
@@ -129,7 +129,7 @@ impl Monitor {
             socket,
             is_relevant,
             ended_at_last_drain: (protocol == SockProtocol::NetlinkNetFilter)
-                .then(|| ENDED.load(SeqCst).into()),
+                .then(|| TRANSACTIONS_ENDED.load(SeqCst).into()),
         })
     }
 
@@ -152,15 +152,16 @@ impl Monitor {
     pub fn drain(&self) -> bool {
         let mut buffer = [0; 16 * 1024];
         let mut changed = false;
-        let ended_before =
-            (self.ended_at_last_drain.as_ref()).map(|last| last.swap(ENDED.load(SeqCst), SeqCst));
+        let ended_before = (self.ended_at_last_drain.as_ref())
+            .map(|last| last.swap(TRANSACTIONS_ENDED.load(SeqCst), SeqCst));
         loop {
             match recv(self.socket.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
                 Ok(length) => changed |= (self.is_relevant)(&buffer[..length]),
                 // Notifications were dropped. That counts as a change, unless this process has run
                 // a transaction since the last drain.
                 Err(Errno::ENOBUFS) => {
-                    changed |= ended_before.is_none_or(|ended| ended == BEGUN.load(SeqCst))
+                    changed |=
+                        ended_before.is_none_or(|ended| ended == TRANSACTIONS_BEGUN.load(SeqCst))
                 }
                 Err(Errno::EINTR) => {}
                 Err(_) => return changed,

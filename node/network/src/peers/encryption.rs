@@ -50,10 +50,9 @@ pub fn plan(
 ) -> EncryptedPlan {
     let (mut plan, mut positions) = (EncryptedPlan::default(), HashMap::new());
     let is_machine_ip = |ip: &IpAddr| is_unicast(*ip) && !cluster.contains(*ip);
-    // `owners` pairs each node with each of its valid pod ranges.
-    let owners = routes::owners(own, nodes, cluster, &mut plan.routes.overlapping);
+    let routable = routes::routable_ranges(own, nodes, cluster, &mut plan.routes.overlapping);
     let mut carried = BTreeSet::new();
-    for &(node, cidr) in &owners {
+    for &(node, cidr) in &routable {
         let Some(member) = &node.wireguard else {
             continue;
         };
@@ -101,7 +100,7 @@ pub fn plan(
             }
         }
     }
-    for (node, cidr) in owners {
+    for (node, cidr) in routable {
         let internal = Family::of(cidr.addr()).find(node.site.addresses.iter().copied());
         if let Some(ip) =
             internal.filter(|ip| is_machine_ip(ip) && !carried.contains(&(&node.name, *ip)))

@@ -61,13 +61,13 @@ pub struct RoutePlan {
 /// added to `overlapping` instead. A range that contains an earlier peer's range is harmless,
 /// because the longest prefix wins. A peer is skipped if all its IPs are inside the cluster's pod
 /// range.
-pub(crate) fn owners<'a>(
+pub(crate) fn routable_ranges<'a>(
     own: &PeerNode,
     peers: &'a [PeerNode],
     cluster: Cidrs,
     overlapping: &mut Vec<IpNet>,
 ) -> Vec<(&'a PeerNode, IpNet)> {
-    let (mut owners, mut routed) = (Vec::new(), BTreeSet::new());
+    let (mut routable, mut routed) = (Vec::new(), BTreeSet::new());
     for (peer, cidr) in
         (peers.iter()).flat_map(|node| node.ranges.iter().map(move |cidr| (node, cidr)))
     {
@@ -84,15 +84,15 @@ pub(crate) fn owners<'a>(
             continue;
         }
         routed.insert(cidr);
-        owners.push((peer, cidr));
+        routable.push((peer, cidr));
     }
-    owners
+    routable
 }
 
 /// Plans the routes for a cluster without WireGuard.
 pub fn plan(own: &PeerNode, peers: &[PeerNode], cluster: Cidrs) -> RoutePlan {
     let mut plan = RoutePlan::default();
-    for (peer, cidr) in owners(own, peers, cluster, &mut plan.overlapping) {
+    for (peer, cidr) in routable_ranges(own, peers, cluster, &mut plan.overlapping) {
         let via = match own.site.path_to(&peer.site, Family::of(cidr.addr())) {
             Some(Path::Direct(address)) => address,
             Some(Path::Tunnel(address)) => {

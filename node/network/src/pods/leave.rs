@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::process::{Command, Stdio};
 
 use crate::kernel::links::Links;
-use crate::pods::{NetworkError, VETH};
+use crate::pods::{NetworkError, VETH_PREFIX};
 
 /// Removes the pods' links, the bridge, the tunnels, the routes to other nodes' pods, the addresses
 /// of the node's DNS server and the nftables rules. It is idempotent.
@@ -41,13 +41,13 @@ pub async fn leave(bridge: &str, dns: Option<IpAddr>) -> Result<(), NetworkError
 /// routes to other nodes' pods.
 pub async fn disconnect(bridge: &str) -> Result<(), NetworkError> {
     let links = Links::open()?;
-    for name in links.names(VETH).await? {
-        // The name of a pod's veth link is the prefix `VETH` and 13 hex digits of the pod's UID.
-        // Other programs' links may have the same prefix.
-        let is_hex = name[VETH.len()..]
+    for name in links.names(VETH_PREFIX).await? {
+        // The name of a pod's veth link is `VETH_PREFIX` and 13 hex digits of the pod's UID. Other
+        // programs' links may have the same prefix.
+        let is_hex = name[VETH_PREFIX.len()..]
             .bytes()
             .all(|byte| byte.is_ascii_hexdigit());
-        if is_hex && name.len() == VETH.len() + 13 {
+        if is_hex && name.len() == VETH_PREFIX.len() + 13 {
             links.remove(&name).await?;
         }
     }

@@ -27,12 +27,11 @@ pub enum Datapath {
 
 /// Detects the datapath from a pod's `interface` and its peer on the host.
 pub async fn datapath(namespace: &Path, interface: &'static str) -> Result<Datapath, NetworkError> {
-    // `connection` returns a link's kind, its peer, and the kind of device that it is a port of.
     let inside = netns::within(namespace, move || async move {
         let links = Links::open()?;
         let index = links.index(interface).await?;
         let index = index.ok_or_else(|| LinkError::NoLink(format!("{interface} in the pod")))?;
-        Ok::<_, LinkError>((index, links.connection(index).await?.unwrap_or_default()))
+        Ok::<_, LinkError>((index, links.link_details(index).await?.unwrap_or_default()))
     });
     let (index, pod_end) = inside
         .await
@@ -43,7 +42,7 @@ pub async fn datapath(namespace: &Path, interface: &'static str) -> Result<Datap
     else {
         return Ok(Datapath::Bypass);
     };
-    let host_end = Links::open()?.connection(peer).await?;
+    let host_end = Links::open()?.link_details(peer).await?;
     let host_end =
         host_end.filter(|end| end.kind == Some(InfoKind::Veth) && end.peer == Some(index));
     Ok(match host_end.map(|end| end.port_of) {

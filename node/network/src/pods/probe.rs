@@ -18,12 +18,11 @@ use tokio::time::timeout;
 use crate::kernel::netns;
 use crate::pods::{NetworkError, PodNetwork, io_error};
 
-/// The timeout of one attempt. Several attempts allow for a lost packet, which TCP and ARP both
-/// resend after a second.
-const ATTEMPT: Duration = Duration::from_secs(1);
+/// Several attempts allow for a lost packet, which TCP and ARP both resend after a second.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 const ATTEMPTS: u32 = 3;
 /// The names that the two namespaces use in place of pod UIDs.
-const NAMES: [&str; 2] = ["probe0", "probe1"];
+const PROBE_UIDS: [&str; 2] = ["probe0", "probe1"];
 
 #[derive(Clone, Debug)]
 pub struct Targets {
@@ -84,7 +83,7 @@ impl Targets {
             socket.connect((dns, DNS_PORT)).await?;
             for _ in 0..ATTEMPTS {
                 socket.send(&query).await?;
-                if let Ok(received) = timeout(ATTEMPT, socket.recv(&mut [0; 512])).await {
+                if let Ok(received) = timeout(ATTEMPT_TIMEOUT, socket.recv(&mut [0; 512])).await {
                     return received;
                 }
             }
@@ -96,7 +95,11 @@ impl Targets {
 
 async fn connects(address: SocketAddr) -> bool {
     matches!(
-        timeout(ATTEMPT * ATTEMPTS, caravel_host::net::connect(address)).await,
+        timeout(
+            ATTEMPT_TIMEOUT * ATTEMPTS,
+            caravel_host::net::connect(address)
+        )
+        .await,
         Ok(Ok(_))
     )
 }
@@ -118,7 +121,7 @@ impl PodNetwork {
             .each_ref()
             .map(|file| PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd())));
         let reached = self.probe_from(&paths, ips, targets.clone()).await;
-        for name in NAMES {
+        for name in PROBE_UIDS {
             self.disconnect(name).await?;
         }
         self.ipam.lock().await.unreserve();
@@ -131,7 +134,7 @@ impl PodNetwork {
         ips: [IpAddr; 2],
         targets: Targets,
     ) -> Result<ProbeResults, NetworkError> {
-        for ((name, namespace), ip) in NAMES.into_iter().zip(namespaces).zip(ips) {
+        for ((name, namespace), ip) in PROBE_UIDS.into_iter().zip(namespaces).zip(ips) {
             // A killed daemon may have left the veth behind.
             self.disconnect(name).await?;
             self.connect(namespace, name, ip).await?;

@@ -7,7 +7,7 @@
 //! are not filtered.
 //!
 //! Each namespace has a *budget*: a limit on the estimated cost of compiling and loading its rules,
-//! so that one namespace cannot slow the node down for the others. Each nftables rule costs `RULE`.
+//! so that one namespace cannot slow the node down for the others.
 //!
 //! For example, a policy `shop/db` becomes:
 //!
@@ -25,7 +25,7 @@ use caravel_pod::policy_feed::Peer;
 use k8s_openapi::api::networking::v1::{NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec};
 
 use super::matches::{Builder, OverBudget, hash, selector};
-use super::members::{BUDGET, RULE};
+use super::members::{BUDGET, RULE_COST};
 use super::sets::Sets;
 use super::table::Table;
 use super::{Machine, Objects, keys_in};
@@ -163,7 +163,7 @@ pub(super) fn compile(
             // A key may exceed the length limit of a chain name, so the name has the truncated key
             // and a hash of the whole key.
             let chain = format!("{}/{key:.128}/{}", direction.name(), hash(key));
-            let built = (builder.spend(selected.len() * RULE))
+            let built = (builder.spend(selected.len() * RULE_COST))
                 .and_then(|()| policy_chain(&mut builder, &chain, namespace, direction, &rules));
             // A failure exhausts the budget, so no later policy can succeed and pick up the partial
             // chains that remain in the builder.
@@ -210,8 +210,9 @@ fn policy_chain(
             Direction::Egress => builder.node_services(namespace, peers, ports),
             Direction::Ingress => Vec::new(),
         };
-        builder
-            .spend((peer_matches.len() + port_matches.len() + node_service_matches.len()) * RULE)?;
+        builder.spend(
+            (peer_matches.len() + port_matches.len() + node_service_matches.len()) * RULE_COST,
+        )?;
         let verdict = match &port_matches[..] {
             // A single short port match is repeated for each peer. Otherwise, the ports get a chain
             // of their own, which the rule of each peer jumps to.

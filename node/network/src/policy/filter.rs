@@ -1,7 +1,7 @@
 //! Builds the nftables table that enforces NetworkPolicies for one IP family. This module does no
 //! I/O.
 //!
-//! The table consists of each namespace's chains, the sets that namespaces share, and the *frame*:
+//! The table consists of each namespace's chains, the sets that namespaces share, and the `base`:
 //! the base chains and verdict maps that send packets to the pods' chains.
 //!
 //! The methods record what they change in a `Change`, which has the old and the new version of the
@@ -28,7 +28,7 @@ pub(super) struct Filter {
     pub sets: Sets,
     /// The compiled namespaces that have pods on this node.
     pub namespaces: BTreeMap<String, Compiled>,
-    pub frame: Table,
+    pub base: Table,
 }
 
 impl Filter {
@@ -37,7 +37,7 @@ impl Filter {
             family,
             sets: Sets::new(),
             namespaces: BTreeMap::new(),
-            frame: Table::default(),
+            base: Table::default(),
         }
     }
 
@@ -95,7 +95,7 @@ impl Filter {
         }
     }
 
-    /// Completes a change: removes unused sets and rebuilds the frame. Returns the IPs of the local
+    /// Completes a change: removes unused sets and rebuilds `base`. Returns the IPs of the local
     /// pods that are isolated in at least one direction.
     pub fn finish(&mut self, machine: &Machine, change: &mut Change) -> BTreeSet<IpAddr> {
         for (name, _) in self.sets.extract_if(.., |_, set| set.users == 0) {
@@ -103,7 +103,7 @@ impl Filter {
             // Listing the set only in the old version deletes it.
             change.old.set(&name, "", std::iter::empty());
         }
-        let mut frame = Table::default();
+        let mut base = Table::default();
         let mut isolated = BTreeSet::new();
         for (uid, (ips, pod)) in &machine.pods {
             let Some(ip) = self.family.find(ips.iter().copied()) else {
@@ -117,7 +117,7 @@ impl Filter {
                 // Deny all traffic of a new pod until its labels are known and its namespace has
                 // been recompiled with that pod.
                 if compiled.is_none() {
-                    direction.isolate(&mut frame, ip, Vec::new());
+                    direction.isolate(&mut base, ip, Vec::new());
                 }
                 if compiled.is_none_or(|compiled| {
                     compiled.table.chains.contains_key(&direction.pod_chain(ip))
@@ -126,11 +126,11 @@ impl Filter {
                 }
             }
         }
-        dispatch(&mut frame, &isolated, self.family);
+        dispatch(&mut base, &isolated, self.family);
         let nodes = machine.nodes.iter().filter(|ip| self.family.has(**ip));
-        frame.set("nodes", self.family.addr(), nodes.map(IpAddr::to_string));
-        change.new.merge(frame.clone());
-        change.old.merge(std::mem::replace(&mut self.frame, frame));
+        base.set("nodes", self.family.addr(), nodes.map(IpAddr::to_string));
+        change.new.merge(base.clone());
+        change.old.merge(std::mem::replace(&mut self.base, base));
         isolated.into_iter().map(|(_, ip)| ip).collect()
     }
 }

@@ -4,8 +4,6 @@
 //! but no rule.
 //!
 //! Each namespace has a *budget*: a limit on the estimated cost of compiling and loading its rules.
-//! `ELEMENT`, `RANGE` and `SET` are the costs of a set element, an address or port range, and a
-//! set.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -19,7 +17,7 @@ use k8s_openapi::api::networking::v1::{NetworkPolicyPeer, NetworkPolicyPort};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::members::{ELEMENT, Members, RANGE, SET, Selection};
+use super::members::{ELEMENT_COST, Members, RANGE_COST, SET_COST, Selection};
 use super::sets::{NamedSet, Sets};
 use super::table::Table;
 use super::{Machine, Objects, keys_in};
@@ -76,7 +74,7 @@ impl<'a> Builder<'a> {
     /// Charges for the anonymous set that nftables creates if a match has more than one range.
     fn spend_on_ranges(&mut self, ranges: &Ranges) -> Result<(), OverBudget> {
         self.spend(if ranges.len() > 1 {
-            SET + ranges.len() * RANGE
+            SET_COST + ranges.len() * RANGE_COST
         } else {
             0
         })
@@ -94,7 +92,7 @@ impl<'a> Builder<'a> {
             return Ok(vec![String::new()]);
         }
         let family = self.family;
-        self.spend(peers.len() * ELEMENT)?;
+        self.spend(peers.len() * ELEMENT_COST)?;
         let ip_blocks = ip_blocks(peers, family);
         self.spend_on_ranges(&ip_blocks)?;
         let mut values = Vec::from_iter(ip_blocks.expression(|ip| family.address(ip).to_string()));
@@ -189,7 +187,7 @@ impl<'a> Builder<'a> {
         if ports.is_empty() {
             return Ok(vec![String::new()]);
         }
-        self.spend(ports.len() * ELEMENT)?;
+        self.spend(ports.len() * ELEMENT_COST)?;
         let mut matches = Vec::new();
         for (protocol, keyword) in PROTOCOLS {
             let numbers = numbers(ports, protocol);
@@ -270,8 +268,8 @@ impl<'a> Builder<'a> {
             (peers.is_empty() || ip_blocks(peers, Family::of(to.ip())).contains(number(to.ip())))
                 && allows_port("TCP", to.port())
         };
-        // The aliases are the addresses of the Service `default/kubernetes` and of its endpoints.
-        if self.machine.api_aliases.iter().any(allows) {
+        // These are the addresses of the Service `default/kubernetes` and of its endpoints.
+        if self.machine.api_service_addresses.iter().any(allows) {
             matches.push(format!("{ip} daddr {} tcp dport {} ", api.ip(), api.port()));
         }
         matches

@@ -14,15 +14,13 @@ use super::Objects;
 /// The budget of one namespace, per node and IP family. The unit is the time of one label
 /// comparison. `docs/project/pools.md` has the measurements.
 pub(super) const BUDGET: usize = 10_000_000;
-/// The cost of a set element.
-pub(super) const ELEMENT: usize = 50;
-/// The cost of a rule.
-pub(super) const RULE: usize = 1000;
-/// The cost of a set. The kernel searches a list of all sets for each set that is added.
-pub(super) const SET: usize = 5000;
-/// The cost of a range in an anonymous set. It is high because nft reads all ranges back from the
-/// kernel before every later transaction.
-pub(super) const RANGE: usize = 250;
+pub(super) const ELEMENT_COST: usize = 50;
+pub(super) const RULE_COST: usize = 1000;
+/// A set is costly, because the kernel searches a list of all sets for each set that is added.
+pub(super) const SET_COST: usize = 5000;
+/// A range in an anonymous set is costly, because nft reads all ranges back from the kernel before
+/// every later transaction.
+pub(super) const RANGE_COST: usize = 250;
 
 /// The pods that one peer of a NetworkPolicy rule selects.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

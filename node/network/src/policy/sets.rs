@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use caravel_net::Family;
 use caravel_pod::policy_feed::Peer;
 
-use super::members::{ELEMENT, Members, SET};
+use super::members::{ELEMENT_COST, Members, SET_COST};
 use super::table::Change;
 use super::{Machine, Objects, differences, keys_in};
 use crate::nftables::syntax::Syntax as _;
@@ -51,12 +51,12 @@ impl NamedSet {
 
     /// Returns the estimated work of building the set. Each namespace has a budget for such costs.
     /// Every namespace that uses the set is charged in full, so that no namespace can push another
-    /// over its budget. `ELEMENT` and `SET` are the fixed costs of one element and of one set.
+    /// over its budget.
     pub fn cost(&self, objects: &Objects) -> usize {
         objects.namespaces.len() * self.members.namespace_cost()
             + self.candidates * self.members.candidate_cost()
-            + self.elements.len() * ELEMENT
-            + SET
+            + self.elements.len() * ELEMENT_COST
+            + SET_COST
     }
 
     pub fn elements(&self) -> impl Iterator<Item = String> {

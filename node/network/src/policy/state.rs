@@ -80,8 +80,11 @@ impl State {
         // rules.
         let affects_all = old_objects.namespaces.get("kube-system")
             != objects.namespaces.get("kube-system")
-            || (old_machine.dns, old_machine.api, &old_machine.api_aliases)
-                != (machine.dns, machine.api, &machine.api_aliases);
+            || (
+                old_machine.dns,
+                old_machine.api,
+                &old_machine.api_service_addresses,
+            ) != (machine.dns, machine.api, &machine.api_service_addresses);
         let policies = differences(&old_objects.policies, &objects.policies);
         let edited = policies.filter_map(|(key, _, _)| key.split('/').next());
         let pods = machine

@@ -26,11 +26,11 @@ fn compile(objects: &Objects, machine: &Machine) -> State {
     State::new(objects, machine).0
 }
 
-/// Assembles the table of the first IP family from its base chains (`frame`), the chains of each
-/// namespace, and the shared sets.
+/// Assembles the table of the first IP family from its base chains, the chains of each namespace,
+/// and the shared sets.
 fn full_table(state: &State) -> table::Table {
     let filter = &state.filters[0];
-    let mut table = filter.frame.clone();
+    let mut table = filter.base.clone();
     for compiled in filter.namespaces.values() {
         table.merge(compiled.table.clone());
     }
@@ -77,7 +77,7 @@ fn cluster(spec: Value) -> (Objects, Machine) {
         pods: (local.map(|pod| (pod.namespace.clone(), (vec![pod.ip], Some(pod))))).into(),
         dns: "10.43.0.10".parse().unwrap(),
         api: "10.43.0.10:6444".parse().unwrap(),
-        api_aliases: vec!["192.0.2.1:6443".parse().unwrap()],
+        api_service_addresses: vec!["192.0.2.1:6443".parse().unwrap()],
         nodes: Arc::new(["192.0.2.2".parse().unwrap()].into()),
     };
     (objects, machine)

@@ -21,15 +21,13 @@ use super::{frontends, reserved};
 
 /// The budget of one namespace, per IP family.
 pub(super) const BUDGET: usize = 250_000;
-/// The costs of a rule and of a chain.
-const RULE: usize = 3;
-const CHAIN: usize = 3;
-/// The cost of a set. It is high because the kernel searches a list of all sets whenever a set is
-/// added.
-const SET: usize = 40;
-/// The cost of an address range. It is high because nft reads all ranges back from the kernel
-/// before every later transaction.
-const RANGE: usize = 8;
+const RULE_COST: usize = 3;
+const CHAIN_COST: usize = 3;
+/// A set is costly, because the kernel searches a list of all sets whenever a set is added.
+const SET_COST: usize = 40;
+/// An address range is costly, because nft reads all ranges back from the kernel before every later
+/// transaction.
+const RANGE_COST: usize = 8;
 /// The number of endpoints that can be read or compared for one unit of cost.
 const ENDPOINTS_PER_UNIT: usize = 8;
 
@@ -93,19 +91,19 @@ pub(super) fn cost(inputs: &Inputs, machine: &Machine, family: Family) -> usize 
     };
     // Both terms have the form: number of chains * (one chain + that chain's rules).
     let external_chains = if external > 0 {
-        3 * (CHAIN + 3 * RULE)
+        3 * (CHAIN_COST + 3 * RULE_COST)
     } else {
         0
     };
     let sticky_chains =
-        usize::from(is_sticky) * if external > 0 { 4 } else { 1 } * (CHAIN + 6 * RULE);
-    let chains = variants * (external_chains + sticky_chains) + (variants - 1) * SET;
+        usize::from(is_sticky) * if external > 0 { 4 } else { 1 } * (CHAIN_COST + 6 * RULE_COST);
+    let chains = variants * (external_chains + sticky_chains) + (variants - 1) * SET_COST;
 
     // A few `loadBalancerSourceRanges` get one rule each, and more of them get a set.
     let ranges = match sources::configured_ranges(service).len() {
         0 => 0,
-        few @ ..=sources::MAX_RULES => CHAIN + (few + 1) * RULE,
-        many => CHAIN + SET + many * RANGE,
+        few @ ..=sources::MAX_RULES => CHAIN_COST + (few + 1) * RULE_COST,
+        many => CHAIN_COST + SET_COST + many * RANGE_COST,
     };
     elements + chains + ranges
 }

@@ -39,7 +39,7 @@ struct Builder<'a> {
     node: &'a str,
     /// The cluster's pod range.
     pods: IpNet,
-    /// The port's part of its chains' names: `namespace/name/protocol/port`.
+    /// The suffix of the names of this port's chains: `namespace/name/protocol/port`.
     id: String,
     protocol: String,
     endpoints: Vec<Endpoint>,

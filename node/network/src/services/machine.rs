@@ -42,7 +42,7 @@ pub struct Machine {
     /// range.
     pub pod_ranges: Option<Cidrs>,
     /// The ranges that cluster IPs are taken from.
-    pub ranges: BTreeSet<IpNet>,
+    pub service_cidrs: BTreeSet<IpNet>,
     /// The ranges of all pods of the cluster. Each of their IP families gets an nftables table.
     pub cluster_cidr: Cidrs,
     /// The cluster IP of the DNS Service. This address is assigned to the machine, even if

@@ -96,7 +96,7 @@ impl<F: Firewall> ServiceProxy<F> {
             self.firewall.apply(&change)?;
         }
         if !udp.is_empty()
-            && let Err(error) = self.firewall.forget_stale(&udp)
+            && let Err(error) = self.firewall.delete_stale_udp_flows(&udp)
         {
             tracing::warn!(%error, "UDP flows may not have followed their endpoints");
         }
@@ -125,7 +125,7 @@ impl<F: Firewall> ServiceProxy<F> {
     /// Returns whether Caravel's tables still exist. If not, the next `sync` recreates them.
     pub fn check(&mut self, cluster: caravel_net::Cidrs) -> Result<bool, FirewallError> {
         for family in cluster.families() {
-            if !self.firewall.present(family)? {
+            if !self.firewall.has_table(family)? {
                 self.invalidate();
                 return Ok(false);
             }

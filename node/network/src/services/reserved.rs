@@ -20,8 +20,10 @@ pub(super) fn is_reserved_address(ip: IpAddr, role: Role, machine: &Machine) -> 
     let is_other_machine = machine.occupied.machines.contains(&ip) && !machine.has_address(ip);
     machine.cluster_cidr.contains(ip)
         || machine.pod_ranges.is_some_and(|own| own.contains(ip))
-        // These are the ranges of cluster IPs.
-        || machine.ranges.iter().any(|range| range.contains(&ip))
+        || machine
+            .service_cidrs
+            .iter()
+            .any(|range| range.contains(&ip))
         || ip == machine.dns_ip
         || role == Role::External && is_other_machine
 }

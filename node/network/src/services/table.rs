@@ -206,9 +206,10 @@ impl Table {
     /// Returns the Services whose rules may differ because `machine` has changed.
     fn affected_services(&self, catalog: &Catalog, machine: &Machine, was_empty: bool) -> Vec<Key> {
         let old = &self.machine;
-        // A change of these three fields affects only some Services: `occupied` those that are
-        // exposed beyond their cluster IPs, and the other two those with a rerouted endpoint. A
-        // change of any other field affects all Services.
+        // Three fields affect only some Services. `occupied` affects the Services that have
+        // addresses besides their cluster IPs. `bridge_addresses` and `unreachable_nodes` affect
+        // the Services that have an endpoint on one of the changed nodes. Any other field affects
+        // all Services.
         let with_old_selective_fields = Machine {
             occupied: old.occupied.clone(),
             bridge_addresses: old.bridge_addresses.clone(),

@@ -55,7 +55,7 @@ pub(super) fn machine() -> Machine {
             dns: 6453,
             metrics: 6454,
         },
-        ranges: ["10.43.0.0/16", "fd43::/112"]
+        service_cidrs: ["10.43.0.0/16", "fd43::/112"]
             .map(|range| range.parse().unwrap())
             .into(),
         cluster_cidr: "10.42.0.0/16,fd42::/56".parse().unwrap(),

@@ -14,7 +14,7 @@ use super::reserved;
 #[derive(Default)]
 pub struct Usage {
     /// The ports of the LoadBalancer Services that are served on the nodes' own addresses.
-    pub balanced_ports: BTreeMap<Port, usize>,
+    pub load_balancer_ports: BTreeMap<Port, usize>,
     pub external_ips: BTreeMap<IpAddr, usize>,
     /// The ports of Services with external IPs.
     pub external_ports: BTreeMap<Port, usize>,
@@ -34,7 +34,11 @@ impl Usage {
             && balancer::condition(service).is_some()
             && Mode::of(service) != Some(Mode::Pool);
         if is_on_nodes {
-            count(&mut self.balanced_ports, Port::of_service(service), step);
+            count(
+                &mut self.load_balancer_ports,
+                Port::of_service(service),
+                step,
+            );
         }
         if Mode::of(service) == Some(Mode::Pool) {
             let namespace = || service.metadata.namespace.clone().unwrap_or_default();

@@ -13,7 +13,7 @@ use super::{ErrorContext, LinkError, Links, ignore_errno};
 impl Links {
     /// Returns the links that are up and attached to a bridge, by name. Each value is the index of
     /// the bridge and the MTU of the link.
-    pub(crate) async fn ports(&self) -> Result<BTreeMap<String, (u32, u32)>, LinkError> {
+    pub(crate) async fn bridge_ports(&self) -> Result<BTreeMap<String, (u32, u32)>, LinkError> {
         let links = self.all_links().await?;
         let up = links
             .into_iter()

@@ -1,8 +1,7 @@
 //! Detects overlaps between the cluster's ranges and the host's routes, and adds routes for the
 //! Service ranges on a host that has no default route.
 //!
-//! `Links` is the netlink connection. An `Observed` route has a destination (`to`) and an optional
-//! gateway (`via`), and `is_ours` if Caravel added it.
+//! `Links` is the netlink connection.
 
 use std::net::IpAddr;
 
@@ -10,7 +9,7 @@ use caravel_net::Family;
 use ipnet::IpNet;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteHeader, RouteProtocol, RouteType};
 
-use super::routing::{Observed, to};
+use super::routing::{KernelRoute, route_to};
 use super::{ErrorContext, Interface, LinkError, Links, ignore_errno};
 use crate::peers::routes::PROTOCOL;
 
@@ -80,8 +79,8 @@ impl Links {
         let ours = routes.filter(|route| route.is_ours && route.via.is_none());
         let present: Vec<IpNet> = ours.map(|route| route.to).collect();
         let message = |range: IpNet| {
-            // `to` builds a route to `range`, and `PROTOCOL` marks the route as Caravel's.
-            let mut message = to(range);
+            // `PROTOCOL` marks the route as Caravel's.
+            let mut message = route_to(range);
             message.header.protocol = RouteProtocol::Other(PROTOCOL);
             message
                 .attributes
@@ -119,7 +118,7 @@ impl Links {
 /// that any machine is in the range.
 fn overlaps(
     ranges: &[IpNet],
-    routes: &[Observed],
+    routes: &[KernelRoute],
     interfaces: &[Interface],
     bridge: &str,
 ) -> Vec<Overlap> {
@@ -174,7 +173,7 @@ mod tests {
             ("0.0.0.0/1", None, "tun0", false, false),
             ("10.44.0.0/16", None, "eth0", false, false),
         ] {
-            let route = Observed {
+            let route = KernelRoute {
                 to: to.parse().unwrap(),
                 via,
                 link: Some(0),

@@ -6,7 +6,7 @@ use rtnetlink::packet_route::link::{InfoKind, InfoPortKind, LinkAttribute, LinkI
 use super::{ErrorContext, LinkError, Links, query};
 
 #[derive(Default)]
-pub(crate) struct Connection {
+pub(crate) struct LinkDetails {
     pub kind: Option<InfoKind>,
     /// The index of a veth's other end, in that end's namespace.
     pub peer: Option<u32>,
@@ -16,11 +16,11 @@ pub(crate) struct Connection {
 
 impl Links {
     /// Returns how the link with this index is connected, or `None` if there is no such link.
-    pub(crate) async fn connection(&self, index: u32) -> Result<Option<Connection>, LinkError> {
+    pub(crate) async fn link_details(&self, index: u32) -> Result<Option<LinkDetails>, LinkError> {
         let link = query::link(self.handle.link().dump().match_ifindex(index)).await;
         let link = link.doing(|| format!("look up link {index}"))?;
         let Some(link) = link else { return Ok(None) };
-        let mut found = Connection::default();
+        let mut found = LinkDetails::default();
         for attribute in link.attributes {
             match attribute {
                 LinkAttribute::Link(peer) => found.peer = Some(peer),

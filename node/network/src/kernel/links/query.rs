@@ -17,9 +17,8 @@ use rtnetlink::{Error, LinkGetRequest};
 use super::routing::address_family;
 use super::{ErrorContext, LinkError, Links, is_errno};
 
-/// The limit on attempts at one dump, and the pause between them.
-const ATTEMPTS: usize = 100;
-const PAUSE: Duration = Duration::from_millis(10);
+const MAX_DUMP_ATTEMPTS: usize = 100;
+const DUMP_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 impl Links {
     pub(super) async fn all_links(&self) -> Result<Vec<LinkMessage>, LinkError> {
@@ -55,14 +54,14 @@ pub(super) async fn list<T, S>(dump: impl Fn() -> S) -> Result<Vec<T>, Error>
 where
     S: Stream<Item = Result<T, Error>>,
 {
-    for _ in 1..ATTEMPTS {
+    for _ in 1..MAX_DUMP_ATTEMPTS {
         match collect(dump()).await {
             Err(Error::IncompleteDump) => {}
             // The kernel is still sending the rest of the interrupted dump.
             Err(error) if is_errno(&error, libc::EBUSY) => {}
             other => return other,
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(DUMP_RETRY_DELAY).await;
     }
     collect(dump()).await
 }

@@ -16,7 +16,7 @@ use super::{ErrorContext, LinkError, Links, ignore_errno};
 use crate::peers::routes::{PROTOCOL, Route};
 
 /// A unicast route of the main table, other than a default route.
-pub(super) struct Observed {
+pub(super) struct KernelRoute {
     pub to: IpNet,
     pub via: Option<IpAddr>,
     pub link: Option<u32>,
@@ -25,7 +25,7 @@ pub(super) struct Observed {
 }
 
 impl Links {
-    pub(super) async fn routes(&self) -> Result<Vec<Observed>, LinkError> {
+    pub(super) async fn routes(&self) -> Result<Vec<KernelRoute>, LinkError> {
         let mut found = Vec::new();
         for family in Family::BOTH {
             found.extend(self.all_routes(family).await?.iter().filter_map(read));
@@ -48,7 +48,7 @@ impl Links {
             .await?
             .into_iter()
             .filter(|observed| observed.is_ours);
-        let route = |observed: Observed| {
+        let route = |observed: KernelRoute| {
             observed.via.map(|via| Route {
                 cidr: observed.to,
                 via,
@@ -86,7 +86,7 @@ impl Links {
         link: u32,
         gateway: IpAddr,
     ) -> Result<(), LinkError> {
-        let mut on_link = to(gateway.into());
+        let mut on_link = route_to(gateway.into());
         on_link.header.scope = RouteScope::Link;
         let mut default = blank(Family::of(gateway));
         (default.attributes).push(RouteAttribute::Gateway(gateway.into()));
@@ -116,8 +116,7 @@ fn blank(family: Family) -> RouteMessage {
     route
 }
 
-/// Returns a route message whose destination is `range`.
-pub(super) fn to(range: IpNet) -> RouteMessage {
+pub(super) fn route_to(range: IpNet) -> RouteMessage {
     let mut route = blank(Family::of(range.addr()));
     route.header.destination_prefix_length = range.prefix_len();
     (route.attributes).push(RouteAttribute::Destination(range.network().into()));
@@ -125,7 +124,7 @@ pub(super) fn to(range: IpNet) -> RouteMessage {
 }
 
 fn peer_route_message(route: &Route) -> RouteMessage {
-    let mut message = to(route.cidr);
+    let mut message = route_to(route.cidr);
     message.header.protocol = RouteProtocol::Other(PROTOCOL);
     (message.attributes).push(RouteAttribute::Gateway(route.via.into()));
     message
@@ -149,7 +148,7 @@ pub(super) fn destination(route: &RouteMessage) -> Option<IpAddr> {
         })
 }
 
-fn read(route: &RouteMessage) -> Option<Observed> {
+fn read(route: &RouteMessage) -> Option<KernelRoute> {
     let header = &route.header;
     if header.table != RouteHeader::RT_TABLE_MAIN || header.kind != RouteType::Unicast {
         return None;
@@ -165,7 +164,7 @@ fn read(route: &RouteMessage) -> Option<Observed> {
             _ => {}
         }
     }
-    Some(Observed {
+    Some(KernelRoute {
         to: IpNet::new(to?, header.destination_prefix_length).ok()?,
         via,
         link,

@@ -93,7 +93,7 @@ impl Links {
             }
         }
         for address in missing {
-            let mut route = super::routing::to(address.into());
+            let mut route = super::routing::route_to(address.into());
             route.header.table = TABLE;
             route.header.protocol = RouteProtocol::Other(PROTOCOL);
             route.attributes.push(RouteAttribute::Oif(link));

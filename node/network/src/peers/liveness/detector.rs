@@ -23,7 +23,7 @@ pub const ROUND: Duration = Duration::from_millis(250);
 /// The number of peers that are always probed, and that get this node's hints.
 const NEIGHBOURS: usize = 8;
 /// Rounds between two probes of a neighbour that answers, or of an unreachable peer.
-const INTERVAL: u64 = 2;
+const PROBE_INTERVAL_ROUNDS: u64 = 2;
 /// A peer is unreachable after this many consecutive unanswered probes.
 const UNREACHABLE_AFTER: u32 = 6;
 /// A hint is sent after each of these numbers of unanswered probes. The second and third hint,
@@ -33,17 +33,17 @@ const HINT_AFTER: [u32; 3] = [4, 15, 35];
 const HINT_WEIGHT: u32 = 2;
 /// Further hints about the same peer are ignored for this many rounds, so that a hint does not
 /// circulate forever.
-const HINT_PAUSE: u64 = 8;
+const HINT_COOLDOWN_ROUNDS: u64 = 8;
 /// The most hints that a node forwards in a burst without having confirmed them by its own probes.
 /// A failed rack causes such a burst. This budget grows back by one hint each round.
-const HINT_BURST: usize = 64;
+const MAX_HINT_BURST: usize = 64;
 /// The number of hints per round that are accepted from one peer, after a first burst of
-/// `HINT_BURST`. An honest peer stays below this rate.
+/// `MAX_HINT_BURST`. An honest peer stays below this rate.
 const HINTS_PER_SENDER: u64 = 2;
 /// The maximum number of probes in one round, by the state of the peers.
 const PROBE_BUDGETS: [(State, usize); 4] = [
     (State::Reachable, NEIGHBOURS),
-    (State::Suspect, NEIGHBOURS + HINT_BURST),
+    (State::Suspect, NEIGHBOURS + MAX_HINT_BURST),
     (State::Unreachable, 8),
     (State::Unknown, 8),
 ];
@@ -63,8 +63,8 @@ pub enum Message {
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum State {
-    /// The peer has not answered yet, or not since [`Detector::contradicted`]. A firewall may block
-    /// the probes, so the peer does not count as unreachable.
+    /// The peer has not answered yet, or not since [`Detector::on_other_traffic`]. A firewall may
+    /// block the probes, so the peer does not count as unreachable.
     #[default]
     Unknown,
     Reachable,
@@ -77,10 +77,11 @@ struct Peer {
     state: State,
     unanswered: u32,
     /// The first round in which a hint about this peer is accepted or sent again.
-    next_hint: u64,
-    /// Counts the hints from this peer, for the rate limit. The peer's allowance is
-    /// `round * HINTS_PER_SENDER`, and the counter may exceed the allowance by `HINT_BURST`. A
-    /// counter that lags behind is raised to the allowance, so the peer cannot save up hints.
+    next_hint_round: u64,
+    /// Counts the hints from this peer, for the rate limit. The peer earns `HINTS_PER_SENDER` hints
+    /// each round, and its hints are ignored while the counter is `MAX_HINT_BURST` or more above
+    /// the earned total. A counter below that total is raised to it, so the peer cannot save up
+    /// hints.
     hint_counter: u64,
 }
 
@@ -103,7 +104,7 @@ impl Detector {
             neighbours: Vec::new(),
             due: BTreeMap::new(),
             round: 0,
-            hint_budget: HINT_BURST,
+            hint_budget: MAX_HINT_BURST,
         }
     }
 
@@ -153,7 +154,7 @@ impl Detector {
     /// Stops treating a peer as unreachable, because other traffic shows that it is alive. A
     /// firewall evidently drops the probes, so the peer cannot become unreachable again until it
     /// has answered a probe.
-    pub fn contradicted(&mut self, address: IpAddr) {
+    pub fn on_other_traffic(&mut self, address: IpAddr) {
         let peer = self.peers.get_mut(&address);
         if let Some(peer) = peer.filter(|peer| peer.state == State::Unreachable) {
             peer.state = State::Unknown;
@@ -167,7 +168,7 @@ impl Detector {
             peer.state = State::Reachable;
             peer.unanswered = 0;
             if self.neighbours.contains(&from) {
-                self.due.insert(from, self.round + INTERVAL);
+                self.due.insert(from, self.round + PROBE_INTERVAL_ROUNDS);
             } else {
                 self.due.remove(&from);
             }
@@ -177,19 +178,19 @@ impl Detector {
     /// Handles a hint: starts to probe `suspect`, and returns the hints to forward. While
     /// `hint_budget` is used up, for example by false hints, nothing is forwarded. The neighbours
     /// then get a hint only if this node's own probes of `suspect` go unanswered.
-    pub fn hinted(&mut self, from: IpAddr, suspect: IpAddr) -> Vec<Message> {
+    pub fn on_hint(&mut self, from: IpAddr, suspect: IpAddr) -> Vec<Message> {
         let Some(sender) = self.peers.get_mut(&from) else {
             return Vec::new();
         };
         let allowance = self.round * HINTS_PER_SENDER;
-        if sender.hint_counter >= allowance + HINT_BURST as u64 {
+        if sender.hint_counter >= allowance + MAX_HINT_BURST as u64 {
             return Vec::new();
         }
         sender.hint_counter = sender.hint_counter.max(allowance) + 1;
         let Some(peer) = self
             .peers
             .get_mut(&suspect)
-            .filter(|peer| peer.next_hint <= self.round)
+            .filter(|peer| peer.next_hint_round <= self.round)
         else {
             return Vec::new();
         };
@@ -208,7 +209,7 @@ impl Detector {
     /// that has arrived to `answered`.
     pub fn round(&mut self) -> Vec<Message> {
         self.round += 1;
-        self.hint_budget = HINT_BURST.min(self.hint_budget + 1);
+        self.hint_budget = MAX_HINT_BURST.min(self.hint_budget + 1);
         let mut messages = Vec::new();
         let mut budgets = PROBE_BUDGETS;
         let mut queue = Vec::from_iter(self.due.iter().map(|(address, due)| (*due, *address)));
@@ -232,7 +233,7 @@ impl Detector {
             *left -= 1;
             let pause = match peer.state {
                 State::Reachable | State::Suspect => 1,
-                State::Unreachable => INTERVAL,
+                State::Unreachable => PROBE_INTERVAL_ROUNDS,
                 // Back off exponentially, to at most 128 rounds.
                 State::Unknown => 1 << (peer.unanswered / 4).min(7),
             };
@@ -249,14 +250,15 @@ impl Detector {
     }
 
     /// Returns hints about `suspect` for the neighbours. Returns none if such hints were sent in
-    /// the last `HINT_PAUSE` rounds, or if the cluster is so small that all nodes probe each other.
+    /// the last `HINT_COOLDOWN_ROUNDS` rounds, or if the cluster is so small that all nodes probe
+    /// each other.
     fn hints_about(&mut self, suspect: IpAddr) -> Vec<Message> {
         let is_needed = self.peers.len() > NEIGHBOURS;
         let peer = self.peers.get_mut(&suspect);
-        let Some(peer) = peer.filter(|peer| is_needed && peer.next_hint <= self.round) else {
+        let Some(peer) = peer.filter(|peer| is_needed && peer.next_hint_round <= self.round) else {
             return Vec::new();
         };
-        peer.next_hint = self.round + HINT_PAUSE;
+        peer.next_hint_round = self.round + HINT_COOLDOWN_ROUNDS;
         let others = self.neighbours.iter().filter(|to| **to != suspect);
         others.map(|&to| Message::Hint { to, suspect }).collect()
     }

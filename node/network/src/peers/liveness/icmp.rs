@@ -3,7 +3,7 @@
 //! peer that a third node, the *suspect*, has stopped answering.
 //!
 //! The ICMP identifier and sequence number together form a four-byte tag. A probe has a random tag.
-//! A hint has the tag [`HINT`], and the suspect's address as its payload.
+//! A hint has the tag [`HINT_TAG`], and the suspect's address as its payload.
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -14,10 +14,10 @@ use tokio::io::unix::AsyncFd;
 use super::detector::Message;
 use crate::kernel::raw;
 
-const HINT: [u8; 4] = *b"cvh1";
+const HINT_TAG: [u8; 4] = *b"cvh1";
 /// The most packets that one call reads. It exceeds the number of probes that the detector sends at
 /// once.
-const BATCH: usize = 200;
+const MAX_BATCH: usize = 200;
 
 /// The ICMP sockets. Answers to probes have their own socket, so that a flood of hints cannot
 /// displace them.
@@ -43,7 +43,7 @@ impl Icmp {
             io::Result::Ok(UdpSocket::from(socket))
         };
         let tag = caravel_host::random::value::<u32>().to_be_bytes();
-        let hints = open(request_type, HINT)?;
+        let hints = open(request_type, HINT_TAG)?;
         Ok(Self {
             tag,
             request_type,
@@ -64,7 +64,7 @@ impl Icmp {
                     to
                 }
                 Message::Hint { to, suspect } => {
-                    packet.extend(HINT);
+                    packet.extend(HINT_TAG);
                     packet.extend(raw::octets(suspect));
                     to
                 }
@@ -80,7 +80,7 @@ impl Icmp {
     /// answers may have been dropped.
     pub fn answers(&self) -> (Vec<IpAddr>, bool) {
         let packets = receive(&self.answers);
-        let is_complete = packets.len() < BATCH;
+        let is_complete = packets.len() < MAX_BATCH;
         (
             packets.into_iter().map(|(from, _)| from).collect(),
             is_complete,
@@ -91,7 +91,7 @@ impl Icmp {
     pub async fn hints(&self) -> io::Result<Vec<(IpAddr, IpAddr)>> {
         let mut ready = self.hints.readable().await?;
         let packets = receive(self.hints.get_ref());
-        if packets.len() < BATCH {
+        if packets.len() < MAX_BATCH {
             ready.clear_ready();
         }
         let hints = packets
@@ -119,7 +119,7 @@ fn receive(socket: &UdpSocket) -> Vec<(IpAddr, Option<IpAddr>)> {
         };
         Some((from.ip(), address))
     };
-    std::iter::from_fn(next).take(BATCH).collect()
+    std::iter::from_fn(next).take(MAX_BATCH).collect()
 }
 
 /// Returns the length of the IP header in a received packet. Only raw IPv4 sockets include it, and

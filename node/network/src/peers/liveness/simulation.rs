@@ -107,7 +107,7 @@ impl Cluster {
         let messages = match event {
             Event::Answer(from) => return self.nodes[node].answered(address(from)),
             _ if self.dead.contains(&node) || self.frozen.contains(&node) => return,
-            Event::Hint(from, suspect) => self.nodes[node].hinted(address(from), suspect),
+            Event::Hint(from, suspect) => self.nodes[node].on_hint(address(from), suspect),
             Event::Round => {
                 self.ever_unreachable
                     .extend(self.nodes[node].unreachable().map(index));
@@ -238,12 +238,11 @@ fn a_peer_with_other_traffic_counts_as_firewalled_until_it_answers_a_probe() {
     assert_eq!(counts_after_silence(&mut detector), (0, 1));
     for _ in 0..2 {
         detector.answered(address(1));
-        // `contradicted` tells the detector that other traffic shows the peer to be alive. This
-        // call has no effect, because the peer has just answered and is not unreachable.
-        detector.contradicted(address(1));
+        // This call has no effect, because the peer has just answered and is not unreachable.
+        detector.on_other_traffic(address(1));
         assert_eq!(counts_after_silence(&mut detector), (1, 0));
         // Now the peer is unreachable, so the same call makes it count as firewalled instead.
-        detector.contradicted(address(1));
+        detector.on_other_traffic(address(1));
         assert_eq!(counts_after_silence(&mut detector), (0, 1));
     }
 }
@@ -265,7 +264,7 @@ fn a_peer_is_unreachable_only_if_it_has_answered_before() {
 fn false_hints_cause_bounded_probing_and_hide_no_death() {
     let mut cluster = Cluster::settled(100);
     // A hint from an address outside the cluster is ignored.
-    assert_eq!(cluster.nodes[1].hinted(address(100), address(2)), []);
+    assert_eq!(cluster.nodes[1].on_hint(address(100), address(2)), []);
     for second in 0..12 {
         if second == 5 {
             cluster.dead.insert(99);

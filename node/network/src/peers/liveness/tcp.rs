@@ -16,7 +16,7 @@ use super::detector::Message;
 
 /// The number of rounds for which a probe waits for its answer. A *round* is one call of
 /// `Tcp::send`.
-const ROUNDS: usize = 6;
+const TIMEOUT_ROUNDS: usize = 6;
 
 pub struct Tcp {
     own: IpAddr,
@@ -43,7 +43,7 @@ impl Tcp {
             }
         }
         self.pending.push_front(probes);
-        self.pending.truncate(ROUNDS);
+        self.pending.truncate(TIMEOUT_ROUNDS);
     }
 
     /// Returns the peers that have answered since the last call.

@@ -1,7 +1,6 @@
 //! Reads and deletes conntrack entries through ctnetlink: the flows of a deleted pod's IP, and the
-//! TCP flows that a caller selects. To *forget* a flow is to delete its entry. The module `udp`
-//! keeps UDP flows on valid endpoints. The constants are from
-//! linux/netfilter/nfnetlink_conntrack.h.
+//! TCP flows that a caller selects. The module `udp` keeps UDP flows on valid endpoints. The
+//! constants are from linux/netfilter/nfnetlink_conntrack.h.
 
 pub(crate) mod udp;
 
@@ -19,7 +18,7 @@ const GET: u16 = 0x101;
 const DELETE: u16 = 0x102;
 const NESTED: u16 = 0x8000;
 /// The combined length of the netlink and netfilter headers.
-const HEADERS: usize = 20;
+const HEADER_BYTES: usize = 20;
 const TUPLE_ORIGINAL: u16 = 1;
 const TUPLE_REPLY: u16 = 2;
 const STATUS: u16 = 3;
@@ -65,8 +64,8 @@ pub(crate) struct TcpFlow {
 }
 
 /// Calls `select` for each TCP flow, and deletes those for which it returns true.
-pub(crate) fn forget_tcp(mut select: impl FnMut(&TcpFlow) -> bool) -> io::Result<()> {
-    forget(|flow| tcp_flow(flow).is_some_and(|flow| select(&flow)))
+pub(crate) fn delete_tcp_flows_if(mut select: impl FnMut(&TcpFlow) -> bool) -> io::Result<()> {
+    delete_flows_if(|flow| tcp_flow(flow).is_some_and(|flow| select(&flow)))
 }
 
 fn tcp_flow(flow: &[u8]) -> Option<TcpFlow> {
@@ -94,8 +93,8 @@ fn tcp_flow(flow: &[u8]) -> Option<TcpFlow> {
 ///
 /// # Errors
 /// When the kernel does not list its flows.
-pub fn forget_address(ip: IpAddr) -> io::Result<()> {
-    forget(|flow| {
+pub fn delete_flows_of(ip: IpAddr) -> io::Result<()> {
+    delete_flows_if(|flow| {
         // A flow to `ip` has `ip` as the source of its reply direction.
         let mut tuples = [TUPLE_ORIGINAL, TUPLE_REPLY].into_iter();
         tuples.any(|which| {
@@ -105,7 +104,7 @@ pub fn forget_address(ip: IpAddr) -> io::Result<()> {
 }
 
 /// Dumps the conntrack table, and deletes each flow for which `select` returns true.
-fn forget(mut select: impl FnMut(&[u8]) -> bool) -> io::Result<()> {
+fn delete_flows_if(mut select: impl FnMut(&[u8]) -> bool) -> io::Result<()> {
     let netlink = Netlink::open()?;
     let mut deletions = Vec::new();
     netlink.dump(|family, flow| {
@@ -138,7 +137,7 @@ impl Netlink {
     }
 
     /// Calls `visit` with the address family and the attributes of each flow that is in the default
-    /// conntrack zone, or in the zone `udp::PARKED`, which Caravel uses itself.
+    /// conntrack zone, or in the zone `udp::PARKING_ZONE`, which Caravel uses itself.
     fn dump(&self, mut visit: impl FnMut(u8, &[u8])) -> io::Result<()> {
         let fd = self.0.as_raw_fd();
         let request = message(GET, libc::NLM_F_DUMP, libc::AF_UNSPEC as u8, &[]);
@@ -158,10 +157,10 @@ impl Netlink {
                 }
                 let length = u32::from_ne_bytes([a, b, c, d]) as usize;
                 let flow = rest
-                    .get(HEADERS..length)
+                    .get(HEADER_BYTES..length)
                     .ok_or(io::ErrorKind::InvalidData)?;
-                if attribute(flow, ZONE).is_none_or(|zone| zone == udp::PARKED) {
-                    let family = rest[HEADERS - 4];
+                if attribute(flow, ZONE).is_none_or(|zone| zone == udp::PARKING_ZONE) {
+                    let family = rest[HEADER_BYTES - 4];
                     visit(family, flow);
                 }
                 rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
@@ -253,7 +252,7 @@ fn attribute(mut list: &[u8], wanted: u16) -> Option<&[u8]> {
 }
 
 fn message(kind: u16, flags: i32, family: u8, attributes: &[u8]) -> Vec<u8> {
-    let length = (HEADERS + attributes.len()) as u32;
+    let length = (HEADER_BYTES + attributes.len()) as u32;
     let flags = (libc::NLM_F_REQUEST | flags) as u16;
     [
         &length.to_ne_bytes()[..],
@@ -296,7 +295,7 @@ mod tests {
             }
             let flows = || {
                 let count = std::cell::Cell::new(0);
-                forget(|_| {
+                delete_flows_if(|_| {
                     count.set(count.get() + 1);
                     false
                 })
@@ -304,7 +303,7 @@ mod tests {
                 count.get()
             };
             assert_eq!(flows(), 3);
-            forget_address([127, 0, 0, 2].into()).unwrap();
+            delete_flows_of([127, 0, 0, 2].into()).unwrap();
             assert_eq!(flows(), 1);
         });
         in_namespace.join().unwrap();

@@ -34,11 +34,11 @@ impl Firewall for FakeFirewall {
     }
 
     /// Does nothing, because the fake has no conntrack entries to delete.
-    fn forget_stale(&mut self, _: &crate::services::UdpRoutes) -> std::io::Result<()> {
+    fn delete_stale_udp_flows(&mut self, _: &crate::services::UdpRoutes) -> std::io::Result<()> {
         Ok(())
     }
 
-    fn present(&mut self, family: Family) -> Result<bool, FirewallError> {
+    fn has_table(&mut self, family: Family) -> Result<bool, FirewallError> {
         Ok(self.tables.contains_key(family.ip()))
     }
 }

@@ -16,8 +16,8 @@ use crate::services::{Firewall, FirewallError, RuleDiff};
 
 /// The base time limit of one run of `nft`. It grows with the script, so that a slow machine can
 /// still replace a whole table.
-const LIMIT: Duration = Duration::from_secs(30);
-const LIMIT_PER_MEBIBYTE: Duration = Duration::from_secs(10);
+const BASE_TIMEOUT: Duration = Duration::from_secs(30);
+const TIMEOUT_PER_MEBIBYTE: Duration = Duration::from_secs(10);
 const MAX_OUTPUT: usize = 1 << 20;
 
 /// The nftables tables of the calling thread's network namespace.
@@ -36,12 +36,15 @@ impl Firewall for Nft {
     }
 
     /// Deletes the conntrack entries of UDP flows whose endpoints are no longer usable.
-    fn forget_stale(&mut self, routes: &crate::services::UdpRoutes) -> std::io::Result<()> {
+    fn delete_stale_udp_flows(
+        &mut self,
+        routes: &crate::services::UdpRoutes,
+    ) -> std::io::Result<()> {
         super::conntrack::udp::reconcile(routes)
     }
 
     /// Whether Caravel's table exists for this IP family.
-    fn present(&mut self, family: Family) -> Result<bool, FirewallError> {
+    fn has_table(&mut self, family: Family) -> Result<bool, FirewallError> {
         // List only the tables: to list anything in a table, nft would read every element of its
         // maps.
         let listed = nft(&["list", "tables"], "")?;
@@ -56,7 +59,11 @@ fn nft(arguments: &[&str], script: &str) -> Result<Vec<u8>, FirewallError> {
     let mebibytes = u32::try_from(script.len() >> 20).unwrap_or(u32::MAX);
     let mut command = Command::new("nft");
     command.args(arguments);
-    match run(command, script, LIMIT + LIMIT_PER_MEBIBYTE * mebibytes)? {
+    match run(
+        command,
+        script,
+        BASE_TIMEOUT + TIMEOUT_PER_MEBIBYTE * mebibytes,
+    )? {
         (status, output) if status.success() => Ok(output),
         (_, output) => Err(FirewallError::Refused(first_lines(&output))),
     }
@@ -145,7 +152,7 @@ mod tests {
         for size in [0, 1, 4096, 65_536, 65_537, 1 << 20, (3 << 20) + 1] {
             let mut count = Command::new("wc");
             count.arg("-c");
-            let (_, output) = run(count, &"x".repeat(size), LIMIT).unwrap();
+            let (_, output) = run(count, &"x".repeat(size), BASE_TIMEOUT).unwrap();
             assert_eq!(output, format!("{size}\n").as_bytes());
         }
     }
@@ -154,12 +161,12 @@ mod tests {
     fn the_streams_are_pipes_as_selinux_requires() {
         let mut check = Command::new("sh");
         check.args(["-c", "test -p /dev/stdin && test -p /dev/stdout"]);
-        assert!(run(check, "script", LIMIT).unwrap().0.success());
+        assert!(run(check, "script", BASE_TIMEOUT).unwrap().0.success());
     }
 
     #[test]
     fn a_firewall_command_is_killed_when_it_times_out() {
-        let (status, output) = run(Command::new("cat"), "script", LIMIT).unwrap();
+        let (status, output) = run(Command::new("cat"), "script", BASE_TIMEOUT).unwrap();
         assert!(status.success() && output == b"script");
         let mut endless = Command::new("tail");
         endless.args(["-f", "/dev/null"]);

@@ -104,9 +104,8 @@ impl Connections {
             time: self.first_sample.get_or_insert_with(Instant::now).elapsed(),
             ..Sample::default()
         };
-        // `forget_tcp` visits every conntrack entry, and deletes those for which the closure
-        // returns true.
-        conntrack::forget_tcp(|flow| {
+        // The closure always returns false, so this only visits the flows.
+        conntrack::delete_tcp_flows_if(|flow| {
             self.traffic.visit(flow, lost, &mut sample);
             false
         })?;
@@ -155,7 +154,9 @@ fn to_reset(
 
 /// Deletes the conntrack entries of unanswered SYNs, so that a retransmission picks a new endpoint.
 fn redirect(lost: &LostPods) -> io::Result<()> {
-    conntrack::forget_tcp(|flow| flow.state == TcpState::Connecting && lost.end(flow).is_some())
+    conntrack::delete_tcp_flows_if(|flow| {
+        flow.state == TcpState::Connecting && lost.end(flow).is_some()
+    })
 }
 
 fn reset(connections: &[(Tuple, Tuple)]) -> io::Result<()> {
@@ -166,7 +167,7 @@ fn reset(connections: &[(Tuple, Tuple)]) -> io::Result<()> {
     // Add the rule first, or a retransmission would recreate the conntrack entry.
     Nft.apply(&rejection(&survivors))
         .map_err(io::Error::other)?;
-    conntrack::forget_tcp(|flow| originals.contains(&flow.original))?;
+    conntrack::delete_tcp_flows_if(|flow| originals.contains(&flow.original))?;
     tracing::info!(
         count = survivors.len(),
         "reset connections to unreachable nodes"
@@ -178,7 +179,7 @@ fn reset(connections: &[(Tuple, Tuple)]) -> io::Result<()> {
 /// A pod that no longer knows the connection replies with a reset.
 fn verify(lost: &LostPods) -> io::Result<()> {
     let mut survivors = Vec::new();
-    conntrack::forget_tcp(|flow| {
+    conntrack::delete_tcp_flows_if(|flow| {
         let end = lost.end(flow).filter(|_| flow.state == TcpState::Open);
         survivors.extend(end.map(|end| end.survivor(flow)));
         false

@@ -16,6 +16,8 @@ use crate::services::machine::Machine;
 /// - The cluster DNS address is assigned to every node, but no host port or node port applies to
 ///   that address. Otherwise such a port could take over the node's DNS server or API load
 ///   balancer.
+/// - The set `clusterips` has the Services' cluster IPs. The set `virtualips` has the cluster IPs
+///   and load balancer addresses on which connections to unused ports are rejected.
 /// - The chain `input` answers the other nodes' TCP liveness probes with a reset, before the host's
 ///   firewall can drop them (ADR 89).
 pub(crate) fn base(machine: &Machine, family: Family) -> String {
@@ -39,7 +41,7 @@ pub(crate) fn base(machine: &Machine, family: Family) -> String {
     let drop =
         |range| format!("add rule {t} refuse {ip} daddr {range} fib daddr type != local drop\n");
     let service_ranges = machine
-        .ranges
+        .service_cidrs
         .iter()
         .filter(|range| machine.proxies_services && family.has(range.addr()));
     let unallocated: String = service_ranges.map(drop).collect();

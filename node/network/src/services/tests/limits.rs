@@ -79,7 +79,6 @@ fn above_the_endpoint_limit_each_node_uses_a_different_subset() {
     assert_eq!(used.len(), 1500);
 }
 
-/// A *frontend* is an external IP, a load balancer's address or a node port.
 #[test]
 fn a_service_cannot_claim_a_reserved_port_or_a_pod_ip() {
     #[rustfmt::skip] // a table

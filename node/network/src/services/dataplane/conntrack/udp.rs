@@ -22,14 +22,14 @@ use crate::kernel::raw::octets;
 use crate::services::rules::ruleset::UdpRoutes;
 
 /// The conntrack zone of parked flows, a 16-bit number that is written here as two bytes.
-pub(super) const PARKED: &[u8] = b"cv";
+pub(super) const PARKING_ZONE: &[u8] = b"cv";
 const PARKED_SECONDS: u32 = 24 * 3600;
 /// The kernel's default timeout of a UDP stream.
 const RESTORED_SECONDS: u32 = 120;
 /// The most attempts to restore a flow. Restoring first deletes the client's current flow. The
 /// client's next packet can recreate the deleted flow before the parked flow is inserted, and the
 /// attempt then fails.
-const ATTEMPTS: usize = 5;
+const MAX_RESTORE_ATTEMPTS: usize = 5;
 
 // The message type, attribute types and status bits of ctnetlink.
 const NEW: u16 = 0x100;
@@ -110,7 +110,7 @@ impl Flow {
     fn key(&self, is_parked: bool) -> Vec<u8> {
         let mut key = encode_tuple(TUPLE_ORIGINAL, self.original);
         if is_parked {
-            key.extend(encode(ZONE, PARKED));
+            key.extend(encode(ZONE, PARKING_ZONE));
         }
         key
     }
@@ -136,7 +136,7 @@ impl Flow {
         if self.reply.destination != self.original.source {
             attributes.extend(encode_nat(NAT_SOURCE, self.reply.destination));
         }
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_RESTORE_ATTEMPTS {
             netlink.delete(self.family, &self.key(false))?;
             match self.create(netlink, &attributes, RESTORED_SECONDS) {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
@@ -201,7 +201,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::services::forget_address;
+    use crate::services::delete_flows_of;
     use crate::services::rules::ruleset::UdpEndpoints;
 
     fn run(script: &str) {
@@ -271,7 +271,7 @@ mod tests {
                 // A parked flow is also deleted when the client's address is released.
                 route_to(2, &[3]);
                 assert_eq!(parked(), 1);
-                forget_address(at(1).ip()).unwrap();
+                delete_flows_of(at(1).ip()).unwrap();
                 assert_eq!(parked(), 0);
             }
         });

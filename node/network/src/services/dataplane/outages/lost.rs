@@ -42,8 +42,11 @@ impl LostEnd {
 pub(in crate::services) struct LostPods {
     /// Each pod range with the name of its node.
     pub(super) ranges: Vec<(IpNet, Arc<str>)>,
-    /// The lost endpoints, keyed by the pair (cluster IP of the Service, IP of the endpoint). The
-    /// endpoint's IP alone proves nothing, because a tenant can list any address under any node.
+    /// The Services' endpoints on those nodes, keyed by the Service's cluster IP and the endpoint's
+    /// IP.
+    ///
+    /// A tenant can write an EndpointSlice that places any IP on any node. With the cluster IP in
+    /// the key, such a false entry affects only the connections to that tenant's own Service.
     pub(super) endpoints: BTreeMap<(IpAddr, IpAddr), LostEnd>,
 }
 
@@ -60,9 +63,10 @@ impl LostPods {
                     let end = LostEnd {
                         node: node.as_str().into(),
                         is_server: true,
-                        // With a CNI plugin, `ranges` is empty, and the endpoint counts as an
-                        // ordinary pod. On the built-in network, `Self::end` finds ordinary pods by
-                        // their range, so this entry matters only for a `hostNetwork` pod.
+                        // On the built-in network, the node has pod ranges, and `Self::end` tries
+                        // those first. It uses this entry only for an endpoint outside them, which
+                        // is a `hostNetwork` pod, so the flag is false. With a CNI plugin there are
+                        // no ranges. Ordinary pods are then found here too, so the flag is true.
                         shows_pod_network_works: ranges.is_empty(),
                     };
                     Some(((cluster_ip, endpoint.addresses.first()?.parse().ok()?), end))
