@@ -75,7 +75,7 @@ pub struct Inputs {
     pub service_cidrs: Reflector<ServiceCIDR>,
 }
 
-/// Creates the components, and the state that outlives their restarts. No component receives this struct.
+/// Creates the components, and holds the state that outlives their restarts.
 pub struct Network {
     inputs: Inputs,
     /// The observations that the components publish for each other.

@@ -50,12 +50,12 @@ use host_routes::HostRoutes;
 use uplink::{Uplink, UplinkObserver, host_interfaces};
 
 /// The delay after a netlink event, so that a burst of events causes one reconcile.
-const SETTLE: Duration = Duration::from_millis(200);
+const DEBOUNCE: Duration = Duration::from_millis(200);
 const RETRY: Duration = Duration::from_secs(2);
 const PERIOD: Duration = Duration::from_secs(30);
 /// A failure makes the node NotReady only after this time, so that the node stays Ready during a
 /// restart of the machine's network service.
-const TOLERATED: Duration = Duration::from_secs(5);
+const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 #[derive(Clone)]
 pub(crate) struct LinkSync {
@@ -117,9 +117,9 @@ impl LinkSync {
                 () = self.links_changed.notified() => {}
                 Ok(()) = wireguard_answers.changed() => due = Instant::now(),
                 () = reconciler.encryption.guard.changed() => due = Instant::now(),
-                () = netlink.changed() => due = due.min(Instant::now() + SETTLE),
+                () = netlink.changed() => due = due.min(Instant::now() + DEBOUNCE),
                 Ok(()) = service_ranges.changed() => due = Instant::now(),
-                () = reconciler.guard.changed() => due = due.min(Instant::now() + SETTLE),
+                () = reconciler.guard.changed() => due = due.min(Instant::now() + DEBOUNCE),
                 () = tokio::time::sleep_until(due) => {}
             }
         }
@@ -181,7 +181,7 @@ impl Reconciler<'_> {
         self.failing_since = failing.then(|| self.failing_since.unwrap_or_else(Instant::now));
         let is_recent = self
             .failing_since
-            .is_some_and(|at| at.elapsed() < TOLERATED);
+            .is_some_and(|at| at.elapsed() < FAILURE_GRACE_PERIOD);
         let is_up = if self.inputs.settings.has_plugin_network() {
             !self.inputs.has_problem(Part::Network)
         } else {
@@ -216,7 +216,7 @@ impl Reconciler<'_> {
         let encryption_mode = wanted.encryption.as_deref();
         publish(&self.inputs.facts.pod_ranges, Some(ranges));
         if settings.has_plugin_network() {
-            return Box::pin(self.repair_under_plugin(wanted, &own)).await;
+            return Box::pin(self.repair_with_cni_plugin(wanted, &own)).await;
         }
         // If WireGuard is on, this is the node's key and the plan for its peers.
         let encrypted = self
@@ -294,7 +294,7 @@ impl Reconciler<'_> {
     }
 
     /// Prepares the host if a CNI plugin provides the pod network.
-    async fn repair_under_plugin(
+    async fn repair_with_cni_plugin(
         &mut self,
         wanted: &DesiredLinks,
         own: &PeerNode,

@@ -104,7 +104,7 @@ impl PeerProbes {
         }
         let mut tcp = Tcp::new(own);
         let mut published = None;
-        // The warning is shown for as long as this variable holds it.
+        // `caravel doctor` shows the warning until this variable drops it.
         let mut _notice = None;
         let mut report = Report::default();
         let mut warnings = Warnings::default();
@@ -126,7 +126,7 @@ impl PeerProbes {
             for node in std::mem::take(&mut *self.facts.alive_nodes.lock()) {
                 if let Some(address) = addresses.get(&node) {
                     tracing::info!(%node, "a node misses its probes, but its pods respond");
-                    detector.contradicted(*address);
+                    detector.on_other_traffic(*address);
                 }
             }
             // Skip the round if answers may have been dropped in a flood of packets. Otherwise
@@ -164,7 +164,7 @@ impl PeerProbes {
                 && let Ok(hints) = timeout_at(next_round, icmp.hints()).await
             {
                 for (from, suspect) in hints? {
-                    icmp.send(detector.hinted(from, suspect));
+                    icmp.send(detector.on_hint(from, suspect));
                 }
                 sleep(HINT_PAUSE).await;
             }

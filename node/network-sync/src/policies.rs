@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use caravel_api::ObjectMetaExt;
 use caravel_network::policy::Objects;
-use caravel_network::services::forget_address;
+use caravel_network::services::delete_flows_of;
 use caravel_network::{Attached, FirewallError};
 use caravel_node_state::connectivity::Connectivity;
 use caravel_node_state::pods::is_static;
@@ -122,7 +122,7 @@ impl Policies {
             return Ok(());
         }
         let mut ips = std::iter::once(ip).chain(second_ip);
-        caravel_host::spawn_blocking(move || ips.try_for_each(forget_address))
+        caravel_host::spawn_blocking(move || ips.try_for_each(delete_flows_of))
             .await
             .map_err(|source| CoverError::Conntrack { ip, source })
     }

@@ -28,7 +28,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::settings::Settings;
-use crate::shared::bridge::KernelNetwork;
+use crate::shared::bridge::PodNetworkWatch;
 use crate::shared::netlink::Subscription;
 use verdict::Fault;
 
@@ -38,7 +38,7 @@ const PERIOD: Duration = Duration::from_secs(30);
 /// log.
 const PROBE_PERIOD: Duration = Duration::from_secs(1800);
 /// The delay after a notification, because a firewall makes many changes when it starts.
-const SETTLE: Duration = Duration::from_secs(1);
+const DEBOUNCE: Duration = Duration::from_secs(1);
 /// The back-off after a failed probe. Its first delay is short, because at startup the DNS server
 /// may not be listening yet.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
@@ -59,9 +59,9 @@ pub fn require_probe(health: &watch::Sender<Health>, registered: &Node) {
 
 /// Counts consecutive failures. It holds the time of the first failure, and their number.
 #[derive(Default)]
-struct Streak(Option<(Instant, u32)>);
+struct FailureStreak(Option<(Instant, u32)>);
 
-impl Streak {
+impl FailureStreak {
     /// Adds a failure, and returns their number and the time since the first.
     fn extend(&mut self) -> (u32, Duration) {
         let (since, count) = self.0.get_or_insert((Instant::now(), 0));
@@ -73,11 +73,11 @@ impl Streak {
 /// The state since the last successful probe.
 #[derive(Default)]
 struct Failures {
-    all: Streak,
-    /// Only the consecutive `Blocked` faults, in which the host gets a response and a pod does not.
-    /// They are counted separately, so that timeouts on an overloaded machine are not blamed on the
-    /// firewall.
-    blocked: Streak,
+    all: FailureStreak,
+    /// Only the consecutive `Blocked` faults, in which the host gets a response and a pod does
+    /// not. They are counted separately, so that timeouts on an overloaded machine are not blamed
+    /// on the firewall.
+    blocked: FailureStreak,
     /// The warning that is shown instead of NotReady if `allow-blocked-pods` is set.
     notice: Option<Warning>,
 }
@@ -86,7 +86,7 @@ struct Failures {
 pub(crate) struct Readiness {
     pub settings: Arc<Settings>,
     /// The built-in pod network, which is `None` until its bridge is set up.
-    pub network: KernelNetwork,
+    pub network: PodNetworkWatch,
     pub services: Store<Service>,
     /// The ports to which the Service rules send DNS queries. It is `None` until those rules are
     /// applied.
@@ -114,7 +114,7 @@ impl Readiness {
                 () = self.until_configured() => {}
                 () = sleep(PERIOD) => continue,
                 () = netlink.changed() => {
-                    sleep(SETTLE).await;
+                    sleep(DEBOUNCE).await;
                     continue;
                 }
             }
@@ -137,7 +137,7 @@ impl Readiness {
             drop(stall_guard);
             tokio::select! {
                 () = sleep(delay) => continue,
-                () = netlink.changed() => sleep(SETTLE).await,
+                () = netlink.changed() => sleep(DEBOUNCE).await,
                 Ok(()) = self.network.changed() => {}
             }
             probed_at = None;
@@ -182,7 +182,7 @@ impl Readiness {
         if matches!(fault, Fault::Blocked(_)) {
             (count, duration) = failures.blocked.extend();
         } else {
-            failures.blocked = Streak::default();
+            failures.blocked = FailureStreak::default();
         }
         if fault.is_persistent(count, duration) {
             self.report(fault, &mut failures.notice).await;

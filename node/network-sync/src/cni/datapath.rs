@@ -24,7 +24,6 @@ use super::Cni;
 use crate::shared::warnings::{NodeEvents, Warnings};
 
 const PERIOD: Duration = Duration::from_secs(30);
-/// The common ending of the error messages below. "Past" means that packets bypass the rules.
 const UNENFORCEABLE: &str = "past the node's packet rules, so the built-in NetworkPolicy cannot be enforced. Set `disable-network-policy: true` on the node to leave policies to the plugin";
 
 #[derive(Debug, thiserror::Error)]

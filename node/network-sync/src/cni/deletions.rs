@@ -9,7 +9,7 @@ use caravel_supervisor::busy_for;
 
 use crate::shared::warnings::{NodeEvents, Warnings};
 
-const PERIOD: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(60));
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(60));
 /// The time after which the supervisor considers one pass of retries to be stuck. The time is long
 /// because a pass may wait for a plugin's timeout once for each deleted pod.
 const STALL_LIMIT: Duration = Duration::from_secs(3600);
@@ -25,13 +25,13 @@ pub(crate) struct Deletions {
 impl Deletions {
     pub async fn run(self) {
         let mut warnings = Warnings::default();
-        let mut period = PERIOD;
+        let mut backoff = RETRY_BACKOFF;
         loop {
             let stall_guard = busy_for(STALL_LIMIT);
             let failures = self.attachments.retry_deletions().await;
             drop(stall_guard);
             if failures.is_empty() {
-                period.reset();
+                backoff.reset();
             }
             let remedy = "repair the plugin; the node tries again for about 100 minutes";
             let reported = failures.iter().take(MAX_REPORTED).map(|(pod, error)| {
@@ -41,7 +41,7 @@ impl Deletions {
                 )
             });
             warnings.set(&self.node_events, "FailedCNIDelete", reported.collect());
-            tokio::time::sleep(period.next_delay()).await;
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 }

@@ -24,7 +24,7 @@ use crate::shared::warnings::{NodeEvents, Warnings};
 const NOT_READY: &str = "container runtime network not ready: NetworkReady=false reason:NetworkPluginNotReady message:Network plugin returns error:";
 /// The same period at which the kubelet checks its runtime's status.
 const PERIOD: Duration = Duration::from_secs(5);
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 const GC_PERIOD: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, thiserror::Error)]
@@ -95,7 +95,7 @@ impl StatusCheck {
                 }
             }
             drop(stall_guard);
-            sleep(if has_failed { RETRY } else { PERIOD }).await;
+            sleep(if has_failed { RETRY_DELAY } else { PERIOD }).await;
         }
     }
 

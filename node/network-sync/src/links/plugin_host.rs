@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::Node;
 use super::uplink::Uplink;
 use crate::settings::Settings;
 
-const NO_ENCRYPTION: &str = "the cluster has `pod-encryption: wireguard`, which needs the built-in network, and this node has `pod-network: cni`. Set `pod-encryption: none` and use the plugin's own encryption";
+const ENCRYPTION_UNSUPPORTED: &str = "the cluster has `pod-encryption: wireguard`, which needs the built-in network, and this node has `pod-network: cni`. Set `pod-encryption: none` and use the plugin's own encryption";
 /// The Node annotations in which Calico publishes the addresses of its tunnel links.
 const CALICO_TUNNELS: [&str; 4] = [
     "projectcalico.org/IPv4IPIPTunnelAddr",
@@ -21,7 +21,7 @@ const CALICO_TUNNELS: [&str; 4] = [
     "projectcalico.org/IPv4WireguardInterfaceAddr",
     "projectcalico.org/IPv6VXLANTunnelAddr",
 ];
-const FLANNEL: &str = "flannel.alpha.coreos.com/backend-type";
+const FLANNEL_ANNOTATION: &str = "flannel.alpha.coreos.com/backend-type";
 
 /// Removes the remains of the built-in network, which would conflict with the plugin's ranges and
 /// routes. Pods that were attached to the built-in network are then restarted.
@@ -49,7 +49,7 @@ pub(super) async fn reconcile(settings: &Settings, is_encrypted: bool) -> Result
     if is_encrypted {
         return Err(NetworkError::Io {
             doing: "encrypt pod traffic".to_owned(),
-            source: io::Error::other(NO_ENCRYPTION),
+            source: io::Error::other(ENCRYPTION_UNSUPPORTED),
         });
     }
     Ok(())
@@ -83,7 +83,7 @@ pub(super) fn source_addresses(nodes: &[Arc<Node>], own: &str) -> BTreeSet<IpAdd
                 .filter_map(|key| annotation(key)?.parse::<IpAddr>().ok()),
         );
         // Flannel's tunnel link has the network address of the node's pod range.
-        let flannel = annotation(FLANNEL).and_then(|_| node::pod_ranges(other));
+        let flannel = annotation(FLANNEL_ANNOTATION).and_then(|_| node::pod_ranges(other));
         all.extend(
             flannel
                 .into_iter()

@@ -2,8 +2,9 @@
 //! may select. Updates arrive in batches that each end with `Update::Synced`, and the first batch
 //! is a full snapshot. The last state is kept while no server responds.
 //!
-//! The state is stored in `Policies::received` with its revision. A new pod waits until the node's
-//! rules cover a recent enough revision, so the revision `u64::MAX` means that no pod waits.
+//! The state is stored in `Policies::received` with its revision. A new pod does not start until
+//! the node enforces the policies up to the pod's own resource version. Storing the revision
+//! `u64::MAX` therefore lets every pod start at once.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,10 +19,10 @@ use tokio::time::error::Elapsed;
 
 use super::{Policies, Received};
 
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The delay after a stream that the server closed.
-const RESUME: Duration = Duration::from_millis(10);
-const POLICIES: &str = "/apis/networking.k8s.io/v1/networkpolicies?limit=1";
+const RECONNECT_DELAY: Duration = Duration::from_millis(10);
+const LIST_POLICIES_PATH: &str = "/apis/networking.k8s.io/v1/networkpolicies?limit=1";
 
 #[derive(Debug, thiserror::Error)]
 enum StreamError {
@@ -62,7 +63,7 @@ impl Feed {
         }
         loop {
             let Err(error) = self.stream().await else {
-                tokio::time::sleep(RESUME).await;
+                tokio::time::sleep(RECONNECT_DELAY).await;
                 continue;
             };
             // Call `lacks_policies` first, whatever the error is. If this server is down, the
@@ -80,7 +81,7 @@ impl Feed {
             } else {
                 tracing::warn!(%error, "the stream of NetworkPolicies was interrupted");
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
@@ -171,7 +172,7 @@ fn set<T>(all: &mut OrdMap<String, Arc<T>>, key: String, value: Option<T>) {
 
 /// Whether the API server does not serve the NetworkPolicy resource at all.
 async fn lacks_policies(api: &Api) -> bool {
-    let Ok(request) = http::Request::get(POLICIES).body(Vec::new()) else {
+    let Ok(request) = http::Request::get(LIST_POLICIES_PATH).body(Vec::new()) else {
         return false;
     };
     let response = api.request(api.client().request_text(request)).await;

@@ -32,13 +32,13 @@ use super::{Policies, Received};
 use crate::cni::attached;
 use crate::settings::Settings;
 use crate::shared::api_servers::api_endpoints;
-use crate::shared::bridge::KernelNetwork;
+use crate::shared::bridge::PodNetworkWatch;
 use crate::shared::netlink::Subscription;
-use crate::shared::warnings::{Declined, NodeEvents, Warnings};
+use crate::shared::warnings::{NodeEvents, UnservedObjectsWarning, Warnings};
 
 /// The pause after another process has changed the nftables tables. The pause limits how often that
 /// process can make the node rebuild the tables.
-const SETTLE: Duration = Duration::from_millis(250);
+const REBUILD_DELAY: Duration = Duration::from_millis(250);
 const RETRY: Duration = Duration::from_secs(1);
 const PERIOD: Duration = Duration::from_secs(60);
 
@@ -52,7 +52,7 @@ pub(crate) struct PolicyRules {
     /// The pod addresses that a CNI plugin has assigned, if one is used.
     pub attachments: Arc<Attachments>,
     /// The built-in pod network, once it is set up.
-    pub network: KernelNetwork,
+    pub network: PodNetworkWatch,
     /// The addresses of the other nodes, as this node's pods see them. Host processes on those
     /// nodes, such as the Ingress proxies, connect from these addresses.
     pub next_hops: watch::Receiver<Arc<BTreeSet<IpAddr>>>,
@@ -69,7 +69,7 @@ impl PolicyRules {
         let netlink = Subscription::new(Monitor::policies());
         let mut enforcer = Enforcer::new(Nft);
         let mut warnings = Warnings::default();
-        let mut budget_warning = Declined::default();
+        let mut budget_warning = UnservedObjectsWarning::default();
         let mut timer = tokio::time::interval(PERIOD);
         let mut applied: Option<(Arc<Objects>, Machine)> = None;
         let mut reported = BTreeSet::new();
@@ -140,7 +140,7 @@ impl PolicyRules {
                     tracing::warn!("another process changed the nftables tables `caravel-policy`: restoring them");
                     enforcer.invalidate();
                     applied = None;
-                    tokio::time::sleep(SETTLE).await;
+                    tokio::time::sleep(REBUILD_DELAY).await;
                 }
                 _ = timer.tick() => {
                     applied = None;
@@ -162,7 +162,7 @@ impl PolicyRules {
             pods: BTreeMap::new(),
             dns: self.settings.cluster_dns,
             api: self.settings.api_for_pods,
-            api_aliases: Vec::new(),
+            api_service_addresses: Vec::new(),
             nodes: self.next_hops.borrow().clone(),
         };
         if needs_rules {
@@ -183,14 +183,14 @@ impl PolicyRules {
                 let ips: Vec<IpAddr> = std::iter::once(ip).chain(second_ip).collect();
                 machine.pods.insert(uid, (ips, pod));
             }
-            machine.api_aliases = self.api_aliases();
+            machine.api_service_addresses = self.api_service_addresses();
         }
         Some(machine)
     }
 
     /// Returns the cluster IP and the endpoints of the Service `default/kubernetes`. A policy that
     /// allows one of these addresses allows traffic to the API servers.
-    fn api_aliases(&self) -> Vec<SocketAddr> {
+    fn api_service_addresses(&self) -> Vec<SocketAddr> {
         let service = self
             .services
             .get(&ObjectRef::new("kubernetes").within("default"));

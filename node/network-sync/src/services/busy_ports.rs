@@ -13,10 +13,10 @@ use caravel_network::listeners::{self, Listeners};
 use caravel_network::services::{HostPort, Machine, Usage};
 use caravel_privileges::SharedFile;
 
-/// The most files to read from the directory `LISTENERS`, in which the Ingress proxy records each
-/// of its listening sockets as a file named after the socket's inode. Each proxy process writes two
-/// files, and leaves them behind if it is killed.
-const MAX_LISTENERS: usize = 4096;
+/// The Ingress proxy records each of its listening sockets in the directory `LISTENERS`, as a file
+/// named after the socket's inode. Each proxy process writes two files, and leaves them behind if
+/// it is killed, so the number of files to read is limited.
+const MAX_LISTENER_FILES: usize = 4096;
 /// The polling period. If a program starts to listen on a port that a Service has taken, the
 /// Service's rule is removed within this time.
 pub(super) const PERIOD: Duration = Duration::from_secs(2);
@@ -57,14 +57,14 @@ impl BusyPorts {
                 .filter(|ip| usage.external_ips.contains_key(ip)),
         );
         let has_external_ip = !external.is_empty();
-        self.is_watching = has_proxy || has_external_ip || !usage.balanced_ports.is_empty();
+        self.is_watching = has_proxy || has_external_ip || !usage.load_balancer_ports.is_empty();
         let is_stale = has_external_ip != self.all_listening.is_some()
             || self.read_at.is_none_or(|at| at.elapsed() >= PERIOD / 2);
         if is_stale && self.is_watching {
             let files = proxy_files
                 .into_iter()
                 .flatten()
-                .take(MAX_LISTENERS)
+                .take(MAX_LISTENER_FILES)
                 .flatten();
             let proxy_inodes = files
                 .filter_map(|file| file.file_name().to_str()?.parse().ok())
@@ -89,7 +89,7 @@ impl BusyPorts {
         };
         // List only the ports that something requests, because each change of `machine` rebuilds
         // the Services' rules.
-        let is_load_balancer_port = |port: &Port| usage.balanced_ports.contains_key(port);
+        let is_load_balancer_port = |port: &Port| usage.load_balancer_ports.contains_key(port);
         let is_external_ip_port =
             |port: &Port| has_external_ip && usage.external_ports.contains_key(port);
         let in_use = |addresses: &[IpAddr]| {

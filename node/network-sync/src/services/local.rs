@@ -16,7 +16,7 @@ use tokio::sync::watch;
 
 use crate::cni::PORT_MAPPINGS;
 use crate::settings::Settings;
-use crate::shared::bridge::KernelNetwork;
+use crate::shared::bridge::PodNetworkWatch;
 use crate::shared::facts::Facts;
 
 /// The default ports of SSH and Raft. No Service may use them. `LocalRules::machine` also reserves
@@ -31,7 +31,7 @@ pub(crate) struct LocalRules {
     /// The records of the CNI plugins' calls for each pod.
     pub attachments: Arc<Attachments>,
     /// The built-in pod network, once it is set up.
-    pub network: KernelNetwork,
+    pub network: PodNetworkWatch,
     /// The values that the node's network components publish to each other.
     pub facts: Arc<Facts>,
     pub dns_ports: watch::Receiver<DnsPorts>,
@@ -89,7 +89,7 @@ impl LocalRules {
             masquerades_pods: !self.settings.has_plugin_network(),
             proxies_services: self.settings.cni.services,
             dns_ports: *self.dns_ports.borrow(),
-            ranges: BTreeSet::new(),
+            service_cidrs: BTreeSet::new(),
             zone: None,
             node: self.settings.name.clone(),
             cluster_cidr: self.settings.cluster_cidr,
@@ -109,8 +109,11 @@ impl LocalRules {
             if is_terminal(&view.pod) || spec.and_then(|spec| spec.host_network) == Some(true) {
                 continue;
             }
-            // A plugin maps the pod's ports if the `portMappings` argument was passed to it.
-            let ports = if self.attachments.was_given(&view.uid, PORT_MAPPINGS) {
+            // A CNI plugin that has received the pod's port mappings implements them itself.
+            let ports = if self
+                .attachments
+                .has_capability_argument(&view.uid, PORT_MAPPINGS)
+            {
                 &mut mapped
             } else {
                 &mut need_rules

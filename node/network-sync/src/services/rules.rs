@@ -38,13 +38,13 @@ use crate::settings::Settings;
 use crate::shared::api_servers::api_endpoints;
 use crate::shared::facts::{Facts, publish};
 use crate::shared::netlink::Subscription;
-use crate::shared::warnings::Declined;
+use crate::shared::warnings::UnservedObjectsWarning;
 
 /// Changes within this time are applied together.
 const DEBOUNCE: Duration = Duration::from_millis(5);
 /// The pause after another process has changed the table. The pause limits how often that process
 /// can make the node rebuild the table.
-const SETTLE: Duration = Duration::from_millis(250);
+const REBUILD_DELAY: Duration = Duration::from_millis(250);
 const RETRY: Duration = Duration::from_secs(2);
 const PERIOD: Duration = Duration::from_secs(60);
 /// The time after which one reconcile counts as stalled. It is long because the timeout of `nft`
@@ -88,7 +88,7 @@ struct State {
     /// The TCP connections with pods on unreachable nodes.
     connections: Connections,
     /// The warning about Services that the node does not fully serve.
-    declined: Declined,
+    declined: UnservedObjectsWarning,
     are_announcements_current: bool,
     has_raised_sysctls: bool,
     failures: u32,
@@ -111,7 +111,7 @@ impl ServiceRules {
                 () = netlink.changed() => {
                     tracing::warn!("another process changed the nftables table `caravel`: restoring it");
                     state.proxy.invalidate();
-                    sleep(SETTLE).await;
+                    sleep(REBUILD_DELAY).await;
                 }
                 () = sleep(RETRY * state.failures.min(5)), if state.failures > 0 => {}
                 () = sleep(busy_ports::PERIOD), if state.busy_ports.is_watching() => {}
@@ -137,7 +137,7 @@ impl ServiceRules {
             busy_ports: BusyPorts::default(),
             cluster_addresses: ClusterAddresses::default(),
             connections: Connections::default(),
-            declined: Declined::default(),
+            declined: UnservedObjectsWarning::default(),
             are_announcements_current: false,
             has_raised_sysctls: false,
             failures: 0,
@@ -199,7 +199,7 @@ impl ServiceRules {
             node::PORTS_IN_USE,
             busy_ports::annotation(&machine.ports_in_use),
         );
-        publish(&self.facts.service_ranges, machine.ranges.clone());
+        publish(&self.facts.service_ranges, machine.service_cidrs.clone());
         if result.is_ok() {
             publish(&self.translated_to, Some(machine.dns_ports));
         }
@@ -279,7 +279,7 @@ impl ServiceRules {
             bridge_addresses.is_some() || !Encryption::was_on(&self.settings);
         (known && has_slices && has_bridge_addresses).then(|| Machine {
             bridge_addresses: bridge_addresses.unwrap_or_default(),
-            ranges: service_ranges(&self.service_cidrs),
+            service_cidrs: service_ranges(&self.service_cidrs),
             zone: zone(&self.nodes, &self.settings.name),
             ..self.local.machine(own.as_deref())
         })

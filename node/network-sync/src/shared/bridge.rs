@@ -12,9 +12,9 @@ use tokio::sync::watch;
 pub type OpenedNetwork = watch::Receiver<Option<Arc<dyn Attacher>>>;
 
 /// The same network, for the components that configure and probe it.
-pub(crate) type KernelNetwork = watch::Receiver<Option<Arc<PodNetwork>>>;
+pub(crate) type PodNetworkWatch = watch::Receiver<Option<Arc<PodNetwork>>>;
 
-/// Publishes the network through both channels: [`KernelNetwork`] and [`OpenedNetwork`].
+/// Publishes the network through both channels: [`PodNetworkWatch`] and [`OpenedNetwork`].
 #[derive(Clone, Default)]
 pub(crate) struct Bridge {
     kernel: watch::Sender<Option<Arc<PodNetwork>>>,
@@ -37,7 +37,7 @@ impl Bridge {
         self.for_pods.send_replace(Some(network));
     }
 
-    pub fn subscribe(&self) -> KernelNetwork {
+    pub fn subscribe(&self) -> PodNetworkWatch {
         self.kernel.subscribe()
     }
 

@@ -22,8 +22,8 @@ pub(crate) struct Facts {
     pub next_hops: watch::Sender<Arc<BTreeSet<IpAddr>>>,
     /// The node's `podCIDRs`.
     pub pod_ranges: watch::Sender<Option<Cidrs>>,
-    /// The node's `podCIDRs`, but only if a CNI plugin provides the pod network and this machine
-    /// has the first address of each range.
+    /// The node's `podCIDRs`, but only if a CNI plugin provides the pod network and has given this
+    /// machine the gateway address (the first address) of each range.
     pub gateway_ranges: watch::Sender<Option<Cidrs>>,
     /// Whether a CNI plugin has put a pod on a Linux bridge.
     pub has_plugin_bridge: AtomicBool,

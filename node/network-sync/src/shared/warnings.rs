@@ -51,9 +51,9 @@ impl Warnings {
 /// creates no Event for the Node, because each of those objects gets its own Event. Unlike an
 /// Event, the warning does not expire.
 #[derive(Default)]
-pub(crate) struct Declined(Option<(String, Warning)>);
+pub(crate) struct UnservedObjectsWarning(Option<(String, Warning)>);
 
-impl Declined {
+impl UnservedObjectsWarning {
     /// `first` describes one of `count` such objects.
     pub fn set(&mut self, first: Option<String>, count: usize, remedy: &str) {
         let message = first.map(|first| match count {

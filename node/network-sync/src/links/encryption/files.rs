@@ -14,7 +14,7 @@ use crate::settings::WIREGUARD_KEY_FILE as KEY;
 /// The file that stores the holders, and thereby the node IPs to which traffic must be encrypted.
 /// Without this file, if WireGuard's port were blocked after a reboot, pods' packets to those IPs
 /// would be sent in clear text.
-const HOLDERS: &str = "addresses.json";
+const HOLDERS_FILE: &str = "addresses.json";
 
 /// Returns the node's public key. A new key is generated if the stored one is missing, damaged, or
 /// used by another node, as on a cloned disk. The other nodes learn the public key from the Node
@@ -47,12 +47,12 @@ pub(super) fn load_or_create_key(
 }
 
 pub(super) fn load_holders(directory: &Path) -> Holders {
-    let stored = std::fs::read(directory.join(HOLDERS)).unwrap_or_default();
+    let stored = std::fs::read(directory.join(HOLDERS_FILE)).unwrap_or_default();
     serde_json::from_slice(&stored).unwrap_or_default()
 }
 
 pub(super) fn save_holders(directory: &Path, holders: &Holders) -> io::Result<()> {
-    record::replace(&directory.join(HOLDERS), &serde_json::to_vec(holders)?)
+    record::replace(&directory.join(HOLDERS_FILE), &serde_json::to_vec(holders)?)
 }
 
 #[cfg(test)]

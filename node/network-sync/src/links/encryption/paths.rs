@@ -21,7 +21,7 @@ use crate::shared::warnings::{NodeEvents, Warnings};
 const PERIOD: Duration = Duration::from_secs(1);
 /// The delay before a missing path is reported. It exceeds the time for which a dead node stays
 /// Ready, and only Ready nodes are reported, so a dead node causes no warning.
-const TOLERATED: Duration = Duration::from_secs(90);
+const REPORT_AFTER: Duration = Duration::from_secs(90);
 /// A warning names at most this many nodes.
 const MAX_NAMES: usize = 5;
 
@@ -97,11 +97,11 @@ fn without_path(status: &Status, nodes: &Store<Node>) -> BTreeSet<String> {
     names.filter(is_up).cloned().collect()
 }
 
-/// Returns the warning's message and remedy, if any peer has had no path for `TOLERATED`.
+/// Returns the warning's message and remedy, if any peer has had no path for `REPORT_AFTER`.
 fn warning(unreachable: &BTreeMap<String, Instant>) -> Option<(String, String)> {
     let lasting = unreachable
         .iter()
-        .filter(|(_, since)| since.elapsed() >= TOLERATED);
+        .filter(|(_, since)| since.elapsed() >= REPORT_AFTER);
     let names = Vec::from_iter(lasting.map(|(name, _)| name.as_str()));
     let more = if names.len() > MAX_NAMES {
         " and more"
