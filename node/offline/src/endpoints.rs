@@ -63,7 +63,7 @@ impl Endpoints {
 
     /// Returns the cached slices by `NAMESPACE/NAME`, with the current addresses and readiness of
     /// `pods`.
-    pub fn correct(&self, pods: &LocalPods) -> Section {
+    pub fn slices_for(&self, pods: &LocalPods) -> Section {
         let mut section = Section::new();
         for slice in &self.slices {
             let mut corrected = slice.clone();
@@ -145,7 +145,7 @@ mod tests {
             }));
             let status = json!({"phase": phase, "podIPs": [{"ip": ip}], "conditions": [{"type": "Ready", "status": ready}]});
             let pod = from_value(json!({"metadata": {"uid": uid}, "status": status})).unwrap();
-            let section = Endpoints::new(&snapshot.unwrap()).correct(&local_pods(&[pod]));
+            let section = Endpoints::new(&snapshot.unwrap()).slices_for(&local_pods(&[pod]));
             let slice: Value = serde_json::from_str(section["a/s"].text()).unwrap();
             let endpoint = &slice["endpoints"][0];
             let is_ready = endpoint["conditions"]["ready"] != false;

@@ -39,10 +39,10 @@ use crate::trim::{self, Trim};
 
 const RETRY: Duration = Duration::from_secs(5);
 /// The timeout for one read, and for opening a feed.
-const DEADLINE: Duration = Duration::from_secs(65);
+const READ_TIMEOUT: Duration = Duration::from_secs(65);
 /// The polling period for kinds that a node may not watch. It is long because the fields that the
 /// node needs are immutable.
-const REREAD: Duration = Duration::from_secs(3600);
+const REREAD_PERIOD: Duration = Duration::from_secs(3600);
 /// Tokens are renewed rarely, because each renewal rewrites the cache file, and even a fresh token
 /// would not outlast a long outage.
 const TOKEN_RENEWAL: Duration = Duration::from_secs(12 * 3600);
@@ -71,26 +71,28 @@ impl Clients {
                 let bound = paged.fields(&format!("spec.nodeName={}", self.node));
                 self.watch(Api::all(own), bound, trim::pod)
             }
-            Source::Services => self.watch::<Service>(Api::all(own), paged, trim::last_applied),
+            Source::Services => {
+                self.watch::<Service>(Api::all(own), paged, trim::without_last_applied)
+            }
             Source::EndpointSlices => self.watch(Api::all(own), paged, trim::slice),
             Source::Nodes => self.watch(Api::all(own), paged, trim::node),
             Source::Ingresses => self.watch(Api::all(own), paged, trim::ingress),
             Source::ServiceCidrs => {
-                self.watch::<ServiceCIDR>(Api::all(own), paged, trim::last_applied)
+                self.watch::<ServiceCIDR>(Api::all(own), paged, trim::without_last_applied)
             }
             Source::IngressClasses => {
                 self.watch::<IngressClass>(Api::all(own), paged, trim::ingress_class)
             }
             Source::TrustBundles => {
-                self.watch::<ClusterTrustBundle>(Api::all(own), paged, trim::last_applied)
+                self.watch::<ClusterTrustBundle>(Api::all(own), paged, trim::without_last_applied)
             }
             Source::ConfigMap(namespace, name) => {
                 let api = Api::<ConfigMap>::namespaced(own, namespace);
-                self.watch(api, named(name), trim::last_applied)
+                self.watch(api, named(name), trim::without_last_applied)
             }
             Source::Secret(namespace, name) => {
                 let api = Api::<Secret>::namespaced(own, namespace);
-                self.watch(api, named(name), trim::last_applied)
+                self.watch(api, named(name), trim::without_last_applied)
             }
             Source::Claim(pod, name) => {
                 let is_bound = |claim: &PersistentVolumeClaim| {
@@ -167,8 +169,7 @@ fn key(metadata: &ObjectMeta) -> String {
 }
 
 fn encode<K: Metadata<Ty = ObjectMeta> + Codec>(mut object: K) -> Json {
-    // Remove the metadata that changes with every write.
-    trim::version(object.metadata_mut());
+    trim::clear_volatile_metadata(object.metadata_mut());
     Json::of_object(&object)
 }
 
@@ -181,7 +182,7 @@ where
         let reading = read();
         async move {
             sleep(pause).await;
-            let result = timeout(DEADLINE, reading).await.ok();
+            let result = timeout(READ_TIMEOUT, reading).await.ok();
             Some(match result.and_then(Result::ok) {
                 Some((section, pause)) => (Some(Change::Replace(section)), pause),
                 None => (None, RETRY),
@@ -191,7 +192,7 @@ where
     reads.filter_map(ready).boxed()
 }
 
-/// Polls one object: every `RETRY` until `is_final` holds for it, and then every `REREAD`.
+/// Polls one object: every `RETRY` until `is_final` holds for it, and then every `REREAD_PERIOD`.
 fn poll<K>(api: Api<K>, name: &str, is_final: fn(&K) -> bool) -> Changes
 where
     K: Resource + Metadata<Ty = ObjectMeta> + Codec + Send + 'static,
@@ -204,7 +205,7 @@ where
             let object = api.get_opt(name).await?;
             let is_final = object.as_ref().is_some_and(is_final);
             let section = object.map(|object| (key(object.metadata()), encode(object)));
-            let pause = if is_final { REREAD } else { RETRY };
+            let pause = if is_final { REREAD_PERIOD } else { RETRY };
             Ok((Section::from_iter(section), pause))
         }
     })
@@ -299,7 +300,7 @@ async fn open_feed(
     parse: Parse,
 ) -> anyhow::Result<BoxStream<'static, anyhow::Result<Change>>> {
     let request = http::Request::get(path).body(Vec::new())?;
-    let body = timeout(DEADLINE, client.request_stream(request)).await??;
+    let body = timeout(READ_TIMEOUT, client.request_stream(request)).await??;
     let start = (body.lines().boxed(), Section::new(), true);
     let changes = stream::try_unfold(start, move |state| async move {
         let (mut lines, mut section, mut has_changed) = state;

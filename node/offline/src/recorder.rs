@@ -28,7 +28,7 @@ use crate::source::{ESSENTIAL, Source, wanted};
 
 const TICK: Duration = Duration::from_millis(500);
 /// The delay before a write, so that a new pod's references and endpoints are included in it.
-const SETTLE: Duration = Duration::from_secs(2);
+const DEBOUNCE: Duration = Duration::from_secs(2);
 const WRITE_EVERY: Duration = Duration::from_secs(10);
 /// The shorter write interval after a pod was removed or a NetworkPolicy changed. Until the write,
 /// a node that started from the file would run the removed pod, or enforce the old policy.
@@ -80,8 +80,7 @@ impl Recorder {
         let mut streams = StreamMap::<Source, Changes>::new();
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // The warning about the last write, if that write failed.
-        let mut failure = None;
+        let mut write_warning = None;
         while !shutdown.is_cancelled() {
             tokio::select! {
                 () = shutdown.cancelled() => {}
@@ -97,12 +96,12 @@ impl Recorder {
                 }
                 state.follow_references(clients, &mut streams);
                 // Write nothing until all essential sources have arrived.
-                if !state.unread.is_empty() {
+                if !state.unread_essential.is_empty() {
                     return true;
                 }
                 let now = Instant::now();
                 // Schedule a write that is not urgent, to retry or to replace a deleted file.
-                if failure.is_some() || !self.file.exists() {
+                if write_warning.is_some() || !self.file.exists() {
                     state.schedule.changed(now, false);
                 }
                 let is_due = state.schedule.take_due(now, shutdown.is_cancelled());
@@ -110,7 +109,7 @@ impl Recorder {
                     self.synced.send_replace(Some(state.snapshot.clone()));
                 }
                 if is_due {
-                    self.save(&owner, &state.content(), &mut failure);
+                    self.save(&owner, &state.content(), &mut write_warning);
                 }
                 true
             });
@@ -120,12 +119,12 @@ impl Recorder {
         }
     }
 
-    fn save(&self, owner: &Owner, snapshot: &Snapshot, failure: &mut Option<Warning>) {
+    fn save(&self, owner: &Owner, snapshot: &Snapshot, write_warning: &mut Option<Warning>) {
         let error = self.file.save(owner, snapshot).err();
-        *failure = error.map(|error| {
+        *write_warning = error.map(|error| {
             let path = self.file.path.display();
             let message = format!("the offline cache {path} is not saved: {error}");
-            if failure.is_none() {
+            if write_warning.is_none() {
                 tracing::warn!("{message}");
             }
             let remedy =
@@ -138,7 +137,7 @@ impl Recorder {
 struct Recording {
     snapshot: Snapshot,
     /// The essential sources that no server has sent yet.
-    unread: BTreeSet<Source>,
+    unread_essential: BTreeSet<Source>,
     /// Whether the snapshot has changed, so that its pods may refer to other sources than before.
     has_new_references: bool,
     schedule: Schedule,
@@ -153,7 +152,7 @@ impl Recording {
     fn new(snapshot: Snapshot) -> Self {
         Self {
             snapshot,
-            unread: ESSENTIAL.into(),
+            unread_essential: ESSENTIAL.into(),
             has_new_references: true,
             schedule: Schedule::default(),
             over_budget: Default::default(),
@@ -176,7 +175,7 @@ impl Recording {
     }
 
     fn apply(&mut self, source: Source, change: Change) {
-        self.unread.remove(&source);
+        self.unread_essential.remove(&source);
         let path = source.path();
         let effect = self.snapshot.apply(&path, change);
         if effect == Effect::Unchanged {
@@ -241,7 +240,7 @@ impl Schedule {
         let has_elapsed_since_write = |period| self.written_at.is_none_or(|at| now >= at + period);
         let is_due = is_exiting
             || self.is_urgent && has_elapsed_since_write(URGENT_EVERY)
-            || now >= changed_at + SETTLE && has_elapsed_since_write(WRITE_EVERY);
+            || now >= changed_at + DEBOUNCE && has_elapsed_since_write(WRITE_EVERY);
         if is_due {
             *self = Self {
                 written_at: Some(now),

@@ -143,8 +143,7 @@ impl LocalServer {
                     let Some(pods) = pods() else { continue };
                     let current = local_pods(&pods);
                     if last.as_ref() != Some(&current) {
-                        // `correct` updates the cached slices with the pods' current state.
-                        self.state.slices.send_replace(blocking(|| endpoints.correct(&current)).into());
+                        self.state.slices.send_replace(blocking(|| endpoints.slices_for(&current)).into());
                         self.state.has_slices.send_replace(true);
                         last = Some(current);
                     }

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::snapshot::{Snapshot, namespace};
 
 /// The bytes of the braces, colon and comma around a key in the file.
-const PUNCTUATION: usize = 4;
+const PUNCTUATION_BYTES: usize = 4;
 
 /// Returns the part of the snapshot that fits into `capacity` bytes, and the namespaces left out.
 pub(crate) fn fit(snapshot: &Snapshot, capacity: usize) -> (Snapshot, BTreeSet<&str>) {
@@ -59,7 +59,7 @@ fn owner<'a>(path: &'a str, key: &'a str) -> Option<&'a str> {
 /// Returns a key's size in the file, including JSON escapes. A token's path contains its audience,
 /// which can be any text.
 fn key_size(key: &str) -> usize {
-    serde_json::Value::from(key).to_string().len() + PUNCTUATION
+    serde_json::Value::from(key).to_string().len() + PUNCTUATION_BYTES
 }
 
 #[cfg(test)]

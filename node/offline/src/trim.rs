@@ -22,13 +22,15 @@ pub(crate) type Trim<K> = fn(K, &str) -> Option<K>;
 
 /// Neutralizes the metadata that changes with every write: sets a constant `resourceVersion`, and
 /// removes `managedFields`.
-pub(crate) fn version(metadata: &mut ObjectMeta) {
+pub(crate) fn clear_volatile_metadata(metadata: &mut ObjectMeta) {
     metadata.resource_version = Some(RESOURCE_VERSION.into());
     metadata.managed_fields = None;
 }
 
-/// Removes kubectl's last-applied annotation.
-pub(crate) fn last_applied<K: Metadata<Ty = ObjectMeta>>(mut object: K, _: &str) -> Option<K> {
+pub(crate) fn without_last_applied<K: Metadata<Ty = ObjectMeta>>(
+    mut object: K,
+    _: &str,
+) -> Option<K> {
     if let Some(annotations) = &mut object.metadata_mut().annotations {
         annotations.remove(LAST_APPLIED);
     }
@@ -98,13 +100,13 @@ pub(crate) fn ingress_class(mut class: IngressClass, this_node: &str) -> Option<
     if let Some(annotations) = &mut class.metadata.annotations {
         annotations.remove(caravel_ingress_rules::gateways::IN_USE);
     }
-    last_applied(class, this_node)
+    without_last_applied(class, this_node)
 }
 
 /// Removes the status, and leaves out Ingresses that the built-in proxy does not serve.
 pub(crate) fn ingress(mut ingress: Ingress, this_node: &str) -> Option<Ingress> {
     ingress.status = None;
-    last_applied(ingress, this_node).filter(caravel_ingress_rules::is_ours)
+    without_last_applied(ingress, this_node).filter(caravel_ingress_rules::is_ours)
 }
 
 #[cfg(test)]
