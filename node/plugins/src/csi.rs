@@ -1,12 +1,12 @@
 //! Sets up and tears down the CSI volumes on this node. It follows upstream's `pkg/volume/csi` and
 //! the kubelet's volume manager.
 //!
-//! The node keeps a *record*, the file `csi.json`, with one `Use` for each pod and volume. Each
-//! step is recorded before the driver is called, and removed from the record only after the driver
-//! has undone it (ADR 25). A crash therefore never leaves a mount that is missing from the
+//! The node keeps a *record*, the file `csi.json`, with one `VolumeUse` for each pod and volume.
+//! Each step is recorded before the driver is called, and removed from the record only after the
+//! driver has undone it (ADR 25). A crash therefore never leaves a mount that is missing from the
 //! record. Operations on one volume are serialized.
 //!
-//! The fields of a `Use` are set in this order, each before the step beside it:
+//! The fields of a `VolumeUse` are set in this order, each before the step beside it:
 //!
 //! ```text
 //! set attached    list the volume in volumesInUse, and wait for the attachment
@@ -58,7 +58,7 @@ pub struct Csi {
     /// The registered drivers. If several have the same name, as during a rolling update, the one
     /// that registered last is used.
     drivers: watch::Sender<Vec<Arc<Driver>>>,
-    uses: Arc<Record<Uses>>,
+    uses: Arc<Record<VolumeUses>>,
     /// One lock for each volume.
     locks: Locks,
     /// Serializes the updates of the CSINode.
@@ -68,12 +68,12 @@ pub struct Csi {
 }
 
 /// The uses by pod UID, then by target path.
-type Uses = BTreeMap<String, BTreeMap<PathBuf, Use>>;
+type VolumeUses = BTreeMap<String, BTreeMap<PathBuf, VolumeUse>>;
 
 /// One pod's use of one volume.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-struct Use {
+struct VolumeUse {
     driver: String,
     /// The CSI volume handle.
     handle: String,
@@ -95,7 +95,7 @@ struct Use {
     size: Option<i64>,
 }
 
-impl Use {
+impl VolumeUse {
     fn unique_name(&self) -> String {
         caravel_api::csi::unique_name(&self.driver, &self.handle)
     }
@@ -134,28 +134,33 @@ impl Csi {
     pub fn in_use(&self) -> BTreeSet<String> {
         let uses = self.uses.lock();
         let all = uses.values().flat_map(BTreeMap::values);
-        all.filter(|used| used.attached)
-            .map(Use::unique_name)
+        all.filter(|volume_use| volume_use.attached)
+            .map(VolumeUse::unique_name)
             .collect()
     }
 
-    fn is_ready(&self, used: &Use) -> bool {
-        used.ready_in.as_ref() == Some(&self.settings.boot_id)
+    fn is_ready(&self, volume_use: &VolumeUse) -> bool {
+        volume_use.ready_in.as_ref() == Some(&self.settings.boot_id)
     }
 
-    fn uses_of(&self, uid: &str) -> BTreeMap<PathBuf, Use> {
+    fn uses_of(&self, uid: &str) -> BTreeMap<PathBuf, VolumeUse> {
         self.uses.lock().get(uid).cloned().unwrap_or_default()
     }
 
-    /// Adds or updates a `Use`, and saves the record to disk.
-    async fn record(&self, uid: &str, target: &Path, used: &Use) -> Result<(), CsiError> {
+    /// Adds or updates a `VolumeUse`, and saves the record to disk.
+    async fn record(
+        &self,
+        uid: &str,
+        target: &Path,
+        volume_use: &VolumeUse,
+    ) -> Result<(), CsiError> {
         (self.uses.lock().entry(uid.to_owned()).or_default())
-            .insert(target.to_owned(), used.clone());
+            .insert(target.to_owned(), volume_use.clone());
         Ok(self.uses.save().await?)
     }
 }
 
-fn open_record(data_dir: &Path) -> Result<Record<Uses>, RecordError> {
+fn open_record(data_dir: &Path) -> Result<Record<VolumeUses>, RecordError> {
     Record::open(data_dir.join("csi.json"))
 }
 
@@ -172,14 +177,17 @@ mod tests {
     fn a_record_written_by_an_earlier_release_is_read() {
         let fixtures = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/upgrade/plugins");
         let record = open_record(Path::new(fixtures)).unwrap();
-        let (target, used) = record.lock()["pod-uid"].clone().pop_first().unwrap();
-        assert!(target.ends_with("pv/mount") && used.attached && used.published);
-        assert_eq!(used.unique_name(), "kubernetes.io/csi/example.com^disk-1");
-        assert_eq!(used.names, ["data"]);
-        assert!(used.staged.is_some() && used.ready_in.is_some());
-        assert_eq!(used.size, None);
+        let (target, volume_use) = record.lock()["pod-uid"].clone().pop_first().unwrap();
+        assert!(target.ends_with("pv/mount") && volume_use.attached && volume_use.published);
+        assert_eq!(
+            volume_use.unique_name(),
+            "kubernetes.io/csi/example.com^disk-1"
+        );
+        assert_eq!(volume_use.names, ["data"]);
+        assert!(volume_use.staged.is_some() && volume_use.ready_in.is_some());
+        assert_eq!(volume_use.size, None);
         let record = open_record(&Path::new(fixtures).join("with-size")).unwrap();
-        let (_, used) = record.lock()["pod-uid"].clone().pop_first().unwrap();
-        assert_eq!(used.size, Some(1 << 20));
+        let (_, volume_use) = record.lock()["pod-uid"].clone().pop_first().unwrap();
+        assert_eq!(volume_use.size, Some(1 << 20));
     }
 }

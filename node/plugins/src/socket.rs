@@ -14,7 +14,7 @@ use tonic::{Code, Request, Response, Status};
 use crate::authority::AuthorityRewriter;
 
 /// A plugin's message is truncated to this many characters, to fit into an event.
-const MAX_MESSAGE: usize = 900;
+const MAX_MESSAGE_CHARS: usize = 900;
 
 /// Returns a channel that connects at the first call, and reconnects after the plugin restarts.
 pub(crate) fn channel(path: &Path) -> Result<Channel, tonic::transport::Error> {
@@ -49,7 +49,7 @@ impl RpcError {
 }
 
 fn truncate(message: &str) -> String {
-    message.chars().take(MAX_MESSAGE).collect()
+    message.chars().take(MAX_MESSAGE_CHARS).collect()
 }
 
 /// Calls `method` with a deadline, which is also sent to the plugin.

@@ -3,7 +3,7 @@
 //! `volumesInUse` and `volumesAttached`. The attach/detach controller removes a volume from
 //! `volumesAttached` before detaching it, so a mount cannot race with a detach.
 //!
-//! `Csi` is the node's manager of CSI volumes, and a `Use` is one pod's use of one volume.
+//! `Csi` is the node's manager of CSI volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,14 +19,14 @@ use tokio::time::Instant;
 
 use super::client::TIMEOUT;
 use super::error::CsiError;
-use super::{Csi, Use};
+use super::{Csi, VolumeUse};
 
 const FIRST_POLL: Duration = Duration::from_millis(50);
 const MAX_POLL: Duration = Duration::from_secs(2);
 const MAX_CONFLICTS: usize = 8;
 /// An annotation that forces a change to the Node when `volumesInUse` is unchanged. Its value is
 /// the `resourceVersion` that the write replaced.
-const CONFIRMED: &str = "caravel.io/volumes-confirmed";
+const CONFIRMED_ANNOTATION: &str = "caravel.io/volumes-confirmed";
 
 /// Writes the volumes that this node's pods use to the Node's `volumesInUse`, and returns the
 /// updated Node.
@@ -58,7 +58,7 @@ pub(super) async fn report_in_use(csi: &Csi) -> Result<Node, CsiError> {
 /// volume that is in use again. So the new patch has to change the `resourceVersion`, but a patch
 /// that changes nothing leaves the version as it is. Therefore, if the list is unchanged and has a
 /// volume of the built-in driver `caravel.io/shared-fs`, the patch also changes the annotation
-/// [`CONFIRMED`].
+/// [`CONFIRMED_ANNOTATION`].
 fn in_use_patch(node: &Node, in_use: &BTreeSet<String>) -> Value {
     let version = &node.metadata.resource_version;
     let mut patch =
@@ -67,7 +67,7 @@ fn in_use_patch(node: &Node, in_use: &BTreeSet<String>) -> Value {
         split_unique_name(name).is_some_and(|(driver, _)| driver == SHARED_FS_DRIVER)
     };
     if in_use.iter().any(is_shared) && listed_in_use(node) == *in_use {
-        patch["metadata"]["annotations"] = json!({CONFIRMED: version});
+        patch["metadata"]["annotations"] = json!({CONFIRMED_ANNOTATION: version});
     }
     patch
 }
@@ -88,8 +88,8 @@ pub(super) async fn repair_in_use(csi: &Csi, node: &Node) {
 
 /// Waits until the volume is attached. Fails on a timeout, on shutdown, or if the pod with this UID
 /// is being deleted.
-pub(super) async fn wait(csi: &Csi, uid: &str, used: &Use) -> Result<(), CsiError> {
-    let name = used.unique_name();
+pub(super) async fn wait(csi: &Csi, uid: &str, volume_use: &VolumeUse) -> Result<(), CsiError> {
+    let name = volume_use.unique_name();
     let deadline = Instant::now() + TIMEOUT;
     let mut pause = FIRST_POLL;
     let nodes = caravel_client::Api::<Node>::all(csi.api.client());
@@ -121,16 +121,21 @@ pub(super) async fn wait(csi: &Csi, uid: &str, used: &Use) -> Result<(), CsiErro
     }
 }
 
-/// Returns the metadata that the driver's controller passes to its node plugin, such as the device's path.
+/// Returns the metadata that the driver's controller passes to its node plugin, such as the
+/// device's path.
 pub(super) async fn publish_context(
     csi: &Csi,
-    used: &Use,
+    volume_use: &VolumeUse,
 ) -> Result<BTreeMap<String, String>, CsiError> {
     // `attached` is false for a volume that needs no attaching, and so has no VolumeAttachment.
-    if !used.attached {
+    if !volume_use.attached {
         return Ok(BTreeMap::new());
     }
-    let name = attachment_name(&used.driver, &used.handle, &csi.settings.node_name);
+    let name = attachment_name(
+        &volume_use.driver,
+        &volume_use.handle,
+        &csi.settings.node_name,
+    );
     let attachments = caravel_client::Api::<VolumeAttachment>::all(csi.api.client());
     let found = csi.api.request(attachments.get(&name)).await;
     let found = found.map_err(|error| CsiError::read("VolumeAttachment", &name, error))?;
@@ -156,7 +161,7 @@ mod tests {
             assert_eq!(removal["metadata"], json!({"resourceVersion": "7"}));
             let repeated = in_use_patch(&node, &listed_in_use(&node));
             assert_eq!(
-                repeated["metadata"]["annotations"][CONFIRMED].as_str(),
+                repeated["metadata"]["annotations"][CONFIRMED_ANNOTATION].as_str(),
                 confirmed
             );
         }

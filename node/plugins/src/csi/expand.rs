@@ -2,8 +2,7 @@
 //! expanded it in the storage backend. It follows upstream's `operationexecutor/node_expander.go`.
 //!
 //! `csi.uses` is this node's saved record of which pod uses which volume, and at which size.
-//! `Claimed` is a claim together with its PersistentVolume. A resize's *stage* is its value in the
-//! claim's `status.allocatedResourceStatuses`.
+//! `Claimed` is a claim together with its PersistentVolume.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +23,7 @@ use tonic::Code;
 use super::client::{Driver, TIMEOUT};
 use super::error::CsiError;
 use super::volume::Volume;
-use super::{Csi, Use, request};
+use super::{Csi, VolumeUse, request};
 use crate::socket::call;
 
 const STORAGE: &str = "storage";
@@ -41,12 +40,14 @@ const RESIZE_CONDITIONS: [&str; 4] = [
 fn pending_size(claimed: &Claimed) -> Option<&QuantityText> {
     let (status, volume) = (claimed.claim.status.as_ref()?, claimed.volume.as_ref()?);
     let size = volume.spec.as_ref()?.capacity.as_ref()?.get(STORAGE)?;
-    let stages = status.allocated_resource_statuses.as_ref();
-    let is_due = match stages
-        .and_then(|stages| stages.get(STORAGE))
+    let resize_statuses = status.allocated_resource_statuses.as_ref();
+    let is_due = match resize_statuses
+        .and_then(|resize_statuses| resize_statuses.get(STORAGE))
         .map(String::as_str)
     {
-        Some(stage) => matches!(stage, "NodeResizePending" | "NodeResizeInProgress"),
+        Some(resize_status) => {
+            matches!(resize_status, "NodeResizePending" | "NodeResizeInProgress")
+        }
         // Older resizers set only the condition.
         None => status
             .conditions
@@ -72,22 +73,22 @@ pub(super) fn capacity(volume: &Volume) -> Option<i64> {
     status.capacity.as_ref()?.get(STORAGE).map(bytes)
 }
 
-fn is_use_of(used: &Use, volume: &Volume) -> bool {
-    used.driver == volume.source.driver && used.handle == volume.source.volume_handle
+fn is_use_of(volume_use: &VolumeUse, volume: &Volume) -> bool {
+    volume_use.driver == volume.source.driver && volume_use.handle == volume.source.volume_handle
 }
 
 /// The size that this node has recorded for the volume, across all its pods.
 pub(super) fn applied_size(csi: &Csi, volume: &Volume) -> Option<i64> {
     let uses = csi.uses.lock();
     let all = uses.values().flat_map(BTreeMap::values);
-    let same = all.filter(|used| is_use_of(used, volume));
-    same.filter_map(|used| used.size).max()
+    let same = all.filter(|volume_use| is_use_of(volume_use, volume));
+    same.filter_map(|volume_use| volume_use.size).max()
 }
 
 async fn record_size(csi: &Csi, volume: &Volume, size: i64) {
-    for used in csi.uses.lock().values_mut().flat_map(BTreeMap::values_mut) {
-        if is_use_of(used, volume) {
-            used.size = Some(size);
+    for volume_use in csi.uses.lock().values_mut().flat_map(BTreeMap::values_mut) {
+        if is_use_of(volume_use, volume) {
+            volume_use.size = Some(size);
         }
     }
     // If saving fails, a restarted daemon repeats the expansion, which drivers allow.
@@ -128,7 +129,7 @@ pub(super) async fn expand_if_pending(
             record_size(csi, volume, bytes(size)).await;
             return patch_resize_status(csi, &claim, None, Some(size), None).await;
         };
-        let stage = match failure.code() {
+        let resize_status = match failure.code() {
             Code::InvalidArgument | Code::OutOfRange | Code::NotFound => "NodeResizeInfeasible",
             // The user has since requested another size, and the external resizer starts on that
             // size only once this resize is marked infeasible.
@@ -141,7 +142,7 @@ pub(super) async fn expand_if_pending(
         // cannot expand the volume while it is mounted.
         if failure.is_final() && failure.code() != Code::FailedPrecondition {
             let message = format!("failed to expand pvc with {failure}");
-            patch_resize_status(csi, &claim, Some(stage), None, Some(message)).await?;
+            patch_resize_status(csi, &claim, Some(resize_status), None, Some(message)).await?;
         }
         Err(failure.into())
     };
@@ -249,7 +250,7 @@ async fn expand_request(
 async fn patch_resize_status(
     csi: &Csi,
     claim: &Claim,
-    stage: Option<&str>,
+    resize_status: Option<&str>,
     capacity: Option<&QuantityText>,
     error: Option<String>,
 ) -> Result<Claim, CsiError> {
@@ -274,7 +275,7 @@ async fn patch_resize_status(
     let meta = &claim.metadata;
     let mut patch = json!({
         "metadata": {"resourceVersion": meta.resource_version},
-        "status": {"conditions": conditions, "allocatedResourceStatuses": {STORAGE: stage}},
+        "status": {"conditions": conditions, "allocatedResourceStatuses": {STORAGE: resize_status}},
     });
     if let Some(size) = capacity {
         patch["status"]["capacity"] = json!({STORAGE: size.0});

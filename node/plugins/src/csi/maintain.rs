@@ -1,8 +1,8 @@
-//! Maintains a running pod's CSI volumes: expands them, republishes them for `requiresRepublish`, and reads their usage.
+//! Maintains a running pod's CSI volumes: expands them, republishes them for `requiresRepublish`,
+//! and reads their usage.
 //!
-//! Each volume is reconciled once in each *round*. `Csi` is the node's CSI volume manager. A `Use`
-//! is its record of one pod's use of one volume, and `target` is the path at which that volume is
-//! published for the pod.
+//! Each volume is reconciled once in each *round*. `Csi` is the node's CSI volume manager. A
+//! volume's `target` is the path at which it is published for the pod.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use k8s_openapi::api::core::v1::Pod;
 use super::client::TIMEOUT;
 use super::error::CsiError;
 use super::{Csi, driver};
-use super::{Use, expand, request, volume};
+use super::{VolumeUse, expand, request, volume};
 use crate::claims;
 use crate::socket::call;
 
@@ -35,13 +35,13 @@ impl Csi {
     pub async fn maintain(&self, pod: &Pod) {
         let uid = pod.metadata.uid();
         let uses = self.uses_of(uid).into_iter();
-        let loops = uses.map(|(target, used)| async move {
+        let loops = uses.map(|(target, volume_use)| async move {
             for round in (0..ROUNDS_PER_REFRESH).cycle() {
                 tokio::time::sleep(PERIOD).await;
                 if !is_published(self, uid, &target) {
                     return;
                 }
-                if let Err(error) = reconcile(self, pod, (&target, &used), round == 0).await {
+                if let Err(error) = reconcile(self, pod, (&target, &volume_use), round == 0).await {
                     tracing::debug!(%error, pod = pod.metadata.name, "CSI volume not maintained");
                 }
             }
@@ -50,33 +50,33 @@ impl Csi {
     }
 }
 
-/// Whether the volume is still published. `is_ready` means that it was published since the last
-/// boot.
+/// Whether the volume is still published. A driver's volume counts only if it was published since
+/// the last boot.
 fn is_published(csi: &Csi, uid: &str, target: &Path) -> bool {
     (csi.uses_of(uid).get(target))
-        .is_some_and(|used| csi.is_ready(used) || used.driver == SHARED_FS_DRIVER)
+        .is_some_and(|volume_use| csi.is_ready(volume_use) || volume_use.driver == SHARED_FS_DRIVER)
 }
 
 async fn reconcile(
     csi: &Csi,
     pod: &Pod,
-    (target, used): (&Path, &Use),
+    (target, volume_use): (&Path, &VolumeUse),
     is_refresh_round: bool,
 ) -> Result<(), CsiError> {
-    if used.driver == SHARED_FS_DRIVER {
+    if volume_use.driver == SHARED_FS_DRIVER {
         // The node mounts these volumes itself, so there is no driver to call. Only keep the
         // log of the file system's FUSE client from growing too large.
         caravel_host::blocking(|| caravel_volumes::shared::trim_log(target));
         return Ok(());
     }
     let uid = pod.metadata.uid();
-    let driver = driver::find(csi, &used.driver).await?;
+    let driver = driver::find(csi, &volume_use.driver).await?;
     let (features, mut client) = (driver.features().await?, driver.client());
     let mut spec = Default::default();
     if is_refresh_round {
         if features.contains(&Feature::Stats) {
             let location = Location {
-                volume_id: used.handle.clone(),
+                volume_id: volume_use.handle.clone(),
                 path: target.display().to_string(),
             };
             let stats = call(PERIOD, location, |request| {
@@ -86,13 +86,13 @@ async fn reconcile(
             let stats = stats.ok().filter(|_| is_published(csi, uid, target));
             csi.pods.report_volume(target, stats.map(usage));
         }
-        spec = request::driver_spec(csi, &used.driver).await?;
+        spec = request::driver_spec(csi, &volume_use.driver).await?;
     }
     let republishes = spec.requires_republish == Some(true);
     if !republishes && !features.contains(&Feature::Expand) {
         return Ok(());
     }
-    let is_this_volume = |name: &str| used.names.iter().any(|own| own == name);
+    let is_this_volume = |name: &str| volume_use.names.iter().any(|own| own == name);
     // Fetch only this volume's claim, by passing a copy of the pod without its other volumes.
     let mut filtered = pod.clone();
     let volumes = filtered
@@ -106,14 +106,14 @@ async fn reconcile(
         ..Objects::default()
     };
     for volume in volume::of_pod(pod, &objects, is_this_volume)? {
-        let name = used.unique_name();
+        let name = volume_use.unique_name();
         let guard = tokio::time::timeout(LOCK_WAIT, csi.locks.lock(&name)).await;
         if guard.is_err() || !is_published(csi, uid, target) {
             break;
         }
         if republishes {
             let published = async {
-                let message = request::publish(csi, pod, (&volume, used), &spec, &features);
+                let message = request::publish(csi, pod, (&volume, volume_use), &spec, &features);
                 let message = message.await?;
                 Ok::<_, CsiError>(
                     call(TIMEOUT, message, |request| {

@@ -25,7 +25,7 @@ use crate::api_error::ApiError;
 use crate::registration::RegistrationError;
 use crate::socket::call;
 
-const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
+const NODE_IDS_ANNOTATION: &str = "csi.volume.kubernetes.io/nodeid";
 /// After the daemon starts, drivers have this long to register again before they are removed from
 /// the CSINode.
 const STARTUP_GRACE: Duration = Duration::from_secs(10);
@@ -70,7 +70,7 @@ async fn run((csi, nodes): (Csi, Store<Node>)) {
         changes.mark_unchanged();
         if let Some(node) = nodes.get(&ObjectRef::new(&csi.settings.node_name)) {
             // The supervisor reports a stall if this guard is held for too long.
-            let _round = busy();
+            let _stall_guard = busy();
             refresh_limits(&csi, &mut next_refresh).await;
             // Include the Node's UID: if the Node is deleted and registers again, the CSINode's
             // owner reference must be updated.
@@ -137,9 +137,9 @@ fn entries(csi: &Csi) -> BTreeMap<String, CSINodeDriver> {
     csi.drivers.borrow().iter().map(entry).collect()
 }
 
-/// Writes the CSINode and the Node's labels and annotation. With `only_add`, it keeps the entries
-/// of drivers that are not registered.
-async fn write(csi: &Csi, node: &Node, only_add: bool) -> kube::Result<()> {
+/// Writes the CSINode and the Node's labels and annotation. With `keeps_unregistered`, it keeps the
+/// entries of drivers that are not registered.
+async fn write(csi: &Csi, node: &Node, keeps_unregistered: bool) -> kube::Result<()> {
     let _guard = csi.writing_node_info.lock().await;
     let (api, name, params) = (&csi.api, &csi.settings.node_name, PostParams::default());
     let objects = caravel_client::Api::<CSINode>::all(api.client());
@@ -160,7 +160,7 @@ async fn write(csi: &Csi, node: &Node, only_add: bool) -> kube::Result<()> {
         found => found?,
     };
     let mut wanted = entries(csi);
-    for old in object.spec.drivers.iter().filter(|_| only_add) {
+    for old in object.spec.drivers.iter().filter(|_| keeps_unregistered) {
         wanted.entry(old.name.clone()).or_insert(old.clone());
     }
     let wanted = Vec::from_iter(wanted.into_values());
@@ -169,8 +169,11 @@ async fn write(csi: &Csi, node: &Node, only_add: bool) -> kube::Result<()> {
     let ids = (!ids.is_empty()).then(|| json!(ids).to_string());
     let drivers = csi.drivers.borrow().clone();
     let labels = BTreeMap::from_iter(drivers.iter().flat_map(|driver| &driver.topology));
-    if ids.is_some() || caravel_api::storage::annotation(&node.metadata, NODE_IDS).is_some() {
-        let patch = json!({"metadata": {"labels": labels, "annotations": {NODE_IDS: ids}}});
+    if ids.is_some()
+        || caravel_api::storage::annotation(&node.metadata, NODE_IDS_ANNOTATION).is_some()
+    {
+        let patch =
+            json!({"metadata": {"labels": labels, "annotations": {NODE_IDS_ANNOTATION: ids}}});
         let nodes = caravel_client::Api::<Node>::all(api.client());
         (api.request(nodes.patch(name, &PatchParams::default(), &Patch::Merge(&patch)))).await?;
     }

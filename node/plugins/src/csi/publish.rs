@@ -1,8 +1,7 @@
 //! Stages and publishes a pod's CSI volumes.
 //!
-//! `Csi` is the node's manager of CSI volumes. It keeps a *record* on disk, with one `Use` for each
-//! pod and volume. A `Use` says how far the volume's setup has come, and variables of that type are
-//! named `used`.
+//! `Csi` is the node's manager of CSI volumes. It keeps a *record* on disk, with one `VolumeUse`
+//! for each pod and volume. A `VolumeUse` says how far the volume's setup has come.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -19,7 +18,7 @@ use super::client::{Driver, TIMEOUT};
 use super::error::CsiError;
 use super::volume::{self, Volume};
 use super::{Csi, driver};
-use super::{Use, attachment, expand, fs_group, request, shared};
+use super::{VolumeUse, attachment, expand, fs_group, request, shared};
 use crate::socket::call;
 
 impl Csi {
@@ -32,9 +31,14 @@ impl Csi {
     ) -> Result<BTreeMap<String, PathBuf>, CsiError> {
         let uid = pod.metadata.uid();
         let mut paths = BTreeMap::new();
-        for (target, used) in self.uses_of(uid) {
-            if is_usable(self, &target, &used) {
-                paths.extend(used.names.into_iter().map(|name| (name, target.clone())));
+        for (target, volume_use) in self.uses_of(uid) {
+            if is_usable(self, &target, &volume_use) {
+                paths.extend(
+                    volume_use
+                        .names
+                        .into_iter()
+                        .map(|name| (name, target.clone())),
+                );
             }
         }
         let missing = volume::of_pod(pod, objects, |name| !paths.contains_key(name))?;
@@ -67,12 +71,12 @@ impl Csi {
 
 /// Whether the volume is ready and still mounted. Mounts can vanish without a reboot, and a
 /// container would then write to the node's own disk.
-fn is_usable(csi: &Csi, target: &Path, used: &Use) -> bool {
+fn is_usable(csi: &Csi, target: &Path, volume_use: &VolumeUse) -> bool {
     // The built-in shared file system has no CSI driver process. `shared` handles its volumes.
-    if used.driver == SHARED_FS_DRIVER {
-        return csi.is_ready(used) && shared::is_usable(csi, target);
+    if volume_use.driver == SHARED_FS_DRIVER {
+        return csi.is_ready(volume_use) && shared::is_usable(csi, target);
     }
-    csi.is_ready(used) && (!used.mounted || is_mounted(target))
+    csi.is_ready(volume_use) && (!volume_use.mounted || is_mounted(target))
 }
 
 /// Whether anything is mounted at or below `path`. Returns true if the mount table cannot be read.
@@ -114,48 +118,48 @@ async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf,
         }));
     }
     let target = volume.target_path(&csi.settings.kubelet_dir, uid);
-    let mut used = Use {
+    let mut volume_use = VolumeUse {
         driver: source.driver.clone(),
         handle: source.volume_handle.clone(),
         names: volume.names.clone(),
         attached: volume.claimed.is_some() && spec.attach_required != Some(false),
-        ..Use::default()
+        ..VolumeUse::default()
     };
-    let name = used.unique_name();
-    // Read the record only under the volume's lock. The teardown of another pod that uses the
-    // volume writes the staging path into this pod's `Use`, so that this pod's teardown unstages
-    // the volume later.
+    let name = volume_use.unique_name();
+    // Read the record only under the volume's lock, because another pod's teardown can change it.
+    // If that pod shares the volume, its teardown leaves the volume staged, and copies the staging
+    // path into this pod's `VolumeUse`. This pod's teardown then unstages the volume.
     let recorded = || csi.uses_of(uid).remove(&target);
-    // `attached` means that the volume needs attaching. Record the use, and wait for the
-    // attachment.
-    if used.attached {
+    // If the volume needs attaching, record the use, and wait for the attachment.
+    if volume_use.attached {
         let guard = csi.locks.lock(&name).await;
         if recorded().is_none() {
-            (csi.record(uid, &target, &used).await).map_err(set_up_failed)?;
+            (csi.record(uid, &target, &volume_use).await).map_err(set_up_failed)?;
         }
         drop(guard);
-        (attachment::wait(csi, uid, &used).await).map_err(during("MountVolume.WaitForAttach"))?;
+        (attachment::wait(csi, uid, &volume_use).await)
+            .map_err(during("MountVolume.WaitForAttach"))?;
     }
     let driver = driver::find(csi, &source.driver)
         .await
         .map_err(set_up_failed)?;
     let _guard = csi.locks.lock(&name).await;
     if let Some(old) = recorded() {
-        (used.staged, used.published) = (old.staged, old.published);
+        (volume_use.staged, volume_use.published) = (old.staged, old.published);
     }
-    used.size = expand::applied_size(csi, volume).or_else(|| expand::capacity(volume));
+    volume_use.size = expand::applied_size(csi, volume).or_else(|| expand::capacity(volume));
     let features = driver
         .features()
         .await
         .map_err(|error| set_up_failed(error.into()))?;
-    let message = request::publish(csi, pod, (volume, &used), &spec, &features).await;
+    let message = request::publish(csi, pod, (volume, &volume_use), &spec, &features).await;
     let message = message.map_err(set_up_failed)?;
     let mut setup = VolumeSetup {
         csi,
         driver: &driver,
         uid,
         target: &target,
-        used,
+        volume_use,
     };
     (setup.stage(volume, &message).await).map_err(during("MountVolume.MountDevice"))?;
     setup
@@ -167,11 +171,11 @@ async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf,
         // Applying `fsGroup` fails on NFS servers that squash root. The pod starts anyway.
         let _ = fs_group::apply(csi, pod, volume, &target).await;
     }
-    setup.used.mounted = is_mounted(&target);
+    setup.volume_use.mounted = is_mounted(&target);
     expand::expand_if_pending(csi, pod, volume, &driver, &features).await;
-    setup.used.size = expand::applied_size(csi, volume);
+    setup.volume_use.size = expand::applied_size(csi, volume);
     // The volume counts as ready until the next reboot.
-    setup.used.ready_in = Some(csi.settings.boot_id.clone());
+    setup.volume_use.ready_in = Some(csi.settings.boot_id.clone());
     setup.save().await.map_err(set_up_failed)?;
     Ok(target)
 }
@@ -184,19 +188,19 @@ struct VolumeSetup<'a> {
     driver: &'a Driver,
     uid: &'a str,
     target: &'a Path,
-    used: Use,
+    volume_use: VolumeUse,
 }
 
 impl VolumeSetup<'_> {
     async fn save(&self) -> Result<(), CsiError> {
-        (self.csi.record(self.uid, self.target, &self.used)).await
+        (self.csi.record(self.uid, self.target, &self.volume_use)).await
     }
 
     fn is_staged_for_another_pod(&self) -> bool {
         let uses = self.csi.uses.lock();
         let mut all = uses.values().flatten();
         all.any(|(target, other)| {
-            other.staged == self.used.staged && is_usable(self.csi, target, other)
+            other.staged == self.volume_use.staged && is_usable(self.csi, target, other)
         })
     }
 
@@ -207,7 +211,7 @@ impl VolumeSetup<'_> {
         let path = PathBuf::from(&publish.staging_path);
         let secrets = volume.source.node_stage_secret_ref.as_ref();
         let secrets = request::secrets(self.csi, secrets).await?;
-        let previously_staged = self.used.staged.replace(path.clone());
+        let previously_staged = self.volume_use.staged.replace(path.clone());
         self.save().await?;
         if self.is_staged_for_another_pod() {
             return Ok(());
@@ -230,7 +234,7 @@ impl VolumeSetup<'_> {
             && result.as_ref().is_err_and(|error| error.is_final())
             && !is_mounted(&path)
         {
-            self.used.staged = None;
+            self.volume_use.staged = None;
             self.save().await?;
             let _ = super::unpublish::remove(path).await;
         }
@@ -238,14 +242,14 @@ impl VolumeSetup<'_> {
     }
 
     async fn publish(&mut self, volume: &Volume, message: Publish) -> Result<(), CsiError> {
-        let was_published = std::mem::replace(&mut self.used.published, true);
+        let was_published = std::mem::replace(&mut self.volume_use.published, true);
         self.save().await?;
         let parent = self.target.parent().unwrap_or(self.target);
         create_directory(parent.to_owned()).await?;
         if !volume.is_block {
             // Some drivers and backup tools read the kubelet's description of a volume.
             let data = serde_json::json!({
-                "specVolID": volume.name, "volumeHandle": self.used.handle, "driverName": self.used.driver,
+                "specVolID": volume.name, "volumeHandle": self.volume_use.handle, "driverName": self.volume_use.driver,
                 "nodeName": self.csi.settings.node_name,
                 "volumeLifecycleMode": volume.claimed.as_ref().map_or("Ephemeral", |_| "Persistent"),
             });
@@ -260,7 +264,7 @@ impl VolumeSetup<'_> {
             && result.as_ref().is_err_and(|error| error.is_final())
             && !is_mounted(self.target)
         {
-            self.used.published = false;
+            self.volume_use.published = false;
             self.save().await?;
         }
         result?;

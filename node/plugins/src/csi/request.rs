@@ -14,7 +14,7 @@ use serde_json::json;
 
 use super::error::CsiError;
 use super::volume::Volume;
-use super::{Csi, Use, attachment};
+use super::{Csi, VolumeUse, attachment};
 
 const PREFIX: &str = "csi.storage.k8s.io/";
 
@@ -55,12 +55,11 @@ pub(super) fn fs_group(pod: &Pod) -> Option<i64> {
     pod.spec.as_ref()?.security_context.as_ref()?.fs_group
 }
 
-/// Builds the `NodePublishVolume` request. `used` records this pod's use of the volume, and
-/// `features` are the driver's node capabilities.
+/// Builds the `NodePublishVolume` request. `features` are the driver's node capabilities.
 pub(super) async fn publish(
     csi: &Csi,
     pod: &Pod,
-    (volume, used): (&Volume, &Use),
+    (volume, volume_use): (&Volume, &VolumeUse),
     spec: &CSIDriverSpec,
     features: &[Feature],
 ) -> Result<Publish, CsiError> {
@@ -95,8 +94,8 @@ pub(super) async fn publish(
     let staging = is_staged.then(|| volume.staging_path(directory));
     let target = volume.target_path(directory, &text(&meta.uid));
     Ok(Publish {
-        volume_id: used.handle.clone(),
-        publish_context: attachment::publish_context(csi, used).await?,
+        volume_id: volume_use.handle.clone(),
+        publish_context: attachment::publish_context(csi, volume_use).await?,
         staging_path: staging.unwrap_or_default().display().to_string(),
         target_path: target.display().to_string(),
         access: Some(volume.access(features, fs_group(pod))),

@@ -1,7 +1,7 @@
 //! Sets up *shared volumes*: directories on NFS, CephFS or GlusterFS that have the built-in CSI
 //! driver name `caravel.io/shared-fs`. They are attached and recorded like other CSI volumes, but
-//! the node mounts them without calling a driver. [`Csi`] is the node's CSI volume manager. For
-//! each pod and mount point (*target*), it keeps a record on disk, called a `Use`.
+//! the node mounts them without calling a driver. [`Csi`] is the node's CSI volume manager. It
+//! records a `VolumeUse` on disk for each pod and mount point (*target*).
 //!
 //! Each pod mounts a volume through its own *client*, a FUSE process or a kernel NFS mount. A
 //! client is *stale* if the file server has invalidated the mount. *Aborting* a client discards its
@@ -18,7 +18,7 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::error::CsiError;
 use super::volume::Volume;
-use super::{Csi, Use, attachment, fs_group, request};
+use super::{Csi, VolumeUse, attachment, fs_group, request};
 
 /// Limits on mounts, since each mount can have a client process whose memory is charged to no pod.
 const MAX_PER_POD: usize = 16;
@@ -28,10 +28,11 @@ const PREDECESSOR_POLL: Duration = Duration::from_millis(250);
 const MAX_PREDECESSOR_POLLS: usize = 40;
 
 impl Csi {
-    /// Whether one of the pod's shared volumes has lost its mount or its client, and must be published again. Aborts stale clients.
+    /// Whether one of the pod's shared volumes has lost its mount or its client, and must be
+    /// published again. Aborts stale clients.
     pub async fn has_broken_share(&self, uid: &str) -> bool {
         let mut uses = self.uses_of(uid);
-        uses.retain(|_, used| used.driver == DRIVER);
+        uses.retain(|_, volume_use| volume_use.driver == DRIVER);
         let each = uses.keys().map(|target| async move {
             let _guard = self.locks.lock(&target.to_string_lossy()).await;
             if let Err(error) = run_with_timeout(self, target, shared::abort_if_stale).await {
@@ -63,23 +64,23 @@ pub(super) async fn set_up(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<Path
     // Containers that start together all find the mount broken, and only one must repair it.
     let _guard = csi.locks.lock(&target.to_string_lossy()).await;
     let recorded = csi.uses_of(uid).remove(&target);
-    if recorded.is_some_and(|used| csi.is_ready(&used)) && is_usable(csi, &target) {
+    if recorded.is_some_and(|volume_use| csi.is_ready(&volume_use)) && is_usable(csi, &target) {
         return Ok(target);
     }
-    let mut used = Use {
+    let mut volume_use = VolumeUse {
         driver: DRIVER.into(),
         handle: share.directory.clone(),
         names: volume.names.clone(),
         attached: is_exclusive(spec),
         mounted: true,
-        ..Use::default()
+        ..VolumeUse::default()
     };
     check_limits(csi, uid, &target)?;
-    csi.record(uid, &target, &used).await?;
+    csi.record(uid, &target, &volume_use).await?;
     // Only an exclusive volume needs a VolumeAttachment.
-    if used.attached {
-        wait_for_predecessors(csi, pod, &used).await?;
-        attachment::wait(csi, uid, &used).await?;
+    if volume_use.attached {
+        wait_for_predecessors(csi, pod, &volume_use).await?;
+        attachment::wait(csi, uid, &volume_use).await?;
     }
     let secret = request::secrets(csi, volume.source.node_stage_secret_ref.as_ref()).await?;
     let cgroup_parent = csi.settings.cgroup_parent.clone();
@@ -95,8 +96,8 @@ pub(super) async fn set_up(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<Path
         return Err(CsiError::FsGroup(error));
     }
     // Mark the volume as ready until the next reboot.
-    used.ready_in = Some(csi.settings.boot_id.clone());
-    csi.record(uid, &target, &used).await?;
+    volume_use.ready_in = Some(csi.settings.boot_id.clone());
+    csi.record(uid, &target, &volume_use).await?;
     Ok(target)
 }
 
@@ -106,12 +107,16 @@ pub(super) async fn tear_down(csi: &Csi, target: &Path) -> Result<(), CsiError> 
 
 /// Waits until the *predecessors* of `pod`, the pods that it replaces on this node, have unmounted
 /// the volume. Their clients may still have writes queued.
-async fn wait_for_predecessors(csi: &Csi, pod: &Pod, used: &Use) -> Result<(), CsiError> {
+async fn wait_for_predecessors(
+    csi: &Csi,
+    pod: &Pod,
+    volume_use: &VolumeUse,
+) -> Result<(), CsiError> {
     for _ in 0..MAX_PREDECESSOR_POLLS {
         let mut users = csi.uses.lock().clone();
         users.retain(|uid, uses| {
-            let has_client = |(target, other): (&PathBuf, &Use)| {
-                other.is_same_volume(used) && target.parent().is_some_and(Path::exists)
+            let has_client = |(target, other): (&PathBuf, &VolumeUse)| {
+                other.is_same_volume(volume_use) && target.parent().is_some_and(Path::exists)
             };
             uid != pod.metadata.uid() && uses.iter().any(has_client)
         });
@@ -137,7 +142,9 @@ fn is_predecessor(other: &Pod, pod: &Pod) -> bool {
 }
 
 fn check_limits(csi: &Csi, uid: &str, target: &Path) -> Result<(), CsiError> {
-    let is_other = |(path, used): &(&PathBuf, &Use)| used.driver == DRIVER && *path != target;
+    let is_other = |(path, volume_use): &(&PathBuf, &VolumeUse)| {
+        volume_use.driver == DRIVER && *path != target
+    };
     if csi.uses_of(uid).iter().filter(is_other).count() >= MAX_PER_POD {
         return Err(CsiError::TooManyShares("pod", MAX_PER_POD));
     }

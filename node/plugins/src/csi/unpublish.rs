@@ -1,9 +1,9 @@
 //! Unpublishes a pod's CSI volumes, and unstages the volumes that no other pod uses. Never deletes
 //! a volume's data.
 //!
-//! [`Csi`] is the node's CSI volume manager. It keeps a *record* on disk, with one `Use` for each
-//! pod and volume. A *shared volume* is a volume of the built-in driver `caravel.io/shared-fs`,
-//! which the node mounts itself.
+//! [`Csi`] is the node's CSI volume manager. It keeps a *record* on disk, with one `VolumeUse` for
+//! each pod and volume. A *shared volume* is a volume of the built-in driver
+//! `caravel.io/shared-fs`, which the node mounts itself.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ use k8s_openapi::api::core::v1::Pod;
 use super::client::TIMEOUT;
 use super::error::CsiError;
 use super::{Csi, driver};
-use super::{Use, attachment, shared};
+use super::{VolumeUse, attachment, shared};
 use crate::socket::{RpcError, call};
 
 const REPORT_RETRY: Duration = Duration::from_secs(2);
@@ -44,10 +44,10 @@ impl Csi {
         let mounter = self.mounter.clone();
         let unmounted = spawn_blocking(move || caravel_volumes::teardown(&directory, &*mounter));
         unmounted.await.map_err(CsiError::Unmount)?;
-        let each = uses.iter().map(|(target, used)| async move {
-            let result = tear_down_volume(self, uid, target, used).await;
+        let each = uses.iter().map(|(target, volume_use)| async move {
+            let result = tear_down_volume(self, uid, target, volume_use).await;
             result.map_err(|error| {
-                let name = used.names.first().map_or("", String::as_str);
+                let name = volume_use.names.first().map_or("", String::as_str);
                 let error = error.during("UnmountVolume", name);
                 self.events
                     .pod(pod, Kind::Warning, "FailedUnmount", error.to_string());
@@ -55,14 +55,16 @@ impl Csi {
             })
         });
         let results = futures::future::join_all(each).await;
-        if uses.values().any(|used| used.attached) {
+        if uses.values().any(|volume_use| volume_use.attached) {
             // Update the Node's `volumesInUse`. If that fails, a background task normally repairs
             // the list later. For a shared volume, retry here instead, before the pod is deleted.
             // Otherwise the volume would stay listed if this node died before the repair. Fencing,
             // which takes volumes away from a dead node, can free a volume only while its pod still
             // exists.
             while attachment::report_in_use(self).await.is_err()
-                && uses.values().any(|used| used.driver == SHARED_FS_DRIVER)
+                && uses
+                    .values()
+                    .any(|volume_use| volume_use.driver == SHARED_FS_DRIVER)
                 && !self.health.borrow().is_shutting_down()
             {
                 tokio::time::sleep(REPORT_RETRY).await;
@@ -76,31 +78,31 @@ async fn tear_down_volume(
     csi: &Csi,
     uid: &str,
     target: &Path,
-    known: &Use,
+    known: &VolumeUse,
 ) -> Result<(), CsiError> {
     let _guard = csi.locks.lock(&known.unique_name()).await;
-    let Some(mut used) = csi.uses_of(uid).remove(target) else {
+    let Some(mut volume_use) = csi.uses_of(uid).remove(target) else {
         return Ok(());
     };
     // Ignore failures to save the record, since a full disk must not keep a pod from being deleted.
     // An outdated record only causes repeated calls, which drivers allow.
-    let record = async |used: &Use| drop(csi.record(uid, target, used).await);
-    used.ready_in = None;
-    record(&used).await;
+    let record = async |volume_use: &VolumeUse| drop(csi.record(uid, target, volume_use).await);
+    volume_use.ready_in = None;
+    record(&volume_use).await;
     // Remove the volume's usage statistics.
     csi.pods.report_volume(target, None);
     let location = |path: &Path| Location {
         volume_id: known.handle.clone(),
         path: path.display().to_string(),
     };
-    if used.published {
-        let mut client = driver::find(csi, &used.driver).await?.client();
+    if volume_use.published {
+        let mut client = driver::find(csi, &volume_use.driver).await?.client();
         call(TIMEOUT, location(target), |request| {
             client.node_unpublish_volume(request)
         })
         .await?;
     }
-    if used.driver == SHARED_FS_DRIVER {
+    if volume_use.driver == SHARED_FS_DRIVER {
         shared::tear_down(csi, target).await?;
     } else {
         remove(target.to_owned()).await?;
@@ -109,12 +111,12 @@ async fn tear_down_volume(
             return Err(CsiError::TargetNotEmpty(target.to_owned()));
         }
     }
-    used.published = false;
-    record(&used).await;
-    if let Some(path) = &used.staged
-        && !transfer_staging_path(csi, (uid, target), &used)
+    volume_use.published = false;
+    record(&volume_use).await;
+    if let Some(path) = &volume_use.staged
+        && !transfer_staging_path(csi, (uid, target), &volume_use)
     {
-        let mut client = driver::find(csi, &used.driver).await?.client();
+        let mut client = driver::find(csi, &volume_use.driver).await?.client();
         let unstaged = call(TIMEOUT, location(path), |request| {
             client.node_unstage_volume(request)
         })
@@ -143,17 +145,17 @@ async fn tear_down_volume(
 
 /// Copies the staging path to the volume's other uses, so that the last of them unstages the
 /// volume. Returns whether there is another use. `own` is the pod UID and the target path of
-/// `used`.
-fn transfer_staging_path(csi: &Csi, own: (&str, &Path), used: &Use) -> bool {
+/// `volume_use`.
+fn transfer_staging_path(csi: &Csi, own: (&str, &Path), volume_use: &VolumeUse) -> bool {
     let mut found = false;
     for (uid, uses) in csi.uses.lock().iter_mut() {
         for (target, other) in uses
             .iter_mut()
-            .filter(|(_, other)| other.is_same_volume(used))
+            .filter(|(_, other)| other.is_same_volume(volume_use))
         {
-            let is_compatible = other.staged.is_none() || other.staged == used.staged;
+            let is_compatible = other.staged.is_none() || other.staged == volume_use.staged;
             if is_compatible && (uid.as_str(), target.as_path()) != own {
-                other.staged.clone_from(&used.staged);
+                other.staged.clone_from(&volume_use.staged);
                 found = true;
             }
         }

@@ -175,15 +175,15 @@ fn candidates(
     let (reusable, taken): (Vec<_>, Vec<_>) = others
         .iter()
         .partition(|other| other.pod == pod && other.reusable);
-    let mut first = Vec::new();
+    let mut preferred = Vec::new();
     let own = old.iter().flat_map(|old| &old.ids);
-    first.extend(own.filter_map(|id| healthy.take(id)));
+    preferred.extend(own.filter_map(|id| healthy.take(id)));
     for id in taken.iter().flat_map(|other| &other.ids) {
         healthy.remove(id);
     }
     let reusable = reusable.iter().flat_map(|other| &other.ids);
-    first.extend(reusable.filter_map(|id| healthy.take(id)));
-    (first, healthy.into_iter().collect())
+    preferred.extend(reusable.filter_map(|id| healthy.take(id)));
+    (preferred, healthy.into_iter().collect())
 }
 
 fn selection(ids: &BTreeSet<String>) -> Selection {
@@ -229,8 +229,8 @@ mod tests {
             ),
             (Some(allocation("own", "cz", false)), vec![], ["c", "ab"]),
         ] {
-            let (first, free) = candidates("own", old.as_ref(), &others, ids("abc"));
-            assert_eq!([first.concat(), free.concat()], expected);
+            let (preferred, free) = candidates("own", old.as_ref(), &others, ids("abc"));
+            assert_eq!([preferred.concat(), free.concat()], expected);
         }
     }
 }

@@ -60,11 +60,14 @@ impl Edits {
         self.cdi.extend(other.cdi);
     }
 
-    /// Applies the edits to `spec`. `is_own` tells whether the pod's spec sets a variable. A
-    /// device plugin's variable overrides one from the image, but not one from the pod's spec.
-    /// If several mounts or devices have the same path, the first one wins.
-    pub fn apply(self, spec: &mut ContainerSpec, is_own: impl Fn(&str) -> bool) {
-        let env = self.env.into_iter().filter(|(name, _)| !is_own(name));
+    /// Applies the edits to `spec`. A device plugin's variable overrides one from the image, but
+    /// not one from the pod's spec. If several mounts or devices have the same path, the first one
+    /// wins.
+    pub fn apply(self, spec: &mut ContainerSpec, is_set_in_pod_spec: impl Fn(&str) -> bool) {
+        let env = self
+            .env
+            .into_iter()
+            .filter(|(name, _)| !is_set_in_pod_spec(name));
         for (name, value) in env.chain(self.forced_env) {
             spec.env.retain(|(existing, _)| *existing != name);
             spec.env.push((name, value));

@@ -30,7 +30,7 @@ async fn run(devices: Devices) {
     loop {
         tokio::time::sleep(CHECK_PERIOD).await;
         // While this guard lives, the supervisor checks that the task is not stalled.
-        let _round = busy();
+        let _stall_guard = busy();
         let saved_names = devices.state.lock().resources.clone();
         let removed = devices.update_resources(|all| {
             // Add the resources from before a restart whose plugins have not registered again.
