@@ -6,7 +6,7 @@ use libseccomp::error::SeccompError;
 use libseccomp::{ScmpAction, ScmpArgCompare, ScmpCompareOp, ScmpFilterContext, ScmpSyscall};
 
 /// The system calls that the node's services may make with any arguments. Names that an architecture lacks are skipped.
-const SERVING: &[&str] = &[
+const SERVICE_ALLOWLIST: &[&str] = &[
     // Memory.
     "brk madvise membarrier mmap mmap2 mprotect mremap munmap",
     // Threads and signals.
@@ -29,7 +29,7 @@ const SERVING: &[&str] = &[
 ];
 
 /// The system calls that a control plane server may not make.
-const ADMINISTRATION: &[&str] = &[
+const SERVER_DENYLIST: &[&str] = &[
     "chroot fsconfig fsmount fsopen fspick mount mount_setattr move_mount open_tree pivot_root setns umount umount2 unshare",
     "kcmp pidfd_getfd process_madvise process_vm_readv process_vm_writev ptrace",
     "acct bpf delete_module finit_module init_module kexec_file_load kexec_load perf_event_open reboot swapoff swapon syslog",
@@ -41,7 +41,7 @@ const ADMINISTRATION: &[&str] = &[
 /// `clone`.
 pub(crate) fn allow_only_serving() -> Result<(), SeccompError> {
     let mut filter = ScmpFilterContext::new(ScmpAction::Errno(libc::ENOSYS))?;
-    for call in calls(SERVING) {
+    for call in calls(SERVICE_ALLOWLIST) {
         filter.add_rule(ScmpAction::Allow, call)?;
     }
     let (low_32_bits, thread) = (u64::from(u32::MAX), libc::CLONE_THREAD as u64);
@@ -69,7 +69,7 @@ pub(crate) fn allow_only_serving() -> Result<(), SeccompError> {
 
 pub(crate) fn deny_administration() -> Result<(), SeccompError> {
     let mut filter = ScmpFilterContext::new(ScmpAction::Allow)?;
-    for call in calls(ADMINISTRATION) {
+    for call in calls(SERVER_DENYLIST) {
         filter.add_rule(ScmpAction::Errno(libc::EPERM), call)?;
     }
     // `ENOSYS` makes libc fall back to `clone`, whose flags the rule below inspects.

@@ -5,10 +5,10 @@ use std::sync::LazyLock;
 
 /// The first service's ID. It is above the highest `runAsUser` that the API accepts, because a pod
 /// with the same ID would share the kernel's per-user limits with the service.
-const FIRST: u32 = 4_000_000_000;
+const FIRST_UID: u32 = 4_000_000_000;
 /// The first service's ID if the node runs in a user namespace of 65,536 IDs, such as an
 /// unprivileged LXC container. It avoids the IDs just below 65,536, which images use.
-const FIRST_IN_NAMESPACE: u32 = 60_900;
+const FIRST_UID_IN_NAMESPACE: u32 = 60_900;
 
 /// One of the node's network services, each of which runs in its own process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,11 +29,11 @@ impl Service {
             .filter(|_| nix::unistd::geteuid().is_root())
     }
 
-    /// Adds the service's index to `FIRST` and to `FIRST_IN_NAMESPACE`, and returns the first of
-    /// the two IDs that `uid_map` contains. `uid_map` is `None` on a kernel without user
+    /// Adds the service's index to `FIRST_UID` and to `FIRST_UID_IN_NAMESPACE`, and returns the
+    /// first of the two IDs that `uid_map` contains. `uid_map` is `None` on a kernel without user
     /// namespaces.
     fn user_in(self, uid_map: Option<&str>) -> Option<u32> {
-        let candidates = [FIRST, FIRST_IN_NAMESPACE].map(|first| first + self as u32);
+        let candidates = [FIRST_UID, FIRST_UID_IN_NAMESPACE].map(|first| first + self as u32);
         candidates
             .into_iter()
             .find(|id| uid_map.is_none_or(|map| is_mapped(*id, map)))
