@@ -103,7 +103,7 @@ impl Fake {
         match &self.state.lock().deadlines {
             Some(deadlines) if !deadlines.allows(&spec.pod_uid) => Err(RuntimeError::Start {
                 id: spec.id.clone(),
-                message: deadlines::EXPIRED.into(),
+                message: deadlines::EXPIRED_MESSAGE.into(),
             }),
             _ => Ok(()),
         }

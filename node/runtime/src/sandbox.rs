@@ -19,7 +19,7 @@ mod id_ranges;
 mod users;
 
 const FILE: &str = "sandbox.json";
-const SHM: u64 = 64 * 1024 * 1024;
+const DEFAULT_SHM_BYTES: u64 = 64 * 1024 * 1024;
 /// containerd's defaults for a pod's network namespace: any user may listen on a privileged port and send a ping.
 const NETWORK_SYSCTLS: [(&str, &str); 2] = [
     ("net.ipv4.ip_unprivileged_port_start", "0"),
@@ -56,14 +56,19 @@ pub fn create(
         .limit(&group, &spec.resources)
         .map_err(with_context("pod control group"))?;
     // With `hostUsers: false`, reserve a range of host UIDs and GIDs for the pod's user namespace.
-    let first_id = spec.own_users.then(|| id_ranges::take(dir, &spec.pod_uid));
+    let first_id = spec
+        .own_users
+        .then(|| id_ranges::reserve(dir, &spec.pod_uid));
     let first_id = first_id
         .transpose()
         .map_err(with_context("user namespace"))?;
     let shm = (!spec.host_ipc).then(|| dir.join("shm"));
     if let Some(shm) = &shm {
         fs::create_dir_all(shm)?;
-        let mut data = format!("mode=1777,size={}", spec.shm_size.unwrap_or(SHM));
+        let mut data = format!(
+            "mode=1777,size={}",
+            spec.shm_size.unwrap_or(DEFAULT_SHM_BYTES)
+        );
         data.extend(first_id.map(|id| format!(",uid={id},gid={id}")));
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
         mount(Some("shm"), shm, Some("tmpfs"), flags, Some(data.as_str()))
@@ -102,7 +107,7 @@ pub fn create(
             return Ok(None);
         }
         let target = dir.join(name);
-        keep(&Path::new("/proc/thread-self/ns").join(name), &target)?;
+        persist_namespace(&Path::new("/proc/thread-self/ns").join(name), &target)?;
         Ok(Some(target))
     };
     Ok(Sandbox {
@@ -120,7 +125,7 @@ pub fn create(
 }
 
 /// Bind-mounts a namespace at `target`, which keeps the namespace alive.
-pub fn keep(namespace: &Path, target: &Path) -> io::Result<()> {
+pub fn persist_namespace(namespace: &Path, target: &Path) -> io::Result<()> {
     File::create(target)?;
     let none = None::<&str>;
     mount(Some(namespace), target, none, MsFlags::MS_BIND, none)
@@ -132,7 +137,7 @@ pub fn remove(dir: &Path, hierarchy: &Hierarchy, parent: &str, pod_uid: &str) ->
     let sandbox = load(dir).unwrap_or(None);
     let pause = sandbox.as_ref().and_then(|sandbox| sandbox.pause);
     // The pause process is also recorded in a file of its own, in case the sandbox was not saved.
-    let pause = pause.or(read_json(&dir.join(paths::SHIM)).unwrap_or(None));
+    let pause = pause.or(read_json(&dir.join(paths::SHIM_PID)).unwrap_or(None));
     if let Some(pause) = pause {
         pause.signal(libc::SIGKILL)?;
     }

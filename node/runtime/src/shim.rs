@@ -52,9 +52,9 @@ pub enum Report {
 }
 
 /// The shim's inputs besides the `ContainerSpec`. The daemon writes them to the file
-/// `paths::SANDBOX` in the container's directory.
+/// `paths::SHIM_INPUTS` in the container's directory.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Order {
+pub struct ShimInputs {
     pub sandbox: Sandbox,
     /// The container's own cgroup.
     pub group: String,
@@ -79,7 +79,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
     detach();
     crate::host::inherited::reset_umask();
     crate::host::inherited::reset_affinity();
-    let stdout = || fds::own(std::io::stdout()).map(File::from);
+    let stdout = || fds::duplicate(std::io::stdout()).map(File::from);
     let code = match verb.to_str() {
         Some("parent") => parent::run(run),
         // An earlier release's daemon starts shims with this verb. During an upgrade, that daemon
@@ -133,8 +133,8 @@ fn send(report: &mut File, message: &Report) {
 /// Saves the exit status beside the writable layer, where it survives a reboot. If this fails, the
 /// daemon saves it later.
 fn record_exit(dir: &Path, exit: &crate::state::Exit) {
-    if let Ok(Some(order)) = read_json::<Order>(&dir.join(paths::SANDBOX)) {
-        let _ = crate::disk::record::save_exit(&order.layer, exit);
+    if let Ok(Some(inputs)) = read_json::<ShimInputs>(&dir.join(paths::SHIM_INPUTS)) {
+        let _ = crate::disk::record::save_exit(&inputs.layer, exit);
     }
 }
 
@@ -142,7 +142,7 @@ fn run(dir: &Path, mut report: File) -> i32 {
     if redirect_streams(dir).is_err() {
         return 1;
     }
-    match begin(dir) {
+    match start_container(dir) {
         Ok((relay, started)) => {
             send(&mut report, &Report::Started(started));
             drop(report);
@@ -151,8 +151,8 @@ fn run(dir: &Path, mut report: File) -> i32 {
         }
         Err(failure) => {
             launch::unmount_root(dir);
-            if let Ok(Some(order)) = read_json::<Order>(&dir.join(paths::SANDBOX)) {
-                let _ = Hierarchy::detect().remove(&order.group);
+            if let Ok(Some(inputs)) = read_json::<ShimInputs>(&dir.join(paths::SHIM_INPUTS)) {
+                let _ = Hierarchy::detect().remove(&inputs.group);
             }
             let message = match failure {
                 launch::Failure::Create(message) => Report::NotCreated(message),
@@ -166,11 +166,11 @@ fn run(dir: &Path, mut report: File) -> i32 {
 
 /// Reads the inputs in `dir`, launches the container, and returns the relay, which copies its
 /// output to the log and to attached clients.
-fn begin(dir: &Path) -> Result<(relay::Relay, Started), launch::Failure> {
+fn start_container(dir: &Path) -> Result<(relay::Relay, Started), launch::Failure> {
     let text = |error: &dyn std::fmt::Display| error.to_string();
     let me = Process::of(std::process::id() as i32).ok_or("/proc is not mounted")?;
     write_atomic(
-        &dir.join(paths::SHIM),
+        &dir.join(paths::SHIM_PID),
         &serde_json::to_vec(&me).map_err(|error| text(&error))?,
     )
     .map_err(|error| text(&error))?;
@@ -178,7 +178,7 @@ fn begin(dir: &Path) -> Result<(relay::Relay, Started), launch::Failure> {
     let spec: ContainerSpec = read_json(&dir.join(paths::SPEC))
         .map_err(|error| text(&error))?
         .ok_or_else(absent)?;
-    let order: Order = read_json(&dir.join(paths::SANDBOX))
+    let inputs: ShimInputs = read_json(&dir.join(paths::SHIM_INPUTS))
         .map_err(|error| text(&error))?
         .ok_or_else(absent)?;
     nix::sys::prctl::set_child_subreaper(true).map_err(|error| text(&error))?;
@@ -191,7 +191,7 @@ fn begin(dir: &Path) -> Result<(relay::Relay, Started), launch::Failure> {
         .and_then(|short| UnixListener::bind(&short))
         .map_err(|error| format!("{}: {error}", socket.display()))?;
     let launched = launcher::in_child(|| {
-        launch::launch(dir, &order.layer, &spec, &order.sandbox, &order.group)
+        launch::launch(dir, &inputs.layer, &spec, &inputs.sandbox, &inputs.group)
     })?;
     let started = launch::started(launched.process);
     write_atomic(
@@ -203,11 +203,11 @@ fn begin(dir: &Path) -> Result<(relay::Relay, Started), launch::Failure> {
     let mut sigchld = SigSet::empty();
     sigchld.add(Signal::SIGCHLD);
     sigchld.thread_block().map_err(|error| text(&error))?;
-    let has_own_pid_namespace = oci::owns_pid_namespace(&spec, &order.sandbox);
+    let has_own_pid_namespace = oci::owns_pid_namespace(&spec, &inputs.sandbox);
     let relay = relay::Relay::new(
         dir.to_owned(),
         spec,
-        order.group,
+        inputs.group,
         launched,
         started,
         listener,

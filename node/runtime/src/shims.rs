@@ -22,7 +22,7 @@ use crate::disk::record::{self, Record};
 use crate::host::cgroup::{Hierarchy, stats};
 use crate::runtime::{Runtime, RuntimeError, Session};
 use crate::sandbox;
-use crate::shim::{Order, Report};
+use crate::shim::{Report, ShimInputs};
 use crate::spec::{ContainerSpec, ExecSpec, Resources, SandboxSpec};
 use crate::state::{
     Container, ContainerExit, ContainerState, Exit, Process, Sandbox, Started, Stats, User, Written,
@@ -48,9 +48,9 @@ mod trial;
 pub use trial::try_container;
 
 /// A shim that does not report within this time is killed. The value is the kubelet's `runtimeRequestTimeout`.
-const START: Duration = Duration::from_secs(120);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a killed container may take to be reaped before `remove` gives up (and is called again).
-const REMOVE: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of exit notifications that are buffered for a slow receiver.
 const EXIT_BUFFER: usize = 1024;
 
@@ -173,12 +173,12 @@ impl Shims {
         Ok(self.paths.container(id))
     }
 
-    /// Reads the container's `Order`: the sandbox, cgroup and writable layer that its shim was
-    /// given. The file `paths::SANDBOX` holds it.
-    fn order(&self, id: &str) -> Result<Order, RuntimeError> {
-        let order: Option<Order> = read_json(&self.directory(id)?.join(paths::SANDBOX))
-            .map_err(RuntimeError::io(format!("reading container {id}")))?;
-        order.ok_or_else(|| RuntimeError::NoContainer(id.to_owned()))
+    /// Reads the sandbox, cgroup and writable layer that the container's shim was given.
+    fn shim_inputs(&self, id: &str) -> Result<ShimInputs, RuntimeError> {
+        let inputs: Option<ShimInputs> =
+            read_json(&self.directory(id)?.join(paths::SHIM_INPUTS))
+                .map_err(RuntimeError::io(format!("reading container {id}")))?;
+        inputs.ok_or_else(|| RuntimeError::NoContainer(id.to_owned()))
     }
 
     fn sandbox_directory(&self, pod_uid: &str) -> Result<PathBuf, RuntimeError> {
@@ -208,7 +208,8 @@ impl Shims {
         let read = |what: &str| RuntimeError::io(format!("reading {what} of container {id}"));
         // Check whether the shim is alive before reading the exit file. A shim writes that file
         // before it exits, so in this order a normal exit is never mistaken for a lost shim.
-        let shim: Option<Process> = read_json(&dir.join(paths::SHIM)).map_err(read(paths::SHIM))?;
+        let shim: Option<Process> =
+            read_json(&dir.join(paths::SHIM_PID)).map_err(read(paths::SHIM_PID))?;
         let alive = shim.is_some_and(|shim| shim.is_alive());
         if let Some(exit) = read_json::<Exit>(&dir.join(paths::EXIT)).map_err(read(paths::EXIT))? {
             return Ok(ContainerState::Exited(exit));
@@ -270,14 +271,14 @@ impl Shims {
     /// Creates the container's directory, with the inputs for its shim.
     fn prepare(&self, dir: &Path, spec: &ContainerSpec) -> Result<(), RuntimeError> {
         let sandbox = self.sandbox(&spec.pod_uid)?;
-        let order = Order {
+        let inputs = ShimInputs {
             group: Self::group(&sandbox, &spec.id),
             layer: self.paths.layer(&spec.id),
             sandbox,
         };
         let write = || -> io::Result<()> {
             std::fs::create_dir(dir)?;
-            write_atomic(&dir.join(paths::SANDBOX), &serde_json::to_vec(&order)?)?;
+            write_atomic(&dir.join(paths::SHIM_INPUTS), &serde_json::to_vec(&inputs)?)?;
             write_atomic(&dir.join(paths::SPEC), &serde_json::to_vec(spec)?)
         };
         match write() {
@@ -293,7 +294,7 @@ impl Shims {
         let Ok(dir) = self.directory(&spec.id) else {
             return;
         };
-        let Ok(Some(shim)) = read_json::<Process>(&dir.join(paths::SHIM)) else {
+        let Ok(Some(shim)) = read_json::<Process>(&dir.join(paths::SHIM_PID)) else {
             return;
         };
         if self.watched.lock().insert(spec.id.clone()) {
@@ -301,7 +302,7 @@ impl Shims {
                 id: spec.id.clone(),
                 pod_uid: spec.pod_uid.clone(),
             };
-            let (exit, order) = (dir.join(paths::EXIT), dir.join(paths::SANDBOX));
+            let (exit, inputs) = (dir.join(paths::EXIT), dir.join(paths::SHIM_INPUTS));
             let (hierarchy, layer) = (self.hierarchy.clone(), self.paths.layer(&spec.id));
             let after_exit = move || {
                 // Save the exit status with the run record, in case the shim could not.
@@ -309,9 +310,9 @@ impl Shims {
                 // A killed shim leaves its container running. Kill the container, or it would run
                 // beside its replacement.
                 if !exit.exists()
-                    && let Ok(Some(order)) = read_json::<Order>(&order)
+                    && let Ok(Some(inputs)) = read_json::<ShimInputs>(&inputs)
                 {
-                    hierarchy.kill(&order.group);
+                    hierarchy.kill(&inputs.group);
                 }
             };
             background::notify_on_exit(shim, after_exit, notification, self.exits.clone());
@@ -488,14 +489,15 @@ impl Runtime for Shims {
         // Kill the container first, and let its shim write the rest of the log.
         if let Ok(ContainerState::Running(_)) = self.read_state(id) {
             self.signal(id, libc::SIGKILL).await?;
-            let shim: Option<Process> = read_json(&dir.join(paths::SHIM)).unwrap_or(None);
+            let shim: Option<Process> = read_json(&dir.join(paths::SHIM_PID)).unwrap_or(None);
             if let Some(shim) = shim {
-                let _ = tokio::time::timeout(REMOVE, background::wait_for_exit(shim)).await;
+                let _ = tokio::time::timeout(KILL_TIMEOUT, background::wait_for_exit(shim)).await;
             }
         }
         let (paths, hierarchy, name) = (self.paths.clone(), self.hierarchy.clone(), id.to_owned());
         let result =
-            background::on_own_thread(move || cleaner::clear(&paths, &hierarchy, &name)).await;
+            background::on_own_thread(move || cleaner::remove_container(&paths, &hierarchy, &name))
+                .await;
         self.watched.lock().remove(id);
         result.map_err(RuntimeError::io(format!("removing container {id}")))
     }
@@ -539,12 +541,12 @@ impl Runtime for Shims {
     }
 
     async fn stats(&self, id: &str) -> Result<Stats, RuntimeError> {
-        Ok(stats::read(&self.hierarchy, &self.order(id)?.group))
+        Ok(stats::read(&self.hierarchy, &self.shim_inputs(id)?.group))
     }
 
     /// Measures the disk usage of the container's writable layer.
     async fn written(&self, id: &str) -> Result<Written, RuntimeError> {
-        let layer = self.order(id)?.layer;
+        let layer = self.shim_inputs(id)?.layer;
         background::on_own_thread(move || Ok(inspect::written(&layer)))
             .await
             .map_err(RuntimeError::io(format!("measuring container {id}")))

@@ -66,11 +66,11 @@ impl TrialError {
 
 /// A directory in the trial's only lower overlayfs layer. The container deletes this directory and
 /// creates it again.
-pub(crate) const REPLACED: &str = "replaced";
+pub(crate) const REPLACED_DIRECTORY: &str = "replaced";
 
 /// Runs in the trial container instead of a program. It makes overlayfs create a whiteout, an opaque directory and a new file.
 pub(crate) fn write_files(root: &Path) -> io::Result<()> {
-    let directory = root.join(REPLACED);
+    let directory = root.join(REPLACED_DIRECTORY);
     std::fs::remove_file(directory.join("file"))?;
     std::fs::remove_dir(&directory)?;
     std::fs::create_dir(&directory)?;

@@ -15,20 +15,20 @@ use tracing::{Event, Level, Metadata, Subscriber};
 
 /// The prefixes of the error messages for a wrong command and for a wrong working directory. These
 /// errors pass through libcontainer only as text, so they are recognized by their prefixes.
-pub const EXEC_FAILED: &str = "exec: \"";
-pub const CHDIR_FAILED: &str = "cannot change to the working directory";
+pub const EXEC_ERROR_PREFIX: &str = "exec: \"";
+pub const CHDIR_ERROR_PREFIX: &str = "cannot change to the working directory";
 
-pub struct Diagnosis {
+pub struct ErrorLog {
     path: PathBuf,
 }
 
-impl Diagnosis {
+impl ErrorLog {
     /// Starts collecting error lines from this process and its forks.
-    pub fn collect(path: PathBuf) -> std::io::Result<Diagnosis> {
+    pub fn collect(path: PathBuf) -> std::io::Result<ErrorLog> {
         let file = OpenOptions::new().create(true).append(true).open(&path)?;
         // If this process already has a subscriber, this call fails and that subscriber stays.
         let _ = tracing::subscriber::set_global_default(ErrorLines(file));
-        Ok(Diagnosis { path })
+        Ok(ErrorLog { path })
     }
 
     /// Formats the error, followed by the logged cause if that adds anything.
@@ -47,7 +47,10 @@ impl Diagnosis {
 fn compose(error: &str, lines: &str) -> String {
     // A wrong command or working directory is the user's mistake, so libcontainer's context is
     // dropped from the message.
-    if let Some(start) = error.find(EXEC_FAILED).or_else(|| error.find(CHDIR_FAILED)) {
+    if let Some(start) = error
+        .find(EXEC_ERROR_PREFIX)
+        .or_else(|| error.find(CHDIR_ERROR_PREFIX))
+    {
         return error[start..].to_owned();
     }
     if let Some(mount) = lines.lines().find_map(failed_mount) {
@@ -57,7 +60,7 @@ fn compose(error: &str, lines: &str) -> String {
         .lines()
         .find_map(|line| line.strip_prefix("failed to chdir e="))
     {
-        return format!("{CHDIR_FAILED}: {errno}");
+        return format!("{CHDIR_ERROR_PREFIX}: {errno}");
     }
     match lines.lines().next() {
         Some(cause) if !error.contains(cause) => format!("{error}: {cause}"),

@@ -23,9 +23,9 @@ use nix::unistd::Pid;
 use oci_spec::runtime::{Process, Spec};
 use serde::{Deserialize, Serialize};
 
-use crate::container::diagnosis::Diagnosis;
-use crate::container::executor::Payload;
-use crate::container::external::{External, Streams};
+use crate::container::diagnosis::ErrorLog;
+use crate::container::executor::CommandExecutor;
+use crate::container::external::{ExternalRuntime, Streams};
 use crate::container::oci;
 use crate::container::security::confinement::{self, Confinement};
 use crate::container::security::seccomp;
@@ -33,14 +33,14 @@ use crate::disk::paths::{self, LIBCONTAINER_ID, read_json};
 use crate::host::process::pidfd_open;
 use crate::host::socket_path::SocketPath;
 use crate::host::{fds, oom_score};
-use crate::shim::Order;
+use crate::shim::ShimInputs;
 use crate::spec::ContainerSpec;
 use crate::state::Sandbox;
 
 mod children;
 
 /// A libcontainer socket that is older than this belongs to an exec that has already started or failed.
-const STALE: std::time::Duration = std::time::Duration::from_secs(60);
+const STALE_SOCKET_AGE: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// A message from the helper to the daemon. `Started` carries the terminal's master descriptor, if there is one.
 #[derive(Debug, Serialize, Deserialize)]
@@ -78,7 +78,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
 
 /// Moves the control socket away from descriptor 0, which the container's process will get.
 fn take_control_socket() -> std::io::Result<OwnedFd> {
-    let control = fds::own(std::io::stdin())?;
+    let control = fds::duplicate(std::io::stdin())?;
     let null: OwnedFd = OpenOptions::new()
         .read(true)
         .write(true)
@@ -98,25 +98,24 @@ fn report(control: &OwnedFd, message: &Message, terminal: Option<&OwnedFd>) {
 
 /// Rewrites `file`, which describes the OCI process to run, with the host's user IDs and the
 /// container's OOM score. Settings that libcontainer would apply in the wrong order are moved to
-/// the returned [`Payload`], which applies them in the new process just before the command.
+/// the returned [`CommandExecutor`], which applies them in the new process just before the command.
 ///
 /// libcontainer can allocate a terminal only from the container's own `/dev`. If a volume hides
 /// that directory, this function allocates a terminal from the node's `/dev`, and also returns that
 /// terminal.
-fn payload(
+fn prepare_process(
     dir: &Path,
     sandbox: &Sandbox,
     file: &Path,
     subreaper: bool,
-) -> std::io::Result<(Payload, Option<OpenptyResult>)> {
+) -> std::io::Result<(CommandExecutor, Option<OpenptyResult>)> {
     let gone = || std::io::Error::other("the container is gone");
     let config = dir.join("config.json");
-    let mut container = Spec::load(&config).map_err(std::io::Error::other)?;
+    let mut oci_config = Spec::load(&config).map_err(std::io::Error::other)?;
     // An earlier release may have written a seccomp profile that libcontainer now rejects.
-    if seccomp::migrate(&mut container) {
-        paths::write_atomic(&config, &serde_json::to_vec(&container)?)?;
+    if seccomp::migrate(&mut oci_config) {
+        paths::write_atomic(&config, &serde_json::to_vec(&oci_config)?)?;
     }
-    // `container` is the OCI spec, and `spec` is Caravel's own description of the container.
     let spec: ContainerSpec = read_json(&dir.join(paths::SPEC))?.ok_or_else(gone)?;
     let mut process: Process = read_json(file)?.ok_or_else(gone)?;
     let mut terminal = None;
@@ -144,7 +143,7 @@ fn payload(
         users: user_namespace.transpose()?.map(Into::into),
         take_terminal: terminal.is_some(),
         capabilities: process.capabilities().clone().ok_or_else(gone)?,
-        seccomp: container
+        seccomp: oci_config
             .linux()
             .as_ref()
             .and_then(|linux| linux.seccomp().clone()),
@@ -155,13 +154,13 @@ fn payload(
     let env = oci::with_home(process.env().clone().unwrap_or_default(), "/");
     process.set_env(Some(env));
     std::fs::write(file, serde_json::to_vec(&process)?)?;
-    let payload = Payload {
+    let executor = CommandExecutor {
         is_trial: false,
         binary_env: spec.binary_env,
         working_directory: spec.cwd,
         confinement: Some(confinement),
     };
-    Ok((payload, terminal))
+    Ok((executor, terminal))
 }
 
 /// Removes old sockets. libcontainer leaves one for each exec in its state directory, which is in
@@ -178,7 +177,9 @@ fn remove_stale_sockets(dir: &Path) {
                 .duration_since(modified()?)
                 .ok()
         };
-        if entry.file_name().as_encoded_bytes().starts_with(b"tenant-") && age() > Some(STALE) {
+        if entry.file_name().as_encoded_bytes().starts_with(b"tenant-")
+            && age() > Some(STALE_SOCKET_AGE)
+        {
             let _ = std::fs::remove_file(entry.path());
         }
     }
@@ -206,14 +207,13 @@ fn run(dir: &Path, process: &Path, mode: &OsStr, control: &OwnedFd) -> Result<i3
         null.map(OwnedFd::from).map_err(|error| error.to_string())
     };
     let removal_lock = crate::shims::removal::postpone(dir).ok_or("the container is gone")?;
-    let shim_inputs: Option<Order> = read_json(&dir.join(paths::SANDBOX)).unwrap_or(None);
+    let shim_inputs: Option<ShimInputs> = read_json(&dir.join(paths::SHIM_INPUTS)).unwrap_or(None);
     let shim_inputs = shim_inputs.ok_or("the container is gone")?;
-    // This is set if the container uses an external OCI runtime instead of libcontainer.
-    let external = External::of(&shim_inputs.sandbox, dir);
+    let external = ExternalRuntime::of(&shim_inputs.sandbox, dir);
     let prepared = external
         .is_none()
-        .then(|| payload(dir, &shim_inputs.sandbox, process, probe));
-    let (payload, node_terminal) = prepared
+        .then(|| prepare_process(dir, &shim_inputs.sandbox, process, probe));
+    let (executor, node_terminal) = prepared
         .transpose()
         .map_err(|error| error.to_string())?
         .unzip();
@@ -243,12 +243,12 @@ fn run(dir: &Path, process: &Path, mode: &OsStr, control: &OwnedFd) -> Result<i3
         }
         Streams::Pipes(all)
     };
-    let started = match (external, payload) {
+    let started = match (external, executor) {
         (Some(runtime), _) => runtime.exec(process, streams).map(Pid::from_raw),
-        (None, payload) => start(
+        (None, executor) => start(
             dir,
             process,
-            payload.ok_or("the container is gone")?,
+            executor.ok_or("the container is gone")?,
             streams,
         ),
     };
@@ -270,14 +270,18 @@ fn run(dir: &Path, process: &Path, mode: &OsStr, control: &OwnedFd) -> Result<i3
     wait(pid, control)
 }
 
-fn start(dir: &Path, process: &Path, payload: Payload, streams: Streams) -> Result<Pid, String> {
-    // `diagnosis` collects libcontainer's log, which explains its errors.
-    let diagnosis =
-        Diagnosis::collect(process.with_extension("log")).map_err(|error| error.to_string())?;
+fn start(
+    dir: &Path,
+    process: &Path,
+    executor: CommandExecutor,
+    streams: Streams,
+) -> Result<Pid, String> {
+    let error_log =
+        ErrorLog::collect(process.with_extension("log")).map_err(|error| error.to_string())?;
     let builder = ContainerBuilder::new(LIBCONTAINER_ID.to_owned(), SyscallType::default())
-        .with_executor(payload)
+        .with_executor(executor)
         .with_root_path(dir)
-        .map_err(|error| diagnosis.explain(&error))?;
+        .map_err(|error| error_log.explain(&error))?;
     let own_score = oom_score::own();
     let built = confinement::with_streams(builder, streams)
         .as_tenant()
@@ -285,8 +289,8 @@ fn start(dir: &Path, process: &Path, payload: Payload, streams: Streams) -> Resu
         .with_detach(true)
         .build();
     oom_score::set_own(own_score);
-    let built = built.map_err(|error| diagnosis.explain(&error));
-    let _ = std::fs::remove_file(diagnosis.path());
+    let built = built.map_err(|error| error_log.explain(&error));
+    let _ = std::fs::remove_file(error_log.path());
     built.map(|(pid, _)| Pid::from_raw(pid.as_raw()))
 }
 

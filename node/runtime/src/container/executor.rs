@@ -14,12 +14,12 @@ use libcontainer::workload::{
 };
 use oci_spec::runtime::Spec;
 
-use crate::container::diagnosis::{CHDIR_FAILED, EXEC_FAILED};
+use crate::container::diagnosis::{CHDIR_ERROR_PREFIX, EXEC_ERROR_PREFIX};
 use crate::container::security::confinement::Confinement;
 
 /// The libcontainer executor for one container or exec.
 #[derive(Clone)]
-pub struct Payload {
+pub struct CommandExecutor {
     /// The variables whose values are not UTF-8, which the OCI specification cannot hold.
     pub binary_env: Vec<(String, Vec<u8>)>,
     /// The container's working directory. libcontainer changes directory as root, which cannot
@@ -35,7 +35,7 @@ pub struct Payload {
     pub is_trial: bool,
 }
 
-impl Executor for Payload {
+impl Executor for CommandExecutor {
     fn exec(&self, spec: &Spec) -> Result<(), ExecutorError> {
         if self.is_trial {
             let error = crate::trial::write_files(Path::new("/")).err();
@@ -73,7 +73,8 @@ impl Executor for Payload {
         if let Some(directory) = &self.working_directory
             && directory != process.cwd()
         {
-            enter(directory).map_err(|errno| invalid(format!("{CHDIR_FAILED}: {errno:?}")))?;
+            enter(directory)
+                .map_err(|errno| invalid(format!("{CHDIR_ERROR_PREFIX}: {errno:?}")))?;
         }
         if args.iter().any(|arg| arg.contains('\0')) || self.environment(spec).is_err() {
             let why = "an argument or an environment variable contains a NUL byte";
@@ -90,7 +91,7 @@ impl Executor for Payload {
     }
 }
 
-impl Payload {
+impl CommandExecutor {
     /// Builds the environment. If several variables have the same name, the last one wins.
     fn environment(&self, spec: &Spec) -> Result<Vec<CString>, NulError> {
         let text = spec
@@ -171,18 +172,20 @@ fn path_variable(spec: &Spec) -> &str {
         .unwrap_or("")
 }
 
-/// Finds an executable like Go's `exec.LookPath`, with the same error messages. `EXEC_FAILED` is
-/// their prefix, up to the opening quote of the name.
+/// Finds an executable like Go's `exec.LookPath`, with the same error messages. Their prefix
+/// includes the opening quote of the name.
 fn find(name: &str, path: &str) -> Result<PathBuf, String> {
     if name.is_empty() {
-        return Err(format!("{EXEC_FAILED}\": the command is empty"));
+        return Err(format!("{EXEC_ERROR_PREFIX}\": the command is empty"));
     }
     if name.contains('/') {
         return match executable(Path::new(name)) {
             Ok(()) => Ok(PathBuf::from(name)),
-            Err(NotExecutable::Denied) => Err(format!("{EXEC_FAILED}{name}\": permission denied")),
+            Err(NotExecutable::Denied) => {
+                Err(format!("{EXEC_ERROR_PREFIX}{name}\": permission denied"))
+            }
             Err(NotExecutable::Missing) => Err(format!(
-                "{EXEC_FAILED}{name}\": stat {name}: no such file or directory"
+                "{EXEC_ERROR_PREFIX}{name}\": stat {name}: no such file or directory"
             )),
         };
     }
@@ -199,7 +202,7 @@ fn find(name: &str, path: &str) -> Result<PathBuf, String> {
     } else {
         "executable file not found in $PATH"
     };
-    Err(format!("{EXEC_FAILED}{name}\": {why}"))
+    Err(format!("{EXEC_ERROR_PREFIX}{name}\": {why}"))
 }
 
 #[derive(PartialEq, Eq)]

@@ -15,7 +15,7 @@ use crate::state::Sandbox;
 const TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The runtime of one container.
-pub struct External<'a> {
+pub struct ExternalRuntime<'a> {
     program: &'a Path,
     /// The container's directory, which is the OCI bundle. Its name is the container's ID.
     dir: &'a Path,
@@ -29,7 +29,7 @@ pub enum Streams {
     Pipes([OwnedFd; 3]),
 }
 
-impl<'a> External<'a> {
+impl<'a> ExternalRuntime<'a> {
     /// Returns `None` unless the sandbox has an external runtime.
     pub fn of(sandbox: &'a Sandbox, dir: &'a Path) -> Option<Self> {
         let program = sandbox.spec.runtime.as_deref()?;

@@ -27,10 +27,11 @@ mod mounts;
 
 pub use mounts::{is_covered, is_default_device, is_late};
 
-const PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const DEFAULT_PATH_ENTRY: &str =
+    "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// The paths that are masked in a container. They are the same as in containerd.
-const MASKED: &[&str] = &[
+const MASKED_PATHS: &[&str] = &[
     "/proc/acpi",
     "/proc/asound",
     "/proc/kcore",
@@ -44,7 +45,7 @@ const MASKED: &[&str] = &[
     "/sys/firmware",
     "/sys/devices/virtual/powercap",
 ];
-const READ_ONLY: &[&str] = &[
+const READ_ONLY_PATHS: &[&str] = &[
     "/proc/bus",
     "/proc/fs",
     "/proc/irq",
@@ -123,8 +124,8 @@ fn process(context: &Context<'_>, capabilities: &BTreeSet<&str>) -> Result<Proce
     // containerd's systemd unit lifts these two limits, and containerd's containers inherit the
     // lifted limits. Do the same, as far as the machine allows.
     for (typ, hard) in [
-        (PosixRlimitType::RlimitNproc, context.machine.most_processes),
-        (PosixRlimitType::RlimitCore, context.machine.largest_core),
+        (PosixRlimitType::RlimitNproc, context.machine.max_processes),
+        (PosixRlimitType::RlimitCore, context.machine.max_core_bytes),
     ] {
         rlimits.push(
             PosixRlimitBuilder::default()
@@ -161,7 +162,7 @@ fn environment(context: &Context<'_>) -> Vec<String> {
     let has = |name: &str| spec.env.iter().any(|(key, _)| key == name);
     let mut env = Vec::new();
     if !has("PATH") {
-        env.push(PATH.to_owned());
+        env.push(DEFAULT_PATH_ENTRY.to_owned());
     }
     if !has("HOSTNAME") && !context.sandbox.spec.hostname.is_empty() {
         env.push(format!("HOSTNAME={}", context.sandbox.spec.hostname));
@@ -218,10 +219,10 @@ fn linux(context: &Context<'_>, capabilities: &BTreeSet<&str>) -> Result<Linux, 
     let is_masked = !security.privileged && !security.unmasked_proc;
     let owned = |list: &[&str]| list.iter().map(|path| path.to_string()).collect::<Vec<_>>();
     linux.set_masked_paths(
-        is_masked.then(|| [owned(MASKED), context.machine.thermal_paths.clone()].concat()),
+        is_masked.then(|| [owned(MASKED_PATHS), context.machine.thermal_paths.clone()].concat()),
     );
     let mut read_only = if is_masked {
-        owned(READ_ONLY)
+        owned(READ_ONLY_PATHS)
     } else {
         Vec::new()
     };

@@ -22,7 +22,7 @@ use std::time::Duration;
 use crate::disk::paths::{read_json, safe_name, write_atomic};
 
 /// The error message of a container whose pod's deadline passed while it was starting.
-pub(crate) const EXPIRED: &str = "the node's lease has expired";
+pub(crate) const EXPIRED_MESSAGE: &str = "the node's lease has expired";
 
 /// Reads `CLOCK_BOOTTIME`, which cannot be set, is the same in all processes, and keeps counting while the machine is suspended.
 pub fn now() -> Duration {

@@ -19,8 +19,8 @@ use tokio::io::{AsyncReadExt, AsyncSeekExt};
 pub mod line;
 
 /// How often a follower polls for more output at the end of the file.
-const POLL: Duration = Duration::from_millis(100);
-const BLOCK: usize = 32 * 1024;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const BLOCK_BYTES: usize = 32 * 1024;
 /// The runtime never writes a line this long to a log file, so a longer one is dropped.
 const MAX_LINE: usize = 256 * 1024;
 
@@ -101,7 +101,7 @@ impl Reader {
             }
             // Check before reading, so that output which is written just before the container exits is not missed.
             let may_grow = self.options.follow && (self.alive)();
-            let mut block = vec![0u8; BLOCK];
+            let mut block = vec![0u8; BLOCK_BYTES];
             let length = (&mut self.file).take(self.unread).read(&mut block).await?;
             self.unread -= length as u64;
             if length > 0 {
@@ -121,7 +121,7 @@ impl Reader {
             if !may_grow {
                 return Ok(None);
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -206,9 +206,9 @@ async fn tail_start(file: &mut File, size: u64, lines: u64) -> io::Result<u64> {
     }
     let mut position = size;
     let mut found = 0;
-    let mut block = vec![0u8; BLOCK];
+    let mut block = vec![0u8; BLOCK_BYTES];
     while position > 0 {
-        let length = position.min(BLOCK as u64);
+        let length = position.min(BLOCK_BYTES as u64);
         position -= length;
         file.seek(io::SeekFrom::Start(position)).await?;
         let block = &mut block[..length as usize];

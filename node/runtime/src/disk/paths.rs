@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 pub const SPEC: &str = "spec.json";
 /// The shim's other inputs: the sandbox, the container's cgroup, and the path of the container's
 /// writable layer.
-pub const SANDBOX: &str = "sandbox.json";
+pub const SHIM_INPUTS: &str = "sandbox.json";
 /// The shim's own PID and start time, which it writes first.
-pub const SHIM: &str = "shim.json";
+pub const SHIM_PID: &str = "shim.json";
 /// The container's PID and start time, which the shim writes once the process runs.
 pub const STARTED: &str = "started.json";
 /// The container's exit status, which the shim writes last.
@@ -25,7 +25,7 @@ pub const LAYERS: &str = "containers";
 pub const VOLUMES: &str = "volumes";
 /// The file beside a writable layer that counts the bytes and inodes that were copied from the
 /// image into `VOLUMES`.
-pub const COPIED: &str = "copied.json";
+pub const COPIED_USAGE_FILE: &str = "copied.json";
 /// libcontainer keeps its own state in `<dir>/<LIBCONTAINER_ID>`. The name is short, because the
 /// directory contains sockets, whose paths are limited to 107 bytes.
 pub const LIBCONTAINER_ID: &str = "c";

@@ -110,7 +110,7 @@ pub fn redirect(stdin: &OwnedFd, stdout: &OwnedFd, stderr: &OwnedFd) -> io::Resu
 
 /// Returns an owned duplicate of a descriptor. Its number is above 2, so [`redirect`] cannot
 /// overwrite it.
-pub fn own(fd: impl AsFd) -> io::Result<OwnedFd> {
+pub fn duplicate(fd: impl AsFd) -> io::Result<OwnedFd> {
     fd.as_fd().try_clone_to_owned()
 }
 

@@ -111,7 +111,7 @@ pub fn make_directory(root: &Path, path: &Path) -> io::Result<()> {
 }
 
 /// Opens `path` below `root` with `O_PATH`. If it is a symbolic link, the link itself is opened.
-pub fn entry(root: &Path, path: &Path) -> io::Result<File> {
+pub fn open_nofollow(root: &Path, path: &Path) -> io::Result<File> {
     open(&open_root(root)?, path, libc::O_PATH | libc::O_NOFOLLOW).map(File::from)
 }
 

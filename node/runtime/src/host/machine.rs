@@ -78,9 +78,9 @@ pub struct Machine {
     /// This process's soft and hard RLIMIT_NOFILE, which bound what a container can get.
     pub open_files: (u64, u64),
     /// This process's hard RLIMIT_NPROC.
-    pub most_processes: u64,
+    pub max_processes: u64,
     /// This process's hard RLIMIT_CORE.
-    pub largest_core: u64,
+    pub max_core_bytes: u64,
     /// The CPUs' `thermal_throttle` directories. They are a side channel, so the kubelet masks them
     /// in containers.
     pub thermal_paths: Vec<String>,
@@ -107,8 +107,8 @@ impl Machine {
             hierarchy: cgroup::Hierarchy::detect(),
             bounding: capabilities::bounding(&status),
             open_files,
-            most_processes: getrlimit(Resource::RLIMIT_NPROC)?.1,
-            largest_core: getrlimit(Resource::RLIMIT_CORE)?.1,
+            max_processes: getrlimit(Resource::RLIMIT_NPROC)?.1,
+            max_core_bytes: getrlimit(Resource::RLIMIT_CORE)?.1,
             thermal_paths: thermal.map(|path| path.display().to_string()).collect(),
             devices,
         })

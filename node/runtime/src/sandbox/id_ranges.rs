@@ -25,7 +25,7 @@ fn directory(sandbox: &Path) -> PathBuf {
 }
 
 /// Reserves a free range of `Users::COUNT` (65536) IDs, and returns its first ID.
-pub fn take(sandbox: &Path, pod_uid: &str) -> io::Result<u32> {
+pub fn reserve(sandbox: &Path, pod_uid: &str) -> io::Result<u32> {
     let read = |path| kubelet_range(&fs::read_to_string(path).unwrap_or_default());
     let ids = match (read("/etc/subuid"), read("/etc/subgid")) {
         (Ok(users), Ok(groups)) if users == groups => users.unwrap_or(DEFAULT),
@@ -105,10 +105,10 @@ mod tests {
     fn a_range_belongs_to_one_pod_until_it_is_released() {
         let run = tempfile::tempdir().unwrap();
         let sandbox = run.path().join("sandboxes/any");
-        let first = take(&sandbox, "a").unwrap();
-        assert_eq!(take(&sandbox, "b").unwrap(), first + Users::COUNT);
+        let first = reserve(&sandbox, "a").unwrap();
+        assert_eq!(reserve(&sandbox, "b").unwrap(), first + Users::COUNT);
         release(&sandbox, "a").unwrap();
-        assert_eq!(take(&sandbox, "c").unwrap(), first);
-        assert_eq!(take(&sandbox, "d").unwrap(), first + 2 * Users::COUNT);
+        assert_eq!(reserve(&sandbox, "c").unwrap(), first);
+        assert_eq!(reserve(&sandbox, "d").unwrap(), first + 2 * Users::COUNT);
     }
 }

@@ -59,7 +59,7 @@ pub fn enter(target: &Path, first: u32, owned: CloneFlags) -> io::Result<Users> 
         }
     }
     // The bind mount keeps the user namespace alive after the child has exited.
-    super::keep(&proc.join("ns/user"), target)?;
+    super::persist_namespace(&proc.join("ns/user"), target)?;
     let namespace = target.to_owned();
     Ok(Users { namespace, first })
 }

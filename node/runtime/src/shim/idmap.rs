@@ -30,30 +30,30 @@ use crate::state::{Sandbox, Users};
 
 /// Where sources are staged. Every machine has this directory, and any user can reach it. The shim
 /// mounts a tmpfs over it, which is visible only in the shim's mount namespace.
-const STAGE: &str = "/dev/shm";
+const STAGING_DIRECTORY: &str = "/dev/shm";
 /// Where the container's root is staged. Every machine has this directory, which matters because
 /// `runc exec` needs the path to exist outside the shim's namespace too. The path must not be a
 /// prefix of a mount's target, as `/dev` is of `/dev/pts`. Otherwise runc would assume that the
 /// target already includes the path of the root.
-const ROOT: &str = "/sys/block";
+const STAGED_ROOT: &str = "/sys/block";
 const NONE: Option<&str> = None;
 
 /// Makes ID-mapped mounts for one pod's user namespace. The shim is in its own mount namespace
-/// until the `Mapper` is dropped.
-pub struct Mapper {
+/// until the `IdMapper` is dropped.
+pub struct IdMapper {
     original_mount_namespace: File,
     /// The pod's user namespace.
     users: File,
     /// The host UID and GID of the pod's root user.
-    first: u32,
+    first_id: u32,
 }
 
-impl Mapper {
+impl IdMapper {
     pub fn enter(users: &Users) -> io::Result<Self> {
         let mapper = Self {
             original_mount_namespace: File::open("/proc/self/ns/mnt")?,
             users: File::open(&users.namespace)?,
-            first: users.first,
+            first_id: users.first,
         };
         unshare(CloneFlags::CLONE_NEWNS)?;
         mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)?;
@@ -73,7 +73,7 @@ impl Mapper {
     fn chown_to_pod_root(&self, upper: &Path, rootfs: &Path) -> io::Result<()> {
         let found = upper.symlink_metadata()?;
         if found.uid() == 0 {
-            lchown(rootfs, Some(self.first), Some(self.first))?;
+            lchown(rootfs, Some(self.first_id), Some(self.first_id))?;
         }
         if found.is_dir() {
             for entry in fs::read_dir(upper)? {
@@ -97,12 +97,12 @@ impl Mapper {
         let mut oci = oci.clone();
         let mut trees = Vec::new();
         let mut staged = |tree: OwnedFd| {
-            let path = Path::new(STAGE).join(trees.len().to_string());
+            let path = Path::new(STAGING_DIRECTORY).join(trees.len().to_string());
             trees.push((tree, path.clone()));
             path
         };
         if let Some(root) = oci.root_mut() {
-            root.set_path(ROOT.into());
+            root.set_path(STAGED_ROOT.into());
         }
         let mut mounts = oci.mounts().clone().unwrap_or_default();
         for bind in mounts
@@ -149,12 +149,12 @@ impl Mapper {
         }
         mount(
             Some("stage"),
-            STAGE,
+            STAGING_DIRECTORY,
             Some("tmpfs"),
             MsFlags::MS_NOSUID,
             Some("mode=755"),
         )?;
-        attach(&clone(rootfs)?, ROOT.as_ref())?;
+        attach(&clone(rootfs)?, STAGED_ROOT.as_ref())?;
         for (tree, path) in trees {
             attach(&tree, &path)?;
         }
@@ -163,7 +163,7 @@ impl Mapper {
             .iter()
             .filter(|device| !is_default_device(device.path()));
         for (index, device) in devices.enumerate() {
-            let source = Path::new(STAGE).join(format!("device-{index}"));
+            let source = Path::new(STAGING_DIRECTORY).join(format!("device-{index}"));
             // The container owns only the devices that were assigned to it. A privileged container
             // also sees the machine's other devices, and must not own those.
             let is_assigned = spec
@@ -176,7 +176,7 @@ impl Mapper {
         // already has a mount of that type in which nothing is covered by another mount. Parts of
         // the host's `/proc` and `/sys` may be covered, so mount fresh instances.
         for kind in ["proc", "sysfs"] {
-            let target = Path::new(STAGE).join(kind);
+            let target = Path::new(STAGING_DIRECTORY).join(kind);
             fs::create_dir(&target)?;
             mount(Some(kind), &target, Some(kind), MsFlags::empty(), NONE)?;
         }
@@ -198,7 +198,7 @@ impl Mapper {
         let number = makedev(device.major().unsigned_abs(), device.minor().unsigned_abs());
         mknod(&source, kind, Mode::empty(), number)?;
         let id = |id: Option<u32>| {
-            Some(self.first + id.filter(|number| *number < Users::COUNT).unwrap_or(0))
+            Some(self.first_id + id.filter(|number| *number < Users::COUNT).unwrap_or(0))
         };
         if is_assigned {
             lchown(&source, id(device.uid()), id(device.gid()))?;
@@ -225,7 +225,7 @@ impl Mapper {
     }
 }
 
-impl Drop for Mapper {
+impl Drop for IdMapper {
     fn drop(&mut self) {
         let _ = setns(&self.original_mount_namespace, CloneFlags::CLONE_NEWNS);
     }

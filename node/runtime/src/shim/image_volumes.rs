@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use nix::mount::MsFlags;
 use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags};
 
-use crate::disk::paths::{COPIED, VOLUMES, write_atomic};
+use crate::disk::paths::{COPIED_USAGE_FILE, VOLUMES, write_atomic};
 use crate::host::inside;
 use crate::spec::{ContainerSpec, Mount, Propagation};
 
@@ -29,7 +29,7 @@ const MAX_BYTES: u64 = 512 << 20;
 const MAX_ENTRIES: u32 = 100_000;
 const MAX_TIME: Duration = Duration::from_secs(30);
 /// The kernel's file systems hide the image's files at these paths.
-const KERNEL: [&str; 3] = ["/dev", "/proc", "/sys"];
+const KERNEL_MOUNTS: [&str; 3] = ["/dev", "/proc", "/sys"];
 /// The kernel's limit for a list of extended attributes, and for a value.
 const XATTR_BYTES: usize = 64 * 1024;
 
@@ -77,7 +77,7 @@ pub fn mount(
         // usage.
         let copied = caravel_tree::usage(&volumes);
         let copied = serde_json::to_vec(&[copied.bytes, copied.inodes])?;
-        write_atomic(&layer.join(COPIED), &copied)?;
+        write_atomic(&layer.join(COPIED_USAGE_FILE), &copied)?;
         if spec
             .mounts
             .iter()
@@ -110,7 +110,7 @@ fn targets(spec: &ContainerSpec, rootfs: &Path) -> io::Result<Vec<PathBuf>> {
         let found = inside::resolve(rootfs, path)?;
         Ok(Path::new("/").join(found.strip_prefix(&top).map_err(io::Error::other)?))
     };
-    let mut covered = Vec::from(KERNEL.map(PathBuf::from));
+    let mut covered = Vec::from(KERNEL_MOUNTS.map(PathBuf::from));
     covered.extend(spec.mounts.iter().map(|mount| mount.target.clone()));
     let mut found = BTreeSet::new();
     for volume in &spec.writable {

@@ -5,7 +5,7 @@
 //! Throughout, `dir` is the container's run directory, `layer` is the directory of its writable
 //! layer, and `group` is its cgroup. `spec` is Caravel's description of the container, and `oci` is
 //! the OCI specification that is built from it. `sandbox.users` is set if the pod has a user
-//! namespace. A `Mapper` then makes its ID-mapped mounts.
+//! namespace. An `IdMapper` then makes its ID-mapped mounts.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -20,11 +20,11 @@ use nix::fcntl::OFlag;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::unistd::pipe2;
 
-use super::idmap::Mapper;
+use super::idmap::IdMapper;
 use super::{image_volumes, mount_points, volumes};
-use crate::container::diagnosis::{Diagnosis, blame_memory};
-use crate::container::executor::Payload;
-use crate::container::external::{self, External};
+use crate::container::diagnosis::{ErrorLog, blame_memory};
+use crate::container::executor::CommandExecutor;
+use crate::container::external::{self, ExternalRuntime};
 use crate::container::oci::{self, Context};
 use crate::container::security::confinement;
 use crate::container::security::devices;
@@ -89,25 +89,24 @@ pub fn launch(
 ) -> Result<Launched, Failure> {
     confinement::leave_daemon_session();
     prepare_mount_namespace(&spec.mounts)?;
-    let mapper = sandbox.users.as_ref().map(Mapper::enter).transpose();
+    let mapper = sandbox.users.as_ref().map(IdMapper::enter).transpose();
     let mapper = mapper.map_err(|error| format!("user namespace: {error}"))?;
     let rootfs = dir.join(ROOTFS);
     mount_root(dir, layer, spec, &rootfs, mapper.as_ref())
         .map_err(|error| format!("failed to mount rootfs: {error}"))?;
     let mut spec = image_volumes::mount(spec, &rootfs, layer, sandbox.host_id(0))
         .map_err(|error| format!("failed to create the image's volumes: {error}"))?;
-    // This is set if the pod uses an external OCI runtime instead of libcontainer.
-    let external = External::of(sandbox, dir);
+    let external = ExternalRuntime::of(sandbox, dir);
     // libcontainer creates devices only in `/dev`. Any other device is created there too, and
-    // `volumes::finish` later mounts it at its real path.
+    // `volumes::finish_mounts` later mounts it at its real path.
     let devices = match external.is_none() && mapper.is_none() {
         true => volumes::relocate_devices(&mut spec),
         false => Vec::new(),
     };
     spec.mounts = mount_points::prepare(&rootfs, &spec.mounts)?;
     let spec = &spec;
-    check(spec, sandbox)?;
-    let mut oci = specification(spec, sandbox, group, dir, &rootfs).map_err(Failure::Create)?;
+    check_supported(spec, sandbox)?;
+    let mut oci = build_oci_spec(spec, sandbox, group, dir, &rootfs).map_err(Failure::Create)?;
     prepare_working_directory(spec, sandbox, &rootfs, &mut oci)?;
     let uid = oci
         .process()
@@ -140,13 +139,16 @@ pub fn launch(
         false => pipes(spec.stdin, uid).map_err(|error| format!("pipe: {error}"))?,
     };
     let (pid, created) = match external {
-        Some(runtime) => (runtime.create(container_streams)?, Created::By(runtime)),
+        Some(runtime) => (
+            runtime.create(container_streams)?,
+            Created::External(runtime),
+        ),
         None => create(dir, spec, container_streams)?,
     };
     if let Some(listener) = console {
         let failed = |error| format!("console: {error}");
         let master = fds::receive_one(&listener).map_err(failed)?;
-        confinement::give_terminal(&master, uid).map_err(failed)?;
+        confinement::chown_terminal(&master, uid).map_err(failed)?;
         streams.terminal = Some(master);
         let _ = std::fs::remove_file(&console_path);
     }
@@ -156,22 +158,22 @@ pub fn launch(
     // A pod that has opted in to fencing may run only until a deadline, which is extended each time
     // the node renews its Lease. The process is already in the pod's cgroup, so if the deadline
     // passes after this check, the process is killed with that cgroup. A trial container, which
-    // only tests the machine, has no pod.
+    // only tests the machine, has no pod. `dir` is `<run directory>/containers/<ID>`.
     if let Some(run_dir) = dir.ancestors().nth(2)
         && !spec.is_trial
         && !Deadlines::new(run_dir).allows(&spec.pod_uid)
     {
-        return Err(deadlines::EXPIRED.into());
+        return Err(deadlines::EXPIRED_MESSAGE.into());
     }
     match created {
-        Created::By(runtime) => runtime.start()?,
-        Created::Here(mut container, diagnosis) => {
+        Created::External(runtime) => runtime.start()?,
+        Created::Libcontainer(mut container, error_log) => {
             restrict_devices(&oci, group).map_err(|error| {
                 format!("failed to deny access to the machine's devices: {error}")
             })?;
-            volumes::finish(pid, spec, &devices)
+            volumes::finish_mounts(pid, spec, &devices)
                 .map_err(|error| format!("failed to finish the mounts: {error}"))?;
-            (container.start()).map_err(|error| diagnosis.explain(&error))?;
+            (container.start()).map_err(|error| error_log.explain(&error))?;
         }
     }
     // For a user namespace, the bundle was saved with temporary mount sources that exist only in
@@ -231,14 +233,12 @@ fn limit_memory(group: &str, resources: &Resources) -> Result<(), Failure> {
 
 /// A container that was created but not started.
 enum Created<'a> {
-    /// It was created in this process, by libcontainer.
-    Here(Box<Container>, Diagnosis),
-    /// It was created by an external OCI runtime.
-    By(External<'a>),
+    Libcontainer(Box<Container>, ErrorLog),
+    External(ExternalRuntime<'a>),
 }
 
 /// Rejects settings that a user namespace or an external runtime cannot support.
-fn check(spec: &ContainerSpec, sandbox: &Sandbox) -> Result<(), String> {
+fn check_supported(spec: &ContainerSpec, sandbox: &Sandbox) -> Result<(), String> {
     let is_external = sandbox.spec.runtime.is_some();
     // A *late* mount is one in `/dev` that can only be made after libcontainer has created the
     // container.
@@ -259,7 +259,7 @@ fn check(spec: &ContainerSpec, sandbox: &Sandbox) -> Result<(), String> {
 fn pipes(has_stdin: bool, uid: u32) -> io::Result<(Streams, external::Streams)> {
     let pipe = || {
         let ends = pipe2(OFlag::O_CLOEXEC)?;
-        confinement::give_stream(&ends.0, uid).map(|()| ends)
+        confinement::chown_stream(&ends.0, uid).map(|()| ends)
     };
     let (stdin_end, stdin) = match has_stdin {
         true => pipe().map(|(read, write)| (read, Some(write)))?,
@@ -283,17 +283,17 @@ fn create(
     spec: &ContainerSpec,
     streams: external::Streams,
 ) -> Result<(i32, Created<'static>), String> {
-    let diagnosis =
-        Diagnosis::collect(dir.join("libcontainer.log")).map_err(|error| error.to_string())?;
+    let error_log =
+        ErrorLog::collect(dir.join("libcontainer.log")).map_err(|error| error.to_string())?;
     let builder = ContainerBuilder::new(LIBCONTAINER_ID.to_owned(), SyscallType::default())
-        .with_executor(Payload {
+        .with_executor(CommandExecutor {
             binary_env: spec.binary_env.clone(),
             working_directory: spec.cwd.clone(),
             confinement: None,
             is_trial: spec.is_trial,
         })
         .with_root_path(dir)
-        .map_err(|error| diagnosis.explain(&error))?;
+        .map_err(|error| error_log.explain(&error))?;
     let before = oom_score::own();
     let built = confinement::with_streams(builder, streams)
         .as_init(dir)
@@ -304,11 +304,14 @@ fn create(
     // inherits it. Restore the shim's own score.
     oom_score::set_own(before);
     let (container, _) = built
-        .map_err(|error| blame_memory(diagnosis.explain(&error), spec.resources.memory_limit))?;
+        .map_err(|error| blame_memory(error_log.explain(&error), spec.resources.memory_limit))?;
     let pid = container
         .pid()
         .ok_or("the container's process is unknown")?;
-    Ok((pid.as_raw(), Created::Here(Box::new(container), diagnosis)))
+    Ok((
+        pid.as_raw(),
+        Created::Libcontainer(Box::new(container), error_log),
+    ))
 }
 
 /// Attaches the device filter on cgroup v2. On cgroup v1, libcontainer has already applied the
@@ -319,7 +322,7 @@ fn restrict_devices(oci: &oci_spec::runtime::Spec, group: &str) -> io::Result<()
         return Ok(());
     };
     // Inside a user namespace, no process can create devices or load the filter.
-    if !devices::has_all_users(&std::fs::read_to_string("/proc/self/uid_map")?) {
+    if !devices::is_initial_user_namespace(&std::fs::read_to_string("/proc/self/uid_map")?) {
         return Ok(());
     }
     match hierarchy.directory("devices", group) {
@@ -339,7 +342,7 @@ pub fn started(process: Process) -> Started {
     }
 }
 
-fn specification(
+fn build_oci_spec(
     spec: &ContainerSpec,
     sandbox: &Sandbox,
     group: &str,
@@ -422,7 +425,7 @@ fn prepare_working_directory(
     match mount_points::make_working_directory(rootfs, &mounts, cwd) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             // libcontainer changes directory as root, and root may not enter this directory.
-            // `Payload`, which runs just before the command, enters it as the container's user
+            // `CommandExecutor` enters it just before the command runs, as the container's user
             // instead.
             if sandbox.spec.runtime.is_none()
                 && let Some(process) = oci.process_mut()
@@ -446,7 +449,7 @@ pub(super) fn mount_root(
     layer: &Path,
     spec: &ContainerSpec,
     rootfs: &Path,
-    mapper: Option<&Mapper>,
+    mapper: Option<&IdMapper>,
 ) -> io::Result<()> {
     if spec.lower.is_empty() {
         return Err(io::Error::other("the image has no layers"));

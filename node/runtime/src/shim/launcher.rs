@@ -15,8 +15,8 @@ use super::launch::{Failure, Launched, Streams};
 use crate::host::{allocator, fds};
 
 /// The first byte of an error message tells the kind of [`Failure`].
-const CREATE: char = 'c';
-const START: char = 's';
+const CREATE_FAILURE: char = 'c';
+const START_FAILURE: char = 's';
 
 /// Runs `launch` in a forked child, and returns its result.
 pub fn in_child(launch: impl FnOnce() -> Result<Launched, Failure>) -> Result<Launched, Failure> {
@@ -62,8 +62,8 @@ fn send(socket: &OwnedFd, result: &Result<Launched, Failure>) -> io::Result<()> 
         }
         Err(failure) => {
             let text = match failure {
-                Failure::Create(message) => format!("{CREATE}{message}"),
-                Failure::Start(message) => format!("{START}{message}"),
+                Failure::Create(message) => format!("{CREATE_FAILURE}{message}"),
+                Failure::Start(message) => format!("{START_FAILURE}{message}"),
             };
             fds::send(
                 socket,
@@ -80,9 +80,9 @@ fn decode(payload: &[u8], descriptors: Vec<OwnedFd>) -> Result<Launched, Failure
     let streams = match descriptors.len() {
         0 => {
             let text = String::from_utf8_lossy(payload);
-            return Err(match text.strip_prefix(CREATE) {
+            return Err(match text.strip_prefix(CREATE_FAILURE) {
                 Some(message) => Failure::Create(message.to_owned()),
-                None => text.strip_prefix(START).unwrap_or(&text).into(),
+                None => text.strip_prefix(START_FAILURE).unwrap_or(&text).into(),
             });
         }
         1 => Streams {

@@ -20,10 +20,10 @@ const MAX_LINKS: usize = 40;
 /// The limit on rounds of sorting and resolving. The mount order depends on the symlinks, and the
 /// visible symlinks depend on the order. Four rounds are enough unless symlinks chain through many
 /// volumes.
-const ROUNDS: usize = 4;
+const MAX_ROUNDS: usize = 4;
 /// The kernel file systems that libcontainer mounts in every container. They hide the image's files
 /// at these paths.
-const KERNEL: [&str; 3] = ["/dev", "/proc", "/sys"];
+const KERNEL_MOUNTS: [&str; 3] = ["/dev", "/proc", "/sys"];
 
 /// The file tree that the container will see: its root with these mounts, outer ones first.
 struct View<'a> {
@@ -47,7 +47,7 @@ pub fn prepare(rootfs: &Path, wanted: &[Mount]) -> Result<Vec<Mount>, String> {
     let mut order: Vec<(usize, &Mount)> =
         wanted.iter().map(|mount| (depth(mount), mount)).collect();
     let mut resolved_mounts = Vec::new();
-    for _ in 0..ROUNDS {
+    for _ in 0..MAX_ROUNDS {
         order.sort_by_key(|(depth, _)| *depth);
         resolved_mounts.clear();
         for (target_depth, mount) in &mut order {
@@ -92,8 +92,7 @@ pub fn make_working_directory(rootfs: &Path, mounts: &[Mount], cwd: &Path) -> io
         rest,
     }) = view.locate(&cwd)
     {
-        // `inside::entry` opens a path below `root`, without following a symlink at its end.
-        let directory = inside::entry(root, &rest.join("."))?;
+        let directory = inside::open_nofollow(root, &rest.join("."))?;
         rustix::fs::accessat(directory, c".", Access::EXEC_OK, AtFlags::empty())?;
     }
     Ok(())
@@ -108,7 +107,7 @@ impl<'a> View<'a> {
             .rfind(|mount| path.starts_with(&mount.target));
         let (root, top) = match mount {
             Some(mount) => (&*mount.source, &*mount.target),
-            None if KERNEL.iter().any(|top| path.starts_with(top)) => return None,
+            None if KERNEL_MOUNTS.iter().any(|top| path.starts_with(top)) => return None,
             None => (self.rootfs, Path::new("/")),
         };
         let rest = path.strip_prefix(top).ok()?;
@@ -142,7 +141,8 @@ impl<'a> View<'a> {
 
     fn read_link(&self, path: &Path) -> Option<PathBuf> {
         let Location { root, rest, .. } = self.locate(path)?;
-        let link = rustix::fs::readlinkat(inside::entry(root, rest).ok()?, c"", Vec::new()).ok()?;
+        let link = rustix::fs::readlinkat(inside::open_nofollow(root, rest).ok()?, c"", Vec::new())
+            .ok()?;
         Some(OsString::from_vec(link.into_bytes()).into())
     }
 
@@ -179,7 +179,7 @@ impl<'a> View<'a> {
         let found = if rest.as_os_str().is_empty() {
             root.metadata()
         } else {
-            inside::entry(root, rest).and_then(|entry| entry.metadata())
+            inside::open_nofollow(root, rest).and_then(|entry| entry.metadata())
         };
         let refused = |why: &str| Err(io::Error::other(why));
         match found {

@@ -13,7 +13,7 @@ use std::path::Path;
 use nix::sys::signal::{SigHandler, Signal, signal};
 use nix::unistd::{ForkResult, fork};
 
-use super::title::Title;
+use super::title::ProcessTitle;
 use super::{Report, send};
 use crate::host::cgroup::Hierarchy;
 use crate::host::fds;
@@ -22,8 +22,7 @@ use crate::host::fds;
 /// which the shim reports to the daemon. Each forked child calls `shim`, and returns that
 /// function's result as its exit code.
 pub fn run(shim: fn(&Path, File) -> i32) -> i32 {
-    // The title is the command line that `ps` shows.
-    let mut title = Title::of_this_process();
+    let mut title = ProcessTitle::of_this_process();
     title.set(&[b"shim", b"parent"]);
     // Detect the cgroup hierarchy now, so that every shim inherits the cached result instead of
     // reading the mount table.

@@ -50,9 +50,10 @@ fn start_through_child(dir: &Path) -> std::io::Result<Process> {
     reader.read_to_string(&mut reply)?;
     let pid: i32 = reply.parse().map_err(|_| std::io::Error::other(reply))?;
     let process = Process::of(pid).ok_or_else(|| std::io::Error::other("it exited immediately"))?;
-    // Bind-mount the PID namespace to keep it alive, and record the pause process.
-    crate::sandbox::keep(format!("/proc/{pid}/ns/pid").as_ref(), &dir.join("pid"))?;
-    write_atomic(&dir.join(paths::SHIM), &serde_json::to_vec(&process)?)?;
+    // A bind mount keeps the PID namespace alive. The pause process is recorded in the same kind of
+    // file as a container's shim.
+    crate::sandbox::persist_namespace(format!("/proc/{pid}/ns/pid").as_ref(), &dir.join("pid"))?;
+    write_atomic(&dir.join(paths::SHIM_PID), &serde_json::to_vec(&process)?)?;
     Ok(process)
 }
 

@@ -10,9 +10,9 @@ use crate::runtime::Size;
 
 pub const VERSION: u8 = 1;
 /// The length of a frame's header, in bytes.
-pub const HEADER: usize = 6;
+pub const HEADER_BYTES: usize = 6;
 /// The largest payload. A larger frame closes the connection.
-pub const LARGEST: usize = 64 * 1024;
+pub const MAX_PAYLOAD_BYTES: usize = 64 * 1024;
 
 // The kinds of the frames that a client sends to the shim.
 pub const ATTACH: u8 = 1;
@@ -43,29 +43,29 @@ pub fn encode(kind: u8, payload: &[u8], into: &mut Vec<u8>) {
 }
 
 pub fn frame(kind: u8, payload: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(HEADER + payload.len());
+    let mut bytes = Vec::with_capacity(HEADER_BYTES + payload.len());
     encode(kind, payload, &mut bytes);
     bytes
 }
 
 /// Takes the first complete frame off the front of `buffer`, and returns its kind and payload.
 pub fn take(buffer: &mut Vec<u8>) -> Result<Option<(u8, Vec<u8>)>, FrameError> {
-    if buffer.len() < HEADER {
+    if buffer.len() < HEADER_BYTES {
         return Ok(None);
     }
     if buffer[0] != VERSION {
         return Err(FrameError::Version(buffer[0]));
     }
     let length = u32::from_be_bytes([buffer[2], buffer[3], buffer[4], buffer[5]]) as usize;
-    if length > LARGEST {
+    if length > MAX_PAYLOAD_BYTES {
         return Err(FrameError::TooLarge(length));
     }
-    if buffer.len() < HEADER + length {
+    if buffer.len() < HEADER_BYTES + length {
         return Ok(None);
     }
     let kind = buffer[1];
-    let payload = buffer[HEADER..HEADER + length].to_vec();
-    buffer.drain(..HEADER + length);
+    let payload = buffer[HEADER_BYTES..HEADER_BYTES + length].to_vec();
+    buffer.drain(..HEADER_BYTES + length);
     Ok(Some((kind, payload)))
 }
 

@@ -31,7 +31,7 @@ use crate::state::{Exit, Started};
 const CLIENT_BUFFER: usize = 256 * 1024;
 /// After the container exits, each client's buffer may grow by this many bytes. The container's
 /// pipes hold less, so they can be drained even if no client reads.
-const LAST_OUTPUT: usize = 4 * 1024 * 1024;
+const EXTRA_BUFFER_AFTER_EXIT: usize = 4 * 1024 * 1024;
 /// How long a client may read nothing before it is disconnected. With large socket buffers, even a slow reader can appear stalled for
 /// minutes.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
@@ -41,7 +41,7 @@ const STDIN_BUFFER: usize = 64 * 1024;
 const MAX_CLIENTS: usize = 16;
 /// How long output is still read after the container exits. There has to be a limit, because
 /// processes of other containers may have opened the streams.
-const DRAIN: Duration = Duration::from_secs(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A connection to the shim's socket, with its buffers.
 struct Client {
@@ -135,7 +135,7 @@ impl Relay {
         if !self.has_own_pid_namespace {
             self.hierarchy.kill(&self.group);
         }
-        let deadline = Instant::now() + DRAIN;
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
         while (self.streams.stdout.is_some()
             || self.streams.stderr.is_some()
             || self.streams.terminal.is_some())
@@ -179,7 +179,7 @@ impl Relay {
 
     /// Waits for events, until `deadline` if there is one, and handles them.
     fn poll_once(&mut self, deadline: Option<Instant>) {
-        let buffer_limit = CLIENT_BUFFER + self.exit_status.map_or(0, |_| LAST_OUTPUT);
+        let buffer_limit = CLIENT_BUFFER + self.exit_status.map_or(0, |_| EXTRA_BUFFER_AFTER_EXIT);
         let congested = self
             .clients
             .iter()

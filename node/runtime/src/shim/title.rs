@@ -5,9 +5,9 @@
 
 /// The memory of the arguments after the program's name. Once this memory is overwritten,
 /// `std::env::args` is meaningless.
-pub struct Title(&'static mut [u8]);
+pub struct ProcessTitle(&'static mut [u8]);
 
-impl Title {
+impl ProcessTitle {
     /// Finds this process's arguments. Call it once, in a process with one thread. Without `/proc`,
     /// the title cannot be changed.
     pub fn of_this_process() -> Self {
@@ -45,12 +45,12 @@ mod tests {
 
     #[test]
     fn a_title_replaces_the_arguments_and_stays_nul_terminated() {
-        let mut title = Title(vec![b'x'; 8].leak());
+        let mut title = ProcessTitle(vec![b'x'; 8].leak());
         title.set(&[b"a", b"bc"]);
         assert_eq!(title.0, b"a\0bc\0\0\0\0");
         title.set(&[b"longer", b"than that"]);
         assert_eq!(title.0, b"longer\0\0");
-        Title(&mut []).set(&[b"a"]);
+        ProcessTitle(&mut []).set(&[b"a"]);
     }
 
     #[test]

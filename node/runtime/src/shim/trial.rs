@@ -17,7 +17,7 @@ use crate::disk::paths::{LAYERS, ROOTFS};
 use crate::host::cgroup::Hierarchy;
 use crate::sandbox;
 use crate::spec::{ContainerSpec, Resources, SandboxSpec};
-use crate::trial::{self, REPLACED, Trial, TrialError};
+use crate::trial::{self, REPLACED_DIRECTORY, Trial, TrialError};
 
 /// The name of the trial's directory and cgroup is this prefix, followed by this process's ID. No
 /// container ID starts with a dot.
@@ -96,8 +96,8 @@ fn attempt(
     let (image, run) = (top.join("image"), top.join("run"));
     let create = || {
         // The container deletes and recreates this directory, to test overlayfs.
-        fs::create_dir_all(image.join(REPLACED))?;
-        fs::write(image.join(REPLACED).join("file"), "image")?;
+        fs::create_dir_all(image.join(REPLACED_DIRECTORY))?;
+        fs::write(image.join(REPLACED_DIRECTORY).join("file"), "image")?;
         // Create these mount points in the image. They would otherwise be created in overlayfs's
         // upper layer, where a full disk gives no specific error.
         for directory in ["dev", "proc", "sys"] {
@@ -125,7 +125,7 @@ fn attempt(
     launch::mount_root(&run.join("root"), &top.join("root"), &spec, &rootfs, None)
         .map_err(|error| data_error("mount an overlay", error))?;
     trial::write_files(&rootfs).map_err(|error| data_error("write to an overlay", error))?;
-    // This is set if an external OCI runtime, such as crun, creates the node's containers.
+    // The rest tests libcontainer, which a node with an external OCI runtime does not use.
     if trial.root_only {
         return Ok(());
     }

@@ -20,7 +20,8 @@ use crate::spec::{ContainerSpec, Mount, Propagation};
 
 /// Moves each device whose path is outside `/dev` to a temporary path inside `/dev`, because
 /// libcontainer creates devices only there. A placeholder mount is added at each device's real
-/// path. Returns the bind mounts from the temporary to the real paths, which [`finish`] must make.
+/// path. Returns the bind mounts from the temporary to the real paths, which [`finish_mounts`] must
+/// make.
 pub fn relocate_devices(spec: &mut ContainerSpec) -> Vec<Mount> {
     let outside = spec
         .devices
@@ -37,7 +38,7 @@ pub fn relocate_devices(spec: &mut ContainerSpec) -> Vec<Mount> {
 
 /// Makes the mounts in the container `pid`. Call this between the container's creation and its
 /// start. A forked child does the work, since this process must stay in its own mount namespace.
-pub fn finish(pid: i32, spec: &ContainerSpec, devices: &[Mount]) -> io::Result<()> {
+pub fn finish_mounts(pid: i32, spec: &ContainerSpec, devices: &[Mount]) -> io::Result<()> {
     let namespace = File::open(format!("/proc/{pid}/ns/mnt"))?;
     // *Late* mounts are the volumes in `/dev`, which had to wait until libcontainer had populated
     // `/dev`.
@@ -116,7 +117,7 @@ fn inside_container(
     // `/dev/core`. Follow runc.
     let _ = caravel_host::files::rename("/dev/kcore", "/dev/core");
     let attach = |tree: &OwnedFd, target: &Path| {
-        let target = inside::entry(Path::new("/"), target)?;
+        let target = inside::open_nofollow(Path::new("/"), target)?;
         let flags = linux::MOVE_MOUNT_F_EMPTY_PATH | linux::MOVE_MOUNT_T_EMPTY_PATH;
         let moved = create_syscall().move_mount(tree.as_fd(), None, target.as_fd(), None, flags);
         moved.map_err(|_| io::Error::last_os_error())

@@ -3,20 +3,20 @@
 use std::io;
 use std::path::Path;
 
-use crate::container::external::External;
+use crate::container::external::ExternalRuntime;
 use crate::disk::paths::{self, Paths, read_json};
 use crate::host::cgroup::Hierarchy;
-use crate::shim::Order;
+use crate::shim::ShimInputs;
 use crate::state::Process;
 
-/// Removes the container. This function blocks.
-pub(super) fn clear(paths: &Paths, hierarchy: &Hierarchy, id: &str) -> io::Result<()> {
-    // `dir` is the container's state directory.
-    let dir = paths.container(id);
+/// This function blocks.
+pub(super) fn remove_container(paths: &Paths, hierarchy: &Hierarchy, id: &str) -> io::Result<()> {
+    let state_dir = paths.container(id);
     // This lock keeps new execs from starting in the container.
-    let _no_execs = crate::shims::removal::begin(&dir);
-    let shim_inputs: Option<Order> = read_json(&dir.join(paths::SANDBOX)).unwrap_or(None);
-    let shim: Option<Process> = read_json(&dir.join(paths::SHIM)).unwrap_or(None);
+    let _no_execs = crate::shims::removal::begin(&state_dir);
+    let shim_inputs: Option<ShimInputs> =
+        read_json(&state_dir.join(paths::SHIM_INPUTS)).unwrap_or(None);
+    let shim: Option<Process> = read_json(&state_dir.join(paths::SHIM_PID)).unwrap_or(None);
     if let Some(shim) = shim {
         shim.signal(libc::SIGKILL)?;
     }
@@ -24,7 +24,7 @@ pub(super) fn clear(paths: &Paths, hierarchy: &Hierarchy, id: &str) -> io::Resul
         // Continue after an error, because a broken or uninstalled external OCI runtime must not
         // keep a pod from being deleted.
         if let Some(Err(error)) =
-            External::of(&shim_inputs.sandbox, &dir).map(|runtime| runtime.delete())
+            ExternalRuntime::of(&shim_inputs.sandbox, &state_dir).map(|runtime| runtime.delete())
         {
             tracing::debug!(
                 error,
@@ -32,16 +32,15 @@ pub(super) fn clear(paths: &Paths, hierarchy: &Hierarchy, id: &str) -> io::Resul
                 "the external runtime did not delete the container"
             );
         }
-        // Remove the container's cgroup.
         hierarchy.remove(&shim_inputs.group)?;
     }
-    unmount_all(&dir.join(paths::ROOTFS))?;
+    unmount_all(&state_dir.join(paths::ROOTFS))?;
     unmount_volumes(&paths.layer(id))?;
     // The directory of the writable layer also holds a record of the container's run. Remove it
     // before the state directory. A record without a state directory would look like a container
     // from before a reboot.
     remove(&paths.layer(id))?;
-    remove(&dir)
+    remove(&state_dir)
 }
 
 /// Removes a directory tree, and succeeds if it does not exist.

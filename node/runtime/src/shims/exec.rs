@@ -30,7 +30,7 @@ use crate::spec::ExecSpec;
 use crate::state::ContainerState;
 
 /// The helper must have started the command within this time.
-const START: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The helper process and the control socket to it. Dropping this struct closes the socket, which
 /// makes the helper kill the command.
@@ -111,9 +111,9 @@ impl Shims {
 
         // Dropping `running` tells the terminal's reader that the command has exited.
         let (running, exited) = oneshot::channel();
-        let first = tokio::time::timeout(START, helper.receive_message())
+        let first = tokio::time::timeout(START_TIMEOUT, helper.receive_message())
             .await
-            .map_err(|_| RuntimeError::Timeout(START))?;
+            .map_err(|_| RuntimeError::Timeout(START_TIMEOUT))?;
         match first.map_err(io_failed)? {
             (Message::Started, terminal) => {
                 if let Some(terminal) = terminal {

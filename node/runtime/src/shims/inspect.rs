@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde::Deserialize;
 
-use crate::disk::paths::{COPIED, VOLUMES, read_json};
+use crate::disk::paths::{COPIED_USAGE_FILE, VOLUMES, read_json};
 use crate::host::cgroup::stats::disk;
 use crate::state::{User, Written};
 
@@ -27,8 +27,9 @@ pub(super) fn user(directory: &Path) -> Option<User> {
 /// copied from the image. It blocks the thread while it walks the directories.
 pub(super) fn written(layer: &Path) -> Written {
     let (upper, volumes) = (disk(&layer.join("upper")), disk(&layer.join(VOLUMES)));
-    // The file `COPIED` records the bytes and inodes that were copied from the image.
-    let copied = read_json::<[u64; 2]>(&layer.join(COPIED)).ok().flatten();
+    let copied = read_json::<[u64; 2]>(&layer.join(COPIED_USAGE_FILE))
+        .ok()
+        .flatten();
     let [bytes, inodes] = copied.unwrap_or_default();
     Written {
         bytes: upper.bytes + volumes.bytes.saturating_sub(bytes),
@@ -53,7 +54,7 @@ mod tests {
         fs::create_dir_all(layer.path().join("upper/new")).unwrap();
         assert_eq!(written(layer.path()).inodes, 3);
         // The fixture records that one inode was copied from the image.
-        fs::copy(fixture, layer.path().join(COPIED)).unwrap();
+        fs::copy(fixture, layer.path().join(COPIED_USAGE_FILE)).unwrap();
         assert_eq!(written(layer.path()).inodes, 2);
     }
 }

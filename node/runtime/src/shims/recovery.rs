@@ -39,14 +39,17 @@ pub(super) fn recover(paths: &Paths, boot_id: &str, now: Timestamp) {
 /// ran, so it must not count as a run. Once it is removed, even a pod with `restartPolicy: Never`
 /// gets another attempt.
 fn discard_unstarted(paths: &Paths, id: &str) -> io::Result<()> {
-    let state = paths.container(id);
-    let (spec, aside) = (state.join(paths::SPEC), state.join("withdrawn.json"));
-    let has_shim = || state.join(paths::SHIM).try_exists();
-    if !spec.try_exists()? && !aside.try_exists()? {
+    let state_dir = paths.container(id);
+    let (spec, withdrawn_spec) = (
+        state_dir.join(paths::SPEC),
+        state_dir.join("withdrawn.json"),
+    );
+    let has_shim = || state_dir.join(paths::SHIM_PID).try_exists();
+    if !spec.try_exists()? && !withdrawn_spec.try_exists()? {
         // The state directory's creation or removal was interrupted. A record, if there is one,
         // belongs to a container that really ran, so it is kept.
         return if is_container_id(id) {
-            remove(&state)
+            remove(&state_dir)
         } else {
             Ok(())
         };
@@ -54,17 +57,17 @@ fn discard_unstarted(paths: &Paths, id: &str) -> io::Result<()> {
     if has_shim()? {
         return Ok(());
     }
-    // A shim may be starting right now. It writes the file `SHIM` before it reads the spec. So
-    // after the spec is renamed to `aside`, either the second `has_shim` sees that file, or the
-    // shim finds no spec and starts nothing.
+    // A shim may be starting right now. It writes the file `SHIM_PID` before it reads the spec. So
+    // after the spec is renamed, either the second `has_shim` sees that file, or the shim finds no
+    // spec and starts nothing.
     if spec.try_exists()? {
-        caravel_host::files::rename(&spec, &aside)?;
+        caravel_host::files::rename(&spec, &withdrawn_spec)?;
         if has_shim()? {
-            return caravel_host::files::rename(aside, spec);
+            return caravel_host::files::rename(withdrawn_spec, spec);
         }
     }
     remove(&paths.layer(id))?;
-    remove(&state)
+    remove(&state_dir)
 }
 
 /// Whether a name looks like a container ID. The node's directories may hold other files too.
@@ -73,20 +76,20 @@ fn is_container_id(name: &str) -> bool {
 }
 
 fn recover_one(paths: &Paths, id: &str, boot_id: &str, now: Timestamp) -> io::Result<()> {
-    let (state, layer) = (paths.container(id), paths.layer(id));
+    let (state_dir, layer) = (paths.container(id), paths.layer(id));
     let mut record = match Record::load(&layer) {
-        Some(record) if state.exists() && record.boot_id == boot_id => {
-            return copy_exit(&state, &layer);
+        Some(record) if state_dir.exists() && record.boot_id == boot_id => {
+            return copy_exit(&state_dir, &layer);
         }
         Some(record) => record,
-        None if state.exists() => return adopt(&state, &layer, boot_id, now),
+        None if state_dir.exists() => return adopt(&state_dir, &layer, boot_id, now),
         None if is_container_id(id) => return remove(&layer),
         None => return Ok(()),
     };
-    if state.exists() {
+    if state_dir.exists() {
         // The state directory survived the reboot. Its process IDs now belong to other processes.
-        unmount_all(&state.join(paths::ROOTFS))?;
-        remove(&state)?;
+        unmount_all(&state_dir.join(paths::ROOTFS))?;
+        remove(&state_dir)?;
         remove(&paths.sandbox(&record.pod_uid))?;
     }
     remove_writable_layer(&layer)?;
@@ -99,24 +102,24 @@ fn recover_one(paths: &Paths, id: &str, boot_id: &str, now: Timestamp) -> io::Re
 
 /// Writes the missing record of a container that was started by an earlier release, which wrote no
 /// records.
-fn adopt(state: &Path, layer: &Path, boot_id: &str, now: Timestamp) -> io::Result<()> {
-    let Some(spec) = read_json::<ContainerSpec>(&state.join(paths::SPEC))? else {
+fn adopt(state_dir: &Path, layer: &Path, boot_id: &str, now: Timestamp) -> io::Result<()> {
+    let Some(spec) = read_json::<ContainerSpec>(&state_dir.join(paths::SPEC))? else {
         return Ok(());
     };
-    let started = read_json::<Started>(&state.join(paths::STARTED))?;
+    let started = read_json::<Started>(&state_dir.join(paths::STARTED))?;
     Record::new(
         &spec,
         boot_id,
         started.map_or(now, |started| started.started_at),
     )
     .save(layer)?;
-    copy_exit(state, layer)
+    copy_exit(state_dir, layer)
 }
 
 /// Copies the exit status from the state directory to the disk, if the shim has not done so. That
 /// happens if the shim is from an earlier release, or if the disk was full.
-pub(super) fn copy_exit(state: &Path, layer: &Path) -> io::Result<()> {
-    match read_json::<Exit>(&state.join(paths::EXIT))? {
+pub(super) fn copy_exit(state_dir: &Path, layer: &Path) -> io::Result<()> {
+    match read_json::<Exit>(&state_dir.join(paths::EXIT))? {
         Some(exit) if record::load_exit(layer).is_none() => record::save_exit(layer, &exit),
         _ => Ok(()),
     }
@@ -162,31 +165,34 @@ mod tests {
                 (case & 1 > 0, case & 2 > 0, case & 4 > 0);
             let top = tempfile::tempdir().unwrap();
             let paths = Paths::new(top.path().join("run"), top.path().join("data"));
-            let (state, layer) = (paths.container("c"), paths.layer("c"));
+            let (state_dir, layer) = (paths.container("c"), paths.layer("c"));
             let spec = ContainerSpec {
                 id: "c".into(),
                 pod_uid: "p".into(),
                 ..ContainerSpec::default()
             };
-            write(&state.join(paths::SPEC), &spec);
-            write(&state.join(paths::SHIM), &"a process");
+            write(&state_dir.join(paths::SPEC), &spec);
+            write(&state_dir.join(paths::SHIM_PID), &"a process");
             write(&layer.join("upper/file"), &"data");
             if !old_release {
                 Record::new(&spec, "first", at(0)).save(&layer).unwrap();
             }
             if exited {
-                write(&state.join(paths::EXIT), &exit());
+                write(&state_dir.join(paths::EXIT), &exit());
             }
             // The daemon restarts without a reboot. "first", "second" and "third" are boot IDs.
             recover(&paths, "first", at(0));
-            assert!(state.exists() && layer.join("upper/file").exists());
+            assert!(state_dir.exists() && layer.join("upper/file").exists());
 
             if !state_survives_reboot {
-                remove(&state).unwrap();
+                remove(&state_dir).unwrap();
             }
             recover(&paths, "second", at(60));
             recover(&paths, "third", at(120));
-            assert!(!state.exists() && !layer.join("upper").exists(), "{case}");
+            assert!(
+                !state_dir.exists() && !layer.join("upper").exists(),
+                "{case}"
+            );
             let found = Record::load(&layer).unwrap();
             let expected = match exited {
                 true => ContainerState::Exited(exit()),
@@ -205,14 +211,14 @@ mod tests {
         for has_record in [false, true] {
             let top = tempfile::tempdir().unwrap();
             let paths = Paths::new(top.path().join("run"), top.path().join("data"));
-            let (state, layer) = (paths.container("c"), paths.layer("c"));
+            let (state_dir, layer) = (paths.container("c"), paths.layer("c"));
             let spec = ContainerSpec::default();
-            write(&state.join(paths::SPEC), &spec);
+            write(&state_dir.join(paths::SPEC), &spec);
             if has_record {
                 Record::new(&spec, "boot", at(0)).save(&layer).unwrap();
             }
             recover(&paths, "boot", at(0));
-            assert!(!state.exists() && !layer.exists(), "{has_record}");
+            assert!(!state_dir.exists() && !layer.exists(), "{has_record}");
         }
     }
 
@@ -221,20 +227,20 @@ mod tests {
         // Each row has the only file in the state directory, and whether the run record must be
         // kept.
         for (file, was_a_run) in [
-            (paths::SANDBOX, true),
-            (paths::SHIM, true),
+            (paths::SHIM_INPUTS, true),
+            (paths::SHIM_PID, true),
             ("withdrawn.json", false),
         ] {
             let (top, id) = (tempfile::tempdir().unwrap(), "0f".repeat(16));
             let paths = Paths::new(top.path().join("run"), top.path().join("data"));
-            let (state, layer) = (paths.container(&id), paths.layer(&id));
-            write(&state.join(file), &"data");
+            let (state_dir, layer) = (paths.container(&id), paths.layer(&id));
+            write(&state_dir.join(file), &"data");
             Record::new(&ContainerSpec::default(), "boot", at(0))
                 .save(&layer)
                 .unwrap();
             recover(&paths, "boot", at(0));
             assert_eq!(
-                (state.exists(), layer.exists()),
+                (state_dir.exists(), layer.exists()),
                 (false, was_a_run),
                 "{file}"
             );

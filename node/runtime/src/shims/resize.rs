@@ -22,8 +22,7 @@ impl Shims {
         id: &str,
         resources: Resources,
     ) -> Result<(), RuntimeError> {
-        // The `order` is the input of the container's shim, and `group` is the container's cgroup.
-        let (hierarchy, group) = (self.hierarchy.clone(), self.order(id)?.group);
+        let (hierarchy, group) = (self.hierarchy.clone(), self.shim_inputs(id)?.group);
         let resize = move || {
             let limit_swap = |limit| {
                 if let Err(error) = hierarchy.confine_memory(&group, limit) {

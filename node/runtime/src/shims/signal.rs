@@ -1,10 +1,9 @@
 //! Sends a signal to a container.
 //!
 //! `Shims` is the container runtime. It runs each container under a *shim*, a supervising process.
-//! `Shims::order` reads the inputs that a container's shim was given.
 
 use super::{Shims, background};
-use crate::container::external::External;
+use crate::container::external::ExternalRuntime;
 use crate::runtime::RuntimeError;
 use crate::state::{ContainerState, Process, Started};
 
@@ -24,7 +23,7 @@ impl Shims {
             ContainerState::Exited(_) | ContainerState::Interrupted(_) => Ok(()),
             // The shim was killed, so kill whatever is left in the container's cgroup.
             ContainerState::Lost => {
-                if let Ok(shim_inputs) = self.order(id) {
+                if let Ok(shim_inputs) = self.shim_inputs(id) {
                     self.hierarchy.kill(&shim_inputs.group);
                 }
                 Ok(())
@@ -37,7 +36,7 @@ impl Shims {
     /// gVisor's sandbox process, not of the container's command.
     async fn signal_through_runtime(&self, id: &str, signal: i32) -> bool {
         let Some(shim_inputs) = self
-            .order(id)
+            .shim_inputs(id)
             .ok()
             .filter(|inputs| inputs.sandbox.spec.runtime.is_some())
         else {
@@ -45,7 +44,7 @@ impl Shims {
         };
         let dir = self.paths.container(id);
         let kill = move || {
-            Ok(External::of(&shim_inputs.sandbox, &dir).map(|runtime| runtime.kill(signal)))
+            Ok(ExternalRuntime::of(&shim_inputs.sandbox, &dir).map(|runtime| runtime.kill(signal)))
         };
         matches!(background::on_own_thread(kill).await, Ok(Some(Ok(()))))
     }

@@ -10,7 +10,7 @@ use std::process::Stdio;
 
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
-use super::{START, Shims, program};
+use super::{START_TIMEOUT, Shims, program};
 use crate::disk::paths::{self, read_json};
 use crate::runtime::RuntimeError;
 use crate::shim::Report;
@@ -44,22 +44,22 @@ impl Shims {
         self.wait_for(dir, report).await
     }
 
-    /// Waits for the report and parses it. After the timeout `START`, the shim is killed.
+    /// Waits for the report and parses it. After a timeout, the shim is killed.
     async fn wait_for(
         &self,
         dir: &Path,
         report: impl Future<Output = io::Result<Vec<u8>>>,
     ) -> Result<Report, RuntimeError> {
-        let Ok(report) = tokio::time::timeout(START, report).await else {
-            if let Ok(Some(shim)) = read_json::<Process>(&dir.join(paths::SHIM)) {
+        let Ok(report) = tokio::time::timeout(START_TIMEOUT, report).await else {
+            if let Ok(Some(shim)) = read_json::<Process>(&dir.join(paths::SHIM_PID)) {
                 let _ = shim.signal(libc::SIGKILL);
             }
             // The shim writes `STARTED` once the container's process runs. Without that file, the
             // container was never created.
             if dir.join(paths::STARTED).exists() {
-                return Err(RuntimeError::Timeout(START));
+                return Err(RuntimeError::Timeout(START_TIMEOUT));
             }
-            return Err(RuntimeError::StartTimeout(START));
+            return Err(RuntimeError::StartTimeout(START_TIMEOUT));
         };
         let operation = format!("running {}", self.config.program.display());
         serde_json::from_slice(&report.map_err(RuntimeError::io(operation))?).map_err(|_| {

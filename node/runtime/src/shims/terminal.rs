@@ -13,11 +13,11 @@ use tokio::sync::oneshot;
 use crate::host::fds;
 
 /// An upper bound on what a terminal's buffers hold.
-const BUFFERED: usize = 128 * 1024;
+const MAX_BUFFERED_BYTES: usize = 128 * 1024;
 
-pub struct Terminal(AsyncFd<OwnedFd>, Reading);
+pub struct Terminal(AsyncFd<OwnedFd>, ReadMode);
 
-enum Reading {
+enum ReadMode {
     Always,
     /// Read normally until the receiver resolves, which means that the process has exited, and
     /// then switch to `Rest`.
@@ -30,13 +30,13 @@ enum Reading {
 impl Terminal {
     pub fn new(fd: OwnedFd) -> io::Result<Terminal> {
         fds::set_nonblocking(&fd)?;
-        Ok(Terminal(fds::watch(fd)?, Reading::Always))
+        Ok(Terminal(fds::watch(fd)?, ReadMode::Always))
     }
 
     /// Makes the stream end once `exited` resolves and the buffered output has been read, even if
     /// background jobs keep the terminal open. A login session behaves the same way.
     pub fn until(self, exited: oneshot::Receiver<()>) -> Terminal {
-        Terminal(self.0, Reading::Until(exited))
+        Terminal(self.0, ReadMode::Until(exited))
     }
 }
 
@@ -46,16 +46,16 @@ impl AsyncRead for Terminal {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if let Reading::Until(exited) = &mut self.1
+        if let ReadMode::Until(exited) = &mut self.1
             && Pin::new(exited).poll(cx).is_ready()
         {
-            self.1 = Reading::Rest(BUFFERED);
+            self.1 = ReadMode::Rest(MAX_BUFFERED_BYTES);
         }
-        if let Reading::Rest(left) = self.1 {
+        if let ReadMode::Rest(left) = self.1 {
             let room = buf.initialize_unfilled_to(left.min(buf.remaining()));
             let length = nix::unistd::read(&self.0, room).unwrap_or(0);
             buf.advance(length);
-            self.1 = Reading::Rest(if length == 0 { 0 } else { left - length });
+            self.1 = ReadMode::Rest(if length == 0 { 0 } else { left - length });
             return Poll::Ready(Ok(()));
         }
         loop {

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::Stdio;
 
-use super::{START, program};
+use super::{START_TIMEOUT, program};
 use crate::trial::{Trial, TrialError};
 
 /// Runs a trial container, which takes some tens of milliseconds and leaves nothing behind.
@@ -20,9 +20,8 @@ pub async fn try_container(program: &Path, trial: &Trial) -> Result<(), TrialErr
         .args(["shim", "trial", &argument])
         .kill_on_drop(true)
         .stdin(Stdio::null());
-    // `START` is the timeout for starting any container.
-    let output = tokio::time::timeout(START, command.output()).await;
-    let output = output.map_err(|_| failed(&format!("it timed out after {START:?}")))?;
+    let output = tokio::time::timeout(START_TIMEOUT, command.output()).await;
+    let output = output.map_err(|_| failed(&format!("it timed out after {START_TIMEOUT:?}")))?;
     let output = output.map_err(|error| failed(&format!("run {}: {error}", program.display())))?;
     serde_json::from_slice(&output.stdout).unwrap_or_else(|_| {
         let errors = String::from_utf8_lossy(&output.stderr);

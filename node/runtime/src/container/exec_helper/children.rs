@@ -10,7 +10,7 @@ use crate::state::Process;
 
 /// The limit on search rounds. Processes that fork faster than they are found survive, and only the
 /// container's resource limits restrain them.
-const ROUNDS: usize = 32;
+const MAX_ROUNDS: usize = 32;
 
 #[derive(Clone, Copy)]
 struct Relations {
@@ -24,7 +24,7 @@ struct Relations {
 pub fn kill(leader: i32, group: &str) {
     let hierarchy = Hierarchy::detect();
     let mut stopped = BTreeMap::new();
-    for _ in 0..ROUNDS {
+    for _ in 0..MAX_ROUNDS {
         let all: Vec<_> = hierarchy
             .processes(group)
             .into_iter()

@@ -14,7 +14,7 @@ const CGROUPS: &str = "/sys/fs/cgroup";
 
 /// The entries that libcontainer creates in `/dev` after the mounts. libcontainer fails if one of
 /// them already exists, except for `ptmx`, which it deletes first.
-const CREATED: &[&str] = &[
+const DEFAULT_DEV_ENTRIES: &[&str] = &[
     "null", "zero", "full", "tty", "random", "urandom", "ptmx", "kcore", "fd", "stdin", "stdout",
     "stderr",
 ];
@@ -27,8 +27,8 @@ pub fn is_covered(spec: &spec::ContainerSpec, path: &Path) -> bool {
 }
 
 /// Whether this is a *late* mount, which must wait until libcontainer has populated the container's
-/// own `/dev`. A volume at one of the `CREATED` entries is late. If a volume replaces `/dev`, every
-/// volume at or below `/dev` is late too.
+/// own `/dev`. A volume at one of the `DEFAULT_DEV_ENTRIES` entries is late. If a volume replaces
+/// `/dev`, every volume at or below `/dev` is late too.
 pub fn is_late(spec: &spec::ContainerSpec, mount: &spec::Mount) -> bool {
     let is_in_replaced_dev =
         mount.target.starts_with("/dev") && is_covered(spec, Path::new("/dev"));
@@ -36,7 +36,7 @@ pub fn is_late(spec: &spec::ContainerSpec, mount: &spec::Mount) -> bool {
 }
 
 pub fn is_default_device(path: &Path) -> bool {
-    CREATED
+    DEFAULT_DEV_ENTRIES
         .iter()
         .any(|name| path == Path::new("/dev").join(name))
 }

@@ -40,7 +40,7 @@ impl Confinement {
             io::stdout().as_fd(),
             io::stderr().as_fd(),
         ] {
-            give_stream(stream, uid).map_err(|error| format!("chown of the streams: {error}"))?;
+            chown_stream(stream, uid).map_err(|error| format!("chown of the streams: {error}"))?;
         }
         // SAFETY: this ioctl takes a number, not a pointer.
         if self.take_terminal && unsafe { libc::ioctl(0, libc::TIOCSCTTY, 0) } < 0 {
@@ -92,7 +92,7 @@ pub fn with_streams(builder: ContainerBuilder, streams: Streams) -> ContainerBui
 }
 
 /// Makes `uid` the owner of a pipe or a terminal, because opening `/dev/stdout` checks the permissions again. `/dev/null` is left alone.
-pub fn give_stream(stream: impl AsFd, uid: u32) -> io::Result<()> {
+pub fn chown_stream(stream: impl AsFd, uid: u32) -> io::Result<()> {
     let kind = FileType::from_raw_mode(rustix::fs::fstat(&stream)?.st_mode);
     if kind == FileType::Fifo || io::IsTerminal::is_terminal(&stream.as_fd()) {
         rustix::fs::fchown(stream, Some(Uid::from_raw(uid)), None)?;
@@ -100,8 +100,8 @@ pub fn give_stream(stream: impl AsFd, uid: u32) -> io::Result<()> {
     Ok(())
 }
 
-/// Like [`give_stream`], for the slave side of this terminal master.
-pub fn give_terminal(master: &OwnedFd, uid: u32) -> io::Result<()> {
+/// Like [`chown_stream`], for the slave side of this terminal master.
+pub fn chown_terminal(master: &OwnedFd, uid: u32) -> io::Result<()> {
     let flags = libc::O_RDWR | libc::O_NOCTTY | libc::O_CLOEXEC;
     // SAFETY: this ioctl takes flags, not a pointer.
     let peer = unsafe { libc::ioctl(master.as_raw_fd(), libc::TIOCGPTPEER, flags) };
@@ -109,7 +109,7 @@ pub fn give_terminal(master: &OwnedFd, uid: u32) -> io::Result<()> {
         return Err(io::Error::last_os_error());
     }
     // SAFETY: the kernel has just made this descriptor for us.
-    give_stream(unsafe { OwnedFd::from_raw_fd(peer) }, uid)
+    chown_stream(unsafe { OwnedFd::from_raw_fd(peer) }, uid)
 }
 
 /// Resets what this process inherited from the daemon and would pass on: the umask, and the session keyring, which all containers would

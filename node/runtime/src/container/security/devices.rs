@@ -264,7 +264,7 @@ pub fn attach_filter(directory: &Path, rules: &[Rule]) -> io::Result<()> {
 
 /// Whether `uid_map` is that of the initial user namespace. In any other user namespace, no process
 /// can create device nodes or load eBPF programs.
-pub fn has_all_users(uid_map: &str) -> bool {
+pub fn is_initial_user_namespace(uid_map: &str) -> bool {
     uid_map.split_whitespace().eq(["0", "0", "4294967295"])
 }
 
@@ -407,7 +407,11 @@ mod tests {
 
     #[test]
     fn the_initial_user_namespace_is_recognized() {
-        assert!(has_all_users("         0          0 4294967295\n"));
-        assert!(!has_all_users("         0     100000      65536\n"));
+        assert!(is_initial_user_namespace(
+            "         0          0 4294967295\n"
+        ));
+        assert!(!is_initial_user_namespace(
+            "         0     100000      65536\n"
+        ));
     }
 }

@@ -16,7 +16,7 @@ use oci_spec::runtime::{
 
 /// The denied system calls. Each entry starts with capabilities, separated by spaces. A container
 /// with any one of them may make the entry's calls. With `""`, the calls are always denied.
-const REFUSED: &[(&str, &[&str])] = &[
+const DENIED_SYSCALLS: &[(&str, &[&str])] = &[
     (
         "",
         &[
@@ -100,13 +100,13 @@ const NEW_NAMESPACES: u64 = 0x7e02_0000;
 
 pub fn runtime_default(capabilities: &BTreeSet<&str>) -> Result<LinuxSeccomp, OciSpecError> {
     let mut calls: Vec<LinuxSyscall> = Vec::new();
-    for (capability, names) in REFUSED {
+    for (capability, names) in DENIED_SYSCALLS {
         if !capability
             .split(' ')
             .any(|permitting| capabilities.contains(permitting))
         {
             let names: Vec<String> = names.iter().map(|name| name.to_string()).collect();
-            calls.push(refuse(names, libc::EPERM, None)?);
+            calls.push(deny(names, libc::EPERM, None)?);
         }
     }
     if !capabilities.contains("SYS_ADMIN") {
@@ -114,22 +114,22 @@ pub fn runtime_default(capabilities: &BTreeSet<&str>) -> Result<LinuxSeccomp, Oc
             .map(|bit| 1u64 << bit)
             .filter(|bit| NEW_NAMESPACES & bit != 0)
         {
-            calls.push(refuse_where("clone", bit, bit)?);
+            calls.push(deny_if_argument("clone", bit, bit)?);
         }
         // The flags of `clone3` are in memory, where the filter cannot inspect them. With ENOSYS, libc falls back to `clone`.
-        calls.push(refuse(vec!["clone3".into()], libc::ENOSYS, None)?);
+        calls.push(deny(vec!["clone3".into()], libc::ENOSYS, None)?);
     }
     for family in [libc::AF_ALG, libc::AF_VSOCK] {
-        calls.push(refuse_where("socket", u32::MAX.into(), family as u64)?);
+        calls.push(deny_if_argument("socket", u32::MAX.into(), family as u64)?);
     }
     // `personality` may set only PER_LINUX32 and UNAME26. The argument 0xffffffff only queries, and
     // is allowed too. So a value with bit 31 set is denied if any other bit is clear. A value with
     // bit 31 clear is denied if any bit outside `permitted` is set.
     let (permitted, query) = (0x2_0008, 1 << 31);
     for bit in (0..31).map(|bit| 1u64 << bit) {
-        calls.push(refuse_where("personality", query | bit, query)?);
+        calls.push(deny_if_argument("personality", query | bit, query)?);
         if bit & permitted == 0 {
-            calls.push(refuse_where("personality", query | bit, bit)?);
+            calls.push(deny_if_argument("personality", query | bit, bit)?);
         }
     }
     LinuxSeccompBuilder::default()
@@ -189,8 +189,8 @@ pub fn migrate(container: &mut Spec) -> bool {
 }
 
 /// Denies the call if its first argument, masked with `mask`, equals `value`.
-fn refuse_where(name: &str, mask: u64, value: u64) -> Result<LinuxSyscall, OciSpecError> {
-    refuse(
+fn deny_if_argument(name: &str, mask: u64, value: u64) -> Result<LinuxSyscall, OciSpecError> {
+    deny(
         vec![name.into()],
         libc::EPERM,
         Some(masked(0, mask, value)?),
@@ -206,7 +206,7 @@ fn masked(index: usize, mask: u64, value: u64) -> Result<LinuxSeccompArg, OciSpe
         .build()
 }
 
-fn refuse(
+fn deny(
     names: Vec<String>,
     errno: i32,
     arg: Option<LinuxSeccompArg>,

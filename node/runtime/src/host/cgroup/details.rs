@@ -1,10 +1,10 @@
 //! Reads the counters and limits of a cgroup that only `/metrics/cadvisor` and `/stats/summary`
-//! show. Absent files count as zero. `keyed` returns the number on a file's line `KEY NUMBER`.
+//! show. Absent files count as zero.
 
 use std::collections::BTreeMap;
 
 use super::Hierarchy;
-use super::stats::{UNLIMITED, keyed, oom_kills};
+use super::stats::{UNLIMITED, oom_kills, stat_value};
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Details {
@@ -126,16 +126,16 @@ fn version_1(file: &dyn Fn(&str, &str) -> String) -> Details {
         }
     }
     Details {
-        user_nanos: keyed(&cpu, "user") * TICK_NANOS,
-        system_nanos: keyed(&cpu, "system") * TICK_NANOS,
+        user_nanos: stat_value(&cpu, "user") * TICK_NANOS,
+        system_nanos: stat_value(&cpu, "system") * TICK_NANOS,
         cpu_shares: number("cpu", "cpu.shares").unwrap_or(0),
         cpu_quota: number("cpu", "cpu.cfs_quota_us"),
         cpu_period: number("cpu", "cpu.cfs_period_us").unwrap_or(0),
         memory_peak: number("memory", "memory.max_usage_in_bytes").unwrap_or(0),
         memory_kernel: number("memory", "memory.kmem.usage_in_bytes").unwrap_or(0),
-        mapped_file: keyed(&memory, "total_mapped_file"),
-        active_file: keyed(&memory, "total_active_file"),
-        inactive_file: keyed(&memory, "total_inactive_file"),
+        mapped_file: stat_value(&memory, "total_mapped_file"),
+        active_file: stat_value(&memory, "total_active_file"),
+        inactive_file: stat_value(&memory, "total_inactive_file"),
         limit_hits: number("memory", "memory.failcnt").unwrap_or(0),
         memory_reservation: number("memory", "memory.soft_limit_in_bytes"),
         memory_swap_limit: number("memory", "memory.memsw.limit_in_bytes"),
@@ -161,19 +161,19 @@ fn version_2(file: &dyn Fn(&str) -> String) -> Details {
     let swap_limit = limit(&file("memory.swap.max"));
     let both_limits = limit(&file("memory.max")).zip(swap_limit);
     Details {
-        user_nanos: keyed(&cpu, "user_usec") * 1000,
-        system_nanos: keyed(&cpu, "system_usec") * 1000,
+        user_nanos: stat_value(&cpu, "user_usec") * 1000,
+        system_nanos: stat_value(&cpu, "system_usec") * 1000,
         // Map the weight's range, 1 to 10000, linearly to the range of shares.
         cpu_shares: limit(&file("cpu.weight"))
             .map_or(0, |weight| 2 + weight.saturating_sub(1) * 262_142 / 9999),
         cpu_quota: limit(quota),
         cpu_period: limit(period).unwrap_or(0),
         memory_peak: limit(&file("memory.peak")).unwrap_or(0),
-        memory_kernel: keyed(&memory, "kernel"),
-        mapped_file: keyed(&memory, "file_mapped"),
-        active_file: keyed(&memory, "active_file"),
-        inactive_file: keyed(&memory, "inactive_file"),
-        limit_hits: keyed(&file("memory.events"), "max"),
+        memory_kernel: stat_value(&memory, "kernel"),
+        mapped_file: stat_value(&memory, "file_mapped"),
+        active_file: stat_value(&memory, "active_file"),
+        inactive_file: stat_value(&memory, "inactive_file"),
+        limit_hits: stat_value(&file("memory.events"), "max"),
         memory_reservation: limit(&file("memory.min")),
         memory_swap_limit: both_limits.map(|(memory, swap)| memory + swap),
         swap_limit,

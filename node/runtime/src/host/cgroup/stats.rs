@@ -48,34 +48,34 @@ pub fn read(hierarchy: &Hierarchy, group: &str) -> Stats {
         memory_swap: if v2 {
             number("memory", "memory.swap.current")
         } else {
-            keyed(&stat, "total_swap")
+            stat_value(&stat, "total_swap")
         },
         cpu_nanos: if v2 {
-            keyed(&cpu, "usage_usec") * 1000
+            stat_value(&cpu, "usage_usec") * 1000
         } else {
             number("cpuacct", "cpuacct.usage")
         },
         memory_usage,
-        memory_working_set: memory_usage.saturating_sub(keyed(&stat, inactive)),
-        memory_rss: keyed(&stat, rss),
-        memory_cache: keyed(&stat, if v2 { "file" } else { "total_cache" }),
-        cpu_periods: keyed(&cpu, "nr_periods"),
-        throttled_periods: keyed(&cpu, "nr_throttled"),
+        memory_working_set: memory_usage.saturating_sub(stat_value(&stat, inactive)),
+        memory_rss: stat_value(&stat, rss),
+        memory_cache: stat_value(&stat, if v2 { "file" } else { "total_cache" }),
+        cpu_periods: stat_value(&cpu, "nr_periods"),
+        throttled_periods: stat_value(&cpu, "nr_throttled"),
         throttled_nanos: if v2 {
-            keyed(&cpu, "throttled_usec") * 1000
+            stat_value(&cpu, "throttled_usec") * 1000
         } else {
-            keyed(&cpu, "throttled_time")
+            stat_value(&cpu, "throttled_time")
         },
         memory_limit: Some(number("memory", limit))
             .filter(|limit| *limit > 0 && *limit < UNLIMITED),
-        page_faults: keyed(&stat, faults),
-        major_page_faults: keyed(&stat, major),
+        page_faults: stat_value(&stat, faults),
+        major_page_faults: stat_value(&stat, major),
         pids: number("pids", "pids.current"),
     }
 }
 
 /// Returns the number on the line `KEY NUMBER` of a cgroup file, or 0 if there is no such line.
-pub(super) fn keyed(text: &str, key: &str) -> u64 {
+pub(super) fn stat_value(text: &str, key: &str) -> u64 {
     text.lines()
         .find_map(|line| {
             line.strip_prefix(key)?
@@ -96,7 +96,7 @@ pub fn cpu_nanos(hierarchy: &Hierarchy, group: &str) -> u64 {
         text.unwrap_or_default()
     };
     if matches!(hierarchy, Hierarchy::V2 { .. }) {
-        keyed(&file("cpu", "cpu.stat"), "usage_usec") * 1000
+        stat_value(&file("cpu", "cpu.stat"), "usage_usec") * 1000
     } else {
         file("cpuacct", "cpuacct.usage").trim().parse().unwrap_or(0)
     }
@@ -111,7 +111,7 @@ pub fn oom_kills(hierarchy: &Hierarchy, group: &str) -> u64 {
         Hierarchy::V1 { .. } => "memory.oom_control",
         Hierarchy::V2 { .. } => "memory.events",
     };
-    keyed(
+    stat_value(
         &std::fs::read_to_string(directory.join(file)).unwrap_or_default(),
         "oom_kill",
     )
@@ -136,7 +136,7 @@ mod tests {
     #[test]
     fn keys_are_whole_words() {
         let text = "oom_kill_disable 1\nunder_oom 0\noom_kill 3\n";
-        assert_eq!(super::keyed(text, "oom_kill"), 3);
-        assert_eq!(super::keyed(text, "nothing"), 0);
+        assert_eq!(super::stat_value(text, "oom_kill"), 3);
+        assert_eq!(super::stat_value(text, "nothing"), 0);
     }
 }
