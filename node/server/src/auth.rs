@@ -32,7 +32,7 @@ pub(crate) async fn admit(
             .ok_or_else(unauthorized)?,
         (None, None) => return Err(unauthorized()),
     };
-    if caller.is_api_server() {
+    if caller.skips_authorization() {
         return Ok(caller);
     }
     let path = request.uri().path();

@@ -147,7 +147,7 @@ async fn metrics(state: &State) -> Response<Body> {
                     &registered[..],
                     volumes.as_bytes(),
                     stats::disks::log_metrics(state).await.as_bytes(),
-                    state.recorder.ingress.metrics().await.as_bytes(),
+                    state.recorder.ingress_proxy.metrics().await.as_bytes(),
                 ]
                 .concat(),
             )

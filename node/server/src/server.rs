@@ -86,8 +86,8 @@ impl Server {
             health: HealthChecks::new(sources.statuses),
             image_peers: sources.image_peers,
             log_search: LogSearch::new(sources.kept_logs),
-            rates: Default::default(),
-            walks: Default::default(),
+            cpu_rates: Default::default(),
+            tree_sizes: Default::default(),
             volume_jobs: Default::default(),
             measuring_claims: Default::default(),
         })))
@@ -161,7 +161,7 @@ fn registry(
     statuses: &Statuses,
 ) -> Result<Registry, MetricsError> {
     let registry = Registry::new();
-    registry.register(running::Running(pods.clone()))?;
+    registry.register(running::PodCollector(pods.clone()))?;
     running::register_identity(&registry, &settings.node)?;
     running::register_certificate(&registry, "client", settings.client_certificate_expiry)?;
     running::register_certificate(&registry, "server", settings.serving_certificate_expiry)?;

@@ -36,9 +36,9 @@ pub(crate) struct State {
     pub image_peers: Option<Arc<ImagePeers>>,
     pub log_search: LogSearch,
     /// The CPU usage rates of the node, its pods and their containers.
-    pub rates: Rates,
+    pub cpu_rates: Rates,
     /// The cached sizes of directory trees.
-    pub walks: Walks,
+    pub tree_sizes: Walks,
     /// The running jobs that back up, restore or move volumes.
     pub volume_jobs: caravel_node_backup::Jobs,
     /// Serializes the measuring of PersistentVolumeClaims, because a concurrent request would skip

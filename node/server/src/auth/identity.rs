@@ -31,7 +31,7 @@ impl Caller {
 
     /// Whether the caller needs no authorization. That holds for the API server, which has already
     /// authorized its own client, and for members of `system:masters`.
-    pub(crate) fn is_api_server(&self) -> bool {
+    pub(crate) fn skips_authorization(&self) -> bool {
         self.name == "system:kube-apiserver"
             || self.groups.iter().any(|group| group == "system:masters")
     }
@@ -63,7 +63,7 @@ mod tests {
             (caller("system:node:a", &["system:nodes"]), false),
             (caller("kube-apiserver-kubelet-client", &[]), false),
         ] {
-            assert_eq!(caller.is_api_server(), expected, "{caller:?}");
+            assert_eq!(caller.skips_authorization(), expected, "{caller:?}");
         }
     }
 

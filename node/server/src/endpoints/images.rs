@@ -24,8 +24,8 @@ use crate::auth::identity::Caller;
 use crate::connection::pool::{Holder, Slot};
 use crate::message::{Body, RequestBody, text};
 
-/// The size limit of a request, in bytes. It is enough to ask which of 500 layers this node has.
-const MAX_REQUEST: usize = 64 << 10;
+/// This is enough to ask which of 500 layers this node has.
+const MAX_REQUEST_BYTES: usize = 64 << 10;
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 const CHUNK: u64 = 64 << 10;
 /// A peer that takes longer to read one chunk is disconnected.
@@ -107,7 +107,7 @@ async fn respond(
 }
 
 async fn read(request: Request<RequestBody>) -> Option<PeerRequest> {
-    let body = Limited::new(request.into_body(), MAX_REQUEST).collect();
+    let body = Limited::new(request.into_body(), MAX_REQUEST_BYTES).collect();
     let body = tokio::time::timeout(BODY_TIMEOUT, body).await.ok()?.ok()?;
     serde_json::from_slice(&body.to_bytes()).ok()
 }

@@ -11,8 +11,8 @@ use caravel_node_state::metrics;
 use caravel_node_state::pods::{PodView, Pods, is_static};
 use serde_json::{Value, json};
 
-/// The Prometheus collector of the pod, container and volume counts.
-pub(crate) struct Running(pub Pods);
+/// Counts the pods, containers and volumes at each scrape.
+pub(crate) struct PodCollector(pub Pods);
 
 /// Registers `kubelet_node_name` and `kubernetes_build_info`, which common dashboards and alerts
 /// join on.
@@ -101,7 +101,7 @@ fn active(pods: &Pods) -> caravel_exporter::prometheus::Result<Vec<MetricFamily>
     Ok([active.collect(), volumes.collect()].concat())
 }
 
-impl Collector for Running {
+impl Collector for PodCollector {
     fn desc(&self) -> Vec<&Desc> {
         // The collected families carry their own descriptions.
         Vec::new()
@@ -162,7 +162,7 @@ mod tests {
         }
         let registry = Registry::new();
         register_identity(&registry, "n1").unwrap();
-        registry.register(Running(pods)).unwrap();
+        registry.register(PodCollector(pods)).unwrap();
         let text = String::from_utf8(registry.text().unwrap()).unwrap();
         for line in [
             "kubelet_running_pods 1\n",

@@ -9,7 +9,7 @@ use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Limited};
 
 use crate::auth::identity::Caller;
-use crate::endpoints::upgrade::administrator;
+use crate::endpoints::upgrade::delegating_user;
 use crate::message::{Body, RequestBody, text};
 use crate::state::State;
 
@@ -20,9 +20,9 @@ pub(crate) async fn serve(
     caller: &Caller,
     request: Request<RequestBody>,
 ) -> Response<Body> {
-    // A server calls as a member of `system:masters`, and names in a header the user that it acts
-    // for.
-    if administrator(caller, request.headers()).is_none() {
+    // Only a control plane server may call. Such a server is in `system:masters`, and names in a
+    // header the user on whose behalf it calls.
+    if delegating_user(caller, request.headers()).is_none() {
         return text(StatusCode::FORBIDDEN, "only a server may use this path");
     }
     let change = match *request.method() {

@@ -23,7 +23,7 @@ pub(crate) async fn serve(
     (node, call_name): (&str, &str),
     request: Request<RequestBody>,
 ) -> Response<Body> {
-    let Some(user) = administrator(caller, request.headers()) else {
+    let Some(user) = delegating_user(caller, request.headers()) else {
         let message = "only `caravel upgrade apply` may use this path";
         return text(StatusCode::FORBIDDEN, message);
     };
@@ -52,7 +52,7 @@ pub(crate) async fn serve(
 
 /// Returns the user on whose behalf a server calls, from the [`ON_BEHALF_OF`] header. Returns
 /// `None` if the header is missing, or if the caller is not in `system:masters`.
-pub(crate) fn administrator(caller: &Caller, headers: &HeaderMap) -> Option<String> {
+pub(crate) fn delegating_user(caller: &Caller, headers: &HeaderMap) -> Option<String> {
     let user = headers.get(ON_BEHALF_OF)?;
     let is_master = caller.groups.iter().any(|group| group == "system:masters");
     is_master.then(|| String::from_utf8_lossy(user.as_bytes()).into_owned())
@@ -77,7 +77,7 @@ mod tests {
             if let Some(user) = user {
                 headers.insert(ON_BEHALF_OF, user.parse().unwrap());
             }
-            assert_eq!(administrator(&caller, &headers).as_deref(), expected);
+            assert_eq!(delegating_user(&caller, &headers).as_deref(), expected);
         }
     }
 }

@@ -28,7 +28,7 @@ use tokio_util::io::{ReaderStream, StreamReader};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::auth::identity::Caller;
-use crate::endpoints::upgrade::administrator;
+use crate::endpoints::upgrade::delegating_user;
 use crate::message::{Body, RequestBody, text};
 use crate::state::State;
 
@@ -36,7 +36,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often progress is reported. The reports also tell the leader that this node is alive.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Cancels a job when dropped. The job's `Control` also reports its progress.
+/// Cancels a job when dropped.
 struct CancelOnDrop(Arc<Control>);
 
 impl Drop for CancelOnDrop {
@@ -50,8 +50,9 @@ pub(crate) async fn serve(
     caller: &Caller,
     request: Request<RequestBody>,
 ) -> Response<Body> {
-    // A server calls as a member of `system:masters`, and names the user on whose behalf it calls.
-    if administrator(caller, request.headers()).is_none() {
+    // Only a control plane server may call. Such a server is in `system:masters`, and names in a
+    // header the user on whose behalf it calls.
+    if delegating_user(caller, request.headers()).is_none() {
         return text(StatusCode::FORBIDDEN, "only a server may use this path");
     }
     match start(state, request.into_body()).await {

@@ -17,10 +17,10 @@ use caravel_scrape::changes::{ContainerCpu, PodRise};
 use caravel_scrape::rise::{Detector, MEASURED_TICKS, TICK};
 use tokio::time::{Instant, sleep};
 
-use super::reports::Reports;
+use super::reports::LoadReports;
 
-/// The margin that is added to the threshold, in cores, so that smaller rises are not reported.
-const MARGIN: f64 = 0.02;
+/// This is added to the threshold, so that smaller rises are not reported.
+const MARGIN_CORES: f64 = 0.02;
 
 /// A reading of a pod's cumulative CPU time, in nanoseconds.
 #[derive(Clone, Copy)]
@@ -32,7 +32,7 @@ impl Sample {
     }
 }
 
-struct Watched {
+struct WatchedPod {
     cgroup: String,
     last: Sample,
     detector: Option<Detector>,
@@ -53,25 +53,25 @@ pub(super) async fn watch(
     pods: &Pods,
     runtime: &dyn Runtime,
     machine: &dyn MachineInfo,
-    reports: &Reports,
+    reports: &LoadReports,
 ) {
-    let mut watched = BTreeMap::<String, Watched>::new();
+    let mut watched = BTreeMap::<String, WatchedPod>::new();
     let read = |cgroup: &str| Sample(Instant::now(), machine.cgroup_cpu_nanos(cgroup));
     loop {
-        // Wait until the leader has selected at least one pod, and get the selected pods' UIDs.
-        let wanted = reports.wait_for_interest(true).await;
+        // Wait until the leader has selected at least one pod.
+        let selected_uids = reports.wait_for_interest(true).await;
         // The supervisor reports a stall if this guard is held for too long.
         let stall_guard = caravel_supervisor::busy();
         let mut known = std::mem::take(&mut watched);
         let mut rises = Vec::new();
         let views = pods.list().into_iter();
-        for view in views.filter(|view| view.runs && wanted.contains(&view.uid)) {
+        for view in views.filter(|view| view.runs && selected_uids.contains(&view.uid)) {
             if let Some(mut pod) = known.remove(&view.uid) {
                 let sample = read(&pod.cgroup);
                 rises.extend(pod.advance(runtime, &view, sample).await);
                 watched.insert(view.uid.clone(), pod);
             } else if let Ok(stats) = runtime.pod_stats(&view.uid).await {
-                let pod = Watched {
+                let pod = WatchedPod {
                     last: read(&stats.cgroup),
                     cgroup: stats.cgroup,
                     detector: None,
@@ -88,7 +88,7 @@ pub(super) async fn watch(
     }
 }
 
-impl Watched {
+impl WatchedPod {
     /// Records a sample. Returns a rise if the sample completes a measurement that confirms it.
     async fn advance(
         &mut self,
@@ -98,7 +98,7 @@ impl Watched {
     ) -> Option<PodRise> {
         let cores = sample.cores_since(std::mem::replace(&mut self.last, sample));
         let detector = (self.detector).get_or_insert_with(|| Detector::starting_at(cores));
-        if let Some(threshold) = detector.observe(cores, MARGIN) {
+        if let Some(threshold) = detector.observe(cores, MARGIN_CORES) {
             self.measurement = Some(Measurement {
                 start: sample,
                 threshold,

@@ -5,26 +5,29 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The consecutive failures after which a target counts as failing. A pod that has just started may fail once.
-const THRESHOLD: u32 = 2;
+/// The consecutive failures after which a target counts as failing. A pod that has just started may
+/// fail once.
+const FAILURE_THRESHOLD: u32 = 2;
 /// The time after which the same cause is reported again.
-const REPEAT: Duration = Duration::from_secs(600);
-/// A target whose cause keeps changing gets this many Events, and then one in each [`REFILL`].
-const BURST: u32 = 6;
-const REFILL: Duration = Duration::from_secs(300);
+const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
+/// A target whose cause keeps changing gets this many Events, and then one in each
+/// [`REFILL_INTERVAL`].
+const MAX_BURST: u32 = 6;
+const REFILL_INTERVAL: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Default)]
 pub(super) struct Failures {
     consecutive: u32,
     /// The cause and the time of the last Event.
     reported: Option<(String, Instant)>,
-    /// The time at which a full [`BURST`] is allowed again. Each Event postpones it by [`REFILL`].
-    refilled: Option<Instant>,
+    /// The time at which a full [`MAX_BURST`] is allowed again. Each Event postpones it by
+    /// [`REFILL_INTERVAL`].
+    burst_refilled_at: Option<Instant>,
 }
 
 impl Failures {
     pub fn is_failing(&self) -> bool {
-        self.consecutive >= THRESHOLD
+        self.consecutive >= FAILURE_THRESHOLD
     }
 
     /// Records a scrape with its error message, if any, and returns whether to report the error as
@@ -35,15 +38,16 @@ impl Failures {
             return false;
         };
         self.consecutive = self.consecutive.saturating_add(1);
-        let is_known = |(known, at): &(String, Instant)| *known == cause && now - *at < REPEAT;
-        let refilled = self.refilled.unwrap_or(now).max(now) + REFILL;
+        let is_known =
+            |(known, at): &(String, Instant)| *known == cause && now - *at < REPEAT_INTERVAL;
+        let burst_refilled_at = self.burst_refilled_at.unwrap_or(now).max(now) + REFILL_INTERVAL;
         if !self.is_failing()
             || self.reported.as_ref().is_some_and(is_known)
-            || refilled > now + REFILL * BURST
+            || burst_refilled_at > now + REFILL_INTERVAL * MAX_BURST
         {
             return false;
         }
-        (self.reported, self.refilled) = (Some((cause, now)), Some(refilled));
+        (self.reported, self.burst_refilled_at) = (Some((cause, now)), Some(burst_refilled_at));
         true
     }
 }
@@ -81,9 +85,10 @@ mod tests {
             ),
             // Messages that differ only in numbers and quoted text have the same cause.
             (&[refused, "line 9: at \"a\"", "line 10: at \"b\""], &[1]),
-            // The same cause is repeated after `REPEAT`, which is 40 scrapes.
+            // The same cause is repeated after `REPEAT_INTERVAL`, which is 40 scrapes.
             (&[denied; 43], &[1, 41]),
-            // A cause that keeps changing gets a burst of Events, and then one in each `REFILL`.
+            // A cause that keeps changing gets a burst of Events, and then one in each
+            // `REFILL_INTERVAL`.
             (&[refused, denied].repeat(22), &[1, 2, 3, 4, 5, 6, 21, 42]),
         ] {
             assert_eq!(reported(errors), expected, "{errors:?}");

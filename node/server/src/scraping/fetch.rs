@@ -2,7 +2,6 @@
 //! to another IP address, so a pod cannot make its node send requests or credentials elsewhere.
 //!
 //! [`Monitored`] has the settings of the ServiceMonitor or PodMonitor that selects the endpoint.
-//! [`Token`] caches the endpoint's OAuth 2.0 token.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -15,7 +14,7 @@ use http_body_util::Full;
 use url::{Host, Position, Url};
 
 use super::exchange::{self, ExchangeError, Peer};
-use super::oauth2::{Token, TokenError};
+use super::oauth2::{TokenCache, TokenError};
 
 /// The limit on the requests of one scrape, including redirects, as in Go's client.
 const MAX_REQUESTS: usize = 10;
@@ -41,7 +40,7 @@ pub(super) enum FetchError {
 pub(super) async fn fetch(
     target: &Target,
     monitored: &Monitored,
-    token: &Token,
+    token: &TokenCache,
 ) -> Result<Response, FetchError> {
     let timeout = match monitored.timeout_ms {
         0 => DEFAULT_TIMEOUT,
@@ -55,7 +54,7 @@ pub(super) async fn fetch(
 async fn follow_redirects(
     mut target: Target,
     monitored: &Monitored,
-    token: &Token,
+    token: &TokenCache,
     timeout: Duration,
 ) -> Result<Response, FetchError> {
     let credentials = monitored.credentials.clone().unwrap_or_default();

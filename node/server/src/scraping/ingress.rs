@@ -23,11 +23,11 @@ pub(super) const KEY_PREFIX: &str = "ingress ";
 const TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_BYTES: u64 = 32 << 20;
 
-const RECEIVED: &str = "requests_received_total";
-const REQUESTS: &str = "requests_total";
-const SECONDS: &str = "request_seconds_total";
-const IN_FLIGHT: &str = "in_flight_seconds_total";
-const CODES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
+const RECEIVED_METRIC: &str = "requests_received_total";
+const REQUESTS_METRIC: &str = "requests_total";
+const SECONDS_METRIC: &str = "request_seconds_total";
+const IN_FLIGHT_METRIC: &str = "in_flight_seconds_total";
+const STATUS_CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 
 /// A client of the proxy. It holds the directory of the proxy's Unix sockets.
 pub(crate) struct Proxy(PathBuf);
@@ -54,11 +54,11 @@ fn series<'a>(
 ) -> impl Iterator<Item = (&'static str, Vec<(&'a str, &'a str)>, f64)> {
     let labels = move || vec![(*label, &**origin), ("service", &*counters.service)];
     let with_code = move |code| [labels(), vec![("code", code)]].concat();
-    let requests = CODES.into_iter().zip(counters.requests);
-    (requests.map(move |(code, count)| (REQUESTS, with_code(code), count as f64))).chain([
-        (RECEIVED, labels(), counters.received as f64),
-        (SECONDS, labels(), counters.seconds),
-        (IN_FLIGHT, labels(), counters.in_flight_seconds),
+    let requests = STATUS_CLASSES.into_iter().zip(counters.requests);
+    (requests.map(move |(code, count)| (REQUESTS_METRIC, with_code(code), count as f64))).chain([
+        (RECEIVED_METRIC, labels(), counters.received as f64),
+        (SECONDS_METRIC, labels(), counters.seconds),
+        (IN_FLIGHT_METRIC, labels(), counters.in_flight_seconds),
     ])
 }
 
@@ -128,15 +128,21 @@ impl Proxy {
         let (traffic, mut text) = (self.traffic().await, String::new());
         let kinds = [
             (
-                REQUESTS,
+                REQUESTS_METRIC,
                 "Requests that Ingresses and Gateways routed to a Service.",
             ),
-            (RECEIVED, "The same requests, counted when they arrive."),
             (
-                SECONDS,
+                RECEIVED_METRIC,
+                "The same requests, counted when they arrive.",
+            ),
+            (
+                SECONDS_METRIC,
                 "Time until the response headers of those requests.",
             ),
-            (IN_FLIGHT, "Requests in flight, integrated over time."),
+            (
+                IN_FLIGHT_METRIC,
+                "Requests in flight, integrated over time.",
+            ),
         ];
         for (wanted, help) in kinds.into_iter().filter(|_| !traffic.is_empty()) {
             let name = format!("{INGRESS_PREFIX}{wanted}");

@@ -22,13 +22,11 @@ pub(crate) struct LoadWatcher {
 impl LoadWatcher {
     /// Never returns.
     pub async fn run(self) {
-        // `ingress` is the client of this node's Ingress proxy, and `reports` buffers the changes
-        // in load until the leader collects them. `rises` tracks the Services whose traffic has
-        // risen sharply.
+        // `reports` buffers the changes in load until the control plane's leader collects them.
         let Recorder {
-            ingress,
+            ingress_proxy,
             reports,
-            rises,
+            traffic_rises,
             ..
         } = &*self.recorder;
         let record = |traffic| caravel_host::blocking(|| self.recorder.record_traffic(traffic));
@@ -36,9 +34,9 @@ impl LoadWatcher {
             // Samples the CPU usage of the pods that the leader has selected.
             () = cpu::watch(&self.pods, &*self.runtime, &*self.machine, reports) => {}
             // Forwards the proxy's reports, and queues the Services whose traffic has risen.
-            () = rises.forward_reports(ingress, reports) => {}
+            () = traffic_rises.forward_reports(ingress_proxy, reports) => {}
             // Samples the traffic of the queued Services.
-            () = rises.measure(ingress, reports, record) => {}
+            () = traffic_rises.measure(ingress_proxy, reports, record) => {}
         }
     }
 }

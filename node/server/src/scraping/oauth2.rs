@@ -16,7 +16,7 @@ use super::exchange::{self, ExchangeError, Peer};
 const MAX_RESPONSE: usize = 1 << 20;
 const MAX_TOKEN: usize = 16 << 10;
 /// A token is renewed this long before it expires.
-const MARGIN: Duration = Duration::from_secs(10);
+const RENEWAL_MARGIN: Duration = Duration::from_secs(10);
 const MAX_LIFETIME: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, thiserror::Error)]
@@ -36,7 +36,7 @@ pub(super) enum TokenError {
 
 /// The current token of one scrape target.
 #[derive(Default)]
-pub(super) struct Token(Mutex<Option<Issued>>);
+pub(super) struct TokenCache(Mutex<Option<Issued>>);
 
 struct Issued {
     request: TokenRequest,
@@ -58,12 +58,12 @@ enum Seconds {
     Text(String),
 }
 
-impl Token {
+impl TokenCache {
     /// Returns the value of the header `Authorization`.
     pub async fn authorization(&self, request: &TokenRequest) -> Result<String, TokenError> {
         if let Some(issued) = &*self.0.lock()
             && issued.request == *request
-            && Instant::now() + MARGIN < issued.expires
+            && Instant::now() + RENEWAL_MARGIN < issued.expires
         {
             return Ok(issued.authorization.clone());
         }

@@ -18,11 +18,11 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) struct Recorder {
     /// The client that reads the Ingress proxy's traffic counters.
-    pub ingress: ingress::Proxy,
+    pub ingress_proxy: ingress::Proxy,
     /// The changes in load that wait to be reported to the leader.
-    pub reports: reports::Reports,
+    pub reports: reports::LoadReports,
     /// Takes an extra sample of a namespace's traffic when that traffic has risen sharply.
-    pub(super) rises: traffic::Rises,
+    pub(super) traffic_rises: traffic::TrafficRises,
     /// When the proxy was last sampled, and the namespaces that the proxy served then.
     last_proxy_sample: Mutex<(Option<Instant>, BTreeSet<String>)>,
     began: Instant,
@@ -36,9 +36,9 @@ pub(crate) struct Recorder {
 impl Recorder {
     pub fn new(node: &str, run_dir: &std::path::Path) -> Self {
         Self {
-            ingress: ingress::Proxy::new(run_dir),
-            reports: reports::Reports::default(),
-            rises: traffic::Rises::default(),
+            ingress_proxy: ingress::Proxy::new(run_dir),
+            reports: reports::LoadReports::default(),
+            traffic_rises: traffic::TrafficRises::default(),
             last_proxy_sample: Mutex::default(),
             began: Instant::now(),
             windows: Mutex::new(Windows::new(node)),
@@ -65,14 +65,14 @@ impl Recorder {
             }
             *last = Some(Instant::now());
         }
-        let mut traffic = self.ingress.traffic().await;
+        let mut traffic = self.ingress_proxy.traffic().await;
         self.last_proxy_sample.lock().1 = traffic
             .iter()
             .map(|counters| counters.namespace.clone())
             .collect();
-        // Skip the namespaces that `rises` has just sampled. A rate over so short a time would be
-        // noise.
-        traffic.retain(|counters| !self.rises.is_recent(&counters.namespace));
+        // Skip the namespaces that `traffic_rises` has just sampled. A rate over so short a time
+        // would be noise.
+        traffic.retain(|counters| !self.traffic_rises.was_just_measured(&counters.namespace));
         self.record_traffic(traffic);
     }
 
@@ -91,7 +91,8 @@ impl Recorder {
     /// proxy no longer serves.
     pub(super) fn prune(&self, is_target: impl Fn(&str) -> bool) {
         let is_proxied = |namespace: &str| {
-            self.last_proxy_sample.lock().1.contains(namespace) || self.rises.is_recent(namespace)
+            self.last_proxy_sample.lock().1.contains(namespace)
+                || self.traffic_rises.was_just_measured(namespace)
         };
         self.windows.lock().retain(
             |key| {

@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout};
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
-pub(crate) struct Reports {
+pub(crate) struct LoadReports {
     pending: watch::Sender<Pending>,
     interest: watch::Sender<Interest>,
 }
@@ -40,7 +40,7 @@ struct Interest {
     pods: Arc<BTreeSet<String>>,
 }
 
-impl Reports {
+impl LoadReports {
     /// Serves a poll. Returns when there are changes, when the poll's wait expires, or when a newer
     /// poll arrives. A leader's first poll returns at once.
     pub async fn poll(&self, poll: Poll) -> Changes {
@@ -119,7 +119,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn changes_go_to_the_newest_poll_and_a_new_leader_learns_what_is_in_use() {
-        let (reports, start) = (Reports::default(), Instant::now());
+        let (reports, start) = (LoadReports::default(), Instant::now());
         let add_changes = async {
             reports.add(|changes| changes.in_use.push(ServiceInUse::default()));
             reports.add(|changes| changes.objects.push(Object::default()));
@@ -149,7 +149,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn busy_pods_are_reported_repeatedly_and_once_more_when_idle() {
-        let (reports, start) = (Reports::default(), Instant::now());
+        let (reports, start) = (LoadReports::default(), Instant::now());
         reports.add(|changes| changes.busy.push("192.0.2.1".to_owned()));
         for is_first in [false, true] {
             assert_eq!(reports.poll(poll(is_first)).await.busy.len(), 1);

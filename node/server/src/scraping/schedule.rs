@@ -27,24 +27,24 @@ struct Entry {
 }
 
 impl Schedule {
-    /// Returns at most `limit` targets that are due. `pods` lists all targets with their
-    /// namespaces. The namespace with the fewest running scrapes goes first, then the most overdue
-    /// target. The returned targets count as running until [`Self::done`].
+    /// Returns at most `limit` targets that are due. `targets` has the key and the namespace of
+    /// every target. The namespace with the fewest running scrapes goes first, then the most
+    /// overdue target. The returned targets count as running until [`Self::done`].
     pub fn due<'a>(
         &mut self,
-        pods: impl Iterator<Item = (&'a String, &'a str)>,
+        targets: impl Iterator<Item = (&'a String, &'a str)>,
         limit: usize,
         now: Instant,
     ) -> Vec<String> {
         let mut known = std::mem::take(&mut self.0);
-        for (pod, namespace) in pods {
-            let entry = known.remove(pod).unwrap_or_else(|| Entry {
+        for (target, namespace) in targets {
+            let entry = known.remove(target).unwrap_or_else(|| Entry {
                 namespace: namespace.to_owned(),
                 next: now,
                 is_running: false,
                 failures: Failures::default(),
             });
-            self.0.insert(pod.clone(), entry);
+            self.0.insert(target.clone(), entry);
         }
         std::iter::from_fn(|| self.start_next(now))
             .take(limit)
@@ -64,24 +64,24 @@ impl Schedule {
             .0
             .iter()
             .filter(|(_, entry)| !entry.is_running && entry.next <= now);
-        let allowed = due.filter_map(|(pod, entry)| {
+        let allowed = due.filter_map(|(target, entry)| {
             let (all, failing) = running.get(&*entry.namespace).copied().unwrap_or_default();
             let is_allowed = all < MAX_PER_NAMESPACE
                 && (!entry.failures.is_failing() || failing < MAX_FAILING_PER_NAMESPACE);
-            is_allowed.then_some((all, entry.next, pod))
+            is_allowed.then_some((all, entry.next, target))
         });
-        let pod = allowed.min()?.2.clone();
-        let entry = self.0.get_mut(&pod)?;
+        let target = allowed.min()?.2.clone();
+        let entry = self.0.get_mut(&target)?;
         entry.is_running = true;
         // Keep to the period, but after a late scrape leave at least half a period until the next.
         entry.next = (entry.next + PERIOD).max(now + PERIOD / 2);
-        Some(pod)
+        Some(target)
     }
 
     /// Records a scrape with its error message, if any, and returns whether to report the error as
     /// an Event.
-    pub fn done(&mut self, pod: &str, error: Option<&str>, now: Instant) -> bool {
-        self.0.get_mut(pod).is_some_and(|entry| {
+    pub fn done(&mut self, target: &str, error: Option<&str>, now: Instant) -> bool {
+        self.0.get_mut(target).is_some_and(|entry| {
             entry.is_running = false;
             entry.failures.record(error, now)
         })
@@ -92,8 +92,8 @@ impl Schedule {
 mod tests {
     use super::*;
 
-    fn in_one_namespace(pods: &[String]) -> impl Iterator<Item = (&String, &str)> {
-        pods.iter().map(|pod| (pod, "one"))
+    fn in_one_namespace(targets: &[String]) -> impl Iterator<Item = (&String, &str)> {
+        targets.iter().map(|target| (target, "one"))
     }
 
     /// The slow pods of one namespace do not keep another namespace's pod from being scraped.
@@ -117,22 +117,34 @@ mod tests {
         let mut schedule = Schedule::default();
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let pods = ["a", "b", "c"].map(String::from);
-        assert_eq!(schedule.due(in_one_namespace(&pods), 2, at(0)), ["a", "b"]);
-        assert_eq!(schedule.due(in_one_namespace(&pods), 2, at(1)), ["c"]);
+        let targets = ["a", "b", "c"].map(String::from);
+        assert_eq!(
+            schedule.due(in_one_namespace(&targets), 2, at(0)),
+            ["a", "b"]
+        );
+        assert_eq!(schedule.due(in_one_namespace(&targets), 2, at(1)), ["c"]);
         assert!(!schedule.done("a", None, at(1)) && !schedule.done("b", Some("refused"), at(5)));
         // `c` is still being scraped.
-        assert_eq!(schedule.due(in_one_namespace(&pods), 9, at(14)), [""; 0]);
-        assert_eq!(schedule.due(in_one_namespace(&pods), 9, at(15)), ["a", "b"]);
+        assert_eq!(schedule.due(in_one_namespace(&targets), 9, at(14)), [""; 0]);
+        assert_eq!(
+            schedule.due(in_one_namespace(&targets), 9, at(15)),
+            ["a", "b"]
+        );
         // The second consecutive failure is reported, and `b` keeps its interval.
         assert!(!schedule.done("a", None, at(16)) && schedule.done("b", Some("refused"), at(20)));
-        assert_eq!(schedule.due(in_one_namespace(&pods), 9, at(30)), ["a", "b"]);
+        assert_eq!(
+            schedule.due(in_one_namespace(&targets), 9, at(30)),
+            ["a", "b"]
+        );
         assert!(
             !schedule.done("b", Some("refused"), at(35)),
             "the same error was reported recently"
         );
         // A target that is removed and added again is due at once.
-        schedule.due(in_one_namespace(&pods[..1]), 9, at(86));
-        assert_eq!(schedule.due(in_one_namespace(&pods), 9, at(87)), ["b", "c"]);
+        schedule.due(in_one_namespace(&targets[..1]), 9, at(86));
+        assert_eq!(
+            schedule.due(in_one_namespace(&targets), 9, at(87)),
+            ["b", "c"]
+        );
     }
 }

@@ -26,7 +26,7 @@ use tokio::time::Instant;
 
 use super::fetch::{FetchError, fetch};
 use super::ingress;
-use super::oauth2::Token;
+use super::oauth2::TokenCache;
 use super::recorder::Recorder;
 use super::schedule::Schedule;
 
@@ -80,8 +80,8 @@ impl Scraper {
         let recorder = &self.recorder;
         let mut schedule = Schedule::default();
         let mut running = JoinSet::new();
-        // The cached OAuth 2.0 token of each target.
-        let mut tokens: BTreeMap<String, Arc<Token>> = BTreeMap::new();
+        // Each target has its own OAuth 2.0 token.
+        let mut tokens: BTreeMap<String, Arc<TokenCache>> = BTreeMap::new();
         loop {
             tokio::select! {
                 Some(joined) = running.join_next() => {
@@ -92,7 +92,7 @@ impl Scraper {
                 () = tokio::time::sleep(TICK) => {}
             }
             // The supervisor reports this loop as stalled if the guard is held for too long.
-            let _round = caravel_supervisor::busy();
+            let _stall_guard = caravel_supervisor::busy();
             // Scrape only while the leader keeps requesting samples. The node's Ingress proxy is
             // sampled then too.
             let targets = if recorder.is_wanted() {
@@ -142,7 +142,12 @@ impl Scraper {
         }
     }
 
-    async fn scrape(&self, key: &str, job: &ScrapeJob, token: &Token) -> Result<(), ScrapeError> {
+    async fn scrape(
+        &self,
+        key: &str,
+        job: &ScrapeJob,
+        token: &TokenCache,
+    ) -> Result<(), ScrapeError> {
         let pod = &job.view.pod;
         let target = job.target.clone()?;
         let fetched = fetch(&target, &job.monitored.clone().unwrap_or_default(), token).await?;

@@ -2,8 +2,8 @@
 //! measures the traffic of the Services whose load has risen sharply (ADR 62).
 //!
 //! A *measurement* is two samples of a namespace's counters, taken `TICK * MEASURED_TICKS` apart.
-//! It gives the leader a current rate without waiting for the next scrape. `Reports` collects the
-//! changes in load until the leader polls for them.
+//! It gives the leader a current rate without waiting for the next scrape. `LoadReports` collects
+//! the changes in load until the leader polls for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use super::ingress::Proxy;
-use super::reports::Reports;
+use super::reports::LoadReports;
 
 /// The delay between two reads of the proxy's report.
 const READ_DELAY: Duration = Duration::from_millis(5);
@@ -29,24 +29,24 @@ const MIN_INTERVAL: Duration = Duration::from_secs(4);
 
 /// The Services whose load has risen and that wait for a measurement.
 #[derive(Default)]
-pub(crate) struct Rises {
+pub(crate) struct TrafficRises {
     services: Mutex<BTreeSet<ObjectName>>,
     arrived: Notify,
     /// When the last measurement began, for each namespace that was measured recently.
     measured: Mutex<BTreeMap<String, Instant>>,
 }
 
-impl Rises {
+impl TrafficRises {
     /// Whether the namespace is being measured, or its measurement ended less than `MIN_INTERVAL`
     /// ago.
-    pub fn is_recent(&self, namespace: &str) -> bool {
+    pub fn was_just_measured(&self, namespace: &str) -> bool {
         let measured = self.measured.lock();
         let end = |began: &Instant| *began + TICK * MEASURED_TICKS + MIN_INTERVAL;
         measured.get(namespace).map(end) > Some(Instant::now())
     }
 
     /// Forwards the proxy's reports, and queues the Services whose load has risen. Never returns.
-    pub async fn forward_reports(&self, proxy: &Proxy, reports: &Reports) {
+    pub async fn forward_reports(&self, proxy: &Proxy, reports: &LoadReports) {
         loop {
             // Read the proxy only while a leader is polling, even if that leader has selected no
             // pods.
@@ -82,12 +82,17 @@ impl Rises {
     }
 
     /// Measures the queued Services, and passes each sample to `record`. Never returns.
-    pub async fn measure(&self, proxy: &Proxy, reports: &Reports, record: impl Fn(Vec<Traffic>)) {
+    pub async fn measure(
+        &self,
+        proxy: &Proxy,
+        reports: &LoadReports,
+        record: impl Fn(Vec<Traffic>),
+    ) {
         loop {
             if self.services.lock().is_empty() {
                 self.arrived.notified().await;
             }
-            let is_due = |service: &ObjectName| !self.is_recent(&service.namespace);
+            let is_due = |service: &ObjectName| !self.was_just_measured(&service.namespace);
             let due = BTreeSet::from_iter(self.services.lock().extract_if(.., is_due));
             if due.is_empty() {
                 sleep(TICK).await;

@@ -162,8 +162,8 @@ impl Fixture {
             health: HealthChecks::new(statuses),
             image_peers: None,
             log_search: LogSearch::new(KeptLogs::open(root, &root.join("pods"), retention)),
-            rates: Default::default(),
-            walks: Default::default(),
+            cpu_rates: Default::default(),
+            tree_sizes: Default::default(),
             volume_jobs: Default::default(),
             measuring_claims: Default::default(),
         };

@@ -1,4 +1,5 @@
-//! `/metrics/cadvisor`: the counters of containers, pods, the cgroups above them and the machine, with cAdvisor's names and labels.
+//! `/metrics/cadvisor`: the counters of containers, pods, the cgroups above them and the machine,
+//! with cAdvisor's names and labels.
 //!
 //! The label `id` is the cgroup's path. As upstream, a pod's series include its containers' usage,
 //! and have an empty label `container`. A sum must filter on that label to avoid counting twice.
@@ -41,7 +42,10 @@ pub(crate) async fn serve(state: &State) -> Response<Body> {
     let text = caravel_host::spawn_blocking(move || {
         let mut exposition = Exposition::new(&node);
         exposition.node();
-        exposition.machine(&machine.read(&disk), &node_use::text("/proc/cpuinfo"));
+        exposition.machine(
+            &machine.read(&disk),
+            &node_use::read_or_empty("/proc/cpuinfo"),
+        );
         for pod in &pods {
             exposition.pod(pod);
         }
@@ -110,7 +114,12 @@ impl<'a> Exposition<'a> {
     }
 
     /// Sets the labels of the samples that are added next.
-    fn select(&mut self, id: &str, pod: Option<&PodStats>, [container, image, name]: [&str; 3]) {
+    fn select_cgroup(
+        &mut self,
+        id: &str,
+        pod: Option<&PodStats>,
+        [container, image, name]: [&str; 3],
+    ) {
         let own = labels(&[
             ("container", container),
             ("id", id),
@@ -125,8 +134,13 @@ impl<'a> Exposition<'a> {
         let node = self.node;
         // Report the cgroups of the node daemon, of all pods and the QoS classes, and of the whole
         // machine.
-        for group in node.daemon.iter().chain(&node.classes).chain([&node.root]) {
-            self.select(&group.stats.cgroup, None, [""; 3]);
+        for group in node
+            .daemon
+            .iter()
+            .chain(&node.pod_parents)
+            .chain([&node.root])
+        {
+            self.select_cgroup(&group.stats.cgroup, None, [""; 3]);
             self.group(&group.stats, &group.details, node.at);
         }
         // The machine's root cgroup is still selected, so it gets the following samples.
@@ -207,7 +221,7 @@ impl<'a> Exposition<'a> {
     }
 
     fn pod(&mut self, pod: &PodStats) {
-        self.select(&pod.stats.cgroup, Some(pod), [""; 3]);
+        self.select_cgroup(&pod.stats.cgroup, Some(pod), [""; 3]);
         self.group(&pod.stats, &pod.details, pod.at);
         if let Some(started) = pod
             .view
@@ -220,11 +234,11 @@ impl<'a> Exposition<'a> {
         }
         // Dashboards filter network series by `image!=""`, because upstream's network series have
         // the pause container's image. So these series get the placeholder image `sandbox`.
-        self.select(&pod.stats.cgroup, Some(pod), ["", "sandbox", &pod.view.uid]);
+        self.select_cgroup(&pod.stats.cgroup, Some(pod), ["", "sandbox", &pod.view.uid]);
         self.network(&pod.network);
         for container in &pod.containers {
             let image = pod.view.image(&container.name);
-            self.select(
+            self.select_cgroup(
                 &container.stats.cgroup,
                 Some(pod),
                 [&container.name, image, &container.id],
@@ -252,7 +266,7 @@ impl<'a> Exposition<'a> {
         let Some(file_system) = &self.node.image_fs else {
             return;
         };
-        if let Some(writable_layer) = container.written {
+        if let Some(writable_layer) = container.writable_layer {
             self.file_system(file_system, writable_layer.bytes);
         }
         // The kernel lists a device only after the container's first I/O on that device. Report

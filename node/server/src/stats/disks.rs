@@ -1,7 +1,7 @@
 //! Measures the pods' disk usage: writable layers, logs and volumes.
 //!
-//! Measuring a directory tree is a slow *walk*, so `state.walks` caches the results. A `Written` is
-//! the bytes and inodes of a tree. A `VolumeUsage` has bytes and then inodes, each as
+//! Measuring a directory tree is a slow *walk*, so `state.tree_sizes` caches the results. A
+//! `Written` is the bytes and inodes of a tree. A `VolumeUsage` has bytes and then inodes, each as
 //! `[total, available, used]`. A `PodView` is the node's state of one pod.
 
 use std::collections::BTreeMap;
@@ -68,7 +68,7 @@ pub(crate) async fn tree_size(
         Some(spawn_blocking(move || caravel_runtime::cgroup::stats::disk(&path)).await)
     };
     state
-        .walks
+        .tree_sizes
         .size(&directory.to_string_lossy(), deadline, walk)
         .await
 }
@@ -76,7 +76,7 @@ pub(crate) async fn tree_size(
 pub(crate) async fn writable_layer(state: &State, id: &str, deadline: Instant) -> Option<Written> {
     let (runtime, container) = (state.runtime.clone(), id.to_owned());
     let walk = async move { runtime.written(&container).await.ok() };
-    state.walks.size(id, deadline, walk).await
+    state.tree_sizes.size(id, deadline, walk).await
 }
 
 /// Measures the logs of all runs of a container.
@@ -97,7 +97,7 @@ pub(crate) async fn logs(
 /// Formats the metric `kubelet_container_log_filesystem_used_bytes`.
 pub(crate) async fn log_metrics(state: &State) -> String {
     const NAME: &str = "kubelet_container_log_filesystem_used_bytes";
-    state.walks.prune();
+    state.tree_sizes.prune();
     let deadline = Instant::now() + MAX_WAIT;
     let mut samples = String::new();
     for view in state.pods.list() {

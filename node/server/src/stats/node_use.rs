@@ -16,11 +16,11 @@ use crate::state::State;
 
 /// The unit of the CPU times in `/proc/stat`.
 const TICK_NANOS: u64 = 10_000_000;
-/// The bytes in a sector of `/proc/diskstats`.
-const SECTOR: u64 = 512;
+/// The size of a sector in `/proc/diskstats`.
+const SECTOR_BYTES: u64 = 512;
 
 #[derive(Debug, Default)]
-pub(crate) struct GroupStats {
+pub(crate) struct CgroupStats {
     pub stats: Stats,
     pub details: Details,
 }
@@ -29,11 +29,11 @@ pub(crate) struct GroupStats {
 pub(crate) struct NodeStats {
     pub at: Timestamp,
     /// The machine, as the cgroup `/`.
-    pub root: GroupStats,
+    pub root: CgroupStats,
     /// The cgroup of the node daemon and its container shims. `None` if that is the root cgroup.
-    pub daemon: Option<GroupStats>,
+    pub daemon: Option<CgroupStats>,
     /// The cgroup of all pods, followed by those of the QoS classes Burstable and BestEffort.
-    pub classes: [GroupStats; 3],
+    pub pod_parents: [CgroupStats; 3],
     pub network: Interfaces,
     pub node_fs: Option<FileSystem>,
     pub image_fs: Option<FileSystem>,
@@ -51,18 +51,18 @@ pub(crate) async fn read(state: &State) -> NodeStats {
     );
     let node = spawn_blocking(move || {
         let hierarchy = Hierarchy::detect();
-        let group = |path: &str| GroupStats {
+        let group = |path: &str| CgroupStats {
             stats: stats::read(&hierarchy, path),
             details: details::read(&hierarchy, path),
         };
-        let disks = disks(&text("/proc/diskstats"));
+        let disks = disks(&read_or_empty("/proc/diskstats"));
         NodeStats {
             at: machine.at,
             root: root(&machine, &disks),
-            daemon: own_group(&text("/proc/self/cgroup")).map(group),
+            daemon: own_cgroup(&read_or_empty("/proc/self/cgroup")).map(group),
             // Guaranteed pods have no cgroup for their class, so `Qos::Guaranteed` gives the
             // cgroup of all pods.
-            classes: [Qos::Guaranteed, Qos::Burstable, Qos::BestEffort]
+            pod_parents: [Qos::Guaranteed, Qos::Burstable, Qos::BestEffort]
                 .map(|class| group(&qos_group(&cgroup_parent, class))),
             network: network_use::of_process("self"),
             node_fs: FileSystem::of(&kubelet_dir),
@@ -72,8 +72,8 @@ pub(crate) async fn read(state: &State) -> NodeStats {
     })
     .await;
     // Record each CPU counter as a sample, from which the cgroup's CPU rate is computed.
-    for group in node.daemon.iter().chain(&node.classes) {
-        state.rates.rate(
+    for group in node.daemon.iter().chain(&node.pod_parents) {
+        state.cpu_rates.rate(
             &group.stats.cgroup,
             group.stats.cpu_nanos,
             std::time::Instant::now(),
@@ -82,7 +82,7 @@ pub(crate) async fn read(state: &State) -> NodeStats {
     node
 }
 
-pub(crate) fn text(path: &str) -> String {
+pub(crate) fn read_or_empty(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default()
 }
 
@@ -99,13 +99,13 @@ fn value(text: &str, key: &str) -> u64 {
 }
 
 /// The number of threads on the machine, and the kernel's limit on that number.
-fn tasks() -> (u64, Option<u64>) {
+fn threads() -> (u64, Option<u64>) {
     let limits = ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"];
     let limit = limits
         .into_iter()
-        .flat_map(|path| text(path).trim().parse().ok())
+        .flat_map(|path| read_or_empty(path).trim().parse().ok())
         .min();
-    let load = text("/proc/loadavg");
+    let load = read_or_empty("/proc/loadavg");
     // The line looks like `0.20 0.18 0.12 1/80 11206`, where 80 is the number of threads.
     let count = load
         .split(['/', ' '])
@@ -116,11 +116,11 @@ fn tasks() -> (u64, Option<u64>) {
 
 /// Builds the root cgroup's statistics from `/proc`, since in cgroup v2 the root has no memory
 /// counters.
-fn root(machine: &MachineStats, disks: &BTreeMap<String, (String, Vec<u64>)>) -> GroupStats {
+fn root(machine: &MachineStats, disks: &BTreeMap<String, (String, Vec<u64>)>) -> CgroupStats {
     let (memory, events, times) = (
-        text("/proc/meminfo"),
-        text("/proc/vmstat"),
-        text("/proc/stat"),
+        read_or_empty("/proc/meminfo"),
+        read_or_empty("/proc/vmstat"),
+        read_or_empty("/proc/stat"),
     );
     let bytes = |key| value(&memory, key) * 1024;
     // The first line is `cpu <user> <nice> ...`. Both of these count as user time.
@@ -131,15 +131,15 @@ fn root(machine: &MachineStats, disks: &BTreeMap<String, (String, Vec<u64>)>) ->
         .flat_map(str::parse)
         .collect();
     let user_nanos = ticks.iter().sum::<u64>() * TICK_NANOS;
-    let pressure = |name: &str| Pressure::parse(&text(&format!("/proc/pressure/{name}")));
+    let pressure = |name: &str| Pressure::parse(&read_or_empty(&format!("/proc/pressure/{name}")));
     let io = |counters: &[u64]| DeviceIo {
         reads: counters[0],
-        read_bytes: counters[2] * SECTOR,
+        read_bytes: counters[2] * SECTOR_BYTES,
         writes: counters[4],
-        written_bytes: counters[6] * SECTOR,
+        written_bytes: counters[6] * SECTOR_BYTES,
     };
-    let (pids, pids_limit) = tasks();
-    GroupStats {
+    let (pids, pids_limit) = threads();
+    CgroupStats {
         stats: Stats {
             cgroup: "/".into(),
             cpu_nanos: machine.cpu_nanos,
@@ -191,7 +191,7 @@ fn disks(diskstats: &str) -> BTreeMap<String, (String, Vec<u64>)> {
 
 /// Finds the daemon's cgroup: the memory controller's path in cgroup v1, or else the v2 path.
 /// Returns `None` for the root.
-fn own_group(cgroups: &str) -> Option<&str> {
+fn own_cgroup(cgroups: &str) -> Option<&str> {
     let path_of = |controller: &str| {
         cgroups.lines().find_map(|line| {
             let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
@@ -220,7 +220,7 @@ mod tests {
             ("5:cpu:/\n4:memory:/daemon\n0::/other\n", Some("/daemon")),
             ("0::/\n", None),
         ] {
-            assert_eq!(own_group(cgroups), expected);
+            assert_eq!(own_cgroup(cgroups), expected);
         }
     }
 }

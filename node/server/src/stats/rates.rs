@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 /// The shortest interval between two samples. A rate over a shorter interval would be noise, so a
 /// sample that comes sooner is ignored.
-const WINDOW: Duration = Duration::from_secs(5);
+const MIN_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub struct Rates(Mutex<BTreeMap<String, Sample>>);
@@ -41,7 +41,7 @@ impl Rates {
         let last = last.filter(|last| last.cpu_nanos <= cpu_nanos);
         let rate = match last {
             None => None,
-            Some(last) if now.duration_since(last.at) < WINDOW => return,
+            Some(last) if now.duration_since(last.at) < MIN_SAMPLE_INTERVAL => return,
             Some(last) => {
                 let elapsed = now.duration_since(last.at).as_nanos();
                 let used = u128::from(cpu_nanos - last.cpu_nanos);

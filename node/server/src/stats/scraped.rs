@@ -9,9 +9,9 @@ use prost::Message;
 use crate::message::{Body, RequestBody, respond, text};
 use crate::state::State;
 
-/// The size limit of a request, in bytes. It is enough for two thousand metric names, together with
-/// the selectors of the rules that define custom metrics.
-const MAX_REQUEST: usize = 1024 * 1024;
+/// This is enough for two thousand metric names, together with the selectors of the rules that
+/// define custom metrics.
+const MAX_REQUEST_BYTES: usize = 1024 * 1024;
 
 #[derive(Debug, thiserror::Error)]
 enum BodyError {
@@ -37,7 +37,7 @@ pub(crate) async fn changes(state: &State, request: Request<RequestBody>) -> Res
 }
 
 async fn decode<T: Message + Default>(request: Request<RequestBody>) -> Result<T, BodyError> {
-    let body = Limited::new(request.into_body(), MAX_REQUEST)
+    let body = Limited::new(request.into_body(), MAX_REQUEST_BYTES)
         .collect()
         .await;
     let body = body.map_err(BodyError::Read)?;

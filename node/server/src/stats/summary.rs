@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::disks::{self, FileSystem};
 use super::network_use::{self, Interfaces, NetworkStats};
-use super::node_use::{self, GroupStats, NodeStats};
+use super::node_use::{self, CgroupStats, NodeStats};
 use super::usage::{ContainerStats, PodStats, StatsScope, booted, pods};
 use super::volume_stats;
 use super::walks::MAX_WAIT;
@@ -80,7 +80,7 @@ impl Summary<'_> {
     async fn node(&self) -> Value {
         let (node, at) = (&self.node, self.node.at);
         let started = booted().map(time);
-        let system = |name: &str, group: &GroupStats| {
+        let system = |name: &str, group: &CgroupStats| {
             let mut object = self.group(&group.stats.cgroup, &group.stats, &group.details, at);
             object["name"] = json!(name);
             object["startTime"] = json!(started);
@@ -88,8 +88,8 @@ impl Summary<'_> {
         };
         let mut containers =
             Vec::from_iter(node.daemon.iter().map(|daemon| system("kubelet", daemon)));
-        // `classes[0]` is the cgroup that contains all pods.
-        containers.push(system("pods", &node.classes[0]));
+        // The first cgroup contains all pods.
+        containers.push(system("pods", &node.pod_parents[0]));
         let store = self.state.paths.data.join("image-store");
         let images = disks::tree_size(self.state, &store, self.deadline).await;
         let image_fs = node.image_fs.as_ref().map(|found| {
@@ -128,8 +128,7 @@ impl Summary<'_> {
         let mut containers = Vec::new();
         for container in &pod.containers {
             let logs = disks::logs(self.state, view, &container.name, self.deadline).await;
-            // `written` is the size of the container's writable layer.
-            for used in logs.iter().chain(&container.written) {
+            for used in logs.iter().chain(&container.writable_layer) {
                 add(used.bytes, used.inodes);
             }
             containers.push(self.container(container, logs));
@@ -185,21 +184,25 @@ impl Summary<'_> {
         );
         object["name"] = json!(container.name);
         object["startTime"] = json!(container.started.map(time));
-        object["rootfs"] = tree_stats(self.node.image_fs.as_ref(), container.written, container.at);
+        object["rootfs"] = tree_stats(
+            self.node.image_fs.as_ref(),
+            container.writable_layer,
+            container.at,
+        );
         object["logs"] = tree_stats(self.node.node_fs.as_ref(), logs, container.at);
         object
     }
 
-    /// Builds the fields that all cgroups have. `id` is the key under which `state.rates` has the
-    /// cgroup's CPU rate, and is empty for the whole machine. The rate is absent until the cgroup
-    /// has been sampled twice.
+    /// Builds the fields that all cgroups have. `id` is the key under which `state.cpu_rates` has
+    /// the cgroup's CPU rate, and is empty for the whole machine. The rate is absent until the
+    /// cgroup has been sampled twice.
     fn group(&self, id: &str, stats: &Stats, details: &Details, at: Timestamp) -> Value {
         let time = time(at);
         json!({
             "cpu": {
                 "time": time,
                 "usageCoreNanoSeconds": stats.cpu_nanos,
-                "usageNanoCores": self.state.rates.of(id),
+                "usageNanoCores": self.state.cpu_rates.of(id),
                 "psi": details.cpu_pressure.map(psi),
             },
             "memory": {

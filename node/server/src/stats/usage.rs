@@ -1,4 +1,5 @@
-//! Samples the cgroup counters of pods and containers, and those of the machine. Each sample has its own timestamp.
+//! Samples the cgroup counters of pods and containers, and those of the machine. Each sample has
+//! its own timestamp.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -40,7 +41,7 @@ pub(crate) struct ContainerStats {
     pub details: Details,
     pub files: OpenFiles,
     /// The size of the writable layer, or `None` until it has been measured.
-    pub written: Option<Written>,
+    pub writable_layer: Option<Written>,
 }
 
 /// Which statistics are collected.
@@ -70,16 +71,16 @@ pub(crate) async fn pods(state: &State, scope: StatsScope) -> Vec<PodStats> {
             ..PodStats::default()
         });
     }
-    update_rates(&state.rates, &list);
+    update_rates(&state.cpu_rates, &list);
     let StatsScope::Everything(deadline) = scope else {
         return list;
     };
     // Forget the cached directory sizes that were not requested recently.
-    state.walks.prune();
+    state.tree_sizes.prune();
     list.retain(|pod| !pod.stats.cgroup.is_empty());
     for pod in &mut list {
         for container in &mut pod.containers {
-            container.written = disks::writable_layer(state, &container.id, deadline).await;
+            container.writable_layer = disks::writable_layer(state, &container.id, deadline).await;
         }
     }
     spawn_blocking(move || {
@@ -153,7 +154,7 @@ pub(crate) fn machine(state: &State) -> MachineStats {
         memory_available: available.try_into().unwrap_or(0),
     };
     // Record a sample for the CPU usage rate. The empty ID stands for the whole machine.
-    state.rates.rate("", machine.cpu_nanos, Instant::now());
+    state.cpu_rates.rate("", machine.cpu_nanos, Instant::now());
     machine
 }
 

@@ -82,7 +82,8 @@ pub(crate) async fn attach(
     )
 }
 
-/// The API server sends `input`, `output` and `error` for `stdin`, `stdout` and `stderr`. Both forms are accepted.
+/// The API server sends `input`, `output` and `error` for `stdin`, `stdout` and `stderr`. Both
+/// forms are accepted.
 fn options(query: &Query) -> StreamOptions {
     let flag = |a: &str, b: &str| query.flag(a) || query.flag(b);
     StreamOptions {
@@ -124,15 +125,15 @@ fn open(
     upgrade(state.runtime.clone(), id, options, work, request, ())
 }
 
-/// Negotiates the streaming protocol and starts the session, which keeps `held`, such as a permit,
-/// alive until the session finishes. `id` is the container's ID.
+/// Negotiates the streaming protocol and starts the session, which keeps `guard`, such as a permit,
+/// until it finishes. `id` is the container's ID.
 pub fn upgrade<B>(
     runtime: Arc<dyn Runtime>,
     id: String,
     options: StreamOptions,
     work: Work,
     mut request: Request<B>,
-    held: impl Send + 'static,
+    guard: impl Send + 'static,
 ) -> Response<Body> {
     let accepted = match negotiate(request.headers(), Purpose::Command) {
         Ok(accepted) => accepted,
@@ -143,7 +144,7 @@ pub fn upgrade<B>(
         .map(|()| respond(StatusCode::OK, "text/plain", "").into_body());
     let upgrade = hyper::upgrade::on(&mut request);
     caravel_host::spawn(async move {
-        let _held = held;
+        let _guard = guard;
         let mut remote = match RemoteCommand::open(upgrade, &accepted, options).await {
             Ok(remote) => remote,
             Err(error) => return tracing::debug!(%error, "opening a client's streams"),
@@ -213,7 +214,8 @@ fn process(session: Session, options: StreamOptions, attach: bool) -> Process {
         resize,
         exit: Box::pin(async move {
             match exit.await {
-                // An attached client only sees the streams close. The exit code is in the pod's status.
+                // An attached client only sees the streams close. The exit code is in the pod's
+                // status.
                 Ok(_) if attach => Outcome::Exited(0),
                 Ok(code) => Outcome::Exited(code),
                 Err(error) => Outcome::Failed(error.to_string()),

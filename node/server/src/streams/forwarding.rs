@@ -38,14 +38,14 @@ pub(crate) async fn serve(
 
 /// Negotiates the streaming protocol and starts the session. `netns` is `None` for a pod on the
 /// host's network. `name` identifies the pod in errors, and `ports` are those in the request's
-/// query. `held` is any value, such as a permit, that must not be dropped until the session
+/// query. `guard` is any value, such as a permit, that must not be dropped until the session
 /// finishes.
 pub fn upgrade<B>(
     netns: Option<PathBuf>,
     name: String,
     ports: &[String],
     mut request: Request<B>,
-    held: impl Send + 'static,
+    guard: impl Send + 'static,
 ) -> Response<Body> {
     let accepted = match negotiate(request.headers(), Purpose::PortForward) {
         Ok(accepted) => accepted,
@@ -60,7 +60,7 @@ pub fn upgrade<B>(
         .map(|()| respond(StatusCode::OK, "text/plain", "").into_body());
     let upgrade = hyper::upgrade::on(&mut request);
     caravel_host::spawn(async move {
-        let _held = held;
+        let _guard = guard;
         let dial = move |port: u16| -> Dialled {
             Box::pin(dial::loopback(netns.clone(), port).map_err(std::io::Error::other))
         };

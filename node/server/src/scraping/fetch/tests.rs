@@ -1,7 +1,6 @@
 //! Tests scrape requests against loopback servers that send valid and invalid responses.
 //!
-//! `Monitored` holds the settings of a ServiceMonitor's or PodMonitor's endpoint. `Token` caches
-//! the OAuth 2 token of a target.
+//! `Monitored` holds the settings of a ServiceMonitor's or PodMonitor's endpoint.
 
 use std::cell::RefCell;
 
@@ -37,7 +36,7 @@ impl Server {
     async fn fetch(
         &self,
         monitored: &Monitored,
-        token: &Token,
+        token: &TokenCache,
         respond: impl Fn(&str) -> String,
     ) -> Result<Response, FetchError> {
         let serve = async {
@@ -59,7 +58,7 @@ impl Server {
 }
 
 async fn fetch_from(monitored: &Monitored, response: &str) -> Result<Response, FetchError> {
-    let (server, token) = (Server::new().await, Token::default());
+    let (server, token) = (Server::new().await, TokenCache::default());
     server.fetch(monitored, &token, |_| response.into()).await
 }
 
@@ -121,7 +120,7 @@ async fn a_silent_pod_times_out() {
             timeout_ms,
             ..Monitored::default()
         };
-        let error = fetch(&server.target, &monitored, &Token::default())
+        let error = fetch(&server.target, &monitored, &TokenCache::default())
             .await
             .err();
         let expected = format!("no complete response within {expected}");
@@ -131,7 +130,7 @@ async fn a_silent_pod_times_out() {
 
 #[tokio::test]
 async fn a_token_is_cached_until_the_pod_rejects_it() {
-    let (server, token) = (Server::new().await, Token::default());
+    let (server, token) = (Server::new().await, TokenCache::default());
     let token_request = Some(TokenRequest {
         address: server.target.authority(),
         url: "http://login.shop.svc/token".into(),
