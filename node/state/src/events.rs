@@ -18,7 +18,7 @@ use crate::api::{Api, code};
 
 const QUEUE_CAPACITY: usize = 1024;
 /// The number of Events that are remembered in order to count their repetitions.
-const REMEMBERED: usize = 4096;
+const MAX_REMEMBERED_EVENTS: usize = 4096;
 /// The maximum length of a message, in bytes.
 const MAX_MESSAGE_BYTES: usize = 1024;
 /// The rate limit for Events of one type about one object: a burst of `BURST` Events, and then one
@@ -175,26 +175,30 @@ impl EventWriter {
     }
 }
 
-/// Deduplicates and rate-limits Events. `known` maps (UID, field path, reason, message) to the Event's name and count.
+/// Deduplicates and rate-limits Events.
 #[derive(Default)]
 struct Recorder {
+    /// The name and count of each written Event, by object UID, field path, reason and message.
     known: HashMap<(String, String, String, String), (String, i32)>,
     /// The rate limiter's state by object UID and Event type: the time at which the full burst is available again.
-    refilled: HashMap<(String, Kind), Instant>,
+    burst_refilled_at: HashMap<(String, Kind), Instant>,
 }
 
 impl Recorder {
     /// Applies the rate limit to one Event. Returns true, and counts the Event, if it may be
     /// written.
     fn try_acquire(&mut self, uid: &str, kind: Kind, now: Instant) -> bool {
-        if self.refilled.len() >= REMEMBERED {
-            self.refilled.clear();
+        if self.burst_refilled_at.len() >= MAX_REMEMBERED_EVENTS {
+            self.burst_refilled_at.clear();
         }
-        let refilled = self.refilled.entry((uid.to_owned(), kind)).or_insert(now);
-        let next = now.max(*refilled) + PERIOD;
+        let burst_refilled_at = self
+            .burst_refilled_at
+            .entry((uid.to_owned(), kind))
+            .or_insert(now);
+        let next = now.max(*burst_refilled_at) + PERIOD;
         let allowed = next <= now + PERIOD * BURST;
         if allowed {
-            *refilled = next;
+            *burst_refilled_at = next;
         }
         allowed
     }
@@ -278,7 +282,7 @@ impl Recorder {
             .await
         {
             Ok(_) => {
-                if self.known.len() >= REMEMBERED {
+                if self.known.len() >= MAX_REMEMBERED_EVENTS {
                     self.known.clear();
                 }
                 self.known.insert(key, (name, 1));

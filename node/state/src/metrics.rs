@@ -15,11 +15,10 @@ use caravel_exporter::{MetricsError, Registry};
 use k8s_openapi::api::core::v1::{Pod, Volume};
 
 /// Histogram buckets in seconds, for operations that may include an image pull or a volume attachment.
-const SLOW: &[f64] = &[
+const SLOW_BUCKETS: &[f64] = &[
     0.1, 0.25, 0.5, 1.0, 2.0, 3.0, 5.0, 10.0, 20.0, 30.0, 60.0, 120.0, 300.0, 600.0, 1800.0,
 ];
-/// The reason why creating a metric cannot fail, for `expect`.
-const VALID: &str = "the names, labels and buckets are constants";
+const CANNOT_FAIL: &str = "the names, labels and buckets are constants";
 
 pub static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::new);
 
@@ -49,7 +48,7 @@ impl Metrics {
     #[expect(clippy::too_many_lines, reason = "a table of metrics")]
     fn new() -> Self {
         let counter = |name: &str, labels: &[&str], help: &str| {
-            let counter = IntCounterVec::new(Opts::new(name, help), labels).expect(VALID);
+            let counter = IntCounterVec::new(Opts::new(name, help), labels).expect(CANNOT_FAIL);
             // A series is exported only once it exists, so create it now, with the value 0.
             if labels.is_empty() {
                 counter.with_label_values(NO_LABELS);
@@ -58,7 +57,7 @@ impl Metrics {
         };
         let histogram = |name: &str, labels: &[&str], buckets: &[f64], help: &str| {
             let options = HistogramOpts::new(name, help).buckets(buckets.to_vec());
-            let histogram = HistogramVec::new(options, labels).expect(VALID);
+            let histogram = HistogramVec::new(options, labels).expect(CANNOT_FAIL);
             if labels.is_empty() {
                 histogram.with_label_values(NO_LABELS);
             }
@@ -95,13 +94,13 @@ impl Metrics {
             pod_start: histogram(
                 "kubelet_pod_start_duration_seconds",
                 &[],
-                SLOW,
+                SLOW_BUCKETS,
                 "Time from when the node sees a pod until it is Running.",
             ),
             pod_start_total: histogram(
                 "kubelet_pod_start_total_duration_seconds",
                 &[],
-                SLOW,
+                SLOW_BUCKETS,
                 "Time from a pod's creation until it is Running.",
             ),
             pod_worker: histogram(
@@ -119,7 +118,7 @@ impl Metrics {
             relist_interval: histogram(
                 "kubelet_pleg_relist_interval_seconds",
                 &[],
-                SLOW,
+                SLOW_BUCKETS,
                 "Time between two such reads for one pod.",
             ),
             requests: counter(
@@ -158,7 +157,7 @@ impl Metrics {
             storage_duration: histogram(
                 "storage_operation_duration_seconds",
                 &["operation_name", "status", "volume_plugin"],
-                SLOW,
+                SLOW_BUCKETS,
                 "Time to set up the volumes of a pod, once for each volume.",
             ),
             storage_errors: counter(

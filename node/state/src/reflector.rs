@@ -137,8 +137,8 @@ where
                 None => return,
             };
             tracing::warn!(%error, "watch interrupted");
-            // `resumes` is true for a transient error if there is no other server. Otherwise it
-            // fails over if necessary, and a new list is needed.
+            // The watch resumes after a transient error if there is no other server to try.
+            // Otherwise the client fails over if necessary, and a new list is needed.
             if !self.api.resumes(&error).await {
                 return;
             }

@@ -16,8 +16,7 @@ const REQUIRED_SUCCESSES: u32 = 3;
 #[derive(Default)]
 pub(super) struct Outage {
     next_check: Option<Instant>,
-    /// The number of consecutive list requests that have succeeded.
-    passed: u32,
+    consecutive_successes: u32,
 }
 
 impl Outage {
@@ -28,9 +27,9 @@ impl Outage {
         if now >= *self.next_check.get_or_insert_with(|| now + probe_delay()) {
             self.next_check = Some(now + probe_delay());
             let listed = Box::pin(api.request(list_one(api.client()))).await;
-            self.passed = listed.map_or(0, |_| self.passed + 1);
+            self.consecutive_successes = listed.map_or(0, |_| self.consecutive_successes + 1);
         }
-        self.passed >= REQUIRED_SUCCESSES
+        self.consecutive_successes >= REQUIRED_SUCCESSES
     }
 }
 
