@@ -56,7 +56,7 @@ pub struct RemoteCommand {
     pub(crate) resize: Option<mpsc::Receiver<Size>>,
     pub(crate) out: Arc<dyn Outgoing>,
     /// Becomes true when the client disconnects.
-    pub(crate) gone: watch::Receiver<bool>,
+    pub(crate) disconnected: watch::Receiver<bool>,
     /// Whether the outcome is sent as a `Status` object, and not as text.
     pub(crate) as_status: bool,
     /// The task that reads from a WebSocket client. With SPDY, `out` owns that task.
@@ -127,7 +127,11 @@ impl RemoteCommand {
             self.out.close().await?;
             // Wait for the client to disconnect. If the server closed the connection first, the
             // client could lose output that it has not read.
-            let _ = self.gone.clone().wait_for(|gone| *gone).await;
+            let _ = self
+                .disconnected
+                .clone()
+                .wait_for(|disconnected| *disconnected)
+                .await;
             Ok::<(), StreamError>(())
         };
         // Ignore errors, which only mean that the client has disconnected.
@@ -177,10 +181,10 @@ pub async fn run_command(mut remote: RemoteCommand, process: Result<Process, Out
             ((), ()) = async { tokio::join!(input, sizes) } => std::future::pending().await,
         }
     };
-    let mut gone = remote.gone.clone();
+    let mut disconnected = remote.disconnected.clone();
     let outcome = tokio::select! {
         outcome = work => outcome,
-        _ = gone.wait_for(|gone| *gone) => return,
+        _ = disconnected.wait_for(|disconnected| *disconnected) => return,
     };
     remote.finish(&outcome).await;
 }

@@ -1,4 +1,5 @@
-//! Shuts down the writing side of a connection that a WebSocket owns, and leaves the reading side open.
+//! Shuts down the writing side of a connection that a WebSocket owns, and leaves the reading side
+//! open.
 //!
 //! The client then sees EOF after the last byte. Closing both sides would reset the connection at
 //! the client's next ping, and discard the data that the client has not read yet.
@@ -19,17 +20,17 @@ pub(crate) struct HalfClose<S> {
 
 /// Makes the next flush shut the writing side down.
 #[derive(Clone)]
-pub(crate) struct Trigger(Arc<AtomicBool>);
+pub(crate) struct HalfCloseTrigger(Arc<AtomicBool>);
 
-impl Trigger {
+impl HalfCloseTrigger {
     pub fn set(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-pub(crate) fn wrap<S>(io: S) -> (HalfClose<S>, Trigger) {
+pub(crate) fn wrap<S>(io: S) -> (HalfClose<S>, HalfCloseTrigger) {
     let requested = Arc::new(AtomicBool::new(false));
-    let trigger = Trigger(requested.clone());
+    let trigger = HalfCloseTrigger(requested.clone());
     (
         HalfClose {
             io,

@@ -62,8 +62,8 @@ pub(crate) async fn serve(
     pod: &str,
     dial: Arc<dyn Dial>,
 ) -> Result<(), StreamError> {
-    // `gone` becomes true when the client disconnects. Dropping `closer` closes the connection.
-    let (mut streams, mut gone, closer) = connection.split();
+    // Dropping `closer` closes the connection.
+    let (mut streams, mut disconnected, closer) = connection.split();
     let mut unpaired: HashMap<String, Stream> = HashMap::new();
     let mut forwards: Vec<tokio::task::AbortHandle> = Vec::new();
     loop {
@@ -75,7 +75,7 @@ pub(crate) async fn serve(
                 Err(_) if !forwards.is_empty() => continue,
                 Ok(None) | Err(_) => break,
             },
-            _ = gone.wait_for(|gone| *gone) => break,
+            _ = disconnected.wait_for(|disconnected| *disconnected) => break,
         };
         let key = pair_key(&stream);
         match unpaired.remove(&key) {

@@ -4,7 +4,7 @@ use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
 /// Spawns the task that reads from the client. When it finishes, `disconnected` is set to true.
-pub(crate) fn until_gone(
+pub(crate) fn client_reader(
     work: impl Future<Output = ()> + Send + 'static,
     disconnected: watch::Sender<bool>,
 ) -> AbortHandle {

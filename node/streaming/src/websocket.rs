@@ -19,7 +19,7 @@ use tokio_tungstenite::tungstenite::protocol::{
 };
 
 use crate::command::{Channel, Outgoing, RemoteCommand, SendFuture, Size};
-use crate::half_close::{self, Trigger};
+use crate::half_close::{self, HalfCloseTrigger};
 use crate::{StreamError, StreamOptions, spawn};
 
 const STDIN: u8 = 0;
@@ -65,7 +65,7 @@ struct OutgoingMessages<S> {
     /// The bytes of output so far.
     sent: AtomicUsize,
     /// Once set, makes the next flush shut down the connection's writing side.
-    half_close: Trigger,
+    half_close: HalfCloseTrigger,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Outgoing for OutgoingMessages<S> {
@@ -93,7 +93,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Outgoing for OutgoingMe
 /// client disconnects.
 pub(crate) async fn close<S: AsyncRead + AsyncWrite + Unpin>(
     sink: &mut SplitSink<WebSocketStream<S>, Message>,
-    half_close: &Trigger,
+    half_close: &HalfCloseTrigger,
 ) -> Result<(), StreamError> {
     let normal = Message::Close(Some(CloseFrame {
         code: CloseCode::Normal,
@@ -165,7 +165,7 @@ where
     let (stdin_sender, stdin) = mpsc::channel(64);
     let (resize_sender, resize) = mpsc::channel(8);
     // Becomes true when the task that reads from the client finishes.
-    let (disconnected, gone) = watch::channel(false);
+    let (disconnect_sender, disconnected) = watch::channel(false);
     let out = Arc::new(OutgoingMessages {
         sink: sink.clone(),
         base64: dialect.base64,
@@ -179,12 +179,12 @@ where
         wanted.stdin.then_some(stdin_sender),
         resize_sender,
     );
-    let reader_task = Some(spawn::until_gone(reader_task, disconnected));
+    let reader_task = Some(spawn::client_reader(reader_task, disconnect_sender));
     Ok(RemoteCommand {
         stdin: wanted.stdin.then_some(stdin),
         resize: wanted.tty.then_some(resize),
         out,
-        gone,
+        disconnected,
         as_status: dialect.status,
         reader_task,
     })

@@ -12,15 +12,14 @@ use super::connection::{Closer, Connection, Stream, StreamWriter};
 use crate::command::{Channel, OPEN_TIMEOUT, Outgoing, RemoteCommand, SendFuture, Size};
 use crate::{StreamError, StreamOptions, spawn};
 
-/// The streams to the client.
-struct Out {
+struct OutgoingStreams {
     error: StreamWriter,
     stdout: Option<StreamWriter>,
     stderr: Option<StreamWriter>,
     closer: Closer,
 }
 
-impl Outgoing for Out {
+impl Outgoing for OutgoingStreams {
     fn send(&self, channel: Channel, bytes: Bytes) -> SendFuture {
         let to = match channel {
             Channel::Error => Some(&self.error),
@@ -61,8 +60,8 @@ pub(crate) async fn open(
     as_status: bool,
     resizable: bool,
 ) -> Result<RemoteCommand, StreamError> {
-    // `streams` yields the streams that the client opens, and `gone` signals its disconnect.
-    let (mut streams, gone, closer) = connection.split();
+    // `streams` yields the streams that the client opens.
+    let (mut streams, disconnected, closer) = connection.split();
     let mut expected = vec!["error"];
     for (is_wanted, name) in [
         (wanted.stdin, "stdin"),
@@ -103,7 +102,7 @@ pub(crate) async fn open(
         resize
     });
     let mut writer = |name| open.remove(name).map(|stream| stream.writer);
-    let out = Arc::new(Out {
+    let out = Arc::new(OutgoingStreams {
         error: error.writer,
         stdout: writer("stdout"),
         stderr: writer("stderr"),
@@ -113,7 +112,7 @@ pub(crate) async fn open(
         stdin,
         resize,
         out,
-        gone,
+        disconnected,
         as_status,
         reader_task: None,
     })

@@ -76,7 +76,7 @@ impl StreamWriter {
 pub struct Connection {
     pub streams: mpsc::Receiver<Stream>,
     /// Becomes true when the client disconnects.
-    pub gone: watch::Receiver<bool>,
+    pub disconnected: watch::Receiver<bool>,
     closer: Closer,
 }
 
@@ -113,12 +113,13 @@ impl Connection {
         let (read, write) = tokio::io::split(io);
         let (out, requests) = mpsc::channel(QUEUED_FRAMES);
         let (opened, streams) = mpsc::channel(MAX_STREAMS);
-        let (disconnected, gone) = watch::channel(false);
-        let reader = spawn::until_gone(read_frames(read, opened, out.clone()), disconnected);
+        let (disconnect_sender, disconnected) = watch::channel(false);
+        let reader =
+            spawn::client_reader(read_frames(read, opened, out.clone()), disconnect_sender);
         let writer = spawn::task(write_frames(write, requests));
         Connection {
             streams,
-            gone,
+            disconnected,
             closer: Closer {
                 out,
                 tasks: [reader, writer],
@@ -129,7 +130,7 @@ impl Connection {
     /// Returns the new streams, the disconnect signal, and the `Closer` that keeps the connection
     /// open.
     pub fn split(self) -> (mpsc::Receiver<Stream>, watch::Receiver<bool>, Closer) {
-        (self.streams, self.gone, self.closer)
+        (self.streams, self.disconnected, self.closer)
     }
 }
 
