@@ -11,11 +11,11 @@ use std::path::Path;
 use rustix::fs::{AtFlags, FileType, unlinkat};
 use rustix::io::Errno;
 
-use crate::walk::{open, walk};
+use crate::walk::{open_directory, walk};
 
 /// The limit on passes over the tree. One pass is not always enough: some file systems skip entries
 /// of a directory that shrinks while it is listed, and a process may still be writing.
-const PASSES: usize = 64;
+const MAX_PASSES: usize = 64;
 
 /// Removes a file, a symlink, or a directory with its contents. It succeeds if the path does not exist.
 ///
@@ -41,8 +41,8 @@ pub fn remove_at(parent: impl AsFd, name: &OsStr) -> io::Result<()> {
     if matches!(name.to_bytes(), b"." | b"..") || name.to_bytes().contains(&b'/') {
         return Err(io::ErrorKind::InvalidInput.into());
     }
-    // `open` opens only directories. It follows no symlink, and fails with `XDEV` at a mount point.
-    let flags = match open(parent, &name) {
+    // `open_directory` follows no symlink, and fails with `XDEV` at a mount point.
+    let flags = match open_directory(parent, &name) {
         Ok(directory) => {
             empty(directory)?;
             AtFlags::REMOVEDIR
@@ -62,7 +62,7 @@ pub fn remove_at(parent: impl AsFd, name: &OsStr) -> io::Result<()> {
 /// # Errors
 /// As [`remove`].
 pub fn empty(directory: impl AsFd) -> io::Result<()> {
-    for _ in 0..PASSES {
+    for _ in 0..MAX_PASSES {
         let (mut progress, mut failure) = (false, None);
         // `walk` visits a directory after its children.
         walk(&directory, |entry| {

@@ -67,7 +67,7 @@ struct Level {
 /// # Errors
 /// The first error of `visit`, or a directory that cannot be read.
 pub fn walk(top: impl AsFd, mut visit: impl FnMut(&Entry<'_>) -> io::Result<()>) -> io::Result<()> {
-    let mut current = open(top.as_fd(), c".")?;
+    let mut current = open_directory(top.as_fd(), c".")?;
     let mut level = Level::of(c".".to_owned(), &current)?;
     let mut ancestors: Vec<Level> = Vec::new();
     loop {
@@ -125,7 +125,7 @@ fn next_directory(
             continue;
         };
         if file_type(stat) == FileType::Directory && !is_mount(stat) {
-            match open(parent, name) {
+            match open_directory(parent, name) {
                 Ok(child) => return Ok(Some((name.to_owned(), child))),
                 // The directory was replaced or mounted over since the stat.
                 Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::XDEV) => continue,
@@ -185,12 +185,12 @@ impl Level {
 
     /// Returns `None` if the name now refers to something else.
     fn reopen(&self, parent: &OwnedFd) -> Option<OwnedFd> {
-        let fd = open(parent.as_fd(), &self.name).ok()?;
+        let fd = open_directory(parent.as_fd(), &self.name).ok()?;
         (identity(&fd).ok()? == self.identity).then_some(fd)
     }
 }
 
-pub(crate) fn open(parent: BorrowedFd<'_>, name: &CStr) -> rustix::io::Result<OwnedFd> {
+pub(crate) fn open_directory(parent: BorrowedFd<'_>, name: &CStr) -> rustix::io::Result<OwnedFd> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     openat2(parent, name, flags, Mode::empty(), ResolveFlags::NO_XDEV)
 }
