@@ -5,9 +5,10 @@
 //! At most one operation of each kind runs for a path. For example:
 //!
 //! ```text
-//! run(MountNfs, /a)   starts a thread, waits 10 s, and fails with Blocked run(MountNfs, /a)
-//! fails with Blocked at once, since the thread is still running (the NFS server recovers, and the
-//! thread stores its result) run(MountNfs, /a)   returns that result
+//! run(MountNfs, /a)   starts a thread, waits 10 s, and fails with Blocked
+//! run(MountNfs, /a)   fails with Blocked at once, since the thread is still running
+//!                     (the NFS server recovers, and the thread stores its result)
+//! run(MountNfs, /a)   returns that result
 //! ```
 
 use std::collections::BTreeMap;
@@ -25,9 +26,9 @@ use crate::error::{Cause, io as failed};
 /// The limit on running threads. It applies to each kind of operation separately, so that one kind
 /// cannot starve another.
 const MAX_THREADS: usize = 256;
-const WAIT: Duration = Duration::from_secs(10);
-/// How many callers may block a pool thread for [`WAIT`]. Further callers get [`SHORT_WAIT`].
-const MAX_WAITERS: usize = 8;
+const LONG_WAIT: Duration = Duration::from_secs(10);
+/// How many callers may block a pool thread for [`LONG_WAIT`]. Further callers get [`SHORT_WAIT`].
+const MAX_LONG_WAITERS: usize = 8;
 const SHORT_WAIT: Duration = Duration::from_millis(250);
 /// A result that no retry has collected is dropped after this time.
 const RESULT_TTL: Duration = Duration::from_secs(300);
@@ -148,8 +149,8 @@ pub(crate) fn run(
             (_, result) => Some(State::Done(result, Instant::now())),
         };
         start(all, &key, work, keep).map_err(failed("start an operation on", path))?;
-        let may_wait_long = WAITERS.fetch_add(1, Ordering::Relaxed) < MAX_WAITERS;
-        let wait = if may_wait_long { WAIT } else { SHORT_WAIT };
+        let may_wait_long = WAITERS.fetch_add(1, Ordering::Relaxed) < MAX_LONG_WAITERS;
+        let wait = if may_wait_long { LONG_WAIT } else { SHORT_WAIT };
         let waited = FINISHED.wait_timeout_while(operations(), wait, is_running);
         all = waited.unwrap_or_else(PoisonError::into_inner).0;
         WAITERS.fetch_sub(1, Ordering::Relaxed);
@@ -158,7 +159,7 @@ pub(crate) fn run(
 }
 
 /// Like [`run`], but never waits. It starts nothing while `limit` operations of this kind are
-/// running on siblings of `path`.
+/// running on paths with the same parent directory as `path`.
 pub(crate) fn poll(
     operation: Operation,
     path: &Path,
@@ -192,8 +193,9 @@ fn take_result(all: &mut BTreeMap<Key, State>, key: &Key) -> Result<(), Cause> {
     }
 }
 
-/// Drops the results for paths below `top`, which is being removed, and cancels the mounts that are still running there.
-pub(crate) fn forget(top: &Path) {
+/// Drops the results for paths below `top`, which is being removed, and cancels the mounts that are
+/// still running there.
+pub(crate) fn cancel_below(top: &Path) {
     operations().retain(|(operation, path), state| {
         use Operation::{MountLocal, MountNfs, SubPath};
         let is_below = path.starts_with(top);
@@ -209,8 +211,9 @@ pub(crate) fn forget(top: &Path) {
     });
 }
 
-/// Starts `work` at once. The future resolves to its result, or to `None` if the same operation on `path` is still running or no
-/// thread is available. Dropping the future does not stop the work.
+/// Starts `work` on its own thread at once. The future resolves to its result, or to `None` if the
+/// same operation on `path` is still running or no thread is available. Dropping the future does
+/// not stop the work.
 pub fn detached<T, W>(
     operation: Operation,
     path: &Path,
@@ -242,12 +245,12 @@ mod tests {
         let (path, other) = (Path::new("/blocked"), Path::new("/other"));
         let (release, gate) = channel::<()>();
         // Pretend that many callers are waiting, so that `run` waits only for `SHORT_WAIT`.
-        WAITERS.fetch_add(MAX_WAITERS, Ordering::Relaxed);
+        WAITERS.fetch_add(MAX_LONG_WAITERS, Ordering::Relaxed);
         let first = run(Operation::MountNfs, path, move || {
             let _ = gate.recv();
             Err(Cause::NoFileSystem("nfs"))
         });
-        WAITERS.fetch_sub(MAX_WAITERS, Ordering::Relaxed);
+        WAITERS.fetch_sub(MAX_LONG_WAITERS, Ordering::Relaxed);
         let retry = || run(Operation::MountNfs, path, || Ok(()));
         assert!(matches!(first, Err(Cause::Blocked)));
         assert!(matches!(retry(), Err(Cause::Blocked)));
@@ -260,7 +263,6 @@ mod tests {
         assert!(retry().is_ok());
     }
 
-    /// The limit of [`poll`] applies separately to each parent directory, here called a *queue*.
     #[test]
     fn the_limit_on_concurrent_volume_operations_applies_per_parent_directory() {
         // Returns whether the work has started, and the sender that keeps the work blocked. Work

@@ -19,7 +19,8 @@ pub struct TokenRequest {
     pub expiration_seconds: i64,
 }
 
-/// The objects that must be fetched before a Pod's volumes can be set up, all in the Pod's namespace.
+/// The objects that must be fetched before a Pod's volumes can be set up, all in the Pod's
+/// namespace.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Needs {
     /// ConfigMaps by name.
@@ -73,7 +74,7 @@ pub struct Objects {
 impl Objects {
     /// Fails if `source` could not be fetched. Treating that as "not found" would empty an optional
     /// volume.
-    pub(crate) fn check(&self, source: &Source) -> Result<(), Cause> {
+    pub(crate) fn check_fetched(&self, source: &Source) -> Result<(), Cause> {
         match self.failures.get(source) {
             Some(error) => Err(Cause::Fetch(error.clone())),
             None => Ok(()),

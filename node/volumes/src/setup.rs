@@ -1,7 +1,7 @@
 //! Sets up a Pod's volumes so that its containers can mount them.
 //!
-//! The paths are the kubelet's, which CSI drivers and log collectors expect: `<pod
-//! directory>/volumes/kubernetes.io~<kind>/<name>`.
+//! The paths are the kubelet's, which CSI drivers and log collectors expect:
+//! `<pod directory>/volumes/kubernetes.io~<kind>/<name>`.
 //!
 //! The caller passes in [`Objects`], the API objects that the volumes need, and [`Facts`], the
 //! values that only the node knows, such as its allocatable memory.
@@ -66,8 +66,8 @@ pub fn setup(
     }
 }
 
-/// Updates each volume in use whose files come from API objects. A volume that fails keeps its content,
-/// and its error is returned.
+/// Updates each volume in use whose files come from API objects. A volume that fails keeps its
+/// content, and its error is returned.
 ///
 /// A volume that is not set up is skipped. After a reboot, a Secret's directory exists without its
 /// tmpfs, and writing to it would put the Secret on disk.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::deadline::{self, Operation};
 use crate::error::{Cause, io as failed};
-use crate::mounts::mounter::{Mounter, is_external};
+use crate::mounts::mounter::{Mounter, may_block};
 
 /// Unmounts everything below the Pod's directory, then deletes the directory. A missing directory
 /// is not an error. Returns the mount points whose unmount timed out, and whose file systems are
@@ -17,9 +17,9 @@ use crate::mounts::mounter::{Mounter, is_external};
 pub fn teardown(pod_dir: &Path, mounter: &dyn Mounter) -> io::Result<Vec<PathBuf>> {
     let mut blocked = Vec::new();
     for mounted in mounter.below(pod_dir)? {
-        // An *external* volume is one that the node does not create itself, such as NFS. Unmounting
-        // it can block, and so needs a deadline.
-        if !is_external(&mounted) {
+        // Unmounting can block if the node did not create the volume itself, as with NFS. Only such
+        // a volume needs a deadline.
+        if !may_block(&mounted) {
             mounter.unmount(&mounted)?;
             continue;
         }
@@ -35,8 +35,8 @@ pub fn teardown(pod_dir: &Path, mounter: &dyn Mounter) -> io::Result<Vec<PathBuf
             Err(cause) => return Err(io::Error::other(cause)),
         }
     }
-    // Cancel the pod's mounts that are still running in the background, and drop their results.
-    deadline::forget(pod_dir);
+    // Mounts for this pod may still be running in the background.
+    deadline::cancel_below(pod_dir);
     if let Some(left) = mounter.below(pod_dir)?.first() {
         return Err(io::Error::other(format!(
             "{} is still mounted",

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 /// Polls, and returns whether the condition held before the deadline.
-pub(crate) fn wait(deadline: Instant, mut condition: impl FnMut() -> bool) -> bool {
+pub(crate) fn poll_until(deadline: Instant, mut condition: impl FnMut() -> bool) -> bool {
     let mut backoff =
         caravel_host::Backoff::new(Duration::from_millis(2), Duration::from_millis(50));
     while Instant::now() < deadline {

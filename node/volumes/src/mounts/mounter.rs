@@ -68,7 +68,7 @@ pub trait Mounter: Send + Sync {
 
 /// Whether `path` belongs to a volume whose storage may block. That is true of every volume type
 /// except those that the node creates itself (`NODE_MANAGED`).
-pub(crate) fn is_external(path: &Path) -> bool {
+pub(crate) fn may_block(path: &Path) -> bool {
     const NODE_MANAGED: [&str; 5] = [
         "projected",
         "secret",

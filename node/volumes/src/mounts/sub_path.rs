@@ -16,7 +16,7 @@ use nix::sys::stat::{Mode, fchmod, mkdirat};
 
 use crate::deadline::Operation;
 use crate::error::{Cause, io as failed};
-use crate::mounts::mounter::{Mounter, is_external};
+use crate::mounts::mounter::{Mounter, may_block};
 use crate::remote::probe::{self, RootedPath};
 use crate::sources::content::relative_path;
 
@@ -45,7 +45,7 @@ pub fn sub_path(
         .join(index.to_string());
     // A volume that the node creates itself, such as a ConfigMap's, cannot block, so it needs no
     // deadline.
-    if !is_external(volume) {
+    if !may_block(volume) {
         return bind(volume, &sub, &target, mounter).map(|()| target);
     }
     let (volume, owned_target) = (volume.to_owned(), target.clone());

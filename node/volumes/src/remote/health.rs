@@ -52,8 +52,8 @@ pub fn check(volume: &Path, mounts: &[ContainerMount], mounter: &dyn Mounter) ->
         root: format!("/proc/{}/root", mount.pid).into(),
         path: mount.path.clone(),
     }));
-    let reading = match probe::read(volume, &paths, probe::TIMEOUT, mounter) {
-        Ok(reading) => reading?,
+    let report = match probe::read(volume, &paths, probe::TIMEOUT, mounter) {
+        Ok(report) => report?,
         Err(error) => {
             return Some(Health {
                 space: Err(error),
@@ -61,11 +61,11 @@ pub fn check(volume: &Path, mounts: &[ContainerMount], mounter: &dyn Mounter) ->
             });
         }
     };
-    // `reading.places` has one result for each of `paths`.
-    let states = mounts.iter().zip(&reading.places);
+    // The report has one result for each of `paths`, in the same order.
+    let states = mounts.iter().zip(&report.places);
     let states =
-        states.map(|(mount, container)| state(reading.volume, *container, mount.is_sub_path));
-    let space = reading.volume.error.map_or(reading.space, Err);
+        states.map(|(mount, container)| state(report.volume, *container, mount.is_sub_path));
+    let space = report.volume.error.map_or(report.space, Err);
     Some(Health {
         space: space.map_err(io::Error::from_raw_os_error),
         mounts: states.collect(),

@@ -137,7 +137,7 @@ fn reachable_address(server: &str, port: u16) -> io::Result<SocketAddr> {
 fn can_lock(file_system: &FileSystem, server: SocketAddr) -> bool {
     let port_mapper = |host| SocketAddr::new(host, rpc::PORT_MAPPER_PORT);
     !shares_local_locks(file_system, &mount_table::all().unwrap_or_default())
-        && rpc::is_running(port_mapper(Ipv4Addr::LOCALHOST.into()), rpc::STATUS)
+        && rpc::is_running(port_mapper(Ipv4Addr::LOCALHOST.into()), rpc::STATD)
         && rpc::is_running(port_mapper(server.ip()), rpc::LOCK_MANAGER)
 }
 

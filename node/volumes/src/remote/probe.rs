@@ -17,9 +17,9 @@ use caravel_host::PerHost;
 
 use crate::files::space::{self, Space};
 use crate::mounts::mounter::Mounter;
-use crate::wait::wait;
+use crate::wait::poll_until;
 
-pub(crate) use process::{Access, Reading};
+pub(crate) use process::{Access, ProbeReport};
 pub use process::{COMMAND, main};
 
 /// A volume that takes longer than this to read counts as unresponsive.
@@ -45,7 +45,7 @@ pub(crate) struct RootedPath {
 /// The volume fails, or does not respond within [`TIMEOUT`].
 pub fn space(volume: &Path, mounter: &dyn Mounter) -> io::Result<Space> {
     match read(volume, &[], TIMEOUT, mounter)? {
-        Some(reading) => reading.space.map_err(io::Error::from_raw_os_error),
+        Some(report) => report.space.map_err(io::Error::from_raw_os_error),
         None => space::of(volume),
     }
 }
@@ -58,7 +58,7 @@ pub(crate) fn read(
     paths: &[RootedPath],
     timeout: Duration,
     mounter: &dyn Mounter,
-) -> io::Result<Option<Reading>> {
+) -> io::Result<Option<ProbeReport>> {
     // Most volumes are local. Do not read the mount table for them, because that table grows with
     // the number of pods.
     let is_local = volume
@@ -77,9 +77,8 @@ pub(crate) fn read(
 }
 
 fn run(mut command: Command, volume: &Path, deadline: Instant) -> io::Result<Vec<u8>> {
-    // Wait until the killed probes of this volume have exited. `wait` returns false at the
-    // deadline.
-    if !wait(deadline, || killed().iter().all(|(path, _)| path != volume)) {
+    // Wait until the killed probes of this volume have exited.
+    if !poll_until(deadline, || killed().iter().all(|(path, _)| path != volume)) {
         return Err(io::ErrorKind::TimedOut.into());
     }
     let mut child = command
@@ -87,7 +86,7 @@ fn run(mut command: Command, volume: &Path, deadline: Instant) -> io::Result<Vec
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()?;
-    if wait(deadline, || !is_running(&mut child)) {
+    if poll_until(deadline, || !is_running(&mut child)) {
         return Ok(child.wait_with_output()?.stdout);
     }
     let _ = child.kill();

@@ -45,15 +45,15 @@ pub use cgroup::cgroup;
 pub use fuse::trim_log;
 
 const HOMES: &str = "volumes/caravel.io~shared-fs";
-const ROOT: &str = "share";
+const SHARE_MOUNT_POINT: &str = "share";
 const TARGET: &str = "mount";
 /// The timeout for checking whether a mount is *stale*, which means that the file server has
 /// invalidated it. A container's start waits for this check.
-const STALE_CHECK: Duration = Duration::from_secs(3);
+const STALE_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// The delay before a mount that looks stale is checked a second time. An NFS server that is
 /// starting may reject valid file handles for a moment, and a needless abort would discard the
 /// pending writes of all of the pod's containers.
-const STALE_RECHECK: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 5 });
+const STALE_RECHECK_DELAY: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 5 });
 
 /// Returns the mount point that the pod's containers use for the PersistentVolume.
 pub fn target(pod_dir: &Path, volume: &str) -> PathBuf {
@@ -95,14 +95,14 @@ fn is_unlinked(target: &Path, mounter: &dyn Mounter) -> bool {
 /// The mount is stale, and its client could not be aborted.
 pub fn abort_if_stale(target: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
     let home = home(target);
-    let read = |path: &Path| probe::read(path, &[], STALE_CHECK, mounter).transpose();
+    let read = |path: &Path| probe::read(path, &[], STALE_CHECK_TIMEOUT, mounter).transpose();
     let is_stale = || {
         // Probe the target or, if nothing is mounted there, the whole file system.
-        let reading = read(target).or_else(|| read(&home.join(ROOT)));
-        matches!(reading, Some(Ok(reading)) if reading.volume.is_stale())
+        let report = read(target).or_else(|| read(&home.join(SHARE_MOUNT_POINT)));
+        matches!(report, Some(Ok(report)) if report.volume.is_stale())
     };
     if is_stale() {
-        std::thread::sleep(STALE_RECHECK);
+        std::thread::sleep(STALE_RECHECK_DELAY);
         if !is_stale() {
             return Ok(());
         }
@@ -147,7 +147,7 @@ pub fn mount(
 /// # Errors
 /// The client may still write, so the caller must try again.
 pub fn unmount(target: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
-    remove(home(target), mounter)
+    stop_client(home(target), mounter)
 }
 
 /// Aborts the clients of a pod whose processes were sent SIGKILL. This works even if the node's
@@ -172,7 +172,7 @@ fn connect(
     mounter: &dyn Mounter,
 ) -> Result<File, Cause> {
     if !mounter.clients().is_live(home) {
-        discard(home, mounter)?;
+        abort_client(home, mounter)?;
         // Other users of the machine must not reach the other volumes on the share.
         let created = DirBuilder::new().recursive(true).mode(0o750).create(home);
         created.map_err(failed("create", home))?;
@@ -192,16 +192,16 @@ fn open_directory(root: &File, share: &Share, flags: OFlags) -> Result<OwnedFd, 
 }
 
 /// Aborts the client, so that its writes are not flushed, and removes its home.
-fn discard(home: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
+fn abort_client(home: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
     mounter
         .clients()
         .abort(home)
         .map_err(failed("abort", home))?;
-    remove(home, mounter)
+    stop_client(home, mounter)
 }
 
 /// Unmounts the target, lets the client flush and exit, and removes its home.
-fn remove(home: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
+fn stop_client(home: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
     detach(&home.join(TARGET), mounter)
         .and_then(|()| mounter.clients().disconnect(home))
         .and_then(|()| caravel_tree::remove(home))

@@ -53,9 +53,8 @@ fn collect_within_limit(
 
 /// Returns the volume's files, or `None` for a volume of another type.
 ///
-/// `objects` has the ConfigMaps, Secrets and tokens that were fetched for the pod, and
-/// `Objects::check` fails if a fetch has failed. `facts` has the downward API values that come from
-/// the node, such as IPs.
+/// `objects` has the ConfigMaps, Secrets and tokens that were fetched for the pod. `facts` has the
+/// downward API values that come from the node, such as IPs.
 pub fn files(
     volume: &Volume,
     pod: &Pod,
@@ -106,7 +105,7 @@ pub fn files(
             token(s, mode, pod, objects)
         } else if let Some(s) = &source.cluster_trust_bundle {
             let ModeAndOwner { mode, user } = mode.with(None, s.user);
-            let text = objects.check(&Source::TrustBundles).and_then(|()| {
+            let text = objects.check_fetched(&Source::TrustBundles).and_then(|()| {
                 trust_bundle::certificates(s, &objects.trust_bundles).map_err(Cause::Field)
             });
             let file = text.map(|text| File {
@@ -165,7 +164,7 @@ fn config_map(
     objects: &Objects,
 ) -> Result<Files, Cause> {
     let optional = optional == Some(true);
-    objects.check(&Source::ConfigMap(name.to_owned()))?;
+    objects.check_fetched(&Source::ConfigMap(name.to_owned()))?;
     let Some(map) = objects.config_maps.get(name) else {
         return absent("configmap", name, optional);
     };
@@ -193,7 +192,7 @@ fn secret(
     objects: &Objects,
 ) -> Result<Files, Cause> {
     let optional = optional == Some(true);
-    objects.check(&Source::Secret(name.to_owned()))?;
+    objects.check_fetched(&Source::Secret(name.to_owned()))?;
     let Some(secret) = objects.secrets.get(name) else {
         return absent("secret", name, optional);
     };

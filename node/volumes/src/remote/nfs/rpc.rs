@@ -1,4 +1,5 @@
-//! The two ONC RPC calls (RFC 5531) that precede an NFS mount: a program's NULL procedure, and the port mapper's GETPORT (RFC 1833).
+//! The two ONC RPC calls (RFC 5531) that precede an NFS mount: a program's NULL procedure, and the
+//! port mapper's GETPORT (RFC 1833).
 
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
@@ -8,8 +9,7 @@ use std::time::Duration;
 pub(super) type Program = (u32, u32);
 
 pub(super) const NFS: Program = (100_003, 4);
-/// `rpc.statd`
-pub(super) const STATUS: Program = (100_024, 1);
+pub(super) const STATD: Program = (100_024, 1);
 pub(super) const LOCK_MANAGER: Program = (100_021, 4);
 pub(super) const PORT_MAPPER_PORT: u16 = 111;
 const PORT_MAPPER: Program = (100_000, 2);
@@ -115,7 +115,7 @@ mod tests {
         let not_rpc = server(40, vec![0, 7, 7]).port();
         for (port, expected) in [(running, true), (not_rpc, false), (0, false)] {
             let port_mapper = server(56, vec![0, TRANSACTION_ID, REPLY, 0, 0, 0, 0, port.into()]);
-            assert_eq!(is_running(port_mapper, STATUS), expected, "{port}");
+            assert_eq!(is_running(port_mapper, STATD), expected, "{port}");
         }
     }
 }

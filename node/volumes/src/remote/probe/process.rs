@@ -1,8 +1,8 @@
 //! The process that probes whether a remote volume still works:
 //! `caravel probe-volume VOLUME [ROOT PATH]...`. `VOLUME` is the mount on the node. Each `ROOT` is
 //! a container's root directory, and `PATH` is where that container mounts the volume. The process
-//! accesses all these paths, and prints a [`Reading`] as JSON. It is a separate process because a
-//! read of a remote volume may block indefinitely.
+//! accesses all these paths, and prints a [`ProbeReport`] as JSON. It is a separate process because
+//! a read of a remote volume may block indefinitely.
 
 use std::ffi::OsString;
 use std::io;
@@ -24,7 +24,7 @@ const PATH_ONLY: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
 /// The output of a probe. Errors are errno values.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Reading {
+pub(crate) struct ProbeReport {
     pub volume: Access,
     pub space: Result<Space, i32>,
     /// The result for each `ROOT PATH` pair.
@@ -55,14 +55,14 @@ impl Access {
 /// The `VOLUME` argument is missing, or the result cannot be printed.
 pub fn main(arguments: &[OsString]) -> io::Result<()> {
     let (volume, places) = arguments.split_first().ok_or(io::ErrorKind::InvalidInput)?;
-    let reading = read(volume.as_ref(), places);
-    Ok(serde_json::to_writer(io::stdout(), &reading)?)
+    let report = read(volume.as_ref(), places);
+    Ok(serde_json::to_writer(io::stdout(), &report)?)
 }
 
-fn read(volume: &Path, places: &[OsString]) -> Reading {
+fn read(volume: &Path, places: &[OsString]) -> ProbeReport {
     let errno_of = |error: io::Error| error.raw_os_error().unwrap_or(nix::libc::ENOTDIR);
     let (places, _) = places.as_chunks::<2>();
-    Reading {
+    ProbeReport {
         volume: access(open(volume, PATH_ONLY, Mode::empty())),
         space: space::of(volume).map_err(errno_of),
         places: Vec::from_iter(
@@ -133,8 +133,8 @@ mod tests {
         let inside = root.path().to_str().unwrap();
         // These are three `ROOT PATH` pairs. The last two try to escape from their root.
         let places = ["/", "/proc", inside, "/link", inside, "../../../../proc"];
-        let reading = read(root.path(), &places.map(OsString::from));
-        assert!(reading.space.is_ok() && reading.places[0].device.is_some());
-        assert_eq!(reading.places[1..], [Access::default(); 2]);
+        let report = read(root.path(), &places.map(OsString::from));
+        assert!(report.space.is_ok() && report.places[0].device.is_some());
+        assert_eq!(report.places[1..], [Access::default(); 2]);
     }
 }

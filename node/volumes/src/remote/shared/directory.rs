@@ -13,7 +13,7 @@ use caravel_pod::shared_fs::Share;
 use rustix::fs::{Mode, OFlags, fchmod, fsync, mkdirat};
 use rustix::io::Errno;
 
-use super::{Secret, connect, discard, open_directory, remove};
+use super::{Secret, abort_client, connect, open_directory, stop_client};
 use crate::deadline::{self, Operation};
 use crate::error::{Cause, io as failed};
 use crate::mounts::mounter::Mounter;
@@ -51,10 +51,9 @@ pub fn poll(
         move || {
             let root = connect(&share, &secret, &home, &cgroup_parent, &*mounter);
             let changed = root.and_then(|root| apply(change, &root, &share));
-            // `remove` stops the client cleanly. If that fails, `discard` aborts the client.
-            let removed = remove(&home, &*mounter);
+            let removed = stop_client(&home, &*mounter);
             if removed.is_err() {
-                discard(&home, &*mounter)?;
+                abort_client(&home, &*mounter)?;
             }
             changed.and(removed)
         },
@@ -76,7 +75,7 @@ pub fn clean_up(kubelet_dir: &Path, mounter: &Arc<dyn Mounter>) {
         drop(deadline::detached(
             Operation::ShareDirectory,
             &home.clone(),
-            move || discard(&home, &*mounter),
+            move || abort_client(&home, &*mounter),
         ));
     }
 }

@@ -1,5 +1,5 @@
 //! Runs a FUSE client (`ceph-fuse` or `glusterfs`) as a process that outlives the daemon. The
-//! client's mount point (`ROOT`), PID file and log are in a local directory, the client's *home*.
+//! client's mount point, PID file and log are in a local directory, the client's *home*.
 //!
 //! The client inherits a lock on its PID file. While that lock is held, the client is alive, so its
 //! PID cannot have been reused.
@@ -12,15 +12,15 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use super::command::ClientCommand;
-use super::{ROOT, cgroup, home, reset};
+use super::{SHARE_MOUNT_POINT, cgroup, home, reset};
 use crate::error::{Cause, io as failed};
 use crate::mounts::mounter::{KernelMounter, Mounter as _};
-use crate::remote::probe::{self, Reading};
-use crate::wait::wait;
+use crate::remote::probe::{self, ProbeReport};
+use crate::wait::poll_until;
 
-const PID: &str = "client.pid";
-const LOG: &str = "client.log";
-const MAX_LOG: u64 = 1 << 20;
+const PID_FILE: &str = "client.pid";
+const LOG_FILE: &str = "client.log";
+const MAX_LOG_BYTES: u64 = 1 << 20;
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(40);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -40,19 +40,19 @@ pub(super) fn start(client: &ClientCommand, home: &Path, cgroup_parent: &str) ->
     if status.code() == Some(127) {
         return Err(Cause::NoClient(program));
     }
-    let root = home.join(ROOT);
+    let root = home.join(SHARE_MOUNT_POINT);
     let deadline = Instant::now() + MOUNT_TIMEOUT;
     let is_mounted = || KernelMounter.is_mounted(&root).unwrap_or(false);
-    wait(deadline, || is_mounted() || !is_running(home));
+    poll_until(deadline, || is_mounted() || !is_running(home));
     // GlusterFS mounts before it connects to a server, so check that the mount can be read.
     let remaining = deadline.saturating_duration_since(Instant::now());
-    let reading = probe::read(&root, &[], remaining, &KernelMounter);
-    if matches!(reading, Ok(Some(Reading { space: Ok(_), .. }))) && is_mounted() {
+    let report = probe::read(&root, &[], remaining, &KernelMounter);
+    if matches!(report, Ok(Some(ProbeReport { space: Ok(_), .. }))) && is_mounted() {
         return Ok(());
     }
     let is_in_time = Instant::now() < deadline;
     abort(home).map_err(failed("abort", home))?;
-    let log = fs::read(home.join(LOG)).unwrap_or_default();
+    let log = fs::read(home.join(LOG_FILE)).unwrap_or_default();
     // After a timeout, the log's last line is not used as the reason.
     let reason = cause(&String::from_utf8_lossy(&log)).filter(|_| is_in_time);
     let reason = reason.unwrap_or_else(|| "its servers do not respond".into());
@@ -64,18 +64,18 @@ fn launch(
     home: &Path,
     cgroup_parent: &str,
 ) -> io::Result<std::process::ExitStatus> {
-    fs::create_dir(home.join(ROOT))?;
-    let pid_file = File::create(home.join(PID))?;
+    fs::create_dir(home.join(SHARE_MOUNT_POINT))?;
+    let pid_file = File::create(home.join(PID_FILE))?;
     pid_file.lock()?;
     let log = File::options()
         .create(true)
         .append(true)
-        .open(home.join(LOG))?;
+        .open(home.join(LOG_FILE))?;
     let path = std::env::var("PATH").map_or(PATH.into(), |own| format!("{own}:{PATH}"));
     let mut shell = Command::new("/bin/sh")
         .args(["-c", LAUNCHER, client.program])
         .args(&client.arguments)
-        .arg(std::path::absolute(home.join(ROOT))?)
+        .arg(std::path::absolute(home.join(SHARE_MOUNT_POINT))?)
         .env_clear()
         .env("PATH", path)
         .envs(client.environment.clone())
@@ -108,7 +108,7 @@ pub(super) fn cause(log: &str) -> Option<String> {
 
 /// Whether the client is running. Returns true if that cannot be determined.
 pub(super) fn is_running(home: &Path) -> bool {
-    match File::open(home.join(PID)) {
+    match File::open(home.join(PID_FILE)) {
         Ok(file) => file.try_lock_shared().is_err(),
         Err(error) => error.kind() != ErrorKind::NotFound,
     }
@@ -116,7 +116,7 @@ pub(super) fn is_running(home: &Path) -> bool {
 
 /// Waits for an unmounted client to exit, which it does once it has flushed its cache.
 pub(super) fn wait_for_exit(home: &Path) -> io::Result<()> {
-    if wait(Instant::now() + FLUSH_TIMEOUT, || !is_running(home)) {
+    if poll_until(Instant::now() + FLUSH_TIMEOUT, || !is_running(home)) {
         return Ok(());
     }
     Err(io::Error::other(
@@ -127,13 +127,19 @@ pub(super) fn wait_for_exit(home: &Path) -> io::Result<()> {
 /// Kills the client. The kernel then fails every request on the mount and drops its dirty pages.
 pub(super) fn abort(home: &Path) -> io::Result<()> {
     let deadline = Instant::now() + ABORT_TIMEOUT;
-    let read_pid = || fs::read_to_string(home.join(PID)).ok()?.trim().parse().ok();
+    let read_pid = || {
+        fs::read_to_string(home.join(PID_FILE))
+            .ok()?
+            .trim()
+            .parse()
+            .ok()
+    };
     // A client that is just starting may not have its PID recorded yet.
-    wait(deadline, || !is_running(home) || read_pid().is_some());
+    poll_until(deadline, || !is_running(home) || read_pid().is_some());
     if let Some(pid) = read_pid().filter(|_| is_running(home)) {
         reset::kill(pid)?;
     }
-    if wait(deadline, || !is_running(home)) {
+    if poll_until(deadline, || !is_running(home)) {
         return Ok(());
     }
     Err(io::Error::other("the client has not exited"))
@@ -141,8 +147,8 @@ pub(super) fn abort(home: &Path) -> io::Result<()> {
 
 /// Empties the log of the client that serves the mount point `target`, if the log is too large.
 pub fn trim_log(target: &Path) {
-    let path = home(target).join(LOG);
-    if fs::metadata(&path).is_ok_and(|log| log.len() > MAX_LOG) {
+    let path = home(target).join(LOG_FILE);
+    if fs::metadata(&path).is_ok_and(|log| log.len() > MAX_LOG_BYTES) {
         let _ = File::create(path);
     }
 }

@@ -2,8 +2,8 @@
 //! and GlusterFS. This is the real implementation of the trait [`Clients`].
 //!
 //! A *client* is one connection to a remote file system (a *share*), and its *home* is the local
-//! directory that holds its state and its mount point, `ROOT`. *Aborting* a client discards its
-//! pending writes.
+//! directory that holds its state and its mount point. *Aborting* a client discards its pending
+//! writes.
 
 use std::fs::{self, File};
 use std::io;
@@ -15,7 +15,7 @@ use caravel_pod::shared_fs::{Engine, Share};
 use nix::mount::{MsFlags, mount};
 use rustix::fs::{AtFlags, StatxAttributes, StatxFlags, statx};
 
-use super::{Clients, ROOT, Secret, cgroup, command, detach, fuse, nfs};
+use super::{Clients, SHARE_MOUNT_POINT, Secret, cgroup, command, detach, fuse, nfs};
 use crate::error::{Cause, io as failed};
 use crate::mounts::mount_options;
 use crate::mounts::mounter::{KernelMounter, Mounter as _};
@@ -23,7 +23,7 @@ use crate::remote::probe;
 
 /// A marker file in the home. It exists from the completion of a mount until an abort or an
 /// unmount.
-const LIVE: &str = "live";
+const LIVE_MARKER: &str = "live";
 const GLUSTERD_PORT: u16 = 24007;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -35,7 +35,7 @@ impl Clients for KernelMounter {
         home: &Path,
         cgroup_parent: &str,
     ) -> Result<File, Cause> {
-        let root = home.join(ROOT);
+        let root = home.join(SHARE_MOUNT_POINT);
         if !self.is_live(home) {
             match share.engine {
                 Engine::Nfs => nfs::mount(share, &root)?,
@@ -49,7 +49,7 @@ impl Clients for KernelMounter {
                 )?,
             }
             set_flags(share, &root).map_err(failed("apply mountOptions to", &root))?;
-            File::create(home.join(LIVE)).map_err(failed("write in", home))?;
+            File::create(home.join(LIVE_MARKER)).map_err(failed("write in", home))?;
         }
         // Read the mount in a child process first, because opening it in this process could block
         // forever.
@@ -58,16 +58,16 @@ impl Clients for KernelMounter {
     }
 
     fn is_live(&self, home: &Path) -> bool {
-        let root = home.join(ROOT);
-        home.join(LIVE).exists()
+        let root = home.join(SHARE_MOUNT_POINT);
+        home.join(LIVE_MARKER).exists()
             && self.is_mounted(&root).unwrap_or(false)
             && (fuse::is_running(home) || matches!(nfs::server(&root), Ok(Some(_))))
     }
 
     fn disconnect(&self, home: &Path) -> io::Result<()> {
-        let _ = fs::remove_file(home.join(LIVE));
-        nfs::flush(&home.join(ROOT))?;
-        detach(&home.join(ROOT), self)?;
+        let _ = fs::remove_file(home.join(LIVE_MARKER));
+        nfs::flush(&home.join(SHARE_MOUNT_POINT))?;
+        detach(&home.join(SHARE_MOUNT_POINT), self)?;
         fuse::wait_for_exit(home)?;
         // Remove the cgroup in which the FUSE program ran.
         cgroup::remove(home);
@@ -75,8 +75,8 @@ impl Clients for KernelMounter {
     }
 
     fn abort(&self, home: &Path) -> io::Result<()> {
-        let aborted = fuse::abort(home).and_then(|()| nfs::abort(&home.join(ROOT)));
-        let _ = fs::remove_file(home.join(LIVE));
+        let aborted = fuse::abort(home).and_then(|()| nfs::abort(&home.join(SHARE_MOUNT_POINT)));
+        let _ = fs::remove_file(home.join(LIVE_MARKER));
         aborted
     }
 }

@@ -1,4 +1,5 @@
-//! An NFS mount with its own superblock, which can be flushed or aborted without affecting other pods' mounts.
+//! An NFS mount with its own superblock, which can be flushed or aborted without affecting other
+//! pods' mounts.
 //!
 //! To *abort* a mount is to discard its pending writes, so that none of them reaches the server
 //! after another node has taken over the volume.
@@ -18,7 +19,7 @@ use super::fuse::ABORT_TIMEOUT;
 use crate::error::{Cause, io as failed};
 use crate::mounts::mount_table::{self, MountEntry};
 use crate::mounts::mounter::KernelMounter;
-use crate::wait::wait;
+use crate::wait::poll_until;
 
 pub(super) fn mount(share: &Share, root: &Path) -> Result<(), Cause> {
     std::fs::create_dir(root).map_err(failed("create", root))?;
@@ -62,7 +63,7 @@ pub(super) fn abort(root: &Path) -> io::Result<()> {
     // Keep the mount busy, so that a forced unmount only fails its requests and leaves it mounted.
     let _busy = open(root, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
     let mut remount = remount_read_only(root).spawn()?;
-    let is_clean = wait(Instant::now() + ABORT_TIMEOUT, || {
+    let is_clean = poll_until(Instant::now() + ABORT_TIMEOUT, || {
         let status = remount.try_wait().ok().flatten();
         let _ = umount2(root, MntFlags::MNT_FORCE | MntFlags::UMOUNT_NOFOLLOW);
         // Retry the remount, which fails until the pod's killed processes have closed their files.
