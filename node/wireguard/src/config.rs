@@ -31,9 +31,8 @@ pub struct Config {
 }
 
 impl Config {
-    /// Whether the two configurations are equal apart from their peers, so that the WireGuard
-    /// process need not restart.
-    pub(crate) fn has_device_of(&self, other: &Self) -> bool {
+    /// If this returns true, the WireGuard process can apply `other` without a restart.
+    pub(crate) fn equals_except_peers(&self, other: &Self) -> bool {
         let device = |config: &Self| (config.implementation, config.link, config.key, config.port);
         device(self) == device(other) && self.pod_ranges == other.pod_ranges
     }

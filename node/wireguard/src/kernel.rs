@@ -27,7 +27,7 @@ use crate::config::{Config, Peer};
 use crate::device::{Device, Receiver, Underlay};
 use crate::keys::{NodeId, PrivateKey};
 use crate::mesh::Hop;
-use crate::socket::{self, BUFFER, Endpoint, Socket};
+use crate::socket::{self, BUFFER_BYTES, Endpoint, Socket};
 use netlink::Netlink;
 
 /// The peers' loopback addresses count up from here.
@@ -165,7 +165,7 @@ impl Device for Kernel {
     /// for a peer with a direct path: after one of that peer's messages has arrived through a
     /// relay, roaming makes the kernel reply to the loopback address.
     fn transmit(&self, underlay: &Underlay) -> io::Error {
-        let mut buffer = vec![0; BUFFER];
+        let mut buffer = vec![0; BUFFER_BYTES];
         loop {
             let received = match self.loopback.receive(&mut buffer) {
                 Ok(received) if received.from.remote.port() == self.wireguard_port => received,

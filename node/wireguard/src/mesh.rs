@@ -75,7 +75,7 @@ struct Peer {
     latest_ping: u64,
     /// A pong may change `epoch` only if its ping was sent at this time or later, in milliseconds
     /// since this process started. That excludes late pongs of the peer's former process.
-    new_epoch_from: u64,
+    min_ping_time_for_new_epoch: u64,
     /// Rate-limits the pings that this node sends in reaction to the peer's pings. It holds the
     /// current second, and the number of such pings in that second.
     pings_back: (u64, u8),
@@ -146,7 +146,7 @@ impl Mesh {
             own_epoch: caravel_host::random::value::<u64>() | 1,
             epoch: 0,
             latest_ping: 0,
-            new_epoch_from: 0,
+            min_ping_time_for_new_epoch: 0,
             pings_back: (0, 0),
             sources: VecDeque::new(),
         })
@@ -165,12 +165,11 @@ impl Mesh {
                 continue;
             };
             // A path is *doubtful* if it has missed several pings, or does not exist. Any relay is
-            // tried for such a path. A working path needs a relay only to replace one that is not a
-            // server, so only servers are tried for it.
+            // tried for such a path. Control-plane nodes are the preferred relays, so a working
+            // path tries only those, to replace an ordinary node as its relay.
             let (needs_relay, rotation) = (path.needs_relay(), path.rounds as usize);
             let is_doubtful = path.is_doubtful();
-            // `round` starts the next round of pings, and returns the routes to ping.
-            let mut routes = path.round(now, interval);
+            let mut routes = path.start_round(now, interval);
             if needs_relay {
                 let relays = relays.get_or_insert_with(|| self.relays());
                 let (best, others) = relays.split_at(relays.len().min(RELAYS_TRIED));

@@ -1,7 +1,7 @@
 //! Caravel's own datagrams on WireGuard's port. *Probes* are the pings and pongs with which nodes
 //! test their paths to each other. A *relay* datagram wraps a payload, so that a third node can
 //! forward it. The first byte of each datagram is its type. All these types are at least
-//! [`FIRST_TYPE`], so WireGuard ignores the datagrams.
+//! [`FIRST_CARAVEL_TYPE`], so WireGuard ignores the datagrams.
 //!
 //! | Type | After the type byte |
 //! |---|---|
@@ -14,10 +14,10 @@ use ring::hmac;
 
 use crate::keys::NodeId;
 
-pub(crate) const FIRST_TYPE: u8 = 0xc0;
-const PING: u8 = FIRST_TYPE;
-const PONG: u8 = FIRST_TYPE + 1;
-const RELAY: u8 = FIRST_TYPE + 2;
+pub(crate) const FIRST_CARAVEL_TYPE: u8 = 0xc0;
+const PING: u8 = FIRST_CARAVEL_TYPE;
+const PONG: u8 = FIRST_CARAVEL_TYPE + 1;
+const RELAY: u8 = FIRST_CARAVEL_TYPE + 2;
 
 pub(crate) const RELAY_HEADER: usize = 20;
 const SIGNED_LENGTH: usize = 52;

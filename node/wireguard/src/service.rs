@@ -18,8 +18,8 @@ use crate::config::{Config, Implementation, Status};
 use crate::device::{Device, Underlay};
 use crate::keys::PrivateKey;
 use crate::mesh::{Effect, Hop, Mesh};
-use crate::message::{Envelope, FIRST_TYPE, RELAY_HEADER};
-use crate::socket::{BUFFER, Port, Received, Socket};
+use crate::message::{Envelope, FIRST_CARAVEL_TYPE, RELAY_HEADER};
+use crate::socket::{BUFFER_BYTES, Port, Received, Socket};
 use crate::{kernel, spawn, userspace};
 
 const TICK: Duration = Duration::from_millis(250);
@@ -72,8 +72,7 @@ impl Service {
         let (mut version, mut reported) = (None, None);
         for tick in 0_u64.. {
             match read_if_changed(config_file, &mut version) {
-                // Only the peers have changed.
-                Ok(Some(config)) if config.has_device_of(&service.config) => {
+                Ok(Some(config)) if config.equals_except_peers(&service.config) => {
                     service.configure(&config)?
                 }
                 Ok(Some(_)) => break,
@@ -142,7 +141,8 @@ impl Service {
     }
 
     fn receive(&self, socket: &Socket) -> io::Error {
-        let (mut buffer, mut deliver) = (vec![0; BUFFER], self.device.receiver(&self.underlay));
+        let (mut buffer, mut deliver) =
+            (vec![0; BUFFER_BYTES], self.device.receiver(&self.underlay));
         loop {
             match socket.receive(&mut buffer) {
                 Ok(received) => deliver(&self.demultiplex(&received)),
@@ -194,8 +194,12 @@ impl Service {
             };
             rest = &rest[length..];
             let reply_hop = Hop { endpoint, envelope };
-            // A type of at least `FIRST_TYPE` marks a probe. Lower types are WireGuard's own.
-            if payload.first().is_some_and(|kind| *kind >= FIRST_TYPE) {
+            // The first byte is the message type. A payload of one of Caravel's types is a probe,
+            // and any other is WireGuard's.
+            if payload
+                .first()
+                .is_some_and(|kind| *kind >= FIRST_CARAVEL_TYPE)
+            {
                 let now = self.started.elapsed();
                 let effects = self.underlay.mesh.write().receive(now, payload, reply_hop);
                 self.apply(effects);

@@ -19,7 +19,7 @@ const UDP_HEADER: usize = 8;
 const MAX_SEGMENTS: usize = 64;
 const MAX_SEND: usize = 65_000;
 /// A buffer size that fits any datagram with its headers.
-pub(crate) const BUFFER: usize = 1 << 16;
+pub(crate) const BUFFER_BYTES: usize = 1 << 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Endpoint {

@@ -24,7 +24,7 @@ use crate::config::Peer;
 use crate::device::{Device, Receiver, Underlay};
 use crate::keys::{NodeId, PrivateKey};
 use crate::message::RELAY_HEADER;
-use crate::socket::BUFFER;
+use crate::socket::BUFFER_BYTES;
 use peers::Peers;
 
 /// Above this many handshake checks per second, senders must first prove their address with a
@@ -145,8 +145,8 @@ impl Device for UserSpace {
 
     fn transmit(&self, underlay: &Underlay) -> io::Error {
         // These buffers take memory only for the pages that packets have touched.
-        let mut segments = Vec::from_iter((0..MAX_BURST).map(|_| vec![0; BUFFER]));
-        let (mut burst, mut sizes) = (vec![0; VIRTIO_NET_HDR_LEN + BUFFER], [0; MAX_BURST]);
+        let mut segments = Vec::from_iter((0..MAX_BURST).map(|_| vec![0; BUFFER_BYTES]));
+        let (mut burst, mut sizes) = (vec![0; VIRTIO_NET_HDR_LEN + BUFFER_BYTES], [0; MAX_BURST]);
         let mut out = Vec::new();
         loop {
             match self

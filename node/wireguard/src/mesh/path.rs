@@ -12,14 +12,14 @@ use crate::keys::NodeId;
 use crate::socket::Endpoint;
 
 /// The interval between unanswered pings, until the route counts as lost.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// After this many unanswered pings, any route that answers replaces the active one.
-const DOUBTFUL: u32 = 5;
+const DOUBTFUL_AFTER_MISSES: u32 = 5;
 /// After this many unanswered pings, the active route is reported as not working.
-const LOST: u32 = 10;
+const LOST_AFTER_MISSES: u32 = 10;
 /// One round in this many also pings the endpoints that would be better than the active route, or
 /// that have never answered.
-const UPGRADE_EVERY: u32 = 5;
+const ROUNDS_PER_UPGRADE: u32 = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Route {
@@ -62,13 +62,13 @@ pub(super) struct PathState {
 impl PathState {
     /// The active route, unless it is lost.
     pub fn working(&self) -> Option<Route> {
-        self.active.filter(|_| self.misses < LOST)
+        self.active.filter(|_| self.misses < LOST_AFTER_MISSES)
     }
 
     /// Whether there is no active route, or it has missed so many pings that any other may replace
     /// it.
     pub fn is_doubtful(&self) -> bool {
-        self.active.is_none() || self.misses >= DOUBTFUL
+        self.active.is_none() || self.misses >= DOUBTFUL_AFTER_MISSES
     }
 
     /// Ranks a route. Lower is better: the published endpoints in their order, then an unpublished
@@ -98,18 +98,18 @@ impl PathState {
     }
 
     /// Whether the next round also tries relays: always if the path is doubtful, and in one of
-    /// `UPGRADE_EVERY` rounds if the active relay is not a control-plane node.
+    /// `ROUNDS_PER_UPGRADE` rounds if the active relay is not a control-plane node.
     pub fn needs_relay(&self) -> bool {
         let has_untrusted_relay = self
             .active
             .is_some_and(|active| self.rank(active) == usize::MAX);
-        self.is_doubtful() || has_untrusted_relay && self.rounds.is_multiple_of(UPGRADE_EVERY)
+        self.is_doubtful() || has_untrusted_relay && self.rounds.is_multiple_of(ROUNDS_PER_UPGRADE)
     }
 
     /// Starts a round, and returns the routes to ping. The caller adds the relays to try.
     /// `interval` is the time until the next round if the active route is lost.
-    pub fn round(&mut self, now: Duration, interval: Duration) -> Vec<Route> {
-        let is_upgrade_round = self.rounds.is_multiple_of(UPGRADE_EVERY);
+    pub fn start_round(&mut self, now: Duration, interval: Duration) -> Vec<Route> {
+        let is_upgrade_round = self.rounds.is_multiple_of(ROUNDS_PER_UPGRADE);
         let published = self.endpoints.iter().filter_map(|remote| {
             let route = Route::Direct((*remote).into());
             let is_active = self.active.is_some_and(|active| active.is_same(route));
@@ -119,12 +119,17 @@ impl PathState {
         let routes = self.active.into_iter().chain(published).collect();
         self.rounds = self.rounds.wrapping_add(1);
         self.misses = self.misses.saturating_add(1);
-        self.due = now + if self.misses < LOST { RETRY } else { interval };
+        self.due = now
+            + if self.misses < LOST_AFTER_MISSES {
+                RETRY_INTERVAL
+            } else {
+                interval
+            };
         routes
     }
 
     /// Records a pong, and returns whether the active route has changed.
-    pub fn answered(&mut self, route: Route, next_round: Duration) -> bool {
+    pub fn record_pong(&mut self, route: Route, next_round: Duration) -> bool {
         let is_new = self.prefers(route);
         if is_new || self.active.is_some_and(|active| active.is_same(route)) {
             (self.active, self.misses, self.due) = (Some(route), 0, next_round);

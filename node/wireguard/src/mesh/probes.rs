@@ -119,22 +119,22 @@ impl Mesh {
         let mut effects = Vec::new();
         let peer = self.peers.get_mut(&pong.from)?;
         if pong.epoch != peer.epoch {
-            // Ignore a late pong from the peer's former process, and resets that come too fast.
-            // `new_epoch_from` is the earliest ping time whose pong may change the epoch.
-            if pong.time < peer.new_epoch_from {
+            // Keep the epoch if the answered ping is too old: the pong may be from the peer's
+            // former process, or the last reset was too recent.
+            if pong.time < peer.min_ping_time_for_new_epoch {
                 return None;
             }
             // An epoch of 0 means that the peer had never answered, so no reset is needed.
             effects.extend((peer.epoch != 0).then_some(Effect::Reset(pong.from)));
             (peer.epoch, peer.latest_ping) = (pong.epoch, 0);
-            peer.new_epoch_from = (now + MIN_RESET_INTERVAL).as_millis() as u64;
+            peer.min_ping_time_for_new_epoch = (now + MIN_RESET_INTERVAL).as_millis() as u64;
         }
-        peer.new_epoch_from = peer.new_epoch_from.max(pong.time);
+        peer.min_ping_time_for_new_epoch = peer.min_ping_time_for_new_epoch.max(pong.time);
         peer.record_source(route);
         // Use the route only once the peer knows this node's epoch. The peer resets when it learns
-        // the epoch, which would destroy a session that began earlier. `answered` records the pong,
-        // and returns whether the route in use has changed.
-        if pong.known_epoch == peer.own_epoch && peer.path.answered(route, next_round) {
+        // the epoch, which would destroy a session that began earlier. `record_pong` returns
+        // whether the route in use has changed.
+        if pong.known_epoch == peer.own_epoch && peer.path.record_pong(route, next_round) {
             effects.push(Effect::Rerouted(pong.from));
         }
         Some(effects)

@@ -11,7 +11,7 @@ use socket2::{Domain, Protocol, SockFilter, Type};
 use super::{Endpoint, Socket, UDP_HEADER};
 use crate::config::Implementation;
 use crate::mesh::Hop;
-use crate::message::FIRST_TYPE;
+use crate::message::FIRST_CARAVEL_TYPE;
 
 /// The socket buffer size, which holds about 30 ms of traffic on a gigabit link. With the kernel's
 /// default, packets are lost whenever the process waits for a CPU.
@@ -94,14 +94,14 @@ fn raw(address: SocketAddr) -> io::Result<Socket> {
         BPF_IMM
     };
     // The filter accepts a datagram if it has this destination port, and its payload's first byte
-    // is at least `FIRST_TYPE`, the lowest of Caravel's own message types. Each row is an opcode,
-    // the number of instructions to skip if its test fails, and an operand.
+    // is at least `FIRST_CARAVEL_TYPE`. Each row is an opcode, the number of instructions to skip
+    // if its test fails, and an operand.
     let program = [
         (BPF_LDX | header, 0, 0),
         (BPF_LD | BPF_H | BPF_IND, 0, 2),
         (BPF_JMP | BPF_JEQ, 3, address.port().into()),
         (BPF_LD | BPF_B | BPF_IND, 0, UDP_HEADER as u32),
-        (BPF_JMP | BPF_JGE, 1, FIRST_TYPE.into()),
+        (BPF_JMP | BPF_JGE, 1, FIRST_CARAVEL_TYPE.into()),
         (BPF_RET, 0, u32::MAX),
         (BPF_RET, 0, 0),
     ];

@@ -10,7 +10,7 @@ use super::peers::Peer;
 use super::{HANDSHAKE_SIZE, UserSpace};
 use crate::device::Underlay;
 use crate::mesh::Hop;
-use crate::socket::BUFFER;
+use crate::socket::BUFFER_BYTES;
 
 /// The most packets that are written to the device together.
 const BATCH: usize = 64;
@@ -33,7 +33,7 @@ impl<'a> Decrypter<'a> {
             underlay,
             packets: Vec::new(),
             count: 0,
-            scratch: vec![0; BUFFER + HANDSHAKE_SIZE],
+            scratch: vec![0; BUFFER_BYTES + HANDSHAKE_SIZE],
             bursts: GROTable::default(),
         }
     }
@@ -96,8 +96,9 @@ impl<'a> Decrypter<'a> {
         if self.count == self.packets.len() {
             // A burst is assembled in the buffer of its first packet, so every buffer needs room
             // for a whole burst.
-            self.packets
-                .push(Vec::with_capacity(2 * VIRTIO_NET_HDR_LEN + BUFFER - 1));
+            self.packets.push(Vec::with_capacity(
+                2 * VIRTIO_NET_HDR_LEN + BUFFER_BYTES - 1,
+            ));
         }
         let buffer = &mut self.packets[self.count];
         buffer.clear();
