@@ -179,7 +179,7 @@ impl Catalog {
         match crd.resource_types.first() {
             Some(resource_type) => Some(ResourceTypeRef::Custom(resource_type.clone())),
             None => {
-                let resource_type = crd.definition.hidden_type(&crd.source)?;
+                let resource_type = crd.definition.storage_version_type(&crd.source)?;
                 Some(ResourceTypeRef::Custom(Arc::new(resource_type)))
             }
         }

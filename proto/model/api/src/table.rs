@@ -11,9 +11,9 @@ use serde_json::Value;
 use crate::kinds::ResourceType;
 pub use crate::table::printer::Column;
 use columns::PRINTERS;
-use printer::{AGE, CREATED_AT, NAME, Printer, age, created_at, name, number};
+use printer::{AGE, CREATED_AT, NAME, Printer, age, created_at, name, number_at};
 
-/// The printer (columns, and a function for the cells) of the kinds that `PRINTERS` does not list.
+/// The columns and cells of the kinds that have no printer in `PRINTERS`.
 const DEFAULT: Printer = Printer {
     columns: &[NAME, CREATED_AT],
     cells: |object, _| vec![name(object), created_at(object)],
@@ -57,8 +57,8 @@ pub fn of_scale(scale: &Value, now: Timestamp) -> (Vec<Value>, Vec<Value>) {
     ];
     let cells = vec![
         name(scale),
-        number(scale, "spec.replicas").into(),
-        number(scale, "status.replicas").into(),
+        number_at(scale, "spec.replicas").into(),
+        number_at(scale, "status.replicas").into(),
         age(scale, now),
     ];
     (columns.iter().map(Column::definition).collect(), cells)

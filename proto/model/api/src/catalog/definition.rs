@@ -193,7 +193,7 @@ impl Definition {
 
     /// The type of the storage version, for accessing objects when no version is served. `None` if
     /// the CRD cannot have objects of its own.
-    pub(crate) fn hidden_type(self: &Arc<Self>, source: &Source) -> Option<ResourceType> {
+    pub(crate) fn storage_version_type(self: &Arc<Self>, source: &Source) -> Option<ResourceType> {
         let at = self
             .spec
             .versions

@@ -1,7 +1,7 @@
 //! Kinds for authentication, authorization, certificates and RBAC.
 //!
 //! Each block of `kinds!` is one API version, and begins with the module in `k8s_openapi`, the
-//! version and the API group. A `kind` line has this form:
+//! version and the API group. The name after `in` is not used. A `kind` line has this form:
 //!
 //! ```text
 //! kind Type "plural" "singular" Scope [short names] [categories] VERBS

@@ -42,7 +42,7 @@ kinds! {
         kind ConfigMap "configmaps" "configmap" Namespaced ["cm"] [] ALL stored("core", "configmaps") {}
         kind Endpoints "endpoints" "endpoints" Namespaced ["ep"] [] ALL stored("core", "endpoints") {}
         kind Event "events" "event" Namespaced ["ev"] [] ALL stored("core", "events") {}
-        kind Namespace "namespaces" "namespace" Cluster ["ns"] [] NO_COLLECTION stored("core", "namespaces") {
+        kind Namespace "namespaces" "namespace" Cluster ["ns"] [] ALL_BUT_DELETECOLLECTION stored("core", "namespaces") {
             own "finalize" UPDATE own "status" GET_PATCH_UPDATE
         }
         kind Node "nodes" "node" Cluster ["no"] [] ALL stored("core", "nodes") {

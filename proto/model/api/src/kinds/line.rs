@@ -29,8 +29,8 @@ pub(super) const ALL: &[&str] = &[
     "update",
     "watch",
 ];
-/// All verbs but `deletecollection`, which Namespaces lack in Kubernetes.
-pub(super) const NO_COLLECTION: &[&str] = &[
+/// The verbs of Namespaces, as in Kubernetes.
+pub(super) const ALL_BUT_DELETECOLLECTION: &[&str] = &[
     "create", "delete", "get", "list", "patch", "update", "watch",
 ];
 pub(super) const CREATE: &[&str] = &["create"];

@@ -40,7 +40,7 @@ older! {
     }
     workload "DaemonSet" {
         "apps" "v1beta2" "apps" beta::APPS_V1BETA2;
-        "extensions" "v1beta1" "extensions" beta::ON_DELETE;
+        "extensions" "v1beta1" "extensions" beta::ON_DELETE_WORKLOAD;
     }
     workload "ReplicaSet" {
         "apps" "v1beta2" "apps" beta::APPS_V1BETA2;
@@ -48,24 +48,24 @@ older! {
     }
     workload "StatefulSet" {
         "apps" "v1beta2" "apps" beta::APPS_V1BETA2;
-        "apps" "v1beta1" "apps" beta::ON_DELETE;
+        "apps" "v1beta1" "apps" beta::ON_DELETE_WORKLOAD;
     }
     workload "ControllerRevision" {
-        "apps" "v1beta2" "apps" beta::REVISION;
-        "apps" "v1beta1" "apps" beta::REVISION;
+        "apps" "v1beta2" "apps" beta::CONTROLLER_REVISION;
+        "apps" "v1beta1" "apps" beta::CONTROLLER_REVISION;
     }
     batch "CronJob" {
         "batch" "v1beta1" "batch" beta::CRON_JOB;
     }
     policy "PodDisruptionBudget" {
-        "policy" "v1beta1" "policy" beta::BUDGET;
+        "policy" "v1beta1" "policy" beta::POD_DISRUPTION_BUDGET;
     }
     network "Ingress" {
         "networking" "v1beta1" "networking.k8s.io" ingress::V1BETA1;
         "extensions" "v1beta1" "extensions" ingress::V1BETA1;
     }
     policy "PriorityClass" {
-        "scheduling" "v1beta1" "scheduling.k8s.io" beta::PRIORITY;
+        "scheduling" "v1beta1" "scheduling.k8s.io" beta::PRIORITY_CLASS;
     }
     storage "StorageClass" {
         "storage" "v1beta1" "storage.k8s.io" beta::UNTIL_1_22;
@@ -89,7 +89,7 @@ older! {
 
 impl ResourceType {
     /// Copies this resource type for an older version. `definition` is the name of its OpenAPI
-    /// schema. `fixed()` returns a field's value at compile time.
+    /// schema.
     const fn older(
         &self,
         group: &'static str,
@@ -99,23 +99,26 @@ impl ResourceType {
     ) -> ResourceType {
         // A former group gets no short names or categories: the short names would be ambiguous, and
         // the categories would list objects twice.
-        let (short_names, categories): (&[_], &[_]) = if str_eq(group, self.group.fixed()) {
-            (self.short_names.fixed(), self.categories.fixed())
+        let (short_names, categories): (&[_], &[_]) = if str_eq(group, self.group.as_static()) {
+            (self.short_names.as_static(), self.categories.as_static())
         } else {
             (&[], &[])
         };
         ResourceType {
             group: Text::new(group),
             version: Text::new(version),
-            kind: Text::new(self.kind.fixed()),
-            plural: Text::new(self.plural.fixed()),
-            singular: Text::new(self.singular.fixed()),
+            kind: Text::new(self.kind.as_static()),
+            plural: Text::new(self.plural.as_static()),
+            singular: Text::new(self.singular.as_static()),
             short_names: NameList::Fixed(short_names),
             categories: NameList::Fixed(categories),
             scope: self.scope,
             verbs: self.verbs,
             subresources: self.subresources,
-            storage: Storage::new(self.storage.group.fixed(), self.storage.plural.fixed()),
+            storage: Storage::new(
+                self.storage.group.as_static(),
+                self.storage.plural.as_static(),
+            ),
             definition: Text::new(definition),
             conversion: Some(conversion),
             custom: None,
@@ -126,7 +129,7 @@ impl ResourceType {
 const fn find_kind(resource_types: &'static [ResourceType], kind: &str) -> &'static ResourceType {
     let mut at = 0;
     while at < resource_types.len() {
-        if str_eq(resource_types[at].kind.fixed(), kind) {
+        if str_eq(resource_types[at].kind.as_static(), kind) {
             return &resource_types[at];
         }
         at += 1;

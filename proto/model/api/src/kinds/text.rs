@@ -21,7 +21,7 @@ impl Text {
 
     /// The static string, for building the table of built-in kinds at compile time. Panics if the
     /// string is owned.
-    pub(super) const fn fixed(&self) -> &'static str {
+    pub(super) const fn as_static(&self) -> &'static str {
         match &self.0 {
             Cow::Borrowed(text) => text,
             Cow::Owned(_) => panic!("the string is not static"),
@@ -110,7 +110,7 @@ impl NameList {
     }
 
     /// The static names, for building the table at compile time. Panics if they are owned.
-    pub(super) const fn fixed(&self) -> &'static [&'static str] {
+    pub(super) const fn as_static(&self) -> &'static [&'static str] {
         match self {
             NameList::Fixed(names) => names,
             NameList::Custom(_) => panic!("the names are not static"),

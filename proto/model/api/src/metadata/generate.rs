@@ -9,11 +9,11 @@ use crate::metadata::key::Uid;
 
 const ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 /// The longest prefix of a generated name: 63 characters, minus the suffix of five.
-const MAX_BASE: usize = 58;
+const MAX_PREFIX_LENGTH: usize = 58;
 
 /// `generateName` plus five random characters; a base that is too long is cut.
 pub fn name(base: &str) -> String {
-    let mut end = base.len().min(MAX_BASE);
+    let mut end = base.len().min(MAX_PREFIX_LENGTH);
     while !base.is_char_boundary(end) {
         end -= 1;
     }

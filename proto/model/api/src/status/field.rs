@@ -13,16 +13,16 @@ use serde_json::Value;
 const MAX_ERRORS: usize = 500;
 /// The length in bytes beyond which a map key or a path is truncated in messages. The path of
 /// every error below a map key repeats that key, so a huge key would make a huge response.
-const MAX_SHOWN: usize = 1024;
+const MAX_SHOWN_BYTES: usize = 1024;
 
 /// `text`, cut short if it is too long to repeat in messages.
 pub fn abbreviated(text: &str) -> Cow<'_, str> {
-    if text.len() <= MAX_SHOWN {
+    if text.len() <= MAX_SHOWN_BYTES {
         return Cow::Borrowed(text);
     }
     Cow::Owned(format!(
         "{}...",
-        &text[..text.floor_char_boundary(MAX_SHOWN)]
+        &text[..text.floor_char_boundary(MAX_SHOWN_BYTES)]
     ))
 }
 
@@ -328,7 +328,7 @@ mod tests {
         }
         errors.extend(errors.clone());
         assert_eq!(errors.len(), MAX_ERRORS);
-        assert!(errors.message().len() < MAX_ERRORS * 2 * MAX_SHOWN);
+        assert!(errors.message().len() < MAX_ERRORS * 2 * MAX_SHOWN_BYTES);
     }
 
     #[test]

@@ -89,13 +89,13 @@ pub(crate) struct Printer {
 pub(crate) type Printers = &'static [(&'static str, &'static str, &'static Printer)];
 
 /// The value at a dotted path, or null.
-pub(crate) fn at<'a>(object: &'a Value, path: &str) -> &'a Value {
+pub(crate) fn value_at<'a>(object: &'a Value, path: &str) -> &'a Value {
     path.split('.').fold(object, |value, name| &value[name])
 }
 
 /// The text at `path`; empty where there is none.
-pub(crate) fn text<'a>(object: &'a Value, path: &str) -> &'a str {
-    at(object, path).as_str().unwrap_or_default()
+pub(crate) fn text_at<'a>(object: &'a Value, path: &str) -> &'a str {
+    value_at(object, path).as_str().unwrap_or_default()
 }
 
 pub(crate) fn or_none(text: &str) -> Value {
@@ -104,7 +104,7 @@ pub(crate) fn or_none(text: &str) -> Value {
 
 /// The text at `path`, or `<unset>`.
 pub(crate) fn or_unset(object: &Value, path: &str) -> Value {
-    at(object, path).as_str().unwrap_or("<unset>").into()
+    value_at(object, path).as_str().unwrap_or("<unset>").into()
 }
 
 /// A label selector in the syntax of `kubectl -l`, or `<none>` if it is empty.
@@ -117,30 +117,30 @@ pub(crate) fn selector(value: &Value) -> Value {
 
 /// The condition of the type `kind` in the list at `path`; null if there is none.
 pub(crate) fn condition<'a>(object: &'a Value, path: &str, kind: &str) -> &'a Value {
-    let mut conditions = list(object, path).iter();
+    let mut conditions = list_at(object, path).iter();
     conditions
         .find(|condition| condition["type"] == kind)
         .unwrap_or(&Value::Null)
 }
 
-pub(crate) fn number(object: &Value, path: &str) -> i64 {
-    at(object, path).as_i64().unwrap_or_default()
+pub(crate) fn number_at(object: &Value, path: &str) -> i64 {
+    value_at(object, path).as_i64().unwrap_or_default()
 }
 
-pub(crate) fn list<'a>(object: &'a Value, path: &str) -> &'a [Value] {
-    at(object, path).as_array().map_or(&[], Vec::as_slice)
+pub(crate) fn list_at<'a>(object: &'a Value, path: &str) -> &'a [Value] {
+    value_at(object, path).as_array().map_or(&[], Vec::as_slice)
 }
 
 pub(crate) fn name(object: &Value) -> Value {
-    Value::from(text(object, "metadata.name"))
+    Value::from(text_at(object, "metadata.name"))
 }
 
 pub(crate) fn created_at(object: &Value) -> Value {
-    at(object, "metadata.creationTimestamp").clone()
+    value_at(object, "metadata.creationTimestamp").clone()
 }
 
 pub(crate) fn age(object: &Value, now: Timestamp) -> Value {
-    Value::from(since(text(object, "metadata.creationTimestamp"), now))
+    Value::from(since(text_at(object, "metadata.creationTimestamp"), now))
 }
 
 /// Formats the time from the timestamp `at` until `now`.

@@ -11,11 +11,11 @@ use jiff::tz::TimeZone;
 use crate::values::{duration, time};
 
 /// How many years ahead to search. A schedule with no match by then never runs.
-const YEARS: i16 = 5;
+const MAX_SEARCH_YEARS: i16 = 5;
 /// The bit that is set in a field that was written as `*`. If this bit is set in the day of the
 /// month or in the day of the week, a date must match both fields. Otherwise matching one of them
 /// is enough.
-const STAR: u64 = 1 << 63;
+const WILDCARD_BIT: u64 = 1 << 63;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
@@ -84,7 +84,11 @@ impl Schedule {
         };
         // Start at the next whole second.
         let mut from = time::after(time::seconds(after), 1);
-        let last_year = self.zone.to_datetime(from).year().saturating_add(YEARS);
+        let last_year = self
+            .zone
+            .to_datetime(from)
+            .year()
+            .saturating_add(MAX_SEARCH_YEARS);
         // The UTC offset is constant up to the next transition, so search one such span at a time.
         loop {
             let offset = self.zone.to_offset(from);
@@ -153,7 +157,7 @@ impl Fields {
     fn has_day(&self, date: Date) -> bool {
         let day = has(self.days, date.day());
         let weekday = has(self.weekdays, date.weekday().to_sunday_zero_offset());
-        if (self.days | self.weekdays) & STAR != 0 {
+        if (self.days | self.weekdays) & WILDCARD_BIT != 0 {
             day && weekday
         } else {
             day || weekday
@@ -275,9 +279,13 @@ fn range(text: &str, bounds: &Bounds) -> Result<u64, String> {
     if step == 0 {
         return Err(format!("step of range should be a positive number: {text}"));
     }
-    let star = if is_wildcard && step == 1 { STAR } else { 0 };
+    let wildcard_bit = if is_wildcard && step == 1 {
+        WILDCARD_BIT
+    } else {
+        0
+    };
     let values = (start..=end).step_by(step as usize);
-    Ok(values.fold(star, |bits, value| bits | 1 << value))
+    Ok(values.fold(wildcard_bit, |bits, value| bits | 1 << value))
 }
 
 fn value(text: &str, bounds: &Bounds) -> Result<u32, String> {

@@ -6,7 +6,7 @@
 use serde_json::Value;
 
 /// The most matches that a path yields, which bounds its cost on a large object.
-const MAX_FOUND: usize = 1024;
+const MAX_MATCHES: usize = 1024;
 /// The deepest nesting of brackets, because filters are parsed and evaluated recursively.
 const MAX_NESTING: usize = 4;
 
@@ -75,11 +75,11 @@ impl JsonPath {
         for segment in &self.0 {
             let mut next = Vec::new();
             for value in found {
-                if next.len() < MAX_FOUND {
+                if next.len() < MAX_MATCHES {
                     segment.select(value, &mut next);
                 }
             }
-            next.truncate(MAX_FOUND);
+            next.truncate(MAX_MATCHES);
             found = next;
         }
         found
@@ -123,7 +123,7 @@ impl Segment {
 }
 
 fn collect_descendants<'v>(value: &'v Value, found: &mut Vec<&'v Value>) {
-    if found.len() >= MAX_FOUND {
+    if found.len() >= MAX_MATCHES {
         return;
     }
     found.push(value);

@@ -5,14 +5,14 @@
 const LABEL_MAX: usize = 63;
 const SUBDOMAIN_MAX: usize = 253;
 
-const LABEL: &str = "a lowercase RFC 1123 label must consist of lower case alphanumeric characters or '-', and must start and end with an alphanumeric character (e.g. 'my-name',  or '123-abc', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?')";
-const SUBDOMAIN: &str = "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '-' or '.', and must start and end with an alphanumeric character (e.g. 'example.com', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')";
-const LABEL_1035: &str = "a DNS-1035 label must consist of lower case alphanumeric characters or '-', start with an alphabetic character, and end with an alphanumeric character (e.g. 'my-name',  or 'abc-123', regex used for validation is '[a-z]([-a-z0-9]*[a-z0-9])?')";
-const QUALIFIED: &str = "must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyName',  or 'my.name',  or '123-abc', regex used for validation is '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')";
-const LABEL_VALUE: &str = "a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyValue',  or 'my_value',  or '12345', regex used for validation is '(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?')";
-const CONFIG_KEY: &str = "a valid config key must consist of alphanumeric characters, '-', '_' or '.' (e.g. 'key.name',  or 'KEY_NAME',  or 'key-name', regex used for validation is '[-._a-zA-Z0-9]+')";
-const ENV_NAME: &str = "a valid environment variable name must consist only of printable ASCII characters other than '='";
-const C_IDENTIFIER: &str = "a valid C identifier must start with alphabetic character or '_', followed by a string of alphanumeric characters or '_' (e.g. 'my_name',  or 'MY_NAME',  or 'MyName', regex used for validation is '[A-Za-z_][A-Za-z0-9_]*')";
+const LABEL_MESSAGE: &str = "a lowercase RFC 1123 label must consist of lower case alphanumeric characters or '-', and must start and end with an alphanumeric character (e.g. 'my-name',  or '123-abc', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?')";
+const SUBDOMAIN_MESSAGE: &str = "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '-' or '.', and must start and end with an alphanumeric character (e.g. 'example.com', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')";
+const LABEL_1035_MESSAGE: &str = "a DNS-1035 label must consist of lower case alphanumeric characters or '-', start with an alphabetic character, and end with an alphanumeric character (e.g. 'my-name',  or 'abc-123', regex used for validation is '[a-z]([-a-z0-9]*[a-z0-9])?')";
+const QUALIFIED_MESSAGE: &str = "must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyName',  or 'my.name',  or '123-abc', regex used for validation is '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')";
+const LABEL_VALUE_MESSAGE: &str = "a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyValue',  or 'my_value',  or '12345', regex used for validation is '(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?')";
+const CONFIG_KEY_MESSAGE: &str = "a valid config key must consist of alphanumeric characters, '-', '_' or '.' (e.g. 'key.name',  or 'KEY_NAME',  or 'key-name', regex used for validation is '[-._a-zA-Z0-9]+')";
+const ENV_NAME_MESSAGE: &str = "a valid environment variable name must consist only of printable ASCII characters other than '='";
+const C_IDENTIFIER_MESSAGE: &str = "a valid C identifier must start with alphabetic character or '_', followed by a string of alphanumeric characters or '_' (e.g. 'my_name',  or 'MY_NAME',  or 'MyName', regex used for validation is '[A-Za-z_][A-Za-z0-9_]*')";
 
 pub type Problems = Vec<String>;
 
@@ -53,7 +53,7 @@ fn is_qualified_part(text: &str) -> bool {
 
 /// Names of namespaces, containers, volumes.
 pub fn dns_label(text: &str) -> Problems {
-    check(text, LABEL_MAX, is_label(text), LABEL)
+    check(text, LABEL_MAX, is_label(text), LABEL_MESSAGE)
 }
 
 /// Names of most objects.
@@ -62,7 +62,7 @@ pub fn dns_subdomain(text: &str) -> Problems {
         text,
         SUBDOMAIN_MAX,
         text.split('.').all(is_label),
-        SUBDOMAIN,
+        SUBDOMAIN_MESSAGE,
     )
 }
 
@@ -72,7 +72,7 @@ pub fn dns_1035_label(text: &str) -> Problems {
         text,
         LABEL_MAX,
         is_label(text) && text.as_bytes()[0].is_ascii_lowercase(),
-        LABEL_1035,
+        LABEL_1035_MESSAGE,
     )
 }
 
@@ -95,7 +95,7 @@ pub fn qualified_name(text: &str) -> Problems {
         }
         _ => {
             return vec![format!(
-                "a qualified name {QUALIFIED} with an optional DNS subdomain prefix and '/' (e.g. 'example.com/MyName')"
+                "a qualified name {QUALIFIED_MESSAGE} with an optional DNS subdomain prefix and '/' (e.g. 'example.com/MyName')"
             )];
         }
     };
@@ -105,7 +105,7 @@ pub fn qualified_name(text: &str) -> Problems {
         problems.push(format!("name part {}", too_long(LABEL_MAX)));
     }
     if !is_qualified_part(name) {
-        problems.push(format!("name part {QUALIFIED}"));
+        problems.push(format!("name part {QUALIFIED_MESSAGE}"));
     }
     problems
 }
@@ -115,7 +115,7 @@ pub fn label_value(text: &str) -> Problems {
         text,
         LABEL_MAX,
         text.is_empty() || is_qualified_part(text),
-        LABEL_VALUE,
+        LABEL_VALUE_MESSAGE,
     )
 }
 
@@ -125,7 +125,7 @@ pub fn config_key(text: &str) -> Problems {
         && text
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-    let mut problems = check(text, SUBDOMAIN_MAX, valid, CONFIG_KEY);
+    let mut problems = check(text, SUBDOMAIN_MAX, valid, CONFIG_KEY_MESSAGE);
     if text == "." {
         problems.push("must not be '.'".to_owned());
     } else if text == ".." {
@@ -143,7 +143,7 @@ pub fn env_name(text: &str) -> Problems {
         && text
             .bytes()
             .all(|byte| (b' '..=b'~').contains(&byte) && byte != b'=');
-    check(text, usize::MAX, valid, ENV_NAME)
+    check(text, usize::MAX, valid, ENV_NAME_MESSAGE)
 }
 
 pub fn c_identifier(text: &str) -> Problems {
@@ -152,7 +152,7 @@ pub fn c_identifier(text: &str) -> Problems {
         && text
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
-    check(text, usize::MAX, valid, C_IDENTIFIER)
+    check(text, usize::MAX, valid, C_IDENTIFIER_MESSAGE)
 }
 
 /// Names that only need to be valid as a URL path segment, such as those of RBAC objects.

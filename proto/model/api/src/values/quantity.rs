@@ -7,8 +7,8 @@
 use std::cmp::Ordering;
 use std::fmt;
 
-const NANO: i128 = 1_000_000_000;
-const MAX: i128 = i64::MAX as i128 * NANO;
+const NANOS_PER_UNIT: i128 = 1_000_000_000;
+const MAX_NANOS: i128 = i64::MAX as i128 * NANOS_PER_UNIT;
 
 /// The suffix family: `Ki`, `k` or `e3`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,33 +66,33 @@ impl Quantity {
 
     pub fn from_value(value: i64) -> Quantity {
         Quantity {
-            nanos: i128::from(value) * NANO,
+            nanos: i128::from(value) * NANOS_PER_UNIT,
             format: Format::Decimal,
         }
     }
 
     pub fn from_bytes(value: i64) -> Quantity {
         Quantity {
-            nanos: i128::from(value) * NANO,
+            nanos: i128::from(value) * NANOS_PER_UNIT,
             format: Format::Binary,
         }
     }
 
     pub fn from_milli(milli: i64) -> Quantity {
         Quantity {
-            nanos: i128::from(milli) * (NANO / 1000),
+            nanos: i128::from(milli) * (NANOS_PER_UNIT / 1000),
             format: Format::Decimal,
         }
     }
 
     /// Rounded up to whole units.
     pub fn value(&self) -> i64 {
-        clamp(divide_up(self.nanos, NANO))
+        clamp(divide_up(self.nanos, NANOS_PER_UNIT))
     }
 
     /// Rounded up to thousandths.
     pub fn milli(&self) -> i64 {
-        clamp(divide_up(self.nanos, NANO / 1000))
+        clamp(divide_up(self.nanos, NANOS_PER_UNIT / 1000))
     }
 
     pub fn nanos(&self) -> i128 {
@@ -115,7 +115,7 @@ impl Quantity {
             self.format
         };
         Quantity {
-            nanos: (self.nanos + other.nanos).clamp(-MAX, MAX),
+            nanos: (self.nanos + other.nanos).clamp(-MAX_NANOS, MAX_NANOS),
             format,
         }
     }
@@ -127,7 +127,7 @@ impl Quantity {
             self.format
         };
         Quantity {
-            nanos: (self.nanos - other.nanos).clamp(-MAX, MAX),
+            nanos: (self.nanos - other.nanos).clamp(-MAX_NANOS, MAX_NANOS),
             format,
         }
     }
@@ -139,10 +139,10 @@ impl Quantity {
             return "0".to_owned();
         }
         let binary = self.format == Format::Binary
-            && self.nanos % NANO == 0
-            && self.nanos.abs() >= 1024 * NANO;
+            && self.nanos % NANOS_PER_UNIT == 0
+            && self.nanos.abs() >= 1024 * NANOS_PER_UNIT;
         if binary {
-            let (mut value, mut step) = (self.nanos / NANO, 0);
+            let (mut value, mut step) = (self.nanos / NANOS_PER_UNIT, 0);
             while value % 1024 == 0 && step + 1 < BINARY.len() {
                 value /= 1024;
                 step += 1;
@@ -200,7 +200,7 @@ fn scale(suffix: &str) -> Result<(i128, i32, Format), BadQuantity> {
     ))
 }
 
-/// `whole.fraction * base^exponent` in billionths, rounded up, at most [`MAX`].
+/// `whole.fraction * base^exponent` in billionths, rounded up, at most [`MAX_NANOS`].
 fn product(whole: &str, fraction: &str, base: i128, exponent: i32) -> i128 {
     // The number is `digits / 10^decimal_places`. Only the first 22 significant digits are kept.
     // Further ones set `inexact`, which rounds the result up.
@@ -223,7 +223,7 @@ fn product(whole: &str, fraction: &str, base: i128, exponent: i32) -> i128 {
             digits = digits.saturating_mul(1024).min(i128::MAX / 1024 / 1024);
         }
     }
-    while power_of_ten > 0 && digits != 0 && digits < MAX {
+    while power_of_ten > 0 && digits != 0 && digits < MAX_NANOS {
         digits *= 10;
         power_of_ten -= 1;
     }
@@ -232,7 +232,7 @@ fn product(whole: &str, fraction: &str, base: i128, exponent: i32) -> i128 {
         digits /= 10;
         power_of_ten += 1;
     }
-    (digits + i128::from(inexact)).min(MAX)
+    (digits + i128::from(inexact)).min(MAX_NANOS)
 }
 
 fn divide_up(nanos: i128, unit: i128) -> i128 {

@@ -43,9 +43,9 @@ pub const STAND_INS: [&str; 4] = [METRICS, CURRENT_METRICS, CONDITIONS, BEHAVIOR
 /// its path in v2 and its name in the older versions.
 type Moves = &'static [(&'static str, &'static [(&'static str, &'static str)])];
 
-const SPEC: Moves = &[
-    ("resource", RESOURCE),
-    ("containerResource", RESOURCE),
+const SPEC_MOVES: Moves = &[
+    ("resource", SPEC_RESOURCE_MOVES),
+    ("containerResource", SPEC_RESOURCE_MOVES),
     (
         "pods",
         &[
@@ -74,14 +74,14 @@ const SPEC: Moves = &[
         ],
     ),
 ];
-const RESOURCE: &[(&str, &str)] = &[
+const SPEC_RESOURCE_MOVES: &[(&str, &str)] = &[
     ("target.averageUtilization", "targetAverageUtilization"),
     ("target.averageValue", "targetAverageValue"),
 ];
 
-const STATUS: Moves = &[
-    ("resource", CURRENT_RESOURCE),
-    ("containerResource", CURRENT_RESOURCE),
+const STATUS_MOVES: Moves = &[
+    ("resource", STATUS_RESOURCE_MOVES),
+    ("containerResource", STATUS_RESOURCE_MOVES),
     (
         "pods",
         &[
@@ -110,7 +110,7 @@ const STATUS: Moves = &[
         ],
     ),
 ];
-const CURRENT_RESOURCE: &[(&str, &str)] = &[
+const STATUS_RESOURCE_MOVES: &[(&str, &str)] = &[
     ("current.averageUtilization", "currentAverageUtilization"),
     ("current.averageValue", "currentAverageValue"),
 ];
@@ -120,8 +120,8 @@ fn v1_to_storage(hpa: &mut Members) -> Result<(), ConversionError> {
         take_annotation(hpa, METRICS)?.unwrap_or_default(),
         take_annotation(hpa, CURRENT_METRICS)?,
     );
-    nest_metrics(metrics.as_array_mut(), SPEC);
-    nest_metrics(current.as_mut().and_then(Value::as_array_mut), STATUS);
+    nest_metrics(metrics.as_array_mut(), SPEC_MOVES);
+    nest_metrics(current.as_mut().and_then(Value::as_array_mut), STATUS_MOVES);
     let take_utilization = |hpa: &mut Members, part: &str, name: &str| {
         let percent = hpa.get_mut(part)?.as_object_mut()?.remove(name)?;
         (!percent.is_null()).then_some(percent)
@@ -157,7 +157,7 @@ fn v1_from_storage(hpa: &mut Members) {
         .position(|metric| is_cpu(metric) && !percent(metric).is_null());
     let cpu = cpu.map(|at| percent(&metrics.remove(at)));
     set(hpa, "spec", "targetCPUUtilizationPercentage", cpu);
-    flatten_metrics(&mut metrics, SPEC);
+    flatten_metrics(&mut metrics, SPEC_MOVES);
     annotate_list(hpa, METRICS, metrics);
 
     let mut current = take_list(hpa, "status", "currentMetrics");
@@ -166,23 +166,23 @@ fn v1_from_storage(hpa: &mut Members) {
         .rfind(|metric| is_cpu(metric))
         .map(|metric| metric["resource"]["current"]["averageUtilization"].clone());
     set(hpa, "status", "currentCPUUtilizationPercentage", percent);
-    flatten_metrics(&mut current, STATUS);
+    flatten_metrics(&mut current, STATUS_MOVES);
     annotate_list(hpa, CURRENT_METRICS, current);
     let conditions = take_list(hpa, "status", "conditions");
     annotate_list(hpa, CONDITIONS, conditions);
 }
 
 fn v2beta1_to_storage(hpa: &mut Members) -> Result<(), ConversionError> {
-    nest_metrics(list(hpa, "spec", "metrics"), SPEC);
-    nest_metrics(list(hpa, "status", "currentMetrics"), STATUS);
+    nest_metrics(list(hpa, "spec", "metrics"), SPEC_MOVES);
+    nest_metrics(list(hpa, "status", "currentMetrics"), STATUS_MOVES);
     behavior_from_annotation(hpa)
 }
 
 fn v2beta1_from_storage(hpa: &mut Members) {
     behavior_to_annotation(hpa);
     for (part, name, moves) in [
-        ("spec", "metrics", SPEC),
-        ("status", "currentMetrics", STATUS),
+        ("spec", "metrics", SPEC_MOVES),
+        ("status", "currentMetrics", STATUS_MOVES),
     ] {
         if let Some(metrics) = list(hpa, part, name) {
             flatten_metrics(metrics, moves);

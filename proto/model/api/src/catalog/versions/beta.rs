@@ -20,22 +20,20 @@ const fn unchanged(deprecated: &'static str, removed: &'static str) -> Conversio
 
 pub const CRON_JOB: Conversion = unchanged("1.21", "1.25");
 pub const RBAC: Conversion = unchanged("1.17", "1.22");
-/// For PriorityClasses.
-pub const PRIORITY: Conversion = unchanged("1.14", "1.22");
+pub const PRIORITY_CLASS: Conversion = unchanged("1.14", "1.22");
 /// For StorageClasses and APIServices.
 pub const UNTIL_1_22: Conversion = unchanged("1.19", "1.22");
 pub const APPS_V1BETA2: Conversion = Conversion {
     to_storage: |object| default_workload(object, &json!({})),
     ..unchanged("1.9", "1.16")
 };
-/// For ControllerRevisions.
-pub const REVISION: Conversion = unchanged("1.9", "1.16");
+pub const CONTROLLER_REVISION: Conversion = unchanged("1.9", "1.16");
 pub const REPLICA_SET: Conversion = Conversion {
     to_storage: |object| default_workload(object, &json!({})),
     ..unchanged("1.8", "1.16")
 };
 /// For the DaemonSet and StatefulSet versions whose default update strategy is `OnDelete`.
-pub const ON_DELETE: Conversion = Conversion {
+pub const ON_DELETE_WORKLOAD: Conversion = Conversion {
     to_storage: |object| default_workload(object, &json!({"updateStrategy": {"type": "OnDelete"}})),
     ..REPLICA_SET
 };
@@ -58,10 +56,10 @@ pub const EXTENSIONS_DEPLOYMENT: Conversion = Conversion {
     ..REPLICA_SET
 };
 
-/// For PodDisruptionBudgets. An empty selector matches no pods in `policy/v1beta1`, but all pods in
-/// `policy/v1`. The conversion keeps the meaning by selecting on a label that no pod has: `Exists`
-/// then matches no pods, and `DoesNotExist` matches all pods.
-pub const BUDGET: Conversion = Conversion {
+/// An empty selector matches no pods in `policy/v1beta1`, but all pods in `policy/v1`. The
+/// conversion keeps the meaning by selecting on a label that no pod has: `Exists` then matches no
+/// pods, and `DoesNotExist` matches all pods.
+pub const POD_DISRUPTION_BUDGET: Conversion = Conversion {
     to_storage: |object| {
         convert_empty_selector(object, "Exists", "DoesNotExist");
         Ok(())

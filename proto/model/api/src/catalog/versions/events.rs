@@ -6,13 +6,13 @@ use crate::catalog::conversion::Conversion;
 
 pub(super) const V1: Conversion = Conversion {
     to_storage: |event| {
-        for (core_name, events_name) in FIELDS {
+        for (core_name, events_name) in RENAMED_FIELDS {
             rename(event, events_name, core_name);
         }
         Ok(())
     },
     from_storage: |event| {
-        for (core_name, events_name) in FIELDS {
+        for (core_name, events_name) in RENAMED_FIELDS {
             rename(event, core_name, events_name);
         }
     },
@@ -20,8 +20,8 @@ pub(super) const V1: Conversion = Conversion {
     ended: None,
 };
 
-/// (name in core/v1, name in events.k8s.io/v1)
-const FIELDS: [(&str, &str); 7] = [
+/// Each pair is a field's name in `core/v1`, and its name in `events.k8s.io/v1`.
+const RENAMED_FIELDS: [(&str, &str); 7] = [
     ("involvedObject", "regarding"),
     ("message", "note"),
     ("source", "deprecatedSource"),

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::table::printer::{AGE, Column, NAME, Printer, Printers, age, list, name, text};
+use crate::table::printer::{AGE, Column, NAME, Printer, Printers, age, list_at, name, text_at};
 
 pub(crate) const PRINTERS: Printers = &[
     ("", "ConfigMap", &CONFIG_MAP),
@@ -44,7 +44,7 @@ const SECRET: Printer = Printer {
     cells: |object, now| {
         vec![
             name(object),
-            text(object, "type").into(),
+            text_at(object, "type").into(),
             entry_count(object, "data").into(),
             age(object, now),
         ]
@@ -63,7 +63,7 @@ const SERVICE_ACCOUNT: Printer = Printer {
     cells: |object, now| {
         vec![
             name(object),
-            list(object, "secrets").len().into(),
+            list_at(object, "secrets").len().into(),
             age(object, now),
         ]
     },
@@ -83,22 +83,22 @@ const BINDING: Printer = Printer {
     ],
     cells: |object, now| {
         let subjects = |kind: &str| {
-            let names: Vec<String> = list(object, "subjects")
+            let names: Vec<String> = list_at(object, "subjects")
                 .iter()
-                .filter(|subject| text(subject, "kind") == kind)
-                .map(|subject| match (kind, text(subject, "namespace")) {
+                .filter(|subject| text_at(subject, "kind") == kind)
+                .map(|subject| match (kind, text_at(subject, "namespace")) {
                     ("ServiceAccount", namespace) => {
-                        format!("{namespace}/{}", text(subject, "name"))
+                        format!("{namespace}/{}", text_at(subject, "name"))
                     }
-                    _ => text(subject, "name").to_owned(),
+                    _ => text_at(subject, "name").to_owned(),
                 })
                 .collect();
             Value::from(names.join(", "))
         };
         let role = format!(
             "{}/{}",
-            text(object, "roleRef.kind"),
-            text(object, "roleRef.name")
+            text_at(object, "roleRef.kind"),
+            text_at(object, "roleRef.name")
         );
         vec![
             name(object),

@@ -3,8 +3,8 @@
 use serde_json::Value;
 
 use crate::table::printer::{
-    AGE, Column, NAME, Printer, Printers, age, at, condition, list, name, number, or_none,
-    selector, text,
+    AGE, Column, NAME, Printer, Printers, age, condition, list_at, name, number_at, or_none,
+    selector, text_at, value_at,
 };
 
 pub(crate) const PRINTERS: Printers = &[
@@ -55,7 +55,7 @@ const WEBHOOKS: Printer = Printer {
     cells: |object, now| {
         vec![
             name(object),
-            list(object, "webhooks").len().into(),
+            list_at(object, "webhooks").len().into(),
             age(object, now),
         ]
     },
@@ -71,7 +71,7 @@ const MUTATING: Printer = Printer {
     cells: |object, now| {
         vec![
             name(object),
-            list(object, "spec.mutations").len().into(),
+            list_at(object, "spec.mutations").len().into(),
             param_kind(object),
             age(object, now),
         ]
@@ -88,7 +88,7 @@ const VALIDATING: Printer = Printer {
     cells: |object, now| {
         vec![
             name(object),
-            list(object, "spec.validations").len().into(),
+            list_at(object, "spec.validations").len().into(),
             param_kind(object),
             age(object, now),
         ]
@@ -105,8 +105,8 @@ const BINDING: Printer = Printer {
     cells: |object, now| {
         vec![
             name(object),
-            text(object, "spec.policyName").into(),
-            param_ref(at(object, "spec.paramRef")),
+            text_at(object, "spec.policyName").into(),
+            param_ref(value_at(object, "spec.paramRef")),
             age(object, now),
         ]
     },
@@ -131,9 +131,9 @@ const FLOW_SCHEMA: Printer = Printer {
         let dangling = condition(object, "status.conditions", "Dangling");
         vec![
             name(object),
-            text(object, "spec.priorityLevelConfiguration.name").into(),
-            number(object, "spec.matchingPrecedence").into(),
-            or_none(text(object, "spec.distinguisherMethod.type")),
+            text_at(object, "spec.priorityLevelConfiguration.name").into(),
+            number_at(object, "spec.matchingPrecedence").into(),
+            or_none(text_at(object, "spec.distinguisherMethod.type")),
             age(object, now),
             dangling["status"].as_str().unwrap_or("?").into(),
         ]
@@ -157,13 +157,13 @@ const PRIORITY_LEVEL: Printer = Printer {
         AGE,
     ],
     cells: |object, now| {
-        let limited = |path| match at(&object["spec"]["limited"], path) {
+        let limited = |path| match value_at(&object["spec"]["limited"], path) {
             Value::Null => "<none>".into(),
             count => count.clone(),
         };
         vec![
             name(object),
-            text(object, "spec.type").into(),
+            text_at(object, "spec.type").into(),
             limited("nominalConcurrencyShares"),
             limited("limitResponse.queuing.queues"),
             limited("limitResponse.queuing.handSize"),
@@ -174,14 +174,14 @@ const PRIORITY_LEVEL: Printer = Printer {
 };
 
 fn param_kind(policy: &Value) -> Value {
-    match at(policy, "spec.paramKind") {
+    match value_at(policy, "spec.paramKind") {
         Value::Null => "<unset>".into(),
-        kind => format!("{}/{}", text(kind, "apiVersion"), text(kind, "kind")).into(),
+        kind => format!("{}/{}", text_at(kind, "apiVersion"), text_at(kind, "kind")).into(),
     }
 }
 
 fn param_ref(reference: &Value) -> Value {
-    match (text(reference, "namespace"), text(reference, "name")) {
+    match (text_at(reference, "namespace"), text_at(reference, "name")) {
         (_, "") if reference["selector"].is_null() => "<unset>".into(),
         (_, "") => selector(&reference["selector"]),
         ("", name) => format!("*/{name}").into(),

@@ -4,13 +4,13 @@
 use serde_json::Value;
 
 use crate::table::printer::{
-    AGE, Column, NAME, Printer, Printers, age, at, list, name, number, text,
+    AGE, Column, NAME, Printer, Printers, age, list_at, name, number_at, text_at, value_at,
 };
 
 pub(crate) const PRINTERS: Printers = &[("autoscaling", "HorizontalPodAutoscaler", &AUTOSCALER)];
 
 /// How many metrics are shown before `+ N more...`.
-const SHOWN: usize = 2;
+const MAX_SHOWN_METRICS: usize = 2;
 
 const AUTOSCALER: Printer = Printer {
     columns: &[
@@ -38,40 +38,40 @@ const AUTOSCALER: Printer = Printer {
         AGE,
     ],
     cells: |object, now| {
-        let target = at(object, "spec.scaleTargetRef");
-        let min = at(object, "spec.minReplicas").as_i64();
+        let target = value_at(object, "spec.scaleTargetRef");
+        let min = value_at(object, "spec.minReplicas").as_i64();
         vec![
             name(object),
-            format!("{}/{}", text(target, "kind"), text(target, "name")).into(),
+            format!("{}/{}", text_at(target, "kind"), text_at(target, "name")).into(),
             metrics(object).into(),
             min.map_or_else(|| "<unset>".to_owned(), |min| min.to_string())
                 .into(),
-            number(object, "spec.maxReplicas").into(),
-            number(object, "status.currentReplicas").into(),
+            number_at(object, "spec.maxReplicas").into(),
+            number_at(object, "status.currentReplicas").into(),
             age(object, now),
         ]
     },
 };
 
 fn metrics(object: &Value) -> String {
-    let specs = list(object, "spec.metrics");
-    let statuses = list(object, "status.currentMetrics");
+    let specs = list_at(object, "spec.metrics");
+    let statuses = list_at(object, "status.currentMetrics");
     if specs.is_empty() {
         return "<none>".to_owned();
     }
-    let shown = specs.iter().enumerate().take(SHOWN);
+    let shown = specs.iter().enumerate().take(MAX_SHOWN_METRICS);
     let shown: Vec<String> = shown
         .map(|(index, spec)| metric(spec, statuses.get(index).unwrap_or(&Value::Null)))
         .collect();
     let shown = shown.join(", ");
-    match specs.len().saturating_sub(SHOWN) {
+    match specs.len().saturating_sub(MAX_SHOWN_METRICS) {
         0 => shown,
         more => format!("{shown} + {more} more..."),
     }
 }
 
 fn metric(spec: &Value, status: &Value) -> String {
-    let source = match text(spec, "type") {
+    let source = match text_at(spec, "type") {
         "Resource" => "resource",
         "ContainerResource" => "containerResource",
         "Pods" => "pods",
@@ -99,12 +99,12 @@ fn metric(spec: &Value, status: &Value) -> String {
     match (is_resource, has_average_value) {
         (true, true) => format!(
             "{}: {}",
-            text(&spec[source], "name"),
+            text_at(&spec[source], "name"),
             current_and_target("averageValue")
         ),
         (true, false) => format!(
             "{}: {}",
-            text(&spec[source], "name"),
+            text_at(&spec[source], "name"),
             current_and_target("averageUtilization")
         ),
         (false, true) if source == "pods" => current_and_target("averageValue"),

@@ -5,7 +5,8 @@ use serde_json::Value;
 
 use super::workload::{CONTAINERS, IMAGES, template_cells};
 use crate::table::printer::{
-    AGE, Column, NAME, Printer, Printers, age, at, list, name, number, or_none, since, text,
+    AGE, Column, NAME, Printer, Printers, age, list_at, name, number_at, or_none, since, text_at,
+    value_at,
 };
 use crate::values::time;
 
@@ -39,14 +40,14 @@ const JOB: Printer = Printer {
             duration(object, now).into(),
             age(object, now),
         ];
-        cells.extend(template_cells(at(object, "spec")));
+        cells.extend(template_cells(value_at(object, "spec")));
         cells
     },
 };
 
 fn status(job: &Value) -> &'static str {
     let has_condition = |kind: &str| {
-        list(job, "status.conditions")
+        list_at(job, "status.conditions")
             .iter()
             .any(|condition| condition["type"] == kind && condition["status"] == "True")
     };
@@ -54,7 +55,7 @@ fn status(job: &Value) -> &'static str {
         "Complete"
     } else if has_condition("Failed") {
         "Failed"
-    } else if !at(job, "metadata.deletionTimestamp").is_null() {
+    } else if !value_at(job, "metadata.deletionTimestamp").is_null() {
         "Terminating"
     } else if has_condition("Suspended") {
         "Suspended"
@@ -66,10 +67,10 @@ fn status(job: &Value) -> &'static str {
 }
 
 fn completions(job: &Value) -> String {
-    let succeeded = number(job, "status.succeeded");
+    let succeeded = number_at(job, "status.succeeded");
     match (
-        at(job, "spec.completions").as_i64(),
-        number(job, "spec.parallelism"),
+        value_at(job, "spec.completions").as_i64(),
+        number_at(job, "spec.parallelism"),
     ) {
         (Some(completions), _) => format!("{succeeded}/{completions}"),
         (None, parallelism) if parallelism > 1 => format!("{succeeded}/1 of {parallelism}"),
@@ -78,8 +79,8 @@ fn completions(job: &Value) -> String {
 }
 
 fn duration(job: &Value, now: Timestamp) -> String {
-    let start = text(job, "status.startTime").parse::<Timestamp>();
-    let end = text(job, "status.completionTime").parse().unwrap_or(now);
+    let start = text_at(job, "status.startTime").parse::<Timestamp>();
+    let end = text_at(job, "status.completionTime").parse().unwrap_or(now);
     start
         .map(|start| time::since(start, end))
         .unwrap_or_default()
@@ -114,12 +115,12 @@ const CRON_JOB: Printer = Printer {
         SELECTOR,
     ],
     cells: |object, now| {
-        let suspend = match at(object, "spec.suspend").as_bool() {
+        let suspend = match value_at(object, "spec.suspend").as_bool() {
             Some(true) => "True",
             Some(false) => "False",
             None => "<unset>",
         };
-        let last = text(object, "status.lastScheduleTime");
+        let last = text_at(object, "status.lastScheduleTime");
         let last = if last.is_empty() {
             "<none>".to_owned()
         } else {
@@ -127,14 +128,14 @@ const CRON_JOB: Printer = Printer {
         };
         let mut cells = vec![
             name(object),
-            text(object, "spec.schedule").into(),
-            or_none(text(object, "spec.timeZone")),
+            text_at(object, "spec.schedule").into(),
+            or_none(text_at(object, "spec.timeZone")),
             suspend.into(),
-            list(object, "status.active").len().into(),
+            list_at(object, "status.active").len().into(),
             last.into(),
             age(object, now),
         ];
-        cells.extend(template_cells(at(object, "spec.jobTemplate.spec")));
+        cells.extend(template_cells(value_at(object, "spec.jobTemplate.spec")));
         cells
     },
 };

@@ -1,7 +1,7 @@
 //! The `kubectl get` columns of certificate requests and trust bundles.
 
 use crate::table::printer::{
-    AGE, Column, NAME, Printer, Printers, age, at, condition, labels, name, or_none, text,
+    AGE, Column, NAME, Printer, Printers, age, condition, labels, name, or_none, text_at, value_at,
 };
 use crate::values::time;
 
@@ -36,13 +36,13 @@ const SIGNING_REQUEST: Printer = Printer {
                 .unwrap_or("Pending"),
         ];
         state.extend(Some("Failed").filter(has_condition));
-        state.extend((!text(object, "status.certificate").is_empty()).then_some("Issued"));
-        let lifetime = at(object, "spec.expirationSeconds").as_i64();
+        state.extend((!text_at(object, "status.certificate").is_empty()).then_some("Issued"));
+        let lifetime = value_at(object, "spec.expirationSeconds").as_i64();
         vec![
             name(object),
             age(object, now),
-            or_none(text(object, "spec.signerName")),
-            text(object, "spec.username").into(),
+            or_none(text_at(object, "spec.signerName")),
+            text_at(object, "spec.username").into(),
             or_none(&lifetime.map(time::human).unwrap_or_default()),
             state.join(",").into(),
         ]
@@ -51,7 +51,7 @@ const SIGNING_REQUEST: Printer = Printer {
 
 const BUNDLE: Printer = Printer {
     columns: &[NAME, Column::text("SignerName", "The name of the signer.")],
-    cells: |object, _| vec![name(object), or_none(text(object, "spec.signerName"))],
+    cells: |object, _| vec![name(object), or_none(text_at(object, "spec.signerName"))],
 };
 
 const POD_REQUEST: Printer = Printer {
@@ -74,12 +74,12 @@ const POD_REQUEST: Printer = Printer {
             .find(|kind| !condition(object, "status.conditions", kind).is_null());
         vec![
             name(object),
-            text(object, "spec.podName").into(),
-            text(object, "spec.serviceAccountName").into(),
-            text(object, "spec.nodeName").into(),
-            text(object, "spec.signerName").into(),
+            text_at(object, "spec.podName").into(),
+            text_at(object, "spec.serviceAccountName").into(),
+            text_at(object, "spec.nodeName").into(),
+            text_at(object, "spec.signerName").into(),
             state.unwrap_or("Pending").into(),
-            labels(at(object, "spec.unverifiedUserAnnotations")).into(),
+            labels(value_at(object, "spec.unverifiedUserAnnotations")).into(),
         ]
     },
 };

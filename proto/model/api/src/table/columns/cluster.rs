@@ -1,11 +1,10 @@
-//! The columns that `kubectl get` prints for Nodes, Namespaces, Events and Leases. The helpers
-//! `at`, `text` and `list` read an object's field by its dotted path.
+//! The columns that `kubectl get` prints for Nodes, Namespaces, Events and Leases.
 
 use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::table::printer::{
-    AGE, Column, NAME, Printer, Printers, age, at, list, name, or_none, since, text,
+    AGE, Column, NAME, Printer, Printers, age, list_at, name, or_none, since, text_at, value_at,
 };
 
 pub(crate) const PRINTERS: Printers = &[
@@ -30,9 +29,9 @@ const NODE: Printer = Printer {
         Column::text("Container-Runtime", "ContainerRuntime Version reported by the node through runtime remote API (e.g. docker://1.5.0).").wide(),
     ],
     cells: |node, now| {
-        let address = |kind: &str| list(node, "status.addresses").iter().find(|address| text(address, "type") == kind).map_or("", |address| text(address, "address"));
+        let address = |kind: &str| list_at(node, "status.addresses").iter().find(|address| text_at(address, "type") == kind).map_or("", |address| text_at(address, "address"));
         let info = |field: &str| {
-            let value = text(node, &format!("status.nodeInfo.{field}"));
+            let value = text_at(node, &format!("status.nodeInfo.{field}"));
             Value::from(if value.is_empty() { "<unknown>" } else { value })
         };
         vec![
@@ -40,7 +39,7 @@ const NODE: Printer = Printer {
             node_status(node).into(),
             node_roles(node).into(),
             age(node, now),
-            text(node, "status.nodeInfo.kubeletVersion").into(),
+            text_at(node, "status.nodeInfo.kubeletVersion").into(),
             or_none(address("InternalIP")),
             or_none(address("ExternalIP")),
             info("osImage"),
@@ -51,15 +50,15 @@ const NODE: Printer = Printer {
 };
 
 fn node_status(node: &Value) -> String {
-    let ready = list(node, "status.conditions")
+    let ready = list_at(node, "status.conditions")
         .iter()
-        .find(|condition| text(condition, "type") == "Ready");
-    let status = match ready.map(|condition| text(condition, "status")) {
+        .find(|condition| text_at(condition, "type") == "Ready");
+    let status = match ready.map(|condition| text_at(condition, "status")) {
         Some("True") => "Ready",
         Some(_) => "NotReady",
         None => "Unknown",
     };
-    if at(node, "spec.unschedulable") == true {
+    if value_at(node, "spec.unschedulable") == true {
         format!("{status},SchedulingDisabled")
     } else {
         status.to_owned()
@@ -97,7 +96,7 @@ const NAMESPACE: Printer = Printer {
     cells: |object, now| {
         vec![
             name(object),
-            text(object, "status.phase").into(),
+            text_at(object, "status.phase").into(),
             age(object, now),
         ]
     },
@@ -115,7 +114,7 @@ const LEASE: Printer = Printer {
     cells: |object, now| {
         vec![
             name(object),
-            text(object, "spec.holderIdentity").into(),
+            text_at(object, "spec.holderIdentity").into(),
             age(object, now),
         ]
     },
@@ -138,10 +137,10 @@ const EVENT: Printer = Printer {
 };
 
 /// Reads a field by its name in `core/v1`, or else by its name in `events.k8s.io/v1`.
-fn either<'a>(event: &'a Value, core: &str, events: &str) -> &'a Value {
-    let value = at(event, core);
+fn event_field<'a>(event: &'a Value, core: &str, events: &str) -> &'a Value {
+    let value = value_at(event, core);
     if value.is_null() {
-        at(event, events)
+        value_at(event, events)
     } else {
         value
     }
@@ -154,16 +153,26 @@ fn event(event: &Value, now: Timestamp) -> Vec<Value> {
             .filter(|text| !text.is_empty())
             .map(|text| since(text, now))
     };
-    let first = age_of(either(event, "firstTimestamp", "deprecatedFirstTimestamp"))
-        .or_else(|| age_of(&event["eventTime"]))
-        .unwrap_or_else(|| "<unknown>".to_owned());
+    let first = age_of(event_field(
+        event,
+        "firstTimestamp",
+        "deprecatedFirstTimestamp",
+    ))
+    .or_else(|| age_of(&event["eventTime"]))
+    .unwrap_or_else(|| "<unknown>".to_owned());
     let series = &event["series"];
     let last = age_of(&series["lastObservedTime"])
-        .or_else(|| age_of(either(event, "lastTimestamp", "deprecatedLastTimestamp")))
+        .or_else(|| {
+            age_of(event_field(
+                event,
+                "lastTimestamp",
+                "deprecatedLastTimestamp",
+            ))
+        })
         .unwrap_or_else(|| first.clone());
     let count = match (
         series["count"].as_i64(),
-        either(event, "count", "deprecatedCount")
+        event_field(event, "count", "deprecatedCount")
             .as_i64()
             .unwrap_or_default(),
     ) {
@@ -171,16 +180,16 @@ fn event(event: &Value, now: Timestamp) -> Vec<Value> {
         (None, 0) => 1,
         (None, count) => count,
     };
-    let involved = either(event, "involvedObject", "regarding");
-    let source = either(event, "source", "deprecatedSource");
-    let component = match text(source, "component") {
-        "" => either(event, "reportingComponent", "reportingController")
+    let involved = event_field(event, "involvedObject", "regarding");
+    let source = event_field(event, "source", "deprecatedSource");
+    let component = match text_at(source, "component") {
+        "" => event_field(event, "reportingComponent", "reportingController")
             .as_str()
             .unwrap_or_default(),
         component => component,
     };
-    let host = match text(source, "host") {
-        "" => text(event, "reportingInstance"),
+    let host = match text_at(source, "host") {
+        "" => text_at(event, "reportingInstance"),
         host => host,
     };
     let source = if host.is_empty() || host == component {
@@ -190,17 +199,17 @@ fn event(event: &Value, now: Timestamp) -> Vec<Value> {
     };
     vec![
         last.into(),
-        text(event, "type").into(),
-        text(event, "reason").into(),
+        text_at(event, "type").into(),
+        text_at(event, "reason").into(),
         format!(
             "{}/{}",
-            text(involved, "kind").to_lowercase(),
-            text(involved, "name")
+            text_at(involved, "kind").to_lowercase(),
+            text_at(involved, "name")
         )
         .into(),
-        text(involved, "fieldPath").into(),
+        text_at(involved, "fieldPath").into(),
         source.into(),
-        either(event, "message", "note")
+        event_field(event, "message", "note")
             .as_str()
             .unwrap_or_default()
             .trim()

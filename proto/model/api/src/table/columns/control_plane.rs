@@ -1,6 +1,6 @@
 //! The columns that `kubectl get` shows for ComponentStatuses and StorageVersionMigrations.
 
-use crate::table::printer::{Column, NAME, Printer, Printers, condition, name, text};
+use crate::table::printer::{Column, NAME, Printer, Printers, condition, name, text_at};
 
 pub(crate) const PRINTERS: Printers = &[
     ("", "ComponentStatus", &COMPONENT),
@@ -20,7 +20,7 @@ const COMPONENT: Printer = Printer {
     ],
     cells: |object, _| {
         let healthy = condition(object, "conditions", "Healthy");
-        let status = match text(healthy, "status") {
+        let status = match text_at(healthy, "status") {
             "" => "Unknown",
             "True" => "Healthy",
             _ => "Unhealthy",
@@ -28,8 +28,8 @@ const COMPONENT: Printer = Printer {
         vec![
             name(object),
             status.into(),
-            text(healthy, "message").into(),
-            text(healthy, "error").into(),
+            text_at(healthy, "message").into(),
+            text_at(healthy, "error").into(),
         ]
     },
 };
@@ -43,8 +43,8 @@ const MIGRATION: Printer = Printer {
     cells: |object, _| {
         let resource = format!(
             "{}.{}",
-            text(object, "spec.resource.resource"),
-            text(object, "spec.resource.group")
+            text_at(object, "spec.resource.resource"),
+            text_at(object, "spec.resource.group")
         );
         let state = ["Failed", "Succeeded", "Running"]
             .into_iter()

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::table::printer::{
-    AGE, Column, NAME, Printer, Printers, age, at, list, name, or_none, or_unset, text,
+    AGE, Column, NAME, Printer, Printers, age, list_at, name, or_none, or_unset, text_at, value_at,
 };
 
 pub(crate) const PRINTERS: Printers = &[
@@ -41,21 +41,21 @@ const DRIVER: Printer = Printer {
         AGE,
     ],
     cells: |object, now| {
-        let tokens = list(object, "spec.tokenRequests").iter();
-        let audiences: Vec<_> = tokens.map(|token| text(token, "audience")).collect();
-        let modes = list(object, "spec.volumeLifecycleModes").iter();
+        let tokens = list_at(object, "spec.tokenRequests").iter();
+        let audiences: Vec<_> = tokens.map(|token| text_at(token, "audience")).collect();
+        let modes = list_at(object, "spec.volumeLifecycleModes").iter();
         let modes: Vec<_> = modes.filter_map(Value::as_str).collect();
         vec![
             name(object),
-            (at(object, "spec.attachRequired") != false).into(),
-            (at(object, "spec.podInfoOnMount") == true).into(),
-            (at(object, "spec.storageCapacity") == true).into(),
+            (value_at(object, "spec.attachRequired") != false).into(),
+            (value_at(object, "spec.podInfoOnMount") == true).into(),
+            (value_at(object, "spec.storageCapacity") == true).into(),
             if audiences.is_empty() {
                 "<unset>".into()
             } else {
                 audiences.join(",").into()
             },
-            (at(object, "spec.requiresRepublish") == true).into(),
+            (value_at(object, "spec.requiresRepublish") == true).into(),
             or_none(&modes.join(",")),
             age(object, now),
         ]
@@ -71,7 +71,7 @@ const NODE: Printer = Printer {
     cells: |object, now| {
         vec![
             name(object),
-            list(object, "spec.drivers").len().into(),
+            list_at(object, "spec.drivers").len().into(),
             age(object, now),
         ]
     },
@@ -89,7 +89,7 @@ const CAPACITY: Printer = Printer {
     cells: |object, _| {
         vec![
             name(object),
-            text(object, "storageClassName").into(),
+            text_at(object, "storageClassName").into(),
             or_unset(object, "capacity"),
         ]
     },
@@ -110,10 +110,10 @@ const ATTACHMENT: Printer = Printer {
     cells: |object, now| {
         vec![
             name(object),
-            text(object, "spec.attacher").into(),
-            text(object, "spec.source.persistentVolumeName").into(),
-            text(object, "spec.nodeName").into(),
-            (at(object, "status.attached") == true).into(),
+            text_at(object, "spec.attacher").into(),
+            text_at(object, "spec.source.persistentVolumeName").into(),
+            text_at(object, "spec.nodeName").into(),
+            (value_at(object, "status.attached") == true).into(),
             age(object, now),
         ]
     },
@@ -124,7 +124,7 @@ const ATTRIBUTES: Printer = Printer {
     cells: |object, now| {
         vec![
             name(object),
-            text(object, "driverName").into(),
+            text_at(object, "driverName").into(),
             age(object, now),
         ]
     },

@@ -1,7 +1,7 @@
 //! The columns that `kubectl get` shows for the kinds of Dynamic Resource Allocation (DRA).
 
 use crate::table::printer::{
-    AGE, Column, NAME, Printer, Printers, age, at, list, name, since, text,
+    AGE, Column, NAME, Printer, Printers, age, list_at, name, since, text_at, value_at,
 };
 
 pub(crate) const PRINTERS: Printers = &[
@@ -30,12 +30,12 @@ const TAINT: Printer = Printer {
         AGE,
     ],
     cells: |object, now| {
-        let added = at(object, "spec.taint.timeAdded").as_str();
+        let added = value_at(object, "spec.taint.timeAdded").as_str();
         vec![
             name(object),
-            text(object, "spec.taint.key").into(),
-            text(object, "spec.taint.value").into(),
-            text(object, "spec.taint.effect").into(),
+            text_at(object, "spec.taint.key").into(),
+            text_at(object, "spec.taint.value").into(),
+            text_at(object, "spec.taint.effect").into(),
             added
                 .map(|added| since(added, now))
                 .unwrap_or_default()
@@ -55,9 +55,9 @@ const CLAIM: Printer = Printer {
         AGE,
     ],
     cells: |object, now| {
-        let deleted = !at(object, "metadata.deletionTimestamp").is_null();
-        let allocated = !at(object, "status.allocation").is_null();
-        let reserved = allocated && !list(object, "status.reservedFor").is_empty();
+        let deleted = !value_at(object, "metadata.deletionTimestamp").is_null();
+        let allocated = !value_at(object, "status.allocation").is_null();
+        let reserved = allocated && !list_at(object, "status.reservedFor").is_empty();
         let states = [
             (deleted, "deleted"),
             (!deleted && !allocated, "pending"),
@@ -83,9 +83,9 @@ const SLICE: Printer = Printer {
     cells: |object, now| {
         vec![
             name(object),
-            text(object, "spec.nodeName").into(),
-            text(object, "spec.driver").into(),
-            text(object, "spec.pool.name").into(),
+            text_at(object, "spec.nodeName").into(),
+            text_at(object, "spec.driver").into(),
+            text_at(object, "spec.pool.name").into(),
             age(object, now),
         ]
     },

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::table::printer::{
-    AGE, Column, NAME, Printer, Printers, age, labels, list, name, number, or_none, text,
+    AGE, Column, NAME, Printer, Printers, age, labels, list_at, name, number_at, or_none, text_at,
 };
 
 pub(crate) const PRINTERS: Printers = &[
@@ -15,7 +15,7 @@ pub(crate) const PRINTERS: Printers = &[
 ];
 
 /// How many ports or endpoints are written out before `+ N more...`.
-const SHOWN: usize = 3;
+const MAX_SHOWN_ITEMS: usize = 3;
 
 const SERVICE: Printer = Printer {
     columns: &[
@@ -43,8 +43,8 @@ const SERVICE: Printer = Printer {
     cells: |service, now| {
         vec![
             name(service),
-            text(service, "spec.type").into(),
-            or_none(text(service, "spec.clusterIP")),
+            text_at(service, "spec.type").into(),
+            or_none(text_at(service, "spec.clusterIP")),
             external_ip(service).into(),
             ports(service),
             age(service, now),
@@ -62,21 +62,21 @@ fn joined(values: &[Value]) -> String {
 }
 
 fn external_ip(service: &Value) -> String {
-    let external_ips = joined(list(service, "spec.externalIPs"));
-    match text(service, "spec.type") {
-        "ExternalName" => text(service, "spec.externalName").to_owned(),
+    let external_ips = joined(list_at(service, "spec.externalIPs"));
+    match text_at(service, "spec.type") {
+        "ExternalName" => text_at(service, "spec.externalName").to_owned(),
         "LoadBalancer" => {
-            let addresses: Vec<&str> = list(service, "status.loadBalancer.ingress")
+            let addresses: Vec<&str> = list_at(service, "status.loadBalancer.ingress")
                 .iter()
                 .map(|ingress| {
-                    if text(ingress, "ip").is_empty() {
-                        text(ingress, "hostname")
+                    if text_at(ingress, "ip").is_empty() {
+                        text_at(ingress, "hostname")
                     } else {
-                        text(ingress, "ip")
+                        text_at(ingress, "ip")
                     }
                 })
                 .chain(
-                    list(service, "spec.externalIPs")
+                    list_at(service, "spec.externalIPs")
                         .iter()
                         .filter_map(Value::as_str),
                 )
@@ -93,12 +93,14 @@ fn external_ip(service: &Value) -> String {
 }
 
 fn ports(service: &Value) -> Value {
-    let ports: Vec<String> = list(service, "spec.ports")
+    let ports: Vec<String> = list_at(service, "spec.ports")
         .iter()
         .map(
-            |port| match (number(port, "nodePort"), text(port, "protocol")) {
-                (0, protocol) => format!("{}/{protocol}", number(port, "port")),
-                (node_port, protocol) => format!("{}:{node_port}/{protocol}", number(port, "port")),
+            |port| match (number_at(port, "nodePort"), text_at(port, "protocol")) {
+                (0, protocol) => format!("{}/{protocol}", number_at(port, "port")),
+                (node_port, protocol) => {
+                    format!("{}:{node_port}/{protocol}", number_at(port, "port"))
+                }
             },
         )
         .collect();
@@ -109,9 +111,12 @@ fn ports(service: &Value) -> Value {
 fn abridged(all: &[String], if_empty: &str) -> Value {
     match all.len() {
         0 => if_empty.into(),
-        count if count > SHOWN => {
-            format!("{} + {} more...", all[..SHOWN].join(","), count - SHOWN).into()
-        }
+        count if count > MAX_SHOWN_ITEMS => format!(
+            "{} + {} more...",
+            all[..MAX_SHOWN_ITEMS].join(","),
+            count - MAX_SHOWN_ITEMS
+        )
+        .into(),
         _ => all.join(",").into(),
     }
 }
@@ -127,19 +132,19 @@ const ENDPOINTS: Printer = Printer {
     ],
     cells: |endpoints, now| {
         let mut all = Vec::new();
-        for subset in list(endpoints, "subsets") {
+        for subset in list_at(endpoints, "subsets") {
             let addresses = || {
-                list(subset, "addresses")
+                list_at(subset, "addresses")
                     .iter()
-                    .map(|address| text(address, "ip"))
+                    .map(|address| text_at(address, "ip"))
             };
-            if list(subset, "ports").is_empty() {
+            if list_at(subset, "ports").is_empty() {
                 all.extend(addresses().map(str::to_owned));
             }
-            for port in list(subset, "ports") {
+            for port in list_at(subset, "ports") {
                 all.extend(addresses().map(|ip| match ip.contains(':') {
-                    true => format!("[{ip}]:{}", number(port, "port")),
-                    false => format!("{ip}:{}", number(port, "port")),
+                    true => format!("[{ip}]:{}", number_at(port, "port")),
+                    false => format!("{ip}:{}", number_at(port, "port")),
                 }));
             }
         }
@@ -169,7 +174,7 @@ const ENDPOINT_SLICE: Printer = Printer {
         AGE,
     ],
     cells: |slice, now| {
-        let ports: Vec<String> = list(slice, "ports")
+        let ports: Vec<String> = list_at(slice, "ports")
             .iter()
             .map(|port| {
                 port["port"]
@@ -177,14 +182,14 @@ const ENDPOINT_SLICE: Printer = Printer {
                     .map_or_else(|| "*".to_owned(), |port| port.to_string())
             })
             .collect();
-        let addresses: Vec<String> = list(slice, "endpoints")
+        let addresses: Vec<String> = list_at(slice, "endpoints")
             .iter()
-            .flat_map(|endpoint| list(endpoint, "addresses"))
+            .flat_map(|endpoint| list_at(endpoint, "addresses"))
             .filter_map(|address| address.as_str().map(str::to_owned))
             .collect();
         vec![
             name(slice),
-            text(slice, "addressType").into(),
+            text_at(slice, "addressType").into(),
             abridged(&ports, "<unset>"),
             abridged(&addresses, "<unset>"),
             age(slice, now),
@@ -204,7 +209,7 @@ const SERVICE_CIDR: Printer = Printer {
     cells: |cidr, now| {
         vec![
             name(cidr),
-            joined(list(cidr, "spec.cidrs")).into(),
+            joined(list_at(cidr, "spec.cidrs")).into(),
             age(cidr, now),
         ]
     },
@@ -220,14 +225,14 @@ const IP_ADDRESS: Printer = Printer {
     ],
     cells: |address, _| {
         let parent = &address["spec"]["parentRef"];
-        let resource = match text(parent, "group") {
-            "" => text(parent, "resource").to_owned(),
-            group => format!("{}.{group}", text(parent, "resource")),
+        let resource = match text_at(parent, "group") {
+            "" => text_at(parent, "resource").to_owned(),
+            group => format!("{}.{group}", text_at(parent, "resource")),
         };
         let parts = [
             resource.as_str(),
-            text(parent, "namespace"),
-            text(parent, "name"),
+            text_at(parent, "namespace"),
+            text_at(parent, "name"),
         ];
         let parts: Vec<&str> = parts.into_iter().filter(|part| !part.is_empty()).collect();
         vec![name(address), or_none(&parts.join("/"))]

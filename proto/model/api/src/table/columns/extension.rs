@@ -1,7 +1,8 @@
 //! The columns that `kubectl get` shows for CustomResourceDefinitions and APIServices.
 
 use crate::table::printer::{
-    AGE, CREATED_AT, Column, NAME, Printer, Printers, age, created_at, list, name, or_none, text,
+    AGE, CREATED_AT, Column, NAME, Printer, Printers, age, created_at, list_at, name, or_none,
+    text_at,
 };
 
 pub(crate) const PRINTERS: Printers = &[
@@ -25,29 +26,29 @@ const CRD: Printer = Printer {
         Column::text("Established", "Whether the kind is served.").wide(),
     ],
     cells: |crd, _| {
-        let served = list(crd, "spec.versions")
+        let served = list_at(crd, "spec.versions")
             .iter()
             .filter(|version| version["served"] == true);
         let versions: Vec<String> = served
             .map(|version| match version["storage"] == true {
-                true => format!("{}(storage)", text(version, "name")),
-                false => text(version, "name").to_owned(),
+                true => format!("{}(storage)", text_at(version, "name")),
+                false => text_at(version, "name").to_owned(),
             })
             .collect();
-        let short_names = list(crd, "spec.names.shortNames").iter();
+        let short_names = list_at(crd, "spec.names.shortNames").iter();
         let short_names: Vec<&str> = short_names
             .filter_map(|short_name| short_name.as_str())
             .collect();
-        let established = list(crd, "status.conditions")
+        let established = list_at(crd, "status.conditions")
             .iter()
             .any(|condition| condition["type"] == "Established" && condition["status"] == "True");
         vec![
             name(crd),
-            text(crd, "spec.scope").into(),
+            text_at(crd, "spec.scope").into(),
             or_none(&versions.join(",")),
             created_at(crd),
-            text(crd, "spec.group").into(),
-            text(crd, "spec.names.kind").into(),
+            text_at(crd, "spec.group").into(),
+            text_at(crd, "spec.names.kind").into(),
             or_none(&short_names.join(",")),
             established.to_string().into(),
         ]
@@ -62,11 +63,11 @@ const API_SERVICE: Printer = Printer {
         AGE,
     ],
     cells: |api, now| {
-        let service = match text(api, "spec.service.name") {
+        let service = match text_at(api, "spec.service.name") {
             "" => "Local".to_owned(),
-            name => format!("{}/{name}", text(api, "spec.service.namespace")),
+            name => format!("{}/{name}", text_at(api, "spec.service.namespace")),
         };
-        let available = match list(api, "status.conditions")
+        let available = match list_at(api, "status.conditions")
             .iter()
             .find(|condition| condition["type"] == "Available")
         {
@@ -74,8 +75,8 @@ const API_SERVICE: Printer = Printer {
             Some(condition) if condition["status"] == "True" => "True".to_owned(),
             Some(condition) => format!(
                 "{} ({})",
-                text(condition, "status"),
-                text(condition, "reason")
+                text_at(condition, "status"),
+                text_at(condition, "reason")
             ),
         };
         vec![name(api), service.into(), available.into(), age(api, now)]

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::table::printer::{
-    AGE, Column, NAME, Printer, Printers, age, at, list, name, or_none, text,
+    AGE, Column, NAME, Printer, Printers, age, list_at, name, or_none, text_at, value_at,
 };
 
 pub(crate) const PRINTERS: Printers = &[
@@ -12,7 +12,7 @@ pub(crate) const PRINTERS: Printers = &[
 ];
 
 /// How many hosts are written out before `+ N more...`.
-const SHOWN: usize = 3;
+const MAX_SHOWN_HOSTS: usize = 3;
 
 const INGRESS: Printer = Printer {
     columns: &[
@@ -24,19 +24,19 @@ const INGRESS: Printer = Printer {
         AGE,
     ],
     cells: |ingress, now| {
-        let entries = list(ingress, "status.loadBalancer.ingress").iter();
+        let entries = list_at(ingress, "status.loadBalancer.ingress").iter();
         let mut addresses: Vec<&str> = entries
             .filter_map(|entry| entry["ip"].as_str().or(entry["hostname"].as_str()))
             .collect();
         addresses.sort_unstable();
-        let ports = if list(ingress, "spec.tls").is_empty() {
+        let ports = if list_at(ingress, "spec.tls").is_empty() {
             "80"
         } else {
             "80, 443"
         };
         vec![
             name(ingress),
-            or_none(text(ingress, "spec.ingressClassName")),
+            or_none(text_at(ingress, "spec.ingressClassName")),
             hosts(ingress).into(),
             addresses.join(",").into(),
             ports.into(),
@@ -46,12 +46,16 @@ const INGRESS: Printer = Printer {
 };
 
 fn hosts(ingress: &Value) -> String {
-    let rules = list(ingress, "spec.rules").iter();
+    let rules = list_at(ingress, "spec.rules").iter();
     let hosts: Vec<&str> = rules.filter_map(|rule| rule["host"].as_str()).collect();
     match hosts.len() {
         0 => "*".to_owned(),
-        1..=SHOWN => hosts.join(","),
-        count => format!("{} + {} more...", hosts[..SHOWN].join(","), count - SHOWN),
+        1..=MAX_SHOWN_HOSTS => hosts.join(","),
+        count => format!(
+            "{} + {} more...",
+            hosts[..MAX_SHOWN_HOSTS].join(","),
+            count - MAX_SHOWN_HOSTS
+        ),
     }
 }
 
@@ -66,15 +70,15 @@ const CLASS: Printer = Printer {
         AGE,
     ],
     cells: |class, now| {
-        let reference = at(class, "spec.parameters");
-        let parameters = match (text(reference, "kind"), text(reference, "apiGroup")) {
+        let reference = value_at(class, "spec.parameters");
+        let parameters = match (text_at(reference, "kind"), text_at(reference, "apiGroup")) {
             ("", _) => String::new(),
-            (kind, "") => format!("{kind}/{}", text(reference, "name")),
-            (kind, group) => format!("{kind}.{group}/{}", text(reference, "name")),
+            (kind, "") => format!("{kind}/{}", text_at(reference, "name")),
+            (kind, group) => format!("{kind}.{group}/{}", text_at(reference, "name")),
         };
         vec![
             name(class),
-            text(class, "spec.controller").into(),
+            text_at(class, "spec.controller").into(),
             or_none(&parameters),
             age(class, now),
         ]

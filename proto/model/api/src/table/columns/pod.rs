@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::table::printer::{
-    AGE, Column, NAME, Printer, Printers, age, at, list, name, number, or_none, text,
+    AGE, Column, NAME, Printer, Printers, age, list_at, name, number_at, or_none, text_at, value_at,
 };
 use crate::values::time;
 
@@ -33,13 +33,13 @@ fn cells(pod: &Value, now: Timestamp) -> Vec<Value> {
         Some(at) => format!("{} ({} ago)", summary.restarts, time::since(at, now)),
         None => summary.restarts.to_string(),
     };
-    let first_ip = list(pod, "status.podIPs")
+    let first_ip = list_at(pod, "status.podIPs")
         .first()
-        .map_or_else(|| text(pod, "status.podIP"), |ip| text(ip, "ip"));
-    let gates = list(pod, "spec.readinessGates");
+        .map_or_else(|| text_at(pod, "status.podIP"), |ip| text_at(ip, "ip"));
+    let gates = list_at(pod, "spec.readinessGates");
     let gates_true = gates
         .iter()
-        .filter(|gate| condition(pod, text(gate, "conditionType")) == Some("True"))
+        .filter(|gate| condition(pod, text_at(gate, "conditionType")) == Some("True"))
         .count();
     vec![
         name(pod),
@@ -48,8 +48,8 @@ fn cells(pod: &Value, now: Timestamp) -> Vec<Value> {
         restarts.into(),
         age(pod, now),
         or_none(first_ip),
-        or_none(text(pod, "spec.nodeName")),
-        or_none(text(pod, "status.nominatedNodeName")),
+        or_none(text_at(pod, "spec.nodeName")),
+        or_none(text_at(pod, "status.nominatedNodeName")),
         if gates.is_empty() {
             "<none>".into()
         } else {
@@ -67,44 +67,47 @@ struct Summary {
 }
 
 fn condition<'a>(pod: &'a Value, kind: &str) -> Option<&'a str> {
-    list(pod, "status.conditions")
+    list_at(pod, "status.conditions")
         .iter()
-        .find(|condition| text(condition, "type") == kind)
-        .map(|condition| text(condition, "status"))
+        .find(|condition| text_at(condition, "type") == kind)
+        .map(|condition| text_at(condition, "status"))
 }
 
 fn is_sidecar(pod: &Value, name: &str) -> bool {
-    list(pod, "spec.initContainers").iter().any(|container| {
-        text(container, "name") == name && text(container, "restartPolicy") == "Always"
+    list_at(pod, "spec.initContainers").iter().any(|container| {
+        text_at(container, "name") == name && text_at(container, "restartPolicy") == "Always"
     })
 }
 
 fn last_finished(status: &Value) -> Option<Timestamp> {
-    text(status, "lastState.terminated.finishedAt").parse().ok()
+    text_at(status, "lastState.terminated.finishedAt")
+        .parse()
+        .ok()
 }
 
 /// Describes a terminated container by its reason, or else as `Signal:9` or `ExitCode:1`.
 fn terminated(state: &Value) -> String {
-    match (text(state, "reason"), number(state, "signal")) {
-        ("", 0) => format!("ExitCode:{}", number(state, "exitCode")),
+    match (text_at(state, "reason"), number_at(state, "signal")) {
+        ("", 0) => format!("ExitCode:{}", number_at(state, "exitCode")),
         ("", signal) => format!("Signal:{signal}"),
         (reason, _) => reason.to_owned(),
     }
 }
 
 fn summary(pod: &Value) -> Summary {
-    let phase = text(pod, "status.phase");
-    let pod_reason = text(pod, "status.reason");
-    let gated = list(pod, "status.conditions").iter().any(|condition| {
-        text(condition, "type") == "PodScheduled" && text(condition, "reason") == "SchedulingGated"
+    let phase = text_at(pod, "status.phase");
+    let pod_reason = text_at(pod, "status.reason");
+    let gated = list_at(pod, "status.conditions").iter().any(|condition| {
+        text_at(condition, "type") == "PodScheduled"
+            && text_at(condition, "reason") == "SchedulingGated"
     });
-    let sidecars = list(pod, "spec.initContainers")
+    let sidecars = list_at(pod, "spec.initContainers")
         .iter()
-        .filter(|container| text(container, "restartPolicy") == "Always")
+        .filter(|container| text_at(container, "restartPolicy") == "Always")
         .count();
     let mut summary = Summary {
         ready: 0,
-        total: list(pod, "spec.containers").len() + sidecars,
+        total: list_at(pod, "spec.containers").len() + sidecars,
         reason: match (gated, pod_reason) {
             (true, _) => "SchedulingGated",
             (false, "") => phase,
@@ -116,23 +119,26 @@ fn summary(pod: &Value) -> Summary {
     };
     // The restart count and the last restart time of the sidecars. Once the pod is initialized, the
     // restarts of the other init containers are no longer shown.
-    let mut of_sidecars = (0, None);
+    let mut sidecar_restarts = (0, None);
     let mut initializing = false;
-    for (index, status) in list(pod, "status.initContainerStatuses").iter().enumerate() {
-        let sidecar = is_sidecar(pod, text(status, "name"));
-        summary.restarts += number(status, "restartCount");
+    for (index, status) in list_at(pod, "status.initContainerStatuses")
+        .iter()
+        .enumerate()
+    {
+        let sidecar = is_sidecar(pod, text_at(status, "name"));
+        summary.restarts += number_at(status, "restartCount");
         summary.last_restart = summary.last_restart.max(last_finished(status));
         if sidecar {
-            of_sidecars = (
-                of_sidecars.0 + number(status, "restartCount"),
-                of_sidecars.1.max(last_finished(status)),
+            sidecar_restarts = (
+                sidecar_restarts.0 + number_at(status, "restartCount"),
+                sidecar_restarts.1.max(last_finished(status)),
             );
         }
         let (termination, waiting) = (
-            at(status, "state.terminated"),
-            text(status, "state.waiting.reason"),
+            value_at(status, "state.terminated"),
+            text_at(status, "state.waiting.reason"),
         );
-        if !termination.is_null() && number(termination, "exitCode") == 0 {
+        if !termination.is_null() && number_at(termination, "exitCode") == 0 {
             continue;
         }
         if sidecar && status["started"] == true {
@@ -144,26 +150,26 @@ fn summary(pod: &Value) -> Summary {
         } else if !waiting.is_empty() && waiting != "PodInitializing" {
             format!("Init:{waiting}")
         } else {
-            format!("Init:{index}/{}", list(pod, "spec.initContainers").len())
+            format!("Init:{index}/{}", list_at(pod, "spec.initContainers").len())
         };
         initializing = true;
         break;
     }
     if !initializing || condition(pod, "Initialized") == Some("True") {
-        (summary.restarts, summary.last_restart) = of_sidecars;
+        (summary.restarts, summary.last_restart) = sidecar_restarts;
         let mut running = false;
-        for status in list(pod, "status.containerStatuses").iter().rev() {
-            summary.restarts += number(status, "restartCount");
+        for status in list_at(pod, "status.containerStatuses").iter().rev() {
+            summary.restarts += number_at(status, "restartCount");
             summary.last_restart = summary.last_restart.max(last_finished(status));
             let (termination, waiting) = (
-                at(status, "state.terminated"),
-                text(status, "state.waiting.reason"),
+                value_at(status, "state.terminated"),
+                text_at(status, "state.waiting.reason"),
             );
             if !waiting.is_empty() {
                 summary.reason = waiting.to_owned();
             } else if !termination.is_null() {
                 summary.reason = terminated(termination);
-            } else if status["ready"] == true && !at(status, "state.running").is_null() {
+            } else if status["ready"] == true && !value_at(status, "state.running").is_null() {
                 running = true;
                 summary.ready += 1;
             }
@@ -177,7 +183,7 @@ fn summary(pod: &Value) -> Summary {
             .to_owned();
         }
     }
-    if !at(pod, "metadata.deletionTimestamp").is_null() {
+    if !value_at(pod, "metadata.deletionTimestamp").is_null() {
         if pod_reason == "NodeLost" {
             summary.reason = "Unknown".to_owned();
         } else if !matches!(phase, "Succeeded" | "Failed") {

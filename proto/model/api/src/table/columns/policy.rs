@@ -4,7 +4,7 @@
 use serde_json::Value;
 
 use crate::table::printer::{
-    AGE, Column, NAME, Printer, Printers, age, at, name, number, selector, text,
+    AGE, Column, NAME, Printer, Printers, age, name, number_at, selector, text_at, value_at,
 };
 
 pub(crate) const PRINTERS: Printers = &[
@@ -35,11 +35,14 @@ const QUOTA: Printer = Printer {
 /// Formats `name: used/hard` for the `limits.*` resources if `limits` is set, and otherwise for all
 /// other resources.
 fn usage(quota: &Value, limits: bool) -> Value {
-    let hard = at(quota, "status.hard").as_object().into_iter().flatten();
+    let hard = value_at(quota, "status.hard")
+        .as_object()
+        .into_iter()
+        .flatten();
     let shown = hard
         .filter(|(name, _)| name.starts_with("limits.") == limits)
         .map(|(name, maximum)| {
-            let used = at(quota, "status.used")[name].as_str().unwrap_or("0");
+            let used = value_at(quota, "status.used")[name].as_str().unwrap_or("0");
             format!("{name}: {used}/{}", maximum.as_str().unwrap_or_default())
         });
     shown.collect::<Vec<_>>().join(", ").into()
@@ -54,7 +57,7 @@ const BUDGET: Printer = Printer {
         AGE,
     ],
     cells: |budget, now| {
-        let amount = |path| match at(budget, path) {
+        let amount = |path| match value_at(budget, path) {
             Value::Null => "N/A".into(),
             Value::Number(count) => count.to_string().into(),
             percentage => percentage.clone(),
@@ -63,7 +66,7 @@ const BUDGET: Printer = Printer {
             name(budget),
             amount("spec.minAvailable"),
             amount("spec.maxUnavailable"),
-            number(budget, "status.disruptionsAllowed").into(),
+            number_at(budget, "status.disruptionsAllowed").into(),
             age(budget, now),
         ]
     },
@@ -78,7 +81,7 @@ const NETWORK: Printer = Printer {
     cells: |object, now| {
         vec![
             name(object),
-            selector(at(object, "spec.podSelector")),
+            selector(value_at(object, "spec.podSelector")),
             age(object, now),
         ]
     },
@@ -90,7 +93,13 @@ const RUNTIME: Printer = Printer {
         Column::text("Handler", "The runtime that runs its pods."),
         AGE,
     ],
-    cells: |class, now| vec![name(class), text(class, "handler").into(), age(class, now)],
+    cells: |class, now| {
+        vec![
+            name(class),
+            text_at(class, "handler").into(),
+            age(class, now),
+        ]
+    },
 };
 
 const PRIORITY: Printer = Printer {
@@ -110,10 +119,10 @@ const PRIORITY: Printer = Printer {
     cells: |class, now| {
         vec![
             name(class),
-            number(class, "value").into(),
+            number_at(class, "value").into(),
             (class["globalDefault"] == true).into(),
             age(class, now),
-            text(class, "preemptionPolicy").into(),
+            text_at(class, "preemptionPolicy").into(),
         ]
     },
 };

@@ -1,14 +1,11 @@
 //! The `kubectl get` columns of PersistentVolumes, PersistentVolumeClaims and StorageClasses.
-//!
-//! The helpers `at`, `text` and `list` read a field by its dotted path: as JSON, as a string and as
-//! an array.
 
 use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::storage::OLD_CLASS;
 use crate::table::printer::{
-    AGE, Column, NAME, Printer, Printers, age, at, list, name, or_unset, text,
+    AGE, Column, NAME, Printer, Printers, age, list_at, name, or_unset, text_at, value_at,
 };
 
 pub(crate) const PRINTERS: Printers = &[
@@ -103,40 +100,40 @@ const CLASS: Printer = Printer {
 };
 
 fn volume(object: &Value, now: Timestamp) -> Vec<Value> {
-    let reference = at(object, "spec.claimRef");
+    let reference = value_at(object, "spec.claimRef");
     let claim = if reference.is_null() {
         String::new()
     } else {
         format!(
             "{}/{}",
-            text(reference, "namespace"),
-            text(reference, "name")
+            text_at(reference, "namespace"),
+            text_at(reference, "name")
         )
     };
     vec![
         name(object),
-        size(at(object, "spec.capacity")),
-        modes(list(object, "spec.accessModes")),
-        text(object, "spec.persistentVolumeReclaimPolicy").into(),
+        size(value_at(object, "spec.capacity")),
+        modes(list_at(object, "spec.accessModes")),
+        text_at(object, "spec.persistentVolumeReclaimPolicy").into(),
         phase(object),
         claim.into(),
         storage_class(object),
         or_unset(object, "spec.volumeAttributesClassName"),
-        text(object, "status.reason").into(),
+        text_at(object, "status.reason").into(),
         age(object, now),
         or_unset(object, "spec.volumeMode"),
     ]
 }
 
 fn claim(object: &Value, now: Timestamp) -> Vec<Value> {
-    let volume = text(object, "spec.volumeName");
+    let volume = text_at(object, "spec.volumeName");
     // Capacity and access modes are shown only for a claim that names a volume.
     let (capacity, access) = if volume.is_empty() {
         ("".into(), "".into())
     } else {
         (
-            size(at(object, "status.capacity")),
-            modes(list(object, "status.accessModes")),
+            size(value_at(object, "status.capacity")),
+            modes(list_at(object, "status.accessModes")),
         )
     };
     vec![
@@ -153,27 +150,27 @@ fn claim(object: &Value, now: Timestamp) -> Vec<Value> {
 }
 
 fn class(object: &Value, now: Timestamp) -> Vec<Value> {
-    let mut shown_name = text(object, "metadata.name").to_owned();
+    let mut shown_name = text_at(object, "metadata.name").to_owned();
     let default = ["storageclass", "storageclass.beta"].iter().any(|prefix| {
         let key = format!("{prefix}.kubernetes.io/is-default-class");
-        at(object, "metadata.annotations")[key] == "true"
+        value_at(object, "metadata.annotations")[key] == "true"
     });
     if default {
         shown_name.push_str(" (default)");
     }
-    let text_or = |path: &str, otherwise: &'static str| match text(object, path) {
+    let text_or = |path: &str, otherwise: &'static str| match text_at(object, path) {
         "" => Value::from(otherwise),
         value => value.into(),
     };
     vec![
         shown_name.into(),
-        text(object, "provisioner").into(),
-        at(object, "reclaimPolicy")
+        text_at(object, "provisioner").into(),
+        value_at(object, "reclaimPolicy")
             .as_str()
             .unwrap_or("Delete")
             .into(),
         text_or("volumeBindingMode", "Immediate"),
-        at(object, "allowVolumeExpansion")
+        value_at(object, "allowVolumeExpansion")
             .as_bool()
             .unwrap_or(false)
             .into(),
@@ -182,8 +179,8 @@ fn class(object: &Value, now: Timestamp) -> Vec<Value> {
 }
 
 fn phase(object: &Value) -> Value {
-    if at(object, "metadata.deletionTimestamp").is_null() {
-        text(object, "status.phase").into()
+    if value_at(object, "metadata.deletionTimestamp").is_null() {
+        text_at(object, "status.phase").into()
     } else {
         "Terminating".into()
     }
@@ -215,9 +212,9 @@ fn modes(modes: &[Value]) -> Value {
 
 /// The storage class. The deprecated beta annotation takes precedence over the field.
 fn storage_class(object: &Value) -> Value {
-    match &at(object, "metadata.annotations")[OLD_CLASS] {
+    match &value_at(object, "metadata.annotations")[OLD_CLASS] {
         Value::String(class) => class.as_str().into(),
-        _ => text(object, "spec.storageClassName").into(),
+        _ => text_at(object, "spec.storageClassName").into(),
     }
 }
 

@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::table::printer::{
-    AGE, Column, NAME, Printer, Printers, age, at, labels, list, name, number, text,
+    AGE, Column, NAME, Printer, Printers, age, labels, list_at, name, number_at, text_at, value_at,
 };
 
 pub(crate) const PRINTERS: Printers = &[
@@ -49,12 +49,12 @@ const DEPLOYMENT: Printer = Printer {
             name(object),
             format!(
                 "{}/{}",
-                number(object, "status.readyReplicas"),
-                number(object, "spec.replicas")
+                number_at(object, "status.readyReplicas"),
+                number_at(object, "spec.replicas")
             )
             .into(),
-            number(object, "status.updatedReplicas").into(),
-            number(object, "status.availableReplicas").into(),
+            number_at(object, "status.updatedReplicas").into(),
+            number_at(object, "status.availableReplicas").into(),
         ];
         cells.extend(trailing_cells(object, now));
         cells
@@ -104,9 +104,9 @@ const REPLICATION_CONTROLLER: Printer = Printer {
 fn replicas(object: &Value, now: Timestamp) -> Vec<Value> {
     let mut cells = vec![
         name(object),
-        number(object, "spec.replicas").into(),
-        number(object, "status.replicas").into(),
-        number(object, "status.readyReplicas").into(),
+        number_at(object, "spec.replicas").into(),
+        number_at(object, "status.replicas").into(),
+        number_at(object, "status.readyReplicas").into(),
     ];
     cells.extend(trailing_cells(object, now));
     cells
@@ -152,10 +152,10 @@ const DAEMON_SET: Printer = Printer {
             "updatedNumberScheduled",
             "numberAvailable",
         ];
-        let status = at(object, "status");
+        let status = value_at(object, "status");
         let mut cells = vec![name(object)];
-        cells.extend(counts.map(|count| Value::from(number(status, count))));
-        cells.push(labels(at(object, "spec.template.spec.nodeSelector")).into());
+        cells.extend(counts.map(|count| Value::from(number_at(status, count))));
+        cells.push(labels(value_at(object, "spec.template.spec.nodeSelector")).into());
         cells.extend(trailing_cells(object, now));
         cells
     },
@@ -175,7 +175,7 @@ const CONTROLLER_REVISION: Printer = Printer {
         vec![
             name(object),
             controller(object).into(),
-            number(object, "revision").into(),
+            number_at(object, "revision").into(),
             age(object, now),
         ]
     },
@@ -183,14 +183,14 @@ const CONTROLLER_REVISION: Printer = Printer {
 
 /// The controlling owner, such as `daemonset.apps/name`.
 fn controller(object: &Value) -> String {
-    let owners = list(object, "metadata.ownerReferences");
+    let owners = list_at(object, "metadata.ownerReferences");
     let Some(owner) = owners.iter().find(|owner| owner["controller"] == true) else {
         return "<none>".to_owned();
     };
-    let kind = text(owner, "kind").to_lowercase();
-    match text(owner, "apiVersion").split_once('/') {
-        Some((group, _)) => format!("{kind}.{group}/{}", text(owner, "name")),
-        None => format!("{kind}/{}", text(owner, "name")),
+    let kind = text_at(owner, "kind").to_lowercase();
+    match text_at(owner, "apiVersion").split_once('/') {
+        Some((group, _)) => format!("{kind}.{group}/{}", text_at(owner, "name")),
+        None => format!("{kind}/{}", text_at(owner, "name")),
     }
 }
 
@@ -210,7 +210,7 @@ const POD_TEMPLATE: Printer = Printer {
     ],
     cells: |object, _| {
         let [containers, images, _] = template_cells(object);
-        let pod_labels = labels(at(object, "template.metadata.labels"));
+        let pod_labels = labels(value_at(object, "template.metadata.labels"));
         vec![name(object), containers, images, pod_labels.into()]
     },
 };
@@ -226,8 +226,8 @@ const STATEFUL_SET: Printer = Printer {
     cells: |object, now| {
         let [age, containers, images, _] = trailing_cells(object, now);
         let (ready, wanted) = (
-            number(object, "status.readyReplicas"),
-            number(object, "spec.replicas"),
+            number_at(object, "status.readyReplicas"),
+            number_at(object, "spec.replicas"),
         );
         let ready = format!("{ready}/{wanted}").into();
         vec![name(object), ready, age, containers, images]
@@ -236,17 +236,17 @@ const STATEFUL_SET: Printer = Printer {
 
 /// The Age, Containers, Images and Selector cells of a workload.
 fn trailing_cells(object: &Value, now: Timestamp) -> [Value; 4] {
-    let [containers, images, selector] = template_cells(at(object, "spec"));
+    let [containers, images, selector] = template_cells(value_at(object, "spec"));
     [age(object, now), containers, images, selector]
 }
 
 /// The Containers, Images and Selector cells for a workload's `spec`.
 pub(super) fn template_cells(spec: &Value) -> [Value; 3] {
-    let containers = list(spec, "template.spec.containers");
+    let containers = list_at(spec, "template.spec.containers");
     let joined = |field: &str| {
         containers
             .iter()
-            .map(|container| text(container, field))
+            .map(|container| text_at(container, field))
             .collect::<Vec<_>>()
             .join(",")
     };
