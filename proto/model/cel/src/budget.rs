@@ -10,13 +10,12 @@ use std::time::{Duration, Instant};
 /// Ticks in one unit of cost.
 pub(crate) const COST_UNIT: usize = 10;
 /// Upstream's `PerCallLimit`.
-const PER_CALL: usize = 1_000_000 * COST_UNIT;
+const MAX_TICKS_PER_CALL: usize = 1_000_000 * COST_UNIT;
 /// Upstream's `RuntimeCELCostBudget`.
-const PER_OBJECT: usize = 10_000_000 * COST_UNIT;
+const MAX_TICKS_PER_OBJECT: usize = 10_000_000 * COST_UNIT;
 /// The time limit for all expressions of one object. A debug build is several times slower.
 const TIME_LIMIT: Duration = Duration::from_secs(if cfg!(debug_assertions) { 60 } else { 5 });
-/// Ticks between two readings of the clock.
-const CLOCK_EVERY: usize = 100_000;
+const TICKS_BETWEEN_CLOCK_CHECKS: usize = 100_000;
 
 /// Why the evaluation of an expression failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -27,8 +26,9 @@ pub enum Failure {
     /// another, the message names the innermost variable that failed.
     #[error("{0}")]
     Variable(Box<str>),
+    /// An operation does not apply to the types of its operands.
     #[error("no such overload")]
-    Overload,
+    NoSuchOverload,
     #[error("operation cancelled: actual cost limit exceeded")]
     CallLimit,
     #[error(
@@ -58,13 +58,13 @@ impl Failure {
 #[derive(Debug, Default)]
 pub struct Budget {
     /// The ticks of the current expression.
-    call: usize,
-    total: usize,
+    call_ticks: usize,
+    total_ticks: usize,
     /// The end of the time limit. If the caller gave no deadline, it is set when the clock is first
     /// read.
     deadline: Option<Instant>,
-    /// The `total` at which the clock is read again.
-    next_reading: usize,
+    /// The `total_ticks` at which the clock is read again.
+    next_clock_check: usize,
     /// Whether compiling literal regular expressions is charged too. That is the case in device
     /// selectors, which ordinary users can write.
     pub(crate) charges_literals: bool,
@@ -78,7 +78,7 @@ impl Budget {
     pub fn of(cost: usize) -> Budget {
         Budget {
             // Start as if all but `cost` had been spent.
-            total: PER_OBJECT.saturating_sub(cost * COST_UNIT),
+            total_ticks: MAX_TICKS_PER_OBJECT.saturating_sub(cost * COST_UNIT),
             ..Budget::default()
         }
     }
@@ -94,30 +94,30 @@ impl Budget {
     /// Runs `work`, which evaluates another expression in the middle of the current one. Each
     /// expression has its own call limit, and both count towards the total.
     pub(crate) fn nested<T>(&mut self, work: impl FnOnce(&mut Budget) -> T) -> T {
-        let outer = self.call;
+        let outer = self.call_ticks;
         let result = work(self);
-        self.call = outer;
+        self.call_ticks = outer;
         result
     }
 
     pub(crate) fn begin_call(&mut self) {
-        self.call = 0;
-        self.total = self.total.saturating_add(COST_UNIT);
+        self.call_ticks = 0;
+        self.total_ticks = self.total_ticks.saturating_add(COST_UNIT);
     }
 
     pub(crate) fn spend(&mut self, ticks: usize) -> Result<(), Failure> {
-        self.call = self.call.saturating_add(ticks);
-        self.spend_of_total(ticks)
+        self.call_ticks = self.call_ticks.saturating_add(ticks);
+        self.spend_total_only(ticks)
     }
 
     /// Charges only the object's total, for work that its expressions share.
-    pub(crate) fn spend_of_total(&mut self, ticks: usize) -> Result<(), Failure> {
-        self.total = self.total.saturating_add(ticks);
-        if self.call > PER_CALL {
+    pub(crate) fn spend_total_only(&mut self, ticks: usize) -> Result<(), Failure> {
+        self.total_ticks = self.total_ticks.saturating_add(ticks);
+        if self.call_ticks > MAX_TICKS_PER_CALL {
             Err(Failure::CallLimit)
-        } else if self.total > PER_OBJECT {
+        } else if self.total_ticks > MAX_TICKS_PER_OBJECT {
             Err(Failure::OutOfBudget)
-        } else if self.total >= self.next_reading {
+        } else if self.total_ticks >= self.next_clock_check {
             self.read_clock()
         } else {
             Ok(())
@@ -129,7 +129,7 @@ impl Budget {
         if now >= *self.deadline.get_or_insert(now + TIME_LIMIT) {
             return Err(Failure::TimeLimit);
         }
-        self.next_reading = self.total + CLOCK_EVERY;
+        self.next_clock_check = self.total_ticks + TICKS_BETWEEN_CLOCK_CHECKS;
         Ok(())
     }
 }

@@ -44,8 +44,8 @@ struct Checker<'a> {
 }
 
 impl<'a> Checker<'a> {
-    /// Checks a subexpression. Returns the type of `node`, and adds its cost to `cost`.
-    fn part(&mut self, node: &'a Node, cost: &mut u64) -> Result<Type, String> {
+    /// Returns the type of `node`, and adds its cost to `cost`.
+    fn subexpression(&mut self, node: &'a Node, cost: &mut u64) -> Result<Type, String> {
         let checked = self.node(node)?;
         *cost = cost.saturating_add(checked.cost);
         Ok(checked.result)
@@ -53,14 +53,14 @@ impl<'a> Checker<'a> {
 
     /// The common type of the elements of a list or map literal. The `bool` says that an element
     /// is optional, as in `[?x]`.
-    fn common(
+    fn common_type(
         &mut self,
         parts: impl Iterator<Item = (&'a Node, bool)>,
         cost: &mut u64,
     ) -> Result<Type, String> {
         let mut common = None::<Type>;
         for (node, optional) in parts {
-            let part = self.part(node, cost)?;
+            let part = self.subexpression(node, cost)?;
             let part = if optional { part.element() } else { part };
             common = Some(common.map_or(part.clone(), |so_far| {
                 so_far.join(&part).unwrap_or(Type::DYN)
@@ -84,16 +84,18 @@ impl<'a> Checker<'a> {
                 None => return Err(undeclared(name)),
             },
             Node::Select(operand, field, access) => {
-                select(&self.part(operand, &mut cost)?, field, *access)?
+                select(&self.subexpression(operand, &mut cost)?, field, *access)?
             }
             Node::List(items) => {
-                let item = self.common(items.iter().map(|entry| (&entry.0, entry.1)), &mut cost)?;
+                let item =
+                    self.common_type(items.iter().map(|entry| (&entry.0, entry.1)), &mut cost)?;
                 Type::List(item.into(), items.len() as u64)
             }
             Node::Map(entries) => {
-                let key = self.common(entries.iter().map(|entry| (&entry.0, false)), &mut cost)?;
+                let key =
+                    self.common_type(entries.iter().map(|entry| (&entry.0, false)), &mut cost)?;
                 let value =
-                    self.common(entries.iter().map(|entry| (&entry.1, entry.2)), &mut cost)?;
+                    self.common_type(entries.iter().map(|entry| (&entry.1, entry.2)), &mut cost)?;
                 Type::Map(key.name(), value.into(), entries.len() as u64)
             }
             Node::Struct(name, fields) => self.construct(name, fields, &mut cost)?,
@@ -119,7 +121,7 @@ impl<'a> Checker<'a> {
             .ok_or_else(|| format!("{}: this type cannot be constructed here", undeclared(name)))?;
         for (field, value, optional) in fields {
             let wanted = select(&declared, field, Access::Plain)?;
-            let given = self.part(value, cost)?;
+            let given = self.subexpression(value, cost)?;
             let given = if *optional { given.element() } else { given };
             if !given.may_be(wanted.name()) {
                 return Err(format!(
@@ -133,7 +135,7 @@ impl<'a> Checker<'a> {
     }
 
     fn check_loop(&mut self, comprehension: &'a Loop, cost: &mut u64) -> Result<Type, String> {
-        let range = self.part(&comprehension.range, cost)?;
+        let range = self.subexpression(&comprehension.range, cost)?;
         let optional = matches!(comprehension.fold, Fold::OptMap | Fold::OptFlatMap);
         let key = match &range {
             Type::List(..) if !optional => Type::named("int"),
@@ -158,9 +160,9 @@ impl<'a> Checker<'a> {
         let filter = comprehension
             .filter
             .as_ref()
-            .map(|filter| self.part(filter, &mut iteration_cost))
+            .map(|filter| self.subexpression(filter, &mut iteration_cost))
             .transpose()?;
-        let body = self.part(&comprehension.body, &mut iteration_cost)?;
+        let body = self.subexpression(&comprehension.body, &mut iteration_cost)?;
         self.variables.truncate(outer);
         *cost = cost.saturating_add(iteration_cost.saturating_mul(range.size().max(1)));
         let (condition, result) = match comprehension.fold {

@@ -14,7 +14,7 @@ use crate::value::{COMPARED_BYTES_PER_TICK, Key, Value};
 use crate::{Patterns, Program, Type};
 
 /// How many compiled selectors are cached. The cache is cleared when it is full.
-const MAX_CACHED: usize = 256;
+const MAX_CACHED_SELECTORS: usize = 256;
 /// The most attributes and capacities that a device can have.
 const MAX_ENTRIES: u64 = 32;
 
@@ -64,7 +64,7 @@ fn by_domain<'a>(driver: &str, entries: impl Iterator<Item = (&'a str, Value)>) 
     let domains = domains
         .into_iter()
         .map(|(domain, all)| (domain, Value::Map(all.into())));
-    Value::Domains(Arc::new(domains.collect()))
+    Value::DeviceDomains(Arc::new(domains.collect()))
 }
 
 /// Whether the selector `expression` matches the device. Compiling the expression and its regular
@@ -111,7 +111,7 @@ fn cached(expression: &str, budget: &mut Budget) -> Result<Compiled, Failure> {
     budget.spend((1000 + 10 * expression.len()) * COST_UNIT)?;
     let compiled = compile(expression);
     let mut cache = CACHE.lock();
-    if cache.len() >= MAX_CACHED {
+    if cache.len() >= MAX_CACHED_SELECTORS {
         cache.clear();
     }
     cache.insert(expression.to_owned(), compiled.clone());

@@ -2,9 +2,7 @@
 //!
 //! Operators have the parser's names, such as `_+_`. A name that starts with a dot is a method,
 //! whose receiver is the first argument. The [`Host`] is the API server, which supplies the
-//! variables of an admission policy. `Value::Domains` holds the attributes or capacities of a DRA
-//! device, by domain. Looking up a missing domain gives an empty map. `Failure::Overload` is CEL's
-//! type error, "no such overload".
+//! variables of an admission policy.
 
 use std::collections::BTreeMap;
 
@@ -112,7 +110,7 @@ impl<'a> Evaluator<'a> {
         match self.node(node)? {
             value if !optional => Ok(Some(value)),
             Value::Optional(inner) => Ok(inner.as_deref().cloned()),
-            _ => Err(Failure::Overload),
+            _ => Err(Failure::NoSuchOverload),
         }
     }
 
@@ -193,7 +191,7 @@ impl<'a> Evaluator<'a> {
                     .zip(items.iter())
                     .map(|(at, item)| [Value::Int(at), item.clone()]),
             ),
-            (Value::Map(map) | Value::Object(map) | Value::Domains(map), false) => Box::new(
+            (Value::Map(map) | Value::Object(map) | Value::DeviceDomains(map), false) => Box::new(
                 map.iter()
                     .map(|(key, value)| [Value::of_key(key), value.clone()]),
             ),
@@ -202,13 +200,16 @@ impl<'a> Evaluator<'a> {
                     .iter()
                     .map(|inner_value| [Value::Null, (**inner_value).clone()]),
             ),
-            _ => return Err(Failure::Overload),
+            _ => return Err(Failure::NoSuchOverload),
         };
         // `first` is where the loop variables start in each pair. A loop with one variable binds
         // the key for a map, but the value for anything else.
         let first = usize::from(
             comprehension.names.len() == 1
-                && !matches!(range, Value::Map(_) | Value::Object(_) | Value::Domains(_)),
+                && !matches!(
+                    range,
+                    Value::Map(_) | Value::Object(_) | Value::DeviceDomains(_)
+                ),
         );
         let mut iterations = pairs.filter_map(|pair| {
             let value = self.iteration(comprehension, &pair[first..]).transpose()?;
@@ -248,7 +249,7 @@ fn merge_maps(maps: Vec<Value>, budget: &mut Budget) -> Evaluated {
     let mut all = BTreeMap::new();
     for map in maps {
         let Value::Map(entries) = map else {
-            return Err(Failure::Overload);
+            return Err(Failure::NoSuchOverload);
         };
         for (key, value) in entries.iter() {
             budget.spend(COST_UNIT + Value::of_key(key).byte_length())?;
@@ -286,7 +287,9 @@ fn select(operand: &Value, field: &str, access: Access) -> Evaluated {
     };
     let empty;
     let found = match operand {
-        Value::Domains(_) => {
+        // A device selector may name a domain in which the device has no attributes or capacities.
+        // Such a domain reads as an empty map.
+        Value::DeviceDomains(_) => {
             empty = Value::Map(Default::default());
             operand.member(field).or(Some(&empty))
         }

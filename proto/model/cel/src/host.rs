@@ -66,7 +66,7 @@ impl Authorization {
                 Err(Failure::of("argument is longer than 4096 bytes"))
             }
             Value::Text(text) => Ok(text.as_str()),
-            _ => Err(Failure::Overload),
+            _ => Err(Failure::NoSuchOverload),
         });
         let texts: Vec<&str> = texts.collect::<Result<_, _>>()?;
         budget.spend(10 * COST_UNIT)?;
@@ -113,7 +113,7 @@ impl Authorization {
             // The authorizers read local state only and cannot fail.
             (DECISION, ".errored", []) => return Ok(Value::Bool(false)),
             (DECISION, ".error", []) => return Ok(Value::text("")),
-            _ => return Err(Failure::Overload),
+            _ => return Err(Failure::NoSuchOverload),
         }
         Ok(Value::Authorization(Arc::new(next)))
     }

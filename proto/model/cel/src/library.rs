@@ -48,7 +48,7 @@ pub(crate) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Eval
         ("_*_", [Int(a), Int(b)]) => Int(a.checked_mul(*b).ok_or_else(overflow)?),
         ("!_", [Bool(truth)]) => Bool(!truth),
         ("@in", [item, List(items, _)]) => Bool(item.position(items.iter(), budget)?.is_some()),
-        ("@in", [key, Map(map) | Object(map) | Domains(map)]) => {
+        ("@in", [key, Map(map) | Object(map) | DeviceDomains(map)]) => {
             Bool(map.contains_key(&key.key(budget)?))
         }
         ("_[_]" | "_[?_]", [container, key]) => index(container, key, name == "_[?_]", budget)?,
@@ -58,8 +58,8 @@ pub(crate) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Eval
                 Text(text) => text.chars().count(),
                 Bytes(bytes) => bytes.len(),
                 List(items, _) => items.len(),
-                Map(map) | Object(map) | Domains(map) => map.len(),
-                _ => return Err(Failure::Overload),
+                Map(map) | Object(map) | DeviceDomains(map) => map.len(),
+                _ => return Err(Failure::NoSuchOverload),
             } as i64)
         }
         (".startsWith" | ".endsWith", [Text(text), Text(part)]) => {
@@ -96,10 +96,10 @@ pub(crate) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Eval
 
 fn index(container: &Value, key: &Value, optional: bool, budget: &mut Budget) -> Evaluated {
     let empty;
-    // `Domains` holds the attributes or capacities of a DRA device, by domain. A missing domain
-    // reads as an empty map, so indexing it never fails and needs no error message.
+    // `DeviceDomains` holds the attributes or capacities of a DRA device, by domain. A missing
+    // domain reads as an empty map, so indexing it never fails and needs no error message.
     let (found, message) = match (container, key) {
-        (Value::Domains(map), _) => {
+        (Value::DeviceDomains(map), _) => {
             empty = Value::Map(Default::default());
             (map.get(&key.key(budget)?).or(Some(&empty)), "")
         }
@@ -114,7 +114,7 @@ fn index(container: &Value, key: &Value, optional: bool, budget: &mut Budget) ->
             usize::try_from(*at).ok().and_then(|at| items.get(at)),
             "index out of bounds",
         ),
-        _ => return Err(Failure::Overload),
+        _ => return Err(Failure::NoSuchOverload),
     };
     match found.cloned() {
         found if optional => Ok(Value::optional(found)),
@@ -130,7 +130,7 @@ fn is_zero(value: &Value) -> bool {
         }
         Value::Text(_) | Value::Bytes(_) => value.byte_length() == 0,
         Value::List(items, _) => items.is_empty(),
-        Value::Map(map) | Value::Object(map) | Value::Domains(map) => map.is_empty(),
+        Value::Map(map) | Value::Object(map) | Value::DeviceDomains(map) => map.is_empty(),
         Value::Duration(duration) => duration.is_zero(),
         _ => false,
     }

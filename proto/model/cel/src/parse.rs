@@ -22,8 +22,8 @@ pub(crate) fn parse(source: &str) -> Result<Node, String> {
         return Err(format!("expression is longer than {MAX_BYTES} bytes"));
     }
     let parsed = std::panic::catch_unwind(|| {
-        // Rewrite the non-standard syntax that earlier releases accepted into standard CEL.
-        let source = &lenient::standard(source);
+        // Stored rules may use non-standard syntax that earlier releases accepted.
+        let source = &lenient::to_standard_syntax(source);
         check_depth(source)?;
         let parser = PrattParser::new().enable_optional_syntax(true);
         parser.parse(source).map_err(|all| {

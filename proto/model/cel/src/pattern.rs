@@ -12,16 +12,16 @@ use caravel_host::memory;
 use parking_lot::Mutex;
 use regex::{Regex, RegexBuilder};
 
-const MAX_TEXT: usize = 32 << 10;
+const MAX_TEXT_BYTES: usize = 32 << 10;
 /// The size limit of a compiled expression. A CRD with a larger expression is rejected. The limit
 /// is high because a class such as `\p{L}` takes about 50 KB for each repetition, and
 /// `\p{L}{1,256}` is common.
-const MAX_COMPILED: usize = 16 << 20;
+const MAX_COMPILED_BYTES: usize = 16 << 20;
 /// The size limit of all distinct expressions of one CRD.
-const MAX_TOTAL: usize = 64 << 20;
+const MAX_TOTAL_BYTES: usize = 64 << 20;
 /// The cache size above which all tenants' expressions are evicted. If administrators' expressions
 /// still fill three quarters of this size, they are evicted too.
-const MAX_CACHED: usize = 128 << 20;
+const MAX_CACHED_BYTES: usize = 128 << 20;
 /// The memory allowed for each expression's lazy DFA.
 const SEARCH_MEMORY: usize = 64 << 10;
 
@@ -48,7 +48,7 @@ impl Cache {
     fn insert(&mut self, text: &str, compiled: Arc<Compiled>, author: Author) {
         let size = |text: &str, compiled: &Compiled| text.len() + compiled.size + SEARCH_MEMORY;
         // Tenants' expressions also have their own limit, a share of the process's memory.
-        if self.size > MAX_CACHED || self.tenant_size > memory::REGULAR_EXPRESSIONS.bytes() {
+        if self.size > MAX_CACHED_BYTES || self.tenant_size > memory::REGULAR_EXPRESSIONS.bytes() {
             self.tenant_size = 0;
             self.by_text
                 .retain(|_, (_, author)| *author == Author::Administrator);
@@ -57,7 +57,7 @@ impl Cache {
                 .iter()
                 .map(|(text, (compiled, _))| size(text, compiled))
                 .sum();
-            if self.size > MAX_CACHED / 4 * 3 {
+            if self.size > MAX_CACHED_BYTES / 4 * 3 {
                 *self = Cache::default();
             }
         }
@@ -80,7 +80,7 @@ pub struct BadPattern(String);
 
 /// The regular expressions of one object exceed their total size limit.
 #[derive(Debug, thiserror::Error)]
-#[error("regular expressions must compile to at most {} MiB together", MAX_TOTAL >> 20)]
+#[error("regular expressions must compile to at most {} MiB together", MAX_TOTAL_BYTES >> 20)]
 pub struct PatternsTooLarge;
 
 impl Pattern {
@@ -130,9 +130,9 @@ impl Patterns {
             return Ok(());
         }
         self.fit().map_err(|error| BadPattern(error.to_string()))?;
-        if text.len() > MAX_TEXT {
+        if text.len() > MAX_TEXT_BYTES {
             return Err(BadPattern(format!(
-                "expression is longer than {MAX_TEXT} bytes"
+                "expression is longer than {MAX_TEXT_BYTES} bytes"
             )));
         }
         let compiled = compiled(text);
@@ -149,7 +149,7 @@ impl Patterns {
 
     /// Fails if the expressions so far exceed the limit for their total size.
     pub fn fit(&self) -> Result<(), PatternsTooLarge> {
-        if self.size > MAX_TOTAL {
+        if self.size > MAX_TOTAL_BYTES {
             return Err(PatternsTooLarge);
         }
         Ok(())
@@ -190,7 +190,7 @@ fn compile(text: &str) -> Compiled {
             .build()
         {
             Ok(regex) => break Ok(regex),
-            Err(regex::Error::CompiledTooBig(_)) if size < MAX_COMPILED => size *= 4,
+            Err(regex::Error::CompiledTooBig(_)) if size < MAX_COMPILED_BYTES => size *= 4,
             Err(regex::Error::CompiledTooBig(_)) => {
                 break Err("expression nests or repeats too much".to_owned());
             }
@@ -321,20 +321,19 @@ mod tests {
         assert!(Pattern::check("((((.{1000}){1000}){1000}){1000})").is_err());
     }
 
-    /// Many patterns from tenants do not evict the pattern of a CRD, called a definition here.
     #[test]
     fn tenant_regexes_do_not_evict_crd_regexes_from_the_cache() {
         let mut cache = Cache::default();
-        cache.insert("definition", Arc::new(compile("a")), Author::Administrator);
+        cache.insert("crd", Arc::new(compile("a")), Author::Administrator);
         let large = Arc::new(Compiled {
-            size: MAX_COMPILED,
+            size: MAX_COMPILED_BYTES,
             ..compile("a")
         });
         for number in 0..100 {
             cache.insert(&number.to_string(), large.clone(), Author::Tenant);
-            assert!(cache.size <= MAX_CACHED + 2 * MAX_COMPILED);
+            assert!(cache.size <= MAX_CACHED_BYTES + 2 * MAX_COMPILED_BYTES);
         }
-        assert!(cache.by_text.contains_key("definition"));
+        assert!(cache.by_text.contains_key("crd"));
     }
 
     #[test]

@@ -11,12 +11,12 @@ use regex_syntax::ast::{self, ClassSetBinaryOp, ClassSetItem, Visitor};
 use crate::budget::{Budget, COST_UNIT, Failure};
 use crate::pattern;
 
-const PER_BYTE: usize = 50 * COST_UNIT;
+const TICKS_PER_BYTE: usize = 50 * COST_UNIT;
 /// The cost of looking up and merging a Unicode class.
-const PER_CLASS: usize = 1_000 * COST_UNIT;
+const TICKS_PER_CLASS: usize = 1_000 * COST_UNIT;
 /// The cost of case-folding a *wide* class, such as `\S` or a large range. Folding visits each of
 /// up to a million characters, and that work does not show in the automaton's size.
-const PER_FOLDED_CLASS: usize = 400_000 * COST_UNIT;
+const TICKS_PER_FOLDED_CLASS: usize = 400_000 * COST_UNIT;
 const COMPILED_BYTES_PER_TICK: usize = 2;
 
 /// Charges for a pattern at its first use under `budget`. It is charged even if it is cached, so
@@ -28,18 +28,20 @@ pub(crate) fn charge(text: &str, is_literal: bool, budget: &mut Budget) -> Resul
     if (is_literal && !budget.charges_literals) || budget.patterns.contains(text) {
         return Ok(());
     }
-    // `spend` counts against both the current expression's limit and the total for the object.
-    // `spend_of_total` counts only against the total.
+    // A computed pattern is charged both to the current expression and to the object's total. A
+    // literal is charged only to the total.
     let spend = if is_literal {
-        Budget::spend_of_total
+        Budget::spend_total_only
     } else {
         Budget::spend
     };
     // Fail if the patterns that were used so far are already too large in total.
     budget.patterns.fit().map_err(Failure::of)?;
-    spend(budget, text.len() * PER_BYTE)?;
+    spend(budget, text.len() * TICKS_PER_BYTE)?;
     let classes = count(text, &[r"\p", r"\P"]);
-    budget.spend_of_total(classes * PER_CLASS + folded_classes(text, &[]) * PER_FOLDED_CLASS)?;
+    budget.spend_total_only(
+        classes * TICKS_PER_CLASS + folded_classes(text, &[]) * TICKS_PER_FOLDED_CLASS,
+    )?;
     spend(
         budget,
         pattern::compiled_for_tenant(text).size / COMPILED_BYTES_PER_TICK,

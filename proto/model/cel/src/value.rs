@@ -1,8 +1,7 @@
 //! The runtime values of CEL. Cloning one is cheap, because clones share their contents. The budget
 //! is therefore charged when contents are visited, and not when they are cloned.
 //!
-//! The budget counts *ticks*, each a tenth of a unit of CEL cost. `Failure::Overload` is CEL's
-//! error "no such overload": an operation does not apply to the types of its operands.
+//! The budget counts *ticks*, each a tenth of a unit of CEL cost.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -42,7 +41,7 @@ pub enum Value {
     Object(Arc<BTreeMap<Key, Value>>),
     /// A device's attributes or capacities, by domain. Looking up a missing domain gives an empty
     /// map.
-    Domains(Arc<BTreeMap<Key, Value>>),
+    DeviceDomains(Arc<BTreeMap<Key, Value>>),
     Optional(Option<Arc<Value>>),
     Type(&'static str),
     Url(Arc<String>),
@@ -98,7 +97,7 @@ impl Value {
     /// A field of an object, or an entry of a map.
     pub fn member(&self, name: &str) -> Option<&Value> {
         match self {
-            Value::Map(members) | Value::Object(members) | Value::Domains(members) => {
+            Value::Map(members) | Value::Object(members) | Value::DeviceDomains(members) => {
                 members.get(&Key::from(name))
             }
             _ => None,
@@ -115,7 +114,7 @@ impl Value {
     pub(crate) fn truth(self) -> Result<bool, Failure> {
         match self {
             Value::Bool(truth) => Ok(truth),
-            _ => Err(Failure::Overload),
+            _ => Err(Failure::NoSuchOverload),
         }
     }
 
@@ -137,7 +136,7 @@ impl Value {
             Value::Int(inner) => Key::Int(*inner),
             Value::Uint(inner) => Key::Uint(*inner),
             Value::Text(inner) => Key::String(inner.clone()),
-            _ => return Err(Failure::Overload),
+            _ => return Err(Failure::NoSuchOverload),
         })
     }
 
@@ -153,7 +152,7 @@ impl Value {
             Value::Duration(_) => "google.protobuf.Duration",
             Value::Timestamp(_) => "google.protobuf.Timestamp",
             Value::List(..) => "list",
-            Value::Map(_) | Value::Domains(_) => "map",
+            Value::Map(_) | Value::DeviceDomains(_) => "map",
             Value::Object(_) => "object",
             Value::Optional(_) => "optional_type",
             Value::Type(_) => "type",
@@ -188,7 +187,7 @@ impl Value {
 
     pub(crate) fn compare(&self, other: &Value, budget: &mut Budget) -> Result<Ordering, Failure> {
         budget.spend(2 + self.byte_length().min(other.byte_length()) / COMPARED_BYTES_PER_TICK)?;
-        self.order(other).ok_or(Failure::Overload)
+        self.order(other).ok_or(Failure::NoSuchOverload)
     }
 
     pub(crate) fn equals(&self, other: &Value, budget: &mut Budget) -> Result<bool, Failure> {
@@ -214,7 +213,7 @@ impl Value {
                 }
                 true
             }
-            (Map(a) | Object(a) | Domains(a), Map(b) | Object(b) | Domains(b))
+            (Map(a) | Object(a) | DeviceDomains(a), Map(b) | Object(b) | DeviceDomains(b))
                 if a.len() == b.len() =>
             {
                 for (a, b) in a.iter().zip(b.iter()) {
@@ -295,14 +294,14 @@ impl Value {
                     .collect::<Result<Vec<_>, _>>()?
                     .into()
             }
-            Value::Map(members) | Value::Object(members) | Value::Domains(members) => {
+            Value::Map(members) | Value::Object(members) | Value::DeviceDomains(members) => {
                 budget.spend(members.len() * 10 * COST_UNIT)?;
                 let members = members.iter().map(|(key, value)| {
                     Ok((Value::of_key(key).key(budget)?, value.export(budget)?))
                 });
                 members.collect::<Result<HashMap<_, _>, Failure>>()?.into()
             }
-            _ => return Err(Failure::Overload),
+            _ => return Err(Failure::NoSuchOverload),
         })
     }
 }

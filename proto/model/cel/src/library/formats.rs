@@ -35,8 +35,7 @@ pub(super) fn call(
 
 /// The validation errors of `text`, or `None` if there is no such format.
 fn problems(format: &str, text: &str) -> Option<Vec<String>> {
-    // `holds` checks `text` against an OpenAPI string format.
-    let unless =
+    let problem_unless =
         |is_valid: bool, problem: &str| Vec::from_iter((!is_valid).then(|| problem.to_owned()));
     // A prefix may end in a dash, since a suffix is appended to it.
     let with_suffix = || match text.strip_suffix('-') {
@@ -52,11 +51,12 @@ fn problems(format: &str, text: &str) -> Option<Vec<String>> {
         "dns1035LabelPrefix" => names::dns_1035_label(&with_suffix()),
         "qualifiedName" => names::qualified_name(text),
         "labelValue" => names::label_value(text),
-        "uri" => unless(holds(format, text), "invalid URI for request"),
-        "uuid" => unless(holds(format, text), "does not match the UUID format"),
-        "byte" => unless(holds(format, text), "invalid base64"),
-        "date" => unless(holds(format, text), "invalid date"),
-        "datetime" => unless(holds(format, text), "invalid datetime"),
+        // The remaining formats are OpenAPI string formats, which `holds` checks.
+        "uri" => problem_unless(holds(format, text), "invalid URI for request"),
+        "uuid" => problem_unless(holds(format, text), "does not match the UUID format"),
+        "byte" => problem_unless(holds(format, text), "invalid base64"),
+        "date" => problem_unless(holds(format, text), "invalid date"),
+        "datetime" => problem_unless(holds(format, text), "invalid datetime"),
         _ => return None,
     })
 }

@@ -32,7 +32,7 @@ pub(super) fn call(
         ("optional.unwrap" | ".unwrapOpt", []) => {
             let present = items.iter().filter_map(|item| match item {
                 Optional(inner) => inner.as_deref().cloned().map(Ok),
-                _ => Some(Err(Failure::Overload)),
+                _ => Some(Err(Failure::NoSuchOverload)),
             });
             Value::list(present.collect::<Result<Vec<_>, _>>()?)
         }

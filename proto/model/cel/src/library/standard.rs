@@ -22,9 +22,10 @@ static ENV: LazyLock<Arc<Env>> = LazyLock::new(|| {
 
 pub(super) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Evaluated {
     // Earlier releases let a rule add a map to a list, which appends the map's keys. Stored rules
-    // may rely on that, but the `cel` crate rejects it. `Object` and `Domains` are kinds of maps.
+    // may rely on that, but the `cel` crate rejects it. `Object` and `DeviceDomains` are kinds of
+    // maps.
     if let ("_+_", [list @ Value::List(..), other]) = (name, arguments)
-        && let Value::Map(members) | Value::Object(members) | Value::Domains(members) = other
+        && let Value::Map(members) | Value::Object(members) | Value::DeviceDomains(members) = other
     {
         budget.spend(members.len() * COST_UNIT)?;
         let keys = Value::list(members.keys().map(Value::of_key));
@@ -56,7 +57,7 @@ pub(super) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Eval
             ExecutionError::NoSuchOverload(_)
             | ExecutionError::UnsupportedBinaryOperator(..)
             | ExecutionError::UndeclaredReference(_),
-        )) => return Err(Failure::Overload),
+        )) => return Err(Failure::NoSuchOverload),
         Ok(Err(ExecutionError::DivisionByZero(_))) => return Err(Failure::of("division by zero")),
         Ok(Err(other)) => return Err(Failure::of(other)),
         Err(_) => return Err(Failure::of(format!("invalid argument of {name}"))),

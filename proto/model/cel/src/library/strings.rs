@@ -27,7 +27,8 @@ pub(super) fn call(
         (_, [Text(text), Text(pattern)]) if takes_pattern(name) => {
             search(name, text, pattern, usize::MAX, budget)?
         }
-        // The closure would define units beyond those of Go's durations. There are none.
+        // Only the units of Go's durations are accepted, so the callback for other units returns
+        // `None`.
         ("duration", [Text(text)]) => Value::duration(text, |_| None).ok_or_else(|| {
             Failure::of("type conversion error from 'string' to 'google.protobuf.Duration'")
         })?,

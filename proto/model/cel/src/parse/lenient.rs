@@ -13,7 +13,7 @@ struct Token {
 }
 
 /// Returns the standard expression with the same meaning.
-pub(super) fn standard(source: &str) -> String {
+pub(super) fn to_standard_syntax(source: &str) -> String {
     let mut tokens = tokens(source);
     unwrap_type_names(&mut tokens);
     nest_unary_operators(&mut tokens);
@@ -141,7 +141,7 @@ mod tests {
             ("[-!!-a] // b", "[-(!!(-a))] // b"),
             ("!--a // b", "!(--a) // b"),
         ] {
-            assert_eq!(super::standard(source), expected);
+            assert_eq!(super::to_standard_syntax(source), expected);
             Program::parse(source).unwrap();
         }
     }
@@ -155,7 +155,7 @@ mod tests {
             "a - !b && f({1: (c)}) in {}",
             "a + é 'b",
         ] {
-            assert_eq!(super::standard(source), source);
+            assert_eq!(super::to_standard_syntax(source), source);
         }
     }
 }
