@@ -13,37 +13,37 @@ pub const CLOSED_BUDGET: usize = 4 << 20;
 pub const MAX_JSON: usize = 900 << 10;
 
 /// The fixed cost of a Gateway or a route.
-const OBJECT: usize = 1024;
+const OBJECT_COST: usize = 1024;
 /// The cost of each byte of a config's JSON.
-const JSON_BYTE: usize = 4;
+const JSON_BYTE_COST: usize = 4;
 /// The cost of one match, for one listener and one hostname.
-const ENTRY: usize = 384;
-/// The cost of each Service that a route refers to.
-const SERVICE: usize = 512;
-/// The cost of a compiled regular expression.
-const REGEX: usize = 2 * pattern::MAX_SIZE;
+const ENTRY_COST: usize = 384;
+const SERVICE_COST: usize = 512;
+const REGEX_COST: usize = 2 * pattern::MAX_SIZE;
 /// The cost of a Secret. It is chosen so that a namespace's Gateways can use as many Secrets as
 /// that namespace's Ingresses can.
-const SECRET: usize = 32 << 10;
+const SECRET_COST: usize = 32 << 10;
 /// The cost of a listening socket, with its cache of TLS sessions.
-const PORT: usize = 128 << 10;
+const PORT_COST: usize = 128 << 10;
 
-/// The size of a config whose JSON has `json` bytes. Every node port counts as five digits, so that
-/// a Gateway still fits once its ports are allocated.
-pub fn size(config: &Config, json: usize) -> usize {
+/// The size of a config whose JSON has `json_len` bytes. Every node port counts as five digits, so
+/// that a Gateway still fits once its ports are allocated.
+pub fn size(config: &Config, json_len: usize) -> usize {
     let Config::Gateway(gateway) = config else {
-        return json;
+        return json_len;
     };
     let missing_digits = |port: &Port| 4 - port.node_port.checked_ilog10().unwrap_or(0) as usize;
-    json + gateway.ports.iter().map(missing_digits).sum::<usize>()
+    json_len + gateway.ports.iter().map(missing_digits).sum::<usize>()
 }
 
-pub fn cost(config: &Config, json: usize) -> usize {
+pub fn cost(config: &Config, json_len: usize) -> usize {
     let parts = match config {
-        Config::Gateway(gateway) => gateway.ports.len() * PORT + gateway.secrets().count() * SECRET,
+        Config::Gateway(gateway) => {
+            gateway.ports.len() * PORT_COST + gateway.secrets().count() * SECRET_COST
+        }
         Config::Route(route) => route_cost(route),
     };
-    OBJECT + size(config, json) * JSON_BYTE + parts
+    OBJECT_COST + size(config, json_len) * JSON_BYTE_COST + parts
 }
 
 fn route_cost(route: &Route) -> usize {
@@ -55,7 +55,7 @@ fn route_cost(route: &Route) -> usize {
     };
     let entries = route.parents.len() * route.hostnames.len().max(1) * matches().count();
     let compiled: usize = matches().filter(|_| !route.is_closed).map(regexes).sum();
-    entries * ENTRY + compiled * REGEX + route.services.len() * SERVICE
+    entries * ENTRY_COST + compiled * REGEX_COST + route.services.len() * SERVICE_COST
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! One compiled match of an HTTPRoute or GRPCRoute rule. It checks the method, the headers, the
 //! query and a regular expression on the path. Exact paths and prefixes are not checked here,
-//! because the routing table looks them up. Matching is charged in *steps* to the request's CPU
-//! allowance, [`Work`].
+//! because the routing table looks them up. Matching is charged in *steps* to the request's
+//! [`CpuBudget`].
 //!
 //! A *closed* route is a route that was not accepted. Only its rules that block requests are kept.
 //! Its regular expressions may be invalid or too costly, so they are not compiled. Each expression
@@ -14,10 +14,10 @@ use std::borrow::Cow;
 use crate::config::{Match, Parameter, Path};
 use crate::filters::BadHeaderName;
 use crate::path::normal;
-use crate::pattern::{Pattern, PatternError, TooCostly, Work, literal_start, respelled};
+use crate::pattern::{CpuBudget, Pattern, PatternError, TooCostly, literal_start, respelled};
 
 /// The fixed cost of trying a match, in steps. The bytes that the match reads cost extra.
-const STEPS: usize = 32;
+const BASE_STEPS: usize = 32;
 
 #[derive(Clone, Copy)]
 pub struct Request<'a> {
@@ -110,8 +110,12 @@ impl Matcher {
         self.method.is_none() && self.conditions.is_empty()
     }
 
-    pub fn matches(&self, request: Request<'_>, work: &mut Work) -> Result<bool, TooCostly> {
-        work.spend(STEPS)?;
+    pub fn matches(
+        &self,
+        request: Request<'_>,
+        cpu_budget: &mut CpuBudget,
+    ) -> Result<bool, TooCostly> {
+        cpu_budget.spend(BASE_STEPS)?;
         if self
             .method
             .as_ref()
@@ -120,13 +124,13 @@ impl Matcher {
             return Ok(false);
         }
         for (subject, expected) in &self.conditions {
-            let is_met = match (subject.read(request, work)?, expected) {
+            let is_met = match (subject.read(request, cpu_budget)?, expected) {
                 (None, _) => false,
                 (Some(value), Expected::Prefix(text)) => value
                     .get(..text.len())
                     .is_some_and(|start| start.eq_ignore_ascii_case(text.as_bytes())),
                 (Some(value), Expected::Exact(text)) => *value == *text.as_bytes(),
-                (Some(value), Expected::Regex(pattern)) => pattern.matches(&value, work)?,
+                (Some(value), Expected::Regex(pattern)) => pattern.matches(&value, cpu_budget)?,
             };
             if !is_met {
                 return Ok(false);
@@ -142,7 +146,7 @@ impl Subject {
     fn read<'a>(
         &self,
         request: Request<'a>,
-        work: &mut Work,
+        cpu_budget: &mut CpuBudget,
     ) -> Result<Option<Cow<'a, [u8]>>, TooCostly> {
         let value = match self {
             Self::Path => return Ok(Some(request.path.as_bytes().into())),
@@ -156,13 +160,13 @@ impl Subject {
                 }
             }
             Self::Query(name) => {
-                work.spend(request.query.len())?;
+                cpu_budget.spend(request.query.len())?;
                 let mut pairs = form_urlencoded::parse(request.query.as_bytes());
                 let first = pairs.find(|(key, _)| key == name);
                 first.map(|(_, value)| value.into_owned().into_bytes())
             }
         };
-        work.spend(STEPS + value.as_ref().map_or(0, Vec::len))?;
+        cpu_budget.spend(BASE_STEPS + value.as_ref().map_or(0, Vec::len))?;
         Ok(value.map(Cow::Owned))
     }
 }

@@ -6,14 +6,15 @@
 //! - The [`resolved`] path has no `.` or `..` segments. The backend gets it.
 //! - The [`normal`] form also has merged slashes and canonical percent-encoding. Rules are matched
 //!   against it.
-//! - The [`other_readings`] are further ways in which a backend might interpret the path. Rules
-//!   that block a path are matched against these too, so that an odd spelling cannot bypass them.
+//! - The [`other_readings`] are further ways in which a backend might interpret the path.
+//!   Rules that block a path are matched against these too, so that an odd spelling cannot bypass
+//!   them.
 //!
 //! ```text
-//! sent       /a/./b/..//%63;x
-//! resolved   /a//%63;x
-//! normal     /a/c;x
-//! readings   /a/c
+//! sent            /a/./b/..//%63;x
+//! resolved        /a//%63;x
+//! normal          /a/c;x
+//! other readings  /a/c
 //! ```
 
 #[cfg(test)]
@@ -154,16 +155,16 @@ pub fn other_readings(path: &str) -> Vec<String> {
         |path| path.replace('\\', "/"),
         without_parameters,
     ];
-    let mut readings = vec![path.to_owned()];
+    let mut interpretations = vec![path.to_owned()];
     for step in steps {
-        for index in 0..readings.len() {
-            let reading = normal(&step(&readings[index])).into_owned();
-            if !readings.contains(&reading) {
-                readings.push(reading);
+        for index in 0..interpretations.len() {
+            let interpretation = normal(&step(&interpretations[index])).into_owned();
+            if !interpretations.contains(&interpretation) {
+                interpretations.push(interpretation);
             }
         }
     }
-    readings.split_off(1)
+    interpretations.split_off(1)
 }
 
 fn without_parameters(path: &str) -> String {

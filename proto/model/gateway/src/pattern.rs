@@ -5,7 +5,7 @@
 //! cache. Both the size of a pattern and the steps for one HTTP request are limited.
 //!
 //! Several namespaces can have rules for the same host, and a request may be matched against all of
-//! them. Each namespace then gets its own allowance of steps, so that one namespace's costly
+//! them. Each namespace then gets its own budget of steps, so that one namespace's costly
 //! expressions cannot make the requests to another fail.
 
 mod search;
@@ -23,11 +23,11 @@ pub use text::{is_literal, literal_start, respelled};
 /// The size limit of a compiled pattern, enough for a few hundred characters and repetitions.
 pub(crate) const MAX_SIZE: usize = 16 << 10;
 /// The steps allowed for routing one request, which take a few milliseconds.
-const MAX_WORK: usize = 1_000_000;
+const MAX_STEPS: usize = 1_000_000;
 /// Once all namespaces together have spent this many steps on one request, each namespace may spend
-/// at most [`MIN_SHARE`] more.
-const MAX_SHARED_WORK: usize = 4 * MAX_WORK;
-const MIN_SHARE: usize = MAX_WORK / 10;
+/// at most [`REDUCED_MAX_STEPS`] more.
+const MAX_TOTAL_STEPS: usize = 4 * MAX_STEPS;
+const REDUCED_MAX_STEPS: usize = MAX_STEPS / 10;
 
 /// Why a regular expression is refused. Each variant quotes the start of the expression.
 #[derive(Debug, thiserror::Error)]
@@ -48,25 +48,25 @@ pub struct Pattern {
 }
 
 /// The steps that a request has left.
-pub struct Work(usize);
+pub struct CpuBudget(usize);
 
-/// One request's allowances of steps, with a separate one for each key `H`, such as a namespace.
+/// One request's budgets of steps, with a separate one for each key `H`, such as a namespace.
 #[derive(Default)]
-pub struct Shares<H> {
-    left: BTreeMap<H, Work>,
+pub struct CpuBudgets<H> {
+    left: BTreeMap<H, CpuBudget>,
     spent: usize,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct TooCostly;
 
-impl Default for Work {
+impl Default for CpuBudget {
     fn default() -> Self {
-        Self(MAX_WORK)
+        Self(MAX_STEPS)
     }
 }
 
-impl Work {
+impl CpuBudget {
     /// # Errors
     /// Fewer than `steps` are left.
     pub fn spend(&mut self, steps: usize) -> Result<(), TooCostly> {
@@ -75,16 +75,16 @@ impl Work {
     }
 }
 
-impl<H: Ord> Shares<H> {
-    /// Runs `matching` with the allowance of `key`.
-    pub fn charge<T>(&mut self, key: H, matching: impl FnOnce(&mut Work) -> T) -> T {
-        let work = self.left.entry(key).or_default();
-        if self.spent > MAX_SHARED_WORK {
-            work.0 = work.0.min(MIN_SHARE);
+impl<H: Ord> CpuBudgets<H> {
+    /// Runs `matching` with the budget of `key`.
+    pub fn charge<T>(&mut self, key: H, matching: impl FnOnce(&mut CpuBudget) -> T) -> T {
+        let cpu_budget = self.left.entry(key).or_default();
+        if self.spent > MAX_TOTAL_STEPS {
+            cpu_budget.0 = cpu_budget.0.min(REDUCED_MAX_STEPS);
         }
-        let before = work.0;
-        let result = matching(work);
-        self.spent += before - work.0;
+        let before = cpu_budget.0;
+        let result = matching(cpu_budget);
+        self.spent += before - cpu_budget.0;
         result
     }
 }
@@ -126,18 +126,18 @@ impl Pattern {
     ///
     /// # Errors
     /// The request has too few steps left for the match.
-    pub fn matches(&self, text: &[u8], work: &mut Work) -> Result<bool, TooCostly> {
-        work.spend(self.prefix.len())?;
+    pub fn matches(&self, text: &[u8], cpu_budget: &mut CpuBudget) -> Result<bool, TooCostly> {
+        cpu_budget.spend(self.prefix.len())?;
         if !text.starts_with(&self.prefix) {
             return Ok(false);
         }
         if !self.infix.is_empty() {
-            work.spend((text.len() + self.infix.len()) / 8)?;
+            cpu_budget.spend((text.len() + self.infix.len()) / 8)?;
             if str::from_utf8(text).is_ok_and(|text| !text.contains(&self.infix)) {
                 return Ok(false);
             }
         }
-        steps::is_match(self.machine.get_nfa(), text, work)
+        steps::is_match(self.machine.get_nfa(), text, cpu_budget)
     }
 }
 
@@ -202,7 +202,7 @@ mod tests {
                 |pattern| {
                     format!(
                         "{:?}",
-                        pattern.matches(text.as_bytes(), &mut Work::default())
+                        pattern.matches(text.as_bytes(), &mut CpuBudget::default())
                     )
                 },
             );
@@ -235,7 +235,7 @@ mod tests {
             for text in texts {
                 let input = Input::new(text).anchored(Anchored::Yes);
                 let expected = pattern.machine.is_match(&mut cache, input);
-                let found = pattern.matches(text, &mut Work::default());
+                let found = pattern.matches(text, &mut CpuBudget::default());
                 assert_eq!(found, Ok(expected), "{expression} {text:?}");
             }
         }

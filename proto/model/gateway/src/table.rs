@@ -13,7 +13,7 @@
 //! - A *closed* route is one that was not accepted. Only its guards are kept, and they apply only
 //!   to requests that another rule of the same namespace would serve.
 //!
-//! Regular expressions make matching costly, so each namespace has its own CPU allowance for a
+//! Regular expressions make matching costly, so each namespace has its own CPU budget for a
 //! request. A match that exceeds it fails with `TooCostly`.
 
 #[cfg(test)]
@@ -28,7 +28,7 @@ use crate::config::{Match, Path, Route, Rule};
 use crate::hostname;
 use crate::matcher::{MatchError, Matcher, Request};
 use crate::path::normal;
-use crate::pattern::{Shares, TooCostly, Work};
+use crate::pattern::{CpuBudget, CpuBudgets, TooCostly};
 
 /// The CRDs' limit for a path.
 const MAX_PATH: usize = 1024;
@@ -187,7 +187,8 @@ impl<T> Table<T> {
         }
     }
 
-    /// The rule for a request to a listener of the Gateway with `uid`. `host` is in lower case and has no port.
+    /// The rule for a request to a listener of the Gateway with `uid`. `host` is in lower case and
+    /// has no port.
     ///
     /// # Errors
     /// Matching the request would take too long, either for a guard or for a rule of the namespace
@@ -198,10 +199,10 @@ impl<T> Table<T> {
         host: &str,
         request: Request<'_>,
     ) -> Result<Option<Found<'_, T>>, TooCostly> {
-        let (path, mut work) = (request.path, Work::default());
-        // `work` limits the cost of looking up buckets, and `shares` holds each namespace's
-        // allowance for evaluating matches.
-        let mut shares = Shares::default();
+        let (path, mut cpu_budget) = (request.path, CpuBudget::default());
+        // The request's `cpu_budget` pays for looking up buckets. Evaluating a match is charged to
+        // the namespace of its route instead.
+        let mut namespace_budgets = CpuBudgets::default();
         // For each namespace, the first closed route that matched or the first match that was too
         // costly. If a less specific rule of that namespace matches later, this entry is returned
         // instead of that rule.
@@ -216,7 +217,7 @@ impl<T> Table<T> {
             let prefixes = lengths.map(|length| (PathKey::Prefix(&path[..length]), length));
             let exact_and_regex = [(PathKey::Exact(path), path.len()), (PathKey::Regex, 0)];
             for (path_key, prefix) in exact_and_regex.into_iter().chain(prefixes) {
-                work.spend(prefix)?;
+                cpu_budget.spend(prefix)?;
                 let bucket = self.buckets.get(&key((host, path_key)));
                 for candidate in bucket.into_iter().flat_map(|bucket| bucket.iter()) {
                     let compiled = &*candidate.compiled;
@@ -227,10 +228,12 @@ impl<T> Table<T> {
                     let matches = if matcher.is_unconditional() {
                         Ok(true)
                     } else {
-                        // A namespace's guards have a separate allowance, so that its other rules
-                        // cannot exhaust the allowance before the guards are evaluated.
-                        let allowance_key = (namespace, !is_closed && rule.is_guard());
-                        shares.charge(allowance_key, |work| matcher.matches(request, work))
+                        // A namespace's guards have a separate budget, so that its other rules
+                        // cannot exhaust the budget before the guards are evaluated.
+                        let budget_key = (namespace, !is_closed && rule.is_guard());
+                        namespace_budgets.charge(budget_key, |cpu_budget| {
+                            matcher.matches(request, cpu_budget)
+                        })
                     };
                     let found = Found {
                         compiled,

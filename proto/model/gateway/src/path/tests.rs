@@ -19,7 +19,8 @@ fn dot_segments_are_resolved_or_refused() {
 
 #[test]
 fn a_path_has_one_normal_form_and_few_other_readings() {
-    // Columns: the path as sent, its normal form, and its other readings, separated by spaces.
+    // Columns: the path as sent, its normal form, and its other interpretations, separated by
+    // spaces.
     for (sent, expected, others) in [
         ("//%61dmin///%7e%3a", "/admin/~:", ""),
         ("/bü %c3%bc", "/b%C3%BC%20%C3%BC", ""),
@@ -45,14 +46,17 @@ fn normalization_preserves_the_meaning_of_every_short_path() {
         let normal_path = normal(&path);
         // Both spellings are equal after percent-decoding.
         assert_eq!(decoded(&normal_path), decoded(&path), "{sent}");
-        // Every reading is already normalized, and has no dot segments.
-        for reading in other_readings(&normal_path)
+        // Every interpretation is already normalized, and has no dot segments.
+        for interpretation in other_readings(&normal_path)
             .iter()
             .map(String::as_str)
             .chain([&*normal_path])
         {
-            assert_eq!(normal(reading), reading, "{sent}");
-            assert!(matches!(resolved(reading), Ok(Cow::Borrowed(_))), "{sent}");
+            assert_eq!(normal(interpretation), interpretation, "{sent}");
+            assert!(
+                matches!(resolved(interpretation), Ok(Cow::Borrowed(_))),
+                "{sent}"
+            );
         }
         // `prefix_len` finds where a prefix of the normal form ends in `path`. What follows must
         // normalize to the rest of the normal form.

@@ -1,9 +1,10 @@
-//! A regular expression as nginx uses it: it may match a part of the text, and its groups are captured.
+//! A regular expression as nginx uses it: it may match a part of the text, and its groups are
+//! captured.
 
 use regex_automata::nfa::thompson::{self, NFA, State, pikevm::PikeVM};
 use regex_automata::util::syntax;
 
-use super::{MAX_SIZE, TooCostly, Work};
+use super::{CpuBudget, MAX_SIZE, TooCostly};
 
 /// The limit on capture groups, because a search stores the position of every group for each NFA
 /// state.
@@ -47,7 +48,8 @@ impl PartialEq for Search {
 impl Eq for Search {}
 
 impl Search {
-    /// # Errors The expression is invalid, is too costly, or has too many groups.
+    /// # Errors
+    /// The expression is invalid, is too costly, or has too many groups.
     pub fn new(expression: &str) -> Result<Self, SearchError> {
         let limits = thompson::Config::new()
             .utf8(false)
@@ -73,11 +75,11 @@ impl Search {
     /// The first match and its groups. A group that did not participate in the match is empty.
     ///
     /// # Errors
-    /// The search would exceed `work`, the request's remaining allowance of CPU time.
+    /// The search would exceed the request's remaining `cpu_budget`.
     pub fn captures<'a>(
         &self,
         text: &'a [u8],
-        work: &mut Work,
+        cpu_budget: &mut CpuBudget,
     ) -> Result<Option<Vec<&'a [u8]>>, TooCostly> {
         let start = text.get(..self.prefix.len());
         if !start.is_some_and(|start| start.eq_ignore_ascii_case(&self.prefix)) {
@@ -86,7 +88,7 @@ impl Search {
         let nfa = self.machine.get_nfa();
         // Charge the worst case in advance: every state at every byte. The search's cache costs
         // extra, since it stores the start and the end of every group for each state.
-        work.spend(nfa.states().len() * (text.len() + nfa.group_info().slot_len()))?;
+        cpu_budget.spend(nfa.states().len() * (text.len() + nfa.group_info().slot_len()))?;
         let (mut cache, mut groups) = (self.machine.create_cache(), self.machine.create_captures());
         self.machine.captures(&mut cache, text, &mut groups);
         let texts = groups

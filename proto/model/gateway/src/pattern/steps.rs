@@ -1,17 +1,21 @@
-//! Runs the automaton of a regular expression, and charges the request one step for each state that
-//! the text reaches. `Work` is the number of steps that the request has left.
+//! Runs the automaton of a regular expression, and charges the request's CPU budget one step for
+//! each state that the text reaches.
 //!
 //! The search of `regex_automata` itself cannot be interrupted, so its worst case would have to be
 //! charged in advance: every state at every byte.
 
 use regex_automata::nfa::thompson::{NFA, State};
 
-use super::{TooCostly, Work};
+use super::{CpuBudget, TooCostly};
 
 /// Whether the automaton matches from the start of `text`.
-pub(super) fn is_match(nfa: &NFA, text: &[u8], work: &mut Work) -> Result<bool, TooCostly> {
+pub(super) fn is_match(
+    nfa: &NFA,
+    text: &[u8],
+    cpu_budget: &mut CpuBudget,
+) -> Result<bool, TooCostly> {
     // Charge for initializing `reached`.
-    work.spend(nfa.states().len() / 8)?;
+    cpu_budget.spend(nfa.states().len() / 8)?;
     // The position at which each state was last reached.
     let mut reached = vec![usize::MAX; nfa.states().len()];
     let (mut current, mut following) = (vec![nfa.start_anchored()], Vec::new());
@@ -21,7 +25,7 @@ pub(super) fn is_match(nfa: &NFA, text: &[u8], work: &mut Work) -> Result<bool, 
             if std::mem::replace(&mut reached[state.as_usize()], position) == position {
                 continue;
             }
-            work.spend(1)?;
+            cpu_budget.spend(1)?;
             match nfa.state(state) {
                 State::ByteRange { trans } => {
                     following.extend(trans.matches(text, position).then_some(trans.next));
@@ -33,7 +37,7 @@ pub(super) fn is_match(nfa: &NFA, text: &[u8], work: &mut Work) -> Result<bool, 
                     current.extend(holds.then_some(*next));
                 }
                 State::Union { alternates } => {
-                    work.spend(alternates.len())?;
+                    cpu_budget.spend(alternates.len())?;
                     current.extend_from_slice(alternates);
                 }
                 State::BinaryUnion { alt1, alt2 } => current.extend([*alt1, *alt2]),

@@ -2,7 +2,7 @@
 //!
 //! A *guard* is a rule without backends, which blocks the requests that it matches. A route that
 //! was not accepted is *closed*, which means that only its guards remain. The CPU time for matching
-//! a request is counted in *steps*, and each namespace has its own allowance of steps.
+//! a request is counted in *steps*, and each namespace has its own budget of steps.
 
 use serde_json::{Value, from_value, json};
 
@@ -156,7 +156,7 @@ fn guards_that_do_not_match_block_no_request_of_another_namespace() {
         let mut table = Table::default();
         table.insert(&route("own", &[], json!({})));
         let mut others = vec![regex_route("b", expression, json!([])); 50];
-        // These rules are not guards. They use up the allowance of their namespace before the
+        // These rules are not guards. They use up the budget of their namespace before the
         // guards are tried.
         others.push(Route {
             created: -2,
