@@ -197,10 +197,10 @@ impl Options {
 
     /// The `server-snippet`. It is `None` for a canary Ingress, because ingress-nginx ignores a
     /// canary's snippet.
-    pub(crate) fn host_snippet(&self) -> Option<&Snippet> {
+    pub(crate) fn server_snippet(&self) -> Option<&Snippet> {
         self.features
             .as_ref()?
-            .host_snippet
+            .server_snippet
             .as_deref()
             .filter(|_| self.canary().is_none())
     }
@@ -211,15 +211,17 @@ impl Options {
             .map_or(&[], |features| &features.headers)
     }
 
-    /// Whether `ssl-passthrough` is set.
-    pub(crate) fn passes_tls(&self) -> bool {
+    pub(crate) fn ssl_passthrough(&self) -> bool {
         self.features
             .as_ref()
-            .is_some_and(|features| features.passes_tls)
+            .is_some_and(|features| features.ssl_passthrough)
     }
 
     pub(crate) fn guards_hosts(&self) -> bool {
-        self.closes_hosts || self.host_snippet().is_some_and(|snippet| snippet.restricts)
+        self.closes_hosts
+            || self
+                .server_snippet()
+                .is_some_and(|snippet| snippet.restricts)
     }
 
     pub(crate) fn is_guarded(&self) -> bool {

@@ -250,7 +250,7 @@ impl Rules {
         let Some((spec, rules)) = served_part else {
             // No rule is served. Requests for the guarded ones must still get 403, so add `LeftOut`
             // items.
-            compiler.keep_guards(ingress, &options, None);
+            compiler.add_left_out_items(ingress, &options, None);
             return Some(compiler.rules);
         };
         for problem in option_problems {
@@ -262,18 +262,17 @@ impl Rules {
             [] => _ = compiler.host(ANY, true),
             rules => rules.iter().for_each(|rule| compiler.rule(rule)),
         }
-        // `fallback` is the Service that the annotation `default-backend` names.
         if let Some(service) = options
             .features
             .as_ref()
-            .and_then(|features| features.fallback.as_deref())
+            .and_then(|features| features.default_backend.as_deref())
         {
             compiler.service(service, Port::First);
         }
         compiler.add_app_root_paths();
         compiler.add_unmatched(rules);
         compiler.add_aliases(&aliases, &claims::alias_ranks(ingress));
-        compiler.keep_guards(ingress, &options, Some(rules.len()));
+        compiler.add_left_out_items(ingress, &options, Some(rules.len()));
         compiler.finish(default, &certificates(spec), &aliases);
         Some(compiler.rules)
     }
@@ -281,7 +280,7 @@ impl Rules {
     /// Whether this Ingress can affect a request that has matched another rule.
     pub(crate) fn has_guards(&self) -> bool {
         self.options.is_guarded()
-            || self.options.host_snippet().is_some()
+            || self.options.server_snippet().is_some()
             || self
                 .items
                 .iter()

@@ -44,12 +44,12 @@ pub struct Table {
     costs: OrdMap<String, (usize, usize)>,
     /// How many Ingresses use each feature. Requests skip the lookups for a feature whose count is
     /// zero.
-    with_patterns: usize,
-    with_canaries: usize,
+    pattern_ingress_count: usize,
+    canary_ingress_count: usize,
     /// A *guard* is an annotation that restricts access.
-    with_guards: usize,
-    with_wildcards: usize,
-    with_passthrough: usize,
+    guarded_ingress_count: usize,
+    wildcard_ingress_count: usize,
+    passthrough_ingress_count: usize,
 }
 
 impl Table {
@@ -90,16 +90,22 @@ impl Table {
         let items = || rules.items.iter();
         for (count, applies) in [
             (
-                &mut self.with_patterns,
+                &mut self.pattern_ingress_count,
                 items().any(|item| matches!(item.kind, Kind::Pattern(..))),
             ),
             (
-                &mut self.with_wildcards,
+                &mut self.wildcard_ingress_count,
                 items().any(|item| item.host.starts_with('*')),
             ),
-            (&mut self.with_canaries, rules.options.canary().is_some()),
-            (&mut self.with_guards, rules.has_guards()),
-            (&mut self.with_passthrough, rules.options.passes_tls()),
+            (
+                &mut self.canary_ingress_count,
+                rules.options.canary().is_some(),
+            ),
+            (&mut self.guarded_ingress_count, rules.has_guards()),
+            (
+                &mut self.passthrough_ingress_count,
+                rules.options.ssl_passthrough(),
+            ),
         ] {
             if applies {
                 *count = count.saturating_add_signed(step);
@@ -139,12 +145,11 @@ impl Table {
     /// Finds the rule for a request. `host` is in lower case and has no port. `path` must be
     /// [normalized](caravel_gateway::path::normal).
     pub fn find(&self, host: &str, path: &str) -> Option<Route<'_>> {
-        // `shortcut` is a fast path that gives the same result as `matched`, where it applies.
         let found = self
-            .shortcut(host, path)
-            .or_else(|| self.matched(host, path))?;
+            .fast_lookup(host, path)
+            .or_else(|| self.full_lookup(host, path))?;
         let guards = Slot::Guards(&found.backend.ingress.namespace);
-        if self.with_guards == 0 || self.index.first(guards).is_none() {
+        if self.guarded_ingress_count == 0 || self.index.first(guards).is_none() {
             return Some(found);
         }
         Some(self.apply_guards(found, host, path))
@@ -154,13 +159,13 @@ impl Table {
     /// any route falls back to its wildcard, and then to the hostless rules. The request carries
     /// the host's cookies, so at each level it may reach only the host's owner and the namespaces
     /// that the owner shares the host with.
-    fn matched(&self, host: &str, path: &str) -> Option<Route<'_>> {
+    fn full_lookup(&self, host: &str, path: &str) -> Option<Route<'_>> {
         let mut closest = None;
         for claimant in self.host_owners(host) {
             // `claimant` owns the host or wildcard of this level. `owner` is the claimant of the
-            // first level that has one, and `named` is its host or wildcard.
+            // first level that has one, and `ingress_host` is its host or wildcard.
             let owner = *closest.get_or_insert(claimant);
-            let (host, named) = (&*claimant.item.host, &*owner.item.host);
+            let (host, ingress_host) = (&*claimant.item.host, &*owner.item.host);
             let admits = |namespace: &str| self.is_open_to(&owner, namespace);
             // In the usual case the host is not shared, and no list of namespaces is allocated.
             let only_owner = [owner.namespace()];
@@ -173,14 +178,17 @@ impl Table {
             });
             let namespaces = admitted.as_deref().unwrap_or(&only_owner);
             if let Some(route) = self.match_path(namespaces, host, path) {
-                return Some(Route { named, ..route });
+                return Some(Route {
+                    ingress_host,
+                    ..route
+                });
             }
             // An annotation can make this host an alias, which is routed by another host's rules.
             let alias = self.alias(claimant);
             if let Some(alias) = alias.filter(|alias| admits(alias.namespace())) {
-                return self
-                    .follow(alias, path)
-                    .filter(|route| host == named || admits(&route.backend.ingress.namespace));
+                return self.follow_alias(alias, path).filter(|route| {
+                    host == ingress_host || admits(&route.backend.ingress.namespace)
+                });
             }
             // If the host has routes but none matched, do not fall back to the next level.
             if namespaces.iter().any(|namespace| {
@@ -188,14 +196,18 @@ impl Table {
                     .first(Slot::Routed(Scope::new(namespace, host)))
                     .is_some()
             }) {
-                return self
-                    .default_of(namespaces, host)
-                    .map(|route| Route { named, ..route });
+                return self.default_of(namespaces, host).map(|route| Route {
+                    ingress_host,
+                    ..route
+                });
             }
         }
         let route = self.match_hostless(closest, path)?;
-        let named = closest.map_or("", |owner| &*owner.item.host);
-        Some(Route { named, ..route })
+        let ingress_host = closest.map_or("", |owner| &*owner.item.host);
+        Some(Route {
+            ingress_host,
+            ..route
+        })
     }
 
     /// Matches the hostless rules. `owner` is the owner of the request's host, if it has one. In
@@ -209,7 +221,7 @@ impl Table {
             let is_own = |rule: &Claimant<'_>| rule.namespace() == owner.namespace();
             winner
                 .filter(|winner| self.is_open_to(&owner, winner.namespace()))
-                .or_else(|| self.index.contenders(slot).find(is_own))
+                .or_else(|| self.index.distinct_claimants(slot).find(is_own))
         };
         let mut prefixes = self.prefixes(path);
         let exact = Key::from(Slot::Exact(Scope::HOSTLESS, path));
@@ -273,9 +285,9 @@ impl Table {
 
     /// The TLS Secret that the host's owner has configured for the host or for its wildcard.
     pub fn secret(&self, host: &str) -> Option<&ObjectName> {
-        let mut named = self.host_owners(host).peekable();
-        let namespace = named.peek()?.namespace();
-        let mut own = named.filter(|owner| owner.namespace() == namespace);
+        let mut owners = self.host_owners(host).peekable();
+        let namespace = owners.peek()?.namespace();
+        let mut own = owners.filter(|owner| owner.namespace() == namespace);
         own.find_map(|owner| self.secret_in(Scope::new(namespace, &owner.item.host)))
     }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use k8s_openapi::jiff::Timestamp;
 
-use super::given::{Given, Parsed};
+use super::given::{AnnotationReader, Parsed};
 use crate::options::template::Variables;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,46 +25,49 @@ pub struct Affinity {
 }
 
 impl Affinity {
-    /// Parses an Ingress's annotations, which `given` holds. Returns `None` unless cookie affinity
-    /// is on.
-    pub(super) fn read(given: &mut Given<'_>) -> Option<Self> {
-        let is_on = given.read("affinity", |kind| {
+    /// Returns `None` unless cookie affinity is on.
+    pub(super) fn read(annotations: &mut AnnotationReader<'_>) -> Option<Self> {
+        let is_on = annotations.read("affinity", |kind| {
             one_of(kind, &["cookie"], "is not cookie")
         });
         // The next two annotations are only validated.
-        given.read("affinity-mode", |mode| {
+        annotations.read("affinity-mode", |mode| {
             one_of(
                 mode,
                 &["balanced", "persistent"],
                 "is not balanced or persistent",
             )
         });
-        given.read("affinity-canary-behavior", |behavior| {
+        annotations.read("affinity-canary-behavior", |behavior| {
             one_of(behavior, &["sticky"], "is not sticky")
         });
-        let name = given.read("session-cookie-name", |name| {
+        let name = annotations.read("session-cookie-name", |name| {
             name.parse::<http::HeaderName>()
                 .map(|_| name)
                 .map_err(|_| "is not a cookie's name")
         });
         let mut attributes = String::new();
-        let expires = given.number("session-cookie-expires");
-        if let Some(seconds) = given.number("session-cookie-max-age").or(expires) {
+        let expires = annotations.number("session-cookie-expires");
+        if let Some(seconds) = annotations.number("session-cookie-max-age").or(expires) {
             _ = write!(attributes, "; Max-Age={seconds}");
         }
-        if let Some(domain) = given.read("session-cookie-domain", attribute) {
+        if let Some(domain) = annotations.read("session-cookie-domain", attribute) {
             _ = write!(attributes, "; Domain={domain}");
         }
-        if let Some(same_site) = given.read("session-cookie-samesite", attribute) {
+        if let Some(same_site) = annotations.read("session-cookie-samesite", attribute) {
             _ = write!(attributes, "; SameSite={same_site}");
         }
         let affinity = Self {
             name: name.unwrap_or("INGRESSCOOKIE").into(),
-            path: given.read("session-cookie-path", attribute).map(Box::from),
+            path: annotations
+                .read("session-cookie-path", attribute)
+                .map(Box::from),
             attributes,
             expires,
-            is_secure: given.flag("session-cookie-secure").unwrap_or_default(),
-            changes_on_failure: given
+            is_secure: annotations
+                .flag("session-cookie-secure")
+                .unwrap_or_default(),
+            changes_on_failure: annotations
                 .flag("session-cookie-change-on-failure")
                 .unwrap_or_default(),
         };
@@ -188,7 +191,7 @@ mod tests {
                 value.to_owned(),
             )
         });
-        let affinity = Affinity::read(&mut Given::new(&all.into())).unwrap();
+        let affinity = Affinity::read(&mut AnnotationReader::new(&all.into())).unwrap();
         let cookie = affinity.cookie(
             0,
             ([10, 0, 0, 1], 80).into(),

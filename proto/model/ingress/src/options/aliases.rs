@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use caravel_api::names;
 use k8s_openapi::api::networking::v1::{Ingress, IngressRule};
 
-use super::given::{Given, Parsed};
+use super::given::{AnnotationReader, Parsed};
 
 /// The most aliases from each of the two annotations. The limit is needed because the API server
 /// records in another annotation when the Ingress first claimed each of its hosts, including every
@@ -42,7 +42,12 @@ fn is_name(host: &str) -> bool {
 /// lists the aliases in the order of this map, so that order must not change.
 pub(crate) fn of(ingress: &Ingress, rules: &[IngressRule]) -> BTreeMap<String, Alias> {
     let mut aliases = BTreeMap::new();
-    let Some(mut annotations) = ingress.metadata.annotations.as_ref().map(Given::new) else {
+    let Some(mut annotations) = ingress
+        .metadata
+        .annotations
+        .as_ref()
+        .map(AnnotationReader::new)
+    else {
         return aliases;
     };
     let hosts = || {

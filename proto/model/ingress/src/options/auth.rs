@@ -2,14 +2,13 @@
 //! rejected, every request to the Ingress gets 403, so that the backend is never served
 //! unprotected.
 //!
-//! `Given` holds an Ingress's annotations. Its `read` parses one of them, and records a rejection
-//! if the value is invalid. A `Template` is text with nginx variables.
+//! A `Template` is text with nginx variables.
 
 use caravel_api::{ObjectName, names};
 use http::uri::Authority;
 use http::{HeaderName, HeaderValue, Method};
 
-use super::given::{Given, Parsed};
+use super::given::{AnnotationReader, Parsed};
 use crate::credentials::htpasswd::Layout;
 use crate::options::edits::header_name;
 use crate::options::template::Template;
@@ -53,23 +52,24 @@ pub struct AuthUrl {
 }
 
 impl Basic {
-    pub(super) fn read(given: &mut Given<'_>, namespace: &str) -> Option<Self> {
-        let realm = given.read("auth-realm", Ok).unwrap_or_default();
-        let kind = given.read("auth-type", |kind| {
+    pub(super) fn read(annotations: &mut AnnotationReader<'_>, namespace: &str) -> Option<Self> {
+        let realm = annotations.read("auth-realm", Ok).unwrap_or_default();
+        let kind = annotations.read("auth-type", |kind| {
             (kind == "basic").then_some(()).ok_or("is not basic")
         });
         if kind.is_none() {
-            given.reject_dependents(
+            annotations.reject_dependents(
                 &["auth-secret", "auth-secret-type"],
                 "needs auth-type: basic",
             );
             return None;
         }
-        let layout = given.read("auth-secret-type", |name| {
+        let layout = annotations.read("auth-secret-type", |name| {
             Layout::parse(name).ok_or("is not auth-file or auth-map")
         });
-        let Some(secret) = given.read("auth-secret", |name| own_secret(name, namespace)) else {
-            given.reject("auth-type", "needs a valid auth-secret");
+        let Some(secret) = annotations.read("auth-secret", |name| own_secret(name, namespace))
+        else {
+            annotations.reject("auth-type", "needs a valid auth-secret");
             return None;
         };
         let is_safe = |letter: &char| !letter.is_control() && !matches!(letter, '"' | '\\');
@@ -95,8 +95,8 @@ fn own_secret(text: &str, own: &str) -> Parsed<ObjectName> {
 }
 
 impl External {
-    pub(super) fn read(given: &mut Given<'_>) -> Option<Self> {
-        let Some(url) = given.read("auth-url", AuthUrl::parse) else {
+    pub(super) fn read(annotations: &mut AnnotationReader<'_>) -> Option<Self> {
+        let Some(url) = annotations.read("auth-url", AuthUrl::parse) else {
             let names = [
                 "auth-signin",
                 "auth-signin-redirect-param",
@@ -106,15 +106,19 @@ impl External {
                 "auth-snippet",
                 "auth-always-set-cookie",
             ];
-            given.reject_dependents(&names, "needs a valid auth-url");
+            annotations.reject_dependents(&names, "needs a valid auth-url");
             return None;
         };
-        let parameter = given.read("auth-signin-redirect-param", Ok).unwrap_or("rd");
-        let redirect = given.read("auth-request-redirect", Template::parse);
+        let parameter = annotations
+            .read("auth-signin-redirect-param", Ok)
+            .unwrap_or("rd");
+        let redirect = annotations.read("auth-request-redirect", Template::parse);
         let redirect =
             redirect.map(|value| (HeaderName::from_static("x-auth-request-redirect"), value));
-        let snippet = given.read("auth-snippet", set_headers).unwrap_or_default();
-        let method = given.read("auth-method", |method| match method {
+        let snippet = annotations
+            .read("auth-snippet", set_headers)
+            .unwrap_or_default();
+        let method = annotations.read("auth-method", |method| match method {
             "GET" | "HEAD" | "POST" | "PUT" | "PATCH" | "DELETE" | "OPTIONS" => {
                 method.parse().map_err(|_| "is not a method")
             }
@@ -123,12 +127,14 @@ impl External {
         Some(Self {
             url,
             method: method.unwrap_or_default(),
-            signin: given.read("auth-signin", |url| signin(url, parameter)),
+            signin: annotations.read("auth-signin", |url| signin(url, parameter)),
             request_headers: redirect.into_iter().chain(snippet).collect(),
-            response_headers: given
+            response_headers: annotations
                 .read("auth-response-headers", header_names)
                 .unwrap_or_default(),
-            always_sets_cookie: given.flag("auth-always-set-cookie").unwrap_or_default(),
+            always_sets_cookie: annotations
+                .flag("auth-always-set-cookie")
+                .unwrap_or_default(),
         })
     }
 }
@@ -169,8 +175,8 @@ impl AuthUrl {
     }
 
     pub fn port(&self) -> u16 {
-        let given = self.authority.as_ref().and_then(Authority::port_u16);
-        given.unwrap_or(if self.is_tls { 443 } else { 80 })
+        let explicit = self.authority.as_ref().and_then(Authority::port_u16);
+        explicit.unwrap_or(if self.is_tls { 443 } else { 80 })
     }
 }
 

@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
-use caravel_gateway::pattern::{Search, SearchError, Work};
+use caravel_gateway::pattern::{CpuBudget, Search, SearchError};
 use http::HeaderName;
 
-use super::given::Given;
+use super::given::AnnotationReader;
 use crate::options::template::Variables;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,10 +20,9 @@ pub struct Canary {
 }
 
 impl Canary {
-    /// Parses the annotations in `given`, which also collects their errors. Returns `None` if the
-    /// Ingress is not a canary.
-    pub(super) fn read(given: &mut Given<'_>) -> Option<Self> {
-        if given.flag("canary") != Some(true) {
+    /// Returns `None` if the Ingress is not a canary.
+    pub(super) fn read(annotations: &mut AnnotationReader<'_>) -> Option<Self> {
+        if annotations.flag("canary") != Some(true) {
             let names = [
                 "canary-by-header",
                 "canary-by-header-value",
@@ -33,23 +32,23 @@ impl Canary {
                 "canary-weight-total",
             ];
             // Report any of these annotations that is set although the Ingress is not a canary.
-            given.reject_dependents(&names, "needs canary: \"true\"");
+            annotations.reject_dependents(&names, "needs canary: \"true\"");
             return None;
         }
         Some(Self {
-            header: given.read("canary-by-header", |name| {
+            header: annotations.read("canary-by-header", |name| {
                 name.parse().map_err(|_| "is not a header's name")
             }),
-            value: given.read("canary-by-header-value", |value| Ok(value.into())),
-            pattern: given.read("canary-by-header-pattern", |text| match text.len() {
+            value: annotations.read("canary-by-header-value", |value| Ok(value.into())),
+            pattern: annotations.read("canary-by-header-pattern", |text| match text.len() {
                 ..=1024 => Search::new(text)
                     .map(Arc::new)
                     .map_err(SearchError::message),
                 _ => Err("has more than 1,024 bytes"),
             }),
-            cookie: given.read("canary-by-cookie", |name| Ok(name.into())),
-            weight: given.number("canary-weight").unwrap_or_default(),
-            total: given
+            cookie: annotations.read("canary-by-cookie", |name| Ok(name.into())),
+            weight: annotations.number("canary-weight").unwrap_or_default(),
+            total: annotations
                 .number("canary-weight-total")
                 .unwrap_or_default()
                 .max(100),
@@ -62,7 +61,7 @@ impl Canary {
         let by_header = header.and_then(|header| match (&self.value, &self.pattern) {
             (Some(value), _) => (**value == *header).then_some(true),
             (None, Some(pattern)) => {
-                let groups = pattern.captures(header.as_bytes(), &mut Work::default());
+                let groups = pattern.captures(header.as_bytes(), &mut CpuBudget::default());
                 groups.ok().flatten().map(|_| true)
             }
             (None, None) => always_or_never(header),
@@ -109,7 +108,7 @@ mod tests {
                 .into_iter()
                 .chain([(format!("{NGINX}canary"), "true".into())])
                 .collect();
-            let canary = Canary::read(&mut Given::new(&all)).unwrap();
+            let canary = Canary::read(&mut AnnotationReader::new(&all)).unwrap();
             let request = http::Request::get("/")
                 .header("h", header)
                 .header("cookie", cookie);

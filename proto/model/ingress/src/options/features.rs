@@ -8,7 +8,7 @@ use caravel_api::names;
 use super::affinity::Affinity;
 use super::auth::{Basic, External};
 use super::canary::Canary;
-use super::given::Given;
+use super::given::AnnotationReader;
 use super::headers;
 use super::limits::Limits;
 use super::redirect::Redirect;
@@ -24,7 +24,6 @@ pub struct Features {
     /// Where `/` is redirected.
     pub app_root: Option<Box<str>>,
     pub redirect: Option<Redirect>,
-    /// Basic authentication.
     pub basic: Option<Basic>,
     /// External authentication (`auth-url`).
     pub external: Option<External>,
@@ -37,52 +36,53 @@ pub struct Features {
     /// same pod.
     pub hash_by: Option<Template>,
     pub canary: Option<Canary>,
-    /// The Service of `default-backend`.
-    pub(crate) fallback: Option<Box<str>>,
-    /// Whether `ssl-passthrough` is set.
-    pub(crate) passes_tls: bool,
+    /// The name of a Service.
+    pub(crate) default_backend: Option<Box<str>>,
+    pub(crate) ssl_passthrough: bool,
     pub(crate) headers: Vec<Edit<Template>>,
     /// The `configuration-snippet`.
     pub(crate) snippet: Option<Arc<Snippet>>,
-    /// The `server-snippet`.
-    pub(crate) host_snippet: Option<Arc<Snippet>>,
+    pub(crate) server_snippet: Option<Arc<Snippet>>,
 }
 
 impl Features {
-    /// Parses the features from `given`, the Ingress's annotations. `given` records each invalid
-    /// value, and returns `None` for it. The snippets are filled in later.
-    pub(super) fn read(given: &mut Given<'_>, namespace: &str) -> Option<Box<Self>> {
+    /// Parses the features. An invalid value is recorded in `annotations`, and counts as absent.
+    /// The snippets are filled in later.
+    pub(super) fn read(
+        annotations: &mut AnnotationReader<'_>,
+        namespace: &str,
+    ) -> Option<Box<Self>> {
         let features = Self {
-            use_regex: given.flag("use-regex").unwrap_or_default(),
-            rewrite: rewrite(given),
-            app_root: given.read("app-root", |path| {
+            use_regex: annotations.flag("use-regex").unwrap_or_default(),
+            rewrite: rewrite(annotations),
+            app_root: annotations.read("app-root", |path| {
                 let is_path =
                     path.starts_with('/') && path.parse::<http::uri::PathAndQuery>().is_ok();
                 (is_path && path != "/")
                     .then(|| path.into())
                     .ok_or("is not a path below /")
             }),
-            redirect: Redirect::read(given),
-            basic: Basic::read(given, namespace),
-            external: External::read(given),
-            satisfy_any: given.read("satisfy", |value| match value {
+            redirect: Redirect::read(annotations),
+            basic: Basic::read(annotations, namespace),
+            external: External::read(annotations),
+            satisfy_any: annotations.read("satisfy", |value| match value {
                 "any" | "all" => Ok(value == "any"),
                 _ => Err("is not any or all"),
             }) == Some(true),
-            limits: Limits::read(given),
-            affinity: Affinity::read(given),
-            hash_by: given.read("upstream-hash-by", Template::parse),
-            canary: Canary::read(given),
-            fallback: given.read("default-backend", |name| {
+            limits: Limits::read(annotations),
+            affinity: Affinity::read(annotations),
+            hash_by: annotations.read("upstream-hash-by", Template::parse),
+            canary: Canary::read(annotations),
+            default_backend: annotations.read("default-backend", |name| {
                 names::dns_label(name)
                     .is_empty()
                     .then(|| name.into())
                     .ok_or("is not a Service's name")
             }),
-            passes_tls: given.flag("ssl-passthrough").unwrap_or_default(),
-            headers: headers::read(given),
+            ssl_passthrough: annotations.flag("ssl-passthrough").unwrap_or_default(),
+            headers: headers::read(annotations),
             snippet: None,
-            host_snippet: None,
+            server_snippet: None,
         };
         (features != Self::default()).then(|| features.into())
     }
@@ -92,12 +92,13 @@ impl Features {
     }
 }
 
-fn rewrite(given: &mut Given<'_>) -> Option<Rewrite> {
-    let Some(mut rewrite) = given.read("rewrite-target", |text| Rewrite::parse(text, &[])) else {
+fn rewrite(annotations: &mut AnnotationReader<'_>) -> Option<Rewrite> {
+    let Some(mut rewrite) = annotations.read("rewrite-target", |text| Rewrite::parse(text, &[]))
+    else {
         // `x-forwarded-prefix` has no meaning without a rewrite, so report it if it is set.
-        given.reject_dependents(&["x-forwarded-prefix"], "needs rewrite-target");
+        annotations.reject_dependents(&["x-forwarded-prefix"], "needs rewrite-target");
         return None;
     };
-    rewrite.forwarded_prefix = given.read("x-forwarded-prefix", Template::parse);
+    rewrite.forwarded_prefix = annotations.read("x-forwarded-prefix", Template::parse);
     Some(rewrite)
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use caravel_api::field::abbreviated;
 use caravel_gateway::cors::Cors;
 
-use super::given::{Given, NGINX, boolean, ranges};
+use super::given::{AnnotationReader, NGINX, boolean, ranges};
 use super::{Features, MAX_TIMEOUT_SECONDS, Options, aliases};
 use crate::options::snippet::{Snippet, size};
 use crate::problem::Problem;
@@ -18,7 +18,7 @@ use crate::tenancy::served;
 
 const TRAEFIK: &str = "traefik.ingress.kubernetes.io/";
 /// The annotation prefixes of controllers that run in the cluster.
-const CONTROLLERS: &[&str] = &[
+const CONTROLLER_PREFIXES: &[&str] = &[
     NGINX,
     "ingress.kubernetes.io/",
     TRAEFIK,
@@ -29,7 +29,7 @@ const CONTROLLERS: &[&str] = &[
     "konghq.com/",
 ];
 /// Substrings of the names of annotations that restrict access, or hold configuration that may.
-const GUARDS: &[&str] = &[
+const GUARD_NAME_PARTS: &[&str] = &[
     "auth",
     "allow-list",
     "allowlist",
@@ -53,8 +53,8 @@ const GUARDS: &[&str] = &[
     "temporal-redirect",
 ];
 /// The name prefixes of the guards that apply to every Ingress with the same host.
-const HOST_GUARDS: &[&str] = &["auth-tls-", "server-snippet"];
-/// Annotations that match `GUARDS` but restrict nothing.
+const HOST_GUARD_PREFIXES: &[&str] = &["auth-tls-", "server-snippet"];
+/// Annotations that match `GUARD_NAME_PARTS` but restrict nothing.
 const HARMLESS: &[&str] = &[
     "auth-cache-duration",
     "auth-cache-key",
@@ -85,7 +85,9 @@ const MISSPELT: &[&str] = &["server-snippets", "configuration-snippets"];
 const ALLOWLIST: &str = "allowlist-source-range";
 
 pub(crate) fn is_foreign(key: &str) -> bool {
-    CONTROLLERS.iter().any(|prefix| key.starts_with(prefix))
+    CONTROLLER_PREFIXES
+        .iter()
+        .any(|prefix| key.starts_with(prefix))
 }
 
 /// Applies the annotations to `options`, and returns a problem for each that has no effect.
@@ -94,11 +96,11 @@ pub(super) fn apply(
     namespace: &str,
     annotations: &BTreeMap<String, String>,
 ) -> Vec<Problem> {
-    let (mut problems, mut given) = (Vec::new(), Given::new(annotations));
+    let (mut problems, mut reader) = (Vec::new(), AnnotationReader::new(annotations));
     if annotations.keys().any(|key| key.starts_with(NGINX)) {
-        // This parses the annotations of larger features, such as authentication. `given.outcomes`
+        // This parses the annotations of larger features, such as authentication. `reader.outcomes`
         // records whether each annotation that it read was valid.
-        options.features = Features::read(&mut given, namespace);
+        options.features = Features::read(&mut reader, namespace);
     }
     for (key, value) in annotations.iter().filter(|(key, _)| is_foreign(key)) {
         if let Some(is_tls_only) = traefik_ports(key, value) {
@@ -108,7 +110,7 @@ pub(super) fn apply(
             continue;
         }
         let name = key.strip_prefix(NGINX);
-        let feature_outcome = name.and_then(|name| given.outcomes.get(name).copied());
+        let feature_outcome = name.and_then(|name| reader.outcomes.get(name).copied());
         let result = feature_outcome.or_else(|| set(options, name?, value.trim(), annotations));
         let why = match result {
             Some(Ok(())) => continue,
@@ -135,10 +137,13 @@ pub(super) fn apply(
             && value
                 .split(',')
                 .all(|entry| matches!(entry.trim(), "web" | "websecure"));
-        let is_guard = GUARDS.iter().any(|part| name.contains(part)) && !HARMLESS.contains(&name);
+        let is_guard =
+            GUARD_NAME_PARTS.iter().any(|part| name.contains(part)) && !HARMLESS.contains(&name);
         if is_guard && !is_off && !is_public && !is_misspelt {
             options.is_closed = true;
-            options.closes_hosts |= HOST_GUARDS.iter().any(|start| name.starts_with(start));
+            options.closes_hosts |= HOST_GUARD_PREFIXES
+                .iter()
+                .any(|start| name.starts_with(start));
             let message = format!("{key} may restrict access, and {why}: every request gets 403");
             // Put this problem first, since only the first few are reported.
             problems.insert(
@@ -156,7 +161,7 @@ pub(super) fn apply(
             });
         }
     }
-    apply_snippet_limits(options, &given);
+    apply_snippet_limits(options, &reader);
     problems
 }
 
@@ -180,15 +185,15 @@ fn traefik_ports(key: &str, value: &str) -> Option<bool> {
 /// Parses a snippet of nginx configuration into `options`. Returns a problem if one of its
 /// directives is ignored, and an error if the whole snippet is not supported.
 fn add_snippet(options: &mut Options, key: &str, text: &str) -> Result<Option<Problem>, String> {
-    let is_for_host = key.ends_with("server-snippet");
-    let mut snippet = Snippet::parse(text, is_for_host)?;
+    let is_server_snippet = key.ends_with("server-snippet");
+    let mut snippet = Snippet::parse(text, is_server_snippet)?;
     let ignored = snippet.ignored.take().map(|directive| Problem {
         reason: "UnsupportedAnnotation",
         message: format!("{key}: its directive {directive} has no effect"),
     });
     let features = options.features.get_or_insert_default();
-    if is_for_host {
-        features.host_snippet = Some(snippet.into());
+    if is_server_snippet {
+        features.server_snippet = Some(snippet.into());
     } else {
         features.snippet = Some(snippet.into());
     }
@@ -196,15 +201,15 @@ fn add_snippet(options: &mut Options, key: &str, text: &str) -> Result<Option<Pr
 }
 
 /// Applies the time-outs and the body size of snippets.
-fn apply_snippet_limits(options: &mut Options, given: &Given<'_>) {
+fn apply_snippet_limits(options: &mut Options, reader: &AnnotationReader<'_>) {
     let snippets = options
         .features
         .iter()
-        .flat_map(|features| [&features.host_snippet, &features.snippet]);
+        .flat_map(|features| [&features.server_snippet, &features.snippet]);
     for snippet in snippets.flatten() {
         let timeout = options.timeout.max(snippet.timeout.unwrap_or_default());
         options.timeout = timeout.min(Duration::from_secs(MAX_TIMEOUT_SECONDS));
-        if let (Some(bytes), None) = (snippet.max_body, given.text("proxy-body-size")) {
+        if let (Some(bytes), None) = (snippet.max_body, reader.text("proxy-body-size")) {
             options.max_body = bytes;
         }
     }
@@ -237,11 +242,11 @@ fn set(
         "proxy-body-size" => size(value).map(|parsed| options.max_body = parsed),
         "proxy-read-timeout" | "proxy-send-timeout" => seconds(value).map(|_| {
             let names = ["proxy-read-timeout", "proxy-send-timeout"].iter();
-            let given = names.map(|name| {
+            let timeouts = names.map(|name| {
                 all.get(&format!("{NGINX}{name}"))
                     .and_then(|text| seconds(text).ok())
             });
-            let longest = given
+            let longest = timeouts
                 .map(|timeout| timeout.unwrap_or(Options::default().timeout))
                 .max();
             options.timeout = longest.unwrap_or(options.timeout);

@@ -8,14 +8,13 @@ pub(crate) const NGINX: &str = "nginx.ingress.kubernetes.io/";
 /// message.
 pub(super) type Parsed<T> = Result<T, &'static str>;
 
-/// The annotations of one Ingress.
-pub(super) struct Given<'a> {
+pub(super) struct AnnotationReader<'a> {
     all: &'a BTreeMap<String, String>,
     /// The result for each annotation that was read, by its name without the prefix.
     pub outcomes: BTreeMap<&'static str, Parsed<()>>,
 }
 
-impl<'a> Given<'a> {
+impl<'a> AnnotationReader<'a> {
     pub fn new(all: &'a BTreeMap<String, String>) -> Self {
         let outcomes = BTreeMap::new();
         Self { all, outcomes }

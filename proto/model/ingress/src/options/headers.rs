@@ -1,37 +1,36 @@
 //! Turns the ingress-nginx annotations that change headers into header edits: `proxy-redirect-*`,
 //! `proxy-cookie-*`, and an `upstream-vhost` with variables.
 //!
-//! `Given` holds an Ingress's annotations. `given.read(name, parse)` returns `None` if the
-//! annotation is absent, empty or invalid. An error is a phrase that follows the annotation's value
-//! in a message.
+//! `annotations.read(name, parse)` returns `None` if the annotation is absent, empty or invalid. An
+//! error is a phrase that follows the annotation's value in a message.
 
-use super::given::{Given, Parsed};
+use super::given::{AnnotationReader, Parsed};
 use crate::options::edits::{Edit, Field};
 use crate::options::snippet::RULE_VARIABLES;
 use crate::options::template::Template;
 
-pub(super) fn read(given: &mut Given<'_>) -> Vec<Edit<Template>> {
-    let to = given
+pub(super) fn read(annotations: &mut AnnotationReader<'_>) -> Vec<Edit<Template>> {
+    let to = annotations
         .read("proxy-redirect-to", Ok)
         .filter(|to| *to != "off");
     let edits = [
-        given.read("proxy-redirect-from", |from| match from {
+        annotations.read("proxy-redirect-from", |from| match from {
             // With `default`, nginx replaces the name of its upstream block in `Location`. This
             // proxy sends no such name to a backend, so there is nothing to replace.
             "off" | "default" => Ok(None),
             _ => replacing(Field::Location, from, to.ok_or("needs proxy-redirect-to")?),
         }),
-        given.read("proxy-cookie-path", |text| pair(Field::CookiePath, text)),
-        given.read("proxy-cookie-domain", |text| {
+        annotations.read("proxy-cookie-path", |text| pair(Field::CookiePath, text)),
+        annotations.read("proxy-cookie-domain", |text| {
             pair(Field::CookieDomain, text)
         }),
     ];
     let mut edits = Vec::from_iter(edits.into_iter().flatten().flatten());
-    if given
+    if annotations
         .text("upstream-vhost")
         .is_some_and(|host| host.contains('$'))
     {
-        let host = given.read("upstream-vhost", |host| {
+        let host = annotations.read("upstream-vhost", |host| {
             Template::with_variables(host, &RULE_VARIABLES)
         });
         edits.extend(host.map(|host| Edit::Request(http::header::HOST, host)));

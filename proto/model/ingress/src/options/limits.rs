@@ -3,7 +3,7 @@
 
 use ipnet::IpNet;
 
-use super::given::{Given, ranges};
+use super::given::{AnnotationReader, ranges};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
@@ -19,15 +19,15 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// Reads the limits from `given`, the annotations of an Ingress. Returns `None` if none is set.
-    pub(super) fn read(given: &mut Given<'_>) -> Option<Self> {
-        let whitelist = given.read("limit-whitelist", ranges);
+    /// Returns `None` if no limit is set.
+    pub(super) fn read(annotations: &mut AnnotationReader<'_>) -> Option<Self> {
+        let whitelist = annotations.read("limit-whitelist", ranges);
         let limits = Self {
-            per_second: given.number("limit-rps").unwrap_or_default(),
-            per_minute: given.number("limit-rpm").unwrap_or_default(),
-            connections: given.number("limit-connections").unwrap_or_default(),
-            burst_multiplier: given.number("limit-burst-multiplier").unwrap_or(5),
-            exempt: given
+            per_second: annotations.number("limit-rps").unwrap_or_default(),
+            per_minute: annotations.number("limit-rpm").unwrap_or_default(),
+            connections: annotations.number("limit-connections").unwrap_or_default(),
+            burst_multiplier: annotations.number("limit-burst-multiplier").unwrap_or(5),
+            exempt: annotations
                 .read("limit-allowlist", ranges)
                 .or(whitelist)
                 .unwrap_or_default(),

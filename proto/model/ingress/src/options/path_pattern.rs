@@ -7,7 +7,7 @@
 
 use caravel_gateway::path::{decoded, normal};
 use caravel_gateway::pattern::{
-    Search, SearchError, TooCostly, Work, is_literal, literal_start, respelled,
+    CpuBudget, Search, SearchError, TooCostly, is_literal, literal_start, respelled,
 };
 
 #[derive(Debug, PartialEq, Eq)]
@@ -80,19 +80,20 @@ impl PathPattern {
         }
     }
 
-    /// Matches a decoded path, and returns the capture groups, starting with `$0`. `work` is the
-    /// request's remaining budget for regular expressions.
+    /// Matches a decoded path, and returns the capture groups, starting with `$0`.
     pub fn captures<'a>(
         &self,
         path: &'a [u8],
-        work: &mut Work,
+        cpu_budget: &mut CpuBudget,
     ) -> Result<Option<Vec<&'a [u8]>>, Refusal> {
         match &self.matcher {
             Matcher::Literal => Ok(starts_with(path, &self.text).then(Vec::new)),
             Matcher::Closed if starts_with(path, literal_start(&self.text)) => Err(Refusal::Closed),
             Matcher::Closed => Ok(None),
             Matcher::Regex(_) if path.contains(&b'\n') => Err(Refusal::LineBreak),
-            Matcher::Regex(search) => search.captures(path, work).map_err(|_| Refusal::TooCostly),
+            Matcher::Regex(search) => search
+                .captures(path, cpu_budget)
+                .map_err(|_| Refusal::TooCostly),
         }
     }
 

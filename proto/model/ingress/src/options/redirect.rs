@@ -3,7 +3,7 @@
 
 use http::StatusCode;
 
-use super::given::{Given, Parsed};
+use super::given::{AnnotationReader, Parsed};
 use crate::options::template::Template;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -13,12 +13,13 @@ pub struct Redirect {
 }
 
 impl Redirect {
-    /// Reads the redirect from `given`, the Ingress's annotations. If both redirects are set, the
-    /// temporal redirect wins.
-    pub(super) fn read(given: &mut Given<'_>) -> Option<Self> {
+    /// If both redirects are set, the temporal redirect wins.
+    pub(super) fn read(annotations: &mut AnnotationReader<'_>) -> Option<Self> {
         let mut read = |url_annotation, code_annotation, default| {
-            let status = given.read(code_annotation, parse_status).unwrap_or(default);
-            given
+            let status = annotations
+                .read(code_annotation, parse_status)
+                .unwrap_or(default);
+            annotations
                 .read(url_annotation, parse_url)
                 .map(|url| Self { status, url })
         };

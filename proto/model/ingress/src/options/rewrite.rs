@@ -4,14 +4,14 @@
 
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 
-use crate::options::template::{GROUPS, Template, Variables};
+use crate::options::template::{CAPTURE_GROUPS, Template, Variables};
 
 /// The characters to escape in a captured group. Groups come from the decoded path, so without
 /// escaping, a `?` would start a query, and the backend would decode a `%` a second time.
 #[rustfmt::skip] // a list
-const PATH: &AsciiSet = &CONTROLS
+const ESCAPED_IN_PATH: &AsciiSet = &CONTROLS
     .add(b' ').add(b'"').add(b'#').add(b'%').add(b'<').add(b'>').add(b'?').add(b'\\').add(b'^').add(b'`').add(b'{').add(b'|').add(b'}');
-const QUERY: &AsciiSet = &PATH.add(b'&').add(b'+').add(b';');
+const ESCAPED_IN_QUERY: &AsciiSet = &ESCAPED_IN_PATH.add(b'&').add(b'+').add(b';');
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rewrite {
@@ -30,7 +30,7 @@ pub enum Rewritten {
 }
 
 pub(crate) fn escaped_in_path(groups: &[&[u8]]) -> Vec<String> {
-    escaped(groups, PATH)
+    escaped(groups, ESCAPED_IN_PATH)
 }
 
 fn escaped(groups: &[&[u8]], set: &'static AsciiSet) -> Vec<String> {
@@ -76,19 +76,19 @@ impl Rewrite {
         query: &str,
         variables: &[String],
     ) -> Option<Rewritten> {
-        // A template expects the values of `$0` to `$9` (`GROUPS` values), and then the variables.
+        // A template expects the values of `$0` to `$9`, and then the variables.
         let values = |set: &'static AsciiSet| {
             let mut values = escaped(groups, set);
             if !variables.is_empty() {
-                values.resize(GROUPS, String::new());
+                values.resize(CAPTURE_GROUPS, String::new());
                 values.extend_from_slice(variables);
             }
             values
         };
-        let in_path = values(PATH);
+        let in_path = values(ESCAPED_IN_PATH);
         let mut target = self.path.expand(request, &in_path)?;
         let template_query = match &self.query {
-            Some(query) => query.expand(request, &values(QUERY))?,
+            Some(query) => query.expand(request, &values(ESCAPED_IN_QUERY))?,
             None => String::new(),
         };
         let kept = (!self.text.ends_with('?')).then_some(query);

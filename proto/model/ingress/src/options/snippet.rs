@@ -23,8 +23,7 @@ use crate::options::template::Template;
 pub(crate) use run::{Flow, Run, Values};
 pub(crate) use tuning::size;
 
-/// The most bytes in a snippet.
-pub(crate) const MAX_TEXT: usize = 16 << 10;
+pub(crate) const MAX_SNIPPET_BYTES: usize = 16 << 10;
 /// The most regular expressions in a snippet.
 pub(crate) const MAX_EXPRESSIONS: usize = 32;
 /// The built-in variables that describe the matched Ingress rule and the request. The variables

@@ -8,14 +8,13 @@ use http::request::Parts;
 use http::{HeaderName, header};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-const MAX_TEXT: usize = 4096;
+const MAX_TEMPLATE_BYTES: usize = 4096;
 /// The number of capture groups of a regular expression that a template can use: `$0` to `$9`.
-pub(crate) const GROUPS: usize = 10;
+pub(crate) const CAPTURE_GROUPS: usize = 10;
 const MAX_VARIABLES: usize = 16;
 /// The size limit of an expansion, the same as that of a request's head.
-const MAX_EXPANDED: usize = 64 << 10;
-/// The characters that are percent-encoded in a URL component.
-const COMPONENT: &AsciiSet = &NON_ALPHANUMERIC
+const MAX_EXPANDED_BYTES: usize = 64 << 10;
+const ESCAPED_IN_URL_COMPONENT: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
     .remove(b'_')
@@ -70,12 +69,12 @@ impl Template {
 
     /// Parses a text that may span several lines, and may use the additional `variables`. When the
     /// template is expanded, the values of those variables must be in `captures`, after the
-    /// [`GROUPS`] capture groups.
+    /// [`CAPTURE_GROUPS`] capture groups.
     pub(crate) fn with_variables(
         text: &str,
         variables: &[impl AsRef<str>],
     ) -> Result<Self, &'static str> {
-        if text.len() > MAX_TEXT || text.matches('$').count() > MAX_VARIABLES {
+        if text.len() > MAX_TEMPLATE_BYTES || text.matches('$').count() > MAX_VARIABLES {
             return Err("has more than 4,096 bytes or 16 variables");
         }
         let mut pieces = text.split('$');
@@ -92,7 +91,7 @@ impl Template {
             };
             let position = variables.iter().position(|known| known.as_ref() == name);
             let part = position
-                .map(|position| Part::Capture(GROUPS + position))
+                .map(|position| Part::Capture(CAPTURE_GROUPS + position))
                 .or_else(|| variable(name));
             parts.push(part.ok_or("has a variable that is not supported")?);
             parts.push(Part::Text(rest.into()));
@@ -106,7 +105,7 @@ impl Template {
     }
 
     /// How many bytes of the request an expansion scans.
-    pub(crate) fn searched(&self, request: &Variables<'_>) -> usize {
+    pub(crate) fn scanned_bytes(&self, request: &Variables<'_>) -> usize {
         let bytes = |part: &Part| match part {
             Part::Argument(_) => request.target().len(),
             Part::Cookie(_) => request
@@ -140,7 +139,9 @@ impl Template {
                 Part::Scheme => request.scheme().into(),
                 Part::Method => head.method.as_str().into(),
                 Part::Target => request.target().into(),
-                Part::EscapedTarget => utf8_percent_encode(request.target(), COMPONENT).into(),
+                Part::EscapedTarget => {
+                    utf8_percent_encode(request.target(), ESCAPED_IN_URL_COMPONENT).into()
+                }
                 Part::Path => head.uri.path().into(),
                 Part::Query => query.into(),
                 Part::QuestionMark => if query.is_empty() { "" } else { "?" }.into(),
@@ -149,7 +150,7 @@ impl Template {
                 Part::Cookie(name) => request.cookie(name).unwrap_or_default().into(),
                 Part::Argument(name) => value_of(name, query.split('&')).unwrap_or_default().into(),
             };
-            if text.len() + value.len() > MAX_EXPANDED {
+            if text.len() + value.len() > MAX_EXPANDED_BYTES {
                 return None;
             }
             text.push_str(&value);

@@ -46,7 +46,7 @@ impl<'a> Compiler<'a> {
                     || enabled.rewrite.as_ref().is_some_and(|to| to.is_redirect())
             });
         let has_restrictive_snippet = options
-            .host_snippet()
+            .server_snippet()
             .is_some_and(|snippet| snippet.restricts);
         if options.canary().is_some() || !(responds || has_restrictive_snippet) {
             return;
@@ -89,7 +89,7 @@ impl<'a> Compiler<'a> {
 
     /// Adds `LeftOut` items for guarded rules that are not served. `served` is the number of rules
     /// within the budget, or `None` if no part of the Ingress is served.
-    pub(super) fn keep_guards(
+    pub(super) fn add_left_out_items(
         &mut self,
         ingress: &'a Ingress,
         options: &Options,

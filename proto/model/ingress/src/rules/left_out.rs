@@ -15,7 +15,7 @@ use crate::options::path_pattern::looks_like_regex;
 /// The most entries of one Ingress. Beyond that, they are merged into one.
 const MAX_ENTRIES: usize = 8;
 /// The most bytes of a path prefix that an entry keeps.
-const MAX_START: usize = 128;
+const MAX_PREFIX_BYTES: usize = 128;
 /// The host of an entry that was merged from entries for different hosts.
 pub(crate) const SEVERAL_HOSTS: &str = "*";
 
@@ -23,12 +23,12 @@ pub(crate) const SEVERAL_HOSTS: &str = "*";
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct LeftOut {
     /// The suffix of the hosts that the entry covers.
-    pub host_end: Vec<u8>,
+    pub host_suffix: Vec<u8>,
     /// The prefix of the decoded paths that the entry covers, ignoring case.
-    pub start: Vec<u8>,
+    pub path_prefix: Vec<u8>,
     /// The length of the left-out rule's path. A served rule with a longer path is not affected,
     /// because it would have taken precedence anyway.
-    pub length: usize,
+    pub path_length: usize,
 }
 
 /// The entries, each with its host.
@@ -38,24 +38,28 @@ pub(super) struct Entries<'a>(pub Vec<(&'a str, LeftOut)>);
 impl<'a> Entries<'a> {
     pub fn add_path(&mut self, host: &'a str, path: &HTTPIngressPath) {
         let text = path.path.as_deref().unwrap_or("/");
-        let start = if looks_like_regex(text) {
+        let path_prefix = if looks_like_regex(text) {
             // Use the literal text with which the regular expression starts.
             literal_start(text)
         } else {
             text.trim_end_matches('/')
         };
-        self.add(host, start, decoded(text).len().max(1));
+        self.add(host, path_prefix, decoded(text).len().max(1));
     }
 
-    pub fn add(&mut self, host: &'a str, start: &str, length: usize) {
-        let host_end = host.trim_start_matches('*').into();
-        let start = decoded(start).iter().take(MAX_START).copied().collect();
+    pub fn add(&mut self, host: &'a str, path_prefix: &str, path_length: usize) {
+        let host_suffix = host.trim_start_matches('*').into();
+        let path_prefix = decoded(path_prefix)
+            .iter()
+            .take(MAX_PREFIX_BYTES)
+            .copied()
+            .collect();
         let mut entry = (
             host,
             LeftOut {
-                host_end,
-                start,
-                length,
+                host_suffix,
+                path_prefix,
+                path_length,
             },
         );
         if self.0.len() == MAX_ENTRIES {
@@ -71,22 +75,23 @@ fn merge<'a>(
     (other_host, other): (&'a str, LeftOut),
 ) -> (&'a str, LeftOut) {
     let is_same = |(one, other): &(&u8, &u8)| one == other;
-    let start = one
-        .start
+    let common_prefix_len = one
+        .path_prefix
         .iter()
-        .zip(&other.start)
+        .zip(&other.path_prefix)
         .take_while(is_same)
         .count();
-    let end = one
-        .host_end
+    let common_suffix_len = one
+        .host_suffix
         .iter()
         .rev()
-        .zip(other.host_end.iter().rev())
+        .zip(other.host_suffix.iter().rev())
         .take_while(is_same)
         .count();
-    one.start.truncate(start);
-    one.host_end.drain(..one.host_end.len() - end);
-    one.length = one.length.max(other.length);
+    one.path_prefix.truncate(common_prefix_len);
+    one.host_suffix
+        .drain(..one.host_suffix.len() - common_suffix_len);
+    one.path_length = one.path_length.max(other.path_length);
     (
         if host == other_host {
             host

@@ -13,7 +13,7 @@
 use std::hash::{BuildHasher as _, RandomState};
 
 use caravel_gateway::path::{decoded, normal, other_readings};
-use caravel_gateway::pattern::Work;
+use caravel_gateway::pattern::CpuBudget;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 
 use super::route::Route;
@@ -26,9 +26,9 @@ use crate::rules::{Backend, Kind, NO_SERVICE, Port};
 
 /// The limit on internal redirects, as in nginx.
 const MAX_REROUTES: usize = 10;
-/// The part of a request's CPU allowance (`Work`) that is charged for routing a rewritten path. The
-/// work inside a routing lookup does not count against that allowance, so this charge is high
-/// enough to limit a request to a few lookups.
+/// The part of a request's CPU budget that is charged for routing a rewritten path. The work inside
+/// a routing lookup does not count against that budget, so this charge is high enough to limit a
+/// request to a few lookups.
 const LOOKUP_COST: usize = 80_000;
 const MAX_REQUEST_ID: usize = 256;
 static REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
@@ -53,19 +53,20 @@ impl<'a> Route<'a> {
         let options = &self.backend.options;
         options.features.is_some()
             || options.hsts.is_some()
-            || self.has_host_snippets
+            || self.has_server_snippets
             || self.backend.index == NO_SERVICE
     }
 
     /// The proxy's own response, if any. The request must then not reach a backend.
     ///
+    /// # Errors
     /// Matching takes too long, an expanded text is too large, or a snippet rewrites the request to
     /// a path whose rule has different guards.
     pub fn answer(&self, request: &Variables<'_>) -> Result<Option<Response<String>>, Refusal> {
         if self.has_snippets() {
-            let mut work = Work::default();
-            for target in readings(request) {
-                let outcome = self.run(request, &target, &mut work)?;
+            let mut cpu_budget = CpuBudget::default();
+            for target in interpretations(request) {
+                let outcome = self.run(request, &target, &mut cpu_budget)?;
                 if let Flow::Respond(status, mut text) = outcome.flow {
                     // Make the URL absolute. Otherwise a browser would take a path such as
                     // `//other.test` for another host.
@@ -139,7 +140,7 @@ impl<'a> Route<'a> {
             route,
             target,
             ..
-        } = self.run(request, request.target(), &mut Work::default())?;
+        } = self.run(request, request.target(), &mut CpuBudget::default())?;
         let further = match flow {
             Flow::Break => None,
             _ => route.rewrite_target(request, target.as_deref().unwrap_or(request.target()))?,
@@ -151,7 +152,7 @@ impl<'a> Route<'a> {
     pub fn destination(&self, request: &Variables<'_>) -> &'a Backend {
         let outcome = self
             .has_snippets()
-            .then(|| self.run(request, request.target(), &mut Work::default()));
+            .then(|| self.run(request, request.target(), &mut CpuBudget::default()));
         outcome
             .and_then(Result::ok)
             .map_or(self.backend, |outcome| outcome.route.backend)
@@ -165,7 +166,7 @@ impl<'a> Route<'a> {
         let options = &self.backend.options;
         let mut edits = Edits::default();
         if self.has_snippets() || !options.headers().is_empty() {
-            let outcome = self.run(request, request.target(), &mut Work::default())?;
+            let outcome = self.run(request, request.target(), &mut CpuBudget::default())?;
             edits = outcome.edits;
             if matches!(outcome.flow, Flow::Respond(..)) || self.redirect(request)?.is_some() {
                 edits.keep_for_own_response();
@@ -191,7 +192,7 @@ impl<'a> Route<'a> {
     fn groups<'p>(&self, path: &'p [u8]) -> Result<Vec<&'p [u8]>, Refusal> {
         match &self.item.kind {
             Kind::Pattern(pattern, _) => Ok(pattern
-                .captures(path, &mut Work::default())?
+                .captures(path, &mut CpuBudget::default())?
                 .unwrap_or_default()),
             _ => Ok(Vec::new()),
         }
@@ -220,7 +221,7 @@ impl<'a> Route<'a> {
     }
 
     fn has_snippets(&self) -> bool {
-        self.has_host_snippets || self.snippet().is_some()
+        self.has_server_snippets || self.snippet().is_some()
     }
 
     fn snippet(&self) -> Option<&'a Snippet> {
@@ -236,16 +237,16 @@ impl<'a> Route<'a> {
         &self,
         request: &Variables<'_>,
         target: &str,
-        work: &mut Work,
+        cpu_budget: &mut CpuBudget,
     ) -> Result<Outcome<'a>, Refusal> {
-        let mut host_snippets = Vec::new();
-        for host in self.hosts().filter(|_| self.has_host_snippets) {
-            host_snippets.extend(
+        let mut server_snippets = Vec::new();
+        for host in self.hosts().filter(|_| self.has_server_snippets) {
+            server_snippets.extend(
                 self.table
-                    .host_snippets(&self.backend.ingress.namespace, host)?,
+                    .server_snippets(&self.backend.ingress.namespace, host)?,
             );
         }
-        let uses_id = host_snippets
+        let uses_id = server_snippets
             .iter()
             .copied()
             .chain(self.snippet())
@@ -255,9 +256,9 @@ impl<'a> Route<'a> {
             request,
             target,
             self.values(request.host, id.clone().unwrap_or_default()),
-            work,
+            cpu_budget,
         );
-        let (mut flow, route) = self.run_snippets(&host_snippets, request.host, &mut run)?;
+        let (mut flow, route) = self.run_snippets(&server_snippets, request.host, &mut run)?;
         if run.is_denied && !matches!(flow, Flow::Respond(..)) {
             flow = Flow::Respond(StatusCode::FORBIDDEN, String::new());
         }
@@ -279,13 +280,13 @@ impl<'a> Route<'a> {
     /// rule.
     fn run_snippets(
         &self,
-        host_snippets: &[&Snippet],
+        server_snippets: &[&Snippet],
         host: &str,
         run: &mut Run<'_>,
     ) -> Result<(Flow, Self), Refusal> {
         let mut is_denied = false;
-        for snippet in host_snippets {
-            if let response @ Flow::Respond(..) = run.host_snippet(snippet, self.path())? {
+        for snippet in server_snippets {
+            if let response @ Flow::Respond(..) = run.server_snippet(snippet, self.path())? {
                 return Ok((response, *self));
             }
             is_denied |= run.is_denied;
@@ -308,7 +309,7 @@ impl<'a> Route<'a> {
             // The path was rewritten. Drop the header edits of the previous rule, and run the
             // `location` blocks of the host's snippets for the new path.
             run.edits.clone_from(&inherited);
-            for snippet in host_snippets {
+            for snippet in server_snippets {
                 if let Some(response @ Flow::Respond(..)) = run.locations(snippet, "")? {
                     return Ok((response, route));
                 }
@@ -357,9 +358,8 @@ impl<'a> Route<'a> {
     /// The values of the built-in variables of snippets, such as `$namespace`, in the order of
     /// `RULE_VARIABLES`. `id` is the request ID, which two of the variables hold.
     fn values(&self, host: &str, id: String) -> Values {
-        // `named` is the host, as an Ingress names it, that the request was matched to.
-        let is_exact = !self.named.is_empty() && !self.named.starts_with('*');
-        let server_name = if is_exact { self.named } else { host };
+        let is_exact = !self.ingress_host.is_empty() && !self.ingress_host.starts_with('*');
+        let server_name = if is_exact { self.ingress_host } else { host };
         let Backend {
             ingress,
             service,
@@ -385,7 +385,7 @@ impl<'a> Route<'a> {
 
 /// The request's target, followed by the other ways in which a backend might interpret its path.
 /// Snippets run for each interpretation, so that an odd spelling of the path cannot bypass them.
-fn readings(request: &Variables<'_>) -> Vec<String> {
+fn interpretations(request: &Variables<'_>) -> Vec<String> {
     let sent = request.head.uri.path();
     let query = request.target().get(sent.len()..).unwrap_or_default();
     let form = normal(sent);

@@ -16,10 +16,10 @@ impl Table {
     /// options of the main Ingress. A canary with *guards* (access restrictions) that differ from
     /// the main Ingress's is therefore not used, because its guards would not be enforced.
     pub fn canary(&self, route: &Route<'_>) -> Option<&Backend> {
-        if self.with_canaries == 0 {
+        if self.canary_ingress_count == 0 {
             return None;
         }
-        let scope = Scope::own(&route.backend.ingress.namespace, &route.item.host);
+        let scope = Scope::in_namespace(&route.backend.ingress.namespace, &route.item.host);
         let canary = self
             .index
             .first(Slot::Canary(scope, route.item.kind.rule()?))?

@@ -90,23 +90,23 @@ impl Table {
         })
     }
 
-    /// The Ingresses whose problems may have changed because `rules` were added to this table or removed from it.
+    /// The Ingresses whose problems may have changed because `rules` were added to this table or
+    /// removed from it.
     pub fn affected(&self, rules: &Rules) -> BTreeSet<ObjectName> {
         let namespace = &rules.name.namespace;
         let mut slots = HashSet::new();
-        // `with_passthrough` counts the Ingresses with TLS passthrough, which a guard on their host
-        // can turn off.
-        let may_end_passthrough = self.with_passthrough > 0 && rules.has_guards();
+        // A guard can turn off the TLS passthrough of another Ingress on the same host.
+        let may_end_passthrough = self.passthrough_ingress_count > 0 && rules.has_guards();
         // For each path, the best claimant from another Ingress, which may win or lose the path.
         let mut next_in_line = Vec::new();
         for item in &rules.items {
             slots.extend(self.contested(namespace, item));
             // `Slot::Routed` lists all of the namespace's Ingresses that have routes on the host.
             if rules.options.closes_hosts || may_end_passthrough {
-                slots.insert(Slot::Routed(Scope::own(namespace, &item.host)).into());
+                slots.insert(Slot::Routed(Scope::in_namespace(namespace, &item.host)).into());
             }
-            if self.with_canaries > 0 {
-                let scope = Scope::own(namespace, &item.host);
+            if self.canary_ingress_count > 0 {
+                let scope = Scope::in_namespace(namespace, &item.host);
                 slots.extend(
                     item.kind
                         .rule()
@@ -130,7 +130,7 @@ impl Table {
     /// there is such a slot.
     fn contested(&self, namespace: &str, item: &Item) -> Option<Key> {
         let is_foreign = |other: Claimant<'_>| other.namespace() != namespace;
-        let has_foreign = |slot: Key| self.index.contenders(slot).any(is_foreign);
+        let has_foreign = |slot: Key| self.index.distinct_claimants(slot).any(is_foreign);
         // `catch_all` is the slot of a wildcard host or of the hostless prefix `/`. The slot
         // `covered` lists all Ingresses with a host or a path that the catch-all matches. The
         // catch-all reserves those hosts or paths only if its namespace was the first in `covered`.

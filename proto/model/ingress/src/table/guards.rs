@@ -20,7 +20,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use caravel_gateway::path::decoded;
-use caravel_gateway::pattern::Work;
+use caravel_gateway::pattern::CpuBudget;
 
 use super::Table;
 use super::index::{Scope, Slot};
@@ -37,8 +37,8 @@ const MAX_LEFT_OUT: usize = 1024;
 
 impl Table {
     /// The final route for a request that has matched `found`: that rule, a narrower guarded one,
-    /// or a refusal. `found.named` is the host as the Ingresses name it, which differs from the
-    /// request's `host` for a wildcard or an alias.
+    /// or a refusal. `found.ingress_host` differs from the request's `host` for a wildcard or an
+    /// alias.
     pub(super) fn apply_guards<'a>(
         &'a self,
         found: Route<'a>,
@@ -54,7 +54,7 @@ impl Table {
         let is_left_out = |host| self.is_left_out(&found, host, Some(path));
         if found.hosts().any(|host| self.is_closed(namespace, host))
             || is_left_out(host)
-            || found.named != host && is_left_out(found.named)
+            || found.ingress_host != host && is_left_out(found.ingress_host)
         {
             return Route {
                 refusal: Some(Refusal::Closed),
@@ -63,14 +63,14 @@ impl Table {
         }
         let has_snippets = |host| {
             self.index
-                .first(Slot::Snippets(Scope::own(namespace, host)))
+                .first(Slot::Snippets(Scope::in_namespace(namespace, host)))
                 .is_some()
         };
-        let has_host_snippets =
+        let has_server_snippets =
             !matches!(found.item.kind, Kind::Alias(_)) && found.hosts().any(has_snippets);
         Route {
-            named: found.named,
-            has_host_snippets,
+            ingress_host: found.ingress_host,
+            has_server_snippets,
             ..self.preferred(found, path)
         }
     }
@@ -89,31 +89,31 @@ impl Table {
         let mut hosts = vec![SEVERAL_HOSTS, host];
         hosts.extend(wildcard.as_deref().filter(|_| *found.item.host != *host));
         hosts.extend((!found.has_host()).then_some(ANY));
-        let claimants = hosts
-            .into_iter()
-            .flat_map(|host| self.index.all(Slot::LeftOut(Scope::own(namespace, host))));
+        let claimants = hosts.into_iter().flat_map(|host| {
+            self.index
+                .all(Slot::LeftOut(Scope::in_namespace(namespace, host)))
+        });
         claimants.enumerate().any(|(number, claimant)| {
             let Kind::LeftOut(rule) = &claimant.item.kind else {
                 return false;
             };
-            // `rule` covers the hosts that end with `host_end` and the paths that begin with
-            // `start`. It wins if its host is more specific than that of `found`, or its path is
-            // not shorter.
+            // The left-out `rule` wins if its host is more specific than that of `found`, or its
+            // path is not shorter.
             let is_closer_host = *found.item.host != *host && found.item.host != claimant.item.host;
             let covers = |path: &[u8]| {
-                path.get(..rule.start.len())
-                    .is_some_and(|start| start.eq_ignore_ascii_case(&rule.start))
+                path.get(..rule.path_prefix.len())
+                    .is_some_and(|start| start.eq_ignore_ascii_case(&rule.path_prefix))
                     && (is_closer_host
                         || decoded(found.path())
                             .len()
                             .max(usize::from(found.item.path().is_some()))
-                            <= rule.length)
+                            <= rule.path_length)
             };
             // Beyond the limit, assume a match. Ignore the left-out rules of the Ingress that
             // `found` belongs to, because `found` has the same guards.
             number >= MAX_LEFT_OUT
                 || claimant.rules.name != found.rules.name
-                    && host.as_bytes().ends_with(&rule.host_end)
+                    && host.as_bytes().ends_with(&rule.host_suffix)
                     && path.as_deref().is_none_or(covers)
         })
     }
@@ -125,21 +125,22 @@ impl Table {
             return found;
         }
         let namespace = &found.backend.ingress.namespace;
-        let (named, host) = (found.named, &*found.item.host);
+        let (ingress_host, host) = (found.ingress_host, &*found.item.host);
         // `found` may be a default backend without a host, although the request's host has rules.
         // In that case, look for guarded rules on the request's host.
         let is_default = matches!(found.item.kind, Kind::Default(_));
         let is_routed = || {
             self.index
-                .first(Slot::Routed(Scope::own(namespace, named)))
+                .first(Slot::Routed(Scope::in_namespace(namespace, ingress_host)))
                 .is_some()
         };
         let host = if is_default && is_routed() {
-            named
+            ingress_host
         } else {
             host
         };
-        let narrower = self.narrower_guard(&found, Scope::own(namespace, host), host, path);
+        let narrower =
+            self.narrower_guard(&found, Scope::in_namespace(namespace, host), host, path);
         narrower
             .filter(|route| !route.backend.options.has_guards_of(&found.backend.options))
             .unwrap_or(found)
@@ -157,8 +158,7 @@ impl Table {
     ) -> Option<Route<'_>> {
         self.index.first(Slot::Guarded(scope))?;
         let is_regex_host = self.index.first(Slot::RegexHost(scope)).is_some();
-        // `work` limits the steps that regular expressions may take for this request.
-        let (path, mut work) = (decoded(raw_path), Work::default());
+        let (path, mut cpu_budget) = (decoded(raw_path), CpuBudget::default());
         let (mut best, mut to_beat) = (None::<Route<'_>>, precedence(found.item));
         for claimant in self.index.all(Slot::Guarded(scope)) {
             for guarded in &claimant.rules.guarded {
@@ -176,7 +176,7 @@ impl Table {
                 }
                 let matches = match &item.kind {
                     Kind::Pattern(pattern, _) => pattern
-                        .captures(&path, &mut work)
+                        .captures(&path, &mut cpu_budget)
                         .map(|groups| groups.is_some()),
                     _ => Ok(is_same_path || guarded.covers(item, &path, is_regex_host)),
                 };
@@ -193,21 +193,21 @@ impl Table {
     }
 
     fn is_closed(&self, namespace: &str, host: &str) -> bool {
-        let slot = Slot::Closed(Scope::own(namespace, host));
+        let slot = Slot::Closed(Scope::in_namespace(namespace, host));
         self.index.first(slot).is_some()
     }
 
     /// Reports each host on which the requests for this Ingress get 403, because another Ingress
     /// has a guard for the whole host that the proxy cannot enforce.
     pub(super) fn closed_hosts<'a>(&'a self, rules: &'a Rules) -> impl Iterator<Item = Problem> {
-        let may_be_closed = self.with_guards > 0 && !rules.options.is_closed;
+        let may_be_closed = self.guarded_ingress_count > 0 && !rules.options.is_closed;
         let routed = rules
             .items
             .iter()
             .filter(|item| may_be_closed && item.kind.backend().is_some());
         let hosts = BTreeSet::from_iter(routed.map(|item| &*item.host));
         hosts.into_iter().filter_map(|host| {
-            let slot = Slot::Closed(Scope::own(&rules.name.namespace, host));
+            let slot = Slot::Closed(Scope::in_namespace(&rules.name.namespace, host));
             let other = &self.index.first(slot)?.rules.name.name;
             let host = if host.is_empty() { "*" } else { host };
             Some(Problem {

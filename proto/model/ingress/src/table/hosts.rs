@@ -2,6 +2,9 @@
 //! (further hosts from `server-alias` or `from-to-www-redirect`), `server-snippet` and
 //! `ssl-passthrough`. One Ingress sets them for all rules of its namespace on that host.
 //!
+//! A host is *owned* by the namespace that first named it in an Ingress. The owner can *share* the
+//! host with other namespaces, whose rules for it are then served too.
+//!
 //! The table's index is queried by a `Slot`, such as "the aliases of this namespace and host". Each
 //! result is a `Claimant`: a compiled Ingress (`rules`) and one of its paths or hosts (`item`).
 
@@ -15,15 +18,14 @@ use crate::problem::Problem;
 use crate::rules::{Kind, Rules};
 
 /// The most distinct server snippets of one namespace on one host. With more, every request gets
-/// 403.
+/// 403 (`Refusal::Closed`).
 const MAX_SNIPPETS: usize = 8;
 
 impl Table {
-    /// Returns the entry that makes a host an alias, if there is one. `owner` is the entry by which
-    /// a namespace owns the host. As in ingress-nginx, a host with rules of its own is not an
-    /// alias.
+    /// If the host of `owner` is an alias in the owner's namespace, returns the Ingress that
+    /// declares the alias. As in ingress-nginx, a host with rules of its own is not an alias.
     pub(super) fn alias(&self, owner: Claimant<'_>) -> Option<Claimant<'_>> {
-        let scope = Scope::own(owner.namespace(), &owner.item.host);
+        let scope = Scope::in_namespace(owner.namespace(), &owner.item.host);
         let alias = self.index.first(Slot::Alias(scope))?;
         (!self.has_own_rules(scope)).then_some(alias)
     }
@@ -37,9 +39,15 @@ impl Table {
     }
 
     /// Routes a request for an alias by the rules of its target host. An alias of an alias is not
-    /// followed. The request can reach another namespace's rules only if the alias's namespace owns
-    /// the target host and shares the host with that other namespace.
-    pub(super) fn follow<'a>(&'a self, claimant: Claimant<'a>, path: &str) -> Option<Route<'a>> {
+    /// followed.
+    ///
+    /// If the alias's namespace owns the target host, the rules of the namespaces with which it
+    /// shares that host apply too. Otherwise only the rules of the alias's namespace apply.
+    pub(super) fn follow_alias<'a>(
+        &'a self,
+        claimant: Claimant<'a>,
+        path: &str,
+    ) -> Option<Route<'a>> {
         let host = match &claimant.item.kind {
             Kind::Alias(alias) if !alias.redirects => &*alias.of,
             _ => return claimant.route(self),
@@ -55,22 +63,22 @@ impl Table {
             .or_else(|| self.default_of(&namespaces, host))?;
         Some(Route {
             // The settings of the target host apply to the request.
-            named: host,
+            ingress_host: host,
             ..route
         })
     }
 
     /// All server snippets of a host, oldest first. ingress-nginx would run only the first, but the
     /// others may restrict access too.
-    pub(super) fn host_snippets(
+    pub(super) fn server_snippets(
         &self,
         namespace: &str,
         host: &str,
     ) -> Result<Vec<&Snippet>, Refusal> {
-        // `contenders` yields equal snippets only once.
+        // Ingresses with equal snippets count only once.
         let distinct = self
             .index
-            .contenders(Slot::Snippets(Scope::own(namespace, host)));
+            .distinct_claimants(Slot::Snippets(Scope::in_namespace(namespace, host)));
         let mut all = Vec::from_iter(
             distinct
                 .take(MAX_SNIPPETS + 1)
@@ -82,7 +90,7 @@ impl Table {
         all.sort_by_key(|&rules| (rules.created, &rules.name));
         Ok(all
             .into_iter()
-            .filter_map(|rules| rules.options.host_snippet())
+            .filter_map(|rules| rules.options.server_snippet())
             .collect())
     }
 
@@ -94,12 +102,12 @@ impl Table {
     /// lists. If the host has any other *guard* (an annotation that restricts access), this returns
     /// `None` and the proxy terminates TLS.
     pub fn passthrough(&self, host: &str) -> Option<Route<'_>> {
-        if self.with_passthrough == 0 {
+        if self.passthrough_ingress_count == 0 {
             return None;
         }
         let route = self
             .find(host, "/")
-            .filter(|route| route.backend.options.passes_tls())?;
+            .filter(|route| route.backend.options.ssl_passthrough())?;
         let options = &route.backend.options;
         let namespace = route.backend.ingress.namespace.as_str();
         let is_whole_host = route.has_host()
@@ -109,8 +117,10 @@ impl Table {
             );
         // Another guard can come from an Ingress with different guards, from a server snippet, or
         // from a guarded rule that is left out of the table as invalid or too large.
-        let has_other_guard = |named: &str| {
-            let mut guarded = self.index.all(Slot::Guarded(Scope::own(namespace, named)));
+        let has_other_guard = |name: &str| {
+            let mut guarded = self
+                .index
+                .all(Slot::Guarded(Scope::in_namespace(namespace, name)));
             // Solvers are ignored: cert-manager gives them an address list, but it allows
             // everybody.
             let is_solver = |rules: &Rules| {
@@ -122,9 +132,9 @@ impl Table {
             guarded
                 .any(|other| !other.rules.options.has_guards_of(options) && !is_solver(other.rules))
                 || !self
-                    .host_snippets(namespace, named)
+                    .server_snippets(namespace, name)
                     .is_ok_and(|all| all.iter().all(|snippet| !snippet.restricts))
-                || self.is_left_out(&route, named, None)
+                || self.is_left_out(&route, name, None)
         };
         let has_only_address_lists = !options.checks_requests()
             && ![host, &route.item.host].into_iter().any(has_other_guard);
@@ -139,10 +149,10 @@ impl Table {
         hosts.filter_map(|item| {
             let host = &item.host;
             let namespace = &rules.name.namespace;
-            let is_alias = || self.index.first(Slot::Alias(Scope::own(namespace, host))).is_some();
-            let (reason, message) = if rules.options.host_snippet().is_some() && self.host_snippets(namespace, host).is_err() {
+            let is_alias = || self.index.first(Slot::Alias(Scope::in_namespace(namespace, host))).is_some();
+            let (reason, message) = if rules.options.server_snippet().is_some() && self.server_snippets(namespace, host).is_err() {
                 ("IngressClosed", format!("host {host} has more than {MAX_SNIPPETS} different server snippets: every request there gets 403"))
-            } else if rules.options.passes_tls() && !is_alias() && self.passthrough(host).is_none() {
+            } else if rules.options.ssl_passthrough() && !is_alias() && self.passthrough(host).is_none() {
                 (Problem::PASSTHROUGH_CONFLICT, format!("{NGINX}ssl-passthrough has no effect on host {host}: it needs the path /, and no access rule or rate limit there but its own address lists"))
             } else {
                 return None;

@@ -54,7 +54,7 @@ pub(super) enum Slot<'a> {
     /// Lists the Ingresses with a host-wide guard that the proxy cannot enforce.
     Closed(Scope<'a>),
     /// Lists the Ingresses with a `server-snippet`. The rank is the snippet's hash, so
-    /// [`Index::contenders`] yields equal snippets only once.
+    /// [`Index::distinct_claimants`] yields equal snippets only once.
     Snippets(Scope<'a>),
     /// Lists a namespace's Ingresses that [have guards](Rules::has_guards).
     Guards(&'a str),
@@ -132,7 +132,7 @@ impl<'a> Scope<'a> {
     }
 
     /// Like `new`, but it keeps the namespace for hostless rules too.
-    pub fn own(namespace: &'a str, host: &'a str) -> Self {
+    pub fn in_namespace(namespace: &'a str, host: &'a str) -> Self {
         Self(namespace, host)
     }
 
@@ -169,12 +169,14 @@ impl Item {
             Kind::Prefix(path, _) => scope.prefix(path),
             Kind::Pattern(pattern, _) if *self.host == *ANY => scope.prefix(pattern.segments()),
             Kind::Pattern(..) => Slot::Pattern(scope, rule()).into(),
-            Kind::Canary(_) => Slot::Canary(Scope::own(namespace, &self.host), rule()).into(),
+            Kind::Canary(_) => {
+                Slot::Canary(Scope::in_namespace(namespace, &self.host), rule()).into()
+            }
             Kind::Default(_) => Slot::Default(scope).into(),
             Kind::Certificate(_) => Slot::Certificate(scope).into(),
             Kind::Alias(_) => Slot::Alias(scope).into(),
             Kind::Unmatched { has_paths } => Slot::Unmatched(scope, *has_paths).into(),
-            Kind::LeftOut(_) => Slot::LeftOut(Scope::own(namespace, &self.host)).into(),
+            Kind::LeftOut(_) => Slot::LeftOut(Scope::in_namespace(namespace, &self.host)).into(),
         }
     }
 
@@ -188,7 +190,7 @@ impl Item {
 
     /// Returns the keys of the lists that this item puts its Ingress on, such as `Slot::Hostless`.
     fn lists(&self, namespace: &str) -> Vec<Key> {
-        let own = Scope::own(namespace, &self.host);
+        let own = Scope::in_namespace(namespace, &self.host);
         let mut lists = match (&self.kind, self.path()) {
             (Kind::Host, _) => {
                 Vec::from_iter(wildcard_of(&self.host).map(|name| Slot::Domain(&name).into()))
@@ -225,7 +227,7 @@ struct Entry {
     item: u32,
     /// Set only in a search key, which then sorts after all Ingresses of the same rank and
     /// namespace.
-    is_end: bool,
+    sorts_last: bool,
 }
 
 impl Ord for Entry {
@@ -233,7 +235,7 @@ impl Ord for Entry {
         fn within_rank(entry: &Entry) -> impl Ord {
             let rules = entry.rules.as_deref()?;
             let (namespace, name) = (&rules.name.namespace, &rules.name.name);
-            Some((namespace, entry.is_end, rules.created, name, entry.item))
+            Some((namespace, entry.sorts_last, rules.created, name, entry.item))
         }
         let order = (self.key, self.rank).cmp(&(other.key, other.rank));
         order.then_with(|| within_rank(self).cmp(&within_rank(other)))
@@ -303,16 +305,16 @@ impl Index {
     }
 
     /// As [`Index::all`], but only the first claimant for each rank and namespace.
-    pub fn contenders(&self, slot: impl Into<Key>) -> impl Iterator<Item = Claimant<'_>> {
+    pub fn distinct_claimants(&self, slot: impl Into<Key>) -> impl Iterator<Item = Claimant<'_>> {
         self.walk(slot.into(), true)
     }
 
-    /// Iterates over a slot. If `is_end` is set, each step skips the remaining entries that have
-    /// the same rank and namespace.
-    fn walk(&self, key: Key, is_end: bool) -> impl Iterator<Item = Claimant<'_>> {
+    /// Iterates over a slot. If `skips_duplicates` is set, each step skips the remaining entries
+    /// that have the same rank and namespace.
+    fn walk(&self, key: Key, skips_duplicates: bool) -> impl Iterator<Item = Claimant<'_>> {
         let next = move |last: &Entry| {
             let mut after = Entry::clone(last);
-            (after.item, after.is_end) = (after.item + 1, is_end);
+            (after.item, after.sorts_last) = (after.item + 1, skips_duplicates);
             self.0.get_next(&after).filter(|next| next.key == key)
         };
         // Advance only on demand. Most callers stop at the first entry, and each further step
@@ -339,7 +341,7 @@ impl Entry {
             rank: Rank::Created(i64::MIN),
             rules: None,
             item: 0,
-            is_end: false,
+            sorts_last: false,
         }
     }
 
@@ -363,7 +365,7 @@ fn entries(rules: &Arc<Rules>) -> impl Iterator<Item = Entry> {
     let closes_hosts = rules.options.closes_hosts && rules.options.canary().is_none();
     let snippet = rules
         .options
-        .host_snippet()
+        .server_snippet()
         .map(|snippet| Rank::Revision(Key::of(&snippet.text).0));
     // An alias inherits the snippet and the host-wide guards of its target host, so they are not
     // indexed under the alias's name. If that name has rules of its own, the alias is ignored, and
@@ -382,18 +384,18 @@ fn entries(rules: &Arc<Rules>) -> impl Iterator<Item = Entry> {
         let is_alias = aliases.contains(&*item.host);
         if let Some(rank) = snippet.filter(|_| !is_alias) {
             lists.insert(
-                Slot::Snippets(Scope::own(namespace, &item.host)).into(),
+                Slot::Snippets(Scope::in_namespace(namespace, &item.host)).into(),
                 (rank, 0),
             );
         }
         let closed = (closes_hosts && !is_alias)
-            .then(|| Slot::Closed(Scope::own(namespace, &item.host)).into());
+            .then(|| Slot::Closed(Scope::in_namespace(namespace, &item.host)).into());
         for list in item.lists(namespace).into_iter().chain(closed) {
             let lowest = lists.entry(list).or_insert(position);
             *lowest = position.min(*lowest);
         }
     }
-    let scope = |host| Scope::own(namespace, host);
+    let scope = |host| Scope::in_namespace(namespace, host);
     let guarded =
         (rules.guarded.iter()).map(|path| Slot::Guarded(scope(&rules.items[path.item].host)));
     let regex_hosts = (rules.regex_hosts.iter()).map(|host| Slot::RegexHost(scope(host)));
@@ -411,6 +413,6 @@ fn entries(rules: &Arc<Rules>) -> impl Iterator<Item = Entry> {
         rank,
         rules: Some(rules.clone()),
         item,
-        is_end: false,
+        sorts_last: false,
     })
 }

@@ -4,7 +4,8 @@
 //! A *claim* is such a host or path in an Ingress. A claim's *rank* says when the claim was made,
 //! and the lowest rank wins. The table's index has one *slot* for each host or path, which lists
 //! the competing claims, its *claimants*, by rank. `index.first` returns a slot's earliest
-//! claimant, and `index.contenders` iterates over its claimants.
+//! claimant, and `index.distinct_claimants` iterates over its claimants, with one for each rank and
+//! namespace.
 //!
 //! A *cover* is a wildcard or prefix that also matches a narrower claim. The cover *reserves* the
 //! narrower host or path for the cover's namespace, so other namespaces cannot claim it later. In
@@ -58,7 +59,7 @@ impl Table {
         let is_free = self.winner(slot, &covers).is_none();
         let cover = covers.last().copied();
         let cover = cover.filter(|cover| is_free && is_own(cover) && self.reserves(cover));
-        let earlier = self.index.contenders(slot).find(is_own);
+        let earlier = self.index.distinct_claimants(slot).find(is_own);
         let rank = earlier.or(cover).map(|claimant| claimant.rank);
         rank.or_else(|| self.before_idle_covers(namespace, claim, slot, &covers))
     }
@@ -94,7 +95,7 @@ impl Table {
         };
         let idle = wider
             .into_iter()
-            .filter_map(|key| self.index.contenders(key).find(is_idle));
+            .filter_map(|key| self.index.distinct_claimants(key).find(is_idle));
         idle.map(|other| other.rank).min().map(Rank::previous)
     }
 
@@ -117,7 +118,7 @@ impl Table {
         if let Some(sharing) = self.sharing(&owner) {
             let others = self
                 .index
-                .contenders(owner.key)
+                .distinct_claimants(owner.key)
                 .map(|claimant| claimant.namespace());
             let is_guest = |other: &&str| {
                 *other != owner.namespace() && sharing.rules.shared_with.contains(other)
@@ -140,7 +141,7 @@ impl Table {
     /// The earliest claimant of a slot that no cover blocks. `covers` are the wildcard or the
     /// prefixes that also match the slot, the widest first.
     pub(super) fn winner(&self, slot: Key, covers: &[Claimant<'_>]) -> Option<Claimant<'_>> {
-        self.index.contenders(slot).find(|claimant| {
+        self.index.distinct_claimants(slot).find(|claimant| {
             let mut earlier = covers.iter().filter(|cover| cover.rank < claimant.rank);
             let cover = earlier.rfind(|cover| cover.key != slot && self.reserves(cover));
             cover.is_none_or(|cover| self.admits(cover, claimant))
@@ -149,7 +150,7 @@ impl Table {
 
     /// Returns the earliest claimant of the wildcard that matches `host`.
     pub(super) fn wildcard(&self, host: &str) -> Option<Claimant<'_>> {
-        if self.with_wildcards == 0 {
+        if self.wildcard_ingress_count == 0 {
             return None;
         }
         let (_, parent) = host

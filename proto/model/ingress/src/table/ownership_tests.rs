@@ -231,10 +231,10 @@ fn incremental_updates_match_a_rebuild_and_list_all_affected_ingresses() {
             assert_eq!(reached(after, url), reached(&rebuilt, url), "{line}");
             let (host, path) = url.split_at(url.find('/').unwrap());
             // Where the fast path of the lookup applies, it must agree with the full lookup.
-            if let Some(short) = after.shortcut(host, path) {
-                let long = after.matched(host, path).unwrap();
+            if let Some(short) = after.fast_lookup(host, path) {
+                let long = after.full_lookup(host, path).unwrap();
                 assert!(
-                    std::ptr::eq(short.item, long.item) && short.named == long.named,
+                    std::ptr::eq(short.item, long.item) && short.ingress_host == long.ingress_host,
                     "{url} after {line}"
                 );
                 shortcuts += 1;

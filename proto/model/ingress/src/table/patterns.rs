@@ -16,7 +16,7 @@
 //! `ANY`.
 
 use caravel_gateway::path::decoded;
-use caravel_gateway::pattern::{Shares, Work, is_literal};
+use caravel_gateway::pattern::{CpuBudget, CpuBudgets, is_literal};
 
 use super::Table;
 use super::index::{Claimant, Scope, Slot};
@@ -26,15 +26,15 @@ use crate::rules::{ANY, Item, Kind};
 
 impl Table {
     pub(super) fn has_patterns(&self, namespace: &str, host: &str) -> bool {
-        self.with_patterns > 0
+        self.pattern_ingress_count > 0
             && self
                 .index
-                .first(Slot::Patterns(Scope::own(namespace, host)))
+                .first(Slot::Patterns(Scope::in_namespace(namespace, host)))
                 .is_some()
     }
 
-    /// Searches the rules that each of `namespaces` has on a host. Each namespace gets its own
-    /// budget of regex steps (`Work`). If two matches are equally specific, the one from the first
+    /// Searches the rules that each of `namespaces` has on a host. Each namespace gets its own CPU
+    /// budget for regular expressions. If two matches are equally specific, the one from the first
     /// namespace wins.
     pub(super) fn search_host(
         &self,
@@ -42,9 +42,11 @@ impl Table {
         host: &str,
         path: &str,
     ) -> Option<Route<'_>> {
-        let mut budgets = Shares::default();
+        let mut budgets = CpuBudgets::default();
         let found = Vec::from_iter(namespaces.iter().filter_map(|namespace| {
-            budgets.charge(*namespace, |work| self.search(namespace, host, path, work))
+            budgets.charge(*namespace, |cpu_budget| {
+                self.search(namespace, host, path, cpu_budget)
+            })
         }));
         let bytes = decoded(path);
         // If an expression could not be evaluated, the search returns its route anyway, marked to
@@ -75,7 +77,7 @@ impl Table {
             }
             if !searched.contains(&namespace) {
                 searched.push(namespace);
-                if let Some(route) = self.search(namespace, ANY, path, &mut Work::default()) {
+                if let Some(route) = self.search(namespace, ANY, path, &mut CpuBudget::default()) {
                     return Some(route);
                 }
             }
@@ -88,11 +90,14 @@ impl Table {
         namespace: &str,
         host: &str,
         raw_path: &str,
-        work: &mut Work,
+        cpu_budget: &mut CpuBudget,
     ) -> Option<Route<'_>> {
         let path = decoded(raw_path);
         let mut best: Option<Route<'_>> = None;
-        for claimant in self.index.all(Slot::Routed(Scope::own(namespace, host))) {
+        for claimant in self
+            .index
+            .all(Slot::Routed(Scope::in_namespace(namespace, host)))
+        {
             for item in claimant
                 .rules
                 .items
@@ -108,9 +113,9 @@ impl Table {
                         && path
                             .get(decoded(text).len())
                             .is_none_or(|next| *next == b'/')),
-                    Kind::Pattern(pattern, _) => {
-                        pattern.captures(&path, work).map(|groups| groups.is_some())
-                    }
+                    Kind::Pattern(pattern, _) => pattern
+                        .captures(&path, cpu_budget)
+                        .map(|groups| groups.is_some()),
                     _ => Ok(false),
                 };
                 if matches != Ok(false) {

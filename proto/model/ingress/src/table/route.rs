@@ -17,9 +17,9 @@ pub struct Route<'a> {
     /// The Ingress host that the request was matched to. This is the request's host, a wildcard
     /// that covers it, or the host that the request's host is an alias of. The matched rule itself
     /// (`item.host`) may have a less specific host, or none.
-    pub(super) named: &'a str,
+    pub(super) ingress_host: &'a str,
     /// Whether an nginx `server-snippet` of one of [`Route::hosts`] applies to the request.
-    pub(super) has_host_snippets: bool,
+    pub(super) has_server_snippets: bool,
 }
 
 impl<'a> Route<'a> {
@@ -34,8 +34,8 @@ impl<'a> Route<'a> {
             table,
             rules,
             item,
-            named: &item.host,
-            has_host_snippets: false,
+            ingress_host: &item.host,
+            has_server_snippets: false,
         })
     }
 
@@ -52,7 +52,7 @@ impl<'a> Route<'a> {
 
     /// The hosts whose settings apply to the request.
     pub(super) fn hosts(&self) -> impl Iterator<Item = &'a str> + use<'a> {
-        let own = Some(&*self.item.host).filter(|own| *own != self.named);
-        std::iter::once(self.named).chain(own)
+        let own = Some(&*self.item.host).filter(|own| *own != self.ingress_host);
+        std::iter::once(self.ingress_host).chain(own)
     }
 }

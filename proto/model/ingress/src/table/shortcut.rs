@@ -15,9 +15,8 @@ use crate::rules::{ANY, Kind};
 const MAX_ITEMS: usize = 32;
 
 impl Table {
-    /// Returns the same route as the full lookup in [`Table::matched`], or `None` if the fast path
-    /// does not apply.
-    pub(super) fn shortcut(&self, host: &str, path: &str) -> Option<Route<'_>> {
+    /// Returns the same route as [`Table::full_lookup`], or `None` if the fast path does not apply.
+    pub(super) fn fast_lookup(&self, host: &str, path: &str) -> Option<Route<'_>> {
         // A host that is an IP address matches only rules without a host.
         let name = Some(host).filter(|host| !is_address(host));
         if name.is_some_and(|name| self.wildcard(name).is_some()) {

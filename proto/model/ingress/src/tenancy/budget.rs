@@ -20,29 +20,29 @@ use crate::tenancy::served;
 pub const BUDGET: usize = 16 << 20;
 
 // These are the fixed costs of the parts of an Ingress. The length of each part's text is added.
-const INGRESS: usize = 1024;
-const ANNOTATION: usize = 256;
+const INGRESS_COST: usize = 1024;
+const ANNOTATION_COST: usize = 256;
 /// The cost of each byte of an annotation. It is more than 1, because an invalid annotation is
 /// quoted in an error message, with escapes.
-const ANNOTATION_BYTE: usize = 12;
+const ANNOTATION_BYTE_COST: usize = 12;
 /// The cost of a *foreign* annotation, which is meant for another Ingress controller such as
 /// ingress-nginx. It is high enough for `enable-cors`, which allocates the default lists of methods
 /// and headers.
-const FOREIGN_ANNOTATION: usize = 768;
-const HOST: usize = 704;
-const PATH: usize = 288;
+const FOREIGN_ANNOTATION_COST: usize = 768;
+const HOST_COST: usize = 704;
+const PATH_COST: usize = 288;
 /// The cost of a path segment. It accounts for CPU time rather than memory, because each segment of
 /// a prefix is hashed and looked up.
-const SEGMENT: usize = 32;
+const SEGMENT_COST: usize = 32;
 /// The cost of a Service port, with its counters.
-const BACKEND: usize = 1408;
-const SECRET: usize = 256;
+const BACKEND_COST: usize = 1408;
+const SECRET_COST: usize = 256;
 /// The extra cost of a path in an Ingress with a foreign annotation. Such an annotation can
 /// turn the path into a regular expression or a canary rule, or restrict access to it, all of
 /// which need more index entries.
-pub(crate) const ANNOTATED_PATH: usize = 512;
+pub(crate) const ANNOTATED_PATH_COST: usize = 512;
 /// The cost of a regular expression, which is twice the size limit of a compiled expression.
-pub(crate) const REGEX: usize = 32 << 10;
+pub(crate) const REGEX_COST: usize = 32 << 10;
 
 /// The cost of the served part of an Ingress.
 pub fn cost(ingress: &Ingress) -> usize {
@@ -82,7 +82,7 @@ fn totals<'a>(
     spec: &'a IngressSpec,
     rules: &'a [IngressRule],
 ) -> impl Iterator<Item = usize> + use<'a> {
-    let mut backends = Backends::default();
+    let mut backends = ChargedBackends::default();
     let default = spec.default_backend.as_ref();
     let mut total = base_cost(ingress, spec) + default.map_or(0, |backend| backends.cost(backend));
     let keys = || {
@@ -104,14 +104,15 @@ fn totals<'a>(
     without_rules
         .into_iter()
         .chain(rules.iter().map(move |rule| {
-            total += HOST + rule.host.as_ref().map_or(0, String::len);
+            total += HOST_COST + rule.host.as_ref().map_or(0, String::len);
             for path in rule.http.iter().flat_map(|http| &http.paths) {
                 let text = path.path.as_deref().unwrap_or_default();
                 let segments = text.bytes().filter(|byte| *byte == b'/').count();
-                total += PATH + text.len() + segments * SEGMENT + backends.cost(&path.backend);
+                total +=
+                    PATH_COST + text.len() + segments * SEGMENT_COST + backends.cost(&path.backend);
                 if is_annotated {
                     let is_regex = has_patterns && !is_literal(text) || looks_like_regex(text);
-                    total += ANNOTATED_PATH + if is_regex { REGEX } else { 0 };
+                    total += ANNOTATED_PATH_COST + if is_regex { REGEX_COST } else { 0 };
                 }
             }
             total
@@ -121,28 +122,32 @@ fn totals<'a>(
 /// The cost of the Ingress itself, its annotations and its `tls` entries.
 fn base_cost(ingress: &Ingress, spec: &IngressSpec) -> usize {
     let meta = &ingress.metadata;
-    let mut total = INGRESS + meta.name.as_ref().map_or(0, String::len);
+    let mut total = INGRESS_COST + meta.name.as_ref().map_or(0, String::len);
     for (key, value) in meta.annotations.iter().flatten() {
         if key.starts_with(PREFIX) {
-            total += ANNOTATION + ANNOTATION_BYTE * (key.len() + value.len());
+            total += ANNOTATION_COST + ANNOTATION_BYTE_COST * (key.len() + value.len());
         } else if foreign::is_foreign(key) {
-            total += FOREIGN_ANNOTATION + ANNOTATION_BYTE * (key.len() + value.len());
-            total += if key.ends_with("-pattern") { REGEX } else { 0 };
+            total += FOREIGN_ANNOTATION_COST + ANNOTATION_BYTE_COST * (key.len() + value.len());
+            total += if key.ends_with("-pattern") {
+                REGEX_COST
+            } else {
+                0
+            };
         }
     }
     for tls in spec.tls.iter().flatten() {
-        total += SECRET + tls.secret_name.as_ref().map_or(0, String::len);
+        total += SECRET_COST + tls.secret_name.as_ref().map_or(0, String::len);
         let hosts = tls.hosts.iter().flatten();
-        total += hosts.map(|host| HOST + host.len()).sum::<usize>();
+        total += hosts.map(|host| HOST_COST + host.len()).sum::<usize>();
     }
     total
 }
 
 /// The backends that an Ingress has already been charged for.
 #[derive(Default)]
-struct Backends<'a>(HashSet<(&'a str, Option<i32>, Option<&'a str>)>);
+struct ChargedBackends<'a>(HashSet<(&'a str, Option<i32>, Option<&'a str>)>);
 
-impl<'a> Backends<'a> {
+impl<'a> ChargedBackends<'a> {
     fn cost(&mut self, backend: &'a IngressBackend) -> usize {
         let Some(service) = &backend.service else {
             return 0;
@@ -151,7 +156,7 @@ impl<'a> Backends<'a> {
         let number = port.and_then(|port| port.number);
         let name = port.and_then(|port| port.name.as_deref());
         if self.0.insert((&service.name, number, name)) {
-            BACKEND + 2 * service.name.len()
+            BACKEND_COST + 2 * service.name.len()
         } else {
             0
         }

@@ -11,14 +11,14 @@ use k8s_openapi::api::networking::v1::Ingress;
 
 use crate::options::snippet;
 use crate::options::{NGINX, aliases};
-use crate::tenancy::budget::{ANNOTATED_PATH, REGEX};
+use crate::tenancy::budget::{ANNOTATED_PATH_COST, REGEX_COST};
 use crate::tenancy::served;
 
 const BUDGET: usize = 16 << 20;
 /// The cost of an alias, including its host's entries and its certificate.
-const ALIAS: usize = 2048;
+const ALIAS_COST: usize = 2048;
 /// The cost of each byte of a snippet, assuming the shortest directives.
-const SNIPPET_BYTE: usize = 64;
+const SNIPPET_BYTE_COST: usize = 64;
 
 /// The cost of the Ingress's extras, or zero if they are disabled.
 pub fn cost(ingress: &Ingress) -> usize {
@@ -55,12 +55,12 @@ fn cost_if_enabled(ingress: &Ingress) -> usize {
     let Some((_, rules)) = served::part(ingress) else {
         return 0;
     };
-    let mut total = ALIAS * aliases::of(ingress, rules).len();
+    let mut total = ALIAS_COST * aliases::of(ingress, rules).len();
     for (key, value) in ingress.metadata.annotations.iter().flatten() {
         total += match key.strip_prefix(NGINX) {
             Some("configuration-snippet") => snippet_cost(value),
             // This snippet adds index entries for each rule, like an annotated path.
-            Some("server-snippet") => snippet_cost(value) + ANNOTATED_PATH * rules.len(),
+            Some("server-snippet") => snippet_cost(value) + ANNOTATED_PATH_COST * rules.len(),
             _ => 0,
         };
     }
@@ -70,8 +70,8 @@ fn cost_if_enabled(ingress: &Ingress) -> usize {
 fn snippet_cost(text: &str) -> usize {
     // Each `~` operator and each `rewrite` directive may need a regular expression.
     let expressions = text.matches('~').count() + text.matches("rewrite").count();
-    SNIPPET_BYTE * text.len().min(snippet::MAX_TEXT)
-        + REGEX * expressions.min(snippet::MAX_EXPRESSIONS)
+    SNIPPET_BYTE_COST * text.len().min(snippet::MAX_SNIPPET_BYTES)
+        + REGEX_COST * expressions.min(snippet::MAX_EXPRESSIONS)
 }
 
 #[cfg(test)]
@@ -104,9 +104,9 @@ mod tests {
         };
         let mut ingress = stored();
         assert_eq!(observe(&ingress), (false, 0, 1));
-        record(&mut ingress, BUDGET - ALIAS);
-        assert_eq!(observe(&ingress), (true, ALIAS, 0));
-        record(&mut ingress, BUDGET - ALIAS + 1);
+        record(&mut ingress, BUDGET - ALIAS_COST);
+        assert_eq!(observe(&ingress), (true, ALIAS_COST, 0));
+        record(&mut ingress, BUDGET - ALIAS_COST + 1);
         assert_eq!(ingress, stored());
     }
 

@@ -22,8 +22,8 @@ const UNSUPPORTED: &str = "is not supported";
 
 struct Compiler {
     snippet: Snippet,
-    /// Whether this is a `server-snippet`, which applies to a whole host.
-    is_for_host: bool,
+    /// A `server-snippet` applies to a whole host, and a `configuration-snippet` to one rule.
+    is_server_snippet: bool,
     /// The names of the built-in variables, followed by those that `set` has defined so far.
     variables: Vec<String>,
     /// The number of regular expressions so far.
@@ -34,11 +34,11 @@ impl Snippet {
     /// # Errors
     /// The snippet is invalid or unsupported. The error is a clause that the caller puts into a
     /// message.
-    pub fn parse(text: &str, is_for_host: bool) -> Result<Self, String> {
+    pub fn parse(text: &str, is_server_snippet: bool) -> Result<Self, String> {
         let directives = syntax::parse(text).map_err(|why| format!("it {why}"))?;
         let mut compiler = Compiler {
             snippet: Self::default(),
-            is_for_host,
+            is_server_snippet,
             variables: RULE_VARIABLES.map(String::from).into(),
             expressions: 0,
         };
@@ -85,18 +85,18 @@ impl Compiler {
     }
 
     fn directive(&mut self, words: &[&str], block: &mut Block) -> Parsed<()> {
-        if let Some(edits) = headers::of_request(words, &self.variables) {
+        if let Some(edits) = headers::request_edits(words, &self.variables) {
             // In ingress-nginx, `proxy_set_header` has no effect in a `server-snippet`. Every
             // location that ingress-nginx generates has its own `proxy_set_header` directives, so
             // the location inherits none from the server.
-            if self.is_for_host && matches!(words, ["proxy_set_header", ..]) {
+            if self.is_server_snippet && matches!(words, ["proxy_set_header", ..]) {
                 self.ignore(words);
             } else {
                 block.headers.extend(edits?);
             }
             return Ok(());
         }
-        if let Some(edits) = headers::of_response(words, &self.variables) {
+        if let Some(edits) = headers::response_edits(words, &self.variables) {
             block.headers.extend(
                 edits
                     .inspect_err(|_| self.ignore(words))

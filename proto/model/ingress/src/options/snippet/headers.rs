@@ -13,10 +13,10 @@ use crate::options::template::Template;
 
 type Edits = Parsed<Vec<Edit<Template>>>;
 
-const ARGUMENTS: &str = "has arguments that are not supported";
+const UNSUPPORTED_ARGUMENTS: &str = "has arguments that are not supported";
 
 /// The edits of a directive for request headers, or `None` for any other directive.
-pub(super) fn of_request(words: &[&str], variables: &[String]) -> Option<Edits> {
+pub(super) fn request_edits(words: &[&str], variables: &[String]) -> Option<Edits> {
     let set = |(name, text): (&str, &str)| {
         let name = if name.eq_ignore_ascii_case("host") {
             header::HOST
@@ -44,7 +44,7 @@ pub(super) fn of_request(words: &[&str], variables: &[String]) -> Option<Edits> 
 }
 
 /// The edits of a directive for response headers, or `None` for any other directive.
-pub(super) fn of_response(words: &[&str], variables: &[String]) -> Option<Edits> {
+pub(super) fn response_edits(words: &[&str], variables: &[String]) -> Option<Edits> {
     let set =
         |(name, text): (&str, &str)| Ok(Edit::Set(plain_name(name)?, value(text, variables)?));
     let add = |name, text, is_always| {
@@ -81,7 +81,7 @@ fn split(line: &str) -> (&str, &str) {
 /// Parses a header name. Rejects nginx's options (such as `-s`), wildcards and variables.
 fn plain_name(name: &str) -> Parsed<HeaderName> {
     if name.starts_with('-') || name.contains(['*', '$']) {
-        return Err(ARGUMENTS);
+        return Err(UNSUPPORTED_ARGUMENTS);
     }
     header_name(name.trim())
 }

@@ -1,18 +1,18 @@
 //! Runs *snippets*, the nginx configuration in an Ingress's annotations, for one request.
 //!
 //! A backend might interpret a path in several ways, for example with `%2F` as a slash. Each such
-//! *reading* of the path gets its own [`Run`]. A *rule* is an Ingress rule. All text that is
-//! matched or copied is charged to [`Work`], the request's allowance of CPU time.
+//! interpretation of the path gets its own [`Run`]. A *rule* is an Ingress rule. All text that is
+//! matched or copied is charged to the request's [`CpuBudget`].
 
 use caravel_gateway::path::decoded;
-use caravel_gateway::pattern::{Search, Work};
+use caravel_gateway::pattern::{CpuBudget, Search};
 use http::{HeaderValue, StatusCode};
 
 use super::{Block, Condition, Flag, Location, RULE_VARIABLES, Snippet, Step, Subject, Test};
 use crate::options::edits::{Edit, Edits};
 use crate::options::path_pattern::Refusal;
 use crate::options::rewrite::{Rewrite, Rewritten, escaped_in_path};
-use crate::options::template::{GROUPS, Template, Variables};
+use crate::options::template::{CAPTURE_GROUPS, Template, Variables};
 
 /// The work that is charged for one directive, in addition to the length of its text.
 const DIRECTIVE_COST: usize = 32;
@@ -35,8 +35,8 @@ pub(crate) enum Flow {
 
 pub(crate) struct Run<'a> {
     request: &'a Variables<'a>,
-    work: &'a mut Work,
-    /// The path and the query that the client sent, in this run's reading.
+    cpu_budget: &'a mut CpuBudget,
+    /// The path and the query that the client sent, as this run interprets them.
     sent: &'a str,
     /// The capture groups of the last match, followed by the values of the variables.
     values: Vec<String>,
@@ -54,14 +54,14 @@ impl<'a> Run<'a> {
         request: &'a Variables<'a>,
         sent: &'a str,
         values: Values,
-        work: &'a mut Work,
+        cpu_budget: &'a mut CpuBudget,
     ) -> Self {
-        let values = std::iter::repeat_n(String::new(), GROUPS)
+        let values = std::iter::repeat_n(String::new(), CAPTURE_GROUPS)
             .chain(values)
             .collect();
         Self {
             request,
-            work,
+            cpu_budget,
             sent,
             values,
             target: None,
@@ -81,7 +81,7 @@ impl<'a> Run<'a> {
     /// runs instead of the snippet's own `return`, `rewrite`, `set` and `if` steps.
     pub fn rule_snippet(&mut self, snippet: &Snippet) -> Result<Flow, Refusal> {
         // Forget the variables that an earlier snippet has defined with `set`.
-        self.values.truncate(GROUPS + RULE_VARIABLES.len());
+        self.values.truncate(CAPTURE_GROUPS + RULE_VARIABLES.len());
         if self.location(&snippet.block, 0)?.is_none() {
             return self.block(&snippet.block);
         }
@@ -91,8 +91,8 @@ impl<'a> Run<'a> {
 
     /// Runs a `server-snippet`. A prefix location counts only if it is at least as long as `rule`,
     /// the path of the matched rule.
-    pub fn host_snippet(&mut self, snippet: &Snippet, rule: &str) -> Result<Flow, Refusal> {
-        self.values.truncate(GROUPS + RULE_VARIABLES.len());
+    pub fn server_snippet(&mut self, snippet: &Snippet, rule: &str) -> Result<Flow, Refusal> {
+        self.values.truncate(CAPTURE_GROUPS + RULE_VARIABLES.len());
         let flow = self.block(&snippet.block)?;
         if matches!(flow, Flow::Respond(..)) {
             return Ok(flow);
@@ -204,7 +204,7 @@ impl<'a> Run<'a> {
                 Step::If(branch) if self.holds(&branch.0)? => self.block(&branch.1)?,
                 Step::If(_) => continue,
                 Step::Set(position, text) => {
-                    let position = GROUPS + position;
+                    let position = CAPTURE_GROUPS + position;
                     self.values
                         .resize(self.values.len().max(position + 1), String::new());
                     self.values[position] = self.expand(text)?;
@@ -227,14 +227,19 @@ impl<'a> Run<'a> {
         let Some(groups) = self.matches(search, &path, true)? else {
             return Ok(Flow::Continue);
         };
-        let rewritten = rewrite.apply(self.request, &groups, self.url().1, &self.values[GROUPS..]);
+        let rewritten = rewrite.apply(
+            self.request,
+            &groups,
+            self.url().1,
+            &self.values[CAPTURE_GROUPS..],
+        );
         Ok(match (rewritten.ok_or(Refusal::TooCostly)?, flag) {
             (Rewritten::Redirect(url) | Rewritten::Target(url, _), Flag::Redirect(status)) => {
                 Flow::Respond(status, url)
             }
             (Rewritten::Redirect(url), _) => Flow::Respond(StatusCode::FOUND, url),
             (Rewritten::Target(target, _), flag) => {
-                self.work.spend(target.len())?;
+                self.cpu_budget.spend(target.len())?;
                 self.target = Some(target);
                 match flag {
                     Flag::Last => Flow::Last,
@@ -251,7 +256,7 @@ impl<'a> Run<'a> {
             Subject::Target => self.sent.into(),
             Subject::Other(template) => self.expand(template)?.into(),
         };
-        self.work.spend(DIRECTIVE_COST + value.len())?;
+        self.cpu_budget.spend(DIRECTIVE_COST + value.len())?;
         let holds = match &condition.test {
             Test::IsSet => !value.is_empty() && value != b"0",
             Test::Equals(other) => value == self.expand(other)?.as_bytes(),
@@ -274,7 +279,7 @@ impl<'a> Run<'a> {
         if text.contains(&b'\n') {
             return Err(Refusal::LineBreak);
         }
-        let Some(groups) = search.captures(text, self.work)? else {
+        let Some(groups) = search.captures(text, self.cpu_budget)? else {
             return Ok(None);
         };
         let mut texts = if is_decoded {
@@ -285,18 +290,18 @@ impl<'a> Run<'a> {
                 .map(|group| String::from_utf8_lossy(group).into())
                 .collect()
         };
-        texts.resize(GROUPS, String::new());
-        self.values[..GROUPS].swap_with_slice(&mut texts);
+        texts.resize(CAPTURE_GROUPS, String::new());
+        self.values[..CAPTURE_GROUPS].swap_with_slice(&mut texts);
         Ok(Some(groups))
     }
 
     pub fn spend(&mut self, steps: usize) -> Result<(), Refusal> {
-        Ok(self.work.spend(steps)?)
+        Ok(self.cpu_budget.spend(steps)?)
     }
 
     fn path(&mut self) -> Result<Vec<u8>, Refusal> {
         let path = decoded(self.url().0).into_owned();
-        self.work.spend(DIRECTIVE_COST + path.len())?;
+        self.cpu_budget.spend(DIRECTIVE_COST + path.len())?;
         Ok(path)
     }
 
@@ -304,9 +309,9 @@ impl<'a> Run<'a> {
         let text = template
             .expand(self.request, &self.values)
             .ok_or(Refusal::TooCostly)?;
-        // `searched` is the number of request bytes that the expansion scans, as for a cookie.
-        self.work
-            .spend(DIRECTIVE_COST + text.len() + template.searched(self.request))?;
+        // Also charge for searching the request, as for a cookie's value.
+        self.cpu_budget
+            .spend(DIRECTIVE_COST + text.len() + template.scanned_bytes(self.request))?;
         Ok(text)
     }
 }

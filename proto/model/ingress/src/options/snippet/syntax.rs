@@ -4,7 +4,7 @@
 use std::iter::Peekable;
 use std::str::Chars;
 
-use super::{MAX_TEXT, Parsed};
+use super::{MAX_SNIPPET_BYTES, Parsed};
 
 const MAX_DEPTH: usize = 2;
 const INVALID: &str = "is not in nginx's syntax";
@@ -16,7 +16,7 @@ pub(super) struct Directive {
 }
 
 pub(super) fn parse(text: &str) -> Parsed<Vec<Directive>> {
-    if text.len() > MAX_TEXT {
+    if text.len() > MAX_SNIPPET_BYTES {
         return Err("has more than 16 KiB");
     }
     block(&mut text.chars().peekable(), 0)
