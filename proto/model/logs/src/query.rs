@@ -12,7 +12,7 @@ use crate::workload::Workload;
 pub const ALL_PODS: &str = "-";
 pub const DEFAULT_LINES: usize = 1000;
 pub const MAX_LINES: usize = 10_000;
-const MAX_PARAMETER: usize = 4096;
+const MAX_PARAMETER_BYTES: usize = 4096;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{parameter} {problem}")]
@@ -52,7 +52,7 @@ impl Query {
         let pattern = Pattern {
             text: get("regex").or(get("text")).unwrap_or_default().to_owned(),
             is_regex: get("regex").is_some(),
-            ignore_case: read(get, "ignoreCase", boolean)?.unwrap_or(false),
+            ignore_case: parse_parameter(get, "ignoreCase", boolean)?.unwrap_or(false),
         };
         let parameter = if pattern.is_regex { "regex" } else { "text" };
         pattern
@@ -63,18 +63,19 @@ impl Query {
             let back = SignedDuration::from_secs(seconds.ok_or("must be a number above 0")?);
             Ok(now.checked_sub(back).unwrap_or(Timestamp::MIN))
         };
-        let since = read(get, "sinceTime", time)?.or(read(get, "sinceSeconds", ago)?);
+        let since =
+            parse_parameter(get, "sinceTime", time)?.or(parse_parameter(get, "sinceSeconds", ago)?);
         let query = Self {
             pod: (pod != ALL_PODS).then(|| pod.to_owned()),
-            workload: read(get, "workload", |text| {
+            workload: parse_parameter(get, "workload", |text| {
                 text.parse::<Workload>().map_err(|error| error.to_string())
             })?,
-            label_selector: read(get, "labelSelector", selector)?.unwrap_or_default(),
-            container: read(get, "container", |name| Ok(name.to_owned()))?,
+            label_selector: parse_parameter(get, "labelSelector", selector)?.unwrap_or_default(),
+            container: parse_parameter(get, "container", |name| Ok(name.to_owned()))?,
             since: since.unwrap_or(Timestamp::MIN),
-            until: read(get, "untilTime", time)?.unwrap_or(Timestamp::MAX),
+            until: parse_parameter(get, "untilTime", time)?.unwrap_or(Timestamp::MAX),
             pattern,
-            lines: read(get, "tailLines", lines)?.unwrap_or(DEFAULT_LINES),
+            lines: parse_parameter(get, "tailLines", lines)?.unwrap_or(DEFAULT_LINES),
         };
         if pod.len() > 253 {
             return Err(bad("the pod's name", "must be no more than 253 bytes"));
@@ -91,14 +92,14 @@ fn bad(parameter: &'static str, problem: impl Into<String>) -> BadQuery {
     BadQuery { parameter, problem }
 }
 
-fn read<'a, T>(
+fn parse_parameter<'a, T>(
     get: &dyn Fn(&str) -> Option<&'a str>,
     parameter: &'static str,
     parse: impl FnOnce(&str) -> Result<T, String>,
 ) -> Result<Option<T>, BadQuery> {
     let parsed = get(parameter).map(|text| {
-        if text.len() > MAX_PARAMETER {
-            return Err(format!("must be no more than {MAX_PARAMETER} bytes"));
+        if text.len() > MAX_PARAMETER_BYTES {
+            return Err(format!("must be no more than {MAX_PARAMETER_BYTES} bytes"));
         }
         parse(text)
     });

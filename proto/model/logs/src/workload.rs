@@ -21,7 +21,7 @@ const KINDS: &[(&str, &str)] = &[
 ];
 /// The minimum length of the number at the end of the name of a CronJob's Job. That number is the
 /// scheduled time in minutes since 1970.
-const SCHEDULE_DIGITS: usize = 8;
+const MIN_SCHEDULE_DIGITS: usize = 8;
 
 /// The controller in a pod's `ownerReferences`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,7 +98,7 @@ impl Workload {
 /// Whether a Job named `<CronJob>-<suffix>` was created on schedule, or by hand in the web UI.
 fn is_job_of_cron_job(suffix: &str) -> bool {
     let is_number = suffix.bytes().all(|byte| byte.is_ascii_digit());
-    (is_number && suffix.len() >= SCHEDULE_DIGITS) || suffix.starts_with("manual-")
+    (is_number && suffix.len() >= MIN_SCHEDULE_DIGITS) || suffix.starts_with("manual-")
 }
 
 #[cfg(test)]
