@@ -30,7 +30,7 @@ pub const NODE_FEATURES: [&str; 2] = [
 ];
 pub const RESIZABLE: [&str; 2] = ["cpu", "memory"];
 
-type List = Option<BTreeMap<String, ApiQuantity>>;
+type ApiResourceList = Option<BTreeMap<String, ApiQuantity>>;
 
 /// The resizable resources whose request or limit differs.
 pub fn changed(
@@ -90,7 +90,7 @@ pub fn reserved(pod: &Pod) -> Option<Cow<'_, PodSpec>> {
             && pending.observed_generation >= pod.metadata.generation
     });
     let reserve = |desired: &mut Option<ResourceRequirements>,
-                   allocated: &List,
+                   allocated: &ApiResourceList,
                    actual: &Option<ResourceRequirements>| {
         let (Some(desired), Some(actual)) = (desired, actual) else {
             return;
@@ -98,9 +98,9 @@ pub fn reserved(pod: &Pod) -> Option<Cow<'_, PodSpec>> {
         if infeasible {
             desired.clone_from(actual);
         }
-        raise(&mut desired.requests, &read(allocated.as_ref()));
-        raise(&mut desired.requests, &requested(Some(actual)));
-        raise(&mut desired.limits, &limited(Some(actual)));
+        raise_to_at_least(&mut desired.requests, &read(allocated.as_ref()));
+        raise_to_at_least(&mut desired.requests, &requested(Some(actual)));
+        raise_to_at_least(&mut desired.limits, &limited(Some(actual)));
     };
     let mut spec = spec.clone();
     for container in containers_mut(&mut spec) {
@@ -136,7 +136,7 @@ pub fn reserved(pod: &Pod) -> Option<Cow<'_, PodSpec>> {
         let mut container_limits = limits(&spec);
         container_limits.retain(|name, _| desired.contains_key(name) && !actual.contains_key(name));
         if status.container_statuses.is_some() {
-            raise(&mut pod_level.limits, &container_limits);
+            raise_to_at_least(&mut pod_level.limits, &container_limits);
         }
         spec.resources = Some(pod_level);
     }
@@ -144,7 +144,7 @@ pub fn reserved(pod: &Pod) -> Option<Cow<'_, PodSpec>> {
 }
 
 /// Raises the CPU and memory in `list` to at least the amounts in `to`.
-fn raise(list: &mut List, to: &ResourceList) {
+fn raise_to_at_least(list: &mut ApiResourceList, to: &ResourceList) {
     let current = read(list.as_ref());
     for name in RESIZABLE {
         if let Some(amount) = to

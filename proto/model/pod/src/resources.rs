@@ -47,10 +47,12 @@ fn merge(
     }
 }
 
+/// Parses the requests of one container, or the pod-level requests. See [`requests`] for the total.
 pub fn requested(resources: Option<&ResourceRequirements>) -> ResourceList {
     read(resources.and_then(|resources| resources.requests.as_ref()))
 }
 
+/// Parses the limits of one container, or the pod-level limits. See [`limits`] for the total.
 pub fn limited(resources: Option<&ResourceRequirements>) -> ResourceList {
     read(resources.and_then(|resources| resources.limits.as_ref()))
 }

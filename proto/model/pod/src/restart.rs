@@ -18,7 +18,7 @@ pub fn should_restart(spec: &PodSpec, container: &Container, exit_code: i32) -> 
 
 /// Whether one of the container's `restartPolicyRules` matches.
 pub fn has_rule(container: &Container, exit_code: i32) -> bool {
-    rule(container, exit_code).is_some()
+    first_matching_rule(container, exit_code).is_some()
 }
 
 /// The action that restarts the whole pod in place.
@@ -29,7 +29,7 @@ pub const NODE_FEATURE: &str = "RestartAllContainersOnContainerExits";
 
 /// Whether this exit restarts every container of the pod.
 pub fn restarts_all(container: &Container, exit_code: i32) -> bool {
-    rule(container, exit_code).is_some_and(|matched| matched.action == RESTART_ALL)
+    first_matching_rule(container, exit_code).is_some_and(|matched| matched.action == RESTART_ALL)
 }
 
 /// Whether any container has a rule that restarts the whole pod.
@@ -38,8 +38,7 @@ pub fn may_restart_all(spec: &PodSpec) -> bool {
     rules.flatten().any(|rule| rule.action == RESTART_ALL)
 }
 
-/// The first restart rule that matches the exit code.
-fn rule(container: &Container, exit_code: i32) -> Option<&ContainerRestartRule> {
+fn first_matching_rule(container: &Container, exit_code: i32) -> Option<&ContainerRestartRule> {
     let mut rules = container.restart_policy_rules.iter().flatten();
     rules.find(|rule| {
         rule.exit_codes.as_ref().is_some_and(|codes| {
