@@ -98,7 +98,7 @@ pub fn track_update(
 ) -> String {
     let sent = lists.sent.filter(|_| writer.subresource.is_empty());
     // The sent list is used only if it is valid and differs from the stored list.
-    let replacement = update::starting_point(sent, lists.stored);
+    let replacement = update::replacement_list(sent, lists.stored);
     let list = replacement.as_deref().map_or(lists.stored, str::as_bytes);
     if old.is_some() && list == b"[]" {
         // As in Kubernetes, an existing object without `managedFields` gets none from an update.
@@ -146,6 +146,6 @@ pub fn apply(
 ) -> Result<Value, ApplyError> {
     let mut result = apply::apply(live, applied, ty, writer, force)?;
     // For an apply by kubectl, keep the last-applied-configuration annotation up to date.
-    last_applied::renew(&mut result, applied, writer);
+    last_applied::update_annotation(&mut result, applied, writer);
     Ok(result)
 }

@@ -15,7 +15,7 @@ use caravel_api::kinds::{self, KINDS, ResourceType};
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha512};
 
-use definitions::{Dialect, Source};
+use definitions::{BuiltInSchemas, Dialect};
 pub use extension::{Extension, references};
 
 mod custom;
@@ -85,12 +85,11 @@ struct V3 {
 fn v3() -> &'static V3 {
     static V3: OnceLock<V3> = OnceLock::new();
     V3.get_or_init(|| {
-        // The schemas of the built-in kinds.
-        let source = Source::read();
+        let source = BuiltInSchemas::read();
         let mut documents = BTreeMap::new();
         for (group, version, resource_types) in group_versions() {
             let paths = paths::paths(group, version, &resource_types, &|definition| {
-                source.knows(definition)
+                source.has_schema(definition)
             });
             let subresource_schemas = subresource_definitions(&resource_types);
             let schemas = source.definitions(&resource_types, &subresource_schemas, Dialect::V3);
@@ -120,18 +119,18 @@ fn assemble_v3(paths: Map<String, Value>, schemas: Map<String, Value>) -> Value 
 /// additional documents by path, such as those of aggregated API servers.
 pub fn v3_index(catalog: &Catalog, more: &BTreeMap<String, Document>) -> Document {
     let built_in = v3().documents.iter().chain(more);
-    let mut tags: BTreeMap<String, String> = built_in
+    let mut etags: BTreeMap<String, String> = built_in
         .map(|(path, document)| (path.clone(), document.etag.clone()))
         .collect();
     for (group, version, resource_types) in custom_groups(catalog) {
         let path = path(group, version);
-        let tag = fingerprint(tags.get(&path), &resource_types);
-        tags.insert(path, tag);
+        let etag = fingerprint(etags.get(&path), &resource_types);
+        etags.insert(path, etag);
     }
-    let index: Map<String, Value> = tags
+    let index: Map<String, Value> = etags
         .into_iter()
-        .map(|(path, tag)| {
-            let address = format!("/openapi/v3/{path}?hash={tag}");
+        .map(|(path, etag)| {
+            let address = format!("/openapi/v3/{path}?hash={etag}");
             (path, json!({"serverRelativeURL": address}))
         })
         .collect();
@@ -160,30 +159,30 @@ fn generate_v3(catalog: &Catalog, wanted: &str) -> Value {
         return Value::Null;
     };
     // Start with the built-in schemas that custom resources refer to.
-    let mut schemas = custom::base(Dialect::V3).clone();
+    let mut schemas = custom::common_schemas(Dialect::V3).clone();
     for resource_type in &resource_types {
         schemas.extend(custom::definitions(resource_type, Dialect::V3));
     }
-    let knows = |definition: &str| schemas.contains_key(definition);
-    let paths = paths::paths(group, version, &resource_types, &knows);
+    let has_schema = |definition: &str| schemas.contains_key(definition);
+    let paths = paths::paths(group, version, &resource_types, &has_schema);
     let mut merged = assemble_v3(paths, schemas);
     // A CRD may add a kind to a built-in group.
     if let Some(document) = v3().documents.get(wanted)
         && let Ok(built_in) = serde_json::from_slice(&document.body())
     {
-        join(&mut merged, built_in);
+        merge_json(&mut merged, built_in);
     }
     merged
 }
 
 /// Merges `more` into `target`. Objects are merged recursively, and any other value replaces the
 /// one in `target`.
-fn join(target: &mut Value, more: Value) {
+fn merge_json(target: &mut Value, more: Value) {
     match (target, more) {
         (Value::Object(target), Value::Object(more)) => {
             for (name, value) in more {
                 match target.get_mut(&name) {
-                    Some(existing) => join(existing, value),
+                    Some(existing) => merge_json(existing, value),
                     None => {
                         target.insert(name, value);
                     }
@@ -230,7 +229,7 @@ pub fn v2_document(catalog: &Catalog, extensions: Vec<Extension>, protobuf: bool
 fn v2(protobuf: bool) -> &'static Document {
     static JSON: OnceLock<Document> = OnceLock::new();
     static PROTOBUF: OnceLock<Document> = OnceLock::new();
-    let generate = || v2::document(&Source::read());
+    let generate = || v2::document(&BuiltInSchemas::read());
     if protobuf {
         PROTOBUF.get_or_init(|| Document::new(gnostic::encode(&generate())))
     } else {
@@ -253,7 +252,7 @@ fn generate_v2(catalog: &Catalog, extensions: &[Extension], protobuf: bool) -> B
         return [&built_in[..], &gnostic::encode(&addition)].concat().into();
     }
     let mut document = serde_json::from_slice(&built_in).unwrap_or_default();
-    join(&mut document, addition);
+    merge_json(&mut document, addition);
     document.to_string().into()
 }
 

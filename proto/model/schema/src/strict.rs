@@ -258,7 +258,6 @@ mod tests {
 
     #[test]
     fn every_type_fits_the_bit_set() {
-        let most_fields_of_any_type = Schema::get().widest();
-        assert!(most_fields_of_any_type <= 128);
+        assert!(Schema::get().max_field_count() <= 128);
     }
 }

@@ -117,7 +117,7 @@ pub struct Limits {
 pub const META_FIELDS: [&str; 3] = ["apiVersion", "kind", "metadata"];
 
 /// The maximum number of errors that are reported for one value.
-const MAX_FAULTS: usize = 100;
+const MAX_ERRORS: usize = 100;
 
 impl Structural {
     /// Returns the schema of an object's member, from `properties` or else `additionalProperties`.

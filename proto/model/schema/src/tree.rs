@@ -120,10 +120,9 @@ impl Field {
     }
 }
 
-// Every schema starts with these three nodes. `ATOMIC` is the untyped type that is owned as a
-// whole.
+// Every schema starts with these three nodes.
 const UNTYPED: u32 = 0;
-const ATOMIC: u32 = 1;
+const UNTYPED_ATOMIC: u32 = 1;
 const STRING: u32 = 2;
 
 /// Definitions with arbitrary content, which is owned as a whole.
@@ -169,7 +168,7 @@ impl Builder {
     }
 
     pub(crate) fn untyped(&self, atomic: bool) -> u32 {
-        if atomic { ATOMIC } else { UNTYPED }
+        if atomic { UNTYPED_ATOMIC } else { UNTYPED }
     }
 
     pub(crate) fn string(&self) -> u32 {
@@ -235,7 +234,7 @@ impl Schema {
 
     /// How many fields the largest type has.
     #[cfg(test)]
-    pub(crate) fn widest(&self) -> usize {
+    pub(crate) fn max_field_count(&self) -> usize {
         let fields = |shape: &Shape| {
             if let Shape::Struct { fields, .. } = shape {
                 fields.len()
@@ -345,7 +344,7 @@ impl Schema {
             let id = self.by_definition.get(name).copied().unwrap_or(UNTYPED);
             // A field may override its type's atomicity.
             return match fact.map_type {
-                "atomic" => ATOMIC,
+                "atomic" => UNTYPED_ATOMIC,
                 "granular" => {
                     // This is a placeholder, which `build` replaces with the copy.
                     let copy = self.push(Shape::Untyped { atomic: false });

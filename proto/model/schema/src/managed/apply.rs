@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::changes::Changes;
 use super::entries::{self, Entry};
 use super::scope::UNOWNED_METADATA;
-use super::set::Set;
+use super::set::FieldSet;
 use super::{ApplyError, ConflictCause, Writer, last_applied, walk};
 use crate::tree::TypeRef;
 
@@ -61,7 +61,7 @@ pub(super) fn apply(
     let changes = Changes::of_values(live, &result, ty, writer.scope)
         .ok_or_else(|| ApplyError::Malformed("the object is nested too deeply".into()))?;
     let changed = changes.written();
-    let conflicts: Vec<(usize, Set)> = others
+    let conflicts: Vec<(usize, FieldSet)> = others
         .iter()
         .enumerate()
         .map(|(index, other)| (index, other.fields.intersection(&changed)))
@@ -73,7 +73,7 @@ pub(super) fn apply(
         let refused = conflicts
             .iter()
             .map(|(index, conflicting)| (*index, conflicting.clone().minus(&allowed)));
-        let refused: Vec<(usize, Set)> = refused
+        let refused: Vec<(usize, FieldSet)> = refused
             .filter(|(_, conflicting)| !conflicting.is_empty())
             .collect();
         if !refused.is_empty() {
@@ -131,23 +131,29 @@ fn managers(live: Option<&Value>, ty: TypeRef<'_>, writer: &Writer<'_>) -> Vec<E
 
 /// Removes the fields that the manager no longer sends, which are those in `previous` but not in
 /// `applied`. A field that another manager owns is kept.
-fn prune(merged: Value, previous: &Set, applied: &Set, others: &[Entry], ty: TypeRef<'_>) -> Value {
+fn prune(
+    merged: Value,
+    previous: &FieldSet,
+    applied: &FieldSet,
+    others: &[Entry],
+    ty: TypeRef<'_>,
+) -> Value {
     if previous.clone().minus(applied).is_empty() {
         return merged;
     }
-    // `with_parents` extends a set with the struct fields that contain its members, so that a
-    // struct is removed together with its last field.
-    let with_parents = |set: &Set| walk::with_named(set, ty);
+    // The sets include the parents of their fields, so that a struct is removed together with its
+    // last field.
+    let with_parents = |set: &FieldSet| walk::with_parent_fields(set, ty);
     let fields = |value: &Value| with_parents(&walk::field_set(value, ty));
     let without =
-        |to_remove: &Set| walk::remove(&merged, to_remove, ty).unwrap_or_else(|| json!({}));
+        |to_remove: &FieldSet| walk::remove(&merged, to_remove, ty).unwrap_or_else(|| json!({}));
 
     let merged_fields = fields(&merged);
     let mut previous = with_parents(previous);
     // `metadata` itself must never be removed, even with its last owned field. `metadata` also
     // holds fields without an owner, such as `resourceVersion` and some finalizers.
     if let Some(metadata) = previous.children.get_mut("f:metadata") {
-        metadata.member = false;
+        metadata.is_member = false;
     }
     let mut owned = applied.clone();
     for other in others {
@@ -170,7 +176,7 @@ fn prune(merged: Value, previous: &Set, applied: &Set, others: &[Entry], ty: Typ
     )
 }
 
-fn conflict_error(others: &[Entry], conflicts: &[(usize, Set)]) -> ApplyError {
+fn conflict_error(others: &[Entry], conflicts: &[(usize, FieldSet)]) -> ApplyError {
     let mut by_manager: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (index, conflicting) in conflicts.iter().take(MAX_NAMED_MANAGERS) {
         by_manager
@@ -214,7 +220,7 @@ fn describe_manager(entry: &Entry) -> String {
     if !entry.subresource.is_empty() {
         name.push_str(&format!(" with subresource {:?}", entry.subresource));
     }
-    if !entry.apply {
+    if !entry.is_apply {
         name.push_str(&format!(" using {}", entry.api_version));
     }
     caravel_api::field::abbreviated(&name).into_owned()

@@ -4,7 +4,7 @@
 //! Fields are named by their keys in FieldsV1, the format of `managedFields`, such as `f:spec` or
 //! `k:{"name":"web"}`. The objects are read from a [`Tape`], an index over JSON text in which each
 //! value is a [`Node`]. A [`Scope`] limits the comparison to the fields that the write can own, and
-//! a [`Position`] follows that scope down the object.
+//! a [`ScopeCursor`] tracks which part of that scope applies at the current field.
 //!
 //! The order of a list's items is not a field, so two objects can differ although no field has
 //! changed. Upstream: `structured-merge-diff/v6/typed/compare.go`.
@@ -15,8 +15,8 @@ use std::ops::Range;
 use caravel_codec::tape::{Node, Tape, order};
 use serde_json::Value;
 
-use super::scope::{Position, Scope, TYPE_META, UNOWNED_METADATA};
-use super::set::Set;
+use super::scope::{Scope, ScopeCursor, TYPE_META, UNOWNED_METADATA};
+use super::set::FieldSet;
 use crate::equality::{Pair, Quantities, differing_members, equal};
 use crate::tree::{ListKind, Shape, TypeRef};
 
@@ -68,8 +68,7 @@ impl Changes {
             root: Change::default(),
         };
         let pair = (Some(old.unwrap_or(Node::empty_object())), Some(new));
-        // `TYPE_META` and `UNOWNED_METADATA` name the members that are skipped: no manager owns
-        // them.
+        // Skip the fields in `TYPE_META` and `UNOWNED_METADATA`, because no manager can own them.
         for (name, pair) in differing_members(pair, ty, TYPE_META) {
             let Some(position) = scope.root().enter(name) else {
                 continue;
@@ -124,19 +123,19 @@ impl Changes {
         children.get(found.ok()?)
     }
 
-    pub(super) fn written(&self) -> Set {
+    pub(super) fn written(&self) -> FieldSet {
         self.set(&self.root, |change| change.is_written)
     }
 
-    pub(super) fn removed(&self) -> Set {
+    pub(super) fn removed(&self) -> FieldSet {
         self.set(&self.root, |change| change.is_removed)
     }
 
     /// Returns the set of the fields at and below `change` for which `is_member` is true.
-    fn set(&self, change: &Change, is_member: fn(&Change) -> bool) -> Set {
-        let mut set = Set {
-            member: is_member(change),
-            ..Set::default()
+    fn set(&self, change: &Change, is_member: fn(&Change) -> bool) -> FieldSet {
+        let mut set = FieldSet {
+            is_member: is_member(change),
+            ..FieldSet::default()
         };
         for (key, child) in self.children(change) {
             let key = serde_json::from_str(&format!("\"{key}\"")).unwrap_or_default();
@@ -174,7 +173,7 @@ impl Changes {
 
     /// Compares the old and the new value of one field. `None` in `pair` means that the value is
     /// absent.
-    fn compare(&mut self, pair: Pair<'_>, ty: TypeRef<'_>, position: Position) -> Change {
+    fn compare(&mut self, pair: Pair<'_>, ty: TypeRef<'_>, position: ScopeCursor) -> Change {
         let (old, new) = pair;
         let values = || old.into_iter().chain(new).filter(|value| !value.is_null());
         let first = self.pending.len();
@@ -217,7 +216,7 @@ impl Changes {
         &mut self,
         pair: Pair<'_>,
         ty: TypeRef<'_>,
-        position: Position,
+        position: ScopeCursor,
         ignored: &'static [&'static str],
     ) {
         for (name, pair) in differing_members(pair, ty, ignored) {
@@ -229,7 +228,7 @@ impl Changes {
         }
     }
 
-    fn compare_items(&mut self, (old, new): Pair<'_>, ty: TypeRef<'_>, position: Position) {
+    fn compare_items(&mut self, (old, new): Pair<'_>, ty: TypeRef<'_>, position: ScopeCursor) {
         let mut items = Vec::new();
         for (is_new, list) in [(false, old), (true, new)] {
             for (index, value) in list.into_iter().flat_map(Node::children).enumerate() {

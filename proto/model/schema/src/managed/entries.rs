@@ -8,34 +8,34 @@ use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 use super::Writer;
-use super::set::Set;
+use super::set::FieldSet;
 
 /// The most `Update` entries that are kept, as in Kubernetes' `DefaultMaxUpdateManagers`. Beyond
 /// that, the oldest are merged.
 pub(super) const MAX_UPDATE_MANAGERS: usize = 10;
 /// The manager of the entry into which old `Update` entries are merged, as in Kubernetes.
-const ANCIENT: &str = "ancient-changes";
+const ANCIENT_MANAGER: &str = "ancient-changes";
 
 /// One manager's fields.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Entry {
     pub manager: String,
     /// True for the operation `Apply`, and false for `Update`.
-    pub apply: bool,
+    pub is_apply: bool,
     pub api_version: String,
     pub subresource: String,
     pub time: String,
-    pub fields: Set,
+    pub fields: FieldSet,
 }
 
 impl Entry {
-    pub(crate) fn new(writer: &Writer<'_>, apply: bool, fields: Set) -> Entry {
+    pub(crate) fn new(writer: &Writer<'_>, is_apply: bool, fields: FieldSet) -> Entry {
         Entry {
             manager: writer.manager.to_owned(),
-            apply,
+            is_apply,
             api_version: writer.api_version.to_owned(),
             subresource: writer.subresource.to_owned(),
-            time: seconds(writer.now),
+            time: format_time(writer.now),
             fields,
         }
     }
@@ -44,7 +44,7 @@ impl Entry {
     /// `None` for an `Apply` entry, because a manager has only one `Apply` entry across all
     /// versions.
     pub(crate) fn identity(&self) -> (String, String, Option<String>) {
-        let version = (!self.apply).then(|| self.api_version.clone());
+        let version = (!self.is_apply).then(|| self.api_version.clone());
         (self.manager.clone(), self.subresource.clone(), version)
     }
 
@@ -62,7 +62,7 @@ impl Entry {
         }
         Some(Entry {
             manager: text("manager"),
-            apply: operation == "Apply",
+            is_apply: operation == "Apply",
             api_version: text("apiVersion"),
             subresource: text("subresource"),
             // A time with a negative year is dropped, because it would be stored in a form that
@@ -70,10 +70,10 @@ impl Entry {
             time: Some(text("time"))
                 .filter(|time| !time.starts_with('-'))
                 .unwrap_or_default(),
-            // A `Set` is a tree of fields. Its root is the object itself, which no manager owns.
-            fields: Set {
-                member: false,
-                ..Set::decode(&value["fieldsV1"])
+            // The root of the tree of fields is the object itself, which no manager owns.
+            fields: FieldSet {
+                is_member: false,
+                ..FieldSet::decode(&value["fieldsV1"])
             },
         })
     }
@@ -86,7 +86,7 @@ impl Entry {
             }
         };
         text("manager", &self.manager);
-        text("operation", if self.apply { "Apply" } else { "Update" });
+        text("operation", if self.is_apply { "Apply" } else { "Update" });
         text("apiVersion", &self.api_version);
         text("time", &self.time);
         text("fieldsType", "FieldsV1");
@@ -97,7 +97,7 @@ impl Entry {
 }
 
 /// Formats a time in RFC 3339 with whole seconds, as Kubernetes does.
-pub(super) fn seconds(time: Timestamp) -> String {
+pub(super) fn format_time(time: Timestamp) -> String {
     time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
@@ -117,7 +117,7 @@ pub(crate) fn decode(list: Option<&Value>) -> Option<Vec<Entry>> {
 
 /// Decodes the list that a client sent. `[{}]` and `[]` clear all owners. Returns `None` if the
 /// list is invalid, in which case the stored list stays.
-pub(super) fn sent(list: &Value) -> Option<Vec<Entry>> {
+pub(super) fn decode_sent(list: &Value) -> Option<Vec<Entry>> {
     if *list == json!([]) || *list == json!([{}]) {
         return Some(Vec::new());
     }
@@ -150,7 +150,7 @@ pub(super) fn encode(mut entries: Vec<Entry>) -> Vec<Value> {
             ..
         } = entry;
         (
-            !entry.apply,
+            !entry.is_apply,
             [time, manager, api_version, subresource].map(String::clone),
         )
     });
@@ -182,10 +182,10 @@ pub(crate) fn put(object: &mut Value, entries: Vec<Value>) {
 }
 
 /// If there are too many `Update` entries, merges the oldest entries into one bucket for each API
-/// version. A bucket is an entry of the manager [`ANCIENT`].
+/// version. A bucket is an entry of the manager [`ANCIENT_MANAGER`].
 fn cap(entries: &mut Vec<Entry>) {
     let mut updates: Vec<usize> = (0..entries.len())
-        .filter(|index| !entries[*index].apply)
+        .filter(|index| !entries[*index].is_apply)
         .collect();
     if updates.len() <= MAX_UPDATE_MANAGERS {
         return;
@@ -196,7 +196,7 @@ fn cap(entries: &mut Vec<Entry>) {
     let mut buckets: HashMap<String, usize> = HashMap::new();
     for index in updates.iter().rev() {
         let entry = &entries[*index];
-        if entry.manager == ANCIENT && entry.subresource.is_empty() {
+        if entry.manager == ANCIENT_MANAGER && entry.subresource.is_empty() {
             buckets.insert(entry.api_version.clone(), *index);
         }
     }
@@ -205,10 +205,10 @@ fn cap(entries: &mut Vec<Entry>) {
             break;
         }
         let mut old = entries[index].clone();
-        if old.manager == ANCIENT {
+        if old.manager == ANCIENT_MANAGER {
             continue;
         }
-        old.manager = ANCIENT.into();
+        old.manager = ANCIENT_MANAGER.into();
         old.subresource = String::new();
         match buckets.get(&old.api_version).map(|at| &mut entries[*at]) {
             Some(bucket) => {

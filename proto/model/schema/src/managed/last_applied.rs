@@ -10,7 +10,7 @@
 use serde_json::Value;
 
 use super::changes::Changes;
-use super::set::Set;
+use super::set::FieldSet;
 use super::{Writer, walk};
 use crate::tree::TypeRef;
 
@@ -32,17 +32,17 @@ fn annotation(object: &Value) -> Option<&str> {
 }
 
 /// The fields that client-side apply set and that nobody has changed since.
-pub(super) fn owned(live: &Value, ty: TypeRef<'_>, writer: &Writer<'_>) -> Set {
+pub(super) fn owned(live: &Value, ty: TypeRef<'_>, writer: &Writer<'_>) -> FieldSet {
     let last = annotation(live)
         .filter(|_| is_kubectl(writer))
         .and_then(|text| serde_json::from_str::<Value>(text).ok())
         .filter(|last| last["apiVersion"] == writer.api_version);
     let Some(last) = last else {
-        return Set::default();
+        return FieldSet::default();
     };
     // These are the differences between the last applied configuration and the live object.
     let Some(changes) = Changes::of_values(Some(&last), live, ty, writer.scope) else {
-        return Set::default();
+        return FieldSet::default();
     };
     walk::field_set(&last, ty)
         .minus(&changes.written())
@@ -51,7 +51,7 @@ pub(super) fn owned(live: &Value, ty: TypeRef<'_>, writer: &Writer<'_>) -> Set {
 
 /// After an apply by kubectl, writes `applied` into [`ANNOTATION`] if the object already has that
 /// annotation.
-pub(super) fn renew(object: &mut Value, applied: &Value, writer: &Writer<'_>) {
+pub(super) fn update_annotation(object: &mut Value, applied: &Value, writer: &Writer<'_>) {
     if !is_kubectl(writer) || annotation(object).is_none() {
         return;
     }

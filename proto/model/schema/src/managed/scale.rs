@@ -4,13 +4,12 @@
 //! Scale as on any other object, and [`to_parent`] copies the result back. Upstream:
 //! `managedfields/scalehandler.go`.
 //!
-//! An [`Entry`] is one item of `managedFields`. Its `apply` is true for the operation `Apply`, and
-//! false for `Update`. A [`Set`] is a set of field paths.
+//! An [`Entry`] is one item of `managedFields`.
 
 use serde_json::Value;
 
 use super::entries::{self, Entry};
-use super::set::Set;
+use super::set::FieldSet;
 use super::set::field_key;
 
 const SCALE_VERSION: &str = "autoscaling/v1";
@@ -38,11 +37,11 @@ pub fn to_parent(scale: &Value, path: &str, parent: &mut Value) {
         // no owner. That entry therefore loses the field, and is replaced by an entry in this
         // request's version.
         let changes_version =
-            !entry.apply && entry.subresource == "scale" && entry.api_version != api_version;
+            !entry.is_apply && entry.subresource == "scale" && entry.api_version != api_version;
         let is_same = |owner: &Entry| {
             !changes_version
-                && (&owner.manager, owner.apply, &owner.subresource)
-                    == (&entry.manager, entry.apply, &entry.subresource)
+                && (&owner.manager, owner.is_apply, &owner.subresource)
+                    == (&entry.manager, entry.is_apply, &entry.subresource)
         };
         match owners.iter().position(is_same) {
             Some(index) => entry.time = owners.swap_remove(index).time,
@@ -56,7 +55,7 @@ pub fn to_parent(scale: &Value, path: &str, parent: &mut Value) {
 
 /// The managers of `object` that own `replicas`. Their entries are rewritten to own only the field
 /// at `path`, in `api_version`.
-fn owners(object: &Value, replicas: &Set, path: &str, api_version: &str) -> Vec<Entry> {
+fn owners(object: &Value, replicas: &FieldSet, path: &str, api_version: &str) -> Vec<Entry> {
     let mut owners = managers(object);
     owners.retain(|entry| owns(entry, replicas));
     for entry in &mut owners {
@@ -70,19 +69,19 @@ fn managers(object: &Value) -> Vec<Entry> {
     entries::decode(entries::of(object)).unwrap_or_default()
 }
 
-fn owns(entry: &Entry, field: &Set) -> bool {
+fn owns(entry: &Entry, field: &FieldSet) -> bool {
     !field.intersection(&entry.fields).is_empty()
 }
 
 /// The set that contains only the field at `path`.
-fn field(path: &str) -> Set {
-    let leaf = Set {
-        member: true,
-        ..Set::default()
+fn field(path: &str) -> FieldSet {
+    let leaf = FieldSet {
+        is_member: true,
+        ..FieldSet::default()
     };
     let names = path.trim_start_matches('.').rsplit('.');
     names.fold(leaf, |child, name| {
-        let mut parent = Set::default();
+        let mut parent = FieldSet::default();
         parent.put(field_key(name), child);
         parent
     })

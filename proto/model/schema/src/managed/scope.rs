@@ -30,7 +30,7 @@ pub(crate) const UNOWNED_METADATA: &[&str] = &[
 
 /// The state of a walk down an object: a scope, and the field that the walk has reached.
 #[derive(Clone, Copy)]
-pub(super) struct Position {
+pub(super) struct ScopeCursor {
     scope: Scope,
     /// The field's path, with a final dot.
     prefix: &'static str,
@@ -41,18 +41,18 @@ impl Scope {
 
     /// Whether the field at this path is in scope.
     pub fn contains<'a>(self, mut path: impl Iterator<Item = &'a str>) -> bool {
-        path.try_fold(self.root(), Position::enter).is_some()
+        path.try_fold(self.root(), ScopeCursor::enter).is_some()
     }
 
-    pub(super) fn root(self) -> Position {
-        Position {
+    pub(super) fn root(self) -> ScopeCursor {
+        ScopeCursor {
             scope: self,
             prefix: "",
         }
     }
 }
 
-impl Position {
+impl ScopeCursor {
     /// Descends into the field `name`. Returns `None` if that field is out of scope.
     pub(super) fn enter(self, name: &str) -> Option<Self> {
         let (Scope::Except(paths) | Scope::Only(paths)) = self.scope;

@@ -1,55 +1,55 @@
 //! A set of field paths, stored as a tree in the shape of FieldsV1, the format of `managedFields`.
 //!
 //! The tree uses FieldsV1's keys (`f:name`, `k:{"name":"web"}`, `v:"x"`, `i:3`), which makes
-//! decoding and encoding cheap. A path is in the set if its node has `member` set. Having children
-//! is not enough: a set can contain `.data.x` without `.data`.
+//! decoding and encoding cheap. A path is in the set if its node has `is_member` set. Having
+//! children is not enough: a set can contain `.data.x` without `.data`.
 
 use std::collections::BTreeMap;
 
 use caravel_api::field::abbreviated;
 use serde_json::{Map, Value};
 
-use super::scope::{Position, Scope, TYPE_META, UNOWNED_METADATA};
+use super::scope::{Scope, ScopeCursor, TYPE_META, UNOWNED_METADATA};
 
 /// The most paths that are listed for one manager in a conflict error.
 const MAX_PATHS: usize = 1000;
 
 /// A node of the tree. The root node represents the whole set.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Set {
-    pub member: bool,
-    pub children: BTreeMap<String, Set>,
+pub(crate) struct FieldSet {
+    pub is_member: bool,
+    pub children: BTreeMap<String, FieldSet>,
 }
 
-impl Set {
+impl FieldSet {
     pub(crate) fn is_empty(&self) -> bool {
-        !self.member && self.children.is_empty()
+        !self.is_member && self.children.is_empty()
     }
 
     /// Inserts a subtree under a key, unless the subtree is empty.
-    pub(crate) fn put(&mut self, key: String, child: Set) {
+    pub(crate) fn put(&mut self, key: String, child: FieldSet) {
         if !child.is_empty() {
             self.children.insert(key, child);
         }
     }
 
     /// Decodes FieldsV1. Invalid keys are skipped.
-    pub(crate) fn decode(fields: &Value) -> Set {
-        let mut set = Set::default();
+    pub(crate) fn decode(fields: &Value) -> FieldSet {
+        let mut set = FieldSet::default();
         let Some(map) = fields.as_object() else {
             return set;
         };
         for (key, child_fields) in map {
             if key == "." {
-                set.member = true;
+                set.is_member = true;
                 continue;
             }
             if !matches!(key.as_bytes(), [b'f' | b'i' | b'k' | b'v', b':', ..]) {
                 continue;
             }
-            let mut child = Set::decode(child_fields);
+            let mut child = FieldSet::decode(child_fields);
             // A leaf needs no `.` to be a member: `{"f:a":{}}` contains the path `.a`.
-            child.member |= child.children.is_empty();
+            child.is_member |= child.children.is_empty();
             set.children.insert(key.clone(), child);
         }
         set
@@ -58,7 +58,7 @@ impl Set {
     /// Encodes the set as FieldsV1.
     pub(crate) fn encode(&self) -> Value {
         let mut map = Map::new();
-        if self.member && !self.children.is_empty() {
+        if self.is_member && !self.children.is_empty() {
             map.insert(".".into(), Value::Object(Map::new()));
         }
         for (key, child) in &self.children {
@@ -67,8 +67,8 @@ impl Set {
         Value::Object(map)
     }
 
-    pub(crate) fn union(&mut self, other: &Set) {
-        self.member |= other.member;
+    pub(crate) fn union(&mut self, other: &FieldSet) {
+        self.is_member |= other.is_member;
         for (key, theirs) in &other.children {
             match self.children.get_mut(key) {
                 Some(ours) => ours.union(theirs),
@@ -80,8 +80,8 @@ impl Set {
     }
 
     /// Removes the paths of `other`. Removing a path does not remove the paths below it.
-    pub(crate) fn subtract(&mut self, other: &Set) {
-        self.member &= !other.member;
+    pub(crate) fn subtract(&mut self, other: &FieldSet) {
+        self.is_member &= !other.is_member;
         // Iterate over the smaller set. Otherwise, subtracting one large set from the small sets of
         // many managers would take quadratic time.
         if self.children.len() < other.children.len() {
@@ -102,14 +102,14 @@ impl Set {
         }
     }
 
-    pub(crate) fn minus(mut self, other: &Set) -> Set {
+    pub(crate) fn minus(mut self, other: &FieldSet) -> FieldSet {
         self.subtract(other);
         self
     }
 
-    pub(crate) fn intersection(&self, other: &Set) -> Set {
-        let mut both = Set {
-            member: self.member && other.member,
+    pub(crate) fn intersection(&self, other: &FieldSet) -> FieldSet {
+        let mut both = FieldSet {
+            is_member: self.is_member && other.is_member,
             children: BTreeMap::new(),
         };
         for (key, ours) in &self.children {
@@ -123,22 +123,22 @@ impl Set {
     /// Removes the fields that no manager can own, and those outside `scope`, which is the part of
     /// the object that a write may change.
     pub(super) fn restrict_to(&mut self, scope: Scope) {
-        let remove = |set: &mut Set, names: &[&str]| {
+        let remove = |set: &mut FieldSet, names: &[&str]| {
             for name in names {
                 set.children.remove(&field_key(name));
             }
         };
         remove(self, TYPE_META);
         if let Some(metadata) = self.children.get_mut("f:metadata") {
-            metadata.member = false;
+            metadata.is_member = false;
             remove(metadata, UNOWNED_METADATA);
         }
         self.restrict(scope.root());
     }
 
     /// Removes the fields that are out of scope. `position` is this node's place within the scope,
-    /// and `Position::enter` returns `None` for a field outside the scope.
-    fn restrict(&mut self, position: Position) {
+    /// and `ScopeCursor::enter` returns `None` for a field outside the scope.
+    fn restrict(&mut self, position: ScopeCursor) {
         self.children.retain(|key, child| {
             let name = key.strip_prefix("f:");
             let inner = name.map_or(Some(position), |name| position.enter(name));
@@ -148,8 +148,8 @@ impl Set {
 
     /// Up to [`MAX_PATHS`] paths of the set, in the form `.spec.containers[name="web"].image`.
     pub(crate) fn paths(&self) -> Vec<String> {
-        fn walk(set: &Set, path: &str, found: &mut Vec<String>) {
-            if set.member {
+        fn walk(set: &FieldSet, path: &str, found: &mut Vec<String>) {
+            if set.is_member {
                 found.push(path.to_owned());
             }
             for (key, child) in &set.children {
@@ -204,7 +204,7 @@ mod tests {
     fn encoding_and_set_operations() {
         let a = json!({"f:data": {".": {}, "f:x": {}, "f:y": {}}, "f:list": {"k:{\"name\":\"a\"}": {".": {}, "f:v": {}}}});
         let b = json!({"f:data": {"f:y": {}, "f:z": {}}});
-        let (a_set, b_set) = (Set::decode(&a), Set::decode(&b));
+        let (a_set, b_set) = (FieldSet::decode(&a), FieldSet::decode(&b));
         assert_eq!(a_set.encode(), a);
         assert_eq!(
             a_set.intersection(&b_set).encode(),

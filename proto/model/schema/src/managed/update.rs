@@ -16,10 +16,10 @@ use serde_json::Value;
 
 use super::Writer;
 use super::changes::{Change, Changes};
-use super::entries::{self, MAX_UPDATE_MANAGERS, seconds};
+use super::entries::{self, MAX_UPDATE_MANAGERS, format_time};
 
 /// The FieldsV1 marker which says that a field with children is itself owned too.
-const ITSELF: &str = r#"".":{}"#;
+const SELF_MARKER: &str = r#"".":{}"#;
 
 /// One manager's entry. Its strings still have their JSON escapes.
 #[derive(Default)]
@@ -38,9 +38,9 @@ struct Entry<'a> {
 
 /// Returns the list that the client sent, in normalised form, if that list is valid and differs
 /// from the stored one. `None` means that the update starts from the stored list.
-pub(super) fn starting_point(sent: Option<&[u8]>, stored: &[u8]) -> Option<String> {
+pub(super) fn replacement_list(sent: Option<&[u8]>, stored: &[u8]) -> Option<String> {
     let sent = serde_json::from_slice(sent.filter(|sent| *sent != stored)?).ok()?;
-    entries::sent(&sent).map(normal_text)
+    entries::decode_sent(&sent).map(normal_text)
 }
 
 /// Returns `list` updated for a write. `changes` is the tree of the fields that the write changed,
@@ -74,7 +74,7 @@ fn rewrite(list: Node<'_>, changes: &Changes, writer: &Writer<'_>) -> Option<Str
         return Some(list.to_owned());
     }
 
-    let now = seconds(writer.now);
+    let now = format_time(writer.now);
     let quoted_manager = serde_json::to_string(writer.manager).ok()?;
     // The writer needs a new entry only if it added or modified a field, not if it only removed
     // some.
@@ -220,7 +220,7 @@ fn write_fields(
     out.push('{');
     let start = out.len();
     if owns_itself {
-        out.push_str(ITSELF);
+        out.push_str(SELF_MARKER);
     }
     let children_start = out.len();
     let children = owned.into_iter().flat_map(Node::members);

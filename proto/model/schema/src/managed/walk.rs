@@ -4,15 +4,15 @@
 //! Upstream: `structured-merge-diff/v6/typed` (`tofieldset.go`, `merge.go`, `remove.go`). A value that
 //! does not match its type is treated as a leaf, so none of these operations can fail.
 //!
-//! A `Set` of fields is a tree with the keys of FieldsV1. Its `member` flag says whether the field
-//! at that node is itself in the set, as opposed to only some of its children.
+//! A `FieldSet` is a tree with the keys of FieldsV1. A node's `is_member` says whether its field is
+//! itself in the set, as opposed to only some of its children.
 
 use std::collections::{HashMap, HashSet};
 
 use caravel_codec::tape::Node;
 use serde_json::{Map, Value};
 
-use super::set::{Set, field_key};
+use super::set::{FieldSet, field_key};
 use crate::equality::zero_value;
 use crate::tree::{ListKind, Shape, TypeRef};
 
@@ -81,23 +81,23 @@ fn item_key(item: &Value, index: usize, kind: &ListKind) -> String {
 }
 
 /// Every field of a value (upstream's `ToFieldSet`): leaves, items of lists, keys of maps and empty objects.
-pub(crate) fn field_set(value: &Value, ty: TypeRef<'_>) -> Set {
-    let mut set = Set::default();
+pub(crate) fn field_set(value: &Value, ty: TypeRef<'_>) -> FieldSet {
+    let mut set = FieldSet::default();
     match form(value, ty) {
-        Form::Leaf => set.member = true,
+        Form::Leaf => set.is_member = true,
         Form::Map(map) => {
             for (key, value) in map {
                 let child_type = ty.child_or_untyped(key);
                 let mut inner = field_set(value, child_type);
                 let empty = value.is_null() || value.as_object().is_some_and(Map::is_empty);
-                inner.member |= empty || !is_struct_field(ty, key);
+                inner.is_member |= empty || !is_struct_field(ty, key);
                 set.put(field_key(key), inner);
             }
         }
         Form::List(items) => {
             for (index, item) in items.iter().enumerate() {
                 let mut inner = field_set(item, ty.item());
-                inner.member = true;
+                inner.is_member = true;
                 set.put(item_key(item, index, ty.list_kind()), inner);
             }
         }
@@ -222,7 +222,7 @@ fn merge_lists(live: &[Value], applied: &[Value], ty: TypeRef<'_>) -> Vec<Value>
 /// Returns `value` without the fields in `to_remove` (upstream's `RemoveItems`), or `None` if
 /// `value` is an object or list that becomes empty. A nested field that becomes empty is set to
 /// null instead of being dropped, so that it still counts as a field.
-pub(crate) fn remove(value: &Value, to_remove: &Set, ty: TypeRef<'_>) -> Option<Value> {
+pub(crate) fn remove(value: &Value, to_remove: &FieldSet, ty: TypeRef<'_>) -> Option<Value> {
     match form(value, ty) {
         Form::Leaf => Some(value.clone()),
         Form::Map(map) => {
@@ -232,7 +232,7 @@ pub(crate) fn remove(value: &Value, to_remove: &Set, ty: TypeRef<'_>) -> Option<
                     None => {
                         remaining.insert(key.clone(), value.clone());
                     }
-                    Some(to_remove) if to_remove.member => {}
+                    Some(to_remove) if to_remove.is_member => {}
                     Some(to_remove) => {
                         let value = remove(value, to_remove, ty.child_or_untyped(key));
                         remaining.insert(key.clone(), value.unwrap_or_default());
@@ -253,7 +253,7 @@ pub(crate) fn remove(value: &Value, to_remove: &Set, ty: TypeRef<'_>) -> Option<
                     .get(&item_key(item, index, ty.list_kind()))
                 {
                     None => remaining.push(item.clone()),
-                    Some(to_remove) if to_remove.member => {}
+                    Some(to_remove) if to_remove.is_member => {}
                     Some(to_remove) => remaining.extend(remove(item, to_remove, ty.item())),
                 }
             }
@@ -264,9 +264,9 @@ pub(crate) fn remove(value: &Value, to_remove: &Set, ty: TypeRef<'_>) -> Option<
 
 /// Returns a copy of `set` in which every struct field on the path to a member is a member too. Map
 /// keys and list items are not added (upstream's `EnsureNamedFieldsAreMembers`).
-pub(crate) fn with_named(set: &Set, ty: TypeRef<'_>) -> Set {
-    let mut full = Set {
-        member: set.member,
+pub(crate) fn with_parent_fields(set: &FieldSet, ty: TypeRef<'_>) -> FieldSet {
+    let mut full = FieldSet {
+        is_member: set.is_member,
         children: Default::default(),
     };
     for (key, inner) in &set.children {
@@ -274,8 +274,8 @@ pub(crate) fn with_named(set: &Set, ty: TypeRef<'_>) -> Set {
             Some(name) => (is_struct_field(ty, name), ty.child_or_untyped(name)),
             None => (false, ty.item()),
         };
-        let mut inner = with_named(inner, child_type);
-        inner.member |= named;
+        let mut inner = with_parent_fields(inner, child_type);
+        inner.is_member |= named;
         full.children.insert(key.clone(), inner);
     }
     full

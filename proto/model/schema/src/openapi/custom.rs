@@ -10,17 +10,19 @@ use caravel_api::kinds::ResourceType;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::definitions::{Dialect, META, Source, definition_of, gvk, list, list_definition};
+use super::definitions::{
+    BuiltInSchemas, Dialect, META, definition_of, gvk, list, list_definition,
+};
 
 /// Returns the built-in schemas that the documents of custom resources refer to.
-pub(super) fn base(dialect: Dialect) -> &'static Map<String, Value> {
+pub(super) fn common_schemas(dialect: Dialect) -> &'static Map<String, Value> {
     static BASE: [OnceLock<Map<String, Value>>; 2] = [OnceLock::new(), OnceLock::new()];
     BASE[usize::from(dialect == Dialect::V3)].get_or_init(|| {
         let others = [
             format!("{META}ObjectMeta"),
             definition_of("autoscaling", "v1", "Scale"),
         ];
-        Source::read().definitions(&[], &others, dialect)
+        BuiltInSchemas::read().definitions(&[], &others, dialect)
     })
 }
 
@@ -197,7 +199,7 @@ fn simplify(schema: &mut Map<String, Value>) {
 /// Adds the properties `apiVersion`, `kind` and `metadata`.
 fn add_meta_properties(schema: &mut Map<String, Value>, dialect: Dialect) {
     // The schemas of `apiVersion` and `kind` are the same in every kind, so copy those of `Status`.
-    let status = &base(dialect)[&format!("{META}Status")]["properties"];
+    let status = &common_schemas(dialect)[&format!("{META}Status")]["properties"];
     let mut meta = json!({"description": "Standard object's metadata. More info: https://git.k8s.io/community/contributors/devel/sig-architecture/api-conventions.md#metadata"});
     let reference = dialect.reference(&format!("{META}ObjectMeta"));
     match dialect {

@@ -37,22 +37,22 @@ const QUANTITY: &str = "io.k8s.apimachinery.pkg.api.resource.Quantity";
 const INT_OR_STRING: &str = "io.k8s.apimachinery.pkg.util.intstr.IntOrString";
 
 /// The JSON schemas and the field metadata from which documents are generated.
-pub(super) struct Source {
+pub(super) struct BuiltInSchemas {
     /// The JSON schemas, by the definition's name.
     raw: Map<String, Value>,
     /// The patch strategies, list types and map types of fields.
     facts: Facts,
 }
 
-impl Source {
-    pub(super) fn read() -> Source {
-        Source {
+impl BuiltInSchemas {
+    pub(super) fn read() -> BuiltInSchemas {
+        BuiltInSchemas {
             raw: crate::definitions::read(),
             facts: Facts::read(),
         }
     }
 
-    pub(super) fn knows(&self, definition: &str) -> bool {
+    pub(super) fn has_schema(&self, definition: &str) -> bool {
         self.raw.contains_key(definition)
     }
 

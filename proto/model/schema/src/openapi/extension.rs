@@ -32,9 +32,10 @@ impl Extension {
         references(&paths, &mut wanted);
         while let Some(reference) = wanted.pop() {
             let name = reference.strip_prefix("#/definitions/")?;
-            // `custom::base` has the common definitions that Caravel's own document already
-            // contains.
-            if !definitions.contains_key(name) && !custom::base(Dialect::V2).contains_key(name) {
+            // Caravel's own document already contains the common schemas, such as ObjectMeta.
+            if !definitions.contains_key(name)
+                && !custom::common_schemas(Dialect::V2).contains_key(name)
+            {
                 let definition = swagger["definitions"].get(name)?;
                 references(definition, &mut wanted);
                 definitions.insert(name.to_owned(), definition.clone());

@@ -9,9 +9,8 @@ use serde_json::{Map, Value, json};
 
 use super::definitions::{Dialect, META, definition_of, gvk, list_definition};
 
-/// The query parameters of a list request. In this constant and the next three, each parameter is a
-/// name, a type and a description.
-const LISTING: &[(&str, &str, &str)] = &[
+/// Each query parameter is a name, a type and a description.
+const LIST_PARAMETERS: &[(&str, &str, &str)] = &[
     (
         "allowWatchBookmarks",
         "boolean",
@@ -63,7 +62,7 @@ const LISTING: &[(&str, &str, &str)] = &[
         "Watch for changes to the described resources and return them as a stream of add, update, and remove notifications.",
     ),
 ];
-const WRITING: &[(&str, &str, &str)] = &[
+const WRITE_PARAMETERS: &[(&str, &str, &str)] = &[
     (
         "dryRun",
         "string",
@@ -80,12 +79,12 @@ const WRITING: &[(&str, &str, &str)] = &[
         "fieldValidation instructs the server on how to handle objects in the request containing unknown or duplicate fields. Valid values are: - Ignore - Warn - Strict",
     ),
 ];
-const FORCE: (&str, &str, &str) = (
+const FORCE_PARAMETER: (&str, &str, &str) = (
     "force",
     "boolean",
     "Force is going to \"force\" Apply requests. It means user will re-acquire conflicting fields owned by other people.",
 );
-const DELETING: &[(&str, &str, &str)] = &[
+const DELETE_PARAMETERS: &[(&str, &str, &str)] = &[
     (
         "dryRun",
         "string",
@@ -109,13 +108,13 @@ const DELETING: &[(&str, &str, &str)] = &[
 ];
 /// The patch types of built-in kinds. Strategic merge must be last, because custom resources get
 /// all but the last.
-const PATCHES: &[&str] = &[
+const PATCH_TYPES: &[&str] = &[
     "application/apply-patch+yaml",
     "application/json-patch+json",
     "application/merge-patch+json",
     "application/strategic-merge-patch+json",
 ];
-const OUTPUTS: &[&str] = &["application/json", "application/yaml"];
+const RESPONSE_TYPES: &[&str] = &["application/json", "application/yaml"];
 
 /// Returns a group version's URL prefix, such as `/api/v1` or `/apis/apps/v1`.
 pub(super) fn root(group: &str, version: &str) -> String {
@@ -139,7 +138,7 @@ pub(super) fn paths(
     let resources = Target {
         gvk: None,
         definition: format!("{META}APIResourceList"),
-        patches: PATCHES,
+        patches: PATCH_TYPES,
         has_schema,
     };
     paths.insert(
@@ -224,7 +223,7 @@ fn list_operation(resource_type: &ResourceType, target: &Target<'_>, id: &str) -
         definition: list_definition(resource_type),
         ..target.clone()
     };
-    listed.operation("get", "list", id, LISTING, None)
+    listed.operation("get", "list", id, LIST_PARAMETERS, None)
 }
 
 fn collection_operations(
@@ -242,7 +241,13 @@ fn collection_operations(
         let id = format!("create{}{scope}{}", name.0, name.1);
         on_collection.insert(
             "post".into(),
-            target.operation("post", "post", &id, WRITING, Some(&target.definition)),
+            target.operation(
+                "post",
+                "post",
+                &id,
+                WRITE_PARAMETERS,
+                Some(&target.definition),
+            ),
         );
     }
     if resource_type.has_verb("deletecollection") {
@@ -258,7 +263,7 @@ fn collection_operations(
                 "delete",
                 "deletecollection",
                 &id,
-                &[DELETING, LISTING].concat(),
+                &[DELETE_PARAMETERS, LIST_PARAMETERS].concat(),
                 Some(&options),
             ),
         );
@@ -292,7 +297,13 @@ fn subresource(
         let id = format!("create{}{scope}{}{suffix}", name.0, name.1);
         operations.insert(
             "post".into(),
-            target.operation("post", "post", &id, WRITING, Some(&target.definition)),
+            target.operation(
+                "post",
+                "post",
+                &id,
+                WRITE_PARAMETERS,
+                Some(&target.definition),
+            ),
         );
     }
     Value::Object(operations)
@@ -320,13 +331,13 @@ fn object_operations(
                 "put",
                 "put",
                 &id("replace"),
-                WRITING,
+                WRITE_PARAMETERS,
                 Some(&target.definition),
             ),
         );
     }
     if verbs.contains(&"patch") {
-        let parameters = [WRITING, &[FORCE]].concat();
+        let parameters = [WRITE_PARAMETERS, &[FORCE_PARAMETER]].concat();
         operations.insert(
             "patch".into(),
             target.operation(
@@ -346,15 +357,21 @@ fn object_operations(
         let options = format!("{META}DeleteOptions");
         operations.insert(
             "delete".into(),
-            returning_status.operation("delete", "delete", &id("delete"), DELETING, Some(&options)),
+            returning_status.operation(
+                "delete",
+                "delete",
+                &id("delete"),
+                DELETE_PARAMETERS,
+                Some(&options),
+            ),
         );
     }
     operations
 }
 
 fn patches(resource_type: &ResourceType) -> &'static [&'static str] {
-    let count = PATCHES.len() - usize::from(resource_type.custom.is_some());
-    &PATCHES[..count]
+    let count = PATCH_TYPES.len() - usize::from(resource_type.custom.is_some());
+    &PATCH_TYPES[..count]
 }
 
 /// The kind that an operation acts on.
@@ -391,7 +408,7 @@ impl Target<'_> {
         parameters: &[(&str, &str, &str)],
         body: Option<&str>,
     ) -> Value {
-        let content: Map<String, Value> = OUTPUTS
+        let content: Map<String, Value> = RESPONSE_TYPES
             .iter()
             .map(|output| {
                 (

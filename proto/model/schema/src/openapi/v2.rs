@@ -3,18 +3,18 @@
 use caravel_api::kinds::{KINDS, ResourceType};
 use serde_json::{Map, Value, json};
 
-use super::definitions::{Dialect, Source};
+use super::definitions::{BuiltInSchemas, Dialect};
 use super::{custom, paths};
 
-pub(super) fn document(source: &Source) -> Value {
+pub(super) fn document(source: &BuiltInSchemas) -> Value {
     let resource_types: Vec<&ResourceType> = KINDS.to_vec();
     let groups = super::group_versions();
-    let knows = |definition: &str| source.knows(definition);
+    let has_schema = |definition: &str| source.has_schema(definition);
     let subresource_definitions = super::subresource_definitions(&resource_types);
     json!({
         "swagger": "2.0",
         "info": {"title": "Kubernetes", "version": super::VERSION},
-        "paths": paths(&groups, &knows),
+        "paths": paths(&groups, &has_schema),
         "definitions": source.definitions(&resource_types, &subresource_definitions, Dialect::V2),
     })
 }
@@ -28,19 +28,20 @@ pub(super) fn addition(groups: &[(&str, &str, Vec<&ResourceType>)]) -> Value {
     let definitions: Map<String, Value> = resource_types
         .flat_map(|resource_type| custom::definitions(resource_type, Dialect::V2))
         .collect();
-    // `base` has the built-in schemas that custom resources refer to.
-    let base = custom::base(Dialect::V2);
-    let knows = |name: &str| definitions.contains_key(name) || base.contains_key(name);
-    json!({"paths": paths(groups, &knows), "definitions": definitions})
+    let common_schemas = custom::common_schemas(Dialect::V2);
+    let has_schema =
+        |name: &str| definitions.contains_key(name) || common_schemas.contains_key(name);
+    json!({"paths": paths(groups, &has_schema), "definitions": definitions})
 }
 
-/// The v2 paths of these group versions. `knows` says whether the document defines a schema name.
+/// The v2 paths of these group versions. `has_schema` says whether the document defines a schema
+/// name.
 fn paths(
     groups: &[(&str, &str, Vec<&ResourceType>)],
-    knows: &dyn Fn(&str) -> bool,
+    has_schema: &dyn Fn(&str) -> bool,
 ) -> Map<String, Value> {
     let items = groups.iter().flat_map(|(group, version, resource_types)| {
-        paths::paths(group, version, resource_types, knows)
+        paths::paths(group, version, resource_types, has_schema)
     });
     items.map(|(path, item)| (path, path_item(item))).collect()
 }

@@ -15,18 +15,18 @@ use super::budget::{Budget, weight};
 const MAX_OPERATIONS: usize = 10_000;
 /// The bytes of JSON that a patch's `copy` operations may add in total (upstream: twice the 1.5 MiB
 /// request limit).
-const MAX_COPIED: usize = 3 * 1024 * 1024;
+const MAX_COPIED_BYTES: usize = 3 * 1024 * 1024;
 
 /// The most list items that the insertions and removals of one patch may shift in total. Each
 /// insertion at the start of a long list moves the whole list in memory.
-const MAX_SHIFTED: usize = 50_000_000;
+const MAX_SHIFTED_ITEMS: usize = 50_000_000;
 
 /// The deepest nesting that the JSON decoder accepts. Repeated `move` operations could otherwise
 /// build an object that cannot be read back.
 const MAX_DEPTH: usize = 127;
 /// How many times one patch may cause the whole object's depth to be measured. A patch that needs
 /// more measurements is refused as too deep.
-const MAX_MEASURED: usize = 64;
+const MAX_DEPTH_MEASUREMENTS: usize = 64;
 
 /// Applies a JSON patch to a copy of `original`. It fails as a whole if any operation fails.
 pub fn apply(original: &Value, patch: &[u8]) -> Result<Value, PatchError> {
@@ -50,7 +50,7 @@ pub fn apply(original: &Value, patch: &[u8]) -> Result<Value, PatchError> {
     for operation in operations {
         // Kubernetes accepts some deviations from RFC 6902. They are converted to standard
         // operations, or skipped if they have no effect.
-        let Some(operation) = &lenient::standard(&patched, operation) else {
+        let Some(operation) = &lenient::to_standard_operation(&patched, operation) else {
             continue;
         };
         if let PatchOperation::Copy(copy) = operation {
@@ -61,14 +61,14 @@ pub fn apply(original: &Value, patch: &[u8]) -> Result<Value, PatchError> {
                     "Unable to complete the copy, the accumulated size increase of copy is {copied}, many times the size of the object"
                 )));
             }
-            if copied > MAX_COPIED {
+            if copied > MAX_COPIED_BYTES {
                 return Err(PatchError::DoesNotFit(format!(
-                    "Unable to complete the copy, the accumulated size increase of copy is {copied}, exceeding the limit {MAX_COPIED}"
+                    "Unable to complete the copy, the accumulated size increase of copy is {copied}, exceeding the limit {MAX_COPIED_BYTES}"
                 )));
             }
         }
         shifted += shifts(&patched, operation);
-        if shifted > MAX_SHIFTED {
+        if shifted > MAX_SHIFTED_ITEMS {
             return Err(PatchError::TooLarge(
                 "the patch inserts into or removes from long lists too many times".into(),
             ));
@@ -79,7 +79,7 @@ pub fn apply(original: &Value, patch: &[u8]) -> Result<Value, PatchError> {
             depth_bound = depth(&patched);
             measured += 1;
         }
-        if depth_bound > MAX_DEPTH || measured > MAX_MEASURED {
+        if depth_bound > MAX_DEPTH || measured > MAX_DEPTH_MEASUREMENTS {
             return Err(PatchError::DoesNotFit(format!(
                 "the patched object is nested deeper than {MAX_DEPTH} levels"
             )));

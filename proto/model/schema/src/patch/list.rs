@@ -17,7 +17,7 @@ pub(super) fn identity<'v>(item: &'v Value, key: &str) -> Option<&'v Value> {
 /// The first position of each identity in a list.
 type Positions = HashMap<Value, usize>;
 
-pub(super) fn positions(list: &[Value], key: &str) -> Positions {
+pub(super) fn positions_by_key(list: &[Value], key: &str) -> Positions {
     let items = list.iter().enumerate().rev();
     items
         .filter_map(|(at, item)| Some((identity(item, key)?.clone(), at)))
@@ -29,7 +29,7 @@ pub(super) fn positions(list: &[Value], key: &str) -> Positions {
 ///
 /// The items that are in `order` are sorted by it. Each remaining item is placed ahead of the first
 /// of those items that it preceded in the original list, or else at the end.
-pub(super) fn in_order(
+pub(super) fn sort_merged_list(
     merged: Vec<Value>,
     order: &Positions,
     before: &Positions,

@@ -2,9 +2,6 @@
 //! have the directives `$patch`, `$retainKeys`, `$setElementOrder/<list>` and
 //! `$deleteFromPrimitiveList/<list>`.
 //!
-//! `positions` maps each item of a list to its index. `in_order` sorts a merged list by the
-//! positions in the patch, and places the remaining items by their positions before the patch.
-//!
 //! Upstream: `k8s.io/apimachinery/pkg/util/strategicpatch/patch.go`
 //! (`StrategicMergeMapPatchUsingLookupPatchMeta`).
 
@@ -14,7 +11,7 @@ use serde_json::{Map, Value};
 
 use super::PatchError;
 use super::budget::{Budget, weight};
-use super::list::{identity, in_order, positions};
+use super::list::{identity, positions_by_key, sort_merged_list};
 use crate::tree::{Field, TypeRef};
 
 const PATCH: &str = "$patch";
@@ -167,7 +164,7 @@ fn order_lists(
             _ => None,
         };
         let deletions = patch.remove(&format!("{DELETE}{name}"));
-        let old_positions = positions(before.as_deref().unwrap_or_default(), key);
+        let old_positions = positions_by_key(before.as_deref().unwrap_or_default(), key);
         let merged = match (before, patch.remove(name)) {
             (Some(old), Some(Value::Array(new))) => {
                 check_order(&new, &order, key, name)?;
@@ -196,9 +193,9 @@ fn order_lists(
             .collect();
         original.insert(
             name.to_owned(),
-            Value::Array(in_order(
+            Value::Array(sort_merged_list(
                 merged,
-                &positions(&order, key),
+                &positions_by_key(&order, key),
                 &old_positions,
                 key,
             )),
@@ -243,10 +240,10 @@ fn merge_list(
             .chain(&patch)
             .filter(|value| seen.insert(*value));
         let merged = distinct.cloned().collect();
-        return Ok(in_order(
+        return Ok(sort_merged_list(
             merged,
-            &positions(&patch, ""),
-            &positions(&original, ""),
+            &positions_by_key(&patch, ""),
+            &positions_by_key(&original, ""),
             "",
         ));
     }
@@ -290,11 +287,11 @@ fn merge_list(
     if replace {
         return Ok(strip_list(plain_patch));
     }
-    let old_positions = positions(&original, key);
-    let order = positions(&plain_patch, key);
+    let old_positions = positions_by_key(&original, key);
+    let order = positions_by_key(&plain_patch, key);
     let mut merged = original;
     merged.retain(|old| old.get(key).is_none_or(|name| !deleted.contains(name)));
-    let mut merged_positions = positions(&merged, key);
+    let mut merged_positions = positions_by_key(&merged, key);
     for value in plain_patch {
         let name = value.get(key).ok_or_else(|| no_merge_key(&value, key))?;
         let at = *merged_positions.entry(name.clone()).or_insert(merged.len());
@@ -305,7 +302,7 @@ fn merge_list(
             (_, value) => merged.push(strip_directives(value)),
         }
     }
-    Ok(in_order(merged, &order, &old_positions, key))
+    Ok(sort_merged_list(merged, &order, &old_positions, key))
 }
 
 /// Removes directives and null members from a patch's value, so that it can be put into the object.

@@ -18,7 +18,7 @@ use serde_json::{Map, Number, Value};
 
 use super::lists::OldItems;
 use super::scalars::{fits_int32, go_format, is_whole, length, plain_text, same};
-use super::{Additional, Limits, MAX_FAULTS, Structural, Type};
+use super::{Additional, Limits, MAX_ERRORS, Structural, Type};
 
 /// The path of a value, as a chain of borrowed steps. It is formatted only for an error.
 #[derive(Clone, Copy)]
@@ -75,7 +75,7 @@ struct Outcome {
 
 impl Outcome {
     fn add(&mut self, fault: Fault) {
-        if self.faults.len() < MAX_FAULTS
+        if self.faults.len() < MAX_ERRORS
             && !self
                 .faults
                 .iter()

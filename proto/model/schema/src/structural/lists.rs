@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use caravel_api::{FieldError, Path};
 use serde_json::{Map, Value};
 
-use super::{List, MAX_FAULTS, Structural};
+use super::{List, MAX_ERRORS, Structural};
 
 impl Structural {
     /// Returns an error for each duplicate in the `set` and `map` lists within `value`.
@@ -20,7 +20,7 @@ impl Structural {
     }
 
     fn find_duplicates(&self, value: &Value, path: &Path, errors: &mut Vec<FieldError>) {
-        if errors.len() >= MAX_FAULTS {
+        if errors.len() >= MAX_ERRORS {
             return;
         }
         match value {
@@ -84,7 +84,7 @@ fn report_repeats(values: impl Iterator<Item = Value>, path: &Path, errors: &mut
     for (at, value) in values.enumerate() {
         let times = seen.entry(value.to_string()).or_default();
         *times += 1;
-        if *times == 2 && errors.len() < MAX_FAULTS {
+        if *times == 2 && errors.len() < MAX_ERRORS {
             errors.push(FieldError::duplicate(&path.index(at), value));
         }
     }

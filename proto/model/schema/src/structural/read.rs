@@ -70,8 +70,8 @@ impl Structural {
                 .collect(),
             has_rules: false,
         };
-        // `has_rules` says whether this node or any below it has CEL validation rules. `element` is
-        // the schema of `additionalProperties`.
+        // Record whether this node or a descendant has CEL validation rules. `element()` is the
+        // schema of a map's values or a list's items.
         let mut children = node
             .properties
             .values()

@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::{Additional, List, Structural, Type};
 
 /// The maximum size of a request. Cost estimates use it where the schema sets no limit.
-const MAX_REQUEST: u64 = 3 << 20;
+const MAX_REQUEST_BYTES: u64 = 3 << 20;
 /// The metadata fields that rules can always read.
 const METADATA_FIELDS: [&str; 2] = ["name", "generateName"];
 
@@ -38,7 +38,7 @@ impl Structural {
 
     /// How many values of this schema fit into one request.
     pub fn max_occurrences(&self) -> u64 {
-        MAX_REQUEST / (self.min_bytes() + 1)
+        MAX_REQUEST_BYTES / (self.min_bytes() + 1)
     }
 
     /// The length in bytes of the shortest JSON value that this schema allows.
@@ -80,7 +80,7 @@ impl Structural {
         self.max_size()
             .map(|characters| characters.saturating_mul(4))
             .or(longest)
-            .unwrap_or(MAX_REQUEST - 2)
+            .unwrap_or(MAX_REQUEST_BYTES - 2)
     }
 
     /// Returns the type of `self` in this node's CEL rules, with the maximum sizes that cost
@@ -91,7 +91,7 @@ impl Structural {
         // in a map also the key and the colon. The 2 is for the enclosing brackets.
         let size = |element: &Structural, overhead| {
             self.max_size()
-                .unwrap_or_else(|| (MAX_REQUEST - 2) / (element.min_bytes() + overhead))
+                .unwrap_or_else(|| (MAX_REQUEST_BYTES - 2) / (element.min_bytes() + overhead))
         };
         // `CelType::Simple` takes a type's name and its maximum size.
         match (self.kind, self.element()) {
@@ -100,7 +100,9 @@ impl Structural {
             (Type::Integer, _) => CelType::named("int"),
             (Type::Number, _) => CelType::named("double"),
             (Type::String, _) => match self.format() {
-                "byte" => CelType::Simple("bytes", self.max_size().unwrap_or(MAX_REQUEST - 2)),
+                "byte" => {
+                    CelType::Simple("bytes", self.max_size().unwrap_or(MAX_REQUEST_BYTES - 2))
+                }
                 "duration" => CelType::named("duration"),
                 "date" | "date-time" => CelType::named("timestamp"),
                 _ => CelType::Simple("string", self.max_string_bytes()),

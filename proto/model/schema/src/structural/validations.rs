@@ -13,11 +13,11 @@ use caravel_cel::{Budget, Failure, Value as CelValue, with_stack};
 use serde_json::Value;
 
 use super::lists::OldItems;
-use super::{MAX_FAULTS, Rule, Structural};
+use super::{MAX_ERRORS, Rule, Structural};
 
-/// A length limit in bytes. A longer result of a `messageExpression` is ignored, and a longer
-/// string value is not quoted in an error.
-const MAX_MESSAGE: usize = 5 << 10;
+/// A longer result of a `messageExpression` is ignored, and a longer string value is not quoted in
+/// an error.
+const MAX_MESSAGE_BYTES: usize = 5 << 10;
 
 /// One value, as JSON and as CEL.
 type Pair<'a> = (&'a Value, &'a CelValue);
@@ -86,7 +86,7 @@ impl Validation<'_> {
                     explain(&failure, rule),
                 ))
             }));
-            if fatal || self.errors.len() >= MAX_FAULTS {
+            if fatal || self.errors.len() >= MAX_ERRORS {
                 return ControlFlow::Break(());
             }
         }
@@ -162,7 +162,8 @@ impl Validation<'_> {
         ) {
             return Ok(None);
         }
-        let usable = |text: &str| (1..=MAX_MESSAGE).contains(&text.len()) && !text.contains('\n');
+        let usable =
+            |text: &str| (1..=MAX_MESSAGE_BYTES).contains(&text.len()) && !text.contains('\n');
         let expression = parsed.message.iter().flatten().next();
         let detail = match expression.map(|compiled| compiled.evaluate(&variables, self.budget)) {
             Some(Ok(CelValue::Text(text))) if usable(text.trim()) => text.trim().to_owned(),
@@ -191,7 +192,10 @@ impl Validation<'_> {
         };
         let large = new.0.is_object()
             || new.0.is_array()
-            || new.0.as_str().is_some_and(|text| text.len() > MAX_MESSAGE);
+            || new
+                .0
+                .as_str()
+                .is_some_and(|text| text.len() > MAX_MESSAGE_BYTES);
         Ok(Some(FieldError {
             value: (!large).then(|| new.0.clone()),
             ..error
@@ -211,7 +215,7 @@ fn explain(failure: &Failure, rule: &Rule) -> String {
     let name = message(rule).unwrap_or(rule.source.rule.trim());
     match failure {
         Failure::Error(_) | Failure::Variable(_) => format!("{failure} evaluating rule: {name}"),
-        Failure::Overload => format!(
+        Failure::NoSuchOverload => format!(
             "'{failure}': call arguments did not match a supported operator, function or macro signature for rule: {name}"
         ),
         Failure::CallLimit => format!(

@@ -22,7 +22,10 @@ pub(super) fn decode(patch: &[u8]) -> serde_json::Result<Vec<PatchOperation>> {
 
 /// Returns the RFC 6902 operation with the same effect on `document`, or `None` if `operation` is a
 /// `test` of an absent member against null, which succeeds and changes nothing.
-pub(super) fn standard(document: &Value, mut operation: PatchOperation) -> Option<PatchOperation> {
+pub(super) fn to_standard_operation(
+    document: &Value,
+    mut operation: PatchOperation,
+) -> Option<PatchOperation> {
     let (path, from, inserts) = match &mut operation {
         PatchOperation::Add(op) => (&mut op.path, None, true),
         PatchOperation::Remove(op) => (&mut op.path, None, false),
@@ -31,9 +34,9 @@ pub(super) fn standard(document: &Value, mut operation: PatchOperation) -> Optio
         PatchOperation::Move(op) => (&mut op.path, Some(&mut op.from), true),
         PatchOperation::Copy(op) => (&mut op.path, Some(&mut op.from), true),
     };
-    count_from_start(document, path, inserts);
+    resolve_negative_indices(document, path, inserts);
     if let Some(from) = from {
-        count_from_start(document, from, false);
+        resolve_negative_indices(document, from, false);
     }
     let is_absent_member = |path: &PointerBuf| {
         let parent = path
@@ -53,7 +56,7 @@ pub(super) fn standard(document: &Value, mut operation: PatchOperation) -> Optio
 
 /// Rewrites negative list indices as ordinary ones. For an insertion, -1 is the position after the
 /// last item.
-fn count_from_start(document: &Value, path: &mut PointerBuf, inserts: bool) {
+fn resolve_negative_indices(document: &Value, path: &mut PointerBuf, inserts: bool) {
     if !path.as_str().contains("/-") {
         return;
     }
