@@ -47,21 +47,21 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
-struct KnownServer {
+struct Backend {
     address: String,
     state: Arc<watch::Sender<State>>,
     /// This machine's address as the server sees it, which reveals NAT.
     source: watch::Sender<Source>,
-    /// The fence, which all servers share.
+    /// All backends share one fence.
     fence: watch::Sender<Fence>,
 }
 
-impl KnownServer {
+impl Backend {
     fn is_admitted(&self) -> bool {
         self.fence.borrow().admits(&self.address)
     }
 
-    async fn fenced_off(&self) {
+    async fn until_refused_by_fence(&self) {
         let mut fence = self.fence.subscribe();
         // `self` holds the sender, so this cannot fail.
         let _ = fence.wait_for(|fence| !fence.admits(&self.address)).await;
@@ -87,22 +87,22 @@ impl State {
     }
 }
 
-type ServerList = Arc<watch::Sender<Vec<KnownServer>>>;
+type Backends = Arc<watch::Sender<Vec<Backend>>>;
 
-/// Accepts connections until `end`, and returns when the last one has closed. `servers` are URLs,
-/// which may change. `ca` is the cluster's CA, as PEM.
+/// Accepts connections until `shutdown`, and returns when the last one has closed. `servers` are
+/// URLs, which may change. `ca` is the cluster's CA, as PEM.
 pub async fn run(
     listeners: Vec<TcpListener>,
     servers: watch::Receiver<Vec<String>>,
     ca: String,
-    end: CancellationToken,
+    shutdown: CancellationToken,
 ) {
     run_with_changing_ca(
         listeners,
         servers,
         watch::channel(ca).1,
         watch::Sender::default(),
-        end,
+        shutdown,
     )
     .await;
 }
@@ -114,12 +114,12 @@ pub async fn run_with_changing_ca(
     servers: watch::Receiver<Vec<String>>,
     ca: watch::Receiver<String>,
     fence: watch::Sender<Fence>,
-    end: CancellationToken,
+    shutdown: CancellationToken,
 ) {
-    let backends: ServerList = Arc::new(watch::Sender::new(Vec::new()));
+    let backends: Backends = Arc::new(watch::Sender::new(Vec::new()));
     let accepting = listeners
         .into_iter()
-        .map(|listener| accept(listener, MAX_CONNECTIONS, backends.clone(), &end));
+        .map(|listener| accept_and_forward(listener, MAX_CONNECTIONS, backends.clone(), &shutdown));
     tokio::select! {
         () = probe_all(servers, ca, fence, backends.clone()) => {}
         _ = join_all(accepting) => {}
@@ -131,9 +131,9 @@ async fn probe_all(
     mut servers: watch::Receiver<Vec<String>>,
     ca: watch::Receiver<String>,
     fence: watch::Sender<Fence>,
-    backends: ServerList,
+    backends: Backends,
 ) {
-    let mut probers: BTreeMap<String, (KnownServer, JoinSet<()>)> = BTreeMap::new();
+    let mut probers: BTreeMap<String, (Backend, JoinSet<()>)> = BTreeMap::new();
     loop {
         let urls = servers.borrow_and_update().clone();
         probers.retain(|url, _| urls.contains(url));
@@ -147,7 +147,7 @@ async fn probe_all(
                 tracing::warn!(url, "not a server's URL");
                 continue;
             };
-            let backend = KnownServer {
+            let backend = Backend {
                 address,
                 state: Arc::new(watch::Sender::new(State::Unknown)),
                 source: watch::Sender::default(),
@@ -167,7 +167,7 @@ async fn probe_all(
     }
 }
 
-async fn probe(url: String, mut ca: watch::Receiver<String>, server: KnownServer) {
+async fn probe(url: String, mut ca: watch::Receiver<String>, server: Backend) {
     loop {
         let current = ca.borrow_and_update().clone();
         tokio::select! {
@@ -177,8 +177,8 @@ async fn probe(url: String, mut ca: watch::Receiver<String>, server: KnownServer
     }
 }
 
-async fn probe_with(url: String, ca: String, server: &KnownServer) {
-    let KnownServer {
+async fn probe_with(url: String, ca: String, server: &Backend) {
+    let Backend {
         address,
         state,
         fence,
@@ -197,21 +197,21 @@ async fn probe_with(url: String, ca: String, server: &KnownServer) {
         );
         return;
     };
-    let mut missed = 0;
+    let mut failed_probes = 0;
     loop {
         let response = timeout(PROBE_TIMEOUT, check_readyz(&client, server)).await;
-        missed = if matches!(response, Ok(Ok(_))) {
+        failed_probes = if matches!(response, Ok(Ok(_))) {
             0
         } else {
-            missed + 1
+            failed_probes + 1
         };
         if matches!(response, Ok(Ok(State::Refuses)) | Err(_)) {
-            fence.send_if_modified(|fence| fence.failed(address));
+            fence.send_if_modified(|fence| fence.record_failure(address));
         }
         let next = match response {
             _ if !server.is_admitted() => State::Gone,
             Ok(Ok(reported)) => reported,
-            Ok(Err(NotReady)) | Err(_) if missed >= FAILURE_THRESHOLD => State::Gone,
+            Ok(Err(NotReady)) | Err(_) if failed_probes >= FAILURE_THRESHOLD => State::Gone,
             // Keep the state until enough probes have failed.
             Ok(Err(NotReady)) | Err(_) => *state.borrow(),
         };
@@ -225,7 +225,7 @@ async fn probe_with(url: String, ca: String, server: &KnownServer) {
 struct NotReady;
 
 /// Requests `/readyz`, and updates the fence and the source address from the response.
-async fn check_readyz(client: &kube::Client, server: &KnownServer) -> Result<State, NotReady> {
+async fn check_readyz(client: &kube::Client, server: &Backend) -> Result<State, NotReady> {
     let request = http::Request::get("/readyz")
         .body(kube::client::Body::empty())
         .map_err(|_| NotReady)?;
@@ -236,7 +236,7 @@ async fn check_readyz(client: &kube::Client, server: &KnownServer) -> Result<Sta
         Err(_) => {
             server
                 .fence
-                .send_if_modified(|fence| fence.failed(&server.address));
+                .send_if_modified(|fence| fence.record_failure(&server.address));
             return Err(NotReady);
         }
     };
@@ -248,7 +248,7 @@ async fn check_readyz(client: &kube::Client, server: &KnownServer) -> Result<Sta
     if cluster.is_some() || response.status.is_success() {
         server
             .fence
-            .send_if_modified(|fence| fence.responded(&server.address, cluster));
+            .send_if_modified(|fence| fence.record_response(&server.address, cluster));
         let header = response.headers.get(caravel_rpc::SOURCE);
         let source = header.and_then(|header| header.to_str().ok()?.parse().ok());
         (server.source).send_replace(source.map_or(Source::NotReported, Source::Address));
@@ -275,18 +275,19 @@ fn refused(error: &(dyn std::error::Error + 'static)) -> bool {
     false
 }
 
-/// Accepts up to `limit` concurrent connections until `end`, and returns when the last has closed.
-async fn accept(
+/// Accepts up to `limit` concurrent connections until `shutdown`, and returns when the last has
+/// closed.
+async fn accept_and_forward(
     listener: TcpListener,
     limit: usize,
-    backends: ServerList,
-    end: &CancellationToken,
+    backends: Backends,
+    shutdown: &CancellationToken,
 ) {
     let pool = Pool::new(limit);
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
-        let (client, source) = match end.run_until_cancelled(listener.accept()).await {
+        let (client, source) = match shutdown.run_until_cancelled(listener.accept()).await {
             None => break,
             Some(Ok(accepted)) => accepted,
             Some(Err(error)) => {
@@ -313,7 +314,7 @@ async fn accept(
     while connections.join_next().await.is_some() {}
 }
 
-async fn serve(mut client: TcpStream, backends: watch::Receiver<Vec<KnownServer>>) {
+async fn serve(mut client: TcpStream, backends: watch::Receiver<Vec<Backend>>) {
     let begun = Instant::now();
     let (mut server, backend) = loop {
         let known = backends.borrow().clone();
@@ -331,18 +332,18 @@ async fn serve(mut client: TcpStream, backends: watch::Receiver<Vec<KnownServer>
     // `copy_bidirectional` borrows the stream, so keepalive is set through a second descriptor.
     let socket = SockRef::from(&server).try_clone();
     let keepalive =
-        async { keepalive::behind_nat(&socket?, backend.source.subscribe(), is_daemon).await };
+        async { keepalive::adapt_to_nat(&socket?, backend.source.subscribe(), is_daemon).await };
     tokio::select! {
         // Either side may close or fail, and neither case needs handling.
         _ = copy_bidirectional(&mut client, &mut server) => {}
-        () = should_fail_over(&backend, backends) => {}
-        () = backend.fenced_off() => {}
+        () = until_failover_is_due(&backend, backends) => {}
+        () = backend.until_refused_by_fence() => {}
         () = keepalive.then(|_| std::future::pending()) => {}
     }
 }
 
 /// Connects to the most preferred admitted server that accepts.
-async fn connect_to_best(backends: &[KnownServer]) -> Option<(TcpStream, KnownServer)> {
+async fn connect_to_best(backends: &[Backend]) -> Option<(TcpStream, Backend)> {
     let mut backends: Vec<_> = backends
         .iter()
         .filter(|server| server.is_admitted())
@@ -367,12 +368,12 @@ async fn connect_to_best(backends: &[KnownServer]) -> Option<(TcpStream, KnownSe
 }
 
 /// Returns when `backend` is gone or no longer listed, and another server is ready to take over.
-async fn should_fail_over(backend: &KnownServer, mut backends: watch::Receiver<Vec<KnownServer>>) {
-    let same = |other: &KnownServer| Arc::ptr_eq(&other.state, &backend.state);
+async fn until_failover_is_due(backend: &Backend, mut backends: watch::Receiver<Vec<Backend>>) {
+    let same = |other: &Backend| Arc::ptr_eq(&other.state, &backend.state);
     loop {
         let mut listed = backends.clone();
         tokio::select! {
-            () = gone(backend.state.subscribe()) => {}
+            () = until_down_and_drained(backend.state.subscribe()) => {}
             _ = listed.wait_for(|known| !known.iter().any(same)) => {}
         }
         let known = backends.borrow_and_update().clone();
@@ -387,7 +388,7 @@ async fn should_fail_over(backend: &KnownServer, mut backends: watch::Receiver<V
     }
 }
 
-async fn gone(mut state: watch::Receiver<State>) {
+async fn until_down_and_drained(mut state: watch::Receiver<State>) {
     let down = state.wait_for(|state| matches!(state, State::Refuses | State::Gone));
     if down.await.is_ok_and(|state| *state == State::Refuses) {
         // Allow for a graceful shutdown. A killed server has already closed its connections.
@@ -395,7 +396,7 @@ async fn gone(mut state: watch::Receiver<State>) {
     }
 }
 
-async fn any_ready(backends: &[KnownServer]) {
+async fn any_ready(backends: &[Backend]) {
     if backends.is_empty() {
         return std::future::pending().await;
     }

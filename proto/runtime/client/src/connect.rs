@@ -116,7 +116,7 @@ pub async fn tls(config: &Config, server: &str) -> Result<caravel_tls::Stream, C
     let stream = caravel_host::net::connect(authority(server)?).await;
     let stream = stream.map_err(failed)?;
     stream.set_nodelay(true).map_err(failed)?;
-    crate::keepalive::when_idle(&stream).map_err(failed)?;
+    crate::keepalive::enable_fast(&stream).map_err(failed)?;
     let session = session(config, server)?;
     let connector = tokio_rustls::TlsConnector::from(Arc::new(session.tls.clone()));
     let handshake = connector.connect(session.server_name(server)?, stream);
@@ -254,7 +254,7 @@ fn rustls_cas(pem: &str) -> Vec<Vec<u8>> {
 }
 
 fn base64(text: &str) -> String {
-    crate::kubeconfig::encode(text.as_bytes())
+    crate::kubeconfig::encode_base64(text.as_bytes())
 }
 
 #[cfg(test)]

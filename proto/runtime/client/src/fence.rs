@@ -74,7 +74,7 @@ impl Fence {
     }
 
     /// Records the cluster that a server has reported, and returns whether that changed anything.
-    pub(crate) fn responded(&mut self, address: &str, cluster: Option<Cluster>) -> bool {
+    pub(crate) fn record_response(&mut self, address: &str, cluster: Option<Cluster>) -> bool {
         let generation = |cluster: &Option<Cluster>| cluster.as_ref().map(|known| known.generation);
         let is_newer = generation(&cluster) > generation(&self.own);
         if is_newer {
@@ -86,7 +86,7 @@ impl Fence {
     /// Records that a server is down, and returns whether that changed anything. A refused server
     /// is forgotten. An admitted server stays admitted, so that clients need not wait for a probe
     /// after its restart.
-    pub(crate) fn failed(&mut self, address: &str) -> bool {
+    pub(crate) fn record_failure(&mut self, address: &str) -> bool {
         !self.admits(address) && self.servers.remove(address).is_some()
     }
 
@@ -115,14 +115,14 @@ mod tests {
             ("x/0", "", [true, true, true]),
         ] {
             let mut fence = Fence::default();
-            assert!(fence.responded("a", Cluster::parse(a)));
-            assert!(fence.responded("b", Cluster::parse(b)));
-            assert!(!fence.responded("a", Cluster::parse(a)));
+            assert!(fence.record_response("a", Cluster::parse(a)));
+            assert!(fence.record_response("b", Cluster::parse(b)));
+            assert!(!fence.record_response("a", Cluster::parse(a)));
             let admitted = |fence: &Fence| ["a", "b", "c"].map(|address| fence.admits(address));
             assert_eq!(admitted(&fence), expected, "{a} {b}");
             assert_eq!(fence.refused().is_empty(), expected[0] && expected[1]);
-            fence.failed("a");
-            fence.failed("b");
+            fence.record_failure("a");
+            fence.record_failure("b");
             assert_eq!(admitted(&fence), expected, "{a} {b}, both down");
             assert!(fence.refused().is_empty());
         }

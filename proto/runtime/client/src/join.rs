@@ -31,7 +31,7 @@ use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
 use tonic::transport::Channel;
 
-const DEADLINE: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
@@ -70,7 +70,7 @@ impl JoinError {
         )
     }
 
-    /// The behaviour if a temporary error lasts.
+    /// The advice for the user if a temporary error persists.
     pub fn remedy(&self) -> &'static str {
         match self {
             JoinError::Clock(..) => "synchronize both with NTP (systemd-timesyncd or chrony)",
@@ -118,7 +118,7 @@ impl JoinError {
 /// The servers to join, and the CA hash that authenticates them.
 #[derive(Clone, Debug, Default)]
 pub struct JoinTarget {
-    /// `https://ADDRESS:PORT`, tried in order.
+    /// The servers as `https://ADDRESS:PORT`, which are tried in order.
     pub servers: Vec<String>,
     /// SHA-256 of the cluster CA's certificate (DER), hex.
     pub ca_hash: String,
@@ -220,9 +220,9 @@ async fn within_deadline<A>(
     server: &str,
     call: impl Future<Output = Result<A, JoinError>>,
 ) -> Result<A, JoinError> {
-    let result = tokio::time::timeout(DEADLINE, Box::pin(call)).await;
+    let result = tokio::time::timeout(CALL_TIMEOUT, Box::pin(call)).await;
     result.unwrap_or_else(|_| {
-        let reason = format!("no response within {} s", DEADLINE.as_secs());
+        let reason = format!("no response within {} s", CALL_TIMEOUT.as_secs());
         Err(JoinError::Unreachable(server.to_owned(), reason))
     })
 }

@@ -12,16 +12,16 @@ use std::os::fd::AsFd;
 use std::time::Duration;
 use tokio::sync::watch;
 
-const IDLE: Duration = Duration::from_secs(3);
-const INTERVAL: Duration = Duration::from_secs(1);
-const RETRIES: u32 = 5;
+const FAST_IDLE_TIME: Duration = Duration::from_secs(3);
+const FAST_INTERVAL: Duration = Duration::from_secs(1);
+const FAST_RETRIES: u32 = 5;
 /// How long sent data may stay unacknowledged. It allows four retransmissions with a round trip of
 /// 400 ms.
-const UNACKNOWLEDGED: Duration = Duration::from_secs(8);
+const UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The keepalive for connections without NAT. It detects a rebooted server, which answers a probe
 /// with a TCP reset, and it tolerates two minutes of packet loss.
-const SLOW: TcpKeepalive = TcpKeepalive::new()
+const SLOW_KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(30))
     .with_interval(Duration::from_secs(15))
     .with_retries(9);
@@ -40,12 +40,12 @@ pub(crate) enum Source {
 /// Enables slow keepalive on a connection to a server, and switches to fast keepalive if `source`
 /// reveals NAT. `is_daemon` is true for a connection of the node's own daemon, and false for a
 /// pod's connection, which may carry bulk data.
-pub(crate) async fn behind_nat(
+pub(crate) async fn adapt_to_nat(
     socket: &Socket,
     mut source: watch::Receiver<Source>,
     is_daemon: bool,
 ) -> io::Result<()> {
-    socket.set_tcp_keepalive(&SLOW)?;
+    socket.set_tcp_keepalive(&SLOW_KEEPALIVE)?;
     let known = source.wait_for(|source| *source != Source::Unknown).await;
     let Ok(Source::Address(seen)) = known.map(|source| *source) else {
         return Ok(());
@@ -54,27 +54,27 @@ pub(crate) async fn behind_nat(
     if own.is_some_and(|own| own.ip().to_canonical() == seen) {
         Ok(())
     } else if is_daemon {
-        when_idle_or_unacknowledged(socket)
+        enable_fast_with_user_timeout(socket)
     } else {
-        when_idle(socket)
+        enable_fast(socket)
     }
 }
 
 /// Enables fast keepalive, which closes an idle connection if the server does not answer probes.
-pub(crate) fn when_idle(stream: &impl AsFd) -> io::Result<()> {
+pub(crate) fn enable_fast(stream: &impl AsFd) -> io::Result<()> {
     let keepalive = TcpKeepalive::new()
-        .with_time(IDLE)
-        .with_interval(INTERVAL)
-        .with_retries(RETRIES);
+        .with_time(FAST_IDLE_TIME)
+        .with_interval(FAST_INTERVAL)
+        .with_retries(FAST_RETRIES);
     SockRef::from(stream).set_tcp_keepalive(&keepalive)
 }
 
-/// Like `when_idle`, but the connection is also closed if sent data stays unacknowledged. That
+/// Like `enable_fast`, but the connection is also closed if sent data stays unacknowledged. That
 /// timeout fires too if the peer's receive window stays full, so do not use this for bulk data,
 /// such as a tunnel or the input of an `exec`.
-fn when_idle_or_unacknowledged(stream: &impl AsFd) -> io::Result<()> {
-    when_idle(stream)?;
-    SockRef::from(stream).set_tcp_user_timeout(Some(UNACKNOWLEDGED))
+fn enable_fast_with_user_timeout(stream: &impl AsFd) -> io::Result<()> {
+    enable_fast(stream)?;
+    SockRef::from(stream).set_tcp_user_timeout(Some(UNACKNOWLEDGED_TIMEOUT))
 }
 
 #[cfg(test)]
@@ -98,13 +98,16 @@ mod tests {
             let stream = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
             let socket = SockRef::from(&stream);
             let seen = watch::Sender::default();
-            let mut configuring = Box::pin(behind_nat(&socket, seen.subscribe(), is_daemon));
+            let mut configuring = Box::pin(adapt_to_nat(&socket, seen.subscribe(), is_daemon));
             assert!((&mut configuring).now_or_never().is_none());
             seen.send_replace(source);
             configuring.await.unwrap();
             let has_timeout = socket.tcp_user_timeout().unwrap().is_some();
             assert!(socket.keepalive().unwrap());
-            let found = (socket.tcp_keepalive_time().unwrap() == IDLE, has_timeout);
+            let found = (
+                socket.tcp_keepalive_time().unwrap() == FAST_IDLE_TIME,
+                has_timeout,
+            );
             assert_eq!(found, expected, "{source:?} {is_daemon}");
         }
     }

@@ -17,8 +17,8 @@ use crate::connect::{Config, ConnectError, Credential};
 use base64::Engine as _;
 use serde_json::json;
 
-/// The cluster extension that lists the other servers.
-const SERVERS: &str = "caravel.dev/servers";
+/// The name of the extension that lists the cluster's other API servers, for failover.
+const OTHER_SERVERS_EXTENSION: &str = "caravel.dev/servers";
 
 #[derive(Debug, thiserror::Error)]
 pub enum KubeconfigError {
@@ -66,18 +66,19 @@ impl Kubeconfig {
     fn to_json(&self) -> Result<serde_json::Value, KubeconfigError> {
         let user = match &self.credential {
             Credential::Certificate { cert, key } => json!({
-                "client-certificate-data": encode(cert.as_bytes()),
-                "client-key-data": encode(key.as_bytes()),
+                "client-certificate-data": encode_base64(cert.as_bytes()),
+                "client-key-data": encode_base64(key.as_bytes()),
             }),
             Credential::Token(token) => json!({"token": token}),
             Credential::Anonymous => json!({}),
             // A session comes from a user's own kubeconfig, and may depend on an exec plugin.
             Credential::Session(_) => return Err(KubeconfigError::Missing("static credentials")),
         };
-        let ca = encode(self.ca.as_bytes());
+        let ca = encode_base64(self.ca.as_bytes());
         let mut cluster = json!({"server": self.server, "certificate-authority-data": ca});
         if !self.others.is_empty() {
-            cluster["extensions"] = json!([{"name": SERVERS, "extension": {"urls": self.others}}]);
+            cluster["extensions"] =
+                json!([{"name": OTHER_SERVERS_EXTENSION, "extension": {"urls": self.others}}]);
         }
         let mut context = json!({"cluster": self.cluster, "user": self.user});
         if let Some(namespace) = &self.namespace {
@@ -117,7 +118,7 @@ impl Kubeconfig {
     }
 }
 
-pub(crate) fn encode(bytes: &[u8]) -> String {
+pub(crate) fn encode_base64(bytes: &[u8]) -> String {
     base64::engine::general_purpose::STANDARD.encode(bytes)
 }
 

@@ -23,14 +23,14 @@ use tower::BoxError;
 
 use crate::spawn;
 
-/// Open requests per connection. The server allows 250, but it still counts a cancelled request
-/// until it has received the reset, so this limit leaves a margin.
-const STREAMS: usize = 200;
+/// The server allows 250 streams on a connection, but it still counts a cancelled request until it
+/// has received the reset, so this limit leaves a margin.
+const MAX_STREAMS_PER_CONNECTION: usize = 200;
 /// Bytes that the server may send ahead of a reader.
 const STREAM_WINDOW: u32 = 1 << 20;
 /// The connection's window exceeds the sum of its streams' windows, so that stalled readers cannot
 /// block the other streams.
-const CONNECTION_WINDOW: u32 = STREAM_WINDOW * (STREAMS as u32 + 1);
+const CONNECTION_WINDOW: u32 = STREAM_WINDOW * (MAX_STREAMS_PER_CONNECTION as u32 + 1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A connection that is silent for this long is pinged, and closed if there is no reply within
 /// `PING_TIMEOUT`. Both values are client-go's.
@@ -124,7 +124,7 @@ impl Pool {
         spawn::connection(connection);
         Ok(Connection {
             sender,
-            streams: Arc::new(Semaphore::new(STREAMS)),
+            streams: Arc::new(Semaphore::new(MAX_STREAMS_PER_CONNECTION)),
         })
     }
 }

@@ -16,7 +16,7 @@ use std::process::{Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 
 /// A token is replaced this long before it expires, so that it is still valid when a request arrives.
-const MARGIN_SECONDS: i64 = 10;
+const EXPIRY_MARGIN_SECONDS: i64 = 10;
 
 #[derive(Deserialize)]
 struct ExecCredential {
@@ -61,7 +61,7 @@ impl Plugin {
     /// anonymous.
     pub fn authorization(&self) -> Option<HeaderValue> {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        let soon = caravel_host::clock::machine_now().as_second() + MARGIN_SECONDS;
+        let soon = caravel_host::clock::machine_now().as_second() + EXPIRY_MARGIN_SECONDS;
         let is_expired = current.expires.is_some_and(|at| at.as_second() <= soon);
         if is_expired && current.authorization.is_some() {
             match caravel_host::blocking(|| credentials(&self.exec)) {

@@ -2,16 +2,15 @@
 //! health directly, in place of the readiness probes: `Leads` is a ready leader, `Refuses` is a
 //! server that refuses connections, and `Gone` is one that has failed its probes.
 //!
-//! `front` is the balancer's listener, and `upstream` is a server's end of a forwarded connection.
-//! `accept` runs the balancer, and its second argument is the most concurrent connections.
+//! The second argument of `accept_and_forward` is the limit on concurrent connections.
 
 use super::*;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-async fn server() -> (KnownServer, TcpListener) {
+async fn server() -> (Backend, TcpListener) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let backend = KnownServer {
+    let backend = Backend {
         address,
         state: Arc::new(watch::Sender::new(State::Ready)),
         source: watch::Sender::default(),
@@ -25,21 +24,22 @@ async fn connections_to_a_failed_server_are_closed_and_new_ones_go_to_another() 
     let (first, first_listener) = server().await;
     let (second, second_listener) = server().await;
     second.state.send_replace(State::Leads);
-    let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = front.local_addr().unwrap();
-    let backends: ServerList = Arc::new(watch::Sender::new(vec![first.clone(), second]));
+    let balancer_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = balancer_listener.local_addr().unwrap();
+    let backends: Backends = Arc::new(watch::Sender::new(vec![first.clone(), second]));
     let mut running = JoinSet::new();
-    let end = CancellationToken::new();
-    running.spawn(async move { accept(front, 9, backends, &end).await });
+    let shutdown = CancellationToken::new();
+    running
+        .spawn(async move { accept_and_forward(balancer_listener, 9, backends, &shutdown).await });
     let mut client = TcpStream::connect(address).await.unwrap();
-    let (mut upstream, _) = first_listener.accept().await.unwrap();
-    upstream.write_all(b"1").await.unwrap();
+    let (mut server_side, _) = first_listener.accept().await.unwrap();
+    server_side.write_all(b"1").await.unwrap();
     assert_eq!(client.read_u8().await.unwrap(), b'1');
     first.state.send_replace(State::Gone);
     assert_eq!(client.read(&mut [0; 8]).await.unwrap(), 0, "closed");
     let mut client = TcpStream::connect(address).await.unwrap();
-    let (mut upstream, _) = second_listener.accept().await.unwrap();
-    upstream.write_all(b"2").await.unwrap();
+    let (mut server_side, _) = second_listener.accept().await.unwrap();
+    server_side.write_all(b"2").await.unwrap();
     assert_eq!(client.read_u8().await.unwrap(), b'2');
 }
 
@@ -48,11 +48,13 @@ async fn connections_to_a_failed_server_are_closed_and_new_ones_go_to_another() 
 #[tokio::test]
 async fn a_pool_filled_by_one_pod_closes_its_newest_connection_to_admit_another_client() {
     let (backend, server) = server().await;
-    let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = front.local_addr().unwrap();
-    let backends: ServerList = Arc::new(watch::Sender::new(vec![backend]));
+    let balancer_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = balancer_listener.local_addr().unwrap();
+    let backends: Backends = Arc::new(watch::Sender::new(vec![backend]));
     let mut running = JoinSet::new();
-    running.spawn(async move { accept(front, 2, backends, &CancellationToken::new()).await });
+    running.spawn(async move {
+        accept_and_forward(balancer_listener, 2, backends, &CancellationToken::new()).await
+    });
     // Connects from the address 127.0.0.`host`. Each address is a different client.
     let connect = async |host: u8| {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
@@ -62,8 +64,8 @@ async fn a_pool_filled_by_one_pod_closes_its_newest_connection_to_admit_another_
     let _oldest = (connect(2).await, server.accept().await.unwrap());
     let (mut newest, _upstream) = (connect(2).await, server.accept().await.unwrap());
     assert!(connect(2).await.read_u8().await.is_err(), "over its share");
-    let (mut other, (mut upstream, _)) = (connect(3).await, server.accept().await.unwrap());
-    upstream.write_all(b"1").await.unwrap();
+    let (mut other, (mut server_side, _)) = (connect(3).await, server.accept().await.unwrap());
+    server_side.write_all(b"1").await.unwrap();
     assert_eq!(other.read_u8().await.unwrap(), b'1');
     assert!(newest.read_u8().await.is_err());
 }
@@ -71,26 +73,31 @@ async fn a_pool_filled_by_one_pod_closes_its_newest_connection_to_admit_another_
 #[tokio::test]
 async fn a_stopping_balancer_closes_its_listener_even_when_full() {
     let (backend, server) = server().await;
-    let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = front.local_addr().unwrap();
-    let backends: ServerList = Arc::new(watch::Sender::new(vec![backend]));
-    let end = CancellationToken::new();
-    let mut accepting = Box::pin(accept(front, 1, backends, &end));
+    let balancer_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = balancer_listener.local_addr().unwrap();
+    let backends: Backends = Arc::new(watch::Sender::new(vec![backend]));
+    let shutdown = CancellationToken::new();
+    let mut accepting = Box::pin(accept_and_forward(
+        balancer_listener,
+        1,
+        backends,
+        &shutdown,
+    ));
     let client = async {
         let client = TcpStream::connect(address).await.unwrap();
         (client, server.accept().await.unwrap())
     };
-    let (client, upstream) = tokio::select! {
+    let (client, server_side) = tokio::select! {
         () = &mut accepting => panic!("the balancer returned before it was stopped"),
         both = client => both,
     };
-    end.cancel();
+    shutdown.cancel();
     assert!(
         (&mut accepting).now_or_never().is_none(),
         "the open connection is still served"
     );
     assert!(TcpStream::connect(address).await.is_err());
-    drop((client, upstream));
+    drop((client, server_side));
     accepting.await;
 }
 
@@ -159,7 +166,7 @@ async fn a_connection_fails_over_to_a_ready_server() {
             ((Gone, Ready), true),
         ],
     ] {
-        let mut failover = Box::pin(should_fail_over(&first, known.clone()));
+        let mut failover = Box::pin(until_failover_is_due(&first, known.clone()));
         for (states, expected) in steps {
             first.state.send_replace(states.0);
             second.state.send_replace(states.1);
@@ -173,7 +180,7 @@ async fn a_connection_fails_over_to_a_ready_server() {
     first.state.send_replace(Gone);
     second.state.send_replace(Ready);
     list.send_replace(vec![first.clone()]);
-    let mut failover = Box::pin(should_fail_over(&first, known.clone()));
+    let mut failover = Box::pin(until_failover_is_due(&first, known.clone()));
     assert!(
         (&mut failover).now_or_never().is_none(),
         "the second server is not listed yet"
@@ -182,7 +189,7 @@ async fn a_connection_fails_over_to_a_ready_server() {
     assert!((&mut failover).now_or_never().is_some());
 
     first.state.send_replace(Ready);
-    let mut failover = Box::pin(should_fail_over(&first, known.clone()));
+    let mut failover = Box::pin(until_failover_is_due(&first, known.clone()));
     assert!((&mut failover).now_or_never().is_none());
     list.send_replace(vec![second]);
     assert!(
@@ -194,13 +201,12 @@ async fn a_connection_fails_over_to_a_ready_server() {
 #[tokio::test(start_paused = true)]
 async fn a_server_that_shuts_down_may_finish_its_responses() {
     let (backend, _) = server().await;
-    // `gone` returns when the balancer may close its connections to the server.
     let begun = Instant::now();
     backend.state.send_replace(State::Refuses);
-    gone(backend.state.subscribe()).await;
+    until_down_and_drained(backend.state.subscribe()).await;
     assert_eq!(begun.elapsed(), SHUTDOWN_GRACE);
     backend.state.send_replace(State::Gone);
-    gone(backend.state.subscribe()).await;
+    until_down_and_drained(backend.state.subscribe()).await;
     assert_eq!(
         begun.elapsed(),
         SHUTDOWN_GRACE,
@@ -213,17 +219,18 @@ async fn a_server_that_restarts_is_waited_for() {
     let (backend, listener) = server().await;
     let address = backend.address.clone();
     drop(listener);
-    let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let mut client = TcpStream::connect(front.local_addr().unwrap())
+    let balancer_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut client = TcpStream::connect(balancer_listener.local_addr().unwrap())
         .await
         .unwrap();
-    let backends: ServerList = Arc::new(watch::Sender::new(vec![backend]));
+    let backends: Backends = Arc::new(watch::Sender::new(vec![backend]));
     let mut running = JoinSet::new();
-    let end = CancellationToken::new();
-    running.spawn(async move { accept(front, 9, backends, &end).await });
+    let shutdown = CancellationToken::new();
+    running
+        .spawn(async move { accept_and_forward(balancer_listener, 9, backends, &shutdown).await });
     client.write_all(b"1").await.unwrap();
     sleep(RECONNECT_DELAY).await;
     let restarted = TcpListener::bind(address).await.unwrap();
-    let (mut upstream, _) = restarted.accept().await.unwrap();
-    assert_eq!(upstream.read_u8().await.unwrap(), b'1');
+    let (mut server_side, _) = restarted.accept().await.unwrap();
+    assert_eq!(server_side.read_u8().await.unwrap(), b'1');
 }

@@ -18,14 +18,15 @@ use std::time::Duration;
 use tokio_rustls::TlsConnector;
 use tonic::transport::Channel;
 
-/// The wait after a failed exchange. An attacker who poses as a server can use each exchange to
-/// test guesses of the secret. The wait limits the rate of guesses, whatever the attacker responds
-/// and however soon the caller retries.
-const PAUSE: Duration = Duration::from_secs(10);
+/// An attacker who poses as a server can use each exchange to test guesses of the secret. This
+/// delay limits the rate of guesses, whatever the attacker responds and however soon the caller
+/// retries.
+const DELAY_AFTER_FAILURE: Duration = Duration::from_secs(10);
 
 /// Returns the hash of the CA of the first server that knows `secret`.
 ///
-/// # Errors See [`JoinError`]. The error is temporary unless a server has refused.
+/// # Errors
+/// See [`JoinError`]. The error is temporary unless a server has refused.
 pub async fn ca_hash(servers: &[String], secret: &str) -> Result<String, JoinError> {
     check_servers(servers)?;
     let mut reported: Option<JoinError> = None;
@@ -45,7 +46,7 @@ async fn authenticate(server: &str, secret: &str) -> Result<String, JoinError> {
     let (client, replies, verifier) = within_deadline(server, begin(server, secret)).await?;
     let result = within_deadline(server, prove(server, client, replies, verifier)).await;
     if result.is_err() {
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(DELAY_AFTER_FAILURE).await;
     }
     result
 }

@@ -12,12 +12,12 @@ use futures::future::join_all;
 use std::time::Duration;
 use tower::ServiceExt as _;
 
-const DEADLINE: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The servers to try, in order. An `Err` stands for a server of a replaced cluster.
 pub(super) async fn candidates(target: &JoinTarget) -> Vec<Result<&String, JoinError>> {
     let probes = target.servers.iter().map(|server| async {
-        let probe = tokio::time::timeout(DEADLINE, probe(server, &target.ca_hash));
+        let probe = tokio::time::timeout(PROBE_TIMEOUT, probe(server, &target.ca_hash));
         probe.await.ok().flatten()
     });
     let reports = join_all(probes).await;
@@ -30,11 +30,11 @@ pub(super) async fn candidates(target: &JoinTarget) -> Vec<Result<&String, JoinE
 
 /// The cluster that a server reports. It is `None` if the server runs an earlier release, which
 /// reports no cluster.
-type Report = Option<Cluster>;
+type ReportedCluster = Option<Cluster>;
 
 /// Asks a server for its cluster, and returns `None` if there is no usable response. The request
 /// has no client certificate, since an expired certificate would be rejected.
-async fn probe(server: &str, ca_hash: &str) -> Option<Report> {
+async fn probe(server: &str, ca_hash: &str) -> Option<ReportedCluster> {
     let channel = channel(server, ca_hash, None).await.ok()?;
     let request = http::Request::get("/readyz").body(tonic::body::Body::empty());
     let response = channel.oneshot(request.ok()?).await.ok()?;
@@ -44,7 +44,7 @@ async fn probe(server: &str, ca_hash: &str) -> Option<Report> {
     (cluster.is_some() || response.status().is_success()).then_some(cluster)
 }
 
-fn reported(headers: &http::HeaderMap) -> Report {
+fn reported(headers: &http::HeaderMap) -> ReportedCluster {
     Cluster::parse(headers.get(caravel_rpc::CLUSTER)?.to_str().ok()?)
 }
 
@@ -52,13 +52,13 @@ fn reported(headers: &http::HeaderMap) -> Report {
 fn order<'a>(
     fence: &mut Fence,
     servers: &'a [String],
-    reports: Vec<Option<Report>>,
+    reports: Vec<Option<ReportedCluster>>,
 ) -> Vec<Result<&'a String, JoinError>> {
     let (mut responding, mut silent) = (Vec::new(), Vec::new());
     for (server, report) in servers.iter().zip(reports) {
         match report {
             Some(cluster) => {
-                fence.responded(server, cluster);
+                fence.record_response(server, cluster);
                 responding.push(server);
             }
             None => silent.push(server),
@@ -81,7 +81,7 @@ pub(super) fn verify<A>(
 ) -> Result<A, JoinError> {
     let cluster = reported(response.metadata().as_ref());
     let fence = &target.fence;
-    fence.send_if_modified(|fence| fence.responded(server, cluster));
+    fence.send_if_modified(|fence| fence.record_response(server, cluster));
     if fence.borrow().admits(server) {
         Ok(response.into_inner())
     } else {

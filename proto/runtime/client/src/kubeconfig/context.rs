@@ -4,7 +4,7 @@
 //! token file is trimmed and takes precedence over `token`, and static credentials take precedence
 //! over an exec plugin.
 
-use super::{Kubeconfig, KubeconfigError, SERVERS, encode};
+use super::{Kubeconfig, KubeconfigError, OTHER_SERVERS_EXTENSION, encode_base64};
 use crate::connect::{self, Credential};
 use crate::error::parse_url;
 use crate::session::Session;
@@ -69,10 +69,9 @@ impl Context {
     /// none.
     pub fn without_plugins(&self) -> Result<Kubeconfig, KubeconfigError> {
         let Self { names, cluster, .. } = self;
-        // Caravel lists the cluster's other API servers, for failover, in the extension `SERVERS`.
         let extensions = cluster.extensions.iter().flatten();
         let others = extensions
-            .filter(|extension| extension.name == SERVERS)
+            .filter(|extension| extension.name == OTHER_SERVERS_EXTENSION)
             .filter_map(|extension| {
                 serde_json::from_value(extension.extension["urls"].clone()).ok()
             })
@@ -101,7 +100,7 @@ impl Context {
     pub fn with_plugins(self) -> Result<Kubeconfig, KubeconfigError> {
         connect::install_crypto();
         let mut kubeconfig = self.without_plugins()?;
-        if let Some(field) = missing_half(&self.user) {
+        if let Some(field) = missing_certificate_or_key(&self.user) {
             tracing::warn!(
                 "the kubeconfig's user has no {field}, so no client certificate of the kubeconfig is sent"
             );
@@ -132,15 +131,15 @@ impl Context {
         };
         match &resolved.credential {
             Credential::Certificate { cert, key } => {
-                auth.client_certificate_data = Some(encode(cert.as_bytes()));
-                auth.client_key_data = Some(encode(key.as_bytes()).into());
+                auth.client_certificate_data = Some(encode_base64(cert.as_bytes()));
+                auth.client_key_data = Some(encode_base64(key.as_bytes()).into());
             }
             Credential::Token(token) => auth.token = Some(token.clone().into()),
             _ => (auth.exec, auth.auth_provider) = (user.exec, user.auth_provider),
         }
         let has_ca = !resolved.ca.is_empty();
         cluster.certificate_authority = None;
-        cluster.certificate_authority_data = has_ca.then(|| encode(resolved.ca.as_bytes()));
+        cluster.certificate_authority_data = has_ca.then(|| encode_base64(resolved.ca.as_bytes()));
         cluster.insecure_skip_tls_verify.take_if(|_| has_ca);
         cluster.tls_server_name.take_if(|name| name.is_empty());
         // No proxy is ever used. But if `proxy_url` is unset, kube's loader reads HTTPS_PROXY, and
@@ -187,7 +186,7 @@ fn single(cluster: Cluster, user: AuthInfo) -> config::Kubeconfig {
 }
 
 /// The missing field, if the user has only one of a client certificate and its key.
-pub(super) fn missing_half(user: &AuthInfo) -> Option<&'static str> {
+pub(super) fn missing_certificate_or_key(user: &AuthInfo) -> Option<&'static str> {
     let is_set = |fields: [Option<&str>; 2]| fields.iter().flatten().any(|text| !text.is_empty());
     let key = user.client_key_data.as_ref().map(|key| key.expose_secret());
     let has_key = is_set([key, user.client_key.as_deref()]);

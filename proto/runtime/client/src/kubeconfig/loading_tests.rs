@@ -165,6 +165,10 @@ fn a_missing_client_certificate_or_key_is_reported() {
         ("client-key: a", Some("client-certificate")),
     ] {
         let parsed = caravel_yaml::from_str(user).unwrap();
-        assert_eq!(super::context::missing_half(&parsed), expected, "{user}");
+        assert_eq!(
+            super::context::missing_certificate_or_key(&parsed),
+            expected,
+            "{user}"
+        );
     }
 }

@@ -1,6 +1,4 @@
 //! Tests the pool of HTTP/2 connections against a server that has the API server's stream limit.
-//!
-//! The pool opens at most `STREAMS` requests on each connection.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -18,7 +16,7 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
-use super::STREAMS;
+use super::MAX_STREAMS_PER_CONNECTION;
 use crate::connect::{Config, Credential, install_crypto, multiplexed_client};
 
 struct Fixture {
@@ -99,14 +97,14 @@ impl Fixture {
 #[tokio::test]
 async fn watches_share_a_connection_until_it_is_full() {
     let fixture = Fixture::start().await;
-    let watches = fixture.open("/watch", STREAMS).await;
+    let watches = fixture.open("/watch", MAX_STREAMS_PER_CONNECTION).await;
     assert_eq!(fixture.connections().await, 1);
-    let more = fixture.open("/watch", STREAMS).await;
+    let more = fixture.open("/watch", MAX_STREAMS_PER_CONNECTION).await;
     assert_eq!(fixture.get().await, "ok");
     assert_eq!(fixture.connections().await, 3);
 
     drop((watches, more));
-    let _again = fixture.open("/watch", 3 * STREAMS).await;
+    let _again = fixture.open("/watch", 3 * MAX_STREAMS_PER_CONNECTION).await;
     assert_eq!(fixture.connections().await, 3);
 }
 
