@@ -5,8 +5,8 @@ use prometheus::core::Collector;
 use prometheus::proto::MetricFamily;
 use prometheus::{Counter, Gauge};
 
-/// The clock ticks per second in `/proc/self/stat`: 100 on every Linux that Caravel supports.
-const TICKS: f64 = 100.0;
+/// The tick rate of `/proc/self/stat` is 100 on every Linux that Caravel supports.
+const TICKS_PER_SECOND: f64 = 100.0;
 
 pub(crate) fn families() -> Vec<MetricFamily> {
     let mut out = Vec::new();
@@ -28,7 +28,7 @@ pub(crate) fn families() -> Vec<MetricFamily> {
         "process_cpu_seconds_total",
         "Total user and system CPU time spent in seconds.",
     ) {
-        counter.inc_by((field(14) + field(15)) / TICKS);
+        counter.inc_by((field(14) + field(15)) / TICKS_PER_SECOND);
         out.extend(counter.collect());
     }
     let mut gauge = |name: &str, help: &str, value: f64| {
@@ -53,7 +53,7 @@ pub(crate) fn families() -> Vec<MetricFamily> {
         gauge(
             "process_start_time_seconds",
             "Start time of the process since unix epoch in seconds.",
-            boot + field(22) / TICKS,
+            boot + field(22) / TICKS_PER_SECOND,
         );
     }
     if let Ok(files) = std::fs::read_dir("/proc/self/fd") {

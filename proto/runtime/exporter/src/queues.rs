@@ -78,7 +78,8 @@ impl Default for QueueMetrics {
 impl QueueMetrics {
     /// Adds the metrics to `registry`.
     ///
-    /// # Errors The metrics are already registered.
+    /// # Errors
+    /// The metrics are already registered.
     pub fn register(&self, registry: &Registry) -> Result<(), MetricsError> {
         registry.register(self.families.clone())
     }

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 pub const PATH: &str = "/debug/warnings";
 /// The most entries in one report.
 pub const MAX_ENTRIES: usize = 100;
-const MAX_TEXT: usize = 1024;
+const MAX_TEXT_BYTES: usize = 1024;
 
 type Entries = Mutex<BTreeMap<u64, Entry>>;
 
@@ -61,11 +61,11 @@ pub struct Warning {
 
 impl Warning {
     pub fn problem(message: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self::raise(Severity::Problem, message.into(), remedy.into())
+        Self::activate(Severity::Problem, message.into(), remedy.into())
     }
 
     pub fn notice(message: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self::raise(Severity::Notice, message.into(), remedy.into())
+        Self::activate(Severity::Notice, message.into(), remedy.into())
     }
 
     /// Logs the warning and keeps it until the process exits. Use this for a setting that is read
@@ -77,10 +77,10 @@ impl Warning {
         std::mem::forget(self);
     }
 
-    fn raise(severity: Severity, mut message: String, mut remedy: String) -> Self {
+    fn activate(severity: Severity, mut message: String, mut remedy: String) -> Self {
         static NEXT: PerHost<AtomicU64> = PerHost::new(AtomicU64::default);
         for text in [&mut message, &mut remedy] {
-            text.truncate(text.floor_char_boundary(MAX_TEXT));
+            text.truncate(text.floor_char_boundary(MAX_TEXT_BYTES));
         }
         let id = NEXT.fetch_add(1, Ordering::Relaxed);
         ACTIVE.lock().insert(
@@ -143,14 +143,14 @@ mod tests {
     #[test]
     fn a_warning_is_listed_once_while_it_is_held() {
         let listed = active;
-        let first = Warning::problem("é".repeat(MAX_TEXT), "fix it");
-        let second = Warning::problem("é".repeat(MAX_TEXT), "fix it");
+        let first = Warning::problem("é".repeat(MAX_TEXT_BYTES), "fix it");
+        let second = Warning::problem("é".repeat(MAX_TEXT_BYTES), "fix it");
         assert_eq!(
             listed()
                 .iter()
                 .map(|entry| entry.message.len())
                 .collect::<Vec<_>>(),
-            [MAX_TEXT]
+            [MAX_TEXT_BYTES]
         );
         drop(first);
         assert_eq!(listed().len(), 1);
