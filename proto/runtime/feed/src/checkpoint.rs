@@ -12,12 +12,12 @@
 use std::cmp::Reverse;
 
 use crate::kind::Kind;
-use crate::operation::{Action, CHUNK_SIZE, Chunk, Encoder};
+use crate::operation::{Action, Chunk, Encoder, TARGET_CHUNK_BYTES};
 use crate::table::Table;
 
-/// The size in bytes of the first group of objects. Each later group is twice as large, so a node
+/// The objects are encoded in groups. Each group is twice as large as the previous one, so a node
 /// receives at most about twice the bytes that it needs.
-const FIRST_CHUNK: usize = 4 << 10;
+const FIRST_GROUP_BYTES: usize = 4 << 10;
 
 pub(crate) struct Checkpoint {
     pub table: Table,
@@ -40,7 +40,7 @@ impl Checkpoint {
 
         let mut objects = Vec::new();
         let mut records = records.into_iter().peekable();
-        let mut limit = FIRST_CHUNK;
+        let mut limit = FIRST_GROUP_BYTES;
         while let Some(&(.., newest)) = records.peek() {
             let mut encoder = Encoder::default();
             let mut size = 0;
@@ -50,7 +50,7 @@ impl Checkpoint {
             }
             objects.push((newest.revision, encoder.finish()));
             // `size` counts only the JSON. Half of a chunk is left for the objects' keys.
-            limit = (limit * 2).min(CHUNK_SIZE / 2);
+            limit = (limit * 2).min(TARGET_CHUNK_BYTES / 2);
         }
         Self {
             table: table.clone(),

@@ -2,8 +2,7 @@
 //! needs to route traffic. The client reconnects with back-off, and resumes at its last revision.
 //!
 //! The stream consists of *batches* of changes, which the client returns without decompressing
-//! them. The first batch of each connection replaces the node's state (`replaces`), and later ones
-//! update it.
+//! them. The first batch of each connection replaces the node's state, and later ones update it.
 
 use std::time::Duration;
 
@@ -12,11 +11,12 @@ use futures::AsyncBufRead;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::FeedError;
-use crate::frame::{Batch, HEARTBEAT, PATH, SILENCE, SINCE};
+use crate::frame::{Batch, HEARTBEAT, PATH, READ_TIMEOUT, SINCE};
 
-/// The reconnect back-off. Its maximum is far below client-go's 30 s, because the node's Services
-/// are stale during the wait, and a reconnect is cheap.
-const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(3)).jittered();
+/// The maximum is far below client-go's 30 s, because the node's Services are stale during the
+/// wait, and a reconnect is cheap.
+const RECONNECT_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(500), Duration::from_secs(3)).jittered();
 
 type Body = Box<dyn AsyncBufRead + Send + Unpin>;
 
@@ -58,7 +58,7 @@ impl Follower {
                 self.attempts = 0;
             }
         })?;
-        if batch.replaces {
+        if batch.replaces_table {
             self.synced_at = Some(Instant::now());
         } else {
             self.attempts = 1;
@@ -77,7 +77,7 @@ impl Follower {
     async fn connect(&mut self, client: &kube::Client) -> Result<Body, FeedError> {
         self.synced_at = None;
         if self.attempts > 0 {
-            sleep(RETRY.delay(self.attempts)).await;
+            sleep(RECONNECT_BACKOFF.delay(self.attempts)).await;
         }
         self.attempts = self.attempts.saturating_add(1);
         request(client, self.revision).await
@@ -87,6 +87,6 @@ impl Follower {
 async fn request(client: &kube::Client, since: u64) -> Result<Body, FeedError> {
     let request = http::Request::get(format!("{PATH}?{SINCE}={since}")).body(Vec::new());
     let response = client.request_stream(request.map_err(kube::Error::HttpError)?);
-    let body = timeout(SILENCE, Box::pin(response)).await??;
+    let body = timeout(READ_TIMEOUT, Box::pin(response)).await??;
     Ok(Box::new(Box::pin(body)))
 }

@@ -24,23 +24,23 @@ pub const MEDIA_TYPE: &str = "application/vnd.caravel.node-feed";
 pub const HEARTBEAT: Duration = Duration::from_secs(10);
 
 /// A node reconnects after this long without a byte.
-pub(crate) const SILENCE: Duration = HEARTBEAT.saturating_mul(3);
+pub(crate) const READ_TIMEOUT: Duration = HEARTBEAT.saturating_mul(3);
 /// The limit on a chunk, both compressed and decompressed.
-pub(crate) const MAX_CHUNK: usize = 8 << 20;
-const MAX_BATCH: usize = 1 << 30;
-const HEADER: usize = 5;
-const COMMIT_PAYLOAD: usize = 24;
+pub(crate) const MAX_CHUNK_BYTES: usize = 8 << 20;
+const MAX_BATCH_BYTES: usize = 1 << 30;
+const HEADER_BYTES: usize = 5;
+const COMMIT_PAYLOAD_BYTES: usize = 24;
 
 /// The type of a frame whose payload is operations, compressed with Zstandard.
-const CHUNK: u8 = 1;
+const CHUNK_FRAME: u8 = 1;
 /// The type of a commit frame whose batch changes the previous table. The payload of a commit is
 /// the revision and the checksum of the new table.
-pub(crate) const UPDATE: u8 = 2;
+pub(crate) const COMMIT_UPDATE: u8 = 2;
 /// The type of a commit frame whose batch replaces the table, and so names every object.
-pub(crate) const REPLACE: u8 = 3;
+pub(crate) const COMMIT_REPLACE: u8 = 3;
 
 fn encode(frame_type: u8, payload: &[u8]) -> Bytes {
-    let mut frame = Vec::with_capacity(HEADER + payload.len());
+    let mut frame = Vec::with_capacity(HEADER_BYTES + payload.len());
     frame.put_u8(frame_type);
     frame.put_u32(payload.len() as u32);
     frame.put_slice(payload);
@@ -49,7 +49,10 @@ fn encode(frame_type: u8, payload: &[u8]) -> Bytes {
 
 pub(crate) fn chunk(operations: &[u8]) -> Bytes {
     let compressed = zstd::bulk::compress(operations, zstd::DEFAULT_COMPRESSION_LEVEL);
-    encode(CHUNK, &compressed.expect("the buffer fits any output"))
+    encode(
+        CHUNK_FRAME,
+        &compressed.expect("the buffer fits any output"),
+    )
 }
 
 pub(crate) fn commit(frame_type: u8, revision: u64, checksum: u128) -> Bytes {
@@ -62,7 +65,7 @@ pub struct Batch {
     /// The batch includes every change up to this revision of the store.
     pub revision: u64,
     pub(crate) checksum: u128,
-    pub(crate) replaces: bool,
+    pub(crate) replaces_table: bool,
     pub(crate) chunks: Vec<Vec<u8>>,
 }
 
@@ -72,9 +75,9 @@ impl Batch {
         self.chunks.iter().map(Vec::len).sum()
     }
 
-    /// Whether this is only a heartbeat.
+    /// Whether the batch changes nothing, and so is only a heartbeat.
     pub fn is_empty(&self) -> bool {
-        self.chunks.is_empty() && !self.replaces
+        self.chunks.is_empty() && !self.replaces_table
     }
 
     /// Reads the next batch. It is not cancel-safe: the frames that were already read are lost.
@@ -82,19 +85,19 @@ impl Batch {
         let mut chunks = Vec::new();
         let mut size = 0;
         loop {
-            let header = read_exact(body, HEADER).await?;
+            let header = read_exact(body, HEADER_BYTES).await?;
             let length = (&header[1..]).get_u32() as usize;
             size += length + size_of::<Vec<u8>>();
             match header[0] {
-                CHUNK if length <= MAX_CHUNK && size <= MAX_BATCH => {
+                CHUNK_FRAME if length <= MAX_CHUNK_BYTES && size <= MAX_BATCH_BYTES => {
                     chunks.push(read_exact(body, length).await?);
                 }
-                UPDATE | REPLACE if length == COMMIT_PAYLOAD => {
+                COMMIT_UPDATE | COMMIT_REPLACE if length == COMMIT_PAYLOAD_BYTES => {
                     let mut payload = Bytes::from(read_exact(body, length).await?);
                     return Ok(Self {
                         revision: payload.get_u64(),
                         checksum: payload.get_u128(),
-                        replaces: header[0] == REPLACE,
+                        replaces_table: header[0] == COMMIT_REPLACE,
                         chunks,
                     });
                 }
@@ -111,7 +114,7 @@ async fn read_exact(
 ) -> Result<Vec<u8>, FeedError> {
     let mut bytes = Vec::with_capacity(length);
     while bytes.len() < length {
-        let available = timeout(SILENCE, body.fill_buf()).await??;
+        let available = timeout(READ_TIMEOUT, body.fill_buf()).await??;
         if available.is_empty() {
             return Err(FeedError::Closed);
         }

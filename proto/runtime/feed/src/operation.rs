@@ -13,7 +13,7 @@ use crate::frame;
 use crate::kind::Kind;
 
 /// A chunk is closed when it has this many bytes before compression.
-pub(crate) const CHUNK_SIZE: usize = 1 << 20;
+pub(crate) const TARGET_CHUNK_BYTES: usize = 1 << 20;
 
 /// An encoded frame. The stream to each node holds only a weak reference, so that a stalled node
 /// cannot keep the frame in memory.
@@ -97,7 +97,7 @@ impl Encoder {
                 self.put_bytes(middle);
             }
         }
-        if self.pending.len() >= CHUNK_SIZE {
+        if self.pending.len() >= TARGET_CHUNK_BYTES {
             self.close_chunk();
         }
     }

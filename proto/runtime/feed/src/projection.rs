@@ -63,7 +63,7 @@ const NODE: Shape = Fields(&[
 /// A Node that shares its images with peers. Image names are most of a Node's size, so they are
 /// omitted for all other Nodes.
 #[rustfmt::skip] // a table
-const IMAGE_PEER: Shape = Fields(&[
+const NODE_WITH_IMAGES: Shape = Fields(&[
     ("metadata", NODE_METADATA),
     ("spec", NODE_SPEC),
     ("status", Fields(&[("addresses", All), ("daemonEndpoints", All), ("conditions", READY), ("images", Each(&Fields(&[("names", All)])))])),
@@ -114,7 +114,7 @@ pub fn project(kind: Kind, json: &[u8]) -> Option<String> {
         Kind::Node
             if text_at(json, &["metadata", "annotations", EMBEDDED_REGISTRY]) == Some("true") =>
         {
-            IMAGE_PEER
+            NODE_WITH_IMAGES
         }
         Kind::Node => NODE,
     };

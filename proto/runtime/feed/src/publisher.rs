@@ -27,21 +27,21 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 
 use crate::checkpoint::Checkpoint;
-use crate::frame::{self, REPLACE, UPDATE};
+use crate::frame::{self, COMMIT_REPLACE, COMMIT_UPDATE};
 use crate::operation::{Action, Chunk, Encoder};
 use crate::table::Table;
 
 /// A stream ends when the objects that have changed since its last batch have this many bytes.
-pub(crate) const MAX_LAG: u64 = 32 << 20;
+pub(crate) const MAX_LAG_BYTES: u64 = 32 << 20;
 /// The most earlier versions that are kept for lagging streams.
 pub(crate) const MAX_VERSIONS: usize = 256;
 /// Outdated chunks that are still being sent may use this many bytes, plus the size of the table.
-const MAX_IN_FLIGHT: usize = 16 << 20;
+const MAX_OUTDATED_BYTES: usize = 16 << 20;
 /// The checkpoint is dropped once the changes since it was made exceed `1 / CHECKPOINT_DIVISOR` of
 /// the table's size.
 const CHECKPOINT_DIVISOR: u64 = 8;
 /// A batch of up to this many bytes is copied into a single write.
-const SMALL_BATCH: usize = 4 << 10;
+const SMALL_BATCH_BYTES: usize = 4 << 10;
 
 #[derive(Default)]
 struct Version {
@@ -75,7 +75,7 @@ impl Delivery {
         while let Some(chunk) = self.chunks.front() {
             let chunk = chunk.upgrade()?;
             self.chunks.pop_front();
-            if self.size > SMALL_BATCH {
+            if self.size > SMALL_BATCH_BYTES {
                 return Some(Bytes::clone(&chunk));
             }
             joined.extend_from_slice(&chunk);
@@ -146,7 +146,7 @@ impl Publisher {
         let encode_tail = || encode_changes(&checkpoint.table, table, |_, new| Action::Put(new));
         let tail = self.tail.get_or_insert_with(encode_tail);
         let chunks = Vec::from_iter(checkpoint.since(since).chain(tail.iter()).cloned());
-        self.delivery(&chunks, REPLACE)
+        self.delivery(&chunks, COMMIT_REPLACE)
     }
 
     pub fn is_current(&self, cursor: &Cursor) -> bool {
@@ -160,15 +160,16 @@ impl Publisher {
         // `Action::splice` encodes an update as a byte-level diff.
         let encode = || encode_changes(&from.table, to, Action::splice);
         self.deltas.entry(from.churn).or_insert_with(encode);
-        Some(self.delivery(&self.deltas[&from.churn], UPDATE))
+        Some(self.delivery(&self.deltas[&from.churn], COMMIT_UPDATE))
     }
 
     /// Frees the tables and chunks that no stream needs. If the remaining ones exceed a limit, the
     /// oldest are freed too.
     pub fn trim(&mut self) {
         let churn = self.current.churn;
-        self.earlier
-            .retain(|version| Arc::weak_count(version) > 0 && churn - version.churn <= MAX_LAG);
+        self.earlier.retain(|version| {
+            Arc::weak_count(version) > 0 && churn - version.churn <= MAX_LAG_BYTES
+        });
         self.earlier
             .drain(..self.earlier.len().saturating_sub(MAX_VERSIONS));
         // Keep only the delta from the previous version, which other streams probably need too.
@@ -179,7 +180,7 @@ impl Publisher {
         self.outdated.retain(|chunk| Arc::weak_count(chunk) > 0);
 
         let used: usize = self.outdated.iter().map(|chunk| chunk.len()).sum();
-        let mut excess = used.saturating_sub(MAX_IN_FLIGHT + self.current.table.bytes());
+        let mut excess = used.saturating_sub(MAX_OUTDATED_BYTES + self.current.table.bytes());
         self.outdated.retain(|chunk| {
             let is_kept = excess == 0;
             excess = excess.saturating_sub(chunk.len());

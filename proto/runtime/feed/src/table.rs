@@ -12,7 +12,7 @@ use imbl::ordmap::DiffItem;
 use ring::digest::{SHA256, digest};
 
 use crate::error::FeedError;
-use crate::frame::{Batch, MAX_CHUNK};
+use crate::frame::{Batch, MAX_CHUNK_BYTES};
 use crate::kind::Kind;
 use crate::operation::{self, Action};
 
@@ -146,7 +146,7 @@ impl Table {
     /// The batch is malformed, or the result differs from the server's table. The node must then
     /// fetch the whole table.
     pub fn apply(&self, batch: &Batch) -> Result<Self, FeedError> {
-        let mut next = if batch.replaces {
+        let mut next = if batch.replaces_table {
             Self::default()
         } else {
             self.clone()
@@ -156,7 +156,7 @@ impl Table {
             let mut operations = Vec::new();
             let decoder = zstd::Decoder::with_buffer(&chunk[..])?;
             decoder
-                .take(MAX_CHUNK as u64)
+                .take(MAX_CHUNK_BYTES as u64)
                 .read_to_end(&mut operations)?;
             let mut input = &operations[..];
             while !input.is_empty() {

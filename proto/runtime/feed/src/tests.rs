@@ -13,7 +13,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::Instant;
 
-use crate::publisher::{MAX_LAG, MAX_VERSIONS};
+use crate::publisher::{MAX_LAG_BYTES, MAX_VERSIONS};
 use crate::{Batch, Cursor, Delivery, FeedError, Follower, Kind, Publisher, Table, frame};
 
 fn put(table: &mut Table, kind: Kind, key: usize, value: &str) {
@@ -179,7 +179,7 @@ fn buffered_data_is_freed_when_a_stream_lags_too_far_behind() {
     // the oldest stream can still finish its batch.
     for (size, changes, keeps_chunks) in [
         (8, MAX_VERSIONS as u64, true),
-        (large.len(), MAX_LAG >> 20, false),
+        (large.len(), MAX_LAG_BYTES >> 20, false),
     ] {
         let mut store = Table::default();
         let mut server = Publisher::default();
