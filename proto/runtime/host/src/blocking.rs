@@ -9,7 +9,7 @@ use std::future::poll_fn;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 /// Below this input size, the work costs less than moving the worker's tasks to another thread.
-const LARGE: usize = 128 << 10;
+const LARGE_INPUT_BYTES: usize = 128 << 10;
 
 pub fn blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
@@ -20,7 +20,7 @@ pub fn blocking<T>(work: impl FnOnce() -> T) -> T {
 
 /// As [`blocking`], for work that is linear in an input of `bytes` and usually small.
 pub fn blocking_if_large<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
-    if bytes < LARGE {
+    if bytes < LARGE_INPUT_BYTES {
         work()
     } else {
         blocking(work)

@@ -21,7 +21,7 @@ use crate::{clock, random};
 const PREFIX: &str = ".caravel-";
 const SUFFIX: &str = ".part";
 /// This many characters of the target's name fit into the temporary name, even at four bytes each.
-const NAME_CHARS: usize = 56;
+const MAX_NAME_CHARS: usize = 56;
 const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 
 /// Replaces or creates `path`. Once this returns, the new content survives a power failure.
@@ -69,13 +69,13 @@ pub fn is_temporary(name: impl AsRef<OsStr>) -> bool {
 
 /// Whether a replacement of `path` is running, or was interrupted.
 pub fn is_unfinished(path: &Path) -> bool {
-    usual_temporary(path).exists()
+    default_temporary_path(path).exists()
 }
 
 /// Removes `path`, and the temporary file that an interrupted replacement may have left.
 pub fn remove(path: &Path) -> io::Result<()> {
     // Usually there is no leftover.
-    _ = fs::remove_file(usual_temporary(path));
+    _ = fs::remove_file(default_temporary_path(path));
     fs::remove_file(path)
 }
 
@@ -94,7 +94,7 @@ impl Replacement {
         options.read(true).write(true).create_new(true).mode(mode);
         // Try a predictable name first. If it exists, a crash may have left it, and only then is
         // the directory scanned for abandoned files.
-        let mut path = usual_temporary(&target);
+        let mut path = default_temporary_path(&target);
         let file = match options.open(&path) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                 remove_abandoned(&target.with_file_name("."));
@@ -165,9 +165,9 @@ impl Drop for Temporary {
     }
 }
 
-fn usual_temporary(target: &Path) -> PathBuf {
+fn default_temporary_path(target: &Path) -> PathBuf {
     let name = target.file_name().unwrap_or_default().to_string_lossy();
-    target.with_file_name(format!("{PREFIX}{name:.NAME_CHARS$}{SUFFIX}"))
+    target.with_file_name(format!("{PREFIX}{name:.MAX_NAME_CHARS$}{SUFFIX}"))
 }
 
 /// Removes the temporary files that nobody has written to for an hour. Replacing the same target

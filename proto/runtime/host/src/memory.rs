@@ -16,11 +16,11 @@ use crate::per_host::PerHost;
 
 /// The lowest value that `set_total` uses. With less memory, the pools could not hold a few of the
 /// largest objects.
-const MIN_TOTAL: usize = 512 << 20;
+const MIN_TOTAL_BYTES: usize = 512 << 20;
 
 /// The bytes that this process may use. `PerHost` is a static with one value for each simulated
 /// host.
-static TOTAL: PerHost<AtomicUsize> = PerHost::new(|| AtomicUsize::new(usize::MAX));
+static TOTAL_BYTES: PerHost<AtomicUsize> = PerHost::new(|| AtomicUsize::new(usize::MAX));
 
 /// The most memory that one write needs. An update holds up to five copies of its object, and no
 /// object is decoded into more than 32 MiB.
@@ -58,7 +58,7 @@ pub const STORED_OBJECTS: Budget = Budget(25);
 /// Sets the bytes that this process may use. Each pool picks up its new budget the next time it is
 /// used.
 pub fn set_total(bytes: usize) {
-    TOTAL.store(bytes.max(MIN_TOTAL), Relaxed);
+    TOTAL_BYTES.store(bytes.max(MIN_TOTAL_BYTES), Relaxed);
 }
 
 /// Waits for a [`Turn`], which the caller needs before it decodes a large object (ADR 96). Waiters
@@ -80,6 +80,6 @@ pub async fn large_object_turn(component: &'static str, namespace: &str) -> Turn
 impl Budget {
     #[must_use]
     pub fn bytes(self) -> usize {
-        TOTAL.load(Relaxed) / 100 * self.0
+        TOTAL_BYTES.load(Relaxed) / 100 * self.0
     }
 }

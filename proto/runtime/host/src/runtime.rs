@@ -14,17 +14,17 @@ use crate::watchdog;
 /// The CPU count in a simulation of a cluster, which must not depend on the real machine.
 const SIMULATED_CORES: usize = 2;
 
-/// The stack size of each thread. Tokio's default is too small to parse the most deeply nested
-/// schema that a request can hold.
-const STACK: usize = if cfg!(debug_assertions) {
+/// Tokio's default stack is too small to parse the most deeply nested schema that a request can
+/// hold.
+const THREAD_STACK_BYTES: usize = if cfg!(debug_assertions) {
     32 << 20
 } else {
     8 << 20
 };
 
-/// How long an idle blocking thread lives. Tokio reuses idle threads in rotation. With a longer
-/// time, periodic file reads would keep many threads alive, each with its memory.
-const KEEP_ALIVE: Duration = Duration::from_secs(2);
+/// Tokio reuses idle blocking threads in rotation. With a longer lifetime, periodic file reads
+/// would keep many threads alive, each with its memory.
+const IDLE_THREAD_LIFETIME: Duration = Duration::from_secs(2);
 
 /// The CPUs that this process may use: those of its affinity mask, or fewer if its cgroup (v1 or v2) has a CPU quota.
 pub fn cores() -> usize {
@@ -53,8 +53,8 @@ pub fn runtime(name: &str, workers: usize) -> io::Result<Runtime> {
         .thread_name(name)
         .worker_threads(workers)
         .max_blocking_threads((4 * workers).max(32))
-        .thread_keep_alive(KEEP_ALIVE)
-        .thread_stack_size(STACK)
+        .thread_keep_alive(IDLE_THREAD_LIFETIME)
+        .thread_stack_size(THREAD_STACK_BYTES)
         .enable_all()
         .build()
 }

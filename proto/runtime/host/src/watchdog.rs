@@ -21,15 +21,14 @@ use std::time::Duration;
 use poll::{Poll, Sample};
 
 /// The environment variable that names the file that reports are appended to.
-const VARIABLE: &str = "CARAVEL_SLOW_POLLS";
-const PERIOD: libc::timespec = libc::timespec {
+const REPORT_FILE_VARIABLE: &str = "CARAVEL_SLOW_POLLS";
+const SAMPLE_PERIOD: libc::timespec = libc::timespec {
     tv_sec: 0,
     tv_nsec: 10_000_000,
 };
-/// The most stack frames in a report.
-const FRAMES: usize = 400;
+const MAX_STACK_FRAMES: usize = 400;
 
-static REPORTS: OnceLock<File> = OnceLock::new();
+static REPORT_FILE: OnceLock<File> = OnceLock::new();
 /// Where the program is mapped, which differs from process to process.
 static LOAD_ADDRESS: AtomicUsize = AtomicUsize::new(0);
 
@@ -42,7 +41,7 @@ thread_local! {
 /// Watches the workers of all runtimes that are built later, if this is a debug build and
 /// `CARAVEL_SLOW_POLLS` names a file.
 pub fn start_from_environment() -> io::Result<()> {
-    match std::env::var_os(VARIABLE) {
+    match std::env::var_os(REPORT_FILE_VARIABLE) {
         Some(path) if cfg!(debug_assertions) && !path.is_empty() => start(Path::new(&path)),
         _ => Ok(()),
     }
@@ -53,12 +52,12 @@ fn start(reports: &Path) -> io::Result<()> {
     // SAFETY: all zeros are a valid `Dl_info`, and `dladdr` writes nothing else.
     let program = unsafe {
         let mut info: libc::Dl_info = std::mem::zeroed();
-        libc::dladdr((&raw const REPORTS).cast(), &mut info);
+        libc::dladdr((&raw const REPORT_FILE).cast(), &mut info);
         info
     };
     LOAD_ADDRESS.store(program.dli_fbase as usize, Ordering::Relaxed);
     // The first call loads the unwinder, which a signal handler must not do.
-    backtrace(&mut [0; FRAMES]);
+    backtrace(&mut [0; MAX_STACK_FRAMES]);
     // SAFETY: all zeros are a valid `sigaction`, and the handler neither allocates nor locks.
     let failed = unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();
@@ -69,21 +68,21 @@ fn start(reports: &Path) -> io::Result<()> {
     if failed {
         return Err(io::Error::last_os_error());
     }
-    REPORTS.get_or_init(|| file);
+    REPORT_FILE.get_or_init(|| file);
     Ok(())
 }
 
 /// Starts the calling thread's sampling timer, if the watchdog is enabled.
 pub(crate) fn watch_thread() {
-    if REPORTS.get().is_none() {
+    if REPORT_FILE.get().is_none() {
         return;
     }
     // Tokio's thread-local state allocates at its first use, which must not happen in the signal
     // handler.
     Sample::take(Duration::ZERO);
     let every = libc::itimerspec {
-        it_interval: PERIOD,
-        it_value: PERIOD,
+        it_interval: SAMPLE_PERIOD,
+        it_value: SAMPLE_PERIOD,
     };
     // SAFETY: all zeros are a valid `sigevent`, and each pointer is to a local that outlives its call.
     unsafe {
@@ -116,10 +115,9 @@ pub(crate) fn release_thread() {
 extern "C" fn on_timer(_signal: libc::c_int) {
     // SAFETY: the pointer is to this thread's `errno`, which the interrupted code may be about to read.
     let errno = unsafe { *libc::__errno_location() };
-    // `after` continues the current poll or starts a new one. `overrun` returns the poll's CPU time
-    // if a report is due.
-    let mut poll = Sample::take(cpu_time()).map(|sample| Poll::after(POLL.get(), sample));
-    if let Some(used) = poll.as_mut().and_then(Poll::overrun) {
+    let mut poll =
+        Sample::take(cpu_time()).map(|sample| Poll::continue_or_begin(POLL.get(), sample));
+    if let Some(used) = poll.as_mut().and_then(Poll::cpu_time_to_report) {
         // A report that cannot be written has nowhere else to go.
         let _ = report(used);
     }
@@ -129,7 +127,7 @@ extern "C" fn on_timer(_signal: libc::c_int) {
 }
 
 fn cpu_time() -> Duration {
-    let mut time = PERIOD;
+    let mut time = SAMPLE_PERIOD;
     // SAFETY: the pointer is to a local.
     unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &mut time) };
     Duration::from_secs(time.tv_sec.unsigned_abs())
@@ -139,8 +137,8 @@ fn cpu_time() -> Duration {
 /// Appends a line with the milliseconds used, and then the return addresses as offsets in the
 /// executable, innermost first. It uses a single write, because several processes share the file.
 fn report(used: Duration) -> io::Result<()> {
-    let mut frames = [0; FRAMES];
-    let mut line = Cursor::new([0_u8; 20 * (FRAMES + 2)]);
+    let mut frames = [0; MAX_STACK_FRAMES];
+    let mut line = Cursor::new([0_u8; 20 * (MAX_STACK_FRAMES + 2)]);
     write!(line, "{}", used.as_millis())?;
     let base = LOAD_ADDRESS.load(Ordering::Relaxed);
     for address in backtrace(&mut frames) {
@@ -148,14 +146,15 @@ fn report(used: Duration) -> io::Result<()> {
     }
     writeln!(line)?;
     let length = usize::try_from(line.position()).unwrap_or(0);
-    REPORTS
+    REPORT_FILE
         .get()
         .map_or(Ok(()), |mut file| file.write_all(&line.get_ref()[..length]))
 }
 
-fn backtrace(frames: &mut [usize; FRAMES]) -> &[usize] {
-    // SAFETY: the buffer has room for `FRAMES` pointers.
-    let count = unsafe { libc::backtrace(frames.as_mut_ptr().cast(), FRAMES as libc::c_int) };
+fn backtrace(frames: &mut [usize; MAX_STACK_FRAMES]) -> &[usize] {
+    // SAFETY: the buffer has room for `MAX_STACK_FRAMES` pointers.
+    let count =
+        unsafe { libc::backtrace(frames.as_mut_ptr().cast(), MAX_STACK_FRAMES as libc::c_int) };
     &frames[..usize::try_from(count).unwrap_or(0)]
 }
 

@@ -59,7 +59,7 @@ fn links_are_not_followed() {
     let path = other.with_file_name("link");
     symlink(&other, &path).unwrap();
     // Put a second link at the name that the temporary file would normally get.
-    symlink(&other, usual_temporary(&path)).unwrap();
+    symlink(&other, default_temporary_path(&path)).unwrap();
     replace_unflushed(&path, "new", 0o600).unwrap();
     assert_eq!([read(&path), read(&other)], ["new", "old"]);
 }

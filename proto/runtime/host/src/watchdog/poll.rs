@@ -13,7 +13,7 @@ use tokio::task::coop::{has_budget_remaining, poll_proceed};
 /// The CPU time at which a poll is first reported. It is a quarter of the limit that
 /// `tests/slow-polls` enforces, so that a slow poll is noticed before it fails that test on a
 /// slower machine.
-const FIRST_REPORT: Duration = Duration::from_millis(25);
+const FIRST_REPORT_THRESHOLD: Duration = Duration::from_millis(25);
 
 #[derive(Clone, Copy)]
 pub(super) struct Sample {
@@ -67,7 +67,7 @@ pub(super) struct Poll {
 
 impl Poll {
     /// Returns the poll that `sample` was taken in: either `previous`, continued, or a new one.
-    pub fn after(previous: Option<Self>, sample: Sample) -> Self {
+    pub fn continue_or_begin(previous: Option<Self>, sample: Sample) -> Self {
         let is_same = |poll: &Self| {
             poll.last.task == sample.task && sample.budget <= poll.last.budget.saturating_sub(1)
         };
@@ -79,14 +79,14 @@ impl Poll {
             None => Self {
                 first: sample.at,
                 last: sample,
-                report_above: FIRST_REPORT,
+                report_above: FIRST_REPORT_THRESHOLD,
             },
         }
     }
 
     /// Returns the poll's CPU time if a report is due. The first report is due above
-    /// `FIRST_REPORT`, and the threshold doubles after each report.
-    pub fn overrun(&mut self) -> Option<Duration> {
+    /// `FIRST_REPORT_THRESHOLD`, and the threshold doubles after each report.
+    pub fn cpu_time_to_report(&mut self) -> Option<Duration> {
         let used = self.last.at.saturating_sub(self.first);
         if used <= self.report_above {
             return None;
