@@ -16,7 +16,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
 pub use provider::provider;
-use verifier::{Pool, Verifier};
+use verifier::{CertPool, Verifier};
 
 /// The CAs to trust. The bytes are PEM bundles, in which anything but certificates is skipped.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -69,7 +69,7 @@ impl Tls {
     pub fn verifier(&self) -> Result<Arc<dyn ServerCertVerifier>, TlsError> {
         let pool = |pem: &[u8]| match certificates(pem) {
             found if found.is_empty() => Err(TlsError::EmptyBundle),
-            found => Ok(Pool::new(found)),
+            found => Ok(CertPool::new(found)),
         };
         Ok(Arc::new(match &self.roots {
             _ if self.skip_verify => Verifier::Skip,

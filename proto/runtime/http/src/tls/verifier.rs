@@ -14,8 +14,8 @@ use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, Sign
 use super::{chain, provider};
 
 /// A CA that is installed on the machine takes effect within this time, without a restart.
-const RELOAD_SYSTEM_ROOTS: Duration = Duration::from_secs(30);
-static SYSTEM: Mutex<Option<(Instant, Arc<Pool>)>> = Mutex::new(None);
+const SYSTEM_ROOTS_TTL: Duration = Duration::from_secs(30);
+static SYSTEM_ROOTS: Mutex<Option<(Instant, Arc<CertPool>)>> = Mutex::new(None);
 
 /// Which CAs are trusted: the machine's (`System`), the given ones (`Only`), or both. `Skip`
 /// accepts any certificate.
@@ -23,18 +23,18 @@ static SYSTEM: Mutex<Option<(Instant, Arc<Pool>)>> = Mutex::new(None);
 pub(super) enum Verifier {
     Skip,
     System,
-    Only(Pool),
-    SystemAnd(Pool),
+    Only(CertPool),
+    SystemAnd(CertPool),
 }
 
 /// A set of trusted certificates.
 #[derive(Debug)]
-pub(super) struct Pool {
+pub(super) struct CertPool {
     certificates: Vec<CertificateDer<'static>>,
     anchors: RootCertStore,
 }
 
-impl Pool {
+impl CertPool {
     pub(super) fn new(certificates: Vec<CertificateDer<'static>>) -> Self {
         // Only CAs become trust anchors. webpki lets any anchor sign, so a trusted server
         // certificate could otherwise issue certificates for other hosts.
@@ -52,8 +52,8 @@ impl Pool {
     }
 
     fn system() -> Arc<Self> {
-        let mut loaded = SYSTEM.lock();
-        loaded.take_if(|(at, _)| at.elapsed() > RELOAD_SYSTEM_ROOTS);
+        let mut loaded = SYSTEM_ROOTS.lock();
+        loaded.take_if(|(at, _)| at.elapsed() > SYSTEM_ROOTS_TTL);
         let (_, pool) = loaded.get_or_insert_with(|| {
             let certificates = rustls_native_certs::load_native_certs().certs;
             (Instant::now(), Arc::new(Self::new(certificates)))
@@ -84,8 +84,9 @@ impl Pool {
         };
         match chain::verify(leaf, intermediates, &self.certificates, name, now) {
             Ok(()) => Ok(()),
-            // webpki has refused something that the fallback may allow, such as a CA certificate
-            // used as a leaf. Its error would mislead, so report the fallback's error.
+            // Both have refused the chain. But webpki's reason is one that the fallback may allow,
+            // such as a CA certificate used as a leaf. That reason would mislead, so report the
+            // fallback's error.
             Err(reason)
                 if matches!(error, Error::InvalidCertificate(CertificateError::Other(_))) =>
             {
@@ -105,12 +106,12 @@ impl ServerCertVerifier for Verifier {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let verify = |pool: &Pool| pool.verify(leaf, intermediates, name, now);
+        let verify = |pool: &CertPool| pool.verify(leaf, intermediates, name, now);
         // Loading the machine's CAs blocks, because hundreds of them are read from files and
         // parsed.
         let verify_by_system = || {
             caravel_host::blocking(|| {
-                let pool = Pool::system();
+                let pool = CertPool::system();
                 if pool.certificates.is_empty() {
                     let why = "this machine has no CA certificates: install the package ca-certificates, or configure the server's CA";
                     return Err(Error::General(why.into()));
@@ -188,7 +189,7 @@ mod tests {
             .build()
             .unwrap();
         // Holding this lock makes the verification below block, as a slow load would.
-        let loading = SYSTEM.lock();
+        let loading = SYSTEM_ROOTS.lock();
         let (sender, receiver) = std::sync::mpsc::channel();
         runtime.spawn(async move {
             tokio::spawn(async move { sender.send(()) });
