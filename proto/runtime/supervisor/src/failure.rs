@@ -10,8 +10,8 @@ use tokio::task::JoinError;
 
 pub type BoxError = Box<dyn Error + Send + Sync>;
 
-/// The size limit of a summary, in bytes. A panic's message may quote an object of any size.
-const MAX_TEXT: usize = 512;
+/// A summary is truncated, because a panic's message may quote an object of any size.
+const MAX_SUMMARY_BYTES: usize = 512;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
@@ -27,7 +27,7 @@ pub enum Failure {
 
 impl Failure {
     /// Runs `work`, and reports whether it returned, failed or panicked.
-    pub(crate) async fn of(work: impl Future<Output: Outcome>) -> Self {
+    pub(crate) async fn run_until_exit(work: impl Future<Output: Outcome>) -> Self {
         let result = AssertUnwindSafe(work).catch_unwind().await;
         match result.map(Outcome::into_result) {
             Ok(Ok(())) => Self::Returned,
@@ -63,7 +63,7 @@ impl Failure {
                 text = format!("{text}: {cause}");
             }
         }
-        text[..text.floor_char_boundary(MAX_TEXT)].replace(char::is_control, " ")
+        text[..text.floor_char_boundary(MAX_SUMMARY_BYTES)].replace(char::is_control, " ")
     }
 }
 

@@ -8,7 +8,7 @@ use futures::FutureExt as _;
 
 use crate::failure::Failure;
 use crate::monitor::Monitor;
-use crate::supervise::RESTART;
+use crate::supervise::RESTART_BACKOFF;
 
 /// Runs `work`, and yields `None` if it panics.
 ///
@@ -32,7 +32,7 @@ pub fn restart_on_panic<I: Clone, F: Future>(
     start: fn(I) -> F,
 ) -> impl Future<Output = F::Output> + use<I, F> {
     Monitor::current().unwrap_or_default().scope(async move {
-        let mut backoff = RESTART;
+        let mut backoff = RESTART_BACKOFF;
         loop {
             if let Some(output) = isolated(start(inputs.clone())).await {
                 return output;

@@ -19,8 +19,7 @@ use crate::status::{State, Status};
 const ROUND_LIMIT: Duration = Duration::from_secs(180);
 /// A component that has run for this long is no longer failing.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
-/// The number of consecutive failures that counts as a crash loop.
-const CRASH_LOOP: u32 = 3;
+const CRASH_LOOP_MIN_FAILURES: u32 = 3;
 
 tokio::task_local! {
     static CURRENT: Arc<Monitor>;
@@ -137,7 +136,7 @@ impl Monitor {
             restarts: record.restarts,
             panics: record.panics,
             task_panics: record.task_panics,
-            crash_looping: record.recent_failures() >= CRASH_LOOP,
+            crash_looping: record.recent_failures() >= CRASH_LOOP_MIN_FAILURES,
             last_failure: record.last_failure.clone(),
         }
     }

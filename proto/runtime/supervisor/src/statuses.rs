@@ -12,7 +12,7 @@ use crate::status::Status;
 pub struct Statuses {
     /// One monitor for each component, which tracks that component's status.
     monitors: Arc<Mutex<Vec<Arc<Monitor>>>>,
-    /// A component that has panicked and is no longer listed.
+    /// The name of a component that has panicked and is no longer listed.
     past_panic: Arc<OnceLock<String>>,
 }
 

@@ -20,8 +20,9 @@ use crate::status::State;
 use crate::statuses::Statuses;
 
 /// How long graceful components may take to finish.
-const GRACE: Duration = Duration::from_secs(10);
-pub(crate) const RESTART: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
+pub(crate) const RESTART_BACKOFF: Backoff =
+    Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// An essential component has ended.
 #[derive(Debug, thiserror::Error)]
@@ -52,11 +53,11 @@ pub async fn supervise(
     let stopped = stop.run_until_cancelled(first_failure(&mut tasks)).await;
     stop.cancel();
     let all = async { while tasks.join_next().await.is_some() {} };
-    if timeout(GRACE, all).await.is_err() {
+    if timeout(SHUTDOWN_GRACE, all).await.is_err() {
         tracing::warn!("some components did not stop in time and were aborted");
         // A task in blocking work cannot be aborted. Wait for it, so that it does not overlap a
         // restart of the daemon within this process.
-        _ = timeout(GRACE, tasks.shutdown()).await;
+        _ = timeout(SHUTDOWN_GRACE, tasks.shutdown()).await;
     }
     stopped.map_or(Ok(()), Err)
 }
@@ -95,7 +96,7 @@ async fn run(
             return (!stop.is_cancelled()).then_some(Stopped { name, failure });
         }
     }
-    let mut backoff = RESTART;
+    let mut backoff = RESTART_BACKOFF;
     loop {
         monitor.set_state(State::Running);
         let work = async { (lifecycle.start)().await };
@@ -104,7 +105,7 @@ async fn run(
         let failure = tokio::select! {
             biased;
             () = stop.cancelled(), if !lifecycle.is_graceful => return None,
-            failure = monitor.clone().observe(Failure::of(work)) => failure,
+            failure = monitor.clone().observe(Failure::run_until_exit(work)) => failure,
         };
         if stop.is_cancelled() || lifecycle.is_finite && matches!(failure, Failure::Returned) {
             monitor.set_state(State::Finished);

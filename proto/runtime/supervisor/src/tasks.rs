@@ -31,8 +31,7 @@ impl Tasks {
         name: &'static str,
         work: impl Future<Output: Outcome> + Send + 'static,
     ) {
-        // `Failure::of` runs the work, and turns any way in which it ends into a `Failure`.
-        let work = monitored(Failure::of(Box::pin(work)));
+        let work = monitored(Failure::run_until_exit(Box::pin(work)));
         self.0.spawn(async move {
             let failure = work.await;
             TaskEnded { name, failure }
