@@ -55,7 +55,7 @@ pub struct Dialer {
     tls: TlsConnector,
     tunnels: Tunnels,
     /// For each node, the address at which a probe reached it, and when that result expires.
-    probed: Arc<Mutex<HashMap<String, (String, Instant)>>>,
+    successful_probes: Arc<Mutex<HashMap<String, (String, Instant)>>>,
     #[cfg(feature = "test-hooks")]
     fake: Option<crate::fake::Nodes>,
 }
@@ -67,7 +67,7 @@ impl Dialer {
         Self {
             tls: tls.into(),
             tunnels: Tunnels::new(),
-            probed: Arc::default(),
+            successful_probes: Arc::default(),
             #[cfg(feature = "test-hooks")]
             fake: None,
         }
@@ -104,7 +104,8 @@ impl Dialer {
         loop {
             let entry = self.tunnels.get(&node.name);
             // Completes when the node's tunnel opens, fails or is replaced.
-            let changed = (self.tunnels).changed(&node.name, tunnels::version(entry.as_ref()));
+            let changed =
+                (self.tunnels).changed(&node.name, tunnels::id_and_is_open(entry.as_ref()));
             let attempt = Box::pin(async {
                 match entry.map(|entry| entry.sender) {
                     // The node has no tunnel.
@@ -220,8 +221,8 @@ impl Dialer {
             // The offer passed through NAT, or through a proxy in front of the servers. With a
             // proxy, the node also sends offers to the server's own address, and those trigger a
             // probe. Use the result of such a probe, if it is recent.
-            let probed = self.probed.lock();
-            (probed.get(&node.name))
+            let successful_probes = self.successful_probes.lock();
+            (successful_probes.get(&node.name))
                 .is_some_and(|(host, until)| *host == node.host && Instant::now() < *until)
         };
         if is_direct {
@@ -239,12 +240,12 @@ impl Dialer {
     async fn probe(&self, node: &Node, period: Duration) -> bool {
         let attempt = timeout(PROBE_TIMEOUT, Box::pin(self.connect_directly(node))).await;
         let is_reached = matches!(attempt, Ok(Ok(_)));
-        let mut probed = self.probed.lock();
+        let mut successful_probes = self.successful_probes.lock();
         if is_reached {
             let until = Instant::now() + 2 * period;
-            probed.insert(node.name.clone(), (node.host.clone(), until));
+            successful_probes.insert(node.name.clone(), (node.host.clone(), until));
         } else {
-            probed.remove(&node.name);
+            successful_probes.remove(&node.name);
         }
         is_reached
     }
@@ -252,7 +253,9 @@ impl Dialer {
     /// Forgets the expired results of probes.
     pub fn sweep(&self) {
         let now = Instant::now();
-        self.probed.lock().retain(|_, (_, until)| now < *until);
+        self.successful_probes
+            .lock()
+            .retain(|_, (_, until)| now < *until);
     }
 }
 

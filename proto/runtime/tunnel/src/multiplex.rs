@@ -21,15 +21,15 @@ const MAX_STREAMS: u32 = 2048;
 const STREAM_WINDOW: u32 = 128 << 10;
 /// The connection's window is so large that unread streams cannot block the other streams.
 const CONNECTION_WINDOW: u32 = STREAM_WINDOW * (MAX_STREAMS + 1);
-const SEND_BUFFER: usize = 32 << 10;
-const MAX_HEADERS: u32 = 4 << 10;
+const SEND_BUFFER_BYTES: usize = 32 << 10;
+const MAX_HEADER_BYTES: u32 = 4 << 10;
 /// The server sends a ping after this much silence. The node detects a dead tunnel with TCP
 /// keepalive instead. It sends no pings, because they would keep the keepalive timer from firing.
 const PING_AFTER: Duration = Duration::from_secs(10);
 /// The wait for a ping's reply. It is long because replies may queue behind data on a slow link.
 const PING_TIMEOUT: Duration = Duration::from_secs(15);
 /// The `host:port` in every `CONNECT` request. The node ignores this value.
-const TARGET: &str = "kubelet:0";
+const CONNECT_TARGET: &str = "kubelet:0";
 
 pub(crate) type Sender = client::conn::http2::SendRequest<Empty<Bytes>>;
 
@@ -40,8 +40,8 @@ pub(crate) async fn connect(io: impl Io, tasks: &Tasks) -> hyper::Result<Sender>
         .timer(TokioTimer::new())
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
-        .max_send_buf_size(SEND_BUFFER)
-        .max_header_list_size(MAX_HEADERS)
+        .max_send_buf_size(SEND_BUFFER_BYTES)
+        .max_header_list_size(MAX_HEADER_BYTES)
         .max_concurrent_streams(0)
         // Remove the limit on resets. h2 counts every stream that is dropped with data in flight,
         // over the connection's whole life, so with a limit h2 would eventually close a healthy
@@ -60,7 +60,7 @@ pub(crate) async fn connect(io: impl Io, tasks: &Tasks) -> hyper::Result<Sender>
 /// if the tunnel has failed.
 pub(crate) async fn open(mut sender: Sender) -> io::Result<TokioIo<Upgraded>> {
     let aborted = |error| io::Error::new(io::ErrorKind::ConnectionAborted, error);
-    let request = Request::connect(TARGET).body(Empty::new());
+    let request = Request::connect(CONNECT_TARGET).body(Empty::new());
     let response = sender.send_request(request.map_err(io::Error::other)?);
     let response = response.await.map_err(aborted)?;
     if response.status() != StatusCode::OK {
@@ -88,8 +88,8 @@ pub(crate) async fn serve(io: impl Io, api: SocketAddr, tasks: Tasks) -> hyper::
         .max_local_error_reset_streams(None)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
-        .max_send_buf_size(SEND_BUFFER)
-        .max_header_list_size(MAX_HEADERS);
+        .max_send_buf_size(SEND_BUFFER_BYTES)
+        .max_header_list_size(MAX_HEADER_BYTES);
     builder.serve_connection(TokioIo::new(io), service).await
 }
 

@@ -20,9 +20,9 @@ pub const SETS_EXTERNAL_IP: &str = "network.caravel.io/sets-external-ip";
 pub const MAX_TUNNELS: usize = 32;
 
 /// The request header with the offer's ID, followed by the IDs of the open tunnels.
-const IDS: &str = "caravel-tunnels";
+const IDS_HEADER: &str = "caravel-tunnels";
 /// The response header with [`Advice::servers`].
-const SERVERS: &str = "caravel-servers";
+const SERVERS_HEADER: &str = "caravel-servers";
 const MAX_SERVERS: usize = 8;
 
 const MIN_PERIOD: Duration = Duration::from_secs(15);
@@ -46,7 +46,7 @@ impl Offer {
         headers
             .get(header::UPGRADE)
             .filter(|value| *value == PROTOCOL)?;
-        let ids = headers.get(IDS)?.to_str().ok()?.split(',');
+        let ids = headers.get(IDS_HEADER)?.to_str().ok()?.split(',');
         let mut ids = ids.take(1 + MAX_TUNNELS).map(|id| id.parse().ok());
         Some(Self {
             id: ids.next()??,
@@ -58,7 +58,11 @@ impl Offer {
     pub fn headers(&self) -> HeaderMap {
         let ids = std::iter::once(&self.id).chain(&self.open);
         let mut headers = upgrade_headers();
-        insert_list(&mut headers, IDS, &Vec::from_iter(ids.map(u64::to_string)));
+        insert_list(
+            &mut headers,
+            IDS_HEADER,
+            &Vec::from_iter(ids.map(u64::to_string)),
+        );
         headers
     }
 }
@@ -77,7 +81,7 @@ impl Advice {
     pub fn parse(headers: &HeaderMap) -> Self {
         let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
         let seconds = text("retry-after").and_then(|value| value.parse().ok());
-        let servers = text(SERVERS).unwrap_or_default().split(',');
+        let servers = text(SERVERS_HEADER).unwrap_or_default().split(',');
         let servers = servers.filter(|url| url.starts_with("https://"));
         Self {
             period: Duration::from_secs(seconds.unwrap_or(0)).clamp(MIN_PERIOD, MAX_PERIOD),
@@ -89,7 +93,7 @@ impl Advice {
     pub fn headers(&self) -> HeaderMap {
         let mut headers = HeaderMap::new();
         headers.insert(header::RETRY_AFTER, self.period.as_secs().into());
-        insert_list(&mut headers, SERVERS, &self.servers);
+        insert_list(&mut headers, SERVERS_HEADER, &self.servers);
         headers
     }
 }
@@ -136,7 +140,7 @@ mod tests {
             ("-1", None),
         ] {
             let mut headers = upgrade_headers();
-            headers.insert(IDS, ids.parse().unwrap());
+            headers.insert(IDS_HEADER, ids.parse().unwrap());
             assert_eq!(Offer::parse(&headers), expected, "{ids}");
             assert_eq!(
                 expected

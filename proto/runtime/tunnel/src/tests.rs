@@ -18,9 +18,8 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 /// The source address of an offer that has passed through NAT, and so is not the node's own.
-const NAT: [u8; 4] = [192, 0, 2, 1];
-/// The interval at which a node says that it repeats its offer.
-const PERIOD: Duration = Duration::from_secs(3600);
+const NAT_ADDRESS: [u8; 4] = [192, 0, 2, 1];
+const OFFER_PERIOD: Duration = Duration::from_secs(3600);
 
 struct Cluster {
     issuer: Issuer<'static, KeyPair>,
@@ -74,7 +73,9 @@ impl Cluster {
     async fn accepts_offer(&self, node: &Node, source: impl Into<IpAddr>, open: &[u64]) -> bool {
         let open = open.to_vec();
         let offer = Offer { id: 0, open };
-        let considered = self.dialer.consider(node, source.into(), &offer, PERIOD);
+        let considered = self
+            .dialer
+            .consider(node, source.into(), &offer, OFFER_PERIOD);
         considered.await.unwrap().is_some()
     }
 
@@ -87,13 +88,15 @@ impl Cluster {
         api: SocketAddr,
     ) -> (Tunnel, CancellationToken) {
         let offer = Offer { id, open: vec![] };
-        let considered = self.dialer.consider(node, NAT.into(), &offer, PERIOD);
+        let considered = self
+            .dialer
+            .consider(node, NAT_ADDRESS.into(), &offer, OFFER_PERIOD);
         let reservation = considered.await.unwrap().unwrap();
         let (server_end, node_end) = tokio::io::duplex(64 << 10);
         let revoke = CancellationToken::new();
         tokio::spawn(reservation.run(server_end, revoke.clone().cancelled_owned()));
         // Wait until the server has registered the tunnel, after which it declines further offers.
-        while self.accepts_offer(node, NAT, &[id]).await {
+        while self.accepts_offer(node, NAT_ADDRESS, &[id]).await {
             tokio::task::yield_now().await;
         }
         (Tunnel::serve(node_end, api), revoke)
@@ -160,7 +163,7 @@ async fn the_tunnel_of_a_directly_reachable_node_closes_after_its_last_stream() 
     // An offer from the node's own address makes the server probe the node, and decline the offer
     // if the probe succeeds. Retry, because a probe can time out on a busy machine.
     while cluster.accepts_offer(&a, api.ip(), &[]).await {}
-    assert!(!cluster.accepts_offer(&a, NAT, &[]).await);
+    assert!(!cluster.accepts_offer(&a, NAT_ADDRESS, &[]).await);
     assert!(!cluster.connect(&a).await.is_tunnelled);
     read_one_mib(&mut session).await.unwrap();
     drop(session);

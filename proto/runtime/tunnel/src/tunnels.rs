@@ -26,8 +26,8 @@ pub(crate) struct Entry {
     close: CancellationToken,
 }
 
-/// The tunnel's ID and whether it is open, for detecting that an entry has changed.
-pub(crate) fn version(entry: Option<&Entry>) -> Option<(u64, bool)> {
+/// Callers compare this value to detect that an entry has changed.
+pub(crate) fn id_and_is_open(entry: Option<&Entry>) -> Option<(u64, bool)> {
     entry.map(|entry| (entry.id, entry.sender.is_some()))
 }
 
@@ -52,7 +52,9 @@ impl Tunnels {
     pub async fn changed(&self, node: &str, from: Option<(u64, bool)>) {
         let mut entries = self.entries.subscribe();
         // `self` holds the sender, so this cannot fail.
-        let _ = entries.wait_for(|all| version(all.get(node)) != from).await;
+        let _ = entries
+            .wait_for(|all| id_and_is_open(all.get(node)) != from)
+            .await;
     }
 
     /// Stops opening streams on the node's tunnel, which closes once its last stream has ended.
