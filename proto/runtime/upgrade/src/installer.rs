@@ -11,10 +11,10 @@ mod preflight;
 #[cfg(test)]
 mod tests;
 
-use crate::program::{Checksum, RUNNING};
+use crate::program::{Checksum, PROC_SELF_EXE};
 use crate::protocol::{Call, CallError, Obstacle, Status, Upload};
 use crate::staging::Staging;
-use crate::supervisor::{Order, ROLLBACK};
+use crate::supervisor::{Order, ROLLBACK_VARIABLE};
 use crate::trial::Trial;
 use crate::{packages, readiness};
 use caravel_host::PerHost;
@@ -49,11 +49,10 @@ pub struct Installer {
     staging: Staging,
     /// A random ID that changes with each start of the daemon.
     instance: String,
-    /// The checksum of the running binary.
-    running: OnceLock<Checksum>,
+    running_checksum: OnceLock<Checksum>,
     upload: Mutex<Option<Upload>>,
     order: OnceLock<Order>,
-    restart: CancellationToken,
+    restart_request: CancellationToken,
 }
 
 /// Makes this process accept upgrades, and deletes the files of an interrupted upgrade.
@@ -81,14 +80,14 @@ pub fn remove_uploads(installed: &Path) -> std::io::Result<()> {
 /// carry out [`Installer::order`].
 pub async fn restart_requested() {
     match INSTALLER.get() {
-        Some(installer) => installer.restart.cancelled().await,
+        Some(installer) => installer.restart_request.cancelled().await,
         None => std::future::pending().await,
     }
 }
 
 /// The reason for the rollback, if this process runs the old binary again after a failed trial.
 pub fn rollback() -> Option<String> {
-    std::env::var(ROLLBACK).ok()
+    std::env::var(ROLLBACK_VARIABLE).ok()
 }
 
 /// Handles one call, and returns the daemon's upgrade status as JSON.
@@ -111,10 +110,10 @@ impl Installer {
             staging: Staging::new(settings.installed.clone(), settings.daemon),
             settings,
             instance: caravel_host::random::uuid().to_string(),
-            running: OnceLock::new(),
+            running_checksum: OnceLock::new(),
             upload: Mutex::default(),
             order: OnceLock::new(),
-            restart: CancellationToken::new(),
+            restart_request: CancellationToken::new(),
         }
     }
 
@@ -129,7 +128,9 @@ impl Installer {
             Call::Status => {}
             Call::Inspect => obstacle = self.obstacle().await,
             Call::Confirm(checksum) => self.confirm(checksum)?,
-            Call::Start(checksum, timeout) => self.restart(upload.as_ref(), checksum, *timeout)?,
+            Call::Start(checksum, timeout) => {
+                self.start_trial(upload.as_ref(), checksum, *timeout)?
+            }
             _ if self.order().is_some() || Trial::current().is_some() => {
                 return Err(CallError::Refused("an upgrade is in progress".to_owned()));
             }
@@ -166,7 +167,7 @@ impl Installer {
             instance: self.instance.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             architecture: std::env::consts::ARCH.to_owned(),
-            sha256: self.running()?.to_string(),
+            sha256: self.running_checksum()?.to_string(),
             on_trial: Trial::current().is_some(),
             node_ready: readiness::is_node_ready(),
             must_lead: self.must_lead(),
@@ -176,13 +177,13 @@ impl Installer {
         })
     }
 
-    fn running(&self) -> Result<&Checksum, CallError> {
-        if let Some(known) = self.running.get() {
+    fn running_checksum(&self) -> Result<&Checksum, CallError> {
+        if let Some(known) = self.running_checksum.get() {
             return Ok(known);
         }
-        let found = blocking(|| Checksum::of(RUNNING.as_ref()));
-        let found = found.map_err(|error| CallError::Io(format!("read {RUNNING}"), error))?;
-        Ok(self.running.get_or_init(|| found))
+        let found = blocking(|| Checksum::of(PROC_SELF_EXE.as_ref()));
+        let found = found.map_err(|error| CallError::Io(format!("read {PROC_SELF_EXE}"), error))?;
+        Ok(self.running_checksum.get_or_init(|| found))
     }
 
     /// Returns why this daemon cannot be upgraded remotely, if there is a reason. An obstacle is
@@ -225,7 +226,7 @@ impl Installer {
         Ok(())
     }
 
-    fn restart(
+    fn start_trial(
         &self,
         upload: Option<&Upload>,
         checksum: &Checksum,
@@ -236,7 +237,7 @@ impl Installer {
         {
             // The client repeats the call if the old binary exits before responding. The new binary
             // is then already running, so the repeated call succeeds.
-            if self.running()? == checksum {
+            if self.running_checksum()? == checksum {
                 return Ok(());
             }
             let why = "that binary is not uploaded and verified";
@@ -247,7 +248,7 @@ impl Installer {
             timeout,
             level: self.settings.level,
         });
-        self.restart.cancel();
+        self.restart_request.cancel();
         Ok(())
     }
 
@@ -259,7 +260,7 @@ impl Installer {
     }
 
     fn confirm(&self, checksum: &Checksum) -> Result<(), CallError> {
-        if self.running()? != checksum {
+        if self.running_checksum()? != checksum {
             return Err(CallError::Refused(
                 "a different binary is running".to_owned(),
             ));

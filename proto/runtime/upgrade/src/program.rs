@@ -6,7 +6,7 @@ use std::io::{self, BufRead as _, BufReader};
 use std::path::Path;
 
 /// The running program, even if its file was replaced or deleted.
-pub(crate) const RUNNING: &str = "/proc/self/exe";
+pub(crate) const PROC_SELF_EXE: &str = "/proc/self/exe";
 
 /// SHA-256, in lower-case hexadecimal.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn files_are_recognized_by_their_first_bytes() {
-        let own = std::fs::read(RUNNING).unwrap();
+        let own = std::fs::read(PROC_SELF_EXE).unwrap();
         assert_eq!(architecture(&own).unwrap(), std::env::consts::ARCH);
         for (head, expected) in [
             (&b"\x7fELF"[..], "unsupported architecture"),

@@ -18,7 +18,7 @@ static HAS_LED: PerHost<AtomicBool> = PerHost::new(AtomicBool::default);
 static RUNS_CONTAINERS: PerHost<AtomicBool> = PerHost::new(AtomicBool::default);
 static REPORTED_READY: PerHost<AtomicBool> = PerHost::new(AtomicBool::default);
 /// The helper processes that do not run from this binary yet.
-static STARTING: PerHost<Mutex<BTreeSet<&'static str>>> = PerHost::new(Mutex::default);
+static STARTING_HELPERS: PerHost<Mutex<BTreeSet<&'static str>>> = PerHost::new(Mutex::default);
 
 /// Records that this server has been the leader, and has run the controllers and the scheduler.
 pub fn record_leadership() {
@@ -61,7 +61,9 @@ pub fn record_ready_condition(ready: bool) {
 /// Node's condition does not show this, because it stays Ready while the old binary's helper still
 /// serves.
 pub fn record_helper_state(name: &'static str, runs: bool) {
-    let mut starting = STARTING.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut starting = STARTING_HELPERS
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
     if runs {
         starting.remove(name);
     } else {
@@ -70,7 +72,9 @@ pub fn record_helper_state(name: &'static str, runs: bool) {
 }
 
 pub(crate) fn is_node_ready() -> bool {
-    let starting = STARTING.lock().unwrap_or_else(PoisonError::into_inner);
+    let starting = STARTING_HELPERS
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
     starting.is_empty()
         && RUNS_CONTAINERS.load(Ordering::Relaxed)
         && REPORTED_READY.load(Ordering::Relaxed)

@@ -10,7 +10,7 @@ use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, Perm
 use std::path::{Path, PathBuf};
 
 /// The disk space that must remain free after an upload.
-const RESERVE: u64 = 64 << 20;
+const MIN_FREE_BYTES: u64 = 64 << 20;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Staging {
@@ -60,12 +60,12 @@ impl Staging {
             Ok(space.blocks_available() * space.fragment_size())
         };
         let free = free().map_err(self.failed("prepare"))?;
-        if free < size + RESERVE {
+        if free < size + MIN_FREE_BYTES {
             return Err(CallError::Refused(format!(
                 "{} has {} MiB free, and the upgrade needs {}",
                 self.parent().display(),
                 free >> 20,
-                (size + RESERVE).div_ceil(1 << 20),
+                (size + MIN_FREE_BYTES).div_ceil(1 << 20),
             )));
         }
         let created = fs::DirBuilder::new().mode(0o700).create(&self.directory);

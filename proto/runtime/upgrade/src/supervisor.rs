@@ -5,10 +5,9 @@
 //!
 //! The daemon's process calls `exec` to become the supervisor. After the trial it calls `exec`
 //! again, to become the new or the old daemon. The init system therefore sees one process
-//! throughout. `RUNNING` is `/proc/self/exe`, which is the old binary until the new one is
-//! executed.
+//! throughout.
 
-use crate::program::RUNNING;
+use crate::program::PROC_SELF_EXE;
 use crate::staging::Staging;
 use crate::trial::{self, Trial};
 use nix::sys::prctl;
@@ -24,13 +23,12 @@ use tokio::process::Child;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// The environment variable that passes an [`Order`] to the supervisor.
-const ORDER: &str = "CARAVEL_UPGRADE_ORDER";
+const ORDER_VARIABLE: &str = "CARAVEL_UPGRADE_ORDER";
 /// The environment variable that tells the restarted old daemon why the upgrade was rolled back.
-pub(crate) const ROLLBACK: &str = "CARAVEL_UPGRADE_ROLLBACK";
+pub(crate) const ROLLBACK_VARIABLE: &str = "CARAVEL_UPGRADE_ROLLBACK";
 /// How long a daemon may take to exit after SIGTERM.
-const GRACE: Duration = Duration::from_secs(20);
-/// The most bytes that are read from the new binary's error file.
-const MAX_ERROR: u64 = 1024;
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(20);
+const MAX_ERROR_FILE_BYTES: u64 = 1024;
 
 /// The instructions for a trial, which a daemon passes to the supervisor that it executes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -53,14 +51,16 @@ enum Outcome {
 impl Order {
     /// The order that this process was started with.
     pub fn received() -> Option<Self> {
-        serde_json::from_str(&std::env::var(ORDER).ok()?).ok()
+        serde_json::from_str(&std::env::var(ORDER_VARIABLE).ok()?).ok()
     }
 
     /// Replaces this process with the supervisor. That releases the daemon's ports, locks and
     /// memory.
     pub fn execute(&self) -> io::Error {
         match serde_json::to_string(self) {
-            Ok(order) => daemon(RUNNING.as_ref()).env(ORDER, order).exec(),
+            Ok(order) => daemon_command(PROC_SELF_EXE.as_ref())
+                .env(ORDER_VARIABLE, order)
+                .exec(),
             Err(error) => error.into(),
         }
     }
@@ -79,7 +79,7 @@ impl Order {
             Ok(Outcome::Terminated) => return Ok(ExitCode::SUCCESS),
             Ok(Outcome::Confirmed) => {
                 let error = match self.staging.install() {
-                    Ok(()) => daemon(&self.staging.installed).exec(),
+                    Ok(()) => daemon_command(&self.staging.installed).exec(),
                     Err(error) => error,
                 };
                 format!("install {}: {error}", self.staging.installed.display())
@@ -89,7 +89,9 @@ impl Order {
         };
         // An environment variable cannot hold a null byte.
         let reason = reason.replace('\0', "");
-        Err(daemon(RUNNING.as_ref()).env(ROLLBACK, reason).exec())
+        Err(daemon_command(PROC_SELF_EXE.as_ref())
+            .env(ROLLBACK_VARIABLE, reason)
+            .exec())
     }
 
     async fn run_trial(&self) -> io::Result<Outcome> {
@@ -125,7 +127,10 @@ impl Order {
         };
         // The child is stopped even after a confirmation, because this process becomes the daemon.
         send(&child, Signal::SIGTERM);
-        if tokio::time::timeout(GRACE, child.wait()).await.is_err() {
+        if tokio::time::timeout(SHUTDOWN_GRACE, child.wait())
+            .await
+            .is_err()
+        {
             child.kill().await?;
         }
         // A request to stop that has arrived meanwhile overrides the outcome.
@@ -143,7 +148,7 @@ impl Order {
             level: self.level,
             error_file: self.staging.error_file(),
         };
-        let mut command = daemon(&self.staging.program());
+        let mut command = daemon_command(&self.staging.program());
         command.env(trial::VARIABLE, serde_json::to_string(&trial)?);
         // SAFETY: the closure makes one system call, and does not allocate.
         unsafe { command.pre_exec(|| Ok(prctl::set_pdeathsig(Signal::SIGKILL)?)) };
@@ -153,7 +158,7 @@ impl Order {
     fn last_error(&self) -> String {
         let mut text = Vec::new();
         let file = std::fs::File::open(self.staging.error_file());
-        match file.and_then(|file| file.take(MAX_ERROR).read_to_end(&mut text)) {
+        match file.and_then(|file| file.take(MAX_ERROR_FILE_BYTES).read_to_end(&mut text)) {
             Ok(1..) => format!(": {}", String::from_utf8_lossy(&text)),
             _ => String::new(),
         }
@@ -161,12 +166,14 @@ impl Order {
 }
 
 /// Returns a command that runs `program` with this process's arguments.
-fn daemon(program: &Path) -> Command {
+fn daemon_command(program: &Path) -> Command {
     let mut arguments = std::env::args_os();
     let mut command = Command::new(program);
     command.arg0(arguments.next().unwrap_or_default());
     command.args(arguments);
-    command.env_remove(ORDER).env_remove(ROLLBACK);
+    command
+        .env_remove(ORDER_VARIABLE)
+        .env_remove(ROLLBACK_VARIABLE);
     command
 }
 

@@ -8,8 +8,7 @@ use std::time::Duration;
 use tokio::process::Command;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// The most characters that are kept of the binary's output.
-const MAX_TEXT: usize = 1000;
+const MAX_OUTPUT_CHARS: usize = 1000;
 
 /// Runs the new binary `program` with this daemon's arguments, and returns the version that it
 /// prints.
@@ -23,7 +22,7 @@ pub(super) async fn run(program: &Path) -> Result<String, CallError> {
     let output = output.map_err(|error| CallError::Io("run the new binary".to_owned(), error))?;
     let text = |bytes: &[u8]| -> String {
         let text = String::from_utf8_lossy(bytes);
-        text.trim().chars().take(MAX_TEXT).collect()
+        text.trim().chars().take(MAX_OUTPUT_CHARS).collect()
     };
     if output.status.success() {
         return Ok(text(&output.stdout));

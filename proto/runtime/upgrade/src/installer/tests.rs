@@ -13,13 +13,12 @@ struct Machine {
 }
 
 impl Machine {
-    /// `disabled` is the setting `disable-remote-upgrade`.
-    fn new(disabled: bool) -> Self {
+    fn new(disable_remote_upgrade: bool) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let installer = Installer::new(Settings {
             daemon: "node",
             installed: directory.path().join("caravel"),
-            disabled,
+            disabled: disable_remote_upgrade,
             level: 2,
         });
         Self {
@@ -70,10 +69,9 @@ fn assert_refused(result: Result<Status, String>, expected: &str) {
 #[tokio::test]
 async fn starting_the_running_program_again_does_nothing() {
     let machine = Machine::new(false);
-    // `running` is the checksum of the binary that the daemon is running.
     machine
         .installer
-        .running
+        .running_checksum
         .get_or_init(|| checksum(GOOD_BINARY));
     machine.start(GOOD_BINARY).await.unwrap();
     assert!(machine.is_untouched());
@@ -111,8 +109,7 @@ async fn only_a_whole_and_verified_program_is_started() {
     }
     assert_refused(machine.start(b"other").await, "not uploaded");
     machine.start(GOOD_BINARY).await.unwrap();
-    // Cancelling the token `restart` tells the daemon to restart.
-    assert!(machine.installer.restart.is_cancelled());
+    assert!(machine.installer.restart_request.is_cancelled());
     assert_refused(
         machine.upload(GOOD_BINARY, 0, GOOD_BINARY).await,
         "in progress",
