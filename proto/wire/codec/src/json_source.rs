@@ -16,14 +16,14 @@ mod tests;
 /// The nesting limit, the same as serde_json's.
 const MAX_DEPTH: usize = 127;
 /// Strings longer than this are left to serde_json, which scans them faster.
-const SHORT_STRING: usize = 96;
+const MAX_SHORT_STRING_BYTES: usize = 96;
 /// A number with at most this many digits cannot overflow.
-const SHORT_NUMBER: usize = 18;
+const MAX_SHORT_NUMBER_DIGITS: usize = 18;
 
 #[derive(Default)]
 pub struct JsonSource<'a> {
     json: &'a [u8],
-    /// The same bytes, or empty if they are not UTF-8.
+    /// `json` as text. It is empty if `json` is not UTF-8.
     text: &'a str,
     offset: usize,
     depth: usize,
@@ -118,7 +118,7 @@ impl<'a> JsonSource<'a> {
 
     fn string(&mut self) -> Result<Cow<'a, str>> {
         self.require(b'"')?;
-        let scanned = &self.json[..self.json.len().min(self.offset + SHORT_STRING)];
+        let scanned = &self.json[..self.json.len().min(self.offset + MAX_SHORT_STRING_BYTES)];
         let mut rest = &scanned[self.offset..];
         while let [byte, tail @ ..] = rest
             && !matches!(byte, b'"' | b'\\' | ..b' ')
@@ -139,7 +139,7 @@ impl<'a> JsonSource<'a> {
         let rest = self.rest();
         let length = rest
             .iter()
-            .take(SHORT_NUMBER)
+            .take(MAX_SHORT_NUMBER_DIGITS)
             .take_while(|byte| byte.is_ascii_digit())
             .count();
         // The fast path: an unsigned integer without leading zeros, directly before a delimiter.
