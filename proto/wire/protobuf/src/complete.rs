@@ -6,9 +6,6 @@
 //! `"resources":{}`. A complete document begins with the key `kind`, as in Go's output, and an
 //! incomplete document begins with `apiVersion`. The two can therefore be told apart without
 //! parsing. See `docs/adr/037-*`.
-//!
-//! A `Message` describes the fields of one Go struct. A field's `unset` says what Go writes if the
-//! field is unset: nothing, `null` or the zero value.
 
 use std::fmt;
 
@@ -16,7 +13,7 @@ use caravel_codec::splice;
 use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
-use crate::descriptor::{Field, Form, Message, Type, Unset};
+use crate::descriptor::{Descriptor, Field, Form, JsonIfUnset, Type};
 use crate::encode::Key;
 
 /// Whether a document of a built-in kind is complete.
@@ -46,21 +43,23 @@ pub fn zero_value(definition: &str) -> Option<Vec<u8>> {
         json: Vec::new(),
         added_zero: false,
     };
-    output.zero(Type::Message(Message::defined_as(definition)?));
+    output.zero(Type::Message(Descriptor::defined_as(definition)?));
     Some(output.json)
 }
 
 /// The fields of an OpenAPI definition that Go omits if they are `""`, 0, false or empty.
 pub fn omitted_if_zero(definition: &str) -> Vec<&'static str> {
-    fn omitted_fields(message: Message) -> Vec<&'static str> {
-        let names = |field: &Field| match (field.form, field.ty, field.unset) {
+    fn omitted_fields(message: Descriptor) -> Vec<&'static str> {
+        let names = |field: &Field| match (field.form, field.ty, field.json_if_unset) {
             (Form::Inline, Type::Message(inner), _) => omitted_fields(inner),
-            (Form::OmitEmpty | Form::Repeated | Form::Map, _, Unset::Omitted) => vec![field.name],
+            (Form::OmitEmpty | Form::Repeated | Form::Map, _, JsonIfUnset::Omitted) => {
+                vec![field.name]
+            }
             _ => Vec::new(),
         };
         message.fields().iter().flat_map(names).collect()
     }
-    Message::defined_as(definition).map_or_else(Vec::new, omitted_fields)
+    Descriptor::defined_as(definition).map_or_else(Vec::new, omitted_fields)
 }
 
 struct Output {
@@ -75,7 +74,7 @@ impl Output {
         let text = |name| serde_json::from_slice::<&str>(splice::find(json, &[name])?).ok();
         let api_version = text("apiVersion")?;
         let kind = text("kind")?;
-        let message = Message::of(api_version, kind)?;
+        let message = Descriptor::of(api_version, kind)?;
         let mut output = Self {
             json: Vec::with_capacity(json.len() + 256),
             added_zero: false,
@@ -107,17 +106,17 @@ impl Output {
     }
 
     /// Writes the fields of `message` that are not in `present` into the unfinished JSON object.
-    fn add_missing(&mut self, message: Message, present: &[&str]) {
+    fn add_missing(&mut self, message: Descriptor, present: &[&str]) {
         for field in message.fields() {
-            match (field.form, field.ty, field.unset) {
+            match (field.form, field.ty, field.json_if_unset) {
                 (Form::Inline, Type::Message(inner), _) => self.add_missing(inner, present),
-                (_, _, Unset::Omitted) => {}
+                (_, _, JsonIfUnset::Omitted) => {}
                 _ if present.contains(&field.name) => {}
-                (_, _, Unset::Null) => {
+                (_, _, JsonIfUnset::Null) => {
                     self.key(field.name);
                     self.json.extend(b"null");
                 }
-                (_, ty, Unset::Zero) => {
+                (_, ty, JsonIfUnset::Zero) => {
                     self.key(field.name);
                     self.zero(ty);
                 }
@@ -156,12 +155,12 @@ enum Shape {
 /// Copies the next JSON value, which holds messages of one type.
 struct Copier<'a> {
     output: &'a mut Output,
-    message: Message,
+    message: Descriptor,
     shape: Shape,
 }
 
 /// Returns the field with this JSON name, searching inline messages too.
-pub(crate) fn field(message: Message, name: &str) -> Option<&'static Field> {
+pub(crate) fn field(message: Descriptor, name: &str) -> Option<&'static Field> {
     match message.member(name)? {
         Field {
             form: Form::Inline,
@@ -241,7 +240,7 @@ impl<'de> Visitor<'de> for Copier<'_> {
             let field = field(message, &name);
             present.extend(
                 field
-                    .filter(|field| field.unset != Unset::Omitted)
+                    .filter(|field| field.json_if_unset != JsonIfUnset::Omitted)
                     .map(|field| field.name),
             );
             match field.map(|field| (field.form, field.ty)) {

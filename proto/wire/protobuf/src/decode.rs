@@ -7,8 +7,8 @@ use serde::Serialize;
 use serde::de::IgnoredAny;
 
 use crate::Error;
-use crate::descriptor::{Field, Form, Message, Type};
-use crate::wire::{Reader, Wire};
+use crate::descriptor::{Descriptor, Field, Form, Type};
+use crate::wire::{FieldReader, WireValue};
 
 /// The nesting limit for messages. The API server limits JSON bodies to 120 levels. Each level
 /// corresponds to at most one message, so no valid object exceeds this.
@@ -53,14 +53,14 @@ impl Decoder {
     }
 
     /// Writes a message's fields as members of the open JSON object.
-    pub(crate) fn members(&mut self, message: Message, bytes: &[u8]) -> Result<(), Error> {
+    pub(crate) fn members(&mut self, message: Descriptor, bytes: &[u8]) -> Result<(), Error> {
         if self.depth == MAX_DEPTH {
             return Err(Error::TooDeep);
         }
         self.depth += 1;
         // A repeated field's items may be scattered through the message, so the fields are grouped
         // first.
-        let (fields, mut reader, mut found) = (message.fields(), Reader(bytes), Vec::new());
+        let (fields, mut reader, mut found) = (message.fields(), FieldReader(bytes), Vec::new());
         while let Some((number, value)) = reader.next()? {
             if let Ok(index) = fields.binary_search_by_key(&number, |field| field.number) {
                 found.push((index, value));
@@ -77,7 +77,7 @@ impl Decoder {
     fn field<'a>(
         &mut self,
         field: &Field,
-        mut values: impl DoubleEndedIterator<Item = Wire<'a>>,
+        mut values: impl DoubleEndedIterator<Item = WireValue<'a>>,
     ) -> Result<(), Error> {
         match (field.form, field.ty) {
             (Form::Inline, Type::Message(inner)) => {
@@ -112,11 +112,15 @@ impl Decoder {
         }
     }
 
-    fn list<'a>(&mut self, ty: Type, values: impl Iterator<Item = Wire<'a>>) -> Result<(), Error> {
+    fn list<'a>(
+        &mut self,
+        ty: Type,
+        values: impl Iterator<Item = WireValue<'a>>,
+    ) -> Result<(), Error> {
         self.json.push(b'[');
         for value in values {
-            if let (Type::Integer, Wire::Bytes(packed)) = (ty, value) {
-                let mut reader = Reader(packed);
+            if let (Type::Integer, WireValue::Bytes(packed)) = (ty, value) {
+                let mut reader = FieldReader(packed);
                 while !reader.0.is_empty() {
                     self.separate()?;
                     self.scalar(&reader.varint()?.cast_signed())?;
@@ -131,10 +135,10 @@ impl Decoder {
     }
 
     /// Writes the repeated field `number` of a wrapper message as a JSON list.
-    fn wrapped_list(&mut self, ty: Type, wrapper: Wire<'_>, number: u32) -> Result<(), Error> {
+    fn wrapped_list(&mut self, ty: Type, wrapper: WireValue<'_>, number: u32) -> Result<(), Error> {
         // The reader cannot fail: the caller has already parsed the whole wrapper with
-        // `Wire::field`.
-        let mut reader = Reader(wrapper.bytes()?);
+        // `WireValue::field`.
+        let mut reader = FieldReader(wrapper.bytes()?);
         let fields = std::iter::from_fn(|| reader.next().ok().flatten());
         self.list(
             ty,
@@ -151,8 +155,8 @@ impl Decoder {
     /// - `IntOrString`: field 1 is 1 for a string, field 2 is the integer, and field 3 the string.
     /// - `SchemaOrArray` and `SchemaOrStrings`: field 1 is a single schema, and field 2 the list.
     /// - `SchemaOrBool`: field 1 is the boolean, and field 2 the schema.
-    fn value(&mut self, ty: Type, value: Wire<'_>) -> Result<(), Error> {
-        let schema = || Type::Message(Message::schema());
+    fn value(&mut self, ty: Type, value: WireValue<'_>) -> Result<(), Error> {
+        let schema = || Type::Message(Descriptor::schema());
         match ty {
             Type::String => self.scalar(value.text()?),
             Type::Bool => self.scalar(&(value.integer()? != 0)),
@@ -200,25 +204,25 @@ impl Decoder {
 }
 
 /// Whether JSON omits a non-repeated field with this value.
-pub(crate) fn is_omitted(field: &Field, value: Wire<'_>) -> bool {
+pub(crate) fn is_omitted(field: &Field, value: WireValue<'_>) -> bool {
     match value {
-        Wire::Number(0) | Wire::Bytes([]) if field.form == Form::OmitEmpty => true,
+        WireValue::Number(0) | WireValue::Bytes([]) if field.form == Form::OmitEmpty => true,
         // Go encodes its zero time, and an absent raw value, as an empty message.
-        Wire::Bytes([]) => matches!(field.ty, Type::Time | Type::MicroTime | Type::Raw),
+        WireValue::Bytes([]) => matches!(field.ty, Type::Time | Type::MicroTime | Type::Raw),
         _ => false,
     }
 }
 
 /// Returns the default value, for a map entry that omits its value.
-pub(crate) fn zero(ty: Type) -> Wire<'static> {
+pub(crate) fn zero(ty: Type) -> WireValue<'static> {
     match ty {
-        Type::Bool | Type::Integer | Type::Double => Wire::Number(0),
-        _ => Wire::Bytes(&[]),
+        Type::Bool | Type::Integer | Type::Double => WireValue::Number(0),
+        _ => WireValue::Bytes(&[]),
     }
 }
 
 /// Reads a time, which has its seconds in field 1 and its nanoseconds in field 2.
-pub(crate) fn timestamp(value: Wire<'_>) -> Result<jiff::Timestamp, Error> {
+pub(crate) fn timestamp(value: WireValue<'_>) -> Result<jiff::Timestamp, Error> {
     let nanos = i32::try_from(value.integer_field(2)?)
         .ok()
         .filter(|nanos| (0..1_000_000_000).contains(nanos));

@@ -7,7 +7,7 @@
 //! A field is `NUMBER JSON_NAME`, followed by one character for its [`Form`] and one for its
 //! [`Type`]. The characters are listed at the variants of those enums. The type `m` is followed by
 //! a message's name, in which a leading dot means the same package. An optional last word says what
-//! Go writes in JSON if the field is [`Unset`]. For example:
+//! Go writes in JSON if the field is unset ([`JsonIfUnset`]). For example:
 //!
 //! ```text
 //! 3 restartPolicy ?s               a string that JSON omits if it is empty
@@ -17,9 +17,9 @@
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
-/// A message, by its position in the table.
+/// The descriptor of a message, as an index into the table.
 #[derive(Clone, Copy)]
-pub(crate) struct Message(usize);
+pub(crate) struct Descriptor(usize);
 
 #[derive(Clone, Copy)]
 pub(crate) enum Type {
@@ -52,7 +52,7 @@ pub(crate) enum Type {
     /// `S`: in a CRD, a schema or a list of strings.
     SchemaOrStrings,
     /// `m`
-    Message(Message),
+    Message(Descriptor),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -70,7 +70,7 @@ pub(crate) enum Form {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Unset {
+pub(crate) enum JsonIfUnset {
     /// No word: `omitzero`, or `omitempty` on anything but a struct.
     Omitted,
     /// `null`: a time, a raw value, or a pointer, list or map without `omitempty`.
@@ -84,12 +84,12 @@ pub(crate) struct Field {
     pub name: &'static str,
     pub form: Form,
     pub ty: Type,
-    pub unset: Unset,
+    pub json_if_unset: JsonIfUnset,
 }
 
 struct Table {
     packages: HashMap<&'static str, &'static str>,
-    names: HashMap<&'static str, Message>,
+    names: HashMap<&'static str, Descriptor>,
     /// Each message's fields, by ascending number.
     fields: Vec<Vec<Field>>,
 }
@@ -102,7 +102,7 @@ static TABLE: LazyLock<Table> = LazyLock::new(|| {
     let names = messages
         .iter()
         .enumerate()
-        .map(|(at, (name, _))| (*name, Message(at)))
+        .map(|(at, (name, _))| (*name, Descriptor(at)))
         .collect();
     let fields = messages.iter().map(|(name, fields)| {
         let package = name.rsplit_once('.').map_or("", |(package, _)| package);
@@ -121,10 +121,10 @@ static TABLE: LazyLock<Table> = LazyLock::new(|| {
     }
 });
 
-static SCHEMA: LazyLock<Message> =
+static SCHEMA: LazyLock<Descriptor> =
     LazyLock::new(|| TABLE.names["apiextensions.v1.JSONSchemaProps"]);
 
-fn parse(text: &'static str, package: &str, names: &HashMap<&str, Message>) -> Option<Field> {
+fn parse(text: &'static str, package: &str, names: &HashMap<&str, Descriptor>) -> Option<Field> {
     let mut parts = text.split(' ');
     let (number, name, letters) = (parts.next()?.parse().ok()?, parts.next()?, parts.next()?);
     let (form, ty) = letters.split_at_checked(1)?;
@@ -156,14 +156,14 @@ fn parse(text: &'static str, package: &str, names: &HashMap<&str, Message>) -> O
             full => names.get(full)?,
         }),
     };
-    let unset = match parts.next() {
-        None => Unset::Omitted,
-        Some("null") => Unset::Null,
-        Some("zero") => Unset::Zero,
+    let json_if_unset = match parts.next() {
+        None => JsonIfUnset::Omitted,
+        Some("null") => JsonIfUnset::Null,
+        Some("zero") => JsonIfUnset::Zero,
         Some(_) => return None,
     };
     Some(Field {
-        unset,
+        json_if_unset,
         number,
         name,
         form,
@@ -171,10 +171,10 @@ fn parse(text: &'static str, package: &str, names: &HashMap<&str, Message>) -> O
     })
 }
 
-impl Message {
+impl Descriptor {
     /// Returns the message of a kind. The kinds of `meta.k8s.io`, such as Status and DeleteOptions,
     /// exist in every built-in group.
-    pub(crate) fn of(api_version: &str, kind: &str) -> Option<Message> {
+    pub(crate) fn of(api_version: &str, kind: &str) -> Option<Descriptor> {
         let named = |package: &str| TABLE.names.get(&*format!("{package}.{kind}")).copied();
         match TABLE.packages.get(api_version) {
             Some(package) => named(package).or_else(|| named("meta.v1")),
@@ -184,13 +184,13 @@ impl Message {
 
     /// Returns the message for an OpenAPI definition. The message's name is the last three parts of
     /// the definition's name: `io.k8s.api.core.v1.Pod` is `core.v1.Pod`.
-    pub(crate) fn defined_as(definition: &str) -> Option<Message> {
+    pub(crate) fn defined_as(definition: &str) -> Option<Descriptor> {
         let (dot, _) = definition.rmatch_indices('.').nth(2)?;
         TABLE.names.get(&definition[dot + 1..]).copied()
     }
 
     /// Returns `JSONSchemaProps`, the message of a CRD's schema.
-    pub(crate) fn schema() -> Message {
+    pub(crate) fn schema() -> Descriptor {
         *SCHEMA
     }
 

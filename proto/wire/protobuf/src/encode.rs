@@ -17,14 +17,14 @@ use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqA
 use serde_json::value::RawValue;
 
 use crate::Error;
-use crate::descriptor::{Form, Message, Type};
+use crate::descriptor::{Descriptor, Form, Type};
 use crate::wire::Writer;
 
 /// Writes a JSON object as field `number`.
 pub(crate) fn message(
     out: &mut Writer,
     number: u32,
-    message: Message,
+    message: Descriptor,
     json: &[u8],
 ) -> Result<(), Error> {
     let json = std::str::from_utf8(json).map_err(|_| Error::Utf8)?;
@@ -61,7 +61,7 @@ impl<'a> FieldWriter<'a> {
 
 fn members<'de, A: MapAccess<'de>>(
     out: &mut Writer,
-    message: Message,
+    message: Descriptor,
     map: &mut A,
 ) -> Result<(), A::Error> {
     while let Some(Key(name)) = map.next_key()? {
@@ -75,7 +75,7 @@ fn members<'de, A: MapAccess<'de>>(
 /// protobuf decoders merge the copies.
 fn member<'de, A: MapAccess<'de>>(
     out: &mut Writer,
-    message: Message,
+    message: Descriptor,
     name: &str,
     map: &mut A,
 ) -> Result<(), A::Error> {
@@ -212,7 +212,7 @@ impl<'de> Visitor<'de> for FieldWriter<'_> {
             (Form::Repeated, ty) => return items(self.out, self.number, ty, &mut list),
             (_, Type::Strings) => (1, Type::String),
             (_, Type::SchemaOrStrings) => (2, Type::String),
-            (_, Type::SchemaOrArray) => (2, Type::Message(Message::schema())),
+            (_, Type::SchemaOrArray) => (2, Type::Message(Descriptor::schema())),
             _ => return Err(self.mismatch("a list")),
         };
         self.out
@@ -236,12 +236,12 @@ impl<'de> Visitor<'de> for FieldWriter<'_> {
                 self.out.message(number, |out| members(out, message, map))
             }
             (_, Type::SchemaOrArray | Type::SchemaOrStrings) => self.out.message(number, |out| {
-                out.message(1, |out| members(out, Message::schema(), map))
+                out.message(1, |out| members(out, Descriptor::schema(), map))
             }),
             // The fields are `allows`, which is true here, and `schema`.
             (_, Type::SchemaOrBool) => self.out.message(number, |out| {
                 out.integer(1, 1);
-                out.message(2, |out| members(out, Message::schema(), map))
+                out.message(2, |out| members(out, Descriptor::schema(), map))
             }),
             _ => Err(self.mismatch("an object")),
         }

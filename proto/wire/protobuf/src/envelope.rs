@@ -2,23 +2,22 @@
 //! envelope: a magic number followed by a `runtime.Unknown`, which has the kind in field 1 and the
 //! object's message in field 2.
 //!
-//! A `Message` is the schema of a protobuf message. `passes::count` only counts transcodings for
-//! tests.
+//! `passes::count` only counts transcodings for tests.
 
 use caravel_codec::passes::{self, Pass};
 use caravel_codec::source::Source;
 use caravel_codec::splice;
 
 use crate::decode::Decoder;
-use crate::descriptor::Message;
+use crate::descriptor::Descriptor;
 use crate::source::ProtobufSource;
-use crate::wire::{Reader, Wire, Writer};
+use crate::wire::{FieldReader, WireValue, Writer};
 use crate::{Error, encode};
 
 const MAGIC: &[u8] = b"k8s\0";
 
-fn message_of(api_version: &str, kind: &str) -> Result<Message, Error> {
-    Message::of(api_version, kind).ok_or_else(|| Error::UnknownKind {
+fn message_of(api_version: &str, kind: &str) -> Result<Descriptor, Error> {
+    Descriptor::of(api_version, kind).ok_or_else(|| Error::UnknownKind {
         api_version: api_version.chars().take(256).collect(),
         kind: kind.chars().take(256).collect(),
     })
@@ -26,23 +25,23 @@ fn message_of(api_version: &str, kind: &str) -> Result<Message, Error> {
 
 /// Whether a kind has a protobuf encoding. Custom resources have none.
 pub fn is_known(api_version: &str, kind: &str) -> bool {
-    Message::of(api_version, kind).is_some()
+    Descriptor::of(api_version, kind).is_some()
 }
 
 struct Envelope<'a> {
     type_meta: [(&'static str, &'a str); 2],
-    message: Message,
+    message: Descriptor,
     bytes: &'a [u8],
 }
 
 fn open(document: &[u8]) -> Result<Envelope<'_>, Error> {
-    let unknown = Wire::Bytes(document.strip_prefix(MAGIC).ok_or(Error::Magic)?);
-    let type_meta = unknown.field(1)?.unwrap_or(Wire::Bytes(&[]));
+    let unknown = WireValue::Bytes(document.strip_prefix(MAGIC).ok_or(Error::Magic)?);
+    let type_meta = unknown.field(1)?.unwrap_or(WireValue::Bytes(&[]));
     let (api_version, kind) = (type_meta.text_field(1)?, type_meta.text_field(2)?);
     Ok(Envelope {
         type_meta: [("apiVersion", api_version), ("kind", kind)],
         message: message_of(api_version, kind)?,
-        bytes: unknown.field(2)?.map_or(Ok(&[][..]), Wire::bytes)?,
+        bytes: unknown.field(2)?.map_or(Ok(&[][..]), WireValue::bytes)?,
     })
 }
 
@@ -123,7 +122,7 @@ pub fn watch_frame_of(event: &str, document: &[u8]) -> Result<Vec<u8>, Error> {
 pub struct List<'a> {
     api_version: &'a str,
     kind: &'a str,
-    item: Message,
+    item: Descriptor,
 }
 
 impl<'a> List<'a> {
@@ -140,7 +139,7 @@ impl<'a> List<'a> {
     /// Extracts a list item from a document that [`from_json`] returned. The result equals what
     /// [`List::push`] would append for the same object.
     pub fn item_of(document: &[u8]) -> Result<&[u8], Error> {
-        let mut fields = Reader(document.strip_prefix(MAGIC).ok_or(Error::Magic)?);
+        let mut fields = FieldReader(document.strip_prefix(MAGIC).ok_or(Error::Magic)?);
         // Skip the kind. The remaining field has the number 2, like the items of a list.
         fields.next()?;
         Ok(fields.0)

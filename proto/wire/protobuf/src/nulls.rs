@@ -1,22 +1,22 @@
 //! Copies JSON whose values are already indexed (as [`Node`]s), and adds the nulls that Go writes
 //! for unset fields without `omitempty`. The result equals that of `complete_for_storage`, but that
-//! function would have to parse the JSON again. A protobuf descriptor, [`Message`], lists a type's
-//! fields, and says what Go writes for each unset field.
+//! function would have to parse the JSON again. A [`Descriptor`] lists a type's fields, and says
+//! what Go writes for each unset field.
 
 use caravel_codec::tape::{Node, begin_member, separate};
 
 use crate::complete::field;
-use crate::descriptor::{Form, Message, Type, Unset};
+use crate::descriptor::{Descriptor, Form, JsonIfUnset, Type};
 
 /// Writes the members of one message. It only adds nulls. If Go would write a missing field as a
 /// zero value such as `{}`, a method returns `None`, and the caller must discard `out`.
 #[derive(Clone, Copy)]
-pub struct NullWriter(Message);
+pub struct NullWriter(Descriptor);
 
 impl NullWriter {
     /// `None` for a kind without a descriptor.
     pub fn of(api_version: &str, kind: &str) -> Option<Self> {
-        Message::of(api_version, kind).map(Self)
+        Descriptor::of(api_version, kind).map(Self)
     }
 
     /// Appends a member to the unfinished JSON object at the end of `out`.
@@ -36,18 +36,18 @@ impl NullWriter {
     /// object has a field.
     pub fn add_missing(self, is_present: &dyn Fn(&str) -> bool, out: &mut String) -> Option<()> {
         for field in self.0.fields() {
-            match (field.form, field.ty, field.unset) {
+            match (field.form, field.ty, field.json_if_unset) {
                 // The fields of an inlined Go struct are members of the same JSON object.
                 (Form::Inline, Type::Message(inner), _) => {
                     Self(inner).add_missing(is_present, out)?
                 }
-                (_, _, Unset::Omitted) => {}
+                (_, _, JsonIfUnset::Omitted) => {}
                 _ if is_present(field.name) => {}
-                (_, _, Unset::Null) => {
+                (_, _, JsonIfUnset::Null) => {
                     begin_member(out, field.name);
                     out.push_str("null");
                 }
-                (_, _, Unset::Zero) => return None,
+                (_, _, JsonIfUnset::Zero) => return None,
             }
         }
         Some(())

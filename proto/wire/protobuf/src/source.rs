@@ -1,6 +1,5 @@
 //! Presents a protobuf message as a stream of JSON tokens, so that it can be decoded without first
-//! being transcoded to JSON text. In this file, a [`Wire`] is a field's raw value, and a [`Reader`]
-//! iterates over the fields in a slice of bytes.
+//! being transcoded to JSON text.
 //!
 //! This source fails on input that Go's encoder never writes, such as a repeated field whose items
 //! are not adjacent. It also fails on the types with a custom JSON form that CRDs and review kinds
@@ -16,18 +15,19 @@ use caravel_codec::source::{Peeked, Source, Token};
 
 use crate::Error;
 use crate::decode::{is_omitted, timestamp, zero};
-use crate::descriptor::{Field, Form, Message, Type};
-use crate::wire::{Reader, Wire};
+use crate::descriptor::{Descriptor, Field, Form, Type};
+use crate::wire::{FieldReader, WireValue};
 
 pub(crate) struct ProtobufSource<'a> {
     /// The `apiVersion` and `kind` from the envelope, which are emitted first.
     type_meta: std::array::IntoIter<(&'static str, &'a str), 2>,
     /// The containers that are being read, outermost first, each with its remaining bytes.
-    open: Vec<(Container, Reader<'a>)>,
-    /// The value that is emitted next. It is `None` if that value must be read from `raw`.
+    open: Vec<(Container, FieldReader<'a>)>,
+    /// The value that is emitted next. It is `None` if that value must be read from
+    /// `embedded_json`.
     next: Option<Next<'a>>,
-    /// Reads JSON text that is embedded in the message, such as `fieldsV1`.
-    raw: JsonSource<'a>,
+    /// Reads a field whose value is JSON text, such as `fieldsV1`.
+    embedded_json: JsonSource<'a>,
 }
 
 enum Container {
@@ -43,29 +43,29 @@ enum Container {
 }
 
 enum Next<'a> {
-    Value(Type, Wire<'a>),
-    List(Type, Reader<'a>),
-    Map(Type, Reader<'a>),
+    Value(Type, WireValue<'a>),
+    List(Type, FieldReader<'a>),
+    Map(Type, FieldReader<'a>),
 }
 
 impl<'a> ProtobufSource<'a> {
     pub(crate) fn new(
         type_meta: [(&'static str, &'a str); 2],
-        message: Message,
+        message: Descriptor,
         bytes: &'a [u8],
     ) -> Self {
         Self {
             type_meta: type_meta.into_iter(),
             open: Vec::with_capacity(12),
-            next: Some(Next::Value(Type::Message(message), Wire::Bytes(bytes))),
-            raw: JsonSource::default(),
+            next: Some(Next::Value(Type::Message(message), WireValue::Bytes(bytes))),
+            embedded_json: JsonSource::default(),
         }
     }
 
-    fn set_next(&mut self, ty: Type, value: Wire<'a>) -> Result<(), Error> {
+    fn set_next(&mut self, ty: Type, value: WireValue<'a>) -> Result<(), Error> {
         if matches!(ty, Type::Raw) {
-            self.raw.end()?;
-            self.raw = JsonSource::new(value.text_field(1)?.as_bytes());
+            self.embedded_json.end()?;
+            self.embedded_json = JsonSource::new(value.text_field(1)?.as_bytes());
         } else {
             self.next = Some(Next::Value(ty, value));
         }
@@ -74,8 +74,8 @@ impl<'a> ProtobufSource<'a> {
 
     fn open_message(
         &mut self,
-        message: Message,
-        value: Wire<'a>,
+        message: Descriptor,
+        value: WireValue<'a>,
         is_inline: bool,
     ) -> Result<(), Error> {
         let container = Container::Message {
@@ -83,7 +83,7 @@ impl<'a> ProtobufSource<'a> {
             seen: 0,
             is_inline,
         };
-        self.open.push((container, Reader(value.bytes()?)));
+        self.open.push((container, FieldReader(value.bytes()?)));
         Ok(())
     }
 
@@ -104,7 +104,7 @@ impl<'a> ProtobufSource<'a> {
 
     fn next_key(&mut self) -> Result<Option<&'a str>, Error> {
         if let Some((name, text)) = self.type_meta.next() {
-            self.set_next(Type::String, Wire::Bytes(text.as_bytes()))?;
+            self.set_next(Type::String, WireValue::Bytes(text.as_bytes()))?;
             return Ok(Some(name));
         }
         loop {
@@ -179,17 +179,17 @@ impl<'a> ProtobufSource<'a> {
 /// already consumed the first occurrence, and is advanced past the last.
 fn adjacent_values<'a>(
     from: &'a [u8],
-    reader: &mut Reader<'a>,
+    reader: &mut FieldReader<'a>,
     number: u32,
-) -> Result<Reader<'a>, Error> {
-    let mut ahead = Reader(reader.0);
+) -> Result<FieldReader<'a>, Error> {
+    let mut ahead = FieldReader(reader.0);
     while ahead.next()?.is_some_and(|(next, _)| next == number) {
         reader.0 = ahead.0;
     }
-    Ok(Reader(&from[..from.len() - reader.0.len()]))
+    Ok(FieldReader(&from[..from.len() - reader.0.len()]))
 }
 
-fn scalar(ty: Type, value: Wire<'_>) -> Result<Token<'_>, Error> {
+fn scalar(ty: Type, value: WireValue<'_>) -> Result<Token<'_>, Error> {
     Ok(match ty {
         Type::String => Token::String(value.text()?.into()),
         Type::Bool => Token::Bool(value.integer()? != 0),
@@ -215,39 +215,39 @@ impl<'a> Source<'a> for ProtobufSource<'a> {
     fn peek(&mut self) -> Peeked {
         match self.next {
             Some(_) => Peeked::Other,
-            None => self.raw.peek(),
+            None => self.embedded_json.peek(),
         }
     }
 
     fn value(&mut self) -> serde_json::Result<Token<'a>> {
         match self.next.take() {
             Some(next) => self.token(next).map_err(failed),
-            None => self.raw.value(),
+            None => self.embedded_json.value(),
         }
     }
 
     fn skip(&mut self) -> serde_json::Result<()> {
         match self.next.take() {
             Some(_) => Ok(()),
-            None => self.raw.skip(),
+            None => self.embedded_json.skip(),
         }
     }
 
     fn key(&mut self) -> serde_json::Result<Option<Cow<'a, str>>> {
-        if self.raw.is_nested() {
-            return self.raw.key();
+        if self.embedded_json.is_nested() {
+            return self.embedded_json.key();
         }
         Ok(self.next_key().map_err(failed)?.map(Cow::Borrowed))
     }
 
     fn item(&mut self) -> serde_json::Result<bool> {
-        if self.raw.is_nested() {
-            return self.raw.item();
+        if self.embedded_json.is_nested() {
+            return self.embedded_json.item();
         }
         self.next_item().map_err(failed)
     }
 
     fn end(&mut self) -> serde_json::Result<()> {
-        self.raw.end()
+        self.embedded_json.end()
     }
 }

@@ -4,16 +4,16 @@ use crate::Error;
 
 /// A field's value before its type is applied.
 #[derive(Clone, Copy)]
-pub(crate) enum Wire<'a> {
+pub(crate) enum WireValue<'a> {
     Number(u64),
     Bytes(&'a [u8]),
 }
 
-impl<'a> Wire<'a> {
+impl<'a> WireValue<'a> {
     pub(crate) fn bytes(self) -> Result<&'a [u8], Error> {
         match self {
-            Wire::Bytes(bytes) => Ok(bytes),
-            Wire::Number(_) => Err(Error::WireType),
+            WireValue::Bytes(bytes) => Ok(bytes),
+            WireValue::Number(_) => Err(Error::WireType),
         }
     }
 
@@ -24,14 +24,14 @@ impl<'a> Wire<'a> {
     /// On the wire, all integers are 64-bit two's complement, even those of 32-bit fields.
     pub(crate) fn integer(self) -> Result<i64, Error> {
         match self {
-            Wire::Number(number) => Ok(number.cast_signed()),
-            Wire::Bytes(_) => Err(Error::WireType),
+            WireValue::Number(number) => Ok(number.cast_signed()),
+            WireValue::Bytes(_) => Err(Error::WireType),
         }
     }
 
     /// The last occurrence of a field of this message.
-    pub(crate) fn field(self, wanted: u32) -> Result<Option<Wire<'a>>, Error> {
-        let (mut reader, mut found) = (Reader(self.bytes()?), None);
+    pub(crate) fn field(self, wanted: u32) -> Result<Option<WireValue<'a>>, Error> {
+        let (mut reader, mut found) = (FieldReader(self.bytes()?), None);
         while let Some((number, value)) = reader.next()? {
             if number == wanted {
                 found = Some(value);
@@ -42,18 +42,18 @@ impl<'a> Wire<'a> {
 
     /// A string field of this message; empty when absent.
     pub(crate) fn text_field(self, number: u32) -> Result<&'a str, Error> {
-        self.field(number)?.map_or(Ok(""), Wire::text)
+        self.field(number)?.map_or(Ok(""), WireValue::text)
     }
 
     /// An integer field of this message; zero when absent.
     pub(crate) fn integer_field(self, number: u32) -> Result<i64, Error> {
-        self.field(number)?.map_or(Ok(0), Wire::integer)
+        self.field(number)?.map_or(Ok(0), WireValue::integer)
     }
 }
 
-pub(crate) struct Reader<'a>(pub &'a [u8]);
+pub(crate) struct FieldReader<'a>(pub &'a [u8]);
 
-impl<'a> Reader<'a> {
+impl<'a> FieldReader<'a> {
     pub(crate) fn varint(&mut self) -> Result<u64, Error> {
         let mut value = 0u64;
         for (index, byte) in self.0.iter().enumerate().take(10) {
@@ -79,7 +79,7 @@ impl<'a> Reader<'a> {
     }
 
     /// The next field and its number.
-    pub(crate) fn next(&mut self) -> Result<Option<(u32, Wire<'a>)>, Error> {
+    pub(crate) fn next(&mut self) -> Result<Option<(u32, WireValue<'a>)>, Error> {
         if self.0.is_empty() {
             return Ok(None);
         }
@@ -88,13 +88,13 @@ impl<'a> Reader<'a> {
         // 0.
         let value = match tag & 7 {
             _ if tag >> 3 == 0 => return Err(Error::WireType),
-            0 => Wire::Number(self.varint()?),
-            1 => Wire::Number(self.fixed(8)?),
+            0 => WireValue::Number(self.varint()?),
+            1 => WireValue::Number(self.fixed(8)?),
             2 => {
                 let length = self.varint()?;
-                Wire::Bytes(self.take(length)?)
+                WireValue::Bytes(self.take(length)?)
             }
-            5 => Wire::Number(self.fixed(4)?),
+            5 => WireValue::Number(self.fixed(4)?),
             _ => return Err(Error::WireType),
         };
         Ok(Some((u32::try_from(tag >> 3).unwrap_or(u32::MAX), value)))
