@@ -36,7 +36,7 @@ impl Error {
     }
 
     /// Prepends a key, or an index in brackets, to the path.
-    pub(crate) fn under(mut self, step: &str) -> Self {
+    pub(crate) fn prepend_path(mut self, step: &str) -> Self {
         let attached = self.path.is_empty() || self.path.starts_with('[');
         self.path = format!("{step}{}{}", if attached { "" } else { "." }, self.path);
         self

@@ -12,10 +12,9 @@ use libyaml_rs as sys;
 
 use crate::error::{Error, Position};
 
-/// The limit on the total bytes of `%TAG` directives. libyaml compares each directive with all
-/// others and copies its prefix for every use, so a larger total would cost quadratic time and
-/// memory.
-const MAX_DIRECTIVES: usize = 1024;
+/// libyaml compares each `%TAG` directive with all others and copies its prefix for every use, so a
+/// larger total would cost quadratic time and memory.
+const MAX_TOTAL_DIRECTIVE_BYTES: usize = 1024;
 
 pub(crate) enum Event {
     StreamEnd,
@@ -47,7 +46,7 @@ impl<'a> Events<'a> {
     pub(crate) fn new(input: &'a str) -> Result<Self, Error> {
         let lines = input.split(['\n', '\r', '\u{85}', '\u{2028}', '\u{2029}']);
         let directives = lines.filter(|line| line.starts_with("%TAG"));
-        if directives.map(str::len).sum::<usize>() > MAX_DIRECTIVES {
+        if directives.map(str::len).sum::<usize>() > MAX_TOTAL_DIRECTIVE_BYTES {
             return Err(Error::new("too many %TAG directives"));
         }
         let parser = Box::into_raw(Box::<sys::yaml_parser_t>::new_uninit()).cast();
@@ -70,7 +69,7 @@ impl<'a> Events<'a> {
                 return Err(self.error());
             }
             let event = event.assume_init_mut();
-            let copy = (copied(event), position(event.start_mark));
+            let copy = (copy_event(event), position(event.start_mark));
             sys::yaml_event_delete(event);
             Ok(copy)
         }
@@ -91,7 +90,12 @@ impl<'a> Events<'a> {
         // the line where the enclosing construct began.
         let marks = [parser.problem_mark, parser.context_mark]
             .map(|mark| self.input.lines().nth(mark.line as usize));
-        problem.extend(marks.into_iter().flatten().find_map(invisible_cause));
+        problem.extend(
+            marks
+                .into_iter()
+                .flatten()
+                .find_map(invisible_character_hint),
+        );
         match context {
             _ if parser.error == sys::YAML_READER_ERROR => {
                 Error::new(format_args!("{problem} at byte {}", parser.problem_offset))
@@ -119,7 +123,7 @@ impl Drop for Events<'_> {
 }
 
 /// Returns a hint if the line has a character that looks like a space in an editor, but is not one.
-fn invisible_cause(line: &str) -> Option<&'static str> {
+fn invisible_character_hint(line: &str) -> Option<&'static str> {
     if line.trim_start_matches(' ').starts_with('\t') {
         return Some(" (the line is indented with a tab; use spaces)");
     }
@@ -147,7 +151,7 @@ unsafe fn text(pointer: *const u8) -> Option<String> {
 
 /// # Safety
 /// `event` was initialized by `yaml_parser_parse`, and has not been changed since.
-unsafe fn copied(event: &sys::yaml_event_t) -> Event {
+unsafe fn copy_event(event: &sys::yaml_event_t) -> Event {
     // SAFETY: `type_` says which member of the union is set, and a scalar's `value` has `length` bytes.
     unsafe {
         match event.type_ {

@@ -26,7 +26,7 @@ type IsString<'a> = &'a dyn Fn(&[Step<'_>]) -> bool;
 /// ignored, as in kube-apiserver.
 pub fn to_json(yaml: &[u8], is_string: IsString<'_>) -> Result<Vec<u8>, Error> {
     let text = decode(yaml)?;
-    let first = next(&mut Tree::new(&text)?, is_string)?;
+    let first = next_document_to_json(&mut Tree::new(&text)?, is_string)?;
     Ok(first.unwrap_or_else(|| b"null".to_vec()))
 }
 
@@ -34,10 +34,13 @@ pub fn to_json(yaml: &[u8], is_string: IsString<'_>) -> Result<Vec<u8>, Error> {
 pub fn documents_to_json(yaml: &[u8], is_string: IsString<'_>) -> Result<Vec<Vec<u8>>, Error> {
     let text = decode(yaml)?;
     let mut tree = Tree::new(&text)?;
-    std::iter::from_fn(|| next(&mut tree, is_string).transpose()).collect()
+    std::iter::from_fn(|| next_document_to_json(&mut tree, is_string).transpose()).collect()
 }
 
-fn next(tree: &mut Tree<'_>, is_string: IsString<'_>) -> Result<Option<Vec<u8>>, Error> {
+fn next_document_to_json(
+    tree: &mut Tree<'_>,
+    is_string: IsString<'_>,
+) -> Result<Option<Vec<u8>>, Error> {
     let Some(root) = tree.next_document()? else {
         return Ok(None);
     };
@@ -91,7 +94,7 @@ impl<'a> Writer<'a, '_> {
                 self.json.push(b',');
             }
             if let Step::Key(key) = &step {
-                self.put(key)?;
+                self.write_value(key)?;
                 self.json.push(b':');
             }
             self.path.push(step);
@@ -105,25 +108,25 @@ impl<'a> Writer<'a, '_> {
     fn scalar(&mut self, node: Node) -> Result<(), Error> {
         let text = self.tree.text(node).unwrap_or_default();
         match self.tree.value(node).unwrap_or(Scalar::Null) {
-            Scalar::String(text) => self.put(text),
+            Scalar::String(text) => self.write_value(text),
             // An ambiguous scalar, such as `no` or `0123`, is a string in YAML 1.2 but not in YAML
             // 1.1.
-            _ if is_ambiguous(text) && (self.is_string)(&self.path) => self.put(text),
-            Scalar::Null => self.put(&()),
-            Scalar::Bool(value) => self.put(&value),
-            Scalar::Int(value) => self.put(&value),
+            _ if is_ambiguous(text) && (self.is_string)(&self.path) => self.write_value(text),
+            Scalar::Null => self.write_value(&()),
+            Scalar::Bool(value) => self.write_value(&value),
+            Scalar::Int(value) => self.write_value(&value),
             Scalar::Float(value) if !value.is_finite() => {
                 Err(Error::new(format_args!("unsupported value: {text}")))
             }
             // Go writes 1.0 as 1, which an integer field then accepts.
             Scalar::Float(value) if value.fract() == 0.0 && value.abs() < i64::MAX as f64 => {
-                self.put(&(value as i64))
+                self.write_value(&(value as i64))
             }
-            Scalar::Float(value) => self.put(&value),
+            Scalar::Float(value) => self.write_value(&value),
         }
     }
 
-    fn put(&mut self, value: &(impl serde::Serialize + ?Sized)) -> Result<(), Error> {
+    fn write_value(&mut self, value: &(impl serde::Serialize + ?Sized)) -> Result<(), Error> {
         serde_json::to_writer(&mut self.json, value).map_err(Error::new)
     }
 }

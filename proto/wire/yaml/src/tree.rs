@@ -73,7 +73,7 @@ pub(crate) struct Tree<'a> {
     children: Vec<Node>,
     alias_limit: usize,
     /// The bytes that aliases have expanded to so far.
-    aliased: usize,
+    alias_bytes: usize,
 }
 
 impl<'a> Tree<'a> {
@@ -87,7 +87,7 @@ impl<'a> Tree<'a> {
             text: String::new(),
             children: Vec::new(),
             alias_limit: ALIAS_CEILING.min(input.len().saturating_mul(ALIAS_FACTOR) + ALIAS_FLOOR),
-            aliased: 0,
+            alias_bytes: 0,
         })
     }
 
@@ -140,7 +140,8 @@ impl<'a> Tree<'a> {
                         .get(&anchor)
                         .ok_or_else(|| Error::new("unknown anchor referenced").at(at))?;
                     check_depth(open.len() + extent.depth, at)?;
-                    self.charge(extent.bytes).map_err(|error| error.at(at))?;
+                    self.count_alias_bytes(extent.bytes)
+                        .map_err(|error| error.at(at))?;
                     (node, extent, None)
                 }
                 _ => continue,
@@ -160,9 +161,9 @@ impl<'a> Tree<'a> {
         Ok(root)
     }
 
-    fn charge(&mut self, bytes: usize) -> Result<(), Error> {
-        self.aliased += bytes;
-        if self.aliased <= self.alias_limit {
+    fn count_alias_bytes(&mut self, bytes: usize) -> Result<(), Error> {
+        self.alias_bytes += bytes;
+        if self.alias_bytes <= self.alias_limit {
             return Ok(());
         }
         Err(Error::new(format_args!(

@@ -182,7 +182,7 @@ impl<'de> SeqAccess<'de> for Items<'_, '_> {
         let item = list.tree.children(list.node).get(index);
         item.map(|item| list.read(*item, seed))
             .transpose()
-            .map_err(|error| error.under(&format!("[{index}]")))
+            .map_err(|error| error.prepend_path(&format!("[{index}]")))
     }
 }
 
@@ -206,7 +206,9 @@ impl<'de> MapAccess<'de> for Members<'_, '_> {
             .pop()
             .ok_or_else(|| Error::new("value without key"))?;
         let key = self.0.tree.text(key).unwrap_or_default();
-        self.0.read(value, seed).map_err(|error| error.under(key))
+        self.0
+            .read(value, seed)
+            .map_err(|error| error.prepend_path(key))
     }
 }
 

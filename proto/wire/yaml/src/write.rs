@@ -11,16 +11,15 @@ use crate::scalar::{Scalar, resolve};
 /// cannot multiply the output's size.
 const MAX_INDENT: usize = 64;
 /// A longer key needs the explicit `? ` form.
-const MAX_SIMPLE_KEY: usize = 1000;
+const MAX_SIMPLE_KEY_BYTES: usize = 1000;
 
 pub fn to_string(value: &Value) -> String {
     let mut out = String::new();
-    block(&mut out, value, 0);
+    write_block(&mut out, value, 0);
     out
 }
 
-/// Whether `value` is a collection that is written in block style, on lines of its own.
-fn is_nested(value: &Value, indent: usize) -> bool {
+fn is_block_collection(value: &Value, indent: usize) -> bool {
     let is_non_empty = match value {
         Value::Array(items) => !items.is_empty(),
         Value::Object(members) => !members.is_empty(),
@@ -35,34 +34,34 @@ fn pad(out: &mut String, indent: usize) {
 
 /// Writes `value` in block style, including its final line break. For a collection, the caller has
 /// already indented the first line to `indent`.
-fn block(out: &mut String, value: &Value, indent: usize) {
+fn write_block(out: &mut String, value: &Value, indent: usize) {
     match value {
-        Value::Array(items) if is_nested(value, indent) => {
+        Value::Array(items) if is_block_collection(value, indent) => {
             for (index, item) in items.iter().enumerate() {
                 pad(out, if index > 0 { indent } else { 0 });
                 out.push_str("- ");
-                block(out, item, indent + 2);
+                write_block(out, item, indent + 2);
             }
         }
-        Value::Object(members) if is_nested(value, indent) => {
+        Value::Object(members) if is_block_collection(value, indent) => {
             for (index, (name, member)) in members.iter().enumerate() {
                 pad(out, if index > 0 { indent } else { 0 });
-                if key(out, name, string) {
+                if write_key(out, name, write_string) {
                     out.push('\n');
                     pad(out, indent);
                 }
                 out.push(':');
                 let inner = indent + if member.is_array() { 0 } else { 2 };
-                if is_nested(member, inner) {
+                if is_block_collection(member, inner) {
                     out.push('\n');
                     pad(out, inner);
                 } else {
                     out.push(' ');
                 }
-                block(out, member, inner);
+                write_block(out, member, inner);
             }
         }
-        Value::String(text) if indent > 0 && is_literal(text) => {
+        Value::String(text) if indent > 0 && fits_literal_block(text) => {
             out.push_str(if text.ends_with('\n') { "|\n" } else { "|-\n" });
             for line in text.lines() {
                 pad(out, if line.is_empty() { 0 } else { indent });
@@ -71,21 +70,21 @@ fn block(out: &mut String, value: &Value, indent: usize) {
             }
         }
         Value::String(text) => {
-            string(out, text);
+            write_string(out, text);
             out.push('\n');
         }
         _ => {
-            flow(out, value);
+            write_flow(out, value);
             out.push('\n');
         }
     }
 }
 
 /// Writes a key, and returns whether it needed the explicit `? ` form.
-fn key(out: &mut String, name: &str, write: fn(&mut String, &str)) -> bool {
+fn write_key(out: &mut String, name: &str, write: fn(&mut String, &str)) -> bool {
     let start = out.len();
     write(out, name);
-    let explicit = out.len() - start > MAX_SIMPLE_KEY;
+    let explicit = out.len() - start > MAX_SIMPLE_KEY_BYTES;
     if explicit {
         out.insert_str(start, "? ");
     }
@@ -93,13 +92,13 @@ fn key(out: &mut String, name: &str, write: fn(&mut String, &str)) -> bool {
 }
 
 /// Writes `value` in flow style, on one line.
-fn flow(out: &mut String, value: &Value) {
+fn write_flow(out: &mut String, value: &Value) {
     match value {
         Value::Array(items) => {
             out.push('[');
             for (index, item) in items.iter().enumerate() {
                 out.push_str(if index > 0 { ", " } else { "" });
-                flow(out, item);
+                write_flow(out, item);
             }
             out.push(']');
         }
@@ -107,13 +106,13 @@ fn flow(out: &mut String, value: &Value) {
             out.push('{');
             for (index, (name, member)) in members.iter().enumerate() {
                 out.push_str(if index > 0 { ", " } else { "" });
-                key(out, name, quoted);
+                write_key(out, name, write_quoted);
                 out.push_str(": ");
-                flow(out, member);
+                write_flow(out, member);
             }
             out.push('}');
         }
-        Value::String(text) => quoted(out, text),
+        Value::String(text) => write_quoted(out, text),
         other => out.push_str(&other.to_string()),
     }
 }
@@ -128,7 +127,7 @@ fn is_printable(c: char) -> bool {
 
 /// Whether the text has several lines that a `|` block keeps exactly, without an indentation or `+`
 /// indicator.
-fn is_literal(text: &str) -> bool {
+fn fits_literal_block(text: &str) -> bool {
     text.contains('\n')
         && !text.starts_with([' ', '\n'])
         && !text.ends_with("\n\n")
@@ -136,7 +135,7 @@ fn is_literal(text: &str) -> bool {
         && text.chars().all(|c| c == '\n' || is_printable(c))
 }
 
-fn string(out: &mut String, text: &str) {
+fn write_string(out: &mut String, text: &str) {
     // Other YAML readers take these for timestamps, base 60 numbers or very large numbers, even
     // where this crate reads a string. So they are quoted.
     let numeric = text.starts_with(|c: char| c.is_ascii_digit())
@@ -152,11 +151,11 @@ fn string(out: &mut String, text: &str) {
     if plain && !numeric {
         out.push_str(text);
     } else {
-        quoted(out, text);
+        write_quoted(out, text);
     }
 }
 
-fn quoted(out: &mut String, text: &str) {
+fn write_quoted(out: &mut String, text: &str) {
     out.push('"');
     for c in text.chars() {
         match c {
