@@ -12,7 +12,7 @@ use crate::cpu::ControlPlane;
 use crate::simulated::{Api, PODS, ZONE, pod_spec};
 
 /// The most pods in a *group*. They share a label, as the pods of one Deployment do.
-const GROUP: usize = 100;
+const MAX_PODS_PER_GROUP: usize = 100;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -60,9 +60,12 @@ pub async fn run(mut args: Args) -> Result<()> {
         };
         api.create(PODS, 2 * args.nodes, victim).await?;
     }
-    // `bound` streams the names of pods as they are bound, and `meter` measures CPU time.
-    let bound = api.bound().await?.take(args.pods).map_ok(drop);
-    let meter = args.control_plane.meter()?;
+    let bound = api
+        .watch_bound_pod_names()
+        .await?
+        .take(args.pods)
+        .map_ok(drop);
+    let meter = args.control_plane.start_cpu_meter()?;
     let begun = Instant::now();
     let rate = || (args.pods as f64 / begun.elapsed().as_secs_f64()).round();
     let create = async {
@@ -79,7 +82,7 @@ pub async fn run(mut args: Args) -> Result<()> {
 }
 
 fn pod(args: &Args, index: usize) -> Value {
-    let labels = json!({"app": format!("app-{}", index / args.nodes.clamp(1, GROUP))});
+    let labels = json!({"app": format!("app-{}", index / args.nodes.clamp(1, MAX_PODS_PER_GROUP))});
     let term = |key: &str| json!({"topologyKey": key, "labelSelector": {"matchLabels": labels}});
     let mut spec = pod_spec(if args.case == Case::Preemption {
         "2"

@@ -20,11 +20,11 @@ pub struct ControlPlane {
 }
 
 impl ControlPlane {
-    pub async fn settle(&self) {
+    pub async fn wait_for_background_work(&self) {
         tokio::time::sleep(Duration::from_secs(self.settle_seconds)).await;
     }
 
-    pub fn meter(&self) -> Result<Meter<'_>> {
+    pub fn start_cpu_meter(&self) -> Result<Meter<'_>> {
         Ok(Meter {
             control_plane: self,
             server: time(&self.pids)?,
@@ -45,7 +45,7 @@ impl Meter<'_> {
     /// Returns the CPU time used since the start, in microseconds per operation. `kernel_us` is
     /// part of `server_us`.
     pub fn per_operation(&self, operations: usize) -> Result<Value> {
-        let now = self.control_plane.meter()?;
+        let now = self.control_plane.start_cpu_meter()?;
         // Convert to microseconds per operation, rounded to two decimals.
         let each = |used: Duration| (used.as_secs_f64() * 1e8 / operations as f64).round() / 100.0;
         Ok(json!({

@@ -35,22 +35,21 @@ pub struct Args {
     dead: usize,
 }
 
-/// The CPU that a pod uses, in millicores.
-pub fn load(pod: usize) -> u64 {
+pub fn pod_millicores(pod: usize) -> u64 {
     20 * (1 + pod as u64 % 10)
 }
 
 /// The files that the fake nodes share with the gatherer: the nodes' ports, one per line, the CA,
 /// and the gatherer's client certificate and key.
-pub struct Shared {
+pub struct SharedFiles {
     pub ports: PathBuf,
     pub ca: PathBuf,
     pub certificate: PathBuf,
     pub key: PathBuf,
 }
 
-impl Shared {
-    pub fn below(dir: &Path) -> Self {
+impl SharedFiles {
+    pub fn in_directory(dir: &Path) -> Self {
         Self {
             ports: dir.join("ports"),
             ca: dir.join("ca.pem"),
@@ -62,13 +61,13 @@ impl Shared {
 
 /// Raises the limit on open files to its maximum. Each node and each connection needs a socket,
 /// which exceeds a shell's default limit.
-pub fn many_files() -> Result<()> {
+pub fn raise_open_file_limit() -> Result<()> {
     let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit).context("allow more open files")
 }
 
 pub async fn run(args: Args) -> Result<()> {
-    many_files()?;
+    raise_open_file_limit()?;
     let authority = Authority::create(DEFAULT_ISSUER)?;
     let serving = authority.issue_server(&[], &[IpAddr::V4(Ipv4Addr::LOCALHOST)])?;
     let acceptor = TlsAcceptor::from(tls::server_config(&serving.cert_pem, &serving.key_pem)?);
@@ -80,7 +79,7 @@ pub async fn run(args: Args) -> Result<()> {
         tokio::spawn(serve(listener, acceptor, node, args.pods));
     }
     let client = authority.issue_kubelet_client()?;
-    let shared = Shared::below(&args.dir);
+    let shared = SharedFiles::in_directory(&args.dir);
     std::fs::write(&shared.ca, authority.ca_pem())?;
     std::fs::write(&shared.certificate, client.cert_pem)?;
     std::fs::write(&shared.key, client.key_pem)?;
@@ -146,7 +145,7 @@ fn metrics_text(node: usize, pods: usize) -> String {
                 0 | 3 => writeln!(
                     text,
                     "{family}{{{labels}}} {:.9} {at}",
-                    seconds * load(pod) as f64 / 1000.0
+                    seconds * pod_millicores(pod) as f64 / 1000.0
                 ),
                 // Start time.
                 2 => writeln!(text, "{family}{{{labels}}} 1000.000000000"),

@@ -2,11 +2,9 @@
 //! of the `fake-nodes` command. It reports the gatherer's CPU and memory use, the age of the
 //! scraped data, and whether that data is accurate.
 //!
-//! `Shared` holds the paths of the files that `fake-nodes` writes: its ports and the client's
-//! certificates. `--seconds` is the duration of the measurement, which begins once every node has
-//! been scraped.
+//! `--seconds` is the duration of the measurement, which begins once every node has been scraped.
 
-use crate::fake_nodes::{Shared, load, many_files};
+use crate::fake_nodes::{SharedFiles, pod_millicores, raise_open_file_limit};
 use crate::figures::summary;
 use anyhow::{Context, Result};
 use caravel_auth::{certificate, tls};
@@ -36,13 +34,12 @@ pub struct Args {
 }
 
 pub async fn run(args: Args) -> Result<()> {
-    // Raise the limit on open files.
-    many_files()?;
+    raise_open_file_limit()?;
     let nodes = nodes(&args.dir)?;
     let (usages, progress) = (Arc::new(Usages::default()), Arc::new(Progress::default()));
     let gatherer = Gatherer {
         readings: vec![usages.clone()],
-        dialer: caravel_gather::Dialer::new(client(&Shared::below(&args.dir))?),
+        dialer: caravel_gather::Dialer::new(client(&SharedFiles::in_directory(&args.dir))?),
         progress: progress.clone(),
         extra_round: Arc::default(),
         listener: None,
@@ -87,8 +84,8 @@ pub async fn run(args: Args) -> Result<()> {
 }
 
 fn nodes(dir: &Path) -> Result<Vec<Node>> {
-    let ports =
-        std::fs::read_to_string(Shared::below(dir).ports).context("read the nodes' ports")?;
+    let ports = std::fs::read_to_string(SharedFiles::in_directory(dir).ports)
+        .context("read the nodes' ports")?;
     let nodes = ports.lines().enumerate().map(|(index, port)| {
         Ok(Node {
             name: format!("node-{index}"),
@@ -99,7 +96,7 @@ fn nodes(dir: &Path) -> Result<Vec<Node>> {
     nodes.collect()
 }
 
-fn client(shared: &Shared) -> Result<Arc<rustls::ClientConfig>> {
+fn client(shared: &SharedFiles) -> Result<Arc<rustls::ClientConfig>> {
     let read = |path| std::fs::read_to_string(path).context("read the certificates");
     let mut roots = RootCertStore::empty();
     for ca in certificate::parse_pem(&read(&shared.ca)?) {
@@ -121,8 +118,8 @@ fn age(usage: &Usage) -> Duration {
     now.unwrap_or_default().saturating_sub(measured_at)
 }
 
-/// Counts the pods whose reported CPU usage is within 5% of their simulated `load`, in millicores,
-/// and the pods for which it is not.
+/// Counts the pods whose reported CPU usage is within 5% of their simulated usage, and the pods for
+/// which it is not.
 fn count_accurate(usages: &Usages, nodes: &[Node], pods: usize) -> (usize, usize) {
     let (mut right, mut wrong) = (0, 0);
     for (index, node) in nodes.iter().enumerate() {
@@ -133,7 +130,7 @@ fn count_accurate(usages: &Usages, nodes: &[Node], pods: usize) -> (usize, usize
             let namespace = format!("ns-{}", pod % 10);
             let containers = window.pod(&namespace, &format!("pod-{index}-{pod}"));
             let used = containers.and_then(|containers| Some(containers.first()?.usage.cpu_nanos));
-            let (used, load) = (used.unwrap_or(0) as f64 / 1e6, load(pod) as f64);
+            let (used, load) = (used.unwrap_or(0) as f64 / 1e6, pod_millicores(pod) as f64);
             if (used - load).abs() <= load * 0.05 {
                 right += 1;
             } else {

@@ -56,8 +56,8 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     let measuring = Arc::new(AtomicBool::new(args.fill.is_some()));
     let end = Arc::new(AtomicBool::new(false));
     let next = Arc::new(AtomicU64::new(0));
-    // The meter measures CPU time. A timed run restarts it after the warm-up.
-    let mut meter = args.control_plane.meter()?;
+    // A timed run restarts the meter after the warm-up.
+    let mut meter = args.control_plane.start_cpu_meter()?;
     let filling = Instant::now();
     let mut clients = tokio::task::JoinSet::new();
     for n in 0..args.clients {
@@ -74,7 +74,7 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     let mut elapsed = None;
     if args.fill.is_none() {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        meter = args.control_plane.meter()?;
+        meter = args.control_plane.start_cpu_meter()?;
         measuring.store(true, Ordering::Relaxed);
         let begun = Instant::now();
         tokio::time::sleep(Duration::from_secs(args.seconds)).await;

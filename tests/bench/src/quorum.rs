@@ -21,8 +21,8 @@ use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 
 const SERVERS: u64 = 3;
-const INVITED_WITHIN: Duration = Duration::from_secs(60);
-const POLL: Duration = Duration::from_millis(100);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(clap::Args)]
 #[group(id = "quorum")]
@@ -166,10 +166,10 @@ async fn join_cluster(
     let file = Invitation::path(shared, number);
     let invited = async {
         while !file.exists() {
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
-    timeout(INVITED_WITHIN, invited)
+    timeout(JOIN_TIMEOUT, invited)
         .await
         .context("nobody invited this server")?;
     let invitation: Invitation = serde_json::from_slice(&std::fs::read(file)?)?;
@@ -201,13 +201,13 @@ async fn join_cluster(
         loop {
             match transport.admit(&first, request.clone()).await {
                 Err(status) if status.code() == tonic::Code::FailedPrecondition => {
-                    sleep(POLL).await;
+                    sleep(POLL_INTERVAL).await;
                 }
                 other => return other,
             }
         }
     };
-    let answer = timeout(INVITED_WITHIN, admitted)
+    let answer = timeout(JOIN_TIMEOUT, admitted)
         .await
         .context("this server is not admitted")??;
     anyhow::ensure!(answer.voter, "this server got no vote");

@@ -29,7 +29,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use client::{Client, Target};
-use failures::{marker, until, until_current};
+use failures::{create_marker_service, until, until_current};
 use node::Cluster;
 use stats::{Phases, STATS};
 use workloads::Workloads;
@@ -39,11 +39,10 @@ const CLIENTS: usize = 8;
 /// There is one namespace for this many nodes, as in Kubernetes' own load test.
 const NODES_PER_NAMESPACE: usize = 100;
 /// Applications are created as long as fewer pods than this are waiting to run.
-const PENDING: usize = 2_000;
+const MAX_PENDING_PODS: usize = 2_000;
 /// With `--failures-only`, how many nodes open their remaining watches at a time.
-const OPENING: usize = 128;
-/// The time for all nodes to become current after a failure.
-const RECOVERY: Duration = Duration::from_secs(240);
+const MAX_NODES_OPENING_WATCHES: usize = 128;
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(240);
 
 // `kubeconfig` and `server_pid` are those of the server under test.
 #[derive(clap::Args)]
@@ -76,8 +75,7 @@ pub async fn run(args: Args) -> Result<()> {
         (1..=args.pods).contains(&args.services),
         "each Service needs a pod"
     );
-    // Raise the limit on open files.
-    crate::fake_nodes::many_files()?;
+    crate::fake_nodes::raise_open_file_limit()?;
     caravel_client::connect::install_crypto();
     let server = SocketAddr::from((Ipv4Addr::LOCALHOST, 6443));
     let admin = admin(&args, server)?;
@@ -87,7 +85,7 @@ pub async fn run(args: Args) -> Result<()> {
         token: token.trim().parse()?,
         nodes: args.nodes,
         // A node watches only its pods until it gets one of these permits.
-        openings: Semaphore::new(if args.failures_only { 0 } else { args.nodes }),
+        watch_permits: Semaphore::new(if args.failures_only { 0 } else { args.nodes }),
         leases: DedicatedThread::start("leases")?,
     });
     let workloads = Arc::new(Workloads {
@@ -103,7 +101,7 @@ pub async fn run(args: Args) -> Result<()> {
     let mut nodes: Vec<_> = nodes.buffered(4 * CLIENTS).try_collect().await?;
     // In a very large cluster the nodes are *light*: they open fewer connections than real nodes,
     // to stay within the server's limit.
-    let are_light = args.nodes > node::MAX_WITH_ALL_CONNECTIONS;
+    let are_light = args.nodes > node::MAX_NODES_WITH_ALL_CONNECTIONS;
     phases.end("join", json!({"light_nodes": are_light}))?;
 
     fill(&admin, &workloads, args.failures_only).await?;
@@ -111,12 +109,11 @@ pub async fn run(args: Args) -> Result<()> {
 
     if args.failures_only {
         open_watches(&cluster).await;
-        // `marker` makes a write, and returns the revision that the nodes must reach.
-        until_current(&nodes, marker(&admin).await?).await;
+        until_current(&nodes, create_marker_service(&admin).await?).await;
         phases.end("watches", json!({}))?;
     }
     let mut churn = JoinSet::new();
-    churn.spawn(grow(admin.clone(), workloads));
+    churn.spawn(add_a_pod_every_second(admin.clone(), workloads));
     if !args.failures_only {
         sleep(Duration::from_secs(args.window_seconds)).await;
         phases.end("steady", json!({}))?;
@@ -124,7 +121,7 @@ pub async fn run(args: Args) -> Result<()> {
 
     let mut figures = json!({});
     let zone = Box::pin(failures::fail_zone(&admin, &mut nodes, &mut figures));
-    let zone = timeout(RECOVERY, zone).await;
+    let zone = timeout(RECOVERY_TIMEOUT, zone).await;
     figures["not_ready"] = json!(not_ready(&admin).await.ok());
     phases.end("zone", figures)?;
 
@@ -133,7 +130,7 @@ pub async fn run(args: Args) -> Result<()> {
     let mut phases = Phases::new(server.id().context("the server has exited")?)?;
     let mut figures = json!({});
     let restart = failures::recover(&admin, &nodes, killed, &mut figures);
-    let restart = timeout(RECOVERY, restart).await;
+    let restart = timeout(RECOVERY_TIMEOUT, restart).await;
     let not_ready = not_ready(&admin).await.ok();
     figures["not_ready"] = json!(not_ready);
     phases.end("restart", figures)?;
@@ -160,28 +157,29 @@ fn admin(args: &Args, server: SocketAddr) -> Result<Arc<Client>> {
     }))
 }
 
-/// Lets the nodes open their remaining watches, at most `OPENING` nodes at a time. Each node
-/// already has one watch, for its pods.
+/// Lets the nodes open their remaining watches, at most `MAX_NODES_OPENING_WATCHES` nodes at a
+/// time. Each node already has one watch, for its pods.
 async fn open_watches(cluster: &Cluster) {
     for opened in 1..=cluster.nodes {
-        cluster.openings.add_permits(1);
-        let complete = opened.saturating_sub(OPENING);
-        until(|| STATS.watches.get() >= cluster.nodes + complete * (watches::PER_NODE - 1)).await;
+        cluster.watch_permits.add_permits(1);
+        let complete = opened.saturating_sub(MAX_NODES_OPENING_WATCHES);
+        until(|| STATS.watches.get() >= cluster.nodes + complete * (watches::STREAMS_PER_NODE - 1))
+            .await;
     }
 }
 
-/// Creates the applications, and returns when every pod is running. `expose` creates an
-/// application's Service and budget. With `pods_first`, that happens after the pods are running, so
-/// the server reconciles each Service and budget only once, and not once per pod.
+/// Creates the applications, and returns when every pod is running. With `pods_first`, the Services
+/// and budgets are created after the pods are running, so the server reconciles each Service and
+/// budget only once, and not once per pod.
 async fn fill(admin: &Client, workloads: &Workloads, pods_first: bool) -> Result<()> {
     let until_running = |pods: usize| until(move || STATS.running.get() >= pods);
     let creations = stream::iter(0..workloads.applications).map(async |index| {
-        until_running((index * workloads.replicas).saturating_sub(PENDING)).await;
+        until_running((index * workloads.replicas).saturating_sub(MAX_PENDING_PODS)).await;
         if index % 1_000 == 999 {
             eprintln!("{} pods are running", STATS.running.get());
         }
         if !pods_first {
-            workloads.expose(admin, index).await?;
+            workloads.create_service_and_pdb(admin, index).await?;
         }
         workloads.create(admin, index).await
     });
@@ -192,8 +190,8 @@ async fn fill(admin: &Client, workloads: &Workloads, pods_first: bool) -> Result
     until_running(workloads.applications * workloads.replicas).await;
     if pods_first {
         let services = stream::iter(0..workloads.applications).map(async |index| {
-            workloads.expose(admin, index).await?;
-            workloads.until_exposed(admin, index).await
+            workloads.create_service_and_pdb(admin, index).await?;
+            workloads.until_endpoint_slice_exists(admin, index).await
         });
         services
             .buffer_unordered(4 * CLIENTS)
@@ -203,10 +201,9 @@ async fn fill(admin: &Client, workloads: &Workloads, pods_first: bool) -> Result
     Ok(())
 }
 
-/// Adds a pod every second.
-async fn grow(admin: Arc<Client>, workloads: Arc<Workloads>) {
+async fn add_a_pod_every_second(admin: Arc<Client>, workloads: Arc<Workloads>) {
     for turn in 0..usize::MAX {
-        workloads.grow(&admin, turn).await;
+        workloads.add_pod(&admin, turn).await;
         sleep(Duration::from_secs(1)).await;
     }
 }

@@ -105,7 +105,9 @@ impl Api {
     }
 
     /// Starts a watch that yields the name of each pod when the pod is bound to a node.
-    pub async fn bound(&self) -> Result<impl Stream<Item = Result<String>> + use<>> {
+    pub async fn watch_bound_pod_names(
+        &self,
+    ) -> Result<impl Stream<Item = Result<String>> + use<>> {
         let path = format!(
             "{PODS}?watch=true&fieldSelector=spec.nodeName!%3D&resourceVersion={}",
             self.revision().await?

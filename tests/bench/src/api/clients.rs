@@ -16,8 +16,7 @@ use super::namespace::Namespace;
 use super::requests::{Protocol, Request};
 use crate::figures::{per_second, summary};
 
-/// The most clients that share one HTTP/2 connection.
-const STREAMS: usize = 64;
+const MAX_CLIENTS_PER_CONNECTION: usize = 64;
 
 #[derive(Clone, Copy, clap::Args)]
 pub struct Load {
@@ -51,7 +50,7 @@ pub struct Timing {
 impl Load {
     /// Connects the clients to the API server of the benchmark's `namespace`, and encodes all
     /// requests. `request` builds the request with a given index.
-    pub async fn prepare(
+    pub async fn prepare_clients(
         self,
         namespace: &Namespace,
         request: impl Fn(usize) -> Result<Request>,
@@ -66,8 +65,12 @@ impl Load {
             next: AtomicUsize::new(0),
         });
         let endpoint = &namespace.endpoint;
-        let connections =
-            Connection::open_many(endpoint, self.protocol, self.clients.get(), STREAMS);
+        let connections = Connection::open_many(
+            endpoint,
+            self.protocol,
+            self.clients.get(),
+            MAX_CLIENTS_PER_CONNECTION,
+        );
         let connections = Box::pin(connections).await?;
         Ok(Clients { connections, queue })
     }
@@ -90,14 +93,14 @@ impl Clients {
     pub async fn measure(self, namespace: &Namespace) -> Result<Value> {
         let requests = &self.queue.requests;
         let has_writes = requests.iter().any(|request| request.is_write);
-        let meter = namespace.control_plane.meter()?;
+        let meter = namespace.control_plane.start_cpu_meter()?;
         let start = Instant::now();
         let timings = self.send().await?;
         let per_s = per_second(timings.len(), start.elapsed());
         // Wait for the work that the control plane does after responding, so that its CPU time
         // counts.
         if has_writes {
-            namespace.control_plane.settle().await;
+            namespace.control_plane.wait_for_background_work().await;
         }
         let cpu = meter.per_operation(timings.len())?;
         let latency = summary(timings.iter().map(|timing| timing.latency).collect());

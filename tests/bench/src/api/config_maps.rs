@@ -9,7 +9,7 @@ use super::namespace::Namespace;
 use super::requests::Request;
 
 const WARM_UP_REQUESTS: usize = 100;
-const LISTED: usize = 500;
+const LISTED_CONFIG_MAPS: usize = 500;
 
 pub fn name(run_id: i64, index: usize) -> String {
     format!("c-{run_id}-{index}")
@@ -23,7 +23,7 @@ pub async fn writers(namespace: &Namespace, load: Load, first: usize) -> Result<
         let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"payload": "x".repeat(1024)}});
         Request::create(&namespace.config_maps, object.to_string(), load.protocol)
     };
-    load.prepare(namespace, request).await
+    load.prepare_clients(namespace, request).await
 }
 
 pub async fn create(namespace: &Namespace, load: Load) -> Result<Value> {
@@ -40,17 +40,19 @@ pub async fn get(namespace: &Namespace, load: Load) -> Result<Value> {
     let one = Load { count: 1, ..load };
     writers(namespace, one, 0).await?.send().await?;
     let path = format!("{}/{}", namespace.config_maps, name(namespace.run_id, 0));
-    let clients = load.prepare(namespace, |_| Ok(Request::get(&path))).await?;
+    let clients = load
+        .prepare_clients(namespace, |_| Ok(Request::get(&path)))
+        .await?;
     clients.measure(namespace).await
 }
 
 pub async fn list(namespace: &Namespace, load: Load) -> Result<Value> {
     let listed = Load {
-        count: LISTED,
+        count: LISTED_CONFIG_MAPS,
         ..load
     };
     writers(namespace, listed, 0).await?.send().await?;
     let request = |_| Ok(Request::get(&namespace.config_maps));
-    let clients = load.prepare(namespace, request).await?;
+    let clients = load.prepare_clients(namespace, request).await?;
     clients.measure(namespace).await
 }

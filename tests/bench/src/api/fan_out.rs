@@ -22,10 +22,9 @@ use super::objects::{Event, Object};
 use super::requests::{Protocol, Request};
 use crate::figures::{per_second, summary};
 
-/// The number of watches that share one HTTP/2 connection, as a controller's watches do.
-const STREAMS: usize = 10;
-/// The pause between opening the watches and the first write.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Watches share HTTP/2 connections, as a controller's watches do.
+const WATCHES_PER_CONNECTION: usize = 10;
+const DELAY_BEFORE_WRITES: Duration = Duration::from_secs(1);
 
 pub async fn run(namespace: &Namespace, watchers: usize, load: Load) -> Result<Value> {
     anyhow::ensure!(
@@ -43,22 +42,21 @@ pub async fn run(namespace: &Namespace, watchers: usize, load: Load) -> Result<V
         endpoint,
         load.protocol,
         watchers,
-        STREAMS,
+        WATCHES_PER_CONNECTION,
     ))
     .await?
     {
         tasks.spawn(watch(watcher, path.clone(), version.clone(), load));
     }
     let writers = config_maps::writers(namespace, load, 0).await?;
-    tokio::time::sleep(PAUSE).await;
+    tokio::time::sleep(DELAY_BEFORE_WRITES).await;
 
-    // The meter measures CPU time.
-    let meter = namespace.control_plane.meter()?;
+    let meter = namespace.control_plane.start_cpu_meter()?;
     let start = Instant::now();
     let mut posts = writers.send().await?;
     let watched = tasks.join_all().await;
     let per_s = per_second(watchers * load.count, start.elapsed());
-    namespace.control_plane.settle().await;
+    namespace.control_plane.wait_for_background_work().await;
     let cpu = meter.per_operation(watchers * load.count)?;
 
     let mut versions = HashMap::<String, u64>::new();

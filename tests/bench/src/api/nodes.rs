@@ -27,7 +27,9 @@ pub fn name(run_id: i64, index: usize) -> String {
 /// Creates `count` nodes, and waits until they are schedulable.
 pub async fn create(namespace: &Namespace, count: usize, load: Load) -> Result<()> {
     let request = |index| Request::create(NODES, node(namespace.run_id, index), Protocol::Json);
-    let clients = Load { count, ..load }.prepare(namespace, request).await?;
+    let clients = Load { count, ..load }
+        .prepare_clients(namespace, request)
+        .await?;
     clients.send().await?;
     untaint(&namespace.endpoint).await
 }

@@ -16,7 +16,7 @@ use crate::figures::{milliseconds, summary};
 
 pub const DEFAULT_SCHEDULER: &str = "default-scheduler";
 /// The pause between opening a pod's watch and creating the pod.
-const SETTLE: Duration = Duration::from_millis(50);
+const DELAY_BEFORE_CREATE: Duration = Duration::from_millis(50);
 
 fn name(run_id: i64, index: usize) -> String {
     format!("p-{run_id}-{index}")
@@ -28,7 +28,7 @@ pub async fn writers(namespace: &Namespace, load: Load, scheduler: &str) -> Resu
         let json = pod(&name(namespace.run_id, index), "schedulerName", scheduler);
         Request::create(&namespace.pods, json, load.protocol)
     };
-    load.prepare(namespace, request).await
+    load.prepare_clients(namespace, request).await
 }
 
 /// Measures the creation of pods that stay Pending, because they name a scheduler that does not
@@ -50,8 +50,7 @@ pub async fn list(namespace: &Namespace, count: usize, protobuf: bool) -> Result
     let request = Request::get(&namespace.pods);
     let mut latencies = Vec::new();
     let mut bytes = 0;
-    // The meter measures CPU time.
-    let meter = namespace.control_plane.meter()?;
+    let meter = namespace.control_plane.start_cpu_meter()?;
     for _ in 0..count {
         let sent = Instant::now();
         bytes = discard(connection.send(&request, accept).await?).await?;
@@ -73,7 +72,7 @@ pub async fn start(namespace: &Namespace, count: usize) -> Result<Value> {
         let version = connection.resource_version(path).await?;
         let query = format!("resourceVersion={version}&fieldSelector=metadata.name%3D{pod_name}");
         let mut events = Watch::open(&namespace.endpoint, path, &query).await?;
-        tokio::time::sleep(SETTLE).await;
+        tokio::time::sleep(DELAY_BEFORE_CREATE).await;
 
         let sent = Instant::now();
         let body = pod(&pod_name, "schedulerName", DEFAULT_SCHEDULER);

@@ -16,15 +16,14 @@ use super::{nodes, pods};
 use crate::figures::per_second;
 
 /// Creates `nodes` Nodes and `load.count` pods. Returns the rate, and the CPU time per pod.
-/// `settle` pauses, so that the control plane can finish its background work.
 pub async fn run(namespace: &Namespace, nodes: usize, load: Load) -> Result<Value> {
     nodes::create(namespace, nodes, load).await?;
-    namespace.control_plane.settle().await;
+    namespace.control_plane.wait_for_background_work().await;
     let writers = pods::writers(namespace, load, pods::DEFAULT_SCHEDULER).await?;
-    let meter = namespace.control_plane.meter()?;
+    let meter = namespace.control_plane.start_cpu_meter()?;
     let start = Instant::now();
     let (end, _) = tokio::try_join!(until_bound(namespace, load.count), writers.send())?;
-    namespace.control_plane.settle().await;
+    namespace.control_plane.wait_for_background_work().await;
     let cpu = meter.per_operation(load.count)?;
     Ok(json!({"per_s": per_second(load.count, end - start), "cpu": cpu}))
 }

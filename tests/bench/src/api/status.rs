@@ -24,8 +24,9 @@ pub async fn run(namespace: &Namespace, load: Load) -> Result<Value> {
         let json = pod(&format!("p-{index}"), "nodeName", &node);
         Request::create(&namespace.pods, json, load.protocol)
     };
-    // `prepare` connects the clients, and builds one request for each index.
-    let creators = Load { count, ..load }.prepare(namespace, create).await?;
+    let creators = Load { count, ..load }
+        .prepare_clients(namespace, create)
+        .await?;
     creators.send().await?;
     let mut connection = Connection::open(&namespace.endpoint).await?;
     let pods = connection.list(&namespace.pods).await?.items;
@@ -34,8 +35,7 @@ pub async fn run(namespace: &Namespace, load: Load) -> Result<Value> {
         "found {} pods, not {count}",
         pods.len()
     );
-    // Let the control plane become idle before the measurement.
-    namespace.control_plane.settle().await;
+    namespace.control_plane.wait_for_background_work().await;
 
     // Every pod gets its first status before any pod gets its second.
     let patch = |index: usize| {
@@ -44,6 +44,6 @@ pub async fn run(namespace: &Namespace, load: Load) -> Result<Value> {
         let ip = Ipv4Addr::from(u32::from(FIRST_IP) + index as u32).to_string();
         Ok(Request::status(&path, &metadata.uid, &ip, index / count))
     };
-    let kubelets = load.prepare(namespace, patch).await?;
+    let kubelets = load.prepare_clients(namespace, patch).await?;
     kubelets.measure(namespace).await
 }

@@ -21,15 +21,15 @@ use serde_json::Value;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-use super::stats::{Class, Held, STATS};
+use super::stats::{Class, CounterGuard, STATS};
 
 /// A request fails if it takes longer than this, including its retries.
 const DEADLINE: Duration = Duration::from_secs(60);
 const PING_AFTER: Duration = Duration::from_secs(30);
-pub const RETRY: Duration = Duration::from_secs(1);
+pub const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub const JSON: &str = "application/json";
-pub const MERGE: &str = "application/merge-patch+json";
-pub const STRATEGIC: &str = "application/strategic-merge-patch+json";
+pub const MERGE_PATCH: &str = "application/merge-patch+json";
+pub const STRATEGIC_MERGE_PATCH: &str = "application/strategic-merge-patch+json";
 
 type Body = Full<Bytes>;
 
@@ -90,12 +90,12 @@ impl Client {
         let body = Bytes::from(body.map(Value::to_string).unwrap_or_default());
         let attempts = async {
             loop {
-                let mut pause = RETRY;
+                let mut pause = RETRY_DELAY;
                 let attempt = async {
                     let request = Request::builder().method(method).uri(path);
                     let request = request.header("content-type", format).body(body.clone())?;
                     let response = self.send(request).await?;
-                    pause = retry_after(&response).unwrap_or(RETRY);
+                    pause = retry_after(&response).unwrap_or(RETRY_DELAY);
                     let status = response.status();
                     let body = response.into_body().collect().await?.to_bytes();
                     STATS.bytes.add(body.len());
@@ -128,8 +128,9 @@ impl Client {
         Ok(())
     }
 
-    /// Wraps this connection in a `kube::Client`, so that the real node's code can use it.
-    pub fn kube(self: &Arc<Self>) -> kube::Client {
+    /// Wraps this connection in a `to_kube_client::Client`, so that the real node's code can use
+    /// it.
+    pub fn to_kube_client(self: &Arc<Self>) -> kube::Client {
         let client = self.clone();
         let service = tower::service_fn(move |request| {
             client
@@ -140,8 +141,8 @@ impl Client {
         with_retries(ClientBuilder::new(service, "default")).expect("its back-off is valid")
     }
 
-    /// Sends a request of the `kube::Client`, and records it as a retry, a watch or a page of a
-    /// list.
+    /// Sends a request of the `to_kube_client::Client`, and records it as a retry, a watch or a
+    /// page of a list.
     async fn forward(
         self: Arc<Self>,
         request: Request<kube::client::Body>,
@@ -151,9 +152,9 @@ impl Client {
         let begun = Instant::now();
         let request = Request::from_parts(head, body.collect_bytes().await?);
         let response = self.send(request).await?;
-        // Each `Held` counts as one open watch until the response body is dropped. The paths below
+        // Each guard counts as one open watch until the response body is dropped. The paths below
         // `/caravel/` serve streams that replace watches.
-        let mut open = Vec::<Held>::new();
+        let mut open = Vec::<CounterGuard>::new();
         if response.status() != StatusCode::OK {
             STATS.retries.add(1);
         } else if uri.contains("watch=true") || uri.starts_with("/caravel/") {
@@ -162,7 +163,7 @@ impl Client {
                 open.push(STATS.pod_watches.hold());
             }
         } else {
-            STATS.record(Class::Page, begun.elapsed());
+            STATS.record(Class::ListPage, begun.elapsed());
         }
         let count = move |frame: Frame<Bytes>| {
             let _until_dropped = &open;

@@ -39,7 +39,7 @@ fn seconds_since(start: Instant) -> Value {
 
 /// Creates a Service as a marker, and returns its revision. A node that has reached this revision
 /// has all earlier changes.
-pub async fn marker(admin: &Client) -> Result<u64> {
+pub async fn create_marker_service(admin: &Client) -> Result<u64> {
     let path = "/api/v1/namespaces/default/services";
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"generateName": "marker-"}, "spec": {"ports": [{"port": 80}]}});
     let created = admin.call(Class::Other, "POST", path, JSON, Some(&service));
@@ -65,7 +65,7 @@ pub async fn fail_zone(
     let start = Instant::now();
     let failed = nodes.extract_if(.., |node| node.zone == FAILING_ZONE);
     let failed: HashSet<String> = failed.map(|node| node.name).collect();
-    let slices = Api::<EndpointSlice>::all(admin.kube()).watcher(Config::default());
+    let slices = Api::<EndpointSlice>::all(admin.to_kube_client()).watcher(Config::default());
     let mut slices = slices.default_backoff().boxed();
     // For each EndpointSlice's UID, the number of its endpoints that are still ready on a failed
     // node. Slices without such endpoints have no entry.
@@ -92,7 +92,7 @@ pub async fn fail_zone(
     }
     let detected = detected.context("the zone had no ready endpoints")?;
     figures["endpoints_s"] = seconds_since(detected);
-    until_current(nodes, marker(admin).await?).await;
+    until_current(nodes, create_marker_service(admin).await?).await;
     figures["current_s"] = seconds_since(detected);
     Ok(())
 }
@@ -131,15 +131,15 @@ pub async fn recover(
     figures: &mut Value,
 ) -> Result<()> {
     let revision = loop {
-        match marker(admin).await {
+        match create_marker_service(admin).await {
             Ok(revision) => break revision,
-            Err(_) => tokio::time::sleep(super::client::RETRY).await,
+            Err(_) => tokio::time::sleep(super::client::RETRY_DELAY).await,
         }
     };
     figures["first_write_s"] = seconds_since(killed);
     until_current(nodes, revision).await;
     figures["current_s"] = seconds_since(killed);
-    until(|| STATS.watches.get() >= nodes.len() * watches::PER_NODE).await;
+    until(|| STATS.watches.get() >= nodes.len() * watches::STREAMS_PER_NODE).await;
     figures["all_watches_s"] = seconds_since(killed);
     Ok(())
 }

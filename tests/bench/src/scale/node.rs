@@ -20,7 +20,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::client::{self, Client, MERGE, STRATEGIC, Target};
+use super::client::{self, Client, MERGE_PATCH, STRATEGIC_MERGE_PATCH, Target};
 use super::stats::{Class, STATS};
 use super::{pods, watches};
 use crate::simulated::ZONE;
@@ -32,7 +32,7 @@ const DECODING_NODE: usize = 1;
 /// A server with two cores accepts 16,384 connections, and a real node has seven. So in a cluster
 /// with more nodes than this, each simulated node has only three connections, and does not probe
 /// `/readyz`.
-pub const MAX_WITH_ALL_CONNECTIONS: usize = 2_300;
+pub const MAX_NODES_WITH_ALL_CONNECTIONS: usize = 2_300;
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
@@ -45,7 +45,7 @@ pub struct Cluster {
     pub nodes: usize,
     /// A node needs one of these permits to open the feed and its other watches. Until then, it
     /// watches only its pods.
-    pub openings: Semaphore,
+    pub watch_permits: Semaphore,
     /// The thread that renews the Leases, so that watches cannot delay a renewal, as on a real
     /// node.
     pub leases: DedicatedThread,
@@ -72,17 +72,17 @@ pub async fn start(cluster: Arc<Cluster>, index: usize) -> Result<Node> {
     agent.post(LEASES, &first).await?;
     let subnet = subnet(&agent, &name).await?;
 
-    let shares_connections = cluster.nodes > MAX_WITH_ALL_CONNECTIONS;
-    let kube = agent.kube();
+    let shares_connections = cluster.nodes > MAX_NODES_WITH_ALL_CONNECTIONS;
+    let kube = agent.to_kube_client();
     let (sender, events) = mpsc::channel(256);
     let mut tasks = JoinSet::new();
     tasks.spawn(watches::bound_pods(name.clone(), kube.clone(), sender));
     // Spread the nodes' periodic writes over time, as in a real cluster. `offset` is a fraction of
     // each interval.
     let offset = index as f64 / cluster.nodes as f64;
-    let renewals = renew(Client::new(&target), name.clone(), offset);
+    let renewals = renew_lease(Client::new(&target), name.clone(), offset);
     tasks.spawn_on(renewals, cluster.leases.handle());
-    tasks.spawn(report(agent.clone(), name.clone(), offset));
+    tasks.spawn(report_status(agent.clone(), name.clone(), offset));
     if !shares_connections {
         tasks.spawn(probe(Client::new(&target)));
     }
@@ -91,7 +91,7 @@ pub async fn start(cluster: Arc<Cluster>, index: usize) -> Result<Node> {
     let feed = watches::feed(kube.clone(), revision.clone(), index == DECODING_NODE);
     let node = name.clone();
     tasks.spawn(async move {
-        if let Ok(permit) = cluster.openings.acquire().await {
+        if let Ok(permit) = cluster.watch_permits.acquire().await {
             permit.forget();
             let _watches = watches::open(&node, kube, &target, shares_connections).await;
             feed.await;
@@ -143,14 +143,14 @@ async fn subnet(client: &Client, name: &str) -> Result<Ipv4Addr> {
     }
 }
 
-async fn renew(client: Arc<Client>, name: String, offset: f64) {
+async fn renew_lease(client: Arc<Client>, name: String, offset: f64) {
     let path = format!("{LEASES}/{name}");
     sleep(RENEWAL_INTERVAL.mul_f64(offset)).await;
     loop {
         let patch = json!({"spec": renewal(&name)});
         drop(
             client
-                .call(Class::Lease, "PATCH", &path, MERGE, Some(&patch))
+                .call(Class::Lease, "PATCH", &path, MERGE_PATCH, Some(&patch))
                 .await,
         );
         sleep(RENEWAL_INTERVAL).await;
@@ -166,14 +166,20 @@ async fn probe(client: Arc<Client>) {
     }
 }
 
-async fn report(client: Arc<Client>, name: String, offset: f64) {
+async fn report_status(client: Arc<Client>, name: String, offset: f64) {
     let path = format!("/api/v1/nodes/{name}/status");
     sleep(STATUS_INTERVAL.mul_f64(offset)).await;
     loop {
         let patch = json!({"status": status()});
         drop(
             client
-                .call(Class::Other, "PATCH", &path, STRATEGIC, Some(&patch))
+                .call(
+                    Class::Other,
+                    "PATCH",
+                    &path,
+                    STRATEGIC_MERGE_PATCH,
+                    Some(&patch),
+                )
                 .await,
         );
         sleep(STATUS_INTERVAL).await;

@@ -12,7 +12,7 @@ use kube::runtime::watcher::Event;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
-use super::client::{Client, JSON, RETRY, STRATEGIC};
+use super::client::{Client, JSON, RETRY_DELAY, STRATEGIC_MERGE_PATCH};
 use super::stats::{Class, STATS};
 use super::watches::PodEvent;
 
@@ -48,7 +48,7 @@ pub async fn run(client: Arc<Client>, subnet: Ipv4Addr, mut events: mpsc::Receiv
                     STATS.running.add(1);
                     break;
                 }
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
@@ -95,7 +95,13 @@ async fn start(client: &Client, pod: &Pod, path: &str, address: Ipv4Addr) -> Res
     let status = format!("{path}/status");
     let patch = running(uid, address);
     client
-        .call(Class::Other, "PATCH", &status, STRATEGIC, Some(&patch))
+        .call(
+            Class::Other,
+            "PATCH",
+            &status,
+            STRATEGIC_MERGE_PATCH,
+            Some(&patch),
+        )
         .await?;
     Ok(())
 }

@@ -12,8 +12,7 @@ use serde_json::{Value, json};
 use crate::figures::summary;
 
 pub static STATS: LazyLock<Stats> = LazyLock::new(Stats::default);
-/// The maximum number of failures that are printed in each phase.
-const PRINTED: usize = 3;
+const MAX_PRINTED_FAILURES: usize = 3;
 
 /// The classes of requests whose latencies are reported separately.
 #[derive(Clone, Copy, PartialEq)]
@@ -21,7 +20,7 @@ pub enum Class {
     /// A renewal of a node's Lease.
     Lease,
     /// One page of a list. Its latency is the time until the response's headers arrive.
-    Page,
+    ListPage,
     Other,
 }
 
@@ -29,7 +28,7 @@ pub enum Class {
 pub struct Counter(AtomicUsize);
 
 /// A guard that adds one to a counter until the guard is dropped.
-pub struct Held(&'static Counter);
+pub struct CounterGuard(&'static Counter);
 
 impl Counter {
     pub fn add(&self, count: usize) {
@@ -40,9 +39,9 @@ impl Counter {
         self.0.load(Relaxed)
     }
 
-    pub fn hold(&'static self) -> Held {
+    pub fn hold(&'static self) -> CounterGuard {
         self.add(1);
-        Held(self)
+        CounterGuard(self)
     }
 
     fn take(&self) -> usize {
@@ -50,7 +49,7 @@ impl Counter {
     }
 }
 
-impl Drop for Held {
+impl Drop for CounterGuard {
     fn drop(&mut self) {
         self.0.0.fetch_sub(1, Relaxed);
     }
@@ -83,7 +82,7 @@ impl Stats {
     }
 
     pub fn fail(&self, error: &anyhow::Error) {
-        if self.failures.0.fetch_add(1, Relaxed) < PRINTED {
+        if self.failures.0.fetch_add(1, Relaxed) < MAX_PRINTED_FAILURES {
             eprintln!("{error:#}");
         }
     }
@@ -91,25 +90,24 @@ impl Stats {
 
 /// Prints a line of JSON for each phase.
 pub struct Phases {
-    /// The server's process ID.
-    server: u32,
+    server_pid: u32,
     begun: Instant,
     /// The CPU seconds that the server and this process had used when the phase began.
     cpu: [f64; 2],
 }
 
 impl Phases {
-    pub fn new(server: u32) -> Result<Self> {
+    pub fn new(server_pid: u32) -> Result<Self> {
         Ok(Self {
-            server,
+            server_pid,
             begun: Instant::now(),
-            cpu: [cpu_seconds(server)?, cpu_seconds(std::process::id())?],
+            cpu: [cpu_seconds(server_pid)?, cpu_seconds(std::process::id())?],
         })
     }
 
     /// Prints the phase's own `figures` together with the common ones, and starts the next phase.
     pub fn end(&mut self, name: &str, mut figures: Value) -> Result<()> {
-        let before = std::mem::replace(self, Self::new(self.server)?);
+        let before = std::mem::replace(self, Self::new(self.server_pid)?);
         let [lease, page, other] = std::mem::take(&mut *STATS.latencies.lock());
         let common = json!({
             "phase": name,
@@ -125,8 +123,8 @@ impl Phases {
             "connections": STATS.connections.get(),
             "watches": STATS.watches.get(),
             "running": STATS.running.get(),
-            "rss_mib": status_mib(self.server, "VmRSS:")?,
-            "peak_mib": status_mib(self.server, "VmHWM:")?,
+            "rss_mib": status_mib(self.server_pid, "VmRSS:")?,
+            "peak_mib": status_mib(self.server_pid, "VmHWM:")?,
             "server_cpu_s": (self.cpu[0] - before.cpu[0]).round(),
             "simulator_cpu_s": (self.cpu[1] - before.cpu[1]).round(),
         });

@@ -27,8 +27,8 @@ use tokio::time::sleep;
 use super::client::{Client, Target};
 use super::stats::STATS;
 
-/// The number of streams that [`open`], [`bound_pods`] and [`feed`] open together.
-pub const PER_NODE: usize = 12;
+/// The total of the streams that [`open`], [`bound_pods`] and [`feed`] open.
+pub const STREAMS_PER_NODE: usize = 12;
 const POLICY_RETRY: Duration = Duration::from_millis(500);
 
 pub type PodEvent = Box<Event<Pod>>;
@@ -67,7 +67,7 @@ pub async fn open(
         if shares_connections {
             agent.clone()
         } else {
-            Client::new(target).kube()
+            Client::new(target).to_kube_client()
         }
     });
     let bundles = Api::<ClusterTrustBundle>::all(certificate_renewal.clone());
@@ -78,7 +78,7 @@ pub async fn open(
     tasks.spawn(with_backoff(servers, named("kubernetes")));
     // `demand` watches IngressClasses and Ingresses.
     tasks.spawn(caravel_ingress::demand(&ingress, node).count().map(drop));
-    let dns = Api::<ConfigMap>::namespaced(Client::new(target).kube(), "kube-system");
+    let dns = Api::<ConfigMap>::namespaced(Client::new(target).to_kube_client(), "kube-system");
     tasks.spawn(with_backoff(dns, named("kube-dns")));
     tasks
 }

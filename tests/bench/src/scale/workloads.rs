@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 use serde_json::json;
 
-use super::client::{Client, STRATEGIC};
+use super::client::{Client, STRATEGIC_MERGE_PATCH};
 use super::stats::Class;
 use crate::simulated::pod_spec;
 
@@ -74,8 +74,7 @@ impl Workloads {
             .await
     }
 
-    /// Creates an application's Service and PodDisruptionBudget.
-    pub async fn expose(&self, client: &Client, index: usize) -> Result<()> {
+    pub async fn create_service_and_pdb(&self, client: &Client, index: usize) -> Result<()> {
         let name = format!("app-{index}");
         let labels = json!({"app": name});
         let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": {"selector": labels, "ports": [{"port": 80}]}});
@@ -92,8 +91,7 @@ impl Workloads {
             .await
     }
 
-    /// Waits for the application's EndpointSlice.
-    pub async fn until_exposed(&self, client: &Client, index: usize) -> Result<()> {
+    pub async fn until_endpoint_slice_exists(&self, client: &Client, index: usize) -> Result<()> {
         let slices = self.path(index, "/apis/discovery.k8s.io/v1", "endpointslices");
         let path = format!("{slices}?labelSelector=kubernetes.io/service-name%3Dapp-{index}");
         while client.get(&path).await?["items"][0].is_null() {
@@ -104,7 +102,7 @@ impl Workloads {
 
     /// Adds one pod to an application. `turn` counts the calls, which go through the applications
     /// in rotation. Errors are ignored.
-    pub async fn grow(&self, client: &Client, turn: usize) {
+    pub async fn add_pod(&self, client: &Client, turn: usize) {
         let index = turn % self.applications;
         let path = format!(
             "/apis/apps/v1/namespaces/{}/deployments/app-{index}",
@@ -113,7 +111,13 @@ impl Workloads {
         let patch = json!({"spec": {"replicas": self.replicas + 1 + turn / self.applications}});
         drop(
             client
-                .call(Class::Other, "PATCH", &path, STRATEGIC, Some(&patch))
+                .call(
+                    Class::Other,
+                    "PATCH",
+                    &path,
+                    STRATEGIC_MERGE_PATCH,
+                    Some(&patch),
+                )
                 .await,
         );
     }
