@@ -17,7 +17,7 @@ const WRITERS: u64 = 8;
 const LARGE_WRITERS: u64 = 3;
 const PAUSE: Duration = Duration::from_millis(20);
 /// The number of objects of each writer of small objects.
-const NAMES: u64 = 2000;
+const OBJECTS_PER_WRITER: u64 = 2000;
 
 /// Runs until the process is killed. With `eager`, changes are moved from the log to the database
 /// almost at once. `reclaim` implies `eager`, and also overwrites a few objects again and again, so
@@ -76,7 +76,10 @@ async fn write(store: Store, writer: u64, first_number: u64) -> anyhow::Result<(
             let length = 100_000 + number * 7919 % 1_000_000;
             (format!("long-{writer}-{}", count % 4), length)
         } else {
-            (format!("short-{writer}-{}", count * 7919 % NAMES), 900)
+            (
+                format!("short-{writer}-{}", count * 7919 % OBJECTS_PER_WRITER),
+                900,
+            )
         };
         store.commit(object(&name, number, length)?).await?;
         print_line(&format!("wrote {name} {number}"))?;

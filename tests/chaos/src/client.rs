@@ -19,7 +19,7 @@ use std::time::Duration;
 /// The label of every object that the load writes.
 pub const LABEL: &str = "chaos=load";
 /// The bytes of filler in a large object.
-const PADDING: usize = 30_000;
+const PADDING_BYTES: usize = 30_000;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The most pooled connections that may turn out to be dead after a server's restart.
 const MAX_STALE_CONNECTIONS: usize = 3;
@@ -355,7 +355,11 @@ fn object(namespace: &str, name: &str, values: &[String], revision: Option<u64>)
     }
     // Objects whose name starts with `w` are large, to cover the store's handling of large values
     // too.
-    let padding = if name.starts_with('w') { PADDING } else { 0 };
+    let padding = if name.starts_with('w') {
+        PADDING_BYTES
+    } else {
+        0
+    };
     json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata,
         "data": {"values": values.join(" "), "padding": "x".repeat(padding)}})
 }

@@ -58,7 +58,7 @@ pub struct Losses {
     /// The number of those sectors that have lost their last write.
     pub lost: usize,
     /// The number of changes to directory entries that were undone.
-    pub names: usize,
+    pub undone_entries: usize,
 }
 
 #[derive(Debug)]
@@ -240,7 +240,7 @@ impl Disk {
         );
         for undone in self.unsynced_entries.split_off(kept).into_iter().rev() {
             self.set_name(undone.dir, &undone.name, undone.before);
-            losses.names += 1;
+            losses.undone_entries += 1;
         }
         self.unsynced_entries.clear();
         for node in self.nodes.values_mut() {
@@ -358,7 +358,10 @@ mod tests {
         disk.write(file, 0, &[3; 2 * SECTOR]);
         disk.create(ROOT, "b", Node::File(File::default()));
         let losses = disk.lose();
-        assert_eq!((losses.unsynced, losses.lost, losses.names), (2, 2, 1));
+        assert_eq!(
+            (losses.unsynced, losses.lost, losses.undone_entries),
+            (2, 2, 1)
+        );
         assert_eq!(bytes(&disk, "a"), Some(vec![1; SECTOR]));
         assert_eq!(bytes(&disk, "b"), None);
     }

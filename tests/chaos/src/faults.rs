@@ -26,9 +26,8 @@ pub enum StartResult {
     Refused,
 }
 
-/// A kind of damage to a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum How {
+pub enum DamageKind {
     /// One bit is flipped.
     Flip,
     /// The file is truncated.
@@ -39,12 +38,12 @@ pub enum How {
 /// the list's length.
 #[derive(Clone, Copy, Debug)]
 pub struct Damage {
-    how: How,
+    how: DamageKind,
     file: usize,
 }
 
 impl Damage {
-    pub fn all(how: How, trials: usize) -> Vec<Self> {
+    pub fn all(how: DamageKind, trials: usize) -> Vec<Self> {
         (0..trials).map(|file| Damage { how, file }).collect()
     }
 }
@@ -88,7 +87,7 @@ impl Faults {
 
     /// Moves a stopped server's datastore to a FUSE file system, so that its syncs can be slowed
     /// down and its power can be cut.
-    pub async fn loosen(&mut self, lab: &Lab, host: &str) -> anyhow::Result<()> {
+    pub async fn move_to_fuse_disk(&mut self, lab: &Lab, host: &str) -> anyhow::Result<()> {
         let program = std::env::current_exe().context("find this program")?;
         let mut child = lab
             .command(&[
@@ -151,7 +150,7 @@ impl Faults {
     }
 
     /// Moves a stopped server's datastore to a small file system of its own.
-    pub async fn shrink(&mut self, lab: &Lab, host: &str) -> anyhow::Result<()> {
+    pub async fn move_to_small_disk(&mut self, lab: &Lab, host: &str) -> anyhow::Result<()> {
         let script = format!(
             "set -e; rm -rf {STORE_COPY}; cp -a {STORE} {STORE_COPY}; truncate -s {SMALL_MIB}M {STORE_COPY}.disk; \
              mkfs.ext4 -q -F -O ^has_journal {STORE_COPY}.disk; mount -o loop {STORE_COPY}.disk {STORE}; cp -a {STORE_COPY}/. {STORE}/"
@@ -160,8 +159,8 @@ impl Faults {
         lab.sh(host, &script).await
     }
 
-    /// Fills the small file system from [`Self::shrink`]. `dd` writes until it fails for lack of
-    /// space, so the script negates its exit status.
+    /// Fills the small file system from [`Self::move_to_small_disk`]. `dd` writes until it fails
+    /// for lack of space, so the script negates its exit status.
     pub async fn fill(&mut self, lab: &Lab, host: &str) -> anyhow::Result<()> {
         ensure!(
             self.small_disks.iter().any(|name| name == host),
@@ -200,7 +199,7 @@ impl Faults {
         let name = path.strip_prefix(&store)?.display().to_string();
         ensure!(!bytes.is_empty(), "{name} is empty");
         let description = match damage.how {
-            How::Flip => {
+            DamageKind::Flip => {
                 // Choose a byte that is in use. sled's file ends in unused zeros.
                 let used = bytes
                     .iter()
@@ -210,7 +209,7 @@ impl Faults {
                 bytes[at] ^= 1 << rand::rng().random_range(0..8);
                 format!("a bit of {name} flipped at {at} of {}", bytes.len())
             }
-            How::Truncate => {
+            DamageKind::Truncate => {
                 let length = rand::rng().random_range(0..bytes.len());
                 bytes.truncate(length);
                 format!("{name} truncated at {length}")
@@ -239,14 +238,14 @@ impl Faults {
             std::fs::remove_dir_all(copy_dir)?;
         }
         if let Some(mut disk) = self.fuse_disks.remove(host) {
-            lab.lab("stop", &[host]).await?;
+            lab.run("stop", &[host]).await?;
             let response = disk.send("end").await?;
             ensure!(response == "ended", "the disk says {response:?}");
             timeout(TIMEOUT, disk.child.wait()).await??;
         }
         if let Some(at) = self.small_disks.iter().position(|name| name == host) {
             self.small_disks.remove(at);
-            lab.lab("stop", &[host]).await?;
+            lab.run("stop", &[host]).await?;
             let script = format!(
                 "set -e; rm -f {STORE}/filler; rm -rf {STORE_COPY}; cp -a {STORE} {STORE_COPY}; umount {STORE}; \
                  find {STORE} -mindepth 1 -delete; cp -a {STORE_COPY}/. {STORE}/; rm -rf {STORE_COPY} {STORE_COPY}.disk; rmdir {STORE}/lost+found || true"

@@ -1,5 +1,5 @@
 //! Carries out the [`Step`]s of a chaos scenario on a *lab*, a test cluster on one machine, and
-//! checks that each took effect. Steps name servers by *role* (`who`), an index into `roles`.
+//! checks that each took effect. A server's *role* is its index in `roles`.
 //!
 //! The *load* is the clients' background traffic, whose operations are logged and checked
 //! afterwards. `load.mark(text, leader_lost)` adds an event, such as a fault, to that log.
@@ -31,8 +31,7 @@ mod members;
 mod nodes;
 mod restore;
 
-/// The state of one scenario's run.
-pub struct Field<'a> {
+pub struct ScenarioRun<'a> {
     lab: &'a Lab,
     load: Arc<Load>,
     clients: BTreeMap<String, Client>,
@@ -44,10 +43,10 @@ pub struct Field<'a> {
     is_leader_link_cut: bool,
     faults: Faults,
     /// While a disk is full, the rounds of large writes, which fill the database's own free space.
-    bulk: Option<usize>,
+    bulk_rounds: Option<usize>,
     backup: Option<restore::Backup>,
     /// Whether the last `Step::Installing` failed to kill the leader during a snapshot transfer.
-    late: bool,
+    was_kill_late: bool,
     /// An open watch, which its server must close after losing contact with the leader.
     watch: Option<http::Response<Body>>,
     pub restored: Option<Restored>,
@@ -55,15 +54,15 @@ pub struct Field<'a> {
 }
 
 /// Whether cutting these (from, to) links leaves the leader without a two-way majority.
-fn deposes(links: &[(usize, usize)], servers: usize) -> bool {
+fn leader_loses_quorum(links: &[(usize, usize)], servers: usize) -> bool {
     let is_cut = |from, to| links.contains(&(from, to));
     let followers = (1..servers).filter(|other| !is_cut(LEADER, *other) && !is_cut(*other, LEADER));
     followers.count() < servers / 2
 }
 
-impl<'a> Field<'a> {
+impl<'a> ScenarioRun<'a> {
     pub fn new(lab: &'a Lab, load: Arc<Load>, clients: BTreeMap<String, Client>) -> Self {
-        Field {
+        ScenarioRun {
             lab,
             load,
             clients,
@@ -71,55 +70,53 @@ impl<'a> Field<'a> {
             paused_at: 0,
             is_leader_link_cut: false,
             faults: Faults::default(),
-            bulk: None,
+            bulk_rounds: None,
             backup: None,
-            late: false,
+            was_kill_late: false,
             watch: None,
             restored: None,
             notes: vec![],
         }
     }
 
-    /// The name of the server that has the role `who`.
-    fn name(&self, who: usize) -> anyhow::Result<String> {
+    fn name(&self, role: usize) -> anyhow::Result<String> {
         self.roles
-            .get(who)
+            .get(role)
             .cloned()
             .context("roles are not known yet, or the lab has too few servers")
     }
 
-    fn names(&self, who: &[usize]) -> anyhow::Result<Vec<String>> {
-        who.iter().map(|who| self.name(*who)).collect()
+    fn names(&self, role: &[usize]) -> anyhow::Result<Vec<String>> {
+        role.iter().map(|role| self.name(*role)).collect()
     }
 
-    /// Carries out one step. `self.lab.lab(verb, args)` runs a `caravel lab` command.
     #[expect(clippy::too_many_lines, reason = "one arm for each step")]
     pub async fn step(&mut self, step: &Step) -> anyhow::Result<()> {
         match step {
-            Step::Roles => self.roles = self.look_for_roles().await?,
-            Step::Kill(who) => {
-                let names = self.names(who)?;
+            Step::Roles => self.roles = self.wait_for_roles().await?,
+            Step::Kill(role) => {
+                let names = self.names(role)?;
                 self.kill(&names, format!("killed {names:?}"), true).await?;
             }
-            Step::Stop(who) => {
-                let name = self.name(*who)?;
+            Step::Stop(role) => {
+                let name = self.name(*role)?;
                 let leads = self.lab.status().await?.leader() == Some(name.as_str());
                 let since = self.load.now();
-                self.lab.lab("stop", &[&name]).await?;
+                self.lab.run("stop", &[&name]).await?;
                 self.load
                     .mark_since(since, format!("stopped {name}"), leads);
             }
-            Step::Start(who) => {
-                for name in self.names(who)? {
-                    self.lab.lab("start", &[&name]).await?;
+            Step::Start(role) => {
+                for name in self.names(role)? {
+                    self.lab.run("start", &[&name]).await?;
                 }
             }
-            Step::Pause(who) => {
-                let name = self.name(*who)?;
+            Step::Pause(role) => {
+                let name = self.name(*role)?;
                 let since = self.load.now();
-                self.lab.lab("pause", &[&name]).await?;
+                self.lab.run("pause", &[&name]).await?;
                 self.load
-                    .mark_since(since, format!("paused {name}"), *who == LEADER);
+                    .mark_since(since, format!("paused {name}"), *role == LEADER);
                 self.paused_at = since;
                 let status = self.lab.status().await?;
                 ensure!(
@@ -129,16 +126,16 @@ impl<'a> Field<'a> {
                     "{name} is not paused"
                 );
             }
-            Step::Resume(who) => self.resume(*who).await?,
+            Step::Resume(role) => self.resume(*role).await?,
             Step::Cut(links) => {
                 let before = self.lab.status().await?.cuts.len();
                 let since = self.load.now();
                 for (from, to) in links {
                     let (from, to) = (self.name(*from)?, self.name(*to)?);
-                    self.lab.lab("cut", &["--one-way", &from, &to]).await?;
+                    self.lab.run("cut", &["--one-way", &from, &to]).await?;
                 }
                 self.is_leader_link_cut |= links.iter().any(|(a, b)| [*a, *b].contains(&LEADER));
-                let leader_lost = deposes(links, self.clients.len());
+                let leader_lost = leader_loses_quorum(links, self.clients.len());
                 let what = format!("cut {links:?} of {:?}", self.roles);
                 self.load.mark_since(since, what, leader_lost);
                 let cuts = self.lab.status().await?.cuts.len() - before;
@@ -152,7 +149,7 @@ impl<'a> Field<'a> {
                 for (a, b) in pairs {
                     let (a, b) = (self.name(*a)?, self.name(*b)?);
                     let link = [&a, &b, "300ms", "--jitter=60ms", "--loss=2"];
-                    self.lab.lab("delay", &link).await?;
+                    self.lab.run("delay", &link).await?;
                 }
             }
             Step::SameLeader => {
@@ -164,23 +161,23 @@ impl<'a> Field<'a> {
                 let dropped: u64 = cuts.iter().map(|cut| cut.dropped).sum();
                 let must_drop = std::mem::take(&mut self.is_leader_link_cut);
                 ensure!(dropped > 0 || !must_drop, "the cuts dropped no packet");
-                self.lab.lab("heal", &[]).await?;
+                self.lab.run("heal", &[]).await?;
                 self.load.mark("healed".to_owned(), false);
             }
             Step::Mend(a, b) => {
                 let (a, b) = (self.name(*a)?, self.name(*b)?);
-                self.lab.lab("heal", &[&a, &b]).await?;
+                self.lab.run("heal", &[&a, &b]).await?;
                 self.load.mark(format!("healed {a} and {b}"), false);
             }
             Step::OtherLeader => {
                 let former = self.name(LEADER)?;
-                self.write_bulk(async |field: &Self| {
-                    let status = field.lab.status().await?;
+                self.write_bulk(async |run: &Self| {
+                    let status = run.lab.status().await?;
                     Ok(status.leader().is_some_and(|leader| leader != former))
                 })
                 .await?;
-                self.until("another server leads", async |field: &Self| {
-                    let status = field.lab.status().await?;
+                self.until("another server leads", async |run: &Self| {
+                    let status = run.lab.status().await?;
                     Ok(status.leader().is_some_and(|leader| leader != former))
                 })
                 .await?;
@@ -190,7 +187,7 @@ impl<'a> Field<'a> {
                 self.within(
                     RECOVERY_TIMEOUT,
                     "writes are accepted",
-                    async |field: &Self| Ok(field.load.written_since(since) >= *count),
+                    async |run: &Self| Ok(run.load.written_since(since) >= *count),
                 )
                 .await?;
             }
@@ -202,18 +199,18 @@ impl<'a> Field<'a> {
             }
             Step::Ready => self.ready().await?,
             Step::Load(time) => sleep(*time).await,
-            Step::Remove(who) => self.remove(*who).await?,
-            Step::Rejoin(who) => self.rejoin(*who).await?,
-            Step::Watch(who) => {
-                let client = &self.clients[&self.name(*who)?];
+            Step::Remove(role) => self.remove(*role).await?,
+            Step::Rejoin(role) => self.rejoin(*role).await?,
+            Step::Watch(role) => {
+                let client = &self.clients[&self.name(*role)?];
                 let watch = client.silent_watch(self.load.namespace()).await?;
                 ensure!(watch.status() == 200, "a watch: {}", watch.status());
                 self.watch = Some(watch);
             }
-            Step::OutOfTouch(who) => self.check_partitioned(*who).await?,
+            Step::OutOfTouch(role) => self.check_partitioned(*role).await?,
             Step::Refused => self.check_writes_refused().await?,
-            Step::Clock(who, seconds) => {
-                let name = self.name(*who)?;
+            Step::Clock(role, seconds) => {
+                let name = self.name(*role)?;
                 self.faults.move_clock(self.lab, &name, *seconds)?;
                 let offset = self.clock_offset(&name).await?;
                 ensure!(
@@ -223,42 +220,41 @@ impl<'a> Field<'a> {
                 self.load
                     .mark(format!("moved the clock of {name} by {seconds} s"), false);
             }
-            Step::Loose(who) => {
-                for name in self.names(who)? {
-                    self.lab.lab("stop", &[&name]).await?;
-                    // Move the data to a FUSE disk, which can be slowed down or lose power.
-                    self.faults.loosen(self.lab, &name).await?;
-                    self.lab.lab("start", &[&name]).await?;
+            Step::Loose(role) => {
+                for name in self.names(role)? {
+                    self.lab.run("stop", &[&name]).await?;
+                    self.faults.move_to_fuse_disk(self.lab, &name).await?;
+                    self.lab.run("start", &[&name]).await?;
                     self.ready().await?;
                 }
             }
-            Step::Slow(who, time) => {
-                let name = self.name(*who)?;
+            Step::Slow(role, time) => {
+                let name = self.name(*role)?;
                 self.faults.slow(&name, *time).await?;
                 let millis = time.as_millis();
                 self.load
                     .mark(format!("a sync of {name} takes {millis} ms"), false);
             }
-            Step::PowerCut(who) => self.cut_power(self.names(who)?, false).await?,
-            Step::PowerLost(who) => self.cut_power(self.names(who)?, true).await?,
-            Step::Small(who) => {
-                let name = self.name(*who)?;
-                self.lab.lab("stop", &[&name]).await?;
-                self.faults.shrink(self.lab, &name).await?;
-                self.lab.lab("start", &[&name]).await?;
+            Step::PowerCut(role) => self.cut_power(self.names(role)?, false).await?,
+            Step::PowerLost(role) => self.cut_power(self.names(role)?, true).await?,
+            Step::Small(role) => {
+                let name = self.name(*role)?;
+                self.lab.run("stop", &[&name]).await?;
+                self.faults.move_to_small_disk(self.lab, &name).await?;
+                self.lab.run("start", &[&name]).await?;
                 self.ready().await?;
             }
-            Step::Fill(who) => {
-                let name = self.name(*who)?;
+            Step::Fill(role) => {
+                let name = self.name(*role)?;
                 self.faults.fill(self.lab, &name).await?;
                 self.load.mark(format!("filled the disk of {name}"), false);
-                self.bulk.get_or_insert(0);
+                self.bulk_rounds.get_or_insert(0);
             }
-            Step::Free(who) => {
-                let name = self.name(*who)?;
+            Step::Free(role) => {
+                let name = self.name(*role)?;
                 self.faults.free(self.lab, &name).await?;
                 self.load.mark(format!("freed the disk of {name}"), false);
-                self.bulk = None;
+                self.bulk_rounds = None;
             }
             Step::Damage { who, how, trials } => {
                 let name = self.name(*who)?;
@@ -267,26 +263,30 @@ impl<'a> Field<'a> {
                     self.damage(&name, damage).await?;
                 }
             }
-            Step::Wipe(who) => self.wipe(*who).await?,
+            Step::Wipe(role) => self.wipe(*role).await?,
             Step::Backup => self.save_backup().await?,
-            Step::Restore(who) => self.restore(*who).await?,
-            Step::Outgrow(who) => self.outgrow(*who).await?,
-            Step::Installing(who) => self.installing(*who).await?,
-            Step::Overdue(who) => self.overdue(*who).await?,
-            Step::NodesStay(time) => self.nodes_stay(*time).await?,
-            Step::InTime { round, tries } => self.in_time(round, *tries).await?,
-            Step::Claims(who, within) => self.claims(*who, *within).await?,
+            Step::Restore(role) => self.restore(*role).await?,
+            Step::Outgrow(role) => self.write_until_log_is_purged(*role).await?,
+            Step::Installing(role) => self.kill_leader_during_snapshot(*role).await?,
+            Step::Overdue(role) => self.wait_for_not_ready_write(*role).await?,
+            Step::NodesStay(time) => self.check_nodes_stay_ready(*time).await?,
+            Step::InTime { round, tries } => self.repeat_while_kill_is_late(round, *tries).await?,
+            Step::Claims(role, within) => self.wait_for_leader_claim(*role, *within).await?,
         }
         Ok(())
     }
 
     /// Repeats `round` until it kills the leader in time, during a snapshot transfer.
-    async fn in_time(&mut self, round: &[Step], tries: usize) -> anyhow::Result<()> {
+    async fn repeat_while_kill_is_late(
+        &mut self,
+        round: &[Step],
+        tries: usize,
+    ) -> anyhow::Result<()> {
         for _ in 0..tries {
             for step in round {
                 Box::pin(self.step(step)).await?;
             }
-            if !self.late {
+            if !self.was_kill_late {
                 return Ok(());
             }
         }
@@ -317,7 +317,7 @@ impl<'a> Field<'a> {
         self.load.mark_since(since, what, leader_lost);
         // Unlike `Lab::kill`, the `kill` command waits until the processes have exited.
         for name in names {
-            self.lab.lab("kill", &[name]).await?;
+            self.lab.run("kill", &[name]).await?;
         }
         let status = self.lab.status().await?;
         let alive = status
@@ -328,7 +328,7 @@ impl<'a> Field<'a> {
     }
 
     /// Waits for a leader, and returns the servers' names with the leader first.
-    async fn look_for_roles(&self) -> anyhow::Result<Vec<String>> {
+    async fn wait_for_roles(&self) -> anyhow::Result<Vec<String>> {
         let end = Instant::now() + STEP_TIMEOUT;
         loop {
             let status = self.lab.status().await?;
@@ -380,7 +380,7 @@ impl<'a> Field<'a> {
         enough: impl AsyncFn(&Self) -> anyhow::Result<bool>,
     ) -> anyhow::Result<()> {
         let end = Instant::now() + STEP_TIMEOUT;
-        while let Some(count) = self.bulk
+        while let Some(count) = self.bulk_rounds
             && !enough(self).await?
             && Instant::now() < end
         {
@@ -390,15 +390,15 @@ impl<'a> Field<'a> {
                     .write_large(self.load.namespace(), &name, BULK_BYTES)
                     .await;
             }
-            self.bulk = Some(count + 1);
+            self.bulk_rounds = Some(count + 1);
         }
         Ok(())
     }
 
     async fn ready(&self) -> anyhow::Result<()> {
-        self.until("all servers are ready", async |field: &Self| {
-            for host in field.lab.status().await?.servers() {
-                let client = &field.clients[&host.name];
+        self.until("all servers are ready", async |run: &Self| {
+            for host in run.lab.status().await?.servers() {
+                let client = &run.clients[&host.name];
                 if host.running && !client.ready().await {
                     return Ok(false);
                 }
@@ -409,8 +409,8 @@ impl<'a> Field<'a> {
     }
 
     async fn wait_for_exit(&self, name: &str) -> anyhow::Result<()> {
-        self.until("the server exits by itself", async |field: &Self| {
-            let status = field.lab.status().await?;
+        self.until("the server exits by itself", async |run: &Self| {
+            let status = run.lab.status().await?;
             Ok(status
                 .servers()
                 .any(|host| host.name == name && !host.running))
@@ -421,11 +421,11 @@ impl<'a> Field<'a> {
     /// Resumes a paused server that has requests waiting in its socket. The server may still
     /// believe that it is the leader. The later check of the log shows whether it responded
     /// correctly.
-    async fn resume(&mut self, who: usize) -> anyhow::Result<()> {
-        let name = self.name(who)?;
+    async fn resume(&mut self, role: usize) -> anyhow::Result<()> {
+        let name = self.name(role)?;
         let resume = async {
             let resumed_at = self.load.now();
-            self.lab.lab("resume", &[&name]).await?;
+            self.lab.run("resume", &[&name]).await?;
             self.load.mark(format!("resumed {name}"), false);
             anyhow::Ok(resumed_at)
         };
@@ -444,7 +444,7 @@ impl<'a> Field<'a> {
         let wrote = |operation: &Operation| waited(operation) && operation.action != Action::Read;
         self.until(
             "the resumed server responds to the waiting reads and writes",
-            async |field: &Self| Ok(field.load.count(&read) > 0 && field.load.count(&wrote) > 0),
+            async |run: &Self| Ok(run.load.count(&read) > 0 && run.load.count(&wrote) > 0),
         )
         .await?;
         let served = self.load.count(&|operation: &Operation| {
@@ -462,8 +462,8 @@ impl<'a> Field<'a> {
     }
 
     /// Checks that a partitioned server becomes unready, closes its watches, and returns 503.
-    async fn check_partitioned(&mut self, who: usize) -> anyhow::Result<()> {
-        let name = self.name(who)?;
+    async fn check_partitioned(&mut self, role: usize) -> anyhow::Result<()> {
+        let name = self.name(role)?;
         let client = self.clients[&name].clone();
         let begun = Instant::now();
         self.until("the server says that it is not ready", async |_: &Self| {
@@ -494,15 +494,14 @@ impl<'a> Field<'a> {
     /// Checks that writes are refused with 507 while the disks are full, and that reads succeed.
     async fn check_writes_refused(&mut self) -> anyhow::Result<()> {
         let since = self.load.now();
-        let refusals = |field: &Self| {
-            field
-                .clients
+        let refusals = |run: &Self| {
+            run.clients
                 .values()
                 .map(Client::refused_as_full)
                 .sum::<u64>()
         };
         let before = refusals(self);
-        self.write_bulk(async |field: &Self| Ok(refusals(field) > before))
+        self.write_bulk(async |run: &Self| Ok(refusals(run) > before))
             .await?;
         let read = |operation: &Operation| {
             operation.invoked > since
@@ -511,7 +510,7 @@ impl<'a> Field<'a> {
         };
         self.until(
             "writes are refused because of the full disk, and reads served",
-            async |field: &Self| Ok(refusals(field) - before >= 20 && field.load.count(&read) >= 20),
+            async |run: &Self| Ok(refusals(run) - before >= 20 && run.load.count(&read) >= 20),
         )
         .await?;
         let slowest = self.load.slowest_millis(&|operation: &Operation| {
@@ -536,10 +535,10 @@ impl<'a> Field<'a> {
 
     /// Damages a server's files and restarts it. It must serve, or exit and name the damage.
     async fn damage(&mut self, name: &str, damage: crate::faults::Damage) -> anyhow::Result<()> {
-        self.lab.lab("stop", &[name]).await?;
+        self.lab.run("stop", &[name]).await?;
         let description = self.faults.damage(self.lab, name, damage).await?;
         // This fails if the server exits at once, which is a valid result.
-        let started = self.lab.lab("start", &[name]).await;
+        let started = self.lab.run("start", &[name]).await;
         let client = &self.clients[name];
         let end = Instant::now() + STEP_TIMEOUT;
         let seen = loop {
@@ -576,18 +575,18 @@ impl<'a> Field<'a> {
                 "{name} refused without saying that its files are damaged: {message}; its start: {started:?}"
             );
             self.faults.undo_damage(self.lab, name)?;
-            self.lab.lab("start", &[name]).await?;
+            self.lab.run("start", &[name]).await?;
         }
         self.ready().await
     }
 
     /// Undoes all faults, and waits until every server is ready.
     pub async fn undo_faults(&mut self) -> anyhow::Result<()> {
-        self.lab.lab("heal", &[]).await?;
+        self.lab.run("heal", &[]).await?;
         for name in self.clients.keys() {
-            self.lab.lab("resume", &[name]).await?;
+            self.lab.run("resume", &[name]).await?;
             self.faults.undo_faults(self.lab, name).await?;
-            self.lab.lab("start", &[name]).await?;
+            self.lab.run("start", &[name]).await?;
         }
         self.ready().await
     }

@@ -153,7 +153,7 @@ impl Lab {
         Ok(log.lines().filter(|line| line.contains(what)).count())
     }
 
-    async fn run(&self, args: &[&str], flags: &[(&str, &Path)]) -> anyhow::Result<String> {
+    async fn run_caravel(&self, args: &[&str], flags: &[(&str, &Path)]) -> anyhow::Result<String> {
         let mut command = self.program();
         command.args(args);
         for (flag, value) in flags {
@@ -173,24 +173,24 @@ impl Lab {
 
     /// Runs a `caravel` command that contacts no server.
     pub async fn run_local(&self, args: &[&str]) -> anyhow::Result<String> {
-        self.run(args, &[]).await
+        self.run_caravel(args, &[]).await
     }
 
     /// Runs `caravel lab VERB --dir DIR ARGS...`, and returns its output.
-    pub async fn lab(&self, verb: &str, args: &[&str]) -> anyhow::Result<String> {
+    pub async fn run(&self, verb: &str, args: &[&str]) -> anyhow::Result<String> {
         let dir = self.dir.to_string_lossy();
-        self.run(&[&["lab", verb, "--dir", &dir], args].concat(), &[])
+        self.run_caravel(&[&["lab", verb, "--dir", &dir], args].concat(), &[])
             .await
     }
 
     pub async fn status(&self) -> anyhow::Result<Status> {
-        let text = self.lab("status", &["--output", "json"]).await?;
+        let text = self.run("status", &["--output", "json"]).await?;
         serde_json::from_str(&text).context("parse the output of `lab status`")
     }
 
     /// Runs a `caravel` command as the cluster's administrator, through any server that is ready.
     pub async fn admin(&self, args: &[&str]) -> anyhow::Result<String> {
-        self.run(args, &[("--kubeconfig", &self.kubeconfig())])
+        self.run_caravel(args, &[("--kubeconfig", &self.kubeconfig())])
             .await
     }
 

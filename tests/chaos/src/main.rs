@@ -19,7 +19,7 @@ mod watchers;
 
 use caravel_support::{history, linear};
 use clap::Parser;
-use scenario::{Length, SCENARIOS};
+use scenario::{Parameters, SCENARIOS};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -143,7 +143,7 @@ async fn run_scenarios(args: &RunArgs) -> anyhow::Result<ExitCode> {
         program: args.caravel.clone(),
         dir: args.dir.clone(),
     };
-    let length = Length {
+    let parameters = Parameters {
         kills: args.kills,
         cuts: args.cuts,
         pause: Duration::from_secs(args.pause),
@@ -174,7 +174,7 @@ async fn run_scenarios(args: &RunArgs) -> anyhow::Result<ExitCode> {
             continue;
         }
         let begun = Instant::now();
-        let report = run::run(&lab, scenario, &length, settings, args.watchers).await?;
+        let report = run::run(&lab, scenario, &parameters, settings, args.watchers).await?;
         report
             .history
             .save(&args.histories.join(format!("{}.jsonl", scenario.name)))?;

@@ -7,11 +7,11 @@
 //! testing anything.
 
 use crate::client::Client;
-use crate::field::{Field, POLL_INTERVAL, STEP_TIMEOUT};
+use crate::field::{POLL_INTERVAL, STEP_TIMEOUT, ScenarioRun};
 use crate::history::{Action, Final, History, Operation, Outcome};
 use crate::lab::Lab;
 use crate::load::{Load, LoadSettings};
-use crate::scenario::{Length, Scenario, Step};
+use crate::scenario::{Parameters, Scenario, Step};
 use crate::verdict::{Verdict, judge, judge_watches};
 use crate::watchers::Watchers;
 use anyhow::{Context as _, ensure};
@@ -28,7 +28,7 @@ pub struct Report {
 pub async fn run(
     lab: &Lab,
     scenario: &Scenario,
-    length: &Length,
+    parameters: &Parameters,
     settings: LoadSettings,
     watchers: usize,
 ) -> anyhow::Result<Report> {
@@ -38,23 +38,22 @@ pub async fn run(
     let load = Load::new(servers.clone(), &namespace, settings);
     let running_watchers = Watchers::start(&servers, &namespace, watchers);
     let mut workers = load.start();
-    // The `Field` carries out the steps. Before the scenario's steps, wait for 20 acknowledged
-    // writes.
-    let mut field = Field::new(lab, load.clone(), clients);
-    let mut failure = field.step(&Step::Written(20)).await.err();
+    // Before the scenario's steps, wait for 20 acknowledged writes.
+    let mut scenario_run = ScenarioRun::new(lab, load.clone(), clients);
+    let mut failure = scenario_run.step(&Step::Written(20)).await.err();
     if failure.is_none() {
-        for (i, step) in (scenario.steps)(length).iter().enumerate() {
-            if let Err(error) = field.step(step).await {
+        for (i, step) in (scenario.steps)(parameters).iter().enumerate() {
+            if let Err(error) = scenario_run.step(step).await {
                 failure = Some(error.context(format!(
                     "step {}: {step:?} (roles {:?})",
                     i + 1,
-                    field.roles
+                    scenario_run.roles
                 )));
                 break;
             }
         }
     }
-    let undone = field.undo_faults().await;
+    let undone = scenario_run.undo_faults().await;
     load.stop();
     // `pinned_timeout` is the longest request timeout that a worker uses.
     let workers_exited = timeout(settings.pinned_timeout + STEP_TIMEOUT, async {
@@ -77,7 +76,7 @@ pub async fn run(
         marks,
         end: vec![],
         // This is set if the scenario has restored the cluster from a backup.
-        restored: field.restored.take(),
+        restored: scenario_run.restored.take(),
     };
     let (watched, lagging_watchers) = match collected {
         Ok((watched, lagging_watchers, final_objects)) => {
@@ -112,7 +111,7 @@ pub async fn run(
     Ok(Report {
         history,
         verdict,
-        notes: field.notes,
+        notes: scenario_run.notes,
     })
 }
 

@@ -3,17 +3,16 @@
 //! the server that was the leader at the last `Step::Roles`, and the other servers are numbered
 //! from 1 in the order of their names.
 
-use crate::faults::How;
+use crate::faults::DamageKind;
 use std::time::Duration;
 
 mod distance;
 mod partitions;
 
 pub const LEADER: usize = 0;
-/// The roles of the first and the second follower.
-pub const FIRST: usize = 1;
-pub const SECOND: usize = 2;
-const ALL: [usize; 3] = [LEADER, FIRST, SECOND];
+pub const FOLLOWER_1: usize = 1;
+pub const FOLLOWER_2: usize = 2;
+const ALL: [usize; 3] = [LEADER, FOLLOWER_1, FOLLOWER_2];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
@@ -74,7 +73,7 @@ pub enum Step {
     /// Stops the server, damages one of its files and starts it, `trials` times.
     Damage {
         who: usize,
-        how: How,
+        how: DamageKind,
         trials: usize,
     },
     /// Empties the server's disk. The server must return as a new member, and not under its old ID.
@@ -109,7 +108,7 @@ pub enum Step {
 
 /// The durations and the numbers of repetitions of the scenarios.
 #[derive(Clone, Copy, Debug)]
-pub struct Length {
+pub struct Parameters {
     pub kills: usize,
     /// The most combinations of cut links to try.
     pub cuts: usize,
@@ -128,7 +127,7 @@ pub struct Scenario {
     pub why: &'static str,
     /// The number of servers that the cluster must have.
     pub servers: usize,
-    pub steps: fn(&Length) -> Vec<Step>,
+    pub steps: fn(&Parameters) -> Vec<Step>,
 }
 
 pub const SCENARIOS: &[Scenario] = &[
@@ -136,7 +135,7 @@ pub const SCENARIOS: &[Scenario] = &[
         name: "leader-killed",
         why: "kill -9 of the leader, repeatedly",
         servers: 3,
-        steps: |length| {
+        steps: |parameters| {
             let round = [
                 Step::Roles,
                 Step::Kill(vec![LEADER]),
@@ -146,26 +145,26 @@ pub const SCENARIOS: &[Scenario] = &[
                 Step::Ready,
                 Step::Written(20),
             ];
-            vec![round; length.kills].concat()
+            vec![round; parameters.kills].concat()
         },
     },
     Scenario {
         name: "leader-isolated",
         why: "the leader is partitioned: the others keep writing, and it serves no stale reads",
         servers: 3,
-        steps: |length| {
+        steps: |parameters| {
             vec![
                 Step::Roles,
                 Step::Watch(LEADER),
                 Step::Cut(vec![
-                    (LEADER, FIRST),
-                    (FIRST, LEADER),
-                    (LEADER, SECOND),
-                    (SECOND, LEADER),
+                    (LEADER, FOLLOWER_1),
+                    (FOLLOWER_1, LEADER),
+                    (LEADER, FOLLOWER_2),
+                    (FOLLOWER_2, LEADER),
                 ]),
                 Step::OtherLeader,
                 Step::Written(20),
-                Step::Load(length.hold),
+                Step::Load(parameters.hold),
                 Step::OutOfTouch(LEADER),
                 Step::Heal,
                 Step::Ready,
@@ -177,12 +176,12 @@ pub const SCENARIOS: &[Scenario] = &[
         name: "leader-paused",
         why: "the leader is paused, and resumes believing that it is still the leader",
         servers: 3,
-        steps: |length| {
+        steps: |parameters| {
             vec![
                 Step::Roles,
                 Step::Pause(LEADER),
                 Step::OtherLeader,
-                Step::Load(length.pause),
+                Step::Load(parameters.pause),
                 Step::Written(20),
                 Step::Resume(LEADER),
                 Step::Ready,
@@ -194,10 +193,10 @@ pub const SCENARIOS: &[Scenario] = &[
         name: "cuts",
         why: "every combination of one-way cuts between three servers, relative to the leader",
         servers: 3,
-        steps: |length| {
+        steps: |parameters| {
             // Each mask is a nonempty subset of the six `LINKS`.
-            sample((1..=63).collect(), length.cuts)
-                .flat_map(|mask| cut_round(mask, length))
+            sample((1..=63).collect(), parameters.cuts)
+                .flat_map(|mask| cut_round(mask, parameters))
                 .collect()
         },
     },
@@ -221,18 +220,18 @@ pub const SCENARIOS: &[Scenario] = &[
         why: "each server is restarted gracefully, the leader last",
         servers: 3,
         steps: |_| {
-            let restart = |who| {
+            let restart = |role| {
                 vec![
-                    Step::Stop(who),
-                    Step::Start(vec![who]),
+                    Step::Stop(role),
+                    Step::Start(vec![role]),
                     Step::Ready,
                     Step::Written(20),
                 ]
             };
             [
                 vec![Step::Roles],
-                restart(FIRST),
-                restart(SECOND),
+                restart(FOLLOWER_1),
+                restart(FOLLOWER_2),
                 restart(LEADER),
             ]
             .concat()
@@ -242,22 +241,22 @@ pub const SCENARIOS: &[Scenario] = &[
         name: "member-removed-while-cut",
         why: "a server is removed while it is partitioned, learns of that later, and joins as a new member",
         servers: 3,
-        steps: |length| {
+        steps: |parameters| {
             vec![
                 Step::Roles,
                 Step::Cut(vec![
-                    (LEADER, FIRST),
-                    (FIRST, LEADER),
-                    (FIRST, SECOND),
-                    (SECOND, FIRST),
+                    (LEADER, FOLLOWER_1),
+                    (FOLLOWER_1, LEADER),
+                    (FOLLOWER_1, FOLLOWER_2),
+                    (FOLLOWER_2, FOLLOWER_1),
                 ]),
-                Step::Load(length.hold),
-                Step::Remove(FIRST),
+                Step::Load(parameters.hold),
+                Step::Remove(FOLLOWER_1),
                 Step::Written(20),
                 Step::Heal,
-                Step::Load(length.hold),
+                Step::Load(parameters.hold),
                 Step::Written(20),
-                Step::Rejoin(FIRST),
+                Step::Rejoin(FOLLOWER_1),
                 Step::Ready,
                 Step::Written(20),
             ]
@@ -270,7 +269,7 @@ pub const SCENARIOS: &[Scenario] = &[
         steps: |_| {
             vec![
                 Step::Roles,
-                Step::Wipe(FIRST),
+                Step::Wipe(FOLLOWER_1),
                 Step::Ready,
                 Step::Written(20),
             ]
@@ -280,18 +279,18 @@ pub const SCENARIOS: &[Scenario] = &[
         name: "clocks-jump",
         why: "the leader's clock jumps by an hour, ahead and back, and a follower's the other way; all nodes stay ready",
         servers: 3,
-        steps: |length| {
+        steps: |parameters| {
             let mut steps = vec![Step::Roles];
             // Only the servers that this program starts read the clock file, so restart all.
-            for who in [FIRST, SECOND, LEADER] {
-                steps.extend([Step::Stop(who), Step::Start(vec![who]), Step::Ready]);
+            for role in [FOLLOWER_1, FOLLOWER_2, LEADER] {
+                steps.extend([Step::Stop(role), Step::Start(vec![role]), Step::Ready]);
             }
             steps.push(Step::Roles);
             for seconds in [3600, -3600, 0] {
                 steps.extend([
                     Step::Clock(LEADER, seconds),
-                    Step::Clock(FIRST, -seconds),
-                    Step::NodesStay(length.hold.max(Duration::from_secs(12))),
+                    Step::Clock(FOLLOWER_1, -seconds),
+                    Step::NodesStay(parameters.hold.max(Duration::from_secs(12))),
                     Step::Written(20),
                     Step::Ready,
                 ]);
@@ -303,18 +302,18 @@ pub const SCENARIOS: &[Scenario] = &[
         name: "slow-disk",
         why: "every sync of a follower takes 200 ms, then every sync of the leader",
         servers: 3,
-        steps: |length| {
+        steps: |parameters| {
             let slow = Duration::from_millis(200);
             vec![
                 Step::Roles,
-                Step::Loose(vec![FIRST]),
-                Step::Slow(FIRST, slow),
-                Step::Load(length.hold),
+                Step::Loose(vec![FOLLOWER_1]),
+                Step::Slow(FOLLOWER_1, slow),
+                Step::Load(parameters.hold),
                 Step::Written(20),
-                Step::Slow(FIRST, Duration::ZERO),
+                Step::Slow(FOLLOWER_1, Duration::ZERO),
                 Step::Loose(vec![LEADER]),
                 Step::Slow(LEADER, slow),
-                Step::Load(length.hold),
+                Step::Load(parameters.hold),
                 Step::Written(20),
             ]
         },
@@ -323,7 +322,7 @@ pub const SCENARIOS: &[Scenario] = &[
         name: "power-cut",
         why: "all servers lose their power at once, and unsynced writes are torn",
         servers: 3,
-        steps: |length| {
+        steps: |parameters| {
             let round = [
                 Step::Written(40),
                 Step::PowerCut(ALL.to_vec()),
@@ -331,7 +330,7 @@ pub const SCENARIOS: &[Scenario] = &[
                 Step::Ready,
             ];
             let begin = vec![Step::Roles, Step::Loose(ALL.to_vec())];
-            [begin, vec![round; length.power].concat()].concat()
+            [begin, vec![round; parameters.power].concat()].concat()
         },
     },
     Scenario {
@@ -341,19 +340,19 @@ pub const SCENARIOS: &[Scenario] = &[
         steps: |_| {
             vec![
                 Step::Roles,
-                Step::Small(FIRST),
-                Step::Small(SECOND),
+                Step::Small(FOLLOWER_1),
+                Step::Small(FOLLOWER_2),
                 Step::Small(LEADER),
                 Step::Roles,
                 Step::Fill(LEADER),
                 Step::OtherLeader,
                 Step::Written(20),
-                Step::Fill(FIRST),
-                Step::Fill(SECOND),
+                Step::Fill(FOLLOWER_1),
+                Step::Fill(FOLLOWER_2),
                 Step::Refused,
                 Step::Free(LEADER),
-                Step::Free(FIRST),
-                Step::Free(SECOND),
+                Step::Free(FOLLOWER_1),
+                Step::Free(FOLLOWER_2),
                 Step::Written(20),
                 Step::Ready,
             ]
@@ -366,16 +365,16 @@ pub const SCENARIOS: &[Scenario] = &[
         steps: |_| {
             vec![
                 Step::Roles,
-                Step::Small(FIRST),
-                Step::Small(SECOND),
+                Step::Small(FOLLOWER_1),
+                Step::Small(FOLLOWER_2),
                 Step::Roles,
-                Step::Fill(FIRST),
+                Step::Fill(FOLLOWER_1),
                 Step::Written(20),
-                Step::Fill(SECOND),
+                Step::Fill(FOLLOWER_2),
                 Step::Refused,
-                Step::Free(FIRST),
+                Step::Free(FOLLOWER_1),
                 Step::Written(20),
-                Step::Free(SECOND),
+                Step::Free(FOLLOWER_2),
                 Step::Written(20),
                 Step::Ready,
             ]
@@ -385,24 +384,24 @@ pub const SCENARIOS: &[Scenario] = &[
         name: "leader-killed-behind",
         why: "a follower is so far behind that it needs a snapshot, and the leader is killed while it gets one",
         servers: 3,
-        steps: |length| {
+        steps: |parameters| {
             let round = vec![
                 Step::Roles,
                 Step::Cut(vec![
-                    (LEADER, FIRST),
-                    (FIRST, LEADER),
-                    (SECOND, FIRST),
-                    (FIRST, SECOND),
+                    (LEADER, FOLLOWER_1),
+                    (FOLLOWER_1, LEADER),
+                    (FOLLOWER_2, FOLLOWER_1),
+                    (FOLLOWER_1, FOLLOWER_2),
                 ]),
-                Step::Outgrow(FIRST),
-                Step::Installing(FIRST),
+                Step::Outgrow(FOLLOWER_1),
+                Step::Installing(FOLLOWER_1),
                 Step::OtherLeader,
                 Step::Written(20),
                 Step::Start(vec![LEADER]),
                 Step::Ready,
                 Step::Written(20),
             ];
-            vec![Step::InTime { round, tries: 5 }; length.kills.clamp(1, 10)]
+            vec![Step::InTime { round, tries: 5 }; parameters.kills.clamp(1, 10)]
         },
     },
     Scenario {
@@ -414,7 +413,7 @@ pub const SCENARIOS: &[Scenario] = &[
                 Step::Roles,
                 Step::Backup,
                 Step::Written(100),
-                Step::Restore(FIRST),
+                Step::Restore(FOLLOWER_1),
                 Step::Ready,
                 Step::Written(20),
             ]
@@ -424,12 +423,12 @@ pub const SCENARIOS: &[Scenario] = &[
         name: "vote-forgotten",
         why: "a voter loses power before its vote is on its disk, and then reconnects to the former leader",
         servers: 3,
-        steps: |length| {
+        steps: |parameters| {
             // Cutting `voter` off first leaves `voter` with a shorter log, so only `candidate` can
             // win the election. If `voter` granted its vote before syncing the vote to disk, the
             // power failure would erase the vote. `voter` would then follow the old leader again,
             // and two leaders would each have a majority.
-            let (candidate, voter) = (FIRST, SECOND);
+            let (candidate, voter) = (FOLLOWER_1, FOLLOWER_2);
             vec![
                 Step::Roles,
                 Step::Loose(vec![voter]),
@@ -445,7 +444,7 @@ pub const SCENARIOS: &[Scenario] = &[
                 Step::Mend(LEADER, voter),
                 Step::Slow(voter, Duration::ZERO),
                 Step::Start(vec![voter]),
-                Step::Load(length.hold.max(Duration::from_secs(5))),
+                Step::Load(parameters.hold.max(Duration::from_secs(5))),
                 Step::Heal,
                 Step::Ready,
                 Step::Written(20),
@@ -463,10 +462,10 @@ pub const SCENARIOS: &[Scenario] = &[
                 Step::Load(Duration::from_secs(15)),
                 Step::Roles,
                 Step::Cut(vec![
-                    (LEADER, FIRST),
-                    (FIRST, LEADER),
-                    (LEADER, SECOND),
-                    (SECOND, LEADER),
+                    (LEADER, FOLLOWER_1),
+                    (FOLLOWER_1, LEADER),
+                    (LEADER, FOLLOWER_2),
+                    (FOLLOWER_2, LEADER),
                 ]),
                 Step::Overdue(LEADER),
                 Step::OtherLeader,
@@ -481,17 +480,17 @@ pub const SCENARIOS: &[Scenario] = &[
         name: "files-damaged",
         why: "each file of a stopped server gets flipped bits and is truncated: the damage is detected or harmless",
         servers: 3,
-        steps: |length| {
+        steps: |parameters| {
             let damage = |how| Step::Damage {
-                who: FIRST,
+                who: FOLLOWER_1,
                 how,
-                trials: length.damages,
+                trials: parameters.damages,
             };
             vec![
                 Step::Roles,
-                damage(How::Flip),
+                damage(DamageKind::Flip),
                 Step::Written(20),
-                damage(How::Truncate),
+                damage(DamageKind::Truncate),
                 Step::Written(20),
             ]
         },
@@ -520,15 +519,15 @@ fn sample<T>(all: Vec<T>, count: usize) -> impl Iterator<Item = T> {
 
 /// The six directed links. Bit `i` of a `mask` says whether link `i` is cut.
 const LINKS: [(usize, usize); 6] = [
-    (LEADER, FIRST),
-    (FIRST, LEADER),
-    (LEADER, SECOND),
-    (SECOND, LEADER),
-    (FIRST, SECOND),
-    (SECOND, FIRST),
+    (LEADER, FOLLOWER_1),
+    (FOLLOWER_1, LEADER),
+    (LEADER, FOLLOWER_2),
+    (FOLLOWER_2, LEADER),
+    (FOLLOWER_1, FOLLOWER_2),
+    (FOLLOWER_2, FOLLOWER_1),
 ];
 
-fn cut_round(mask: u8, length: &Length) -> Vec<Step> {
+fn cut_round(mask: u8, parameters: &Parameters) -> Vec<Step> {
     let cut = LINKS
         .iter()
         .enumerate()
@@ -536,7 +535,7 @@ fn cut_round(mask: u8, length: &Length) -> Vec<Step> {
     vec![
         Step::Roles,
         Step::Cut(cut.map(|(_, link)| *link).collect()),
-        Step::Load(length.hold),
+        Step::Load(parameters.hold),
         Step::Heal,
         Step::Ready,
         Step::Written(20),

@@ -120,7 +120,7 @@ fn judge_part(history: &History, last_kept: u64) -> Verdict {
     for (key, operations) in by_key {
         match linear::check(&operations) {
             Ok(()) => {}
-            Err(Violation::None(stuck)) => verdict.violations.push(format!(
+            Err(Violation::NoValidOrder(stuck)) => verdict.violations.push(format!(
                 "not linearizable: {key}, no order explains {stuck:?}"
             )),
             Err(Violation::Undecided) => verdict

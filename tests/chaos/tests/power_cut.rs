@@ -200,7 +200,7 @@ impl Machine {
     }
 
     /// Opens and checks the store, and cuts the power `run_millis` after `file` has appeared in its
-    /// directory. Pass the store's file `guard` to wait only until the store is open.
+    /// directory. An open store always has the file `guard`, so that name adds no wait.
     fn run(&mut self, file: &str, run_millis: u64, flags: &[&str]) {
         let store = self.open(flags);
         let deadline = Instant::now() + TIMEOUT;

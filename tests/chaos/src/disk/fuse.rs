@@ -40,10 +40,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 struct FuseDisk {
     disk: Arc<Mutex<Disk>>,
-    /// The milliseconds that a sync takes.
-    slow: Arc<AtomicU64>,
-    /// Whether slow syncs fail at once.
-    fails: Arc<AtomicBool>,
+    sync_millis: Arc<AtomicU64>,
+    slow_syncs_fail: Arc<AtomicBool>,
     limit: Arc<Mutex<Limit>>,
 }
 
@@ -65,13 +63,13 @@ const NO_LIMIT: Limit = Limit {
 pub fn serve(dir: &Path) -> anyhow::Result<()> {
     let disk = Disk::load(dir).with_context(|| format!("read {}", dir.display()))?;
     let disk = Arc::new(Mutex::new(disk));
-    let slow = Arc::new(AtomicU64::new(0));
-    let fails = Arc::new(AtomicBool::new(false));
+    let sync_millis = Arc::new(AtomicU64::new(0));
+    let slow_syncs_fail = Arc::new(AtomicBool::new(false));
     let limit = Arc::new(Mutex::new(NO_LIMIT));
     let filesystem = FuseDisk {
         disk: disk.clone(),
-        slow: slow.clone(),
-        fails: fails.clone(),
+        sync_millis: sync_millis.clone(),
+        slow_syncs_fail: slow_syncs_fail.clone(),
         limit: limit.clone(),
     };
     let mut config = fuser::Config::default();
@@ -93,7 +91,7 @@ pub fn serve(dir: &Path) -> anyhow::Result<()> {
         let words: Vec<&str> = line.split(' ').collect();
         match words[..] {
             ["slow", time] => {
-                slow.store(time.parse()?, Ordering::Relaxed);
+                sync_millis.store(time.parse()?, Ordering::Relaxed);
                 writeln!(stdout, "slow")?;
             }
             ["lie"] => {
@@ -101,7 +99,7 @@ pub fn serve(dir: &Path) -> anyhow::Result<()> {
                 writeln!(stdout, "lies")?;
             }
             ["fail"] => {
-                fails.store(true, Ordering::Relaxed);
+                slow_syncs_fail.store(true, Ordering::Relaxed);
                 writeln!(stdout, "fails")?;
             }
             ["limit", left, sectors] => {
@@ -112,16 +110,15 @@ pub fn serve(dir: &Path) -> anyhow::Result<()> {
             ["left"] => writeln!(stdout, "{}", limit.lock().left)?,
             ["cut", _] | ["lose"] => {
                 *limit.lock() = NO_LIMIT;
-                fails.store(false, Ordering::Relaxed);
+                slow_syncs_fail.store(false, Ordering::Relaxed);
                 let losses = match words.get(1) {
                     Some(seed) => disk.lock().cut(seed.parse()?),
                     None => disk.lock().lose(),
                 };
-                // `names` is the number of changes to directory entries that were undone.
                 writeln!(
                     stdout,
                     "{} {} {}",
-                    losses.unsynced, losses.lost, losses.names
+                    losses.unsynced, losses.lost, losses.undone_entries
                 )?;
             }
             ["end"] => break,
@@ -225,9 +222,10 @@ impl FuseDisk {
     }
 
     fn sync(&self, number: u64, reply: ReplyEmpty) {
-        let until = Instant::now() + Duration::from_millis(self.slow.load(Ordering::Relaxed));
+        let until =
+            Instant::now() + Duration::from_millis(self.sync_millis.load(Ordering::Relaxed));
         while let Some(left) = until.checked_duration_since(Instant::now()) {
-            if self.fails.load(Ordering::Relaxed) {
+            if self.slow_syncs_fail.load(Ordering::Relaxed) {
                 return reply.error(Errno::EIO);
             }
             std::thread::sleep(left.min(POLL_INTERVAL));

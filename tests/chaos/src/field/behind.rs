@@ -1,11 +1,10 @@
 //! The chaos steps for a follower that falls so far behind that it needs a snapshot, and the step
 //! that waits for a server to report itself as the leader.
 //!
-//! `who` is a server's *role*: an index into `roles`, the list of server names with the leader
-//! first. A `Field` is the state of one run of a scenario. It has the test cluster (`lab`), the
-//! clients' traffic (`load`), and the `notes` for the report.
+//! A server's `role` is its index in `roles`, the list of server names with the leader first. The
+//! `lab` is the test cluster, and the `load` is the clients' traffic.
 
-use super::{Field, POLL_INTERVAL, STEP_TIMEOUT};
+use super::{POLL_INTERVAL, STEP_TIMEOUT, ScenarioRun};
 use anyhow::ensure;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -19,11 +18,11 @@ const MIN_WRITES: usize = 60;
 /// The leader must have purged its log after this many writes.
 const MAX_WRITES: usize = 2_000;
 
-impl Field<'_> {
-    /// Writes until the leader has purged entries that the partitioned follower `who` lacks. The
+impl ScenarioRun<'_> {
+    /// Writes until the leader has purged entries that the partitioned follower `role` lacks. The
     /// follower then needs a snapshot to catch up.
-    pub(super) async fn outgrow(&mut self, who: usize) -> anyhow::Result<()> {
-        let (name, leader) = (self.name(who)?, self.name(crate::scenario::LEADER)?);
+    pub(super) async fn write_until_log_is_purged(&mut self, role: usize) -> anyhow::Result<()> {
+        let (name, leader) = (self.name(role)?, self.name(crate::scenario::LEADER)?);
         let last_index = self.clients[&name]
             .metric("caravel_raft_last_log_index")
             .await?;
@@ -53,12 +52,12 @@ impl Field<'_> {
         )
     }
 
-    /// Heals the partition, and kills the leader as soon as follower `who` begins to receive a
-    /// snapshot. Sets `self.late` if the snapshot was already installed by then.
-    pub(super) async fn installing(&mut self, who: usize) -> anyhow::Result<()> {
-        let name = self.name(who)?;
-        // The leader may have changed during the writes of `outgrow`, so assign the roles again.
-        let leader_first = self.look_for_roles().await?;
+    /// Heals the partition, and kills the leader as soon as follower `role` begins to receive a
+    /// snapshot. Sets `self.was_kill_late` if the snapshot was already installed by then.
+    pub(super) async fn kill_leader_during_snapshot(&mut self, role: usize) -> anyhow::Result<()> {
+        let name = self.name(role)?;
+        // The leader may have changed while its log was being filled, so assign the roles again.
+        let leader_first = self.wait_for_roles().await?;
         ensure!(
             leader_first[0] != name,
             "{name} is the leader, although it was partitioned"
@@ -73,10 +72,10 @@ impl Field<'_> {
         ]
         .concat();
         let leader = self.name(crate::scenario::LEADER)?;
-        let sent = |field: &Self| field.lab.count_log_lines(&name, "receiving a snapshot");
-        let installed = |field: &Self| field.lab.count_log_lines(&name, "a snapshot was installed");
+        let sent = |run: &Self| run.lab.count_log_lines(&name, "receiving a snapshot");
+        let installed = |run: &Self| run.lab.count_log_lines(&name, "a snapshot was installed");
         let (sent_before, installed_before) = (sent(self)?, installed(self)?);
-        self.lab.lab("heal", &[]).await?;
+        self.lab.run("heal", &[]).await?;
         let healed_at = self.load.mark("healed".to_owned(), false);
         let end = Instant::now() + STEP_TIMEOUT;
         while sent(self)? == sent_before {
@@ -85,28 +84,32 @@ impl Field<'_> {
         }
         let since = self.load.now();
         self.lab.kill(&leader)?;
-        self.late = installed(self)? > installed_before;
+        self.was_kill_late = installed(self)? > installed_before;
         // Record the kill in the history. The last argument says whether to measure the recovery
         // time. A kill that came too late caused an ordinary failover, which must not count for
         // this scenario.
         let what = format!("killed {leader} while {name} catches up");
-        let killed_at = self.load.mark_since(since, what, !self.late);
+        let killed_at = self.load.mark_since(since, what, !self.was_kill_late);
         let millis = (killed_at - healed_at) / 1_000_000;
-        self.notes.push(match self.late {
+        self.notes.push(match self.was_kill_late {
             true => format!("again: {name} had its snapshot before {leader} was killed"),
             false => format!(
                 "{leader} was killed {millis} ms after the cut was healed, before {name} had its snapshot"
             ),
         });
         // The signal above was sent directly, for speed. Now also run `caravel lab kill`.
-        self.lab.lab("kill", &[&leader]).await.map(drop)
+        self.lab.run("kill", &[&leader]).await.map(drop)
     }
 
-    /// Waits until `who` reports that it is the leader, or `within` has passed. Neither result is
+    /// Waits until `role` reports that it is the leader, or `within` has passed. Neither result is
     /// an error here. If a server wrongly claims to be the leader, the later checks of the clients'
     /// operations show whether that did any harm.
-    pub(super) async fn claims(&mut self, who: usize, within: Duration) -> anyhow::Result<()> {
-        let name = self.name(who)?;
+    pub(super) async fn wait_for_leader_claim(
+        &mut self,
+        role: usize,
+        within: Duration,
+    ) -> anyhow::Result<()> {
+        let name = self.name(role)?;
         let end = Instant::now() + within;
         while Instant::now() < end {
             if self.lab.status().await?.leader() == Some(name.as_str()) {

@@ -1,17 +1,15 @@
 //! The chaos steps in which a server is removed from the Raft cluster or loses its disk, and then
 //! joins again under a new member ID.
 //!
-//! A `Field` is the state of one scenario's run. `who` is an index into the scenario's list of
-//! servers, in which the leader was first. `self.lab` is the test cluster, and `self.lab.lab(...)`
-//! runs a `caravel lab` command on it.
+//! A `role` is an index into the scenario's list of servers. `self.lab` is the test cluster.
 
-use super::{Field, POLL_INTERVAL, STEP_TIMEOUT};
+use super::{POLL_INTERVAL, STEP_TIMEOUT, ScenarioRun};
 use anyhow::{Context as _, ensure};
 use tokio::time::{Instant, sleep};
 
-impl Field<'_> {
-    pub(super) async fn remove(&mut self, who: usize) -> anyhow::Result<()> {
-        let name = self.name(who)?;
+impl ScenarioRun<'_> {
+    pub(super) async fn remove(&mut self, role: usize) -> anyhow::Result<()> {
+        let name = self.name(role)?;
         let voters = self.lab.voters().await?;
         let member = voters.iter().find(|(_, voter)| *voter == name);
         let (id, _) = member.context("the server is not a voter")?;
@@ -45,8 +43,8 @@ impl Field<'_> {
     /// Kills a server, deletes its datastore and starts the server again. The server must not
     /// return under its old member ID. It either refuses to start or, if it still has a join token,
     /// joins as a new member.
-    pub(super) async fn wipe(&mut self, who: usize) -> anyhow::Result<()> {
-        let name = self.name(who)?;
+    pub(super) async fn wipe(&mut self, role: usize) -> anyhow::Result<()> {
+        let name = self.name(role)?;
         let voters = self.lab.voters().await?;
         let member = voters.iter().find(|(_, voter)| *voter == name);
         let old = member.context("the server is not a voter")?.0;
@@ -55,7 +53,7 @@ impl Field<'_> {
         self.kill(std::slice::from_ref(&name), what, leader_lost)
             .await?;
         self.lab.wipe(&name)?;
-        self.lab.lab("start", &[&name]).await?;
+        self.lab.run("start", &[&name]).await?;
         let end = Instant::now() + STEP_TIMEOUT;
         let joined = loop {
             let voters = self.lab.voters().await.unwrap_or_default();
@@ -90,26 +88,26 @@ impl Field<'_> {
         // As with etcd, an operator must remove the old member. `caravel doctor` must print the
         // command for that.
         let command = format!("caravel member remove {old}`");
-        self.until("the doctor names the lost member", async |field: &Self| {
-            Ok(field.lab.doctor().await?.contains(&command))
+        self.until("the doctor names the lost member", async |run: &Self| {
+            Ok(run.lab.doctor().await?.contains(&command))
         })
         .await?;
         self.remove_member(old).await?;
         if joined.is_none() {
-            self.rejoin(who).await?;
+            self.rejoin(role).await?;
         }
         Ok(())
     }
 
     /// Waits until a removed server has exited, and makes it join the cluster again with an empty
     /// disk.
-    pub(super) async fn rejoin(&mut self, who: usize) -> anyhow::Result<()> {
-        let name = self.name(who)?;
+    pub(super) async fn rejoin(&mut self, role: usize) -> anyhow::Result<()> {
+        let name = self.name(role)?;
         self.wait_for_exit(&name).await?;
         self.lab.reset_with_token(&name).await?;
-        self.lab.lab("start", &[&name]).await?;
-        self.until("the server is a voter again", async |field: &Self| {
-            let voters = field.lab.voters().await;
+        self.lab.run("start", &[&name]).await?;
+        self.until("the server is a voter again", async |run: &Self| {
+            let voters = run.lab.voters().await;
             Ok(voters.is_ok_and(|voters| voters.iter().any(|(_, voter)| *voter == name)))
         })
         .await

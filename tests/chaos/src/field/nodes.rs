@@ -1,10 +1,9 @@
 //! The chaos steps that check that healthy nodes stay ready. A partitioned leader sees no Lease
 //! renewals, and so tries to mark the nodes as not ready. That write must never take effect.
 //!
-//! `Field` is the state of one run of a scenario. A scenario names servers by their *role*, an
-//! index such as `LEADER` or `FIRST` (the first follower).
+//! A `role` is an index into the scenario's list of servers.
 
-use super::{Field, POLL_INTERVAL, STEP_TIMEOUT};
+use super::{POLL_INTERVAL, STEP_TIMEOUT, ScenarioRun};
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
 use std::time::Duration;
@@ -17,11 +16,11 @@ const GRACE: Duration = Duration::from_secs(41);
 /// waits ten seconds for a quorum.
 const PENDING_FOR: Duration = Duration::from_secs(4);
 
-impl Field<'_> {
-    /// Waits until the partitioned leader, whose role is `who`, has tried to mark a node as not
-    /// ready and is waiting for a quorum. Meanwhile, all nodes must stay ready.
-    pub(super) async fn overdue(&mut self, who: usize) -> anyhow::Result<()> {
-        let name = self.name(who)?;
+impl ScenarioRun<'_> {
+    /// Waits until the partitioned leader has tried to mark a node as not ready and is waiting for
+    /// a quorum. Meanwhile, all nodes must stay ready.
+    pub(super) async fn wait_for_not_ready_write(&mut self, role: usize) -> anyhow::Result<()> {
+        let name = self.name(role)?;
         let client = self.clients[&name].clone();
         // `resourceVersion=0` reads the server's local copy, however stale it is.
         let leases = client
@@ -41,12 +40,12 @@ impl Field<'_> {
             age.as_secs_f64(),
             remaining.as_secs_f64()
         ));
-        self.nodes_stay(remaining).await
+        self.check_nodes_stay_ready(remaining).await
     }
 
     /// Checks for the given time that all nodes are ready, as seen by a server that has a quorum.
-    pub(super) async fn nodes_stay(&mut self, time: Duration) -> anyhow::Result<()> {
-        let follower = self.name(crate::scenario::FIRST)?;
+    pub(super) async fn check_nodes_stay_ready(&mut self, time: Duration) -> anyhow::Result<()> {
+        let follower = self.name(crate::scenario::FOLLOWER_1)?;
         let client = self.clients[&follower].clone();
         let end = Instant::now() + time;
         let mut seen = 0;

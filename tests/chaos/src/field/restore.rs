@@ -5,11 +5,10 @@
 //! is fetched from the API after the backup. If the object's revision is not newer than the
 //! backup's, the backup must contain it.
 //!
-//! A [`Field`] is the state of one running scenario. Its `load` is the test's background traffic,
-//! its `lab` is the test cluster, and its `roles` are the names of the servers. `who` is an index
-//! into `roles`.
+//! The `load` is the test's background traffic, and the `lab` is the test cluster. A `role` is an
+//! index into `roles`, the names of the servers.
 
-use super::{Field, POLL_INTERVAL, STEP_TIMEOUT};
+use super::{POLL_INTERVAL, STEP_TIMEOUT, ScenarioRun};
 use crate::client::{Client, path, revision};
 use crate::history::{Kept, Restored};
 use anyhow::{Context as _, ensure};
@@ -45,8 +44,8 @@ pub(super) struct Backup {
     revision: u64,
     /// The API path and the bytes of each object that the backup must contain.
     objects: BTreeMap<String, Vec<u8>>,
-    /// The URL of the second page of a list. Its continue token must expire at the restore.
-    page: String,
+    /// The continue token in this URL must expire at the restore.
+    second_page_url: String,
     container: Container,
 }
 
@@ -59,7 +58,7 @@ struct Container {
     process: (u32, String),
 }
 
-impl Field<'_> {
+impl ScenarioRun<'_> {
     fn any_client(&self) -> anyhow::Result<&Client> {
         self.clients
             .values()
@@ -91,7 +90,7 @@ impl Field<'_> {
         let token = page["metadata"]["continue"]
             .as_str()
             .context("one page only")?;
-        let page = format!("{first}&continue={token}");
+        let second_page_url = format!("{first}&continue={token}");
         let mut objects = BTreeMap::new();
         let paths = TEST_RESOURCES.map(|plural| format!("/api/v1/namespaces/{namespace}/{plural}"));
         for list in paths.iter().map(String::as_str).chain(CLUSTER_LISTS) {
@@ -118,7 +117,7 @@ impl Field<'_> {
             file,
             revision,
             objects,
-            page,
+            second_page_url,
             container,
         });
         Ok(())
@@ -165,11 +164,11 @@ impl Field<'_> {
         }
     }
 
-    /// Kills all servers, restores the backup on server `who`, checks the restored data, and joins
+    /// Kills all servers, restores the backup on server `role`, checks the restored data, and joins
     /// the other servers with empty disks.
-    pub(super) async fn restore(&mut self, who: usize) -> anyhow::Result<()> {
+    pub(super) async fn restore(&mut self, role: usize) -> anyhow::Result<()> {
         let backup = self.backup.take().context("there is no backup")?;
-        let name = self.name(who)?;
+        let name = self.name(role)?;
         let others: Vec<String> = self
             .roles
             .iter()
@@ -217,7 +216,7 @@ impl Field<'_> {
             .await?;
         ensure!(output.contains("restored: "), "restoring says {output:?}");
         let begun = Instant::now();
-        self.lab.lab("start", &[&name]).await?;
+        self.lab.run("start", &[&name]).await?;
         let client = self.clients[&name].clone();
         self.until("the restored server is ready", async |_: &Self| {
             Ok(client.ready().await)
@@ -243,9 +242,9 @@ impl Field<'_> {
             .await?;
         for other in &others {
             self.lab.reset_with_token(other).await?;
-            self.lab.lab("start", &[other]).await?;
-            self.until("the server is a voter", async |field: &Self| {
-                let voters = field.lab.voters().await;
+            self.lab.run("start", &[other]).await?;
+            self.until("the server is a voter", async |run: &Self| {
+                let voters = run.lab.voters().await;
                 Ok(voters.is_ok_and(|voters| voters.iter().any(|(_, voter)| voter == other)))
             })
             .await?;
@@ -314,7 +313,7 @@ impl Field<'_> {
             path(&namespace, ""),
             backup.revision
         );
-        for old in [&backup.page, &exact] {
+        for old in [&backup.second_page_url, &exact] {
             let (status, _) = client.get_raw(old).await?;
             ensure!(status == 410, "{old} returns {status} instead of 410");
         }
@@ -332,7 +331,7 @@ impl Field<'_> {
     ) -> anyhow::Result<()> {
         let attempts = || self.lab.count_log_lines(name, "waiting for a majority");
         let before = attempts()?;
-        self.lab.lab("start", &[name]).await?;
+        self.lab.run("start", &[name]).await?;
         let client = self.clients[name].clone();
         let started = Instant::now();
         let mut listings = 0;
@@ -362,7 +361,7 @@ impl Field<'_> {
             }
             sleep(POLL_INTERVAL).await;
         }
-        self.lab.lab("stop", &[name]).await?;
+        self.lab.run("stop", &[name]).await?;
         self.notes.push(format!(
             "{name} of the old cluster was refused: not ready, no reads, no member"
         ));

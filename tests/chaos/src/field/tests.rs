@@ -1,6 +1,6 @@
 //! Tests of which cut links leave the Raft leader without a majority.
 
-use super::deposes;
+use super::leader_loses_quorum;
 
 #[test]
 fn a_leader_needs_a_majority_in_both_directions() {
@@ -13,6 +13,6 @@ fn a_leader_needs_a_majority_in_both_directions() {
         (&[(0, 1), (0, 2), (0, 3)], 5, true),
         (&[(0, 1), (2, 0)], 5, false),
     ] {
-        assert_eq!(deposes(links, servers), expected, "{links:?}");
+        assert_eq!(leader_loses_quorum(links, servers), expected, "{links:?}");
     }
 }

@@ -1,25 +1,24 @@
 //! The chaos scenario for servers that are far apart. High latency and packet loss must not change
 //! the leader, and a failover must still work.
 //!
-//! `Step::Roles` finds the current leader, and calls the followers `FIRST` and `SECOND`.
-//! `Step::Load` lets the clients run for some time, and `Step::Written(n)` waits for `n`
-//! acknowledged writes. `Step::Delay` adds latency and loss between each pair of servers, until
-//! `Step::Heal`.
+//! `Step::Roles` finds the current leader and followers. `Step::Load` lets the clients run for some
+//! time, and `Step::Written(n)` waits for `n` acknowledged writes. `Step::Delay` adds latency and
+//! loss between each pair of servers, until `Step::Heal`.
 
-use super::{FIRST, LEADER, Length, SECOND, Step};
+use super::{FOLLOWER_1, FOLLOWER_2, LEADER, Parameters, Step};
 
-pub(super) fn rounds(length: &Length) -> Vec<Step> {
+pub(super) fn rounds(parameters: &Parameters) -> Vec<Step> {
     let steady = vec![
-        Step::Load(length.pause),
+        Step::Load(parameters.pause),
         Step::Written(20),
         Step::SameLeader,
     ];
     let one_is_far = vec![
         Step::Roles,
-        Step::Delay(vec![(FIRST, LEADER), (FIRST, SECOND)]),
+        Step::Delay(vec![(FOLLOWER_1, LEADER), (FOLLOWER_1, FOLLOWER_2)]),
     ];
     // The earlier delays still apply, so this adds the only remaining link.
-    let all_are_far = vec![Step::Delay(vec![(LEADER, SECOND)])];
+    let all_are_far = vec![Step::Delay(vec![(LEADER, FOLLOWER_2)])];
     let failover = vec![
         Step::Kill(vec![LEADER]),
         Step::Written(20),

@@ -2,11 +2,11 @@
 //! in some asymmetric ways. For each set of cut links, it works out whether writes must succeed or
 //! must fail.
 //!
-//! `Step::Roles` numbers the servers so that the current leader is 0 (`LEADER`), and one follower
-//! is 1 (`FIRST`). `Step::Load` lets the clients run, `Step::Written(n)` waits for `n` acknowledged
-//! writes, and `Step::Unwritten` checks that no write is acknowledged.
+//! `Step::Roles` numbers the servers so that the current leader is 0 (`LEADER`). `Step::Load` lets
+//! the clients run, `Step::Written(n)` waits for `n` acknowledged writes, and `Step::Unwritten`
+//! checks that no write is acknowledged.
 
-use super::{FIRST, LEADER, Length, Step, sample};
+use super::{FOLLOWER_1, LEADER, Parameters, Step, sample};
 
 const SERVERS: usize = 5;
 const MAJORITY: usize = SERVERS / 2 + 1;
@@ -20,13 +20,13 @@ const IRREGULAR: &[fn(usize, usize) -> bool] = &[
     // The leader can only send, or only receive. Then the same for a follower.
     |_, to| to != LEADER,
     |from, _| from != LEADER,
-    |_, to| to != FIRST,
-    |from, _| from != FIRST,
+    |_, to| to != FOLLOWER_1,
+    |from, _| from != FOLLOWER_1,
     // A ring: each server can send only to the next one.
     |from, to| to == (from + 1) % SERVERS,
     // A star: all working links have one server in common, the leader or a follower.
     |from, to| [from, to].contains(&LEADER),
-    |from, to| [from, to].contains(&FIRST),
+    |from, to| [from, to].contains(&FOLLOWER_1),
 ];
 
 /// Lists every partition into two or more groups, as the group number of each server. Groups are
@@ -85,19 +85,19 @@ fn writes(cut: &[Link]) -> Writes {
     })
 }
 
-/// Returns the scenario's steps. It tries at most `length.cuts` sets of cut links, and keeps each
-/// for the time `length.hold`.
-pub(super) fn rounds(length: &Length) -> Vec<Step> {
+/// Returns the scenario's steps. It tries at most `parameters.cuts` sets of cut links, and keeps
+/// each for the time `parameters.hold`.
+pub(super) fn rounds(parameters: &Parameters) -> Vec<Step> {
     let complete = partitions()
         .into_iter()
         .map(|groups| cut(|a, b| groups[a] == groups[b]));
     let all = complete.chain(IRREGULAR.iter().map(cut)).collect();
-    sample(all, length.cuts)
+    sample(all, parameters.cuts)
         .flat_map(|links| {
             let meanwhile = match writes(&links) {
-                Writes::Succeed => vec![Step::Load(length.hold), Step::Written(20)],
-                Writes::MaySucceed => vec![Step::Load(length.hold)],
-                Writes::Fail => vec![Step::Unwritten(length.hold)],
+                Writes::Succeed => vec![Step::Load(parameters.hold), Step::Written(20)],
+                Writes::MaySucceed => vec![Step::Load(parameters.hold)],
+                Writes::Fail => vec![Step::Unwritten(parameters.hold)],
             };
             let begin = vec![Step::Roles, Step::Cut(links)];
             let end = vec![Step::Heal, Step::Ready, Step::Written(20)];

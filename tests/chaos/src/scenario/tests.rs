@@ -5,8 +5,7 @@ use super::*;
 #[test]
 fn every_combination_of_cuts_occurs_once() {
     // Three servers have six one-way links, so there are 2^6 - 1 = 63 ways to cut some of them.
-    // `Length` sets how long the scenarios run, and only its field `cuts` matters in this test.
-    let length = Length {
+    let parameters = Parameters {
         kills: 1,
         cuts: 63,
         pause: Duration::ZERO,
@@ -18,7 +17,7 @@ fn every_combination_of_cuts_occurs_once() {
         .iter()
         .find(|scenario| scenario.name == "cuts")
         .unwrap();
-    let steps = (cuts_scenario.steps)(&length);
+    let steps = (cuts_scenario.steps)(&parameters);
     let cuts: std::collections::BTreeSet<Vec<(usize, usize)>> = steps
         .into_iter()
         .filter_map(|step| match step {
