@@ -17,7 +17,7 @@ use serde_json::json;
 mod controller;
 
 /// The timeout for one step, such as the arrival of a watch event.
-const PATIENCE: Duration = Duration::from_secs(20);
+const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
@@ -29,13 +29,16 @@ async fn main() -> Result<()> {
         .await
         .context("no cluster: is KUBECONFIG set?")?;
     let maps: Api<ConfigMap> = Api::namespaced(client.clone(), &namespace);
-    tokio::time::timeout(PATIENCE * 3, test_config_map_operations(&maps))
+    tokio::time::timeout(STEP_TIMEOUT * 3, test_config_map_operations(&maps))
         .await
         .context("the ConfigMap operations took too long")??;
     println!("kube-rs lists, watches, patches, applies and deletes");
-    tokio::time::timeout(PATIENCE * 9, Box::pin(controller::run(client, &namespace)))
-        .await
-        .context("the controller took too long")??;
+    tokio::time::timeout(
+        STEP_TIMEOUT * 9,
+        Box::pin(controller::run(client, &namespace)),
+    )
+    .await
+    .context("the controller took too long")??;
     println!("kube-rs reconciles a custom resource");
     Ok(())
 }
@@ -148,5 +151,5 @@ where
         }
         bail!("the watcher ended")
     };
-    tokio::time::timeout(PATIENCE, found).await?
+    tokio::time::timeout(STEP_TIMEOUT, found).await?
 }
