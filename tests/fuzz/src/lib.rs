@@ -14,15 +14,16 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 
-/// Inputs per target in `make test`.
-const CASES: usize = 150;
+/// `make test` tries this many inputs.
+const INPUTS_PER_TARGET: usize = 150;
 /// The fixed part of the limit on peak memory, in bytes. The rest grows with the input's size.
-const SLACK: usize = 16 << 20;
+const BASE_MEMORY_BYTES: usize = 16 << 20;
 /// The sum of all allocations may be this many times the limit on peak memory. This catches
 /// quadratic copying.
-const CHURN: usize = 16;
+const TOTAL_TO_PEAK_RATIO: usize = 16;
 /// The limit on CPU time in an unoptimized build: a fixed part, and a part for each byte of input.
-const TIME: (Duration, Duration) = (Duration::from_millis(500), Duration::from_micros(20));
+const CPU_TIME_LIMIT: (Duration, Duration) =
+    (Duration::from_millis(500), Duration::from_micros(20));
 
 fn setting(name: &str) -> Option<u64> {
     let value = std::env::var(name).ok()?;
@@ -62,16 +63,18 @@ pub fn fuzz_with_budget(
     let longest = if end.is_some() { 512 << 10 } else { 32 << 10 };
     let mut random = StdRng::seed_from_u64(seed);
     let mut case = 0;
-    while end.map_or(case < CASES, |end| Instant::now() < end) {
+    while end.map_or(case < INPUTS_PER_TARGET, |end| Instant::now() < end) {
         let start = seeds.choose(&mut random).expect("a target has seeds");
         let input = mutate::mutated(start, &seeds, longest, &mut random);
         let (result, cost) = cost::of(|| catch_unwind(AssertUnwindSafe(|| target(&input))));
-        let memory = SLACK * budget as usize + factor * input.len();
+        let memory = BASE_MEMORY_BYTES * budget as usize + factor * input.len();
         let failure = if result.is_err() {
             "panicked"
-        } else if cost.peak > memory || cost.total > CHURN * memory {
+        } else if cost.peak > memory || cost.total > TOTAL_TO_PEAK_RATIO * memory {
             "allocated too much"
-        } else if end.is_some() && cost.time > TIME.0 * budget + TIME.1 * input.len() as u32 {
+        } else if end.is_some()
+            && cost.time > CPU_TIME_LIMIT.0 * budget + CPU_TIME_LIMIT.1 * input.len() as u32
+        {
             "took too long"
         } else {
             case += 1;

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 /// The memory factor for targets that build and copy JSON values. The smallest JSON object takes
 /// about 600 bytes of memory.
-const JSON: usize = 400;
+const JSON_FACTOR: usize = 400;
 const OBJECTS: &str = include_str!("objects.yaml");
 
 fn text(target: impl Fn(&str)) -> impl Fn(&[u8]) {
@@ -43,7 +43,7 @@ fn yaml() {
         "a: &a {b: [1, 0x1f, no], c: \"x\\n\"}\nd: [*a, *a]\ne: &e\n  <<: [*a, {f: 1.5}]\n? g\n: !!binary aGk=\nh: *e\n",
         "%YAML 1.1\n---\n- |+\n  text\n- >-\n  folded # not a comment\n- - 'it''s' # a comment\n...\n---\n{\"a\": [{}]}\n",
     ];
-    fuzz("yaml", JSON, &seeds, |bytes| {
+    fuzz("yaml", JSON_FACTOR, &seeds, |bytes| {
         let json = caravel_yaml::to_json(bytes, &|_| false);
         if let Some(value) = json
             .ok()
@@ -88,7 +88,7 @@ fn ingress_annotations() {
             );
         }
     });
-    fuzz("ingress-annotations", JSON, &seeds, target);
+    fuzz("ingress-annotations", JSON_FACTOR, &seeds, target);
 }
 
 /// The input's first line is a request's URI, and the rest is an nginx configuration snippet.
@@ -133,7 +133,7 @@ fn ingress_snippets() {
             .unwrap_or_default()
             .response(http::StatusCode::OK, &mut headers);
     });
-    fuzz("ingress-snippets", JSON, &seeds, target);
+    fuzz("ingress-snippets", JSON_FACTOR, &seeds, target);
 }
 
 #[test]
@@ -191,7 +191,7 @@ fn dns_queries() {
 /// Covers the decoding, defaulting, validation, error messages and warnings of several kinds.
 #[test]
 fn objects_of_the_api() {
-    fuzz("objects", 4 * JSON, &objects(), |bytes| {
+    fuzz("objects", 4 * JSON_FACTOR, &objects(), |bytes| {
         let value: Value = serde_json::from_slice(bytes).unwrap_or_default();
         let mut resource_types = caravel_api::kinds::KINDS.iter();
         let Some(resource_type) = resource_types.find(|resource_type| {
@@ -223,7 +223,7 @@ fn certificate_requests() {
     let (_, request) = caravel_auth::certificate::signing_request("a").unwrap();
     fuzz(
         "certificates",
-        JSON,
+        JSON_FACTOR,
         &[request.as_str(), &ca.ca_pem()],
         |bytes| {
             _ = (Request::from_pem(bytes), certificates(bytes));
@@ -242,9 +242,12 @@ fn json_patch() {
     ]);
     let pod = pod();
     // `copy` operations may add up to 16 times the input's size, so the factor is larger.
-    fuzz("json-patch", 4 * JSON, &[seed.to_string()], |bytes| {
-        _ = patch::json::apply(&pod, bytes)
-    });
+    fuzz(
+        "json-patch",
+        4 * JSON_FACTOR,
+        &[seed.to_string()],
+        |bytes| _ = patch::json::apply(&pod, bytes),
+    );
 }
 
 /// Each patch is applied twice, so that it also merges into the lists that it has made long.
@@ -261,7 +264,7 @@ fn strategic_merge_patch() {
     let (pod, ty) = (pod(), Schema::get().of("io.k8s.api.core.v1.Pod"));
     fuzz(
         "strategic",
-        JSON,
+        JSON_FACTOR,
         &[directives.to_string(), pod.to_string()],
         |bytes| {
             let patch = serde_json::from_slice(bytes).unwrap_or_default();
@@ -285,7 +288,7 @@ fn managed_fields() {
     managed::track_values(None, &mut owned, ty, &writer("first"));
     fuzz(
         "managed",
-        2 * JSON,
+        2 * JSON_FACTOR,
         &[pod.to_string(), owned.to_string()],
         |bytes| {
             let Ok(sent @ Value::Object(_)) = serde_json::from_slice(bytes) else {
@@ -321,7 +324,7 @@ fn protobuf_bodies() {
         )
     };
     assert!(decode(&seed).is_ok());
-    fuzz("protobuf", JSON, &[seed], |bytes| _ = decode(bytes));
+    fuzz("protobuf", JSON_FACTOR, &[seed], |bytes| _ = decode(bytes));
 }
 
 #[test]
@@ -332,7 +335,7 @@ fn selectors() {
     ];
     fuzz(
         "selectors",
-        JSON,
+        JSON_FACTOR,
         &seeds,
         text(|text| {
             if let Ok(selector) = Selector::parse(text) {
@@ -413,7 +416,7 @@ fn log_searches() {
             _ = query.pattern.compile().unwrap().matches(input.as_bytes());
         }
     });
-    fuzz("log_search", JSON, &seeds, target);
+    fuzz("log_search", JSON_FACTOR, &seeds, target);
 }
 
 #[test]
@@ -429,7 +432,7 @@ fn cel_rules() {
     fuzz_with_budget(
         "cel",
         4,
-        4 * JSON,
+        4 * JSON_FACTOR,
         &seeds,
         text(|text| {
             caravel_cel::with_stack(|| {
@@ -489,7 +492,7 @@ fn promql() {
         ["sum by (pod) (rate(a_total{b=\"c\",d=~\"e|f\"}[2m])) * (1 + -2e3) / max(g) without (h)"];
     fuzz(
         "promql",
-        4 * JSON,
+        4 * JSON_FACTOR,
         &seeds,
         text(|text| _ = caravel_adapter::promql::Query::parse(text)),
     );
@@ -535,7 +538,7 @@ fn id_tokens() {
     let seed = format!("{token} {keys}");
     fuzz(
         "id-tokens",
-        JSON,
+        JSON_FACTOR,
         &[seed],
         text(|text| {
             let (token, keys) = text.split_once(' ').unwrap_or((text, ""));
@@ -585,7 +588,7 @@ fn image_layers() {
 fn pull_secrets() {
     let seed = r#"{"auths": {"https://*.a*.io:5000/v2/team": {"auth": "dTpw\n", "Username": null}, "[::1]": {"username": "u", "password": "p"}}}"#;
     let image = caravel_images::Reference::parse("b.ab.io:5000/team/app").unwrap();
-    fuzz("pull-secrets", JSON, &[seed], |bytes| {
+    fuzz("pull-secrets", JSON_FACTOR, &[seed], |bytes| {
         let mut keyring = caravel_images::Keyring::default();
         _ = keyring.add_config_json(bytes, &caravel_images::Owner::Secret(String::new()));
         keyring.lookup(&image);
