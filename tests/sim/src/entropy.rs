@@ -11,8 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 static STATE: AtomicU64 = AtomicU64::new(0);
 
-/// Seeds the generator.
-pub fn begin(seed: u64) {
+pub fn set_seed(seed: u64) {
     STATE.store(mix(seed.wrapping_add(1)), Ordering::SeqCst);
 }
 

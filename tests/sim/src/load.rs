@@ -6,8 +6,8 @@
 //! servers and the model, and `World::require` fails the run if a check has failed. A `node`
 //! argument is the ID of a server.
 //!
-//! A server's *life* is a number that rises at each restart. A client remembers it to notice that
-//! the server has crashed during a request.
+//! A server's `boot_id` rises at each restart. A client remembers it to notice that the server has
+//! crashed during a request.
 
 use std::future::Future;
 use std::time::Duration;
@@ -50,16 +50,16 @@ fn object(name: &str, value: &str, epoch: Option<(u64, u64)>, padding: usize) ->
 async fn unless_crashed<T>(
     world: &World,
     node: u64,
-    life: u64,
+    boot_id: u64,
     request: impl Future<Output = T>,
 ) -> Option<T> {
     let mut request = std::pin::pin!(request);
     loop {
         tokio::select! {
             biased;
-            response = &mut request => return world.is_alive(node, life).then_some(response),
+            response = &mut request => return world.is_alive(node, boot_id).then_some(response),
             () = sleep(Duration::from_millis(100)) => {
-                if !world.is_alive(node, life) {
+                if !world.is_alive(node, boot_id) {
                     return None;
                 }
             }
@@ -98,16 +98,16 @@ impl Client {
                 continue;
             }
             let node = running[self.random.random_range(0..running.len())];
-            let Some((store, life)) = self.world.store(node) else {
+            let Some((store, boot_id)) = self.world.store(node) else {
                 continue;
             };
             match self.random.random_range(0..10) {
-                0..4 => self.compare_and_swap(&store, node, life).await,
-                4..7 => self.put(&store, node, life).await,
-                7 => self.remove(&store, node, life).await,
+                0..4 => self.compare_and_swap(&store, node, boot_id).await,
+                4..7 => self.put(&store, node, boot_id).await,
+                7 => self.remove(&store, node, boot_id).await,
                 _ => {
                     let name = self.shared_name();
-                    self.read(&store, node, life, &name).await;
+                    self.read(&store, node, boot_id, &name).await;
                 }
             }
         }
@@ -116,16 +116,16 @@ impl Client {
 
     /// Sends one write to server `node`.
     pub async fn write_on(mut self, node: u64) {
-        if let Some((store, life)) = self.world.store(node) {
-            self.put(&store, node, life).await;
+        if let Some((store, boot_id)) = self.world.store(node) {
+            self.put(&store, node, boot_id).await;
         }
     }
 
     /// Sends one consistent read to server `node`.
     pub async fn read_on(mut self, node: u64) {
-        if let Some((store, life)) = self.world.store(node) {
+        if let Some((store, boot_id)) = self.world.store(node) {
             let name = self.shared_name();
-            self.read(&store, node, life, &name).await;
+            self.read(&store, node, boot_id, &name).await;
         }
     }
 
@@ -163,13 +163,13 @@ impl Client {
         &mut self,
         store: &Store,
         node: u64,
-        life: u64,
+        boot_id: u64,
         name: &str,
     ) -> Option<(Option<String>, Revision)> {
         let world = self.world.clone();
         // The read must be at least as new as every revision that a client has already seen.
         let (invoked, min_revision) = (world.now(), world.model().newest_reported);
-        let read = unless_crashed(&world, node, life, store.fresh_snapshot()).await;
+        let read = unless_crashed(&world, node, boot_id, store.fresh_snapshot()).await;
         let snapshot = match read {
             Some(Ok(snapshot)) => snapshot,
             Some(Err(_)) | None => return None,
@@ -201,11 +201,11 @@ impl Client {
     }
 
     /// Reads a shared key, and writes it on the condition that it has not changed since.
-    async fn compare_and_swap(&mut self, store: &Store, node: u64, life: u64) {
+    async fn compare_and_swap(&mut self, store: &Store, node: u64, boot_id: u64) {
         let name = self.shared_name();
         // Half of the reads use the replica's local state, which may be stale.
         let read = if self.random.random_bool(0.5) {
-            self.read(store, node, life, &name).await
+            self.read(store, node, boot_id, &name).await
         } else {
             let found = store.snapshot().entry(&key("configmaps", &name));
             Some((
@@ -236,13 +236,13 @@ impl Client {
             ),
         };
         let invoked = self.world.now();
-        let committed = unless_crashed(&self.world, node, life, store.commit(txn)).await;
+        let committed = unless_crashed(&self.world, node, boot_id, store.commit(txn)).await;
         let outcome = self.record_write(node, &key, &value, committed);
         self.add_to_history(node, &name, action, invoked, outcome);
     }
 
     /// Writes up to three of this client's own keys in one transaction.
-    async fn put(&mut self, store: &Store, node: u64, life: u64) {
+    async fn put(&mut self, store: &Store, node: u64, boot_id: u64) {
         let kind = if self.random.random_bool(0.5) {
             "configmaps"
         } else {
@@ -273,7 +273,7 @@ impl Client {
             });
             written.push((key, value));
         }
-        let committed = unless_crashed(&self.world, node, life, store.commit(txn)).await;
+        let committed = unless_crashed(&self.world, node, boot_id, store.commit(txn)).await;
         match committed {
             Some(Ok(committed)) => {
                 let writes = written.iter().zip(&committed.revisions);
@@ -294,7 +294,7 @@ impl Client {
     }
 
     /// Deletes one of this client's own keys.
-    async fn remove(&mut self, store: &Store, node: u64, life: u64) {
+    async fn remove(&mut self, store: &Store, node: u64, boot_id: u64) {
         let name = format!(
             "own-{}-{}",
             self.number,
@@ -304,7 +304,7 @@ impl Client {
             key: key("pods", &name),
             expect: Expect::Any,
         });
-        let committed = unless_crashed(&self.world, node, life, store.commit(txn)).await;
+        let committed = unless_crashed(&self.world, node, boot_id, store.commit(txn)).await;
         if let Some(Ok(committed)) = committed {
             let mut model = self.world.model();
             model.newest_reported = model.newest_reported.max(committed.revision.0);
@@ -374,11 +374,11 @@ pub async fn run_controller(world: World, number: u64, end: Instant) {
         sleep(Duration::from_millis(random.random_range(50..300))).await;
         let running = world.running();
         let leader = running.into_iter().find_map(|id| {
-            let (store, life) = world.store(id)?;
+            let (store, boot_id) = world.store(id)?;
             let epoch = (*store.leadership().borrow())?;
-            Some((id, store, life, epoch))
+            Some((id, store, boot_id, epoch))
         });
-        let Some((node, store, life, epoch)) = leader else {
+        let Some((node, store, boot_id, epoch)) = leader else {
             continue;
         };
         written += 1;
@@ -387,7 +387,7 @@ pub async fn run_controller(world: World, number: u64, end: Instant) {
         // Some delays are so long that the leader may be deposed and elected again meanwhile.
         let max_delay = if random.random_bool(0.2) { 4_000 } else { 150 };
         sleep(Duration::from_millis(random.random_range(0..max_delay))).await;
-        if !world.is_alive(node, life) {
+        if !world.is_alive(node, boot_id) {
             continue;
         }
         let txn = Txn::new().with(Change::Put {
@@ -395,7 +395,7 @@ pub async fn run_controller(world: World, number: u64, end: Instant) {
             expect: Expect::Any,
             object: object(&name, &value, Some((epoch.term, epoch.node)), 20),
         });
-        let committed = unless_crashed(&world, node, life, store.commit_under(epoch, txn)).await;
+        let committed = unless_crashed(&world, node, boot_id, store.commit_under(epoch, txn)).await;
         match &committed {
             Some(Ok(_)) => world.count(|totals| totals.loop_writes += 1),
             Some(Err(CommitError::Deposed)) => {
@@ -407,11 +407,10 @@ pub async fn run_controller(world: World, number: u64, end: Instant) {
     }
 }
 
-/// Writes a ConfigMap and a Pod as markers, for example of the end of a run. `tries` numbers the
-/// attempt, which keeps the values unique. Returns the Pod's revision, if its write was
-/// acknowledged.
-pub async fn write_markers(world: &World, store: &Store, tries: u32) -> Option<u64> {
-    let (name, value) = ("last", format!("last-{tries}"));
+/// Writes a ConfigMap and a Pod as markers, for example of the end of a run. `write_counter` keeps
+/// the values unique. Returns the Pod's revision, if its write was acknowledged.
+pub async fn write_markers(world: &World, store: &Store, write_counter: u32) -> Option<u64> {
+    let (name, value) = ("last", format!("last-{write_counter}"));
     let mut revision = None;
     // Some watches cover only one of these kinds, and every watch must receive a marker.
     for kind in ["configmaps", "pods"] {

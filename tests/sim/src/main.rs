@@ -82,7 +82,7 @@ fn main() -> ExitCode {
 /// Runs one seed in this process. Returns whether all invariants held.
 fn run_seed(seed: u64, cli: &Cli) -> anyhow::Result<bool> {
     let (seconds, print) = (cli.seconds, cli.trace);
-    entropy::begin(seed);
+    entropy::set_seed(seed);
     // Random generators are cached per thread, so the run needs a new thread, whose generators are
     // not initialized yet.
     let thread = std::thread::spawn(move || run::play(seed, seconds, print));

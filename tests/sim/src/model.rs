@@ -69,7 +69,7 @@ pub struct Model {
     /// For each log entry that any replica has had: the hash of its payload, and the preceding
     /// entry.
     entries: BTreeMap<EntryId, (u64, Option<EntryId>)>,
-    /// For each epoch, the *life* in which its leader was elected. A node's life is a number that
+    /// For each epoch, the boot ID that its leader had when it was elected. A node's boot ID
     /// increases each time that the node restarts.
     leaders: BTreeMap<EpochId, u64>,
     /// The acknowledged writes that the model has not applied yet, by revision.
@@ -162,13 +162,13 @@ impl Model {
     }
 
     /// Records the leader of `epoch`, and returns whether the epoch is new. A node that has
-    /// restarted, and so has another `life`, must not lead the same epoch again.
-    pub fn record_leader(&mut self, epoch: EpochId, life: u64) -> Result<bool, String> {
-        match self.leaders.insert(epoch, life) {
+    /// restarted, and so has another `boot_id`, must not lead the same epoch again.
+    pub fn record_leader(&mut self, epoch: EpochId, boot_id: u64) -> Result<bool, String> {
+        match self.leaders.insert(epoch, boot_id) {
             None => Ok(true),
-            Some(known) if known == life => Ok(false),
+            Some(known) if known == boot_id => Ok(false),
             Some(known) => Err(format!(
-                "election safety: node {} leads in term {} in its life {life}, and did in its life {known}",
+                "election safety: node {} leads in term {} in its life {boot_id}, and did in its life {known}",
                 epoch.1, epoch.0
             )),
         }

@@ -5,11 +5,11 @@
 //! must tolerate receiving it twice. A forwarded client write arrives at most once, as over TCP. A
 //! stream of appends keeps its order and loses no single message, but the whole stream can break.
 //!
-//! A replica's *life* is a number that rises at each restart. Messages belong to one life, so a
-//! crashed process can neither send nor respond.
+//! A replica's `boot_id` rises at each restart. Messages belong to one boot, so a crashed process
+//! can neither send nor respond.
 //!
 //! `World` is the simulation's shared state. Its `record_*` methods and `check_replicas` feed the
-//! checks of Raft's safety. A message's `Fate` is a random choice between a loss and a delay.
+//! checks of Raft's safety.
 
 use std::future::{Future, pending};
 use std::sync::Arc;
@@ -37,8 +37,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::world::World;
-use links::{Fate, RETRANSMIT};
-pub use links::{Network, Weather};
+use links::{Delivery, RETRANSMIT};
+pub use links::{LinkQuality, Network};
 
 mod links;
 
@@ -52,7 +52,7 @@ const KEEPALIVE: Duration = Duration::from_secs(2);
 /// How often a held-back message checks whether its link is still stalled.
 const STALL_POLL: Duration = Duration::from_millis(20);
 /// The most requests that a stream has in flight.
-const PIPELINE: usize = 128;
+const MAX_IN_FLIGHT: usize = 128;
 
 /// Waits for `delay`, and then for as long as the link holds its messages back.
 async fn travel(world: &World, from: u64, to: u64, delay: Duration) {
@@ -117,11 +117,11 @@ impl From<NoResponse> for TransportError {
     }
 }
 
-/// The transport of replica `from`, for one of its lives.
+/// The transport of replica `from`, for one of its boots.
 pub struct SimTransport {
     pub world: World,
     pub from: u64,
-    pub life: u64,
+    pub boot_id: u64,
 }
 
 impl SimTransport {
@@ -141,21 +141,21 @@ impl SimTransport {
         A: Wire,
         F: Future<Output = Result<A, NoResponse>> + Send,
     {
-        let (world, from, life) = (&self.world, self.from, self.life);
-        if !world.is_alive(from, life) {
+        let (world, from, boot_id) = (&self.world, self.from, self.boot_id);
+        if !world.is_alive(from, boot_id) {
             // A replica sends its first requests while it is starting, before it counts as alive.
             // Give it time to finish starting. If it is still not alive then, it has crashed.
             sleep(REFUSAL_DELAY).await;
         }
-        if !world.is_alive(from, life) {
+        if !world.is_alive(from, boot_id) {
             return pending().await;
         }
         let bytes: Arc<[u8]> = wire::encode(request).into();
-        let fate = world.network().fate();
+        let delivery = world.network().delivery();
         world.count(|totals| totals.messages += 1);
         let (reply, replied) = oneshot::channel::<Result<Vec<u8>, NoResponse>>();
-        let (delay, duplicate_delay) = match fate {
-            Fate::Lost => {
+        let (delay, duplicate_delay) = match delivery {
+            Delivery::Lost => {
                 world.count(|totals| totals.lost += 1);
                 // For Raft's own requests, a loss is simulated as a connection reset, which the
                 // sender notices early. A forwarded write waits for its timeout.
@@ -167,7 +167,7 @@ impl SimTransport {
                 .await;
                 return Err(NoResponse::Unknown);
             }
-            Fate::After(delay, duplicate_delay) => {
+            Delivery::After(delay, duplicate_delay) => {
                 (delay, duplicate_delay.filter(|_| is_idempotent))
             }
         };
@@ -185,7 +185,7 @@ impl SimTransport {
                     return world.count(|totals| totals.lost += 1);
                 }
                 let peer = world.network().peers.get(&to).cloned();
-                let Some((peer, peer_life)) = peer.zip(world.life(to)) else {
+                let Some((peer, peer_boot_id)) = peer.zip(world.boot_id(to)) else {
                     world.count(|totals| totals.refused_connections += 1);
                     drop(reply.map(|reply| reply.send(Err(NoResponse::Refused))));
                     return;
@@ -199,12 +199,12 @@ impl SimTransport {
                 };
                 let response = handler(peer, request).await;
                 world.check_replicas();
-                if !world.is_alive(to, peer_life) {
+                if !world.is_alive(to, peer_boot_id) {
                     return;
                 }
-                let delay = match world.network().fate() {
-                    Fate::Lost => return world.count(|totals| totals.lost += 1),
-                    Fate::After(delay, _) => delay,
+                let delay = match world.network().delivery() {
+                    Delivery::Lost => return world.count(|totals| totals.lost += 1),
+                    Delivery::After(delay, _) => delay,
                 };
                 let response = response.map(|response| wire::encode(&response));
                 let latency = world.network().arrival(to, from) - Instant::now();
@@ -217,7 +217,7 @@ impl SimTransport {
         let Ok(Ok(response)) = timeout(time_limit, replied).await else {
             return Err(NoResponse::Unknown);
         };
-        if !world.is_alive(from, life) {
+        if !world.is_alive(from, boot_id) {
             return pending().await;
         }
         wire::decode(&response?).map_err(|_| NoResponse::Unknown)
@@ -225,12 +225,12 @@ impl SimTransport {
 
     /// Carries one message of a stream. Returns false if the stream breaks.
     async fn carry(world: &World, from: u64, to: u64) -> bool {
-        let fate = world.network().fate();
+        let delivery = world.network().delivery();
         world.count(|totals| totals.messages += 1);
-        let delay = match fate {
+        let delay = match delivery {
             // TCP retransmits a lost packet, which delays the messages behind it.
-            Fate::Lost => RETRANSMIT,
-            Fate::After(delay, _) => delay,
+            Delivery::Lost => RETRANSMIT,
+            Delivery::After(delay, _) => delay,
         };
         travel(world, from, to, delay).await;
         if world.network().is_open(from, to) {
@@ -290,18 +290,18 @@ impl Transport for SimTransport {
         mut requests: BoxStream<'static, AppendEntriesRequest<TypeConfig>>,
         _: RPCOption,
     ) -> Result<Appended, RPCError<TypeConfig>> {
-        let (world, from, life, id) = (self.world.clone(), self.from, self.life, to.id);
-        if !world.is_alive(from, life) {
+        let (world, from, boot_id, id) = (self.world.clone(), self.from, self.boot_id, to.id);
+        if !world.is_alive(from, boot_id) {
             return pending().await;
         }
         let peer = world.network().peers.get(&id).cloned();
-        let Some((peer, peer_life)) = peer.zip(world.life(id)) else {
+        let Some((peer, peer_boot_id)) = peer.zip(world.boot_id(id)) else {
             world.count(|totals| totals.refused_connections += 1);
             sleep(REFUSAL_DELAY).await;
             return Err(TransportError::from(NoResponse::Refused).into());
         };
-        let (request_sender, request_receiver) = mpsc::channel(PIPELINE);
-        let (response_sender, response_receiver) = mpsc::channel(PIPELINE);
+        let (request_sender, request_receiver) = mpsc::channel(MAX_IN_FLIGHT);
+        let (response_sender, response_receiver) = mpsc::channel(MAX_IN_FLIGHT);
         let (sender_world, errors) = (world.clone(), response_sender.clone());
         let latest_vote = Arc::new(parking_lot::Mutex::new(None::<Vote>));
         let latest_vote_writer = latest_vote.clone();
@@ -310,9 +310,9 @@ impl Transport for SimTransport {
             while let Some(request) = requests.next().await {
                 let bytes = wire::encode(&request);
                 transmit(&sender_world, id, bytes.len() as u64).await;
-                let carried = sender_world.is_alive(from, life)
+                let carried = sender_world.is_alive(from, boot_id)
                     && SimTransport::carry(&sender_world, from, id).await
-                    && sender_world.is_alive(id, peer_life);
+                    && sender_world.is_alive(id, peer_boot_id);
                 if !carried {
                     sender_world.trace(format_args!("{from}>{id} appends break"));
                     let broken = RPCError::from(TransportError::from(NoResponse::Unknown));
@@ -338,7 +338,7 @@ impl Transport for SimTransport {
             loop {
                 let next = timeout(KEEPALIVE, responses.next()).await;
                 let broken = RPCError::from(TransportError::from(NoResponse::Unknown));
-                if !world.is_alive(id, peer_life) {
+                if !world.is_alive(id, peer_boot_id) {
                     let _ = response_sender.send((Instant::now(), Err(broken))).await;
                     return;
                 }
@@ -357,7 +357,7 @@ impl Transport for SimTransport {
                     world.record_append(id, vote, *last);
                 }
                 let bytes = wire::encode(&response);
-                if !SimTransport::carry(&world, id, from).await || !world.is_alive(from, life) {
+                if !SimTransport::carry(&world, id, from).await || !world.is_alive(from, boot_id) {
                     world.trace(format_args!("{id}>{from} responses break"));
                     let _ = response_sender.send((Instant::now(), Err(broken))).await;
                     return;

@@ -2,8 +2,8 @@
 //! load, ends all faults, and then runs the final checks.
 //!
 //! The [`World`] holds the simulated machines and network. It compares the replicas with the
-//! *model*, a reference implementation of the store. The argument `tries` counts the writes of the
-//! final checks, to give each write a unique value.
+//! *model*, a reference implementation of the store. `write_counter` gives each write of the final
+//! checks a unique value.
 
 mod liveness;
 mod recovery;
@@ -23,10 +23,10 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::faults::{Fault, plan};
 use crate::load::{self, Client};
-use crate::network::Weather;
+use crate::network::LinkQuality;
 use crate::totals::Totals;
 use crate::watchers;
-use crate::world::{Trap, World};
+use crate::world::{CrashTrigger, World};
 
 /// How long the cluster may take to recover after the faults have ended.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -140,17 +140,23 @@ async fn simulate(world: World, seconds: u64) {
         history.extend(done.unwrap_or_default());
     }
     while controllers.join_next().await.is_some() {}
-    let mut tries = 0;
-    last_write(&world, &mut tries).await;
-    let liveness_result = Box::pin(liveness::check(&world, &mut random, next_id, &mut tries)).await;
+    let mut write_counter = 0;
+    write_and_replicate(&world, &mut write_counter).await;
+    let liveness_result = Box::pin(liveness::check(
+        &world,
+        &mut random,
+        next_id,
+        &mut write_counter,
+    ))
+    .await;
     world.require(liveness_result.map_err(|error| format!("liveness: {error:#}")));
-    last_write(&world, &mut tries).await;
+    write_and_replicate(&world, &mut write_counter).await;
     let retention_result = Box::pin(retention::check_sick_follower(&world, &mut random)).await;
     world.require(retention_result.map_err(|error| format!("log retention: {error:#}")));
-    last_write(&world, &mut tries).await;
-    recovery::roll_back(&world, &mut random, &mut tries).await;
+    write_and_replicate(&world, &mut write_counter).await;
+    recovery::roll_back(&world, &mut random, &mut write_counter).await;
     end_all_faults(&world).await;
-    let last = last_write(&world, &mut tries).await;
+    let last = write_and_replicate(&world, &mut write_counter).await;
     end_sender.send_replace(last);
     let watchers_done = timeout(RECOVERY_TIMEOUT, async {
         while watchers.join_next().await.is_some() {}
@@ -162,24 +168,23 @@ async fn simulate(world: World, seconds: u64) {
     let nothing_lost = world.model().check_nothing_lost();
     world.require(nothing_lost);
     world.require(check_linearizable(history));
-    let reset = Box::pin(recovery::reset(&world, &mut tries)).await;
+    let reset = Box::pin(recovery::reset(&world, &mut write_counter)).await;
     world.require(reset.map_err(|error| format!("reset: {error:#}")));
 }
 
 /// Picks a random machine from `of`.
-fn any(random: &mut StdRng, of: &[u64]) -> Option<u64> {
+fn pick_random(random: &mut StdRng, of: &[u64]) -> Option<u64> {
     (!of.is_empty()).then(|| of[random.random_range(0..of.len())])
 }
 
 /// Begins `fault`. A task in `effects` carries out the rest of the fault, such as the restart after
-/// a crash. `next` is the next unused machine ID. A fault's field `leader` says whether the fault
-/// hits the leader or a follower.
+/// a crash. A fault's field `leader` says whether the fault hits the leader or a follower.
 #[expect(clippy::too_many_lines, reason = "one arm for each fault")]
 fn begin_fault(
     world: &World,
     random: &mut StdRng,
     effects: &mut JoinSet<()>,
-    next: &mut u64,
+    next_id: &mut u64,
     fault: Fault,
 ) {
     let running = world.running();
@@ -191,7 +196,7 @@ fn begin_fault(
         .collect();
     let choose = |leads: bool, random: &mut StdRng| match leader {
         Some(leader) if leads => Some(leader),
-        _ => any(random, &others),
+        _ => pick_random(random, &others),
     };
     let task_world = world.clone();
     match fault {
@@ -209,46 +214,45 @@ fn begin_fault(
                 world.crash(id);
             }
             effects.spawn(async move {
-                // `reap` crashes the machine once its disk has failed, and `life` is then `None`.
-                // The disk may not get enough writes to fail, so stop waiting after a second.
+                // The machine crashes once its disk has failed, and then has no boot ID. The disk
+                // may not get enough writes to fail, so stop waiting after a second.
                 for _ in 0..20 {
                     sleep(Duration::from_millis(50)).await;
-                    task_world.reap();
-                    if task_world.life(id).is_none() {
+                    task_world.crash_failed_disks();
+                    if task_world.boot_id(id).is_none() {
                         break;
                     }
                 }
                 task_world.crash(id);
-                back(task_world, down).await;
+                restart_crashed_after(task_world, down).await;
             });
         }
         Fault::CrashAll { down } => {
             running.iter().for_each(|id| world.crash(*id));
-            effects.spawn(back(task_world, down));
+            effects.spawn(restart_crashed_after(task_world, down));
         }
         Fault::CrashVoter { down } => {
-            // A trap crashes the next replica that reaches a certain point.
-            world.set_trap(Trap::AfterVote);
+            world.set_crash_trigger(CrashTrigger::AfterVote);
             // Crashing the leader causes an election, and so a vote.
             if let Some(id) = leader {
                 world.crash(id);
             }
             effects.spawn(async move {
                 sleep(Duration::from_secs(2)).await;
-                back(task_world, down).await;
+                restart_crashed_after(task_world, down).await;
             });
         }
         Fault::CrashFollower { down } => {
-            world.set_trap(Trap::AfterAppend);
+            world.set_crash_trigger(CrashTrigger::AfterAppend);
             effects.spawn(async move {
                 sleep(Duration::from_millis(500)).await;
-                back(task_world, down).await;
+                restart_crashed_after(task_world, down).await;
             });
         }
         Fault::Isolate { leader, lasts } => {
             if let Some(id) = choose(leader, random) {
-                apart(world, &[id], &world.all());
-                effects.spawn(heal(task_world, lasts));
+                partition(world, &[id], &world.all());
+                effects.spawn(heal_after(task_world, lasts));
             }
         }
         Fault::Stall { lasts } => {
@@ -261,19 +265,19 @@ fn begin_fault(
         }
         Fault::Lag { lasts } => {
             if let Some(id) = choose(false, random) {
-                apart(world, &[id], &world.all());
-                effects.spawn(heal(task_world, lasts));
+                partition(world, &[id], &world.all());
+                effects.spawn(heal_after(task_world, lasts));
             }
         }
         Fault::OneWay { from_leader, lasts } => {
-            if let (Some(leader), Some(other)) = (leader, any(random, &others)) {
+            if let (Some(leader), Some(other)) = (leader, pick_random(random, &others)) {
                 let (from, to) = if from_leader {
                     (leader, other)
                 } else {
                     (other, leader)
                 };
                 world.network().cut(from, to);
-                effects.spawn(heal(task_world, lasts));
+                effects.spawn(heal_after(task_world, lasts));
             }
         }
         Fault::Split { lasts } => {
@@ -283,10 +287,9 @@ fn begin_fault(
                 .copied()
                 .filter(|_| random.random_bool(0.4))
                 .collect();
-            apart(world, &few, &all);
-            effects.spawn(heal(task_world, lasts));
+            partition(world, &few, &all);
+            effects.spawn(heal_after(task_world, lasts));
         }
-        // Weather is how unreliable the links are: messages get lost, doubled or delayed.
         Fault::Weather {
             lost,
             doubled,
@@ -294,7 +297,7 @@ fn begin_fault(
             late,
             lasts,
         } => {
-            world.network().weather = Weather {
+            world.network().link_quality = LinkQuality {
                 lost,
                 doubled,
                 delayed,
@@ -302,18 +305,18 @@ fn begin_fault(
             };
             effects.spawn(async move {
                 sleep(lasts).await;
-                task_world.network().weather = Weather::FAIR;
+                task_world.network().link_quality = LinkQuality::NORMAL;
             });
         }
         Fault::Distance { round_trip, lasts } => {
-            move_apart(world, random, round_trip);
+            add_latency(world, random, round_trip);
             effects.spawn(async move {
                 sleep(lasts).await;
                 task_world.network().distant.clear();
             });
         }
         Fault::SlowDisk { times, lasts } => {
-            if let Some(id) = any(random, &running) {
+            if let Some(id) = pick_random(random, &running) {
                 world.disk_health(id).lock().slow = times;
                 effects.spawn(async move {
                     sleep(lasts).await;
@@ -322,7 +325,7 @@ fn begin_fault(
             }
         }
         Fault::HungDisk { lasts } => {
-            if let Some(id) = any(random, &running) {
+            if let Some(id) = pick_random(random, &running) {
                 effects.spawn(retention::hang_disk(task_world, id, lasts));
             }
         }
@@ -344,23 +347,23 @@ fn begin_fault(
             }
         }
         Fault::Replace => {
-            let gone = any(random, &world.all());
-            let new = *next;
-            *next += 1;
-            effects.spawn(replace(task_world, Some(new), gone));
+            let gone = pick_random(random, &world.all());
+            let new = *next_id;
+            *next_id += 1;
+            effects.spawn(replace_member(task_world, Some(new), gone));
         }
         Fault::Resize => {
             let all = world.all();
-            let gone = (all.len() > 4).then(|| any(random, &all)).flatten();
-            let new = (all.len() < 5).then_some(*next);
-            *next += u64::from(new.is_some());
-            effects.spawn(replace(task_world, new, gone));
+            let gone = (all.len() > 4).then(|| pick_random(random, &all)).flatten();
+            let new = (all.len() < 5).then_some(*next_id);
+            *next_id += u64::from(new.is_some());
+            effects.spawn(replace_member(task_world, new, gone));
         }
     }
 }
 
 /// Partitions the machines in `few` from the rest of `all`.
-fn apart(world: &World, few: &[u64], all: &[u64]) {
+fn partition(world: &World, few: &[u64], all: &[u64]) {
     let mut network = world.network();
     for inside in few {
         for other in all.iter().filter(|other| !few.contains(other)) {
@@ -371,16 +374,16 @@ fn apart(world: &World, few: &[u64], all: &[u64]) {
 }
 
 /// Sets the round-trip time of the links of either one random machine or all machines.
-fn move_apart(world: &World, random: &mut StdRng, round_trip: Duration) {
+fn add_latency(world: &World, random: &mut StdRng, round_trip: Duration) {
     let mut distant = world.all();
     if random.random_bool(0.5) {
-        distant = Vec::from_iter(any(random, &distant));
+        distant = Vec::from_iter(pick_random(random, &distant));
     }
     world.trace(format_args!("{distant:?} are {round_trip:?} away"));
     world.network().distant = distant.into_iter().map(|id| (id, round_trip)).collect();
 }
 
-async fn heal(world: World, lasts: Duration) {
+async fn heal_after(world: World, lasts: Duration) {
     sleep(lasts).await;
     world.trace(format_args!("all links are healed"));
     world.network().heal();
@@ -409,9 +412,9 @@ async fn raise_level(world: World, at: Instant, end: Instant) {
 }
 
 /// Waits for `down`, and then restarts every machine that has crashed.
-async fn back(world: World, down: Duration) {
+async fn restart_crashed_after(world: World, down: Duration) {
     sleep(down).await;
-    world.reap();
+    world.crash_failed_disks();
     let running = world.running();
     for id in world.all() {
         if !running.contains(&id) {
@@ -422,7 +425,7 @@ async fn back(world: World, down: Duration) {
 
 /// Adds `new` as a learner and promotes it to a voter, and then removes `gone` for good. Other
 /// faults can make either step fail, which is not an error.
-async fn replace(world: World, new: Option<u64>, gone: Option<u64>) {
+async fn replace_member(world: World, new: Option<u64>, gone: Option<u64>) {
     let deadline = Instant::now() + Duration::from_secs(20);
     if let Some(new) = new {
         world.start(new).await;
@@ -500,23 +503,23 @@ where
 
 async fn end_all_faults(world: &World) {
     world.trace(format_args!("all faults have ended"));
-    world.clear_traps();
+    world.clear_crash_triggers();
     world.network().distant.clear();
     world.network().heal();
-    world.network().weather = Weather::FAIR;
+    world.network().link_quality = LinkQuality::NORMAL;
     for id in world.all() {
         world.disk_health(id).lock().slow = 0;
     }
-    back(world.clone(), Duration::ZERO).await;
+    restart_crashed_after(world.clone(), Duration::ZERO).await;
 }
 
 /// Retries a write until it is acknowledged. Returns the leader and the revision.
-async fn write(world: &World, tries: &mut u32) -> Option<(Store, u64)> {
+async fn write(world: &World, write_counter: &mut u32) -> Option<(Store, u64)> {
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     while Instant::now() <= deadline {
-        *tries += 1;
+        *write_counter += 1;
         if let Some((_, store)) = world.leader()
-            && let Some(revision) = load::write_markers(world, &store, *tries).await
+            && let Some(revision) = load::write_markers(world, &store, *write_counter).await
         {
             return Some((store, revision));
         }
@@ -526,8 +529,8 @@ async fn write(world: &World, tries: &mut u32) -> Option<(Store, u64)> {
 }
 
 /// Writes once more, and waits until every member has applied the write. Returns its revision.
-async fn last_write(world: &World, tries: &mut u32) -> Option<u64> {
-    let Some((_, revision)) = write(world, tries).await else {
+async fn write_and_replicate(world: &World, write_counter: &mut u32) -> Option<u64> {
+    let Some((_, revision)) = write(world, write_counter).await else {
         world.fail("no write was accepted after all faults had ended".into());
         return None;
     };
@@ -560,7 +563,7 @@ fn check_linearizable(history: Vec<Operation>) -> Result<(), String> {
             // The search for a linear order may give up. That is acceptable, because these
             // operations were also checked against the model.
             Ok(()) | Err(Violation::Undecided) => {}
-            Err(Violation::None(operation)) => {
+            Err(Violation::NoValidOrder(operation)) => {
                 return Err(format!(
                     "linearizability of {key}: no order explains {operation:?}"
                 ));

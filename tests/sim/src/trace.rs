@@ -8,8 +8,7 @@ use std::fmt::Arguments;
 use std::hash::{DefaultHasher, Hasher};
 use std::time::Duration;
 
-/// The number of lines that are kept.
-const KEPT: usize = 400;
+const MAX_KEPT_LINES: usize = 400;
 
 pub struct Trace {
     hash: DefaultHasher,
@@ -35,7 +34,7 @@ impl Trace {
         if self.print {
             println!("{line}");
         }
-        if self.last.len() == KEPT {
+        if self.last.len() == MAX_KEPT_LINES {
             self.last.pop_front();
         }
         self.last.push_back(line);

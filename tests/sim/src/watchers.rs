@@ -40,9 +40,7 @@ pub async fn follow(world: World, number: u64, end: tokio::sync::watch::Receiver
             continue;
         }
         let node = running[random.random_range(0..running.len())];
-        // `process_id` identifies the server's current process, and changes when the server
-        // restarts.
-        let Some((store, process_id)) = world.store(node) else {
+        let Some((store, boot_id)) = world.store(node) else {
             continue;
         };
         // Skip a server that has lost contact with the quorum.
@@ -66,7 +64,7 @@ pub async fn follow(world: World, number: u64, end: tokio::sync::watch::Receiver
         let switch_at = Instant::now() + Duration::from_millis(random.random_range(500..15_000));
         loop {
             let item = timeout(POLL_INTERVAL, watch.next()).await;
-            if !world.is_alive(node, process_id) || !*store.contact().borrow() {
+            if !world.is_alive(node, boot_id) || !*store.contact().borrow() {
                 break;
             }
             let from = position.unwrap_or(0);

@@ -1,8 +1,8 @@
 //! The state of a Raft simulation: its machines, disks, network and trace.
 //!
 //! The replicas are compared with the *model*, a reference implementation of the store. The first
-//! violated invariant ends the run. A machine's *life* is a number that rises at each start of its
-//! replica, and so distinguishes the current process from one that has crashed.
+//! violated invariant ends the run. A machine's `boot_id` rises at each start of its replica, and
+//! so distinguishes the current process from one that has crashed.
 
 use std::collections::BTreeMap;
 use std::fmt::Arguments;
@@ -24,9 +24,9 @@ use crate::model::{Model, object_digest};
 use crate::network::{Network, SimTransport, describe};
 use crate::totals::Totals;
 
-/// A trigger that crashes the next replica that reaches a certain point.
+/// Crashes the next replica that reaches a certain point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Trap {
+pub enum CrashTrigger {
     /// The replica has just granted a vote.
     AfterVote,
     /// The replica has just acknowledged log entries.
@@ -45,14 +45,14 @@ struct Inner {
     trace: Mutex<Trace>,
     totals: Mutex<Totals>,
     disk_random: Mutex<StdRng>,
-    traps: Mutex<Vec<Trap>>,
+    triggers: Mutex<Vec<CrashTrigger>>,
     failed: watch::Sender<Option<String>>,
 }
 
 #[derive(Default)]
 struct Machine {
     disk: Disk,
-    life: u64,
+    boot_id: u64,
     running: Option<Store>,
     /// Whether a replica is opening the disk. Like sled's lock, it excludes a second replica.
     opening: bool,
@@ -94,7 +94,7 @@ impl World {
             trace: Mutex::new(Trace::new(print)),
             totals: Mutex::default(),
             disk_random: Mutex::new(random(2)),
-            traps: Mutex::default(),
+            triggers: Mutex::default(),
             failed: watch::Sender::new(None),
         }))
     }
@@ -185,21 +185,21 @@ impl World {
         living.map(|(id, _)| *id).collect()
     }
 
-    /// Returns a machine's replica and its life, if it is running.
+    /// Returns a machine's replica and its boot ID, if it is running.
     pub fn store(&self, id: u64) -> Option<(Store, u64)> {
         let machines = self.0.machines.lock();
         let machine = machines.get(&id)?;
-        Some((machine.alive()?.clone(), machine.life))
+        Some((machine.alive()?.clone(), machine.boot_id))
     }
 
-    pub fn life(&self, id: u64) -> Option<u64> {
+    pub fn boot_id(&self, id: u64) -> Option<u64> {
         let machines = self.0.machines.lock();
         let machine = machines.get(&id)?;
-        machine.alive().map(|_| machine.life)
+        machine.alive().map(|_| machine.boot_id)
     }
 
-    pub fn is_alive(&self, id: u64, life: u64) -> bool {
-        self.life(id) == Some(life)
+    pub fn is_alive(&self, id: u64, boot_id: u64) -> bool {
+        self.boot_id(id) == Some(boot_id)
     }
 
     /// Returns the replica with the newest term among those that believe that they are the leader.
@@ -216,21 +216,25 @@ impl World {
 
     /// Starts the replica of a machine. An unknown `id` creates a new machine.
     pub async fn start(&self, id: u64) {
-        let (disk, health, life) = {
+        let (disk, health, boot_id) = {
             let mut machines = self.0.machines.lock();
             let machine = machines.entry(id).or_default();
             if machine.running.is_some() || machine.opening {
                 return;
             }
             machine.opening = true;
-            machine.life += 1;
+            machine.boot_id += 1;
             machine.checked = Checked::default();
-            (machine.disk.clone(), machine.health.clone(), machine.life)
+            (
+                machine.disk.clone(),
+                machine.health.clone(),
+                machine.boot_id,
+            )
         };
         let transport = SimTransport {
             world: self.clone(),
             from: id,
-            life,
+            boot_id,
         };
         let world = self.clone();
         let latency = Arc::new(move || {
@@ -246,7 +250,7 @@ impl World {
         };
         let position = store.log_position();
         self.trace(format_args!(
-            "{id} starts life {life} with vote {} last {} applied {}",
+            "{id} starts life {boot_id} with vote {} last {} applied {}",
             or_dash(position.vote.as_ref()),
             or_dash(position.last.as_ref()),
             or_dash(position.applied.as_ref()),
@@ -263,7 +267,7 @@ impl World {
         let world = self.clone();
         tokio::spawn(async move {
             let why = store.failure().await;
-            if world.is_alive(id, life) {
+            if world.is_alive(id, boot_id) {
                 world.fail(format!("node {id} stopped by itself: {why}"));
             }
         });
@@ -297,7 +301,7 @@ impl World {
     }
 
     /// Crashes the machines whose disk has lost power by itself, after a set number of writes.
-    pub fn reap(&self) {
+    pub fn crash_failed_disks(&self) {
         let dead: Vec<u64> = {
             let machines = self.0.machines.lock();
             let dead = machines
@@ -349,20 +353,20 @@ impl World {
             .unwrap_or_default()
     }
 
-    pub fn set_trap(&self, trap: Trap) {
-        self.0.traps.lock().push(trap);
+    pub fn set_crash_trigger(&self, trigger: CrashTrigger) {
+        self.0.triggers.lock().push(trigger);
     }
 
-    pub fn clear_traps(&self) {
-        self.0.traps.lock().clear();
+    pub fn clear_crash_triggers(&self) {
+        self.0.triggers.lock().clear();
     }
 
-    /// Crashes machine `id` if `trap` is set, and removes the trap.
-    fn spring_trap(&self, trap: Trap, id: u64) {
-        let mut traps = self.0.traps.lock();
-        if let Some(at) = traps.iter().position(|set| *set == trap) {
-            traps.remove(at);
-            drop(traps);
+    /// Crashes machine `id` if `trigger` is set, and removes the trigger.
+    fn fire_crash_trigger(&self, trigger: CrashTrigger, id: u64) {
+        let mut triggers = self.0.triggers.lock();
+        if let Some(at) = triggers.iter().position(|set| *set == trigger) {
+            triggers.remove(at);
+            drop(triggers);
             let world = self.clone();
             // Yield first, so that the replica's response is sent before it crashes.
             tokio::spawn(async move {
@@ -380,7 +384,7 @@ impl World {
             machine.vote = Some(vote);
         }
         self.trace(format_args!("{id} grants {vote}"));
-        self.spring_trap(Trap::AfterVote, id);
+        self.fire_crash_trigger(CrashTrigger::AfterVote, id);
     }
 
     /// Records that replica `id` has acknowledged the log up to `last` to the leader of `vote`.
@@ -398,13 +402,13 @@ impl World {
         }
         drop(machines);
         if is_new {
-            self.spring_trap(Trap::AfterAppend, id);
+            self.fire_crash_trigger(CrashTrigger::AfterAppend, id);
         }
     }
 
     /// Compares the log and the state of every running replica with the model.
     pub fn check_replicas(&self) {
-        self.reap();
+        self.crash_failed_disks();
         let mut new_lines = Vec::new();
         {
             let mut machines = self.0.machines.lock();
@@ -429,8 +433,8 @@ impl World {
                 let Some(store) = machine.alive().cloned() else {
                     continue;
                 };
-                let life = machine.life;
-                let result = check_replica(*id, life, &store, &mut machine.checked, &mut model);
+                let boot_id = machine.boot_id;
+                let result = check_replica(*id, boot_id, &store, &mut machine.checked, &mut model);
                 match result {
                     Ok(lines) => new_lines.extend(lines),
                     Err(violation) => {
@@ -450,13 +454,13 @@ impl World {
     /// Traces each replica's position in the log, to help with debugging a failure.
     pub fn trace_positions(&self) {
         for id in self.all() {
-            let Some((store, life)) = self.store(id) else {
+            let Some((store, boot_id)) = self.store(id) else {
                 self.trace(format_args!("{id} is down"));
                 continue;
             };
             let (position, status) = (store.log_position(), store.status());
             self.trace(format_args!(
-                "{id} in life {life}: vote {} last {} applied {} leader {:?} voters {:?}",
+                "{id} in life {boot_id}: vote {} last {} applied {} leader {:?} voters {:?}",
                 or_dash(position.vote.as_ref()),
                 or_dash(position.last.as_ref()),
                 or_dash(position.applied.as_ref()),
@@ -519,7 +523,7 @@ fn or_dash<T: std::fmt::Display>(value: Option<&T>) -> String {
 /// Compares one replica's new entries and its state with the model. Returns lines for the trace.
 fn check_replica(
     id: u64,
-    life: u64,
+    boot_id: u64,
     store: &Store,
     checked: &mut Checked,
     model: &mut Model,
@@ -577,7 +581,7 @@ fn check_replica(
         checked.applied = Some(applied);
     }
     if let Some(epoch) = *store.leadership().borrow()
-        && model.record_leader((epoch.term, epoch.node), life)?
+        && model.record_leader((epoch.term, epoch.node), boot_id)?
     {
         lines.push(format!("{id} leads in term {}", epoch.term));
     }

@@ -16,7 +16,7 @@ const LOSS: f64 = 0.02;
 
 /// How unreliable all links currently are.
 #[derive(Clone, Debug)]
-pub struct Weather {
+pub struct LinkQuality {
     /// The number of messages per thousand that are lost.
     pub lost: u32,
     /// The number of messages per thousand that are duplicated.
@@ -27,9 +27,9 @@ pub struct Weather {
     pub late: Duration,
 }
 
-impl Weather {
+impl LinkQuality {
     /// The conditions while no fault is active.
-    pub const FAIR: Weather = Weather {
+    pub const NORMAL: LinkQuality = LinkQuality {
         lost: 1,
         doubled: 10,
         delayed: 10,
@@ -38,7 +38,7 @@ impl Weather {
 }
 
 pub struct Network {
-    pub weather: Weather,
+    pub link_quality: LinkQuality,
     /// Whether replicas send appends as streams, and not as single requests.
     pub streams: bool,
     /// The round-trip time to each replica that is far away.
@@ -57,7 +57,7 @@ pub struct Network {
 }
 
 /// The outcome of sending one message.
-pub(super) enum Fate {
+pub(super) enum Delivery {
     Lost,
     /// The message arrives after the first delay. If the second delay is set, a duplicate arrives
     /// that long after the message was sent.
@@ -67,7 +67,7 @@ pub(super) enum Fate {
 impl Network {
     pub fn new(rng: StdRng, streams: bool) -> Self {
         Network {
-            weather: Weather::FAIR,
+            link_quality: LinkQuality::NORMAL,
             streams,
             distant: BTreeMap::new(),
             slow: BTreeMap::new(),
@@ -105,8 +105,8 @@ impl Network {
 
     fn delay(&mut self) -> Duration {
         let micros = self.rng.random_range(100..2_000);
-        let late = self.rng.random_range(0..1000) < self.weather.delayed;
-        let longest = self.weather.late.as_micros() as u64;
+        let late = self.rng.random_range(0..1000) < self.link_quality.delayed;
+        let longest = self.link_quality.late.as_micros() as u64;
         let more = if late {
             self.rng.random_range(0..=longest)
         } else {
@@ -129,13 +129,13 @@ impl Network {
         Instant::now() + round_trip.mul_f64(self.rng.random_range(0.4..0.6)) + retransmissions
     }
 
-    pub(super) fn fate(&mut self) -> Fate {
-        if self.rng.random_range(0..1000) < self.weather.lost {
-            return Fate::Lost;
+    pub(super) fn delivery(&mut self) -> Delivery {
+        if self.rng.random_range(0..1000) < self.link_quality.lost {
+            return Delivery::Lost;
         }
         let delay = self.delay();
-        let doubled = self.rng.random_range(0..1000) < self.weather.doubled;
+        let doubled = self.rng.random_range(0..1000) < self.link_quality.doubled;
         let second = doubled.then(|| delay + self.delay() + self.delay() * 20);
-        Fate::After(delay, second)
+        Delivery::After(delay, second)
     }
 }

@@ -12,7 +12,9 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use tokio::time::{Instant, sleep};
 
-use super::{back, end_all_faults, last_write, move_apart, replace};
+use super::{
+    add_latency, end_all_faults, replace_member, restart_crashed_after, write_and_replicate,
+};
 use crate::load;
 use crate::world::World;
 
@@ -29,35 +31,33 @@ const PAUSE: Duration = Duration::from_millis(600);
 /// time goes into requests to servers that cannot reach the leader.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Grows the cluster to between three and five voters, and runs the checks. `unused` is the first
-/// unused machine ID. `tries` counts writes, to give each a unique value.
+/// Grows the cluster to between three and five voters, and runs the checks. `write_counter` gives
+/// each write a unique value.
 pub(super) async fn check(
     world: &World,
     random: &mut StdRng,
-    unused: u64,
-    tries: &mut u32,
+    next_id: u64,
+    write_counter: &mut u32,
 ) -> anyhow::Result<()> {
     // Turn off random message loss.
-    world.network().weather.lost = 0;
+    world.network().link_quality.lost = 0;
     // Send AppendEntries messages as streams, as real servers do.
     let streams = std::mem::replace(&mut world.network().streams, true);
     let wanted: usize = random.random_range(3..=6).min(5);
-    for id in (unused..).take(wanted.saturating_sub(voters(world)?.len())) {
+    for id in (next_id..).take(wanted.saturating_sub(voters(world)?.len())) {
         // Add a voter, and remove none.
-        replace(world.clone(), Some(id), None).await;
+        replace_member(world.clone(), Some(id), None).await;
     }
-    // Write once, and wait until every member has applied the write.
-    last_write(world, tries).await;
+    write_and_replicate(world, write_counter).await;
     let mut voters = voters(world)?;
 
-    // `move_apart` gives the links of one random machine, or of all, this round-trip time.
-    move_apart(world, random, MAX_ROUND_TRIP);
+    add_latency(world, random, MAX_ROUND_TRIP);
     let elections = world.totals().elections;
     for &id in &voters {
         // Allow two failures. The simulation's deadlines are shorter than a real server's, and a
         // few retransmissions can exceed them.
         let mut failures = 0;
-        while !serves(world, id, tries).await {
+        while !serves(world, id, write_counter).await {
             failures += 1;
             ensure!(
                 failures < 3,
@@ -79,7 +79,7 @@ pub(super) async fn check(
         let majority = &voters[..=voters.len() / 2];
         partition_around(world, random, majority).await;
         ensure!(
-            progresses(world, majority, tries).await,
+            progresses(world, majority, write_counter).await,
             "the connected majority {majority:?} does not serve"
         );
         // `frozen_graphs` counts the partitions that were checked.
@@ -130,15 +130,14 @@ async fn check_transfer(world: &World) -> anyhow::Result<()> {
 /// Leaves the links within `majority` intact. Cuts some of the other links at random, each
 /// direction independently, and crashes some of the other machines.
 async fn partition_around(world: &World, random: &mut StdRng, majority: &[u64]) {
-    // Restart the machines that the previous partition crashed.
-    back(world.clone(), Duration::ZERO).await;
+    restart_crashed_after(world.clone(), Duration::ZERO).await;
     world.trace(format_args!(
         "fault: only {majority:?} are sure to be connected"
     ));
     world.network().heal();
     world.network().distant.clear();
     if random.random_bool(0.3) {
-        move_apart(world, random, MAX_ROUND_TRIP);
+        add_latency(world, random, MAX_ROUND_TRIP);
     }
     let cut_probability = random.random_range(0.2..0.8);
     for from in world.all() {
@@ -158,7 +157,7 @@ async fn partition_around(world: &World, random: &mut StdRng, majority: &[u64]) 
 
 /// Whether some server of `majority` serves steadily. Not all of them have to, because a leader
 /// outside `majority` may keep a quorum that excludes some of them.
-async fn progresses(world: &World, majority: &[u64], tries: &mut u32) -> bool {
+async fn progresses(world: &World, majority: &[u64], write_counter: &mut u32) -> bool {
     let is_near = world.network().distant.is_empty();
     let deadline = Instant::now()
         + if is_near {
@@ -169,7 +168,7 @@ async fn progresses(world: &World, majority: &[u64], tries: &mut u32) -> bool {
     let (mut failures, mut streak) = (0, 0);
     while streak < STREAK && (streak > 0 || Instant::now() < deadline) {
         sleep(PAUSE).await;
-        if serves(world, majority[failures % majority.len()], tries).await {
+        if serves(world, majority[failures % majority.len()], write_counter).await {
             streak += 1;
         } else {
             (failures, streak) = (failures + 1, 0);
@@ -179,13 +178,15 @@ async fn progresses(world: &World, majority: &[u64], tries: &mut u32) -> bool {
 }
 
 /// Whether server `id` serves a linearizable read and a write.
-async fn serves(world: &World, id: u64, tries: &mut u32) -> bool {
+async fn serves(world: &World, id: u64, write_counter: &mut u32) -> bool {
     let Some((store, _)) = world.store(id) else {
         return false;
     };
-    *tries += 1;
+    *write_counter += 1;
     let serves = store.fresh_snapshot().await.is_ok()
-        && load::write_markers(world, &store, *tries).await.is_some();
+        && load::write_markers(world, &store, *write_counter)
+            .await
+            .is_some();
     world.trace(format_args!("{id} serves: {serves}"));
     serves
 }

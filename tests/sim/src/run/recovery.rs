@@ -3,7 +3,7 @@
 //!
 //! These two are injected after the random faults have ended, because a rollback is safe only while
 //! another server that has the forgotten entries can be reached (ADR 51). `World` is the simulated
-//! cluster. `tries` counts attempted writes, to give each write a unique value.
+//! cluster. `write_counter` gives each write a unique value.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,15 +18,19 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use tokio::time::{Instant, sleep};
 
-use super::{RECOVERY_TIMEOUT, apart, write};
+use super::{RECOVERY_TIMEOUT, partition, write};
 use crate::config::config;
-use crate::network::Weather;
+use crate::network::LinkQuality;
 use crate::world::World;
 
 /// Rolls back a voter's disk, so that this voter, the *victim*, forgets writes that only a bare
 /// majority has. The victim and the lagging minority then form a majority without those writes, but
 /// must not elect a leader. The simulation's usual checks would notice the lost writes.
-pub(super) async fn roll_back(world: &World, random: &mut StdRng, tries: &mut u32) -> Option<()> {
+pub(super) async fn roll_back(
+    world: &World,
+    random: &mut StdRng,
+    write_counter: &mut u32,
+) -> Option<()> {
     let mut voters = world.leader()?.1.status().voters;
     if voters.len() < 2 {
         return None;
@@ -40,13 +44,12 @@ pub(super) async fn roll_back(world: &World, random: &mut StdRng, tries: &mut u3
         "fault: {victim} is rolled back while {lagging:?} lag"
     ));
     let copy = world.disk(victim)?.copy();
-    // `apart` partitions the first group of servers from the rest of the second group.
-    apart(world, lagging, &world.all());
+    partition(world, lagging, &world.all());
     // With 300 writes, the leader trims its log, and the victim will need a snapshot.
     let writes = if random.random_bool(0.2) { 300 } else { 3 };
     for _ in 0..writes {
         // An unfinished membership change may leave no quorum.
-        write(world, tries).await?;
+        write(world, write_counter).await?;
     }
     world.crash(victim);
     world.replace_disk(victim, copy);
@@ -54,17 +57,17 @@ pub(super) async fn roll_back(world: &World, random: &mut StdRng, tries: &mut u3
     sleep(Duration::from_millis(random.random_range(200..2_000))).await;
 
     // The victim restarts while it can reach only the lagging servers. After up to a second, it can
-    // reach the up-to-date servers too. `Weather` sets how unreliable the links are.
-    world.network().weather = Weather {
+    // reach the up-to-date servers too.
+    world.network().link_quality = LinkQuality {
         lost: 0,
-        ..Weather::FAIR
+        ..LinkQuality::NORMAL
     };
     world.network().heal();
-    apart(world, &up_to_date, &world.all());
+    partition(world, &up_to_date, &world.all());
     world.start(victim).await;
     sleep(Duration::from_millis(random.random_range(0..1_000))).await;
     world.network().heal();
-    apart(world, &up_to_date, lagging);
+    partition(world, &up_to_date, lagging);
     sleep(Duration::from_secs(1)).await;
     if random.random_bool(0.5) {
         up_to_date.iter().for_each(|id| world.crash(*id));
@@ -76,8 +79,10 @@ pub(super) async fn roll_back(world: &World, random: &mut StdRng, tries: &mut u3
 /// Cuts the power of all servers just after a write was acknowledged, and creates a new cluster
 /// from one server's disk. The new cluster must have all objects. The preferred server is a
 /// follower that has the write, because a follower may not know yet that the write is committed.
-pub(super) async fn reset(world: &World, tries: &mut u32) -> anyhow::Result<()> {
-    let (leader, revision) = write(world, tries).await.context("no write was accepted")?;
+pub(super) async fn reset(world: &World, write_counter: &mut u32) -> anyhow::Result<()> {
+    let (leader, revision) = write(world, write_counter)
+        .await
+        .context("no write was accepted")?;
     let expected = objects(&leader);
     let log_position = leader.log_position();
     let applied = log_position.applied;

@@ -12,14 +12,14 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep};
 
-use super::{any, apart};
+use super::{partition, pick_random};
 use crate::config::config;
 use crate::load;
 use crate::world::World;
 
 /// The seconds that a server may take to trim entries that it has applied. One request to a hung
 /// follower can postpone the trimming until the request times out after four seconds.
-const GRACE: usize = 7;
+const GRACE_SECONDS: usize = 7;
 /// The load overwrites this many objects in turn. While the follower is catching up, the load
 /// writes about 8 KB/s.
 const OBJECTS: u64 = 40;
@@ -29,7 +29,7 @@ const WRITE_EVERY: Duration = Duration::from_millis(400);
 /// this rate, during which the load writes twice the log's size limit.
 const AMPLE_RATE: u64 = 20_000;
 /// How long the follower may take to catch up.
-const CATCH_UP: Duration = Duration::from_secs(40);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(40);
 
 pub(super) async fn hang_disk(world: World, id: u64, lasts: Duration) {
     world.count(|totals| totals.hung_disks += 1);
@@ -47,20 +47,20 @@ pub(super) async fn slow_link(world: World, id: u64, rate: u64, lasts: Duration)
 }
 
 /// Checks every second that no server keeps more bytes of old log entries than the documented
-/// bound. An entry is old if the server applied it at least [`GRACE`] seconds ago.
+/// bound. An entry is old if the server applied it at least [`GRACE_SECONDS`] ago.
 pub(super) async fn check_log_bounds(world: World) {
     let limit = config(0).limits.log_bytes;
-    // The key is a server and its `life`, a number that rises at each restart. The value has one
-    // sample for each recent second in which the server's disk was healthy. A sample is the applied
-    // index and the total size of the objects.
+    // The key is a server and its boot ID. The value has one sample for each recent second in which
+    // the server's disk was healthy. A sample is the applied index and the total size of the
+    // objects.
     let mut recent: BTreeMap<(u64, u64), VecDeque<(u64, u64)>> = BTreeMap::new();
     loop {
         sleep(Duration::from_secs(1)).await;
         for id in world.running() {
-            let Some((store, life)) = world.store(id) else {
+            let Some((store, boot_id)) = world.store(id) else {
                 continue;
             };
-            let samples = recent.entry((id, life)).or_default();
+            let samples = recent.entry((id, boot_id)).or_default();
             let health = *world.disk_health(id).lock();
             if health.slow > 0 || health.hung_until > Some(Instant::now()) {
                 samples.clear();
@@ -71,7 +71,7 @@ pub(super) async fn check_log_bounds(world: World) {
                 store.log_position().applied.map_or(0, |id| id.index),
                 objects,
             ));
-            if samples.len() > GRACE {
+            if samples.len() > GRACE_SECONDS {
                 let objects = samples.iter().map(|(_, bytes)| *bytes).fold(0, u64::max);
                 if old_log_bytes > limit + objects.max(limit / 8) {
                     world.fail(format!(
@@ -91,13 +91,13 @@ pub(super) async fn check_sick_follower(world: &World, random: &mut StdRng) -> a
     let mut followers = store.status().voters;
     followers.retain(|id| *id != leader);
     // The cluster must keep a quorum without the follower that is picked at random here.
-    let Some(sick) = any(random, &followers).filter(|_| followers.len() >= 2) else {
+    let Some(sick) = pick_random(random, &followers).filter(|_| followers.len() >= 2) else {
         return Ok(());
     };
     // Send appends as streams, as real servers do.
     let streams = std::mem::replace(&mut world.network().streams, true);
     // Turn off random message loss.
-    world.network().weather.lost = 0;
+    world.network().link_quality.lost = 0;
     let mut load = Load {
         world,
         store,
@@ -110,8 +110,7 @@ pub(super) async fn check_sick_follower(world: &World, random: &mut StdRng) -> a
         match fault {
             0 => hang_disk(world.clone(), sick, lasts).await,
             1 => slow_link(world.clone(), sick, 2_000, lasts).await,
-            // Partition the follower from the other servers.
-            _ => apart(world, &[sick], &world.all()),
+            _ => partition(world, &[sick], &world.all()),
         }
     };
     let writes = async {
@@ -124,7 +123,7 @@ pub(super) async fn check_sick_follower(world: &World, random: &mut StdRng) -> a
     world.network().slow.insert(sick, AMPLE_RATE);
 
     let (follower, _) = world.store(sick).context("the follower has stopped")?;
-    let deadline = Instant::now() + CATCH_UP;
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     let elections = world.totals().elections;
     // `revision` is that of the latest write, or `u64::MAX` if that write failed. An election ends
     // the check, because the load would still write through the old leader.
