@@ -108,7 +108,7 @@ impl Cluster {
     }
 
     /// Cuts a host's power. A server's disk keeps a random part of its unflushed writes.
-    pub fn crash(&mut self, id: HostId) {
+    pub fn cut_power(&mut self, id: HostId) {
         match id {
             HostId::Server(number) => {
                 let disk = self.disks[&number].clone();
@@ -132,9 +132,9 @@ impl Cluster {
 
     /// Kills a host's daemon. A node stays on, as a host without tasks, so its containers keep
     /// running. For a server, this is the same as a crash.
-    pub fn kill(&mut self, id: HostId) {
+    pub fn kill_daemon(&mut self, id: HostId) {
         if let HostId::Server(_) = id {
-            return self.crash(id);
+            return self.cut_power(id);
         }
         self.remove(id);
         self.hosts.insert(id, Host::boot());
@@ -145,7 +145,7 @@ impl Cluster {
             host.kill();
         }
         let mut state = self.world.lock();
-        state.components.remove(&id);
+        state.running_daemons.remove(&id);
         state.paused_until.remove(&id);
         state.exits.retain(|(host, _)| *host != id);
         if let HostId::Node(number) = id {

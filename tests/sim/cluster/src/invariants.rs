@@ -63,11 +63,11 @@ impl Invariants {
         for database in state.databases.values() {
             require(
                 Invariant::SingleWriter,
-                database.has_single_writer(&state.processes),
+                database.check_single_writer(&state.processes),
             )?;
         }
         // No two running pods may have the same name or address.
-        require(Invariant::Identity, exclusive::identities(state))?;
+        require(Invariant::Identity, exclusive::check_identities(state))?;
         require(
             Invariant::Lifecycle,
             lifecycle::check(&state.processes, &change.object),

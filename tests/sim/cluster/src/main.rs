@@ -27,7 +27,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// The stack size of the simulation's thread, the same as that of a server's threads in a debug
 /// build.
-const STACK: usize = 32 << 20;
+const STACK_BYTES: usize = 32 << 20;
 /// The real time after which a run is killed. It is long, because `make test` gives the simulation
 /// only idle CPU time.
 const MAX_REAL_SECONDS: u32 = 3600;
@@ -114,7 +114,7 @@ fn play_here(story: Story, trace: bool) -> anyhow::Result<bool> {
     // A panic fails the run even if a daemon would catch it, unless the story has injected it.
     let print_panic = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        if panic.payload_as_str() != Some(story::INJECTED) {
+        if panic.payload_as_str() != Some(story::INJECTED_MESSAGE) {
             print_panic(panic);
             _ = std::fs::remove_dir_all(&leftover);
             std::process::exit(1);
@@ -122,10 +122,10 @@ fn play_here(story: Story, trace: bool) -> anyhow::Result<bool> {
     }));
     host::system::kill_after(MAX_REAL_SECONDS);
     // From now on, all randomness of this process derives from the story's seed.
-    caravel_sim::entropy::begin(story.setup.seed);
+    caravel_sim::entropy::set_seed(story.setup.seed);
     // Random generators are cached per thread, so the run needs a new thread. An older one
     // could have a generator from before the seed was set.
-    let thread = std::thread::Builder::new().stack_size(STACK);
+    let thread = std::thread::Builder::new().stack_size(STACK_BYTES);
     let outcome = thread
         .spawn(move || story::play::play(story, &directory, trace))?
         .join();

@@ -58,7 +58,10 @@ pub async fn run(world: World, id: u64, setup: Setup) -> anyhow::Result<()> {
     let mut agent = Box::pin(Agent::assemble(config, platform, stop.clone())).await?;
     agent.drop_kernel_components();
     world.lock().node_apis.insert(id, agent.server);
-    world.lock().components.insert(host, agent.statuses.clone());
+    world
+        .lock()
+        .running_daemons
+        .insert(host, agent.statuses.clone());
     Ok(supervise(agent.components, &agent.statuses, stop).await?)
 }
 

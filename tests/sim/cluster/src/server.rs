@@ -51,7 +51,7 @@ pub async fn run(world: World, id: u64, disk: Disk, setup: Setup) -> anyhow::Res
     let (host, network) = (HostId::Server(id), world.clone());
     let nodes = Nodes::new(move |name, request| node::call(network.clone(), host, name, request));
     let server = Server::start(store, nodes).await?;
-    world.lock().components.insert(host, server.statuses());
+    world.lock().running_daemons.insert(host, server.statuses());
     world.lock().apis.insert(id, server.api());
     // The controllers write through this executor, which injects write faults. `sabotage` adds a
     // deliberate defect, to show that an invariant's check detects it.

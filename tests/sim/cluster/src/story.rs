@@ -21,7 +21,7 @@ use script::{Expectation, Write};
 
 pub const NODES: u64 = 5;
 /// The message of [`Fault::Panic`], the only panic that a run tolerates.
-pub const INJECTED: &str = "injected by a test";
+pub const INJECTED_MESSAGE: &str = "injected by a test";
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Story {

@@ -18,7 +18,7 @@ use crate::invariants::{Violation, require};
 use crate::node;
 use crate::node::processes::Process;
 use crate::node::programs::NodePrograms;
-use crate::story::{Fault, INJECTED, Invariant, Victim};
+use crate::story::{Fault, INJECTED_MESSAGE, Invariant, Victim};
 use crate::workload::client::Request;
 
 #[derive(Default)]
@@ -41,12 +41,10 @@ impl Faults {
             self.end = self.end.max(end);
             end
         };
-        // `crash` cuts a host's power. `kill` ends only its daemon, so a node's containers keep
-        // running.
         match fault {
             Fault::Crash { host, seconds } => {
                 for id in victims(cluster, host) {
-                    cluster.crash(id);
+                    cluster.cut_power(id);
                     self.reboots.insert(id, after(seconds));
                 }
             }
@@ -60,13 +58,13 @@ impl Faults {
                     .machines
                     .entry(node)
                     .and_modify(|machine| machine.was_removed = true);
-                cluster.crash(HostId::Node(node));
+                cluster.cut_power(HostId::Node(node));
                 self.reboots.remove(&HostId::Node(node));
                 self.replaced.insert(node, delete(cluster, object));
             }
             Fault::Kill { host, seconds } => {
                 for id in victims(cluster, host) {
-                    cluster.kill(id);
+                    cluster.kill_daemon(id);
                     self.reboots.insert(id, after(seconds));
                 }
             }
@@ -158,11 +156,11 @@ impl Faults {
         for (id, exit) in std::iter::from_fn(|| world.lock().exits.pop()) {
             let downtime = match exit {
                 Exit::PowerOff(downtime) => {
-                    cluster.crash(id);
+                    cluster.cut_power(id);
                     downtime
                 }
-                Exit::Failed(error) if format!("{error:#}").contains(INJECTED) => {
-                    cluster.kill(id);
+                Exit::Failed(error) if format!("{error:#}").contains(INJECTED_MESSAGE) => {
+                    cluster.kill_daemon(id);
                     Duration::from_secs(2)
                 }
                 Exit::Failed(error) => {

@@ -18,7 +18,7 @@ pub fn inject(cluster: &mut Cluster, host: HostId, component: usize) -> Result<(
     let statuses = cluster
         .world
         .lock()
-        .components
+        .running_daemons
         .get(&host)
         .cloned()
         .unwrap_or_default();

@@ -32,16 +32,15 @@ impl Cluster {
             let processes = &state.processes;
             require(
                 Invariant::SingleWriter,
-                database.has_single_writer(processes),
+                database.check_single_writer(processes),
             )?;
-            // `commits_on` is the node on which the database has committed within the last second.
-            let previous_node = database.commits_on();
+            let previous_node = database.recent_commit_node();
             require(
                 Invariant::Durability,
                 database.advance(processes, &state.storage_lost_until),
             )?;
             if let Some(node) = database
-                .commits_on()
+                .recent_commit_node()
                 .filter(|node| Some(*node) != previous_node)
             {
                 let trace = &mut self.observer.trace;
@@ -77,10 +76,10 @@ impl Cluster {
         for (_, pod) in stopped {
             let trace = &mut self.observer.trace;
             trace.line(now(), format_args!("node-{node} fences {pod}"));
-            require(Invariant::Bystander, fencing::check_consent(&state, &pod))?;
+            require(Invariant::Bystander, fencing::check_opted_in(&state, &pod))?;
             require(
                 Invariant::NeedlessFencing,
-                self.fencing.check_need(&state, node, &pod),
+                self.fencing.check_justified(&state, node, &pod),
             )?;
         }
         Ok(())

@@ -66,7 +66,7 @@ pub struct State {
     /// node cannot renew its Lease.
     pub opted_out: BTreeSet<String>,
     /// The statuses of each running daemon's supervised loops.
-    pub components: BTreeMap<HostId, Statuses>,
+    pub running_daemons: BTreeMap<HostId, Statuses>,
     /// The hosts whose daemons have exited by themselves.
     pub exits: Vec<(HostId, Exit)>,
     /// Until this time, half of all container starts fail.
@@ -90,7 +90,7 @@ pub struct State {
     /// The seconds by which a host's wall clock is ahead.
     pub skews: BTreeMap<HostId, i64>,
     /// The number of pods that the autoscaled application's traffic would keep busy.
-    pub load: i64,
+    pub needed_pods: i64,
 }
 
 impl State {

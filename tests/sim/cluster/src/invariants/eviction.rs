@@ -12,9 +12,8 @@ use crate::invariants::objects::{Change, Object, items};
 use crate::workload::apps::TOLERATION_SECONDS;
 
 const GRACE: Duration = Duration::from_secs(50);
-/// The longest delay of a controller's write. The write is still correct if its reason was true at
-/// most this long ago.
-const IN_FLIGHT: Duration = Duration::from_secs(15);
+/// A controller's write is still correct if its reason was true at most this long ago.
+const MAX_WRITE_DELAY: Duration = Duration::from_secs(15);
 
 #[derive(Default)]
 pub struct Evictions {
@@ -41,13 +40,13 @@ impl Periods {
     }
 
     /// The length of the longest period that is still open, or that ended within the last
-    /// [`IN_FLIGHT`].
+    /// [`MAX_WRITE_DELAY`].
     fn longest_recent(&self) -> Duration {
         let periods = self
             .0
             .iter()
             .map(|(start, end)| (*start, end.unwrap_or_else(now)));
-        let recent = periods.filter(|(_, end)| now() - *end <= IN_FLIGHT);
+        let recent = periods.filter(|(_, end)| now() - *end <= MAX_WRITE_DELAY);
         recent
             .map(|(start, end)| end - start)
             .max()
@@ -104,7 +103,7 @@ impl Evictions {
                 let recent = self
                     .skews
                     .iter()
-                    .filter(|(_, at)| now() - **at <= tainted + IN_FLIGHT);
+                    .filter(|(_, at)| now() - **at <= tainted + MAX_WRITE_DELAY);
                 let (least, most) = recent.fold((0, 0), |(least, most), (&skew, _)| {
                     (skew.min(least), skew.max(most))
                 });

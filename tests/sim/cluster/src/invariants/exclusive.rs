@@ -63,7 +63,7 @@ fn holdings(object: &Object) -> Vec<String> {
 /// Checks that no two running pods have the same name or address, and that no container runs twice.
 /// This function examines the simulated processes on the nodes, because the API cannot show two
 /// pods of one name, and may show an old address.
-pub fn identities(state: &State) -> anyhow::Result<()> {
+pub fn check_identities(state: &State) -> anyhow::Result<()> {
     let mut holders = BTreeMap::new();
     let mut containers = BTreeSet::new();
     for process in state.processes.running.values() {

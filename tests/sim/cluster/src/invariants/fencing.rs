@@ -21,9 +21,9 @@ use crate::workload::database;
 
 /// The time that a failover may take: the Lease's duration, its safety margin and a pod's start,
 /// with a few seconds to spare.
-const FAILOVER: Duration = Duration::from_secs(35);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(35);
 /// The time that an election may take after a server goes down.
-const ELECTION: Duration = Duration::from_secs(8);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(8);
 /// A node's outage of this length, such as a restart of its daemon, must not stop its pods.
 const BRIEF_OUTAGE: Duration = Duration::from_secs(6);
 /// A fault counts as a possible cause of an expired Lease for this long after it has ended.
@@ -54,9 +54,8 @@ impl Fencing {
     /// Records which servers and nodes are down, paused or partitioned now.
     pub fn observe_hosts(&mut self, state: &State, servers: u64) {
         let all_servers = || (1..=servers).map(HostId::Server);
-        // `state.components` has an entry for each host whose daemon is running.
         let runs = |host: &HostId| {
-            state.components.contains_key(host) && state.paused_until.get(host) <= Some(&now())
+            state.running_daemons.contains_key(host) && state.paused_until.get(host) <= Some(&now())
         };
         let is_up = |host: &HostId| {
             let connects = |other| state.network.connects(*host, other);
@@ -87,7 +86,7 @@ impl Fencing {
 
     /// Checks that `node` had a reason to fence `pod`. Neither a single election nor a single brief
     /// outage of the node is a sufficient reason.
-    pub fn check_need(&self, state: &State, node: u64, pod: &str) -> anyhow::Result<()> {
+    pub fn check_justified(&self, state: &State, node: u64, pod: &str) -> anyhow::Result<()> {
         let is_of_node = |outage: &&Outage| outage.host == HostId::Node(node);
         let is_long =
             |outage: &Outage| outage.end.unwrap_or_else(now) - outage.start > BRIEF_OUTAGE;
@@ -115,7 +114,7 @@ impl Fencing {
             HostId::Node(node) if outage.end.is_none() => Some(node),
             _ => None,
         }));
-        let commit_node = state.databases[app].commits_on();
+        let commit_node = state.databases[app].recent_commit_node();
         if let Some(node) = self
             .last_nodes
             .remove(app)
@@ -139,7 +138,7 @@ impl Fencing {
         }
         let blocked_at = self.blocked_at.entry(app.to_owned()).or_default();
         let is_electing = self.outages.iter().any(|outage| {
-            matches!(outage.host, HostId::Server(_)) && now() <= outage.start + ELECTION
+            matches!(outage.host, HostId::Server(_)) && now() <= outage.start + ELECTION_TIMEOUT
         });
         if is_electing
             || down.len() > 1
@@ -161,7 +160,7 @@ impl Fencing {
         // The failover gets extra time for as long as it was blocked, because a controller's
         // back-off can last as long as the failures before it.
         ensure!(
-            now() <= unblocked_at + (unblocked_at - since) + FAILOVER,
+            now() <= unblocked_at + (unblocked_at - since) + FAILOVER_TIMEOUT,
             "{app} commits nowhere else, {:?} after node-{node} went down",
             now() - since
         );
@@ -214,7 +213,7 @@ fn can_run(objects: &Objects, app: &str) -> bool {
 
 /// Checks that the pod with this name has opted in to fencing. Called when a node has fenced the
 /// pod, or when the leader is deleting the pod because the node's Lease has expired.
-pub fn check_consent(state: &State, pod: &str) -> anyhow::Result<()> {
+pub fn check_opted_in(state: &State, pod: &str) -> anyhow::Result<()> {
     let object = state.objects.get("Pod", pod);
     ensure!(
         object.is_some_and(|pod| apps::opts_in(pod)) || apps::is_fenced(apps::of_pod(pod)),
@@ -230,7 +229,7 @@ pub fn check_write(state: &State, change: &Change) -> anyhow::Result<()> {
     let is_fenced = pod.condition("DisruptionTarget")["reason"] == "DeletionByFencing"
         || deleter.is_some_and(|deleter| deleter == "fencing-controller");
     if is_fenced && !apps::opts_in(pod) {
-        check_consent(state, pod.name())?;
+        check_opted_in(state, pod.name())?;
     }
     Ok(())
 }

@@ -1,7 +1,5 @@
 //! Checks that a Job's status counts each pod once. The status must never count more pods than have
 //! finished. Once the Job is complete, the status must not count fewer either.
-//!
-//! `object.is(TYPE)` says whether the object's condition of that type is true.
 
 use std::collections::BTreeMap;
 
@@ -38,17 +36,20 @@ impl Jobs {
             "{name} counts {succeeded} successes, but had {successes}"
         );
         // A Job that has failed counts its active pods as failures.
-        let ended = count_pods(&|pod| !pod.is_active() || object.is("FailureTarget"));
+        let ended =
+            count_pods(&|pod| !pod.is_active() || object.is_condition_true("FailureTarget"));
         ensure!(
             succeeded + failed <= ended,
             "{name} counts {succeeded} successes and {failed} failures of {ended} pods"
         );
-        if object.is("Complete") && !object.is_terminating() {
+        if object.is_condition_true("Complete") && !object.is_terminating() {
             for (phase, counted) in [("Succeeded", succeeded), ("Failed", failed)] {
                 // A pod that was deleted or disrupted may not have been counted with its final
                 // phase.
                 let certain = count_pods(&|pod| {
-                    pod.phase() == phase && !pod.is_terminating() && !pod.is("DisruptionTarget")
+                    pod.phase() == phase
+                        && !pod.is_terminating()
+                        && !pod.is_condition_true("DisruptionTarget")
                 });
                 ensure!(
                     counted >= certain,

@@ -18,8 +18,8 @@ pub fn check(processes: &Processes, pod: &Object) -> anyhow::Result<()> {
     let runs = |container: &Value| {
         Vec::from_iter(processes.runs(pod.uid(), text(&container["command"][0])))
     };
-    // A process is done if it has finished its work, and was not merely stopped.
-    let is_done = |container: &Value| runs(container).iter().any(|run| run.is_done);
+    let has_finished_work =
+        |container: &Value| runs(container).iter().any(|run| run.has_finished_work);
     let main_runs = runs(main);
 
     ensure!(
@@ -32,22 +32,25 @@ pub fn check(processes: &Processes, pod: &Object) -> anyhow::Result<()> {
         "{name} ran twice with restartPolicy Never"
     );
     ensure!(
-        main_runs.iter().rev().skip(1).all(|run| !run.is_done),
+        main_runs
+            .iter()
+            .rev()
+            .skip(1)
+            .all(|run| !run.has_finished_work),
         "{name} runs again after it has succeeded"
     );
     // As in Kubernetes, a deleted pod succeeds if its process exits with 0.
     ensure!(
         pod.phase() != "Succeeded"
             || pod.is_terminating()
-            // `is` tests whether the condition of this type is true.
-            || pod.is("DisruptionTarget")
-            || is_done(main),
+            || pod.is_condition_true("DisruptionTarget")
+            || has_finished_work(main),
         "{name} has succeeded without finishing its work"
     );
     // An init container with a restart policy is a sidecar, which need not finish.
     let mut inits = items(&spec["initContainers"]).filter(|init| init["restartPolicy"].is_null());
     ensure!(
-        main_runs.is_empty() || inits.all(is_done),
+        main_runs.is_empty() || inits.all(has_finished_work),
         "{name} started before its init container was done"
     );
     let id = text(&pod["status"]["containerStatuses"][0]["containerID"]);
@@ -81,7 +84,7 @@ pub fn never_regresses(change: &Change) -> anyhow::Result<()> {
         "{name} goes from {from} to {to}"
     );
     ensure!(
-        pod.is("Initialized") || !before.is("Initialized"),
+        pod.is_condition_true("Initialized") || !before.is_condition_true("Initialized"),
         "{name} is no longer initialized"
     );
     for list in ["initContainerStatuses", "containerStatuses"] {

@@ -89,8 +89,7 @@ impl Object {
         found.unwrap_or(&Value::Null)
     }
 
-    /// Whether the condition of this type is true.
-    pub fn is(&self, condition: &str) -> bool {
+    pub fn is_condition_true(&self, condition: &str) -> bool {
         self.condition(condition)["status"] == "True"
     }
 
@@ -100,7 +99,9 @@ impl Object {
 
     /// Whether a pod or a Job has succeeded or failed.
     pub fn is_finished(&self) -> bool {
-        matches!(self.phase(), "Succeeded" | "Failed") || self.is("Complete") || self.is("Failed")
+        matches!(self.phase(), "Succeeded" | "Failed")
+            || self.is_condition_true("Complete")
+            || self.is_condition_true("Failed")
     }
 
     pub fn is_active(&self) -> bool {
@@ -108,7 +109,7 @@ impl Object {
     }
 
     pub fn is_serving(&self) -> bool {
-        self.is_active() && self.is("Ready")
+        self.is_active() && self.is_condition_true("Ready")
     }
 }
 

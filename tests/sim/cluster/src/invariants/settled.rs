@@ -7,29 +7,31 @@ use serde_json::Value;
 
 use crate::cluster::world::State;
 use crate::invariants::objects::{NAMESPACE, Object, Objects, count, items, number, text};
-use crate::story::{INJECTED, NODES};
+use crate::story::{INJECTED_MESSAGE, NODES};
 
 /// Checks that all daemons are healthy, all test databases commit, and every object's status has
 /// reached its spec.
-pub fn converged(state: &State) -> anyhow::Result<()> {
+pub fn check_converged(state: &State) -> anyhow::Result<()> {
     let nodes = count(state.objects.list("Node"));
     ensure!(nodes == NODES.cast_signed(), "there are {nodes} nodes");
     // A component is a supervised loop of a daemon, such as the scheduler. The only failure that a
     // component may have had is a panic that the simulation injected.
-    for (host, statuses) in &state.components {
+    for (host, statuses) in &state.running_daemons {
         for status in statuses.list() {
             let failure = status
                 .last_failure
                 .clone()
-                .filter(|failure| !failure.contains(INJECTED));
+                .filter(|failure| !failure.contains(INJECTED_MESSAGE));
             if let Some(problem) = failure.or(status.problem()) {
                 bail!("{} on {host:?} {problem}", status.name);
             }
         }
     }
-    // `commits_on` returns the node on which the database has committed within the last second.
     for (app, database) in &state.databases {
-        ensure!(database.commits_on().is_some(), "{app} does not commit");
+        ensure!(
+            database.recent_commit_node().is_some(),
+            "{app} does not commit"
+        );
     }
     for object in state.objects.all() {
         let context = || format!("{} {}", object.kind(), object.name());
@@ -47,7 +49,7 @@ fn check(state: &State, object: &Object) -> anyhow::Result<()> {
                 spec["taints"][0].is_null() && spec["podCIDR"].is_string(),
                 "its spec is {spec}"
             );
-            object.is("Ready")
+            object.is_condition_true("Ready")
         }
         "Deployment" | "StatefulSet" => {
             let counts = [
@@ -76,10 +78,9 @@ fn check(state: &State, object: &Object) -> anyhow::Result<()> {
         "CronJob" => {
             *text(&status["lastScheduleTime"]) >= *time::rfc3339(time::after(time::now(), -60))
         }
-        // `state.load` is the number of pods that the simulated traffic needs.
         "HorizontalPodAutoscaler" => {
-            status["currentReplicas"] == state.load.max(1)
-                && status["desiredReplicas"] == state.load.max(1)
+            status["currentReplicas"] == state.needed_pods.max(1)
+                && status["desiredReplicas"] == state.needed_pods.max(1)
         }
         // `serving` lists the ready pods with the same `app` label.
         "PodDisruptionBudget" => status["currentHealthy"] == count(objects.serving(object.app())),
@@ -140,7 +141,7 @@ fn routes_to_its_pods(objects: &Objects, service: &Object) -> anyhow::Result<()>
 
 /// Checks that garbage collection has removed the deleted applications. Only objects of the kinds
 /// in `kept` may remain.
-pub fn collected(state: &State) -> anyhow::Result<()> {
+pub fn check_garbage_collected(state: &State) -> anyhow::Result<()> {
     let kept = [
         "Event",
         "ConfigMap",
@@ -159,7 +160,7 @@ pub fn collected(state: &State) -> anyhow::Result<()> {
 }
 
 /// Checks that the deleted namespace has left no objects, volumes or IPAddresses behind.
-pub fn emptied(state: &State) -> anyhow::Result<()> {
+pub fn check_namespace_deleted(state: &State) -> anyhow::Result<()> {
     // The cluster cannot delete the directories of a machine whose Node was deleted.
     for (node, machine) in state
         .machines

@@ -170,11 +170,11 @@ impl Machine {
     /// Lists the directories of volumes, including those that await deletion in `.going`.
     ///
     /// A failed provisioning may leave an empty directory (docs/status.md). So a local directory
-    /// counts only if it is in `named`, the set of paths that PersistentVolumes have had. A shared
-    /// directory counts only if the simulated database application has written to it.
-    pub fn volumes(&self, named: &BTreeSet<PathBuf>) -> Vec<String> {
+    /// counts only if it is in `pv_paths`, the set of paths that PersistentVolumes have had. A
+    /// shared directory counts only if the simulated database application has written to it.
+    pub fn volumes(&self, pv_paths: &BTreeSet<PathBuf>) -> Vec<String> {
         let mut volumes = self.entries("data/volumes");
-        volumes.retain(|volume| named.contains(&self.root.join(volume)));
+        volumes.retain(|volume| pv_paths.contains(&self.root.join(volume)));
         let mut shared = self.entries(SHARED_DIR);
         shared.retain(|volume| self.root.join(volume).join(database::LOG).exists());
         [volumes, shared, self.entries("data/volumes/.going")].concat()

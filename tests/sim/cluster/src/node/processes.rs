@@ -22,7 +22,7 @@ pub struct Process {
     pub is_stopping: bool,
     pub has_run_post_start: bool,
     /// Whether it has finished its work, and was not merely stopped.
-    pub is_done: bool,
+    pub has_finished_work: bool,
     /// The CPU time that it had used at `cpu_counted_at`.
     pub cpu: Duration,
     pub cpu_counted_at: Duration,

@@ -18,7 +18,7 @@ use super::processes::Process;
 use crate::cluster::world::World;
 use crate::host::{HostId, system::now};
 use crate::invariants::objects::count;
-use crate::story::INJECTED;
+use crate::story::INJECTED_MESSAGE;
 use crate::workload::apps::{self, AUTOSCALED};
 use crate::workload::database;
 
@@ -72,8 +72,8 @@ fn finish_work(process: &mut Process) -> Option<i32> {
     if process.is_hung || process.is_stopping {
         return None;
     }
-    process.is_done = process.program != "flaky" || rand::random_ratio(2, 3);
-    Some(i32::from(!process.is_done))
+    process.has_finished_work = process.program != "flaky" || rand::random_ratio(2, 3);
+    Some(i32::from(!process.has_finished_work))
 }
 
 #[async_trait]
@@ -125,19 +125,18 @@ impl Programs for NodePrograms {
         Ok(())
     }
 
-    /// Runs before the runtime reads a container's state. A run tolerates a panic with the message
-    /// `INJECTED`.
+    /// Runs before the runtime reads a container's state. An injected panic does not fail the run.
     async fn before_state(&self) {
         match self.runtime_fault() {
             Some((true, end)) => sleep(end - now()).await,
-            Some((false, _)) => panic!("{INJECTED}"),
+            Some((false, _)) => panic!("{INJECTED_MESSAGE}"),
             None => {}
         }
     }
 
     fn before_list(&self) -> Result<(), RuntimeError> {
         match self.runtime_fault() {
-            Some((false, _)) => Err(RuntimeError::Refused(INJECTED.into())),
+            Some((false, _)) => Err(RuntimeError::Refused(INJECTED_MESSAGE.into())),
             _ => Ok(()),
         }
     }
@@ -170,12 +169,13 @@ impl Programs for NodePrograms {
     }
 
     fn stats(&self, id: &str) -> Stats {
-        // `load` is the number of pods that the traffic needs. The load is spread over the serving
-        // pods. One pod's worth of load uses a little less CPU than the autoscaler's target, so
-        // that the autoscaler does not add a pod by rounding up.
+        // The simulated traffic is spread over the serving pods. One pod's worth of load uses a
+        // little less CPU than the autoscaler's target, so that the autoscaler does not add a pod
+        // by rounding up.
         let cores = {
             let state = self.world.lock();
-            0.095 * state.load as f64 / count(state.objects.serving(AUTOSCALED)).max(1) as f64
+            0.095 * state.needed_pods as f64
+                / count(state.objects.serving(AUTOSCALED)).max(1) as f64
         };
         let cpu = self.with_process(id, |process| {
             process.cpu += (now() - process.cpu_counted_at).mul_f64(cores.max(0.001));

@@ -15,22 +15,27 @@ use crate::invariants::objects::Object;
 use crate::story::{Fault, NODES, Operation, Setup, Step, Story, Victim, WriteFault};
 use crate::workload::apps::{self, AUTOSCALED, BROKEN_IMAGE};
 
-/// The length of a story, in simulated seconds.
-const SECONDS: u64 = 360;
-/// [`Dice::disruption`] maps each number below this to a kind of disruption.
+const STORY_SECONDS: u64 = 360;
+/// [`Generator::disruption`] maps each number below this to a kind of disruption.
 const KINDS_OF_DISRUPTION: u8 = 15;
 
 /// The random number generator, with methods that draw the parts of a story.
-struct Dice(StdRng);
+struct Generator(StdRng);
 
 pub fn story(seed: u64) -> Story {
-    let mut dice = Dice(StdRng::seed_from_u64(seed));
-    let servers = dice.pick(&[3, 3, 3, 5]);
-    let (all_workloads, workload_count) =
-        (Vec::from_iter(apps::workloads()), dice.pick(&[1, 2, 3]));
-    let workloads = Vec::from_iter(all_workloads.sample(&mut dice.0, workload_count).copied());
+    let mut generator = Generator(StdRng::seed_from_u64(seed));
+    let servers = generator.pick(&[3, 3, 3, 5]);
+    let (all_workloads, workload_count) = (
+        Vec::from_iter(apps::workloads()),
+        generator.pick(&[1, 2, 3]),
+    );
+    let workloads = Vec::from_iter(
+        all_workloads
+            .sample(&mut generator.0, workload_count)
+            .copied(),
+    );
     let disruptions =
-        Vec::from_iter((0..KINDS_OF_DISRUPTION).filter(|_| dice.0.random_ratio(1, 3)));
+        Vec::from_iter((0..KINDS_OF_DISRUPTION).filter(|_| generator.0.random_ratio(1, 3)));
     // Returns the step that creates a workload, at second 0.
     let create = |workload: &&Object| {
         (
@@ -42,40 +47,40 @@ pub fn story(seed: u64) -> Story {
     };
     let mut steps = Vec::from_iter(workloads.iter().map(create));
     let mut at = 0;
-    while at < SECONDS {
-        at += dice.pick(&[0, 0, 1, 2, 5, 10, 25, 45]);
-        let workload = dice.pick(&workloads);
-        if apps::is_database(&workload["spec"]["template"]) && dice.0.random_ratio(1, 3) {
+    while at < STORY_SECONDS {
+        at += generator.pick(&[0, 0, 1, 2, 5, 10, 25, 45]);
+        let workload = generator.pick(&workloads);
+        if apps::is_database(&workload["spec"]["template"]) && generator.0.random_ratio(1, 3) {
             // An outage is a prepared sequence of steps, each with its delay.
-            let (outage, seconds) = dice.outage(workload.name(), servers);
+            let (outage, seconds) = generator.outage(workload.name(), servers);
             steps.extend(outage.into_iter().map(|(delay, step)| (at + delay, step)));
             at += seconds;
             continue;
         }
-        let step = match disruptions.choose(&mut dice.0) {
-            Some(kind) if dice.0.random_ratio(1, 3) => dice.disruption(*kind, servers),
-            _ if dice.0.random_ratio(1, 5) => Step::Fault(dice.process_fault(workload)),
-            _ => Step::User(dice.operation(workload)),
+        let step = match disruptions.choose(&mut generator.0) {
+            Some(kind) if generator.0.random_ratio(1, 3) => generator.disruption(*kind, servers),
+            _ if generator.0.random_ratio(1, 5) => Step::Fault(generator.process_fault(workload)),
+            _ => Step::User(generator.operation(workload)),
         };
         // A deleted workload is created again a little later.
         if matches!(step, Step::User(Operation::Delete { .. })) {
-            steps.push((at + dice.pick(&[1, 5, 20]), create(&workload).1));
+            steps.push((at + generator.pick(&[1, 5, 20]), create(&workload).1));
         }
         steps.push((at, step));
         // A fault at a random second would seldom fall between two related writes of a controller
         // or a node. So some disruptions are timed to come a few writes after this step.
         if let Some(kind) = disruptions
-            .choose(&mut dice.0)
-            .filter(|_| dice.0.random_ratio(1, 4))
+            .choose(&mut generator.0)
+            .filter(|_| generator.0.random_ratio(1, 4))
         {
             steps.push((
                 at,
                 Step::Wait {
-                    writes: dice.0.random_range(1..25),
+                    writes: generator.0.random_range(1..25),
                 },
             ));
-            let disruption = dice.disruption(*kind, servers);
-            let interruption = dice.interruption(&disruption);
+            let disruption = generator.disruption(*kind, servers);
+            let interruption = generator.interruption(&disruption);
             steps.push((at, disruption));
             steps.extend(interruption.into_iter().map(|step| (at, step)));
         }
@@ -91,7 +96,7 @@ pub fn story(seed: u64) -> Story {
     }
 }
 
-impl Dice {
+impl Generator {
     fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.0.random_range(0..choices.len())]
     }

@@ -76,7 +76,7 @@ impl Run {
         // First create the namespace of the applications, and let the cluster converge.
         self.eventually(Invariant::Convergence, |run| {
             run.send_needed(|objects| user::create(objects, NAMESPACE))?;
-            settled::converged(&run.cluster.world.lock())
+            settled::check_converged(&run.cluster.world.lock())
         })?;
         let start = now();
         for (at, step) in steps {
@@ -148,7 +148,7 @@ impl Run {
                     .filter_map(|object| user::repair(objects, object));
                 missing.chain(repairs).collect()
             })?;
-            settled::converged(&run.cluster.world.lock())
+            settled::check_converged(&run.cluster.world.lock())
         })?;
         self.eventually(Invariant::Quiet, |run| {
             run.send_needed(user::stop_schedules)?;
@@ -162,7 +162,7 @@ impl Run {
                     .flat_map(|app| user::delete(objects, app, "Background"))
                     .collect()
             })?;
-            settled::collected(&run.cluster.world.lock())
+            settled::check_garbage_collected(&run.cluster.world.lock())
         })?;
         self.eventually(Invariant::Leak, |run| {
             run.send_needed(|objects| {
@@ -171,7 +171,7 @@ impl Run {
                     .filter(|found| found.is_active());
                 Vec::from_iter(namespace.map(|found| Request::delete(found, "Background")))
             })?;
-            settled::emptied(&run.cluster.world.lock())
+            settled::check_namespace_deleted(&run.cluster.world.lock())
         })
     }
 

@@ -66,7 +66,7 @@ impl Database {
     }
 
     /// The node on which the database has committed within the last second.
-    pub fn commits_on(&self) -> Option<u64> {
+    pub fn recent_commit_node(&self) -> Option<u64> {
         let is_recent = |at| now() - at <= Duration::from_secs(1);
         let mut writers = self.writers.iter();
         let writer = writers.find(|writer| writer.committed_at.is_some_and(is_recent))?;
@@ -74,7 +74,7 @@ impl Database {
     }
 
     /// Fails if two writers are running.
-    pub fn has_single_writer(&self, processes: &Processes) -> anyhow::Result<()> {
+    pub fn check_single_writer(&self, processes: &Processes) -> anyhow::Result<()> {
         let writers = self.writers.iter();
         let mut running = writers.filter_map(|writer| processes.running.get(&writer.container));
         if let (Some(one), Some(other)) = (running.next(), running.next()) {

@@ -115,8 +115,7 @@ fn begin(operation: &Operation, state: &mut State) -> Vec<Request> {
             set_fencing(objects, app, false)
         }
         Operation::Load { pods } => {
-            // Set the autoscaled app's traffic to what this many pods can serve.
-            state.load = *pods;
+            state.needed_pods = *pods;
             Vec::new()
         }
         Operation::Quota { pods } => [create(objects, "quota"), vec![quota(*pods)]].concat(),

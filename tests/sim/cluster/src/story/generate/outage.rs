@@ -1,18 +1,17 @@
 //! Generates an outage of the node that runs a test database, often with a second fault during the
-//! failover. The steps become part of a *story*, the script of one simulated run. `Dice` wraps the
-//! seeded random generator from which a story is drawn.
+//! failover. The steps become part of a *story*, the script of one simulated run.
 //!
 //! A database may be *fenced*: a node that cannot renew its Lease stops the database's pod. After
 //! about 20 s the leader then *revokes* the pod, which lets the database start on another node.
 
 use rand::RngExt as _;
 
-use super::{Dice, KINDS_OF_DISRUPTION};
+use super::{Generator, KINDS_OF_DISRUPTION};
 use crate::cluster::world::LEASE_WRITER;
 use crate::story::{Fault, Operation, Step, Victim, WriteFault};
 use crate::workload::apps;
 
-impl Dice {
+impl Generator {
     /// Returns the steps of an outage, each with its delay in seconds, and the number of seconds
     /// after which the story continues.
     pub(super) fn outage(&mut self, app: &str, servers: u64) -> (Vec<(u64, Step)>, u64) {
