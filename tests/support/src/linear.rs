@@ -18,9 +18,8 @@ const MAX_STEPS: usize = 20_000_000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Violation {
-    /// No valid sequence exists. This is the operation that could not be added to the longest
-    /// partial sequence.
-    None(Box<Operation>),
+    /// This is the operation that could not be added to the longest partial sequence.
+    NoValidOrder(Box<Operation>),
     /// The search took too long.
     Undecided,
 }
@@ -59,7 +58,7 @@ struct Candidate {
 pub fn check(operations: &[Operation]) -> Result<(), Violation> {
     let candidates = to_candidates(operations);
     search(&candidates).map_err(|stuck| match stuck {
-        Some(source) => Violation::None(Box::new(operations[source].clone())),
+        Some(source) => Violation::NoValidOrder(Box::new(operations[source].clone())),
         None => Violation::Undecided,
     })
 }

@@ -184,8 +184,7 @@ fn a_history_that_is_not_linearizable_is_rejected_at_the_offending_operation() {
     ] {
         let operations = parse(text);
         let found = check(&operations);
-        // `Violation::None` means that no valid order of the operations exists.
-        let expected = Err(Violation::None(Box::new(operations[wrong].clone())));
+        let expected = Err(Violation::NoValidOrder(Box::new(operations[wrong].clone())));
         assert_eq!(found, expected, "{name}");
     }
 }
