@@ -5,20 +5,25 @@
 //! files is allowed. A cycle is reported if it consists only of files under `a/`, or if it includes
 //! a file outside the module.
 
-use crate::paths::{Named, named};
+use crate::paths::{SourcePath, paths_in};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The files that each file depends on. A file is named by its path below `src/` without `.rs`. The
 /// crate's root is named [`ROOT`].
 pub type Graph = BTreeMap<String, BTreeSet<String>>;
 pub const ROOT: &str = "crate";
-/// The most re-exports that are followed for one path.
-const HOPS: u8 = 6;
+/// At most this many re-exports are followed for one path.
+const MAX_HOPS: u8 = 6;
 
 /// Returns the file that defines the item `path`, which is a Rust path that appears in `file`. For
 /// an item of another crate, returns `file` itself. `files` has the Rust paths that appear in each
 /// file.
-fn definer(files: &BTreeMap<&str, Vec<Named<'_>>>, file: &str, path: &[&str], hops: u8) -> String {
+fn defining_file(
+    files: &BTreeMap<&str, Vec<SourcePath<'_>>>,
+    file: &str,
+    path: &[&str],
+    hops: u8,
+) -> String {
     let Some((&first, rest)) = path.split_first() else {
         return file.to_owned();
     };
@@ -32,7 +37,7 @@ fn definer(files: &BTreeMap<&str, Vec<Named<'_>>>, file: &str, path: &[&str], ho
         _ => format!("{file}/{first}"),
     };
     if files.contains_key(&*next) {
-        return definer(files, &next, rest, hops);
+        return defining_file(files, &next, rest, hops);
     }
     // `first` is not a module of this crate, so look for a `use` that imports that name.
     match files[file]
@@ -40,7 +45,7 @@ fn definer(files: &BTreeMap<&str, Vec<Named<'_>>>, file: &str, path: &[&str], ho
         .find(|import| import.bound_as == Some(first))
     {
         Some(import) if hops > 0 => {
-            definer(files, file, &[&import.segments, rest].concat(), hops - 1)
+            defining_file(files, file, &[&import.segments, rest].concat(), hops - 1)
         }
         _ => file.to_owned(),
     }
@@ -50,12 +55,12 @@ fn definer(files: &BTreeMap<&str, Vec<Named<'_>>>, file: &str, path: &[&str], ho
 pub fn graph(texts: &BTreeMap<String, String>) -> Graph {
     let files: BTreeMap<_, _> = texts
         .iter()
-        .map(|(file, text)| (&**file, named(text)))
+        .map(|(file, text)| (&**file, paths_in(text)))
         .collect();
     let edges = files.iter().map(|(file, paths)| {
         // A `pub use` is not itself a dependency.
         let used = paths.iter().filter(|path| !path.exported);
-        let others = used.map(|path| definer(&files, file, &path.segments, HOPS));
+        let others = used.map(|path| defining_file(&files, file, &path.segments, MAX_HOPS));
         (
             (*file).to_owned(),
             others.filter(|other| other != file).collect(),

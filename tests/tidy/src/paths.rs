@@ -2,7 +2,7 @@
 //! and `#[cfg(test)]` items are skipped.
 
 /// One path in the source. A group such as `a::{b, c}` is expanded to one path per member.
-pub struct Named<'a> {
+pub struct SourcePath<'a> {
     pub segments: Vec<&'a str>,
     /// The name under which a `use` imports the path, or `None` outside a `use`.
     pub bound_as: Option<&'a str>,
@@ -111,7 +111,7 @@ fn tree<'a>(rest: &mut &[&'a str], mut path: Vec<&'a str>) -> Vec<(Vec<&'a str>,
 }
 
 /// Returns every path in the source file `text`, in order.
-pub fn named(text: &str) -> Vec<Named<'_>> {
+pub fn paths_in(text: &str) -> Vec<SourcePath<'_>> {
     let tokens = tokens(text);
     let (mut rest, mut found) = (&tokens[..], Vec::new());
     loop {
@@ -136,7 +136,7 @@ pub fn named(text: &str) -> Vec<Named<'_>> {
         found.extend(
             tree(&mut rest, Vec::new())
                 .into_iter()
-                .map(|(segments, name)| Named {
+                .map(|(segments, name)| SourcePath {
                     segments,
                     bound_as: is_use.then_some(name),
                     exported,

@@ -8,9 +8,8 @@ use std::process::Command;
 use serde_json::Value;
 
 /// Returns the licences that are allowed for all crates, and the exceptions as (crate, licence).
-/// `top` is the repository's root.
-fn allowed(top: &Path) -> (BTreeSet<String>, BTreeSet<(String, String)>) {
-    let text = std::fs::read_to_string(top.join("deny.toml")).unwrap();
+fn allowed(repository_root: &Path) -> (BTreeSet<String>, BTreeSet<(String, String)>) {
+    let text = std::fs::read_to_string(repository_root.join("deny.toml")).unwrap();
     let settings: toml::Table = text.parse().unwrap();
     let licences = &settings["licenses"];
     let texts = |value: &toml::Value| -> Vec<String> {
@@ -34,12 +33,12 @@ fn allowed(top: &Path) -> (BTreeSet<String>, BTreeSet<(String, String)>) {
 
 #[test]
 fn every_crate_has_an_allowed_licence() {
-    let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let (everywhere, exceptions) = allowed(&top);
+    let repository_root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let (everywhere, exceptions) = allowed(&repository_root);
     let output = Command::new(env!("CARGO"))
         .args(["metadata", "--format-version", "1", "--offline", "--locked"])
         .args(["--filter-platform", "x86_64-unknown-linux-gnu"])
-        .current_dir(&top)
+        .current_dir(&repository_root)
         .output()
         .unwrap();
     assert!(

@@ -30,13 +30,16 @@ fn manifests(dir: &Path, found: &mut Vec<std::path::PathBuf>) {
 
 #[test]
 fn no_manifest_enables_the_sabotage_feature() {
-    let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let top = top.canonicalize().unwrap();
+    let repository_root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let repository_root = repository_root.canonicalize().unwrap();
     let mut found = Vec::new();
-    manifests(&top, &mut found);
+    manifests(&repository_root, &mut found);
     let mut mentions = 0;
     for file in found {
-        let path = file.strip_prefix(&top).unwrap().to_string_lossy();
+        let path = file
+            .strip_prefix(&repository_root)
+            .unwrap()
+            .to_string_lossy();
         let text = std::fs::read_to_string(&file).unwrap();
         let lines = text.lines().map(str::trim);
         for line in lines.filter(|line| line.contains("sabotage") && !line.starts_with('#')) {

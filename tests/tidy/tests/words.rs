@@ -30,8 +30,8 @@ fn check(dir: &Path, is_manual: bool, report: &mut Vec<String>) {
 
 #[test]
 fn comments_and_the_manual_have_no_forbidden_paraphrase() {
-    let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let repository_root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let mut report = Vec::new();
-    check(&top.canonicalize().unwrap(), false, &mut report);
+    check(&repository_root.canonicalize().unwrap(), false, &mut report);
     assert!(report.is_empty(), "see STYLE.md:\n{}", report.join("\n"));
 }
