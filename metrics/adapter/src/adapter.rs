@@ -1,7 +1,6 @@
 //! Lists the current custom and external metrics, and evaluates their queries. The *rules*, in
 //! prometheus-adapter's format, say which series become metrics. The series come either from
-//! Prometheus, or from the nodes, which scrape their pods. The `Catalogue` is the resulting list of
-//! metrics.
+//! Prometheus, or from the nodes, which scrape their pods.
 //!
 //! The leader collects the nodes' series every 15 seconds, but only the series that queries have
 //! used. A query that needs other series triggers an extra round of collection, and waits for it.
@@ -17,7 +16,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 use crate::promql::{BadQuery, Query, Value};
-use crate::{Catalogue, Gathered, Prometheus, PrometheusError, Rules, TooMany};
+use crate::{Gathered, MetricRegistry, Prometheus, PrometheusError, Rules, TooMany};
 
 /// How long a query waits for the nodes to send series that no query has used before.
 const NEW_SERIES_WAIT: Duration = Duration::from_secs(10);
@@ -56,8 +55,8 @@ pub struct Adapter {
     pub rules: Rules,
     source: SeriesSource,
     began: Instant,
-    /// The cached catalogue, with the version of the series list that it was built from.
-    catalogue: Mutex<Option<(u64, Arc<Catalogue>)>>,
+    /// The cached registry, with the version of the series list that it was built from.
+    registry: Mutex<Option<(u64, Arc<MetricRegistry>)>>,
 }
 
 enum SeriesSource {
@@ -106,7 +105,7 @@ impl Adapter {
             rules,
             source,
             began: Instant::now(),
-            catalogue: Mutex::default(),
+            registry: Mutex::default(),
         }
     }
 
@@ -119,7 +118,7 @@ impl Adapter {
     }
 
     /// Converts `time` to milliseconds on this adapter's clock.
-    pub(crate) fn at(&self, time: Instant) -> u64 {
+    pub(crate) fn clock_ms(&self, time: Instant) -> u64 {
         let since = (time.saturating_duration_since(self.began) + CLOCK_START).as_millis();
         u64::try_from(since).unwrap_or(u64::MAX)
     }
@@ -128,40 +127,40 @@ impl Adapter {
     ///
     /// # Errors
     /// Prometheus has not returned its list of series yet.
-    pub fn catalogue(&self) -> Result<Arc<Catalogue>, ListError> {
-        let mut cached = self.catalogue.lock();
-        let (version, catalogue) = match &self.source {
+    pub fn registry(&self) -> Result<Arc<MetricRegistry>, ListError> {
+        let mut cached = self.registry.lock();
+        let (version, registry) = match &self.source {
             SeriesSource::Nodes(nodes) => {
                 let gathered = nodes.gathered.read();
                 let version = gathered.families.version();
                 match &*cached {
-                    Some((known, catalogue)) if *known == version => {
-                        return Ok(catalogue.clone());
+                    Some((known, registry)) if *known == version => {
+                        return Ok(registry.clone());
                     }
                     cached => {
                         let before = cached.as_ref().map(|(_, before)| &**before);
                         (
                             version,
-                            Catalogue::of_nodes(&self.rules, &gathered.families, before),
+                            MetricRegistry::of_nodes(&self.rules, &gathered.families, before),
                         )
                     }
                 }
             }
             // `Self::follow` clears the cache whenever it has fetched a new list.
             SeriesSource::Prometheus(_, families) => match &*cached {
-                Some((_, catalogue)) => return Ok(catalogue.clone()),
+                Some((_, registry)) => return Ok(registry.clone()),
                 None => (
                     0,
-                    Catalogue::new(
+                    MetricRegistry::new(
                         &self.rules,
                         families.read().as_ref().map_err(Clone::clone)?.iter(),
                     ),
                 ),
             },
         };
-        let catalogue = Arc::new(catalogue);
-        *cached = Some((version, catalogue.clone()));
-        Ok(catalogue)
+        let registry = Arc::new(registry);
+        *cached = Some((version, registry.clone()));
+        Ok(registry)
     }
 
     /// Evaluates a PromQL query. The query counts toward the limits of `namespace`, which is empty
@@ -180,15 +179,16 @@ impl Adapter {
         let deadline = Instant::now() + NEW_SERIES_WAIT;
         loop {
             let node_responded = nodes.node_responded.notified();
-            let now = self.at(Instant::now());
-            // Register the series that the query needs (`wants`). `has(serial)` becomes true once
-            // every node has been asked for them. Registering may block, because an evaluation on
-            // another thread can hold the lock for a long time.
+            let now = self.clock_ms(Instant::now());
+            // Register the series that the query needs. The serial number identifies this
+            // registration, so that we can tell when every node has been asked for those series.
+            // Registering may block, because an evaluation on another thread can hold the lock for
+            // a long time.
             let serial =
                 caravel_host::blocking(|| nodes.gathered.write().want(namespace, &wants, now))?;
             {
                 let gathered = nodes.gathered.read();
-                if gathered.has(serial) {
+                if gathered.all_nodes_reached(serial) {
                     if wants.iter().any(|want| gathered.is_partial(want, now)) {
                         return Err(QueryError::TooLarge);
                     }
@@ -231,7 +231,7 @@ impl Adapter {
             match listed {
                 Ok(found) => {
                     *families.write() = Ok(found);
-                    *self.catalogue.lock() = None;
+                    *self.registry.lock() = None;
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot list the metrics in Prometheus");

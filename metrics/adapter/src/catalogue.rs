@@ -1,7 +1,7 @@
-//! The catalogue of the custom and external metrics that exist. It is built by applying *rules*, in
+//! The registry of the custom and external metrics that exist. It is built by applying *rules*, in
 //! prometheus-adapter's format, to the series that Prometheus or the nodes have. The series are
 //! grouped into *families*: the series of a [`Family`] have the same namespace, name and label
-//! names. A [`Catalog`] is a different thing: it lists the kinds that the API serves.
+//! names.
 //!
 //! Each namespace has its own metric names, so a series in one never changes the meaning of a
 //! metric in another. If several rules produce the same metric, the last rule wins. In contrast,
@@ -43,12 +43,12 @@ struct NamespaceMetrics {
 }
 
 #[derive(Debug)]
-pub struct Catalogue {
+pub struct MetricRegistry {
     rules: Rules,
     /// The metrics by namespace. The key `""` is for Prometheus series that have no namespace.
     namespaces: BTreeMap<String, Arc<NamespaceMetrics>>,
     /// The cached result of [`Self::all_custom`], with the kinds that it was computed for.
-    listed: Mutex<Option<(Catalog, discovery::Listed)>>,
+    discovery_cache: Mutex<Option<(Catalog, discovery::ResourceNames)>>,
 }
 
 impl NamespaceMetrics {
@@ -85,8 +85,8 @@ impl NamespaceMetrics {
     }
 }
 
-impl Catalogue {
-    /// Builds the catalogue. Each family refers to the selectors that match it by their index in
+impl MetricRegistry {
+    /// Builds the registry. Each family refers to the selectors that match it by their index in
     /// [`Rules::selectors`].
     pub fn new<'a>(rules: &Rules, families: impl Iterator<Item = &'a Family>) -> Self {
         let mut by_namespace: BTreeMap<&str, Vec<Arc<Family>>> = BTreeMap::new();
@@ -103,7 +103,7 @@ impl Catalogue {
         Self::from_namespaces(rules, by_namespace.into_iter().map(metrics).collect())
     }
 
-    /// Builds the catalogue of the nodes' series, reusing each namespace of `before` whose series
+    /// Builds the registry of the nodes' series, reusing each namespace of `before` whose series
     /// are unchanged.
     pub(crate) fn of_nodes(rules: &Rules, families: &Families, before: Option<&Self>) -> Self {
         let namespaces = families.namespaces().map(|(namespace, listed)| {
@@ -125,7 +125,7 @@ impl Catalogue {
         Self {
             rules: rules.clone(),
             namespaces,
-            listed: Mutex::default(),
+            discovery_cache: Mutex::default(),
         }
     }
 
@@ -191,8 +191,8 @@ impl Catalogue {
                 let is_own = source_namespace == namespace;
                 let applies =
                     is_own || source_namespace.is_empty() || !rules[*rule_index].is_namespaced();
-                // The greatest tuple wins: a source that applies to the namespace, then the last rule,
-                // then the namespace's own family, then the first series name.
+                // The greatest tuple wins: a source that applies to the namespace, then the last
+                // rule, then the namespace's own family, then the first series name.
                 Some((applies, *rule_index, is_own, Reverse(&family.name)))
             });
         let (_, rule_index, _, Reverse(series)) = candidates.max()?;

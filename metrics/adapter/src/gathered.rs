@@ -8,8 +8,8 @@
 //!
 //! ```text
 //! want(shop, [hits_total])                  returns the serial 7
-//! build_request(n1), store_response(n1)     has(7) is false, since n2 is still at 6
-//! build_request(n2), store_response(n2)     has(7) is true, and the query is evaluated
+//! build_request(n1), store_response(n1)     all_nodes_reached(7) is false: n2 is at 6
+//! build_request(n2), store_response(n2)     all_nodes_reached(7) is true: the query can run
 //! ```
 //!
 //! Nodes also list all series that they have, without values, grouped into families. A *family* is
@@ -38,7 +38,7 @@ pub use wants::TooMany;
 /// A pod's series are stale if it was not scraped for this long, which means three missed scrapes.
 const STALE_MS: u64 = 60_000;
 /// The memory limit for one namespace's values, from all nodes.
-const MAX_BYTES: usize = 128 << 20;
+const MAX_NAMESPACE_BYTES: usize = 128 << 20;
 
 #[derive(Debug, Default)]
 pub struct Gathered {
@@ -58,7 +58,7 @@ struct Node {
     families_version: u64,
     /// The pods that are bound to the node, according to the API.
     pods: pods::Pods,
-    /// The [`Question::serial`] of the last request to this node that succeeded or failed, or
+    /// The [`PendingRequest::serial`] of the last request to this node that succeeded or failed, or
     /// `None` before the node's first response.
     serial: Option<u64>,
     responded_at: u64,
@@ -70,9 +70,9 @@ struct Node {
     omitted: HashSet<Want>,
 }
 
-/// One request to a node.
+/// A request to a node, with the state that is needed to process its response.
 #[derive(Debug, Default)]
-pub struct Question {
+pub struct PendingRequest {
     pub request: SeriesRequest,
     /// The request covers every want up to this serial.
     serial: u64,
@@ -107,7 +107,7 @@ impl Gathered {
         rules: &Rules,
         cluster: &dyn Inventory,
         now: u64,
-    ) -> Question {
+    ) -> PendingRequest {
         let node = self.nodes.entry(name.to_owned()).or_default();
         node.pods.refresh(cluster, name, now);
         self.wants.expire(now);
@@ -123,7 +123,7 @@ impl Gathered {
             monitored: self.monitored.get(name).cloned().unwrap_or_default(),
         };
         let serial = self.wants.serial();
-        Question {
+        PendingRequest {
             request,
             serial,
             omitted,
@@ -131,7 +131,7 @@ impl Gathered {
     }
 
     /// Registers the series that a query needs, and charges them to `namespace`. Returns a serial
-    /// for [`Self::has`].
+    /// for [`Self::all_nodes_reached`].
     ///
     /// # Errors
     /// The namespace already uses too many other series.
@@ -141,7 +141,7 @@ impl Gathered {
 
     /// Whether, for every node, a request for the wants up to `serial` has succeeded or failed.
     /// Nodes that have never responded are ignored.
-    pub fn has(&self, serial: u64) -> bool {
+    pub fn all_nodes_reached(&self, serial: u64) -> bool {
         let mut serials = self.nodes.values().filter_map(|node| node.serial);
         serials.all(|reached| reached >= serial)
     }
@@ -163,13 +163,13 @@ impl Gathered {
     }
 
     /// Records that a node did not respond. Its earlier values remain valid until they are stale.
-    pub fn missed(&mut self, name: &str, question: &Question) {
+    pub fn missed(&mut self, name: &str, pending: &PendingRequest) {
         if let Some(serial) = self
             .nodes
             .get_mut(name)
             .and_then(|node| node.serial.as_mut())
         {
-            *serial = question.serial;
+            *serial = pending.serial;
         }
     }
 
@@ -177,19 +177,19 @@ impl Gathered {
     pub fn store_response(
         &mut self,
         name: &str,
-        question: Question,
+        pending: PendingRequest,
         answer: Answer,
         cluster: &dyn Inventory,
         now: u64,
     ) {
         let mut node = self.remove(name);
         node.pods.refresh(cluster, name, now);
-        (node.serial, node.responded_at) = (Some(question.serial), now);
+        (node.serial, node.responded_at) = (Some(pending.serial), now);
         let omitted_by_node = answer
             .omitted
             .into_iter()
             .filter(|want| node.pods.has_any_in(&want.namespace));
-        node.omitted = omitted_by_node.chain(question.omitted).collect();
+        node.omitted = omitted_by_node.chain(pending.omitted).collect();
         for pod in answer.pods {
             if let Some(pod) = node.pods.verified(pod, cluster, now) {
                 self.store_pod(name, &mut node, pod);
@@ -246,7 +246,7 @@ impl Gathered {
             };
             let (name, namespace) = (series.name().to_owned(), stored_pod.namespace.clone());
             let size = series.size() + 8 * reported.values.len() + size_of::<StoredSeries>();
-            if used + added + size > MAX_BYTES {
+            if used + added + size > MAX_NAMESPACE_BYTES {
                 node.omitted.insert(Want {
                     series: name,
                     namespace,

@@ -23,7 +23,7 @@ use crate::promql::{Sample, Value};
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 const SERIES_TIMEOUT: Duration = Duration::from_secs(30);
 /// The size limit of a response, enough for about 500,000 series.
-const MAX_RESPONSE: usize = 128 * 1024 * 1024;
+const MAX_RESPONSE_BYTES: usize = 128 * 1024 * 1024;
 
 /// The address of Prometheus, and the credentials for it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -136,7 +136,7 @@ impl Prometheus {
         let exchange = async {
             let response = Box::pin(self.0.post(path, &form)).await?;
             let status = response.status();
-            let body = Limited::new(reqwest::Body::from(response), MAX_RESPONSE)
+            let body = Limited::new(reqwest::Body::from(response), MAX_RESPONSE_BYTES)
                 .collect()
                 .await;
             let body = body.map_err(|error| request_error(&error))?.to_bytes();

@@ -29,13 +29,13 @@ pub enum Query {
     /// An instant vector selector: the newest value of each series.
     Series(Selector),
     /// A function over a range, such as `rate(x[1m])`. The range is in milliseconds.
-    Over(Function, Selector, u64),
+    RangeFunction(Function, Selector, u64),
     Aggregate(Aggregate, Grouping, Box<Query>),
     Arithmetic(Operator, Box<Query>, Box<Query>),
     /// `histogram_quantile(0.95, a)`
     Quantile(f64, Box<Query>),
     /// `a > b` or `a == b`: the series of `a` for which the comparison holds.
-    Filter(Ordering, Box<Query>, Box<Query>),
+    Comparison(Ordering, Box<Query>, Box<Query>),
     /// `a or b`: the series of `a`, plus those of `b` whose labels match none in `a`.
     Or(Box<Query>, Box<Query>),
 }
@@ -142,10 +142,10 @@ impl Query {
     pub fn range_ms(&self) -> u64 {
         match self {
             Self::Number(_) | Self::Series(_) => 0,
-            Self::Over(_, _, range) => *range,
+            Self::RangeFunction(_, _, range) => *range,
             Self::Aggregate(_, _, inner) | Self::Quantile(_, inner) => inner.range_ms(),
             Self::Arithmetic(_, left, right)
-            | Self::Filter(_, left, right)
+            | Self::Comparison(_, left, right)
             | Self::Or(left, right) => left.range_ms().max(right.range_ms()),
         }
     }
@@ -166,19 +166,19 @@ impl Query {
             }
             Self::Aggregate(_, _, inner) | Self::Quantile(_, inner) => inner.groups_by(label),
             Self::Arithmetic(_, left, right)
-            | Self::Filter(_, left, right)
+            | Self::Comparison(_, left, right)
             | Self::Or(left, right) => left.groups_by(label) || right.groups_by(label),
-            Self::Number(_) | Self::Series(_) | Self::Over(..) => false,
+            Self::Number(_) | Self::Series(_) | Self::RangeFunction(..) => false,
         }
     }
 
     fn selectors(&self, visit: &mut impl FnMut(&Selector)) {
         match self {
             Self::Number(_) => {}
-            Self::Series(selector) | Self::Over(_, selector, _) => visit(selector),
+            Self::Series(selector) | Self::RangeFunction(_, selector, _) => visit(selector),
             Self::Aggregate(_, _, inner) | Self::Quantile(_, inner) => inner.selectors(visit),
             Self::Arithmetic(_, left, right)
-            | Self::Filter(_, left, right)
+            | Self::Comparison(_, left, right)
             | Self::Or(left, right) => {
                 left.selectors(visit);
                 right.selectors(visit);

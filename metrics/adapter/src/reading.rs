@@ -1,7 +1,7 @@
-//! Connects the metrics adapter to the gatherer, which runs on the leader and periodically scrapes
-//! every node. A [`Reading`] is an endpoint for the gatherer to scrape, together with the consumer
-//! of its responses. [`PodSeries`] is the reading for `/metrics/pods`: it builds each node's
-//! request (a [`Question`]), and stores the response in the adapter.
+//! Collects the series that nodes have scraped from their pods, and stores them in the metrics
+//! adapter. The gatherer, which runs on the leader, periodically scrapes `/metrics/pods` on every
+//! node. It calls [`PodSeries`] through the trait [`Reading`], to build each request and to consume
+//! each response.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,17 +13,17 @@ use parking_lot::Mutex;
 use prost::Message;
 
 use crate::adapter::Nodes;
-use crate::{Adapter, Inventory, Question};
+use crate::{Adapter, Inventory, PendingRequest};
 
 /// The size limit of a node's response. It exceeds the largest response that a correct node builds.
-const MAX_RESPONSE: usize = 96 * 1024 * 1024;
+const MAX_RESPONSE_BYTES: usize = 96 * 1024 * 1024;
 
 /// Gathers the series that nodes have scraped from their pods, for an adapter.
 pub struct PodSeries {
     adapter: Arc<Adapter>,
     cluster: Arc<dyn Inventory>,
     /// The request that is in flight to each node.
-    in_flight: Mutex<HashMap<String, Question>>,
+    in_flight: Mutex<HashMap<String, PendingRequest>>,
 }
 
 impl PodSeries {
@@ -38,11 +38,11 @@ impl PodSeries {
 
     /// Returns the adapter's gathered series, and the current time on its clock.
     fn nodes(&self) -> Option<(&Nodes, u64)> {
-        let now = self.adapter.at(tokio::time::Instant::now());
+        let now = self.adapter.clock_ms(tokio::time::Instant::now());
         self.adapter.nodes().map(|nodes| (nodes, now))
     }
 
-    fn take_in_flight(&self, node: &str) -> Question {
+    fn take_in_flight(&self, node: &str) -> PendingRequest {
         self.in_flight.lock().remove(node).unwrap_or_default()
     }
 }
@@ -52,18 +52,17 @@ impl Reading for PodSeries {
         "/metrics/pods"
     }
 
-    /// Returns the body of the request.
     fn request_body(&self, node: &str) -> Bytes {
         let Some((nodes, now)) = self.nodes() else {
             return Bytes::new();
         };
-        let question =
+        let pending =
             nodes
                 .gathered
                 .write()
                 .build_request(node, &self.adapter.rules, &*self.cluster, now);
-        let body = question.request.encode_to_vec();
-        self.in_flight.lock().insert(node.to_owned(), question);
+        let body = pending.request.encode_to_vec();
+        self.in_flight.lock().insert(node.to_owned(), pending);
         body.into()
     }
 
@@ -72,18 +71,16 @@ impl Reading for PodSeries {
         true
     }
 
-    /// The size limit of a response.
     fn max_response_bytes(&self) -> usize {
-        MAX_RESPONSE
+        MAX_RESPONSE_BYTES
     }
 
-    /// Stores a node's response.
-    fn take(&self, node: &str, answer: Answer) -> Result<(), Unreadable> {
+    fn consume_response(&self, node: &str, answer: Answer) -> Result<(), Unreadable> {
         let response = SeriesResponse::decode_bounded(answer.body)
             .map_err(|error| Unreadable(error.to_string()))?;
         let (request, received_at) = (
             self.take_in_flight(node),
-            self.adapter.at(answer.received_at),
+            self.adapter.clock_ms(answer.received_at),
         );
         if let Some((nodes, _)) = self.nodes() {
             nodes.gathered.write().store_response(

@@ -144,7 +144,7 @@ impl Rule {
     }
 
     /// Maps each label to the kind of object that it names.
-    pub fn objects<'a>(&self, kinds: &'a Catalog) -> BTreeMap<String, &'a ResourceTypeRef> {
+    pub fn kinds_by_label<'a>(&self, kinds: &'a Catalog) -> BTreeMap<String, &'a ResourceTypeRef> {
         self.resources.labels(kinds)
     }
 
@@ -158,7 +158,7 @@ impl Rule {
     ///
     /// # Errors
     /// The selector or a name cannot be expressed in PromQL.
-    pub fn of_objects(
+    pub fn custom_metric_query(
         &self,
         series: &str,
         label: &str,
@@ -179,7 +179,7 @@ impl Rule {
     ///
     /// # Errors
     /// The selector cannot be expressed in PromQL.
-    pub fn of_namespace(
+    pub fn external_metric_query(
         &self,
         series: &str,
         namespace: &str,

@@ -13,7 +13,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 /// The size of the read buffer, which each open connection keeps.
-const BUFFER: usize = 8 * 1024;
+const READ_BUFFER_BYTES: usize = 8 * 1024;
 
 /// Why a scrape of a node failed.
 #[derive(Debug, thiserror::Error)]
@@ -57,7 +57,7 @@ impl Connection {
             .map(|connection| connection.stream)
             .map_err(|error| ScrapeError::Connect(host.clone(), port, error))?;
         let (sender, driver) = http1::Builder::new()
-            .max_buf_size(BUFFER)
+            .max_buf_size(READ_BUFFER_BYTES)
             .handshake(TokioIo::new(stream))
             .await
             .map_err(|error| ScrapeError::Http(host.clone(), error))?;

@@ -1,11 +1,11 @@
 //! Runs on the leader, and scrapes every node's metrics every 15 seconds, over one persistent
 //! connection per node.
 //!
-//! A [`Reading`] is an endpoint to scrape, together with the consumer of its responses. A *round*
-//! scrapes all readings of one node. Each node has its own task, so a dead or slow node delays no
-//! other, and the rounds of all nodes begin within a few seconds of each other. An *extra round*
-//! runs outside the schedule, when new data is needed at once. It scrapes only the readings for
-//! which [`Reading::is_in_extra_rounds`] is true.
+//! A *round* scrapes all metrics endpoints of one node. Each endpoint has a handler, which
+//! implements [`Reading`] and stores the responses. Each node has its own task, so a dead or slow
+//! node delays no other, and the rounds of all nodes begin within a few seconds of each other. An
+//! *extra round* runs outside the schedule, when new data is needed at once. It scrapes only the
+//! endpoints for which [`Reading::is_in_extra_rounds`] is true.
 //!
 //! The duration of a round, the size of a response and the number of responses that are processed
 //! at once are all limited.
@@ -48,8 +48,8 @@ pub struct Answer {
     pub received_at: Instant,
 }
 
-/// An endpoint that every round scrapes from every node, and the consumer of its responses. The
-/// methods must be quick, since only a few responses are processed at once.
+/// The handler of an endpoint that every round scrapes from every node. The methods must be quick,
+/// since only a few responses are processed at once.
 pub trait Reading: Send + Sync + 'static {
     /// The endpoint's path, such as `/metrics/resource`.
     fn path(&self) -> &str;
@@ -71,7 +71,7 @@ pub trait Reading: Send + Sync + 'static {
     ///
     /// # Errors
     /// The response is invalid. The node is then treated as if it had not responded.
-    fn take(&self, node: &str, answer: Answer) -> Result<(), Unreadable>;
+    fn consume_response(&self, node: &str, answer: Answer) -> Result<(), Unreadable>;
 
     /// Called if the node did not respond, or not completely. The node's earlier data may remain
     /// valid for a while.
@@ -93,8 +93,8 @@ pub struct Gatherer {
 }
 
 impl Gatherer {
-    /// Gathers until the future is dropped, and then makes the readings forget all nodes. `nodes`
-    /// returns the current nodes, and is called often.
+    /// Gathers until the future is dropped, and then tells the handlers to forget all nodes.
+    /// `nodes` returns the current nodes, and is called often.
     pub async fn run(self, nodes: impl FnMut() -> Vec<Node> + Send) -> Infallible {
         scrapers::gather(self, nodes).await
     }

@@ -8,7 +8,7 @@ pub const PERIOD: Duration = Duration::from_secs(15);
 const MIN_INTERVAL: Duration = Duration::from_secs(5);
 /// The time between a node's first and second rounds. It is short, because a new leader has no
 /// rates until the second round, and nothing is autoscaled without them.
-pub(crate) const SECOND_ROUND: Duration = Duration::from_secs(3);
+pub(crate) const SECOND_ROUND_DELAY: Duration = Duration::from_secs(3);
 
 /// The rounds of all nodes start within a window, the *spread*, which grows by this much for each
 /// node, up to [`MAX_SPREAD`]. The spread is short, so that a Deployment's pods on all nodes get
@@ -37,7 +37,7 @@ pub(crate) fn next(phase: Duration, rounds: u32, last: Duration, now: Duration) 
     match rounds {
         0 => now + phase / 2,
         // A rate needs two samples, so the second round follows soon.
-        1 => (last + SECOND_ROUND).max(now),
+        1 => (last + SECOND_ROUND_DELAY).max(now),
         _ => {
             let soonest = (last + MIN_INTERVAL).max(now).saturating_sub(phase);
             let periods = soonest.as_nanos().div_ceil(PERIOD.as_nanos());

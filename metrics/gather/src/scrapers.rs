@@ -1,9 +1,10 @@
 //! Runs one scrape task for each node, started and stopped as nodes are added and deleted.
 //!
-//! A [`Reading`] is an endpoint to scrape, together with the consumer of its responses. A *round*
-//! scrapes all readings of one node. An *extra round* runs outside the schedule. It runs for all
-//! nodes when a query needs new series (`Gatherer::extra_round`), and for one node when that node reports
-//! a change in load through the [`Listener`]'s long poll.
+//! A *round* scrapes all metrics *endpoints* of one node. Each endpoint, such as
+//! `/metrics/resource`, has a handler that stores its responses. The handlers implement
+//! [`Reading`]. An *extra round* runs outside the schedule. It runs for all nodes when a query
+//! needs new series, and for one node when that node reports a change in load through the
+//! [`Listener`]'s long poll.
 //!
 //! `Gatherer::progress` tracks the nodes whose first scrapes are still awaited. Metrics are served
 //! only once no such node is left.
@@ -27,7 +28,7 @@ use tokio_util::task::AbortOnDropHandle;
 const EXTRA_INTERVAL_PER_NODE: Duration = Duration::from_millis(500);
 const EXTRA_INTERVAL_OVERALL: Duration = Duration::from_millis(10);
 /// How many requests for an extra round may be queued for one node.
-const QUEUED_EXTRA: usize = 4;
+const MAX_QUEUED_EXTRA_ROUNDS: usize = 4;
 
 /// The state that all nodes' tasks share.
 struct Shared {
@@ -42,21 +43,21 @@ struct Shared {
     /// A lock that a task holds while it pauses before an extra round, so that the extra rounds of
     /// different nodes are spaced out.
     pace: Mutex<()>,
-    /// The nodes for which the readings may hold values.
+    /// The nodes whose metrics the handlers may have stored.
     scraped: parking_lot::Mutex<BTreeSet<String>>,
 }
 
 impl Shared {
     fn forget(&self, node: &str) {
-        for reading in &self.gatherer.readings {
-            reading.forget(node);
+        for handler in &self.gatherer.readings {
+            handler.forget(node);
         }
     }
 }
 
-/// Makes the readings forget all nodes when the gatherer's future is dropped. The nodes' tasks
-/// cannot do that themselves: an aborted task may be dropped only after the next gatherer has
-/// started, and would then erase that gatherer's data.
+/// Tells the handlers to delete the metrics of all nodes when the gatherer's future is dropped. The
+/// nodes' tasks cannot do that themselves: an aborted task may be dropped only after the next
+/// gatherer has started, and would then erase that gatherer's data.
 struct EndOnDrop<'a>(&'a Shared);
 
 impl Drop for EndOnDrop<'_> {
@@ -138,7 +139,7 @@ async fn stop_node(shared: &Shared, name: &str, task: Task) {
 
 /// Runs one node's rounds, and concurrently its long poll.
 async fn run_node(shared: Arc<Shared>, node: Node) {
-    let (requests, extra) = mpsc::channel(QUEUED_EXTRA);
+    let (requests, extra) = mpsc::channel(MAX_QUEUED_EXTRA_ROUNDS);
     let listening = async {
         if let Some(listener) = &shared.gatherer.listener {
             let polls = PollTransport {
@@ -210,12 +211,13 @@ async fn scrape(shared: &Shared, node: &Node, mut extra: mpsc::Receiver<AfterRou
             () = shared.gatherer.extra_round.notified() => true,
             Some(()) = requested => true,
         };
-        after_round.extend(std::iter::from_fn(|| extra.try_recv().ok()).take(QUEUED_EXTRA));
+        after_round
+            .extend(std::iter::from_fn(|| extra.try_recv().ok()).take(MAX_QUEUED_EXTRA_ROUNDS));
         let began = Instant::now();
         // The first round times out when the second is due, which is soon. So a dead node, such as
         // the machine of the previous leader, cannot keep a new leader from serving metrics.
         let time_limit = if rounds == 0 {
-            schedule::SECOND_ROUND
+            schedule::SECOND_ROUND_DELAY
         } else {
             ROUND_TIMEOUT
         };
@@ -241,8 +243,9 @@ async fn scrape(shared: &Shared, node: &Node, mut extra: mpsc::Receiver<AfterRou
     }
 }
 
-/// Scrapes all readings of a node. An extra round scrapes only those for which [`Reading::is_in_extra_rounds`]
-/// is true. `failing` records for each reading whether its last scrape failed.
+/// Scrapes all endpoints of a node. An extra round scrapes only those for which
+/// [`Reading::is_in_extra_rounds`] is true. `failing` records for each endpoint whether its last
+/// scrape failed.
 async fn round(
     shared: &Shared,
     node: &Node,
@@ -252,19 +255,19 @@ async fn round(
     time_limit: Duration,
 ) {
     let deadline = Instant::now() + time_limit;
-    for (reading, failing) in shared.gatherer.readings.iter().zip(failing) {
-        if is_extra && !reading.is_in_extra_rounds() {
+    for (handler, failing) in shared.gatherer.readings.iter().zip(failing) {
+        if is_extra && !handler.is_in_extra_rounds() {
             continue;
         }
-        let response = scrape_reading(shared, node, connection, &**reading);
+        let response = scrape_endpoint(shared, node, connection, &**handler);
         let outcome = timeout_at(deadline, response).await.unwrap_or_else(|_| {
             // The request was interrupted, so the connection cannot be reused.
             *connection = None;
             Err(format!("no response within {time_limit:?}"))
         });
-        log_transition(&node.name, reading.path(), &outcome, failing);
+        log_transition(&node.name, handler.path(), &outcome, failing);
         if outcome.is_err() {
-            reading.missed(&node.name);
+            handler.missed(&node.name);
         }
     }
 }
@@ -279,16 +282,16 @@ fn log_transition(node: &str, path: &str, outcome: &Result<(), String>, failing:
     *failing = outcome.is_err();
 }
 
-/// Scrapes one reading's endpoint, and passes the response to the reading. One of
-/// [`Shared::permits`] is held until the reading has processed the response.
-async fn scrape_reading(
+/// Scrapes one endpoint, and passes the response to its handler. One of [`Shared::permits`] is held
+/// until the handler has processed the response.
+async fn scrape_endpoint(
     shared: &Shared,
     node: &Node,
     connection: &mut Option<Connection>,
-    reading: &dyn Reading,
+    handler: &dyn Reading,
 ) -> Result<(), String> {
     let mut idle = connection.take().filter(Connection::is_open);
-    let body = reading.request_body(&node.name);
+    let body = handler.request_body(&node.name);
     loop {
         let used_before = idle.is_some();
         let mut open = match idle.take() {
@@ -298,16 +301,16 @@ async fn scrape_reading(
                 .map_err(|error| error.to_string())?,
         };
         let response = open.send(
-            reading.path(),
+            handler.path(),
             body.clone(),
-            reading.max_response_bytes(),
+            handler.max_response_bytes(),
             &shared.permits,
         );
         match response.await {
             Ok((answer, _permit)) => {
                 *connection = Some(open);
                 return caravel_host::blocking_if_large(answer.body.len(), || {
-                    reading.take(&node.name, answer)
+                    handler.consume_response(&node.name, answer)
                 })
                 .map_err(|error| error.to_string());
             }

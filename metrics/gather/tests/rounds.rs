@@ -1,7 +1,7 @@
 //! Tests the gatherer, which periodically scrapes every node's metrics, with healthy and faulty
 //! nodes over real TLS on loopback. A *round* is one scrape of all nodes.
 //!
-//! A `Reading` is an endpoint to scrape, together with the consumer of its responses.
+//! The gatherer passes the responses of each endpoint to a handler, which implements `Reading`.
 //! `Progress::is_known` is true while a gatherer runs and every node has been scraped twice or has
 //! failed.
 #![allow(clippy::disallowed_methods)]
@@ -36,7 +36,7 @@ enum Behaviour {
     NotFound,
 }
 
-/// A reading that records the calls that it receives, by node name.
+/// A handler that records the calls that it receives, by node name.
 #[derive(Default)]
 struct Recorder(Mutex<BTreeMap<String, Vec<&'static str>>>);
 
@@ -51,14 +51,12 @@ impl Reading for Recorder {
         "/page"
     }
 
-    /// The size limit of a response.
     fn max_response_bytes(&self) -> usize {
         MAX_BYTES
     }
 
-    fn take(&self, node: &str, answer: Answer) -> Result<(), Unreadable> {
+    fn consume_response(&self, node: &str, answer: Answer) -> Result<(), Unreadable> {
         assert_eq!(answer.body, "hello", "{node}");
-        // These are the times at which the request was sent and the response arrived.
         assert!(answer.sent_at <= answer.received_at);
         self.record(node, "received");
         Ok(())
@@ -212,7 +210,7 @@ async fn a_faulty_node_does_not_delay_the_others() {
     }
 }
 
-/// A reading that panics before any connection is opened.
+/// A handler that panics before any connection is opened.
 struct Panics;
 
 impl Reading for Panics {
@@ -220,7 +218,6 @@ impl Reading for Panics {
         "/"
     }
 
-    /// Builds the request's body.
     fn request_body(&self, _: &str) -> bytes::Bytes {
         panic!("injected")
     }
@@ -229,7 +226,7 @@ impl Reading for Panics {
         0
     }
 
-    fn take(&self, _: &str, _: Answer) -> Result<(), Unreadable> {
+    fn consume_response(&self, _: &str, _: Answer) -> Result<(), Unreadable> {
         Ok(())
     }
 

@@ -27,7 +27,7 @@ const MAX_PARSED_BYTES: usize = 32 << 20;
 /// The maximum number of labels of one series.
 const MAX_LABELS: usize = 1024;
 /// The length limit of an error message, which may quote the page.
-const MAX_MESSAGE: usize = 512;
+const MAX_ERROR_BYTES: usize = 512;
 
 /// Why a page was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -56,8 +56,9 @@ impl Format {
 
 /// Parses a page, which may have at most `max_series` series.
 ///
-/// `is_complete` is true if HTTP framing proves that the body is complete. Otherwise a text page must end
-/// with a newline, since a pod that was killed while writing could have sent half a number.
+/// `is_complete` is true if HTTP framing proves that the body is complete. Otherwise a text page
+/// must end with a newline, since a pod that was killed while writing could have sent half a
+/// number.
 ///
 /// # Errors
 /// The page is invalid. The error describes the first problem, and in a text page its line.
@@ -67,15 +68,15 @@ pub fn parse(
     is_complete: bool,
     max_series: usize,
 ) -> Result<Samples, BadPage> {
-    let mut keep = |name: &str, labels: Exposed<'_>| series(name, &labels).map(Some);
+    let mut keep = |name: &str, labels: ExposedLabels<'_>| series(name, &labels).map(Some);
     parse_with(format, body, is_complete, max_series, &mut keep)
 }
 
 /// The labels of a sample as the pod exposed them, before any relabeling. Values may be empty.
-pub type Exposed<'a> = Vec<(Cow<'a, str>, Cow<'a, str>)>;
+pub type ExposedLabels<'a> = Vec<(Cow<'a, str>, Cow<'a, str>)>;
 
 /// Maps a sample's name and labels to its series, or to `None` to drop it.
-type Relabel<'a> = &'a mut dyn FnMut(&str, Exposed<'_>) -> Result<Option<Series>, String>;
+type Relabel<'a> = &'a mut dyn FnMut(&str, ExposedLabels<'_>) -> Result<Option<Series>, String>;
 
 /// Like [`parse`], but only the series that `relabel` returns are kept and count toward the limits.
 pub(crate) fn parse_with(
@@ -98,7 +99,7 @@ pub(crate) fn parse_with(
             text::parse(body, format == Format::OpenMetrics, is_complete, &mut page)
         }
     }
-    .map_err(|BadPage(why)| BadPage(why[..why.floor_char_boundary(MAX_MESSAGE)].to_owned()))?;
+    .map_err(|BadPage(why)| BadPage(why[..why.floor_char_boundary(MAX_ERROR_BYTES)].to_owned()))?;
     let samples = page.samples.into_iter();
     Ok(samples
         .map(|(series, kept)| (series, kept.sample))
@@ -107,12 +108,12 @@ pub(crate) fn parse_with(
 
 /// A sample with its timestamp, in whatever unit the page's format uses.
 #[derive(Clone, Copy)]
-struct Stamped {
+struct TimestampedSample {
     sample: Sample,
     timestamp: f64,
 }
 
-impl Stamped {
+impl TimestampedSample {
     /// A sample without a timestamp is newer than any that has one.
     fn new(value: f64, metric_type: MetricType, timestamp: Option<f64>) -> Self {
         // Prometheus marks a stale series with a special NaN. Replace any NaN from the page with
@@ -127,7 +128,7 @@ impl Stamped {
 
 /// The samples that have been parsed from a page so far, and the counters for its limits.
 struct Page<'a> {
-    samples: HashMap<Series, Stamped>,
+    samples: HashMap<Series, TimestampedSample>,
     relabel: Relabel<'a>,
     max_series: usize,
     parsed_bytes: usize,
@@ -137,7 +138,12 @@ struct Page<'a> {
 impl Page<'_> {
     /// Adds a sample. If the page already has a sample of the same series, the one with the newer
     /// timestamp is kept, and on a tie the earlier one in the page.
-    fn add(&mut self, name: &str, mut labels: Exposed<'_>, new: Stamped) -> Result<(), BadPage> {
+    fn add(
+        &mut self,
+        name: &str,
+        mut labels: ExposedLabels<'_>,
+        new: TimestampedSample,
+    ) -> Result<(), BadPage> {
         let too_large =
             |most: usize| BadPage(format!("more than {} MiB of names and labels", most >> 20));
         let size = labels
@@ -186,17 +192,17 @@ impl Page<'_> {
 }
 
 /// Builds a series. A label with an empty value is the same as no label.
-pub(crate) fn series(name: &str, labels: &Exposed<'_>) -> Result<Series, String> {
+pub(crate) fn series(name: &str, labels: &ExposedLabels<'_>) -> Result<Series, String> {
     let pairs = labels.iter().map(|(label, value)| (&**label, &**value));
     let pairs = pairs.filter(|(_, value)| !value.is_empty()).collect();
     Series::new(name, pairs).ok_or_else(|| {
-        let most = Series::LONGEST;
+        let most = Series::MAX_STRING_BYTES;
         format!("series {name:.100} has a name or a label of more than {most} bytes")
     })
 }
 
 fn push_label<'a>(
-    labels: &mut Exposed<'a>,
+    labels: &mut ExposedLabels<'a>,
     name: Cow<'a, str>,
     value: Cow<'a, str>,
 ) -> Result<(), BadPage> {
@@ -209,14 +215,14 @@ fn push_label<'a>(
     Ok(())
 }
 
-fn has_label(labels: &Exposed<'_>, name: &str) -> bool {
+fn has_label(labels: &ExposedLabels<'_>, name: &str) -> bool {
     labels
         .iter()
         .any(|(label, value)| label == name && !value.is_empty())
 }
 
 /// Renames a label to the first unused of `exported_<name>`, `exported_exported_<name>`, ...
-pub(crate) fn export(labels: &mut Exposed<'_>, name: &str) {
+pub(crate) fn export(labels: &mut ExposedLabels<'_>, name: &str) {
     if !has_label(labels, name) {
         return;
     }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use flate2::bufread::MultiGzDecoder;
 
 use crate::Samples;
-use crate::exposition::{self, BadPage, Exposed, Format};
+use crate::exposition::{self, BadPage, ExposedLabels, Format};
 use crate::relabel::PageRelabeler;
 use crate::wire::Monitored;
 
@@ -57,7 +57,7 @@ pub fn samples(
         }
         // The label `service` is reserved for the Services that select the pod, so the page's own
         // label of that name becomes `exported_service`.
-        let mut export = |name: &str, mut labels: Exposed<'_>| {
+        let mut export = |name: &str, mut labels: ExposedLabels<'_>| {
             exposition::export(&mut labels, "service");
             exposition::series(name, &labels).map(Some)
         };
@@ -70,7 +70,7 @@ pub fn samples(
         )));
     }
     let relabeler = PageRelabeler::new(monitored, origin.owner).map_err(BadPage)?;
-    let mut relabel = |name: &str, labels: Exposed<'_>| {
+    let mut relabel = |name: &str, labels: ExposedLabels<'_>| {
         if is_late() {
             return Err("metricRelabelings: they take too long for this many series".to_owned());
         }

@@ -135,7 +135,8 @@ impl Relabeler {
         Some(out)
     }
 
-    /// The length of the text that the rule examines: its source labels, or the names of all labels.
+    /// The length of the text that the rule examines: its source labels, or the names of all
+    /// labels.
     fn input_bytes(&self, labels: &Labels) -> usize {
         if let Action::LabelMap | Action::LabelKeep | Action::LabelDrop = self.action {
             return labels.keys().map(String::len).sum();
@@ -239,15 +240,15 @@ pub enum RelabelError {
 }
 
 /// Applies all rules, and returns the resulting labels, or `None` if a rule drops the series or
-/// target. `owner` holds the pod's namespace, node and name. The rules see these as the labels
-/// [`TARGET_LABELS`], which are removed from the result. `work` is increased by the bytes that the
-/// rules read and write, so that the caller can limit the total cost.
+/// target. `pod_identity` holds the pod's namespace, node and name. The rules see these as the
+/// labels [`TARGET_LABELS`], which are removed from the result. `work` is increased by the bytes
+/// that the rules read and write, so that the caller can limit the total cost.
 ///
 /// # Errors
 /// The labels grow too large, or a rule changes one of the [`TARGET_LABELS`].
 pub fn apply(
     rules: &[Relabeler],
-    owner: &[String; 3],
+    pod_identity: &[String; 3],
     mut labels: Labels,
     work: &mut usize,
 ) -> Result<Option<Labels>, RelabelError> {
@@ -255,7 +256,7 @@ pub fn apply(
         TARGET_LABELS
             .map(String::from)
             .into_iter()
-            .zip(owner.clone()),
+            .zip(pod_identity.clone()),
     );
     labels.retain(|_, value| !value.is_empty());
     let mut size = total_bytes(&labels);
@@ -274,7 +275,7 @@ pub fn apply(
     if size > MAX_LABEL_BYTES && !rules.is_empty() {
         return Err(RelabelError::TooLarge);
     }
-    for (name, own) in TARGET_LABELS.iter().zip(owner) {
+    for (name, own) in TARGET_LABELS.iter().zip(pod_identity) {
         if labels.remove(*name).is_some_and(|value| value != *own) {
             return Err(RelabelError::TargetLabel(name));
         }

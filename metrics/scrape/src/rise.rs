@@ -24,7 +24,7 @@ pub const MEASURED_TICKS: u32 = 2;
 /// The number of samples from which the recent peak is taken. They cover a little more than the
 /// time between two scrapes.
 pub const REMEMBERED_TICKS: usize = 32;
-const FACTOR: f64 = 1.5;
+const RISE_FACTOR: f64 = 1.5;
 /// A rise that is over after this many ticks was a burst.
 const BURST_TICKS: u32 = 20;
 /// For how many ticks the peak of a burst is remembered: a little more than an hour.
@@ -72,13 +72,13 @@ impl Detector {
     pub fn observe(&mut self, sample: f64, margin: f64) -> Option<f64> {
         // Exclude the previous sample from the peak, since the rise may have begun during its tick.
         let earlier = self.samples.iter().rev().skip(1);
-        let threshold = earlier.copied().fold(0.0, f64::max) * FACTOR + margin;
+        let threshold = earlier.copied().fold(0.0, f64::max) * RISE_FACTOR + margin;
         if self.samples.len() == REMEMBERED_TICKS {
             self.samples.pop_front();
         }
         self.samples.push_back(sample);
         self.note_bursts(sample, threshold);
-        let threshold = threshold.max(self.burst.load * FACTOR + margin);
+        let threshold = threshold.max(self.burst.load * RISE_FACTOR + margin);
         if self.measuring > 0 {
             self.measuring -= 1;
             return None;
@@ -98,7 +98,7 @@ impl Detector {
         {
             let load = self.samples.iter().copied().fold(0.0, f64::max);
             // A small burst must not replace a large one.
-            if load * FACTOR >= self.burst.load {
+            if load * RISE_FACTOR >= self.burst.load {
                 let ticks = BURST_REMEMBERED_TICKS;
                 self.burst = Countdown { load, ticks };
             }

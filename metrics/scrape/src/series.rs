@@ -11,16 +11,17 @@ pub struct Series(Bytes);
 
 impl Series {
     /// The length limit of a name or value, in bytes.
-    pub const LONGEST: usize = 4096;
+    pub const MAX_STRING_BYTES: usize = 4096;
 
-    /// Returns `None` if a string is longer than [`Self::LONGEST`], or a label occurs twice.
+    /// Returns `None` if a string is longer than [`Self::MAX_STRING_BYTES`], or a label occurs
+    /// twice.
     pub fn new<'a>(name: &'a str, mut labels: Vec<(&'a str, &'a str)>) -> Option<Self> {
         labels.sort_unstable_by_key(|(name, _)| *name);
         if labels.windows(2).any(|pair| pair[0].0 == pair[1].0) {
             return None;
         }
         let strings = || std::iter::once(name).chain(labels.iter().flat_map(|(k, v)| [*k, *v]));
-        if strings().any(|text| text.len() > Self::LONGEST) {
+        if strings().any(|text| text.len() > Self::MAX_STRING_BYTES) {
             return None;
         }
         let mut out = Vec::with_capacity(strings().map(|text| text.len() + 2).sum());

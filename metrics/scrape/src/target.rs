@@ -37,12 +37,12 @@ pub struct Target {
 
 /// An annotation has an invalid value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("annotation {annotation}: {value:?} is {wrong}")]
+#[error("annotation {annotation}: {value:?} is {problem}")]
 pub struct Refusal {
     annotation: &'static str,
     value: String,
     /// The fault of the value, such as "neither http nor https".
-    wrong: &'static str,
+    problem: &'static str,
 }
 
 impl Target {
@@ -60,10 +60,10 @@ impl Target {
         let (Some("true"), Some("Running"), Some(ip)) = (annotation(SCRAPE), phase, ip) else {
             return Ok(None);
         };
-        let refusal = |annotation, value: &str, wrong| Refusal {
+        let refusal = |annotation, value: &str, problem| Refusal {
             annotation,
             value: value.to_owned(),
-            wrong,
+            problem,
         };
         let scheme = match annotation(SCHEME) {
             None | Some("http") => Scheme::Http,

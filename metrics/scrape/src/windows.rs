@@ -37,7 +37,7 @@ pub fn is_missing(value: f64) -> bool {
 const MAX_SERVICES: usize = 100;
 /// The minimum length of a window. This length is also used until the leader has sent the longest
 /// range of its rules.
-const KEEP_MS: u64 = 150_000;
+const MIN_KEEP_MS: u64 = 150_000;
 /// The maximum length of a window.
 const MAX_KEEP_MS: u64 = 630_000;
 
@@ -77,11 +77,11 @@ struct History {
 pub struct Windows {
     node: String,
     /// The windows, by [`Recorded::key`].
-    pods: HashMap<String, Window>,
+    by_key: HashMap<String, Window>,
     /// The current length of each window.
     keep_ms: u64,
     /// A counter that is incremented whenever the list in `families` may be out of date.
-    generation: u64,
+    change_count: u64,
     families: Families,
 }
 
@@ -90,7 +90,7 @@ pub struct Windows {
 #[derive(Debug, Default)]
 struct Families {
     /// A hash that identifies the version of `list`.
-    known: u64,
+    version: u64,
     list: Vec<Family>,
     hasher: RandomState,
 }
@@ -99,9 +99,9 @@ impl Windows {
     pub fn new(node: &str) -> Self {
         Self {
             node: node.to_owned(),
-            pods: HashMap::new(),
-            keep_ms: KEEP_MS,
-            generation: 0,
+            by_key: HashMap::new(),
+            keep_ms: MIN_KEEP_MS,
+            change_count: 0,
             families: Families::default(),
         }
     }
@@ -117,8 +117,8 @@ impl Windows {
         mut samples: Samples,
     ) -> Result<(), QuotaError> {
         source.services.truncate(MAX_SERVICES);
-        let capacity = self.make_room(&source, &samples)?;
-        let window = self.pods.entry(source.key.clone()).or_default();
+        let quota_fit = self.make_room(&source, &samples)?;
+        let window = self.by_key.entry(source.key.clone()).or_default();
         let expired = window
             .times
             .iter()
@@ -137,9 +137,10 @@ impl Windows {
             values.drain(..expired);
             values.push_back(sample.map_or(MISSING, |sample| sample.value));
             // A series that this scrape lacks is kept while it has older values, if the quota has
-            // room for these vanished series too (`Capacity::All`).
+            // room for these vanished series too.
             sample.is_some()
-                || (capacity == quota::Capacity::All && !values.iter().copied().all(is_missing))
+                || (quota_fit == quota::QuotaFit::WithVanishedSeries
+                    && !values.iter().copied().all(is_missing))
         });
         changed |= before != window.series.len() || !samples.is_empty();
         for (series, sample) in samples {
@@ -155,22 +156,22 @@ impl Windows {
         window.cost = quota::cost(&source, window.series.keys());
         window.ended = false;
         window.source = source;
-        self.generation += u64::from(changed);
+        self.change_count += u64::from(changed);
         Ok(())
     }
 
     /// Marks the pages for which `is_target` is false as ended, and drops every page whose samples
     /// are all too old for the window.
     pub fn retain(&mut self, is_target: impl Fn(&str) -> bool, now: u64) {
-        let before = self.pods.len();
-        self.pods.retain(|key, window| {
+        let before = self.by_key.len();
+        self.by_key.retain(|key, window| {
             window.ended = !is_target(key);
             window
                 .times
                 .back()
                 .is_some_and(|newest| newest + self.keep_ms >= now)
         });
-        self.generation += u64::from(before != self.pods.len());
+        self.change_count += u64::from(before != self.by_key.len());
     }
 }
 

@@ -48,7 +48,7 @@ impl Sample {
 
 /// The quantity that a metric measures: CPU time, memory, or a container's start time.
 #[derive(Clone, Copy)]
-enum Family {
+enum Measure {
     Cpu,
     Memory,
     Start,
@@ -69,7 +69,7 @@ pub(crate) fn page(body: &[u8], now: i64) -> Result<Page<'_>, Unreadable> {
         let line = &rest[..end];
         rest = rest.get(end + 1..).unwrap_or_default();
         number += 1;
-        let Some((family, is_node_metric)) = family(line) else {
+        let Some((measure, is_node_metric)) = measure(line) else {
             continue;
         };
         let bad = || Unreadable(format!("line {number} is not a valid sample"));
@@ -84,13 +84,13 @@ pub(crate) fn page(body: &[u8], now: i64) -> Result<Page<'_>, Unreadable> {
             });
             &mut containers[index].1
         };
-        match family {
-            Family::Cpu => {
+        match measure {
+            Measure::Cpu => {
                 sample.cpu_nanos = Some((value * 1e9) as u64);
                 sample.at = at.unwrap_or(now);
             }
-            Family::Memory => sample.memory = Some(value as u64),
-            Family::Start => sample.started = Some((value * 1e3) as i64),
+            Measure::Memory => sample.memory = Some(value as u64),
+            Measure::Start => sample.started = Some((value * 1e3) as i64),
         }
     }
     Ok(Page {
@@ -101,14 +101,14 @@ pub(crate) fn page(body: &[u8], now: i64) -> Result<Page<'_>, Unreadable> {
 
 /// Returns what a line measures, and whether it is about the node rather than a container. Returns
 /// `None` for a metric that is not read.
-fn family(line: &[u8]) -> Option<(Family, bool)> {
+fn measure(line: &[u8]) -> Option<(Measure, bool)> {
     let end = line.iter().position(|byte| matches!(byte, b'{' | b' '))?;
     Some(match &line[..end] {
-        b"container_cpu_usage_seconds_total" => (Family::Cpu, false),
-        b"container_memory_working_set_bytes" => (Family::Memory, false),
-        b"container_start_time_seconds" => (Family::Start, false),
-        b"node_cpu_usage_seconds_total" => (Family::Cpu, true),
-        b"node_memory_working_set_bytes" => (Family::Memory, true),
+        b"container_cpu_usage_seconds_total" => (Measure::Cpu, false),
+        b"container_memory_working_set_bytes" => (Measure::Memory, false),
+        b"container_start_time_seconds" => (Measure::Start, false),
+        b"node_cpu_usage_seconds_total" => (Measure::Cpu, true),
+        b"node_memory_working_set_bytes" => (Measure::Memory, true),
         _ => return None,
     })
 }

@@ -95,7 +95,7 @@ impl Series {
     /// `after` are the CPU counter at the start and the end of `window`, which ended at `at`.
     /// Returns `None` if the measurement is older than the last sample, or if the counter has
     /// decreased, as it does when the container restarts.
-    pub(crate) fn measured(
+    pub(crate) fn after_measurement(
         &self,
         at: i64,
         [before, after]: [u64; 2],

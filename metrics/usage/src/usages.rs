@@ -21,14 +21,14 @@ use tokio::time::Instant;
 /// A node's usage expires after this long without a response, which allows for a missed scrape.
 const MAX_AGE: Duration = Duration::from_secs(40);
 /// The size limit of a response, enough for about 10,000 containers.
-const MAX_RESPONSE: usize = 4 * 1024 * 1024;
+const MAX_RESPONSE_BYTES: usize = 4 * 1024 * 1024;
 
 /// For this long after a rise was reported, a scrape does not replace the rate that came with the
 /// rise. The new rate would cover only the time since the rise, and over so short an interval it
 /// would be noise.
-const RISE_KEPT: Duration = Duration::from_secs(5);
+const RISE_HOLD_TIME: Duration = Duration::from_secs(5);
 /// The longest time that a report of a rise is assumed to be in transit.
-const IN_TRANSIT: Duration = Duration::from_secs(1);
+const MAX_TRANSIT_TIME: Duration = Duration::from_secs(1);
 
 /// The usage of all nodes and their pods.
 #[derive(Default)]
@@ -77,10 +77,10 @@ impl Reading for Usages {
     }
 
     fn max_response_bytes(&self) -> usize {
-        MAX_RESPONSE
+        MAX_RESPONSE_BYTES
     }
 
-    fn take(&self, node: &str, answer: Answer) -> Result<(), Unreadable> {
+    fn consume_response(&self, node: &str, answer: Answer) -> Result<(), Unreadable> {
         let response_age_ms = i64::try_from(answer.received_at.elapsed().as_millis()).unwrap_or(0);
         let now = caravel_host::clock::machine_now().as_millisecond() - response_age_ms;
         let page = decode::page(&answer.body, now)?;
@@ -140,7 +140,8 @@ impl Pod {
         let interval = Duration::from_millis(rise.window_ms.into());
         let containers = self.containers.iter().map(|container| {
             let cpu = (rise.containers.iter()).find(|cpu| cpu.name == *container.name)?;
-            let series = (container.series).measured(rise.at, [cpu.before, cpu.after], interval)?;
+            let series =
+                (container.series).after_measurement(rise.at, [cpu.before, cpu.after], interval)?;
             let name = container.name.clone();
             Some(Container { name, series })
         });
@@ -214,12 +215,12 @@ impl Window {
         let pods = page.pods.iter().map(|pod| {
             let old = before.and_then(|before| before.find(pod.namespace, pod.name));
             let gap = match old.and_then(|old| Some((old, old.rise_reported?))) {
-                Some((old, reported)) if answer.sent_at < reported + RISE_KEPT => {
+                Some((old, reported)) if answer.sent_at < reported + RISE_HOLD_TIME => {
                     return old.clone();
                 }
                 Some((_, reported)) => Some(Gap {
                     min: answer.sent_at - reported,
-                    max: answer.received_at - reported + IN_TRANSIT,
+                    max: answer.received_at - reported + MAX_TRANSIT_TIME,
                 }),
                 None => gap,
             };
@@ -281,7 +282,7 @@ mod tests {
             let (sent_at, received_at) = (Instant::now(), Instant::now());
             let body = page(1000 * seconds as i64, &[("x", cpu)]).into();
             usages
-                .take(
+                .consume_response(
                     "a",
                     Answer {
                         body,
@@ -337,7 +338,7 @@ mod tests {
                 sent_at: now,
                 received_at: now,
             };
-            usages.take("a", answer).unwrap();
+            usages.consume_response("a", answer).unwrap();
             let window = usages.of_node("a").unwrap();
             let pod = window.pod("n", "p").map(|containers| {
                 let each = containers.iter();

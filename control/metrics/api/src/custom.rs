@@ -1,11 +1,11 @@
 //! `custom.metrics.k8s.io`: metrics of pods, Services, namespaces and other objects.
 //! Upstream: sigs.k8s.io/custom-metrics-apiserver, and prometheus-adapter's pkg/custom-provider.
 //!
-//! The *adapter* does the work of prometheus-adapter. Its *catalogue* lists the available metrics,
-//! each with a rule that builds a PromQL query. The adapter evaluates that query over the series
-//! that the nodes scrape, or sends it to a Prometheus.
+//! The *adapter* does the work of prometheus-adapter. Its metric registry lists the available
+//! metrics, each with a rule that builds a PromQL query. The adapter evaluates that query over the
+//! series that the nodes scrape, or sends it to a Prometheus.
 
-use crate::values::{catalogue, failed, no_number, not_found, quantity, selector, timestamp};
+use crate::values::{failed, no_number, not_found, quantity, registry, selector, timestamp};
 use async_trait::async_trait;
 use caravel_adapter::promql::{Sample, Value};
 use caravel_adapter::{Adapter, Entry, resource};
@@ -129,7 +129,7 @@ impl ComputedApi for CustomMetrics {
     }
 
     fn resources(&self, _: &str) -> Vec<ApiResource> {
-        let Ok(catalogue) = self.adapter.catalogue() else {
+        let Ok(registry) = self.adapter.registry() else {
             return Vec::new();
         };
         let api_resource = |(name, namespaced): (&String, &bool)| ApiResource {
@@ -140,7 +140,7 @@ impl ComputedApi for CustomMetrics {
             verbs: &["get"],
         };
         let kinds = self.store.snapshot().catalog();
-        catalogue
+        registry
             .all_custom(&kinds)
             .iter()
             .map(api_resource)
@@ -158,14 +158,14 @@ impl ComputedApi for CustomMetrics {
             request.labels("metricLabelSelector")?,
             request.labels("labelSelector")?,
         );
-        let catalogue = catalogue(&self.adapter, &self.progress)?;
+        let registry = registry(&self.adapter, &self.progress)?;
         let resource_name = wanted.resource_type.group_resource();
         let stock_kubelet_error = || self.stock_kubelet_error(&wanted, &object_selector);
         let missing =
             || stock_kubelet_error().unwrap_or_else(|| not_found(wanted.metric, &resource_name));
         // `entry` has the metric's series and rule. `label` is the label that holds the objects'
         // names.
-        let (entry, label) = catalogue
+        let (entry, label) = registry
             .custom(&kinds, wanted.resource_type, wanted.tenant(), wanted.metric)
             .ok_or_else(missing)?;
         let names = match wanted.name {
@@ -271,7 +271,7 @@ impl CustomMetrics {
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         let query = entry
             .rule
-            .of_objects(
+            .custom_metric_query(
                 &entry.series,
                 label,
                 wanted.namespace,

@@ -1,10 +1,10 @@
 //! `external.metrics.k8s.io`: metrics that describe no object of the cluster, such as the length of
 //! a queue. Upstream: prometheus-adapter's pkg/external-provider.
 //!
-//! The *adapter* does the work of prometheus-adapter. Its *catalogue* lists the available metrics,
-//! each with a rule that builds a PromQL query.
+//! The *adapter* does the work of prometheus-adapter. Its metric registry lists the available
+//! metrics, each with a rule that builds a PromQL query.
 
-use crate::values::{catalogue, failed, no_number, not_found, quantity, timestamp};
+use crate::values::{failed, no_number, not_found, quantity, registry, timestamp};
 use async_trait::async_trait;
 use caravel_adapter::Adapter;
 use caravel_adapter::promql::{Labels, Sample, Value};
@@ -43,7 +43,7 @@ impl ComputedApi for ExternalMetrics {
     }
 
     fn resources(&self, _: &str) -> Vec<ApiResource> {
-        let Ok(catalogue) = self.adapter.catalogue() else {
+        let Ok(registry) = self.adapter.registry() else {
             return Vec::new();
         };
         let api_resource = |name: String| ApiResource {
@@ -53,7 +53,7 @@ impl ComputedApi for ExternalMetrics {
             kind: KIND,
             verbs: &["get"],
         };
-        catalogue.all_external().map(api_resource).collect()
+        registry.all_external().map(api_resource).collect()
     }
 
     fn resources_are_fixed(&self) -> bool {
@@ -66,13 +66,14 @@ impl ComputedApi for ExternalMetrics {
             return Err(ApiError::no_such_resource());
         }
         let selector = request.labels("labelSelector")?;
-        let catalogue = catalogue(&self.adapter, &self.progress)?;
+        let registry = registry(&self.adapter, &self.progress)?;
         let scope = format!("namespace {namespace}");
-        let entry = catalogue
+        let entry = registry
             .external(namespace, metric)
             .ok_or_else(|| not_found(metric, &scope))?;
-        // Build the PromQL query for the metric's series in this namespace.
-        let query = entry.rule.of_namespace(&entry.series, namespace, &selector);
+        let query = entry
+            .rule
+            .external_metric_query(&entry.series, namespace, &selector);
         let query = query.map_err(|error| ApiError::bad_request(error.to_string()))?;
         let samples = match self
             .adapter

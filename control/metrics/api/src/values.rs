@@ -3,7 +3,7 @@
 //! sigs.k8s.io/custom-metrics-apiserver/pkg/provider.
 
 use caravel_adapter::promql::Sample;
-use caravel_adapter::{Adapter, Catalogue, QueryError};
+use caravel_adapter::{Adapter, MetricRegistry, QueryError};
 use caravel_api::quantity::Quantity;
 use caravel_api::selector::{Operator, Selector};
 use caravel_api::{ApiError, time};
@@ -61,10 +61,10 @@ pub(crate) fn failed(error: &QueryError) -> ApiError {
 }
 
 /// Returns the list of available metrics, or 503 if it is not known yet.
-pub(crate) fn catalogue(
+pub(crate) fn registry(
     adapter: &Adapter,
     progress: &Progress,
-) -> Result<Arc<Catalogue>, ApiError> {
+) -> Result<Arc<MetricRegistry>, ApiError> {
     // If the metrics come from the nodes, a new leader must scrape the nodes first. If the metrics
     // come from a Prometheus server, they are available at once.
     if adapter.nodes().is_some() && !progress.is_known() {
@@ -73,7 +73,7 @@ pub(crate) fn catalogue(
         ));
     }
     adapter
-        .catalogue()
+        .registry()
         .map_err(|why| ApiError::unavailable(format!("cannot list the available metrics: {why}")))
 }
 

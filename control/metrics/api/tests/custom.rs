@@ -148,14 +148,14 @@ async fn custom_metrics_come_from_the_series_of_a_node() {
         let metrics = parse(Format::Text, metrics.as_bytes(), is_complete, max_series).unwrap();
         windows.record(pod, now, metrics).unwrap();
     }
-    // Does the gatherer's work. It passes the adapter's request to the node, and gives
-    // the node's response to the adapter (`take`).
+    // Does the gatherer's work. It passes the adapter's request to the node, and gives the node's
+    // response to the adapter.
     let mut scrape_node = || {
         let request = SeriesRequest::decode(series.request_body("n1")).unwrap();
         let now = Instant::now();
         let body = windows.answer(&request, 15_000).encode_to_vec().into();
         series
-            .take(
+            .consume_response(
                 "n1",
                 Answer {
                     body,

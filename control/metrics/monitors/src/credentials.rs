@@ -13,7 +13,7 @@ use crate::oauth2::OAuth2;
 use crate::reference::{Namespace, Reference};
 use crate::tls::TlsSettings;
 
-pub(crate) struct Settings {
+pub(crate) struct CredentialSettings {
     authorization: Option<Authorization>,
     tls: Option<TlsSettings>,
 }
@@ -26,10 +26,9 @@ enum Authorization {
     OAuth2(Box<OAuth2>),
 }
 
-impl Settings {
-    /// Removes the fields that it parses from `endpoint`. For each nested object, `finish` checks
-    /// the remaining fields: an ignored one adds a warning to `findings`, and any other is an
-    /// error.
+impl CredentialSettings {
+    /// Removes the fields that it parses from `endpoint`. Warnings about ignored fields are added
+    /// to `findings`.
     pub fn read(endpoint: &mut Fields, findings: &mut Vec<Finding>) -> Result<Self, MonitorError> {
         let mut methods = Vec::new();
         let mut basic = endpoint.object("basicAuth")?;
@@ -38,7 +37,7 @@ impl Settings {
         if user.is_some() || password.is_some() {
             methods.push(Authorization::Basic(user, password));
         }
-        basic.finish(findings)?;
+        basic.report_remaining(findings)?;
 
         let bearer = Reference::secret(endpoint, "bearerTokenSecret")?;
         methods.extend(bearer.map(|token| Authorization::Token("Bearer".into(), token)));
@@ -50,7 +49,7 @@ impl Settings {
         }
         let token = Reference::secret(&mut header, "credentials")?;
         methods.extend(token.map(|token| Authorization::Token(scheme, token)));
-        header.finish(findings)?;
+        header.report_remaining(findings)?;
 
         let oauth2 = OAuth2::read(endpoint.object("oauth2")?, findings)?;
         methods.extend(oauth2.map(|oauth2| Authorization::OAuth2(oauth2.into())));

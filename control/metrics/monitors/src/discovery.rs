@@ -1,10 +1,10 @@
-//! The `__meta_kubernetes_*` labels that Prometheus' service discovery gives a target, for the roles
-//! `pod` and `endpoints`. Upstream: github.com/prometheus/prometheus/discovery/kubernetes.
+//! The `__meta_kubernetes_*` labels that Prometheus' service discovery gives a target, for the
+//! roles `pod` and `endpoints`. Upstream: github.com/prometheus/prometheus/discovery/kubernetes.
 
 use caravel_scrape::relabel::{Labels, label_name};
 use k8s_openapi::api::core::v1::{Pod, Service};
 
-use crate::port::Located;
+use crate::port::PodPort;
 
 const META: &str = "__meta_kubernetes_";
 /// The labels that [`discover`] sets, without the prefix [`META`]. Names that end in `_` are
@@ -16,7 +16,7 @@ const DISCOVERED: &str = "namespace endpoint_port_name endpoint_port_protocol en
     pod_uid pod_ip pod_host_ip pod_node_name pod_phase pod_ready pod_container_name pod_container_image pod_container_init \
     pod_container_port_name pod_container_port_number pod_container_port_protocol pod_controller_kind pod_controller_name";
 /// Longer annotations, such as the last applied configuration, are not offered to relabelings.
-const LONGEST_ANNOTATION: usize = 1024;
+const MAX_ANNOTATION_BYTES: usize = 1024;
 
 /// Whether a relabeling may read this label. It is false for a `__meta_kubernetes_*` label that
 /// [`discover`] never sets, even if Prometheus would set it.
@@ -30,7 +30,7 @@ pub(crate) fn is_discovered(label: &str) -> bool {
 
 /// Returns the labels of one target. `port` is the pod's port, with the Service port and the
 /// container that declare it, if any.
-pub(crate) fn discover(port: &Located<'_>, service: Option<&Service>, pod: &Pod) -> Labels {
+pub(crate) fn discover(port: &PodPort<'_>, service: Option<&Service>, pod: &Pod) -> Labels {
     let mut labels = Labels::new();
     let mut set = |name: &str, value: Option<&str>| {
         labels.extend(value.map(|value| (format!("{META}{name}"), value.to_owned())));
@@ -44,7 +44,7 @@ pub(crate) fn discover(port: &Located<'_>, service: Option<&Service>, pod: &Pod)
         let annotations = meta.annotations.as_ref().filter(|_| role != "endpoints");
         for (map_kind, map) in [("label", meta.labels.as_ref()), ("annotation", annotations)] {
             let pairs = map.into_iter().flatten();
-            for (name, value) in pairs.filter(|(_, value)| value.len() <= LONGEST_ANNOTATION) {
+            for (name, value) in pairs.filter(|(_, value)| value.len() <= MAX_ANNOTATION_BYTES) {
                 let name = label_name(name);
                 set(&format!("{role}_{map_kind}_{name}"), Some(value));
                 set(&format!("{role}_{map_kind}present_{name}"), Some("true"));

@@ -120,7 +120,7 @@ impl Fields {
 
     /// Reports the fields that were not taken. Those in [`IGNORED`] are added to `findings`, and
     /// any other is an error.
-    pub fn finish(self, findings: &mut Vec<Finding>) -> Result<(), MonitorError> {
+    pub fn report_remaining(self, findings: &mut Vec<Finding>) -> Result<(), MonitorError> {
         let mut unsupported = Vec::new();
         for (name, _) in self.rest.iter().filter(|(_, value)| !is_empty(value)) {
             match IGNORED

@@ -1,8 +1,8 @@
 //! Parses the spec of a ServiceMonitor or PodMonitor. An invalid or unsupported endpoint is skipped
 //! and reported in a warning (a [`Finding`]), and the monitor's other endpoints are still scraped.
 //!
-//! [`Fields`] is a JSON object whose fields are removed as they are parsed. Its method `finish`
-//! reports the remaining fields as ignored or unsupported.
+//! [`Fields`] is a JSON object whose fields are removed as they are parsed. The fields that remain
+//! are reported as ignored or unsupported.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::{Map, Value};
 
-use crate::credentials::Settings;
+use crate::credentials::CredentialSettings;
 use crate::discovery::is_discovered;
 use crate::error::MonitorError;
 use crate::fields::{Fields, Finding};
@@ -53,7 +53,7 @@ pub(crate) struct Endpoint {
     pub params: BTreeMap<String, Vec<String>>,
     /// The value of the label `__scrape_timeout__`.
     pub timeout: String,
-    pub credentials: Settings,
+    pub credentials: CredentialSettings,
     pub relabelings: Vec<Relabeler>,
     /// The scrape settings that all targets of this endpoint share. Each target gets a copy to fill
     /// in.
@@ -79,7 +79,7 @@ impl Monitor {
         let mut scope = spec.object("namespaceSelector")?;
         let (any, mut namespaces): (bool, BTreeSet<String>) =
             (scope.take("any")?, scope.take("matchNames")?);
-        scope.finish(findings)?;
+        scope.report_remaining(findings)?;
         if namespaces.is_empty() {
             namespaces.insert(namespace.into());
         }
@@ -126,7 +126,7 @@ impl Monitor {
                 Err(why) => findings.push(Finding::skipped(why)),
             }
         }
-        spec.finish(findings)?;
+        spec.report_remaining(findings)?;
         Ok(monitor)
     }
 }
@@ -185,11 +185,11 @@ impl Endpoint {
             port,
             params,
             timeout: format!("{timeout}ms"),
-            credentials: Settings::read(&mut fields, findings)?,
+            credentials: CredentialSettings::read(&mut fields, findings)?,
             relabelings,
             template,
         };
-        fields.finish(findings)?;
+        fields.report_remaining(findings)?;
         Ok(endpoint)
     }
 }
@@ -249,6 +249,6 @@ fn relabeler(
         path: fields.path.clone(),
         source: cause.into(),
     })?;
-    fields.finish(findings)?;
+    fields.report_remaining(findings)?;
     Ok(relabeler)
 }

@@ -52,7 +52,7 @@ impl OAuth2 {
                 .finish(),
             tls: TlsSettings::read(&mut fields, findings)?,
         };
-        fields.finish(findings)?;
+        fields.report_remaining(findings)?;
         Ok(Some(oauth2))
     }
 

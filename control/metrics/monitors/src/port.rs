@@ -17,7 +17,7 @@ pub(crate) enum Port {
 
 /// A port of a pod, with the Service port and the container that declare it, if any.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Located<'a> {
+pub(crate) struct PodPort<'a> {
     /// The port number, or 0 for a container that declares no port.
     pub number: i32,
     pub service_port: Option<&'a ServicePort>,
@@ -30,7 +30,7 @@ pub(crate) fn locate<'a>(
     port: &Port,
     service: Option<&'a Service>,
     pod: &'a Pod,
-) -> Vec<Located<'a>> {
+) -> Vec<PodPort<'a>> {
     let spec = service.and_then(|service| service.spec.as_ref());
     let service_ports = spec
         .into_iter()
@@ -40,12 +40,12 @@ pub(crate) fn locate<'a>(
         Port::OfContainer(_) | Port::Any => true,
     });
     let mut all =
-        Vec::from_iter(service_ports.filter_map(|service_port| behind(service_port, pod)));
+        Vec::from_iter(service_ports.filter_map(|service_port| target_port_of(service_port, pod)));
     if matches!(port, Port::OfService(_)) {
         return all;
     }
     let is_behind_service =
-        |port: &Located<'_>| all.iter().any(|located| located.number == port.number);
+        |port: &PodPort<'_>| all.iter().any(|located| located.number == port.number);
     let others = Vec::from_iter(declared(pod).filter(|port| !is_behind_service(port)));
     all.extend(others);
     if let Port::OfContainer(wanted) = port {
@@ -53,9 +53,9 @@ pub(crate) fn locate<'a>(
     } else if service.is_none() {
         let portless =
             containers(pod).filter(|container| container.ports.iter().flatten().next().is_none());
-        all.extend(portless.map(|container| Located {
+        all.extend(portless.map(|container| PodPort {
             container: Some(container),
-            ..Located::default()
+            ..PodPort::default()
         }));
     }
     all
@@ -63,7 +63,10 @@ pub(crate) fn locate<'a>(
 
 /// The port of a pod that a Service's port routes to. If the Service gives that port by number, the
 /// pod need not declare it.
-pub(crate) fn behind<'a>(service_port: &'a ServicePort, pod: &'a Pod) -> Option<Located<'a>> {
+pub(crate) fn target_port_of<'a>(
+    service_port: &'a ServicePort,
+    pod: &'a Pod,
+) -> Option<PodPort<'a>> {
     let wanted = service_port.target_port.clone();
     let wanted = wanted.unwrap_or(IntOrString::Int(service_port.port));
     let port = match (
@@ -71,22 +74,22 @@ pub(crate) fn behind<'a>(service_port: &'a ServicePort, pod: &'a Pod) -> Option<
         &wanted,
     ) {
         (Some(port), _) => port,
-        (None, &IntOrString::Int(number)) => Located {
+        (None, &IntOrString::Int(number)) => PodPort {
             number,
-            ..Located::default()
+            ..PodPort::default()
         },
         (None, IntOrString::String(_)) => return None,
     };
-    Some(Located {
+    Some(PodPort {
         service_port: Some(service_port),
         ..port
     })
 }
 
 /// The ports that the pod's containers declare.
-pub(crate) fn declared(pod: &Pod) -> impl Iterator<Item = Located<'_>> {
+pub(crate) fn declared(pod: &Pod) -> impl Iterator<Item = PodPort<'_>> {
     containers(pod).flat_map(|container| {
-        container.ports.iter().flatten().map(move |port| Located {
+        container.ports.iter().flatten().map(move |port| PodPort {
             number: port.container_port,
             service_port: None,
             container: Some(container),
@@ -99,7 +102,7 @@ fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
     pod.spec.iter().flat_map(caravel_pod::spec::long_running)
 }
 
-fn is_declared_as(port: &Located<'_>, wanted: &IntOrString) -> bool {
+fn is_declared_as(port: &PodPort<'_>, wanted: &IntOrString) -> bool {
     port.container_port.is_some_and(|port| match wanted {
         IntOrString::Int(number) => port.container_port == *number,
         IntOrString::String(name) => port.name.as_ref() == Some(name),

@@ -1,8 +1,8 @@
 //! Matches all ServiceMonitors and PodMonitors (*monitors*) against the Services and pods of a
 //! snapshot, and computes the scrape targets of each node.
 //!
-//! A *page* is one such target: a port and path of a pod that serves metrics. Its settings are a
-//! [`Monitored`]. A *finding* is a warning about a monitor, which becomes an Event. Every limit
+//! A *target* is a port and path of a pod that serves metrics, and a [`Monitored`] holds its scrape
+//! configuration. A *finding* is a warning about a monitor, which becomes an Event. Every limit
 //! applies per namespace, or is divided fairly among namespaces with `share::split`, so that one
 //! tenant cannot crowd out the others.
 
@@ -22,7 +22,7 @@ use crate::fields::Finding;
 use crate::monitor::{Endpoint, Monitor};
 use crate::port;
 use crate::reference::{Namespace, is_mirror};
-use crate::stored::Stored;
+use crate::stored::StoredNamespace;
 use crate::target::Target;
 
 const GROUP: &str = "monitoring.coreos.com";
@@ -34,11 +34,11 @@ const MAX_REGEX_BYTES_PER_NAMESPACE: usize = 32 << 20;
 /// The bytes of labels that one namespace's monitors may relabel in one call of
 /// [`Monitors::select`]. That call serves all namespaces, so a costly namespace would delay the
 /// others.
-pub(crate) const MAX_WORK_OF_NAMESPACE: usize = 256 << 20;
-const MAX_PAGES_PER_POD: usize = 16;
+pub(crate) const MAX_RELABELED_BYTES: usize = 256 << 20;
+const MAX_TARGETS_PER_POD: usize = 16;
 /// The most ports of a pod that are considered for one endpoint of a monitor.
 const MAX_PORTS: usize = 32;
-/// The limit on the encoded pages of one node. It is half of what a node accepts in one request.
+/// The limit on the encoded targets of one node. It is half of what a node accepts in one request.
 const MAX_BYTES_PER_NODE: usize = 512 * 1024;
 /// The most findings that are reported for one monitor. If there were more Events with the same
 /// reason, they would be aggregated into one.
@@ -61,15 +61,15 @@ pub struct Selection {
     pub findings: Vec<(ObjectReference, Finding)>,
     /// Whether the cluster has a Prometheus object, for which the monitors were probably written.
     pub has_prometheus: bool,
-    /// The encoded size of `pages` in bytes, by node and by the namespace of the page's pod.
+    /// The encoded size of `pages` in bytes, by node and by the namespace of the target's pod.
     bytes: HashMap<(String, String), usize>,
-    /// By node, and in the order of `pages`: the namespace of each page's pod, and the index of its
-    /// monitor.
+    /// By node, and in the order of `pages`: the namespace of each target's pod, and the index of
+    /// its monitor.
     owners: HashMap<String, Vec<(String, usize)>>,
     /// The bytes that have been relabeled, by the monitors' namespace.
-    pub(crate) work: HashMap<String, usize>,
+    pub(crate) relabeled_bytes: HashMap<String, usize>,
     /// The index of the monitor that is being added, in the list of all monitors sorted by age.
-    pub(crate) current: usize,
+    pub(crate) monitor_index: usize,
 }
 
 impl Monitors {
@@ -109,7 +109,7 @@ impl Monitors {
         let mut decoded_bytes: HashMap<&str, Cell<usize>> = HashMap::new();
         for (index, &(resource_type, entry)) in all.iter().enumerate() {
             let mut findings = BTreeSet::new();
-            selection.current = index;
+            selection.monitor_index = index;
             if admitted.contains(&index) {
                 let known = previous
                     .remove(&entry.key)
@@ -122,12 +122,12 @@ impl Monitors {
                 findings.extend(compiled.findings.iter().cloned());
                 if let Some(monitor) = &compiled.monitor {
                     let namespace = &*entry.meta.namespace;
-                    let stored = Stored {
+                    let stored = StoredNamespace {
                         snapshot,
                         namespace,
                         decoded_bytes: decoded_bytes.entry(namespace).or_default(),
                     };
-                    let resolved = Resolved::new(monitor, &stored, &mut findings);
+                    let resolved = ResolvedMonitor::new(monitor, &stored, &mut findings);
                     selection.add_monitor(snapshot, &resolved, &mut findings);
                 }
                 self.0.insert(entry.key.clone(), compiled);
@@ -138,7 +138,7 @@ impl Monitors {
             }
             findings_by_monitor.push(findings);
         }
-        for index in selection.share_nodes() {
+        for index in selection.enforce_node_limits() {
             findings_by_monitor[index].insert(Finding::skipped(TargetError::NodeIsFull));
         }
         for ((resource_type, entry), findings) in all.into_iter().zip(findings_by_monitor) {
@@ -195,12 +195,12 @@ impl Compiled {
 }
 
 /// A monitor with those of its endpoints whose credentials exist.
-pub(crate) struct Resolved<'a> {
+pub(crate) struct ResolvedMonitor<'a> {
     monitor: &'a Monitor,
     endpoints: Vec<(&'a Endpoint, Credentials)>,
 }
 
-impl<'a> Resolved<'a> {
+impl<'a> ResolvedMonitor<'a> {
     pub fn new(
         monitor: &'a Monitor,
         namespace: &dyn Namespace,
@@ -221,7 +221,7 @@ impl Selection {
     fn add_monitor(
         &mut self,
         snapshot: &Snapshot,
-        resolved: &Resolved<'_>,
+        resolved: &ResolvedMonitor<'_>,
         findings: &mut BTreeSet<Finding>,
     ) {
         let monitor = resolved.monitor;
@@ -260,7 +260,7 @@ impl Selection {
 
     pub(crate) fn add_pod(
         &mut self,
-        resolved: &Resolved<'_>,
+        resolved: &ResolvedMonitor<'_>,
         service: Option<&Service>,
         pod: &Pod,
         findings: &mut BTreeSet<Finding>,
@@ -270,7 +270,11 @@ impl Selection {
             return;
         };
         let namespace = &resolved.monitor.namespace;
-        let mut work = self.work.get(namespace).copied().unwrap_or_default();
+        let mut relabeled_bytes = self
+            .relabeled_bytes
+            .get(namespace)
+            .copied()
+            .unwrap_or_default();
         'endpoints: for (endpoint, credentials) in &resolved.endpoints {
             // Credentials from Secrets or ConfigMaps are never sent to static pods.
             if is_mirror(pod) && endpoint.credentials.has_references() {
@@ -280,7 +284,7 @@ impl Selection {
             }
             let ports = port::locate(&endpoint.port, service, pod);
             for port in ports.into_iter().take(MAX_PORTS) {
-                if work > MAX_WORK_OF_NAMESPACE {
+                if relabeled_bytes > MAX_RELABELED_BYTES {
                     findings.insert(Finding::skipped(TargetError::TooMuchWork));
                     break 'endpoints;
                 }
@@ -291,10 +295,10 @@ impl Selection {
                     pod,
                     port,
                 };
-                let added = match target.relabel(&mut work) {
-                    Ok(Some(mut page)) => {
-                        page.credentials = Some(credentials.clone());
-                        self.add_page(node, pod.metadata.namespace(), page)
+                let added = match target.relabel(&mut relabeled_bytes) {
+                    Ok(Some(mut scrape_config)) => {
+                        scrape_config.credentials = Some(credentials.clone());
+                        self.add_target(node, pod.metadata.namespace(), scrape_config)
                             .map_err(|cause| MonitorError::field(&endpoint.field, cause))
                     }
                     other => other.map(drop),
@@ -302,29 +306,36 @@ impl Selection {
                 findings.extend(added.err().map(Finding::skipped));
             }
         }
-        self.work.insert(namespace.clone(), work);
+        self.relabeled_bytes
+            .insert(namespace.clone(), relabeled_bytes);
         // Drop the least important findings, which sort first.
         while findings.len() > MAX_FINDINGS {
             findings.pop_first();
         }
     }
 
-    /// Adds a page unless it is already selected. Scraping it twice would double every sum over its
-    /// series.
-    fn add_page(
+    /// Adds a target unless it is already selected. Scraping it twice would double every sum over
+    /// its series.
+    fn add_target(
         &mut self,
         node: &str,
         namespace: &str,
-        page: Monitored,
+        scrape_config: Monitored,
     ) -> Result<(), TargetError> {
         let pages = self.pages.entry(node.into()).or_default();
-        let of_pod = || pages.iter().filter(|other| other.pod_uid == page.pod_uid);
-        match of_pod().find(|other| other.port == page.port && other.path == page.path) {
-            Some(other) if other.monitor == page.monitor => return Ok(()),
+        let of_pod = || {
+            pages
+                .iter()
+                .filter(|other| other.pod_uid == scrape_config.pod_uid)
+        };
+        match of_pod()
+            .find(|other| other.port == scrape_config.port && other.path == scrape_config.path)
+        {
+            Some(other) if other.monitor == scrape_config.monitor => return Ok(()),
             Some(other) => {
                 return Err(TargetError::Duplicate(other.monitor.clone()));
             }
-            None if of_pod().count() >= MAX_PAGES_PER_POD => {
+            None if of_pod().count() >= MAX_TARGETS_PER_POD => {
                 return Err(TargetError::PodIsFull);
             }
             None => {}
@@ -333,31 +344,31 @@ impl Selection {
             .bytes
             .entry((node.into(), namespace.into()))
             .or_default();
-        if *bytes + page.encoded_len() > MAX_BYTES_PER_NODE {
+        if *bytes + scrape_config.encoded_len() > MAX_BYTES_PER_NODE {
             return Err(TargetError::NodeIsFull);
         }
-        *bytes += page.encoded_len();
-        pages.push(page);
+        *bytes += scrape_config.encoded_len();
+        pages.push(scrape_config);
         let owners = self.owners.entry(node.into()).or_default();
-        owners.push((namespace.into(), self.current));
+        owners.push((namespace.into(), self.monitor_index));
         Ok(())
     }
 
-    /// Divides [`MAX_BYTES_PER_NODE`] among the namespaces of each node's pods, and drops the pages
-    /// that do not fit. Returns the indexes of the monitors that lose a page.
-    pub(crate) fn share_nodes(&mut self) -> BTreeSet<usize> {
+    /// Divides [`MAX_BYTES_PER_NODE`] among the namespaces of each node's pods, and drops the
+    /// targets that do not fit. Returns the indexes of the monitors that lose a target.
+    pub(crate) fn enforce_node_limits(&mut self) -> BTreeSet<usize> {
         let mut losers = BTreeSet::new();
         for (node, owners) in std::mem::take(&mut self.owners) {
             let pages = self.pages.entry(node).or_default();
             let mut demands = Demands::new();
-            for ((namespace, monitor), page) in owners.iter().zip(pages.drain(..)) {
+            for ((namespace, monitor), scrape_config) in owners.iter().zip(pages.drain(..)) {
                 demands
                     .entry(namespace)
                     .or_default()
-                    .push((page.encoded_len(), (*monitor, page)));
+                    .push((scrape_config.encoded_len(), (*monitor, scrape_config)));
             }
             let (kept, dropped) = share::split(MAX_BYTES_PER_NODE, demands);
-            pages.extend(kept.into_iter().map(|(_, page)| page));
+            pages.extend(kept.into_iter().map(|(_, scrape_config)| scrape_config));
             losers.extend(dropped.into_iter().map(|(monitor, _)| monitor));
         }
         losers
@@ -369,9 +380,9 @@ impl Selection {
 enum TargetError {
     #[error("the same metrics endpoint is already scraped for {0}")]
     Duplicate(String),
-    #[error("a pod has more than {MAX_PAGES_PER_POD} metrics endpoints")]
+    #[error("a pod has more than {MAX_TARGETS_PER_POD} metrics endpoints")]
     PodIsFull,
-    #[error("the namespace's monitors relabel more than {} MiB of labels", MAX_WORK_OF_NAMESPACE >> 20)]
+    #[error("the namespace's monitors relabel more than {} MiB of labels", MAX_RELABELED_BYTES >> 20)]
     TooMuchWork,
     #[error("credentials are not sent to static pods")]
     MirrorPod,

@@ -15,17 +15,17 @@ use crate::reference::{Namespace, Source, is_mirror};
 
 /// The most bytes of objects that the monitors of one namespace may decode each time that the
 /// scrape targets are computed.
-const MAX_BYTES: usize = 32 << 20;
+const MAX_DECODED_BYTES: usize = 32 << 20;
 
 /// One namespace of a snapshot, as that namespace's monitors may read it.
-pub(crate) struct Stored<'a> {
+pub(crate) struct StoredNamespace<'a> {
     pub snapshot: &'a Snapshot,
     pub namespace: &'a str,
     /// The bytes of objects that have been decoded for this namespace's monitors so far.
     pub decoded_bytes: &'a Cell<usize>,
 }
 
-impl Stored<'_> {
+impl StoredNamespace<'_> {
     fn get<K: Kind>(&self, name: &str) -> Result<Option<Arc<K>>, Cause> {
         let key = K::resource_type().key(self.namespace, name);
         let entry = self.snapshot.entry(&key);
@@ -35,8 +35,8 @@ impl Stored<'_> {
     fn decode<K: Kind>(&self, entry: &Arc<Entry>) -> Result<Arc<K>, Cause> {
         self.decoded_bytes
             .set(self.decoded_bytes.get() + entry.json.len());
-        if self.decoded_bytes.get() > MAX_BYTES {
-            let limit_mib = MAX_BYTES >> 20;
+        if self.decoded_bytes.get() > MAX_DECODED_BYTES {
+            let limit_mib = MAX_DECODED_BYTES >> 20;
             return Err(
                 format!("the namespace's monitors refer to more than {limit_mib} MiB").into(),
             );
@@ -47,7 +47,7 @@ impl Stored<'_> {
     }
 }
 
-impl Namespace for Stored<'_> {
+impl Namespace for StoredNamespace<'_> {
     fn name(&self) -> &str {
         self.namespace
     }
@@ -85,7 +85,7 @@ impl Namespace for Stored<'_> {
             let pod = self.decode::<Pod>(entry)?;
             let address = || {
                 let ip = pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?;
-                let number = port::behind(port, &pod)?.number;
+                let number = port::target_port_of(port, &pod)?.number;
                 Some(SocketAddr::new(ip, number.try_into().ok()?))
             };
             if let Some(address) =

@@ -13,7 +13,7 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use crate::discovery::discover;
 use crate::error::MonitorError;
 use crate::monitor::{Endpoint, Monitor};
-use crate::port::{self, Located};
+use crate::port::{self, PodPort};
 use crate::units;
 
 const ADDRESS: &str = "__address__";
@@ -22,7 +22,7 @@ const PATH: &str = "__metrics_path__";
 const TIMEOUT: &str = "__scrape_timeout__";
 const PARAM: &str = "__param_";
 
-const LONGEST_PATH: usize = 2048;
+const MAX_PATH_BYTES: usize = 2048;
 const ESCAPED_IN_PATH: &AsciiSet = &CONTROLS
     .add(b' ')
     .add(b'"')
@@ -38,18 +38,18 @@ pub(crate) struct Target<'a> {
     pub service: Option<&'a Service>,
     pub pod: &'a Pod,
     /// The pod's port, with the Service port and the container that declare it, if any.
-    pub port: Located<'a>,
+    pub port: PodPort<'a>,
 }
 
 impl Target<'_> {
     /// Applies the relabelings, and returns the target's scrape settings, or `None` if a relabeling
-    /// drops the target. The number of relabeled bytes is added to `work`.
-    pub fn relabel(&self, work: &mut usize) -> Result<Option<Monitored>, MonitorError> {
-        self.try_relabel(work)
+    /// drops the target. `relabeled_bytes` is increased by the bytes that the rules read and write.
+    pub fn relabel(&self, relabeled_bytes: &mut usize) -> Result<Option<Monitored>, MonitorError> {
+        self.try_relabel(relabeled_bytes)
             .map_err(|cause| MonitorError::field(&self.endpoint.field, cause))
     }
 
-    fn try_relabel(&self, work: &mut usize) -> Result<Option<Monitored>, String> {
+    fn try_relabel(&self, relabeled_bytes: &mut usize) -> Result<Option<Monitored>, String> {
         let (meta, spec) = (&self.pod.metadata, self.pod.spec.as_ref());
         let node = spec.and_then(|spec| spec.node_name.as_deref());
         let pod_identity =
@@ -58,7 +58,7 @@ impl Target<'_> {
             &self.endpoint.relabelings,
             &pod_identity,
             self.labels(),
-            work,
+            relabeled_bytes,
         );
         let Some(mut labels) = labels.map_err(|why| format!("relabelings: {why}"))? else {
             return Ok(None);
@@ -177,7 +177,8 @@ impl Target<'_> {
         Ok(port)
     }
 
-    /// Returns the path with its query. A label `__param_<name>` replaces a parameter's first value.
+    /// Returns the path with its query. A label `__param_<name>` replaces a parameter's first
+    /// value.
     fn path(&self, internal: &Labels) -> Result<String, String> {
         let mut params = self.endpoint.params.clone();
         for (label, value) in internal {
@@ -196,9 +197,9 @@ impl Target<'_> {
         let path = utf8_percent_encode(path.strip_prefix('/').unwrap_or(path), ESCAPED_IN_PATH);
         let separator = if query.is_empty() { "" } else { "?" };
         let path = format!("/{path}{separator}{query}");
-        if path.len() > LONGEST_PATH {
+        if path.len() > MAX_PATH_BYTES {
             return Err(format!(
-                "the path is longer than {LONGEST_PATH} bytes, with params"
+                "the path is longer than {MAX_PATH_BYTES} bytes, with params"
             ));
         }
         Ok(path)

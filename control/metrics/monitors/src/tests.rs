@@ -9,7 +9,7 @@ use crate::Selection;
 use crate::error::Cause;
 use crate::monitor::Monitor;
 use crate::reference::{Namespace, Source};
-use crate::selection::{MAX_WORK_OF_NAMESPACE, Resolved};
+use crate::selection::{MAX_RELABELED_BYTES, ResolvedMonitor};
 
 /// A namespace with the Service `login`, and the Secret `s`, in which the value of each key is the
 /// key's own name.
@@ -59,16 +59,18 @@ fn outcome_after(selection: &mut Selection, namespace: &str, kind: &str, spec: &
     };
     let mut findings = findings.into_iter().collect();
     selection.add_pod(
-        &Resolved::new(&monitor, &Shop, &mut findings),
+        &ResolvedMonitor::new(&monitor, &Shop, &mut findings),
         monitor.is_service_monitor.then_some(&service),
         &pod,
         &mut findings,
     );
-    let pages = selection
-        .pages
-        .values()
-        .flatten()
-        .map(|page| format!(":{}{} {:?}", page.port, page.path, page.labels).replace('"', ""));
+    let pages = selection.pages.values().flatten().map(|scrape_config| {
+        format!(
+            ":{}{} {:?}",
+            scrape_config.port, scrape_config.path, scrape_config.labels
+        )
+        .replace('"', "")
+    });
     pages
         .chain(findings.into_iter().map(|finding| finding.message))
         .collect::<Vec<_>>()
@@ -235,25 +237,25 @@ fn a_nodes_target_limit_is_divided_fairly_among_namespaces() {
     let mut selection = Selection::default();
     for (position, (namespace, pods)) in [("greedy", 700), ("modest", 5)].into_iter().enumerate() {
         // Treat the pods of each namespace as selected by a separate monitor, with this index.
-        selection.current = position;
+        selection.monitor_index = position;
         for number in 0..pods {
             let pod = from_value(json!({
                 "metadata": {"name": "p", "namespace": namespace, "uid": format!("{namespace}{number}")},
                 "spec": {"nodeName": "n1", "containers": [{"name": "c", "ports": [{"containerPort": 80}]}]},
                 "status": {"phase": "Running", "podIP": "10.0.0.9"},
             })).unwrap();
-            let resolved = Resolved::new(&monitor, &Shop, &mut Default::default());
+            let resolved = ResolvedMonitor::new(&monitor, &Shop, &mut Default::default());
             selection.add_pod(&resolved, None, &pod, &mut Default::default());
         }
     }
-    // `share_nodes` applies the limit, and returns the monitors that lose targets. Only the monitor
-    // at index 0, which selects the pods of `greedy`, loses targets.
-    assert_eq!(Vec::from_iter(selection.share_nodes()), [0]);
+    // The result lists the monitors that lose targets. Only the monitor at index 0, which selects
+    // the pods of `greedy`, loses targets.
+    assert_eq!(Vec::from_iter(selection.enforce_node_limits()), [0]);
     let pages = &selection.pages["n1"];
     assert_eq!(
         pages
             .iter()
-            .filter(|page| page.pod_uid.starts_with("modest"))
+            .filter(|scrape_config| scrape_config.pod_uid.starts_with("modest"))
             .count(),
         5
     );
@@ -365,9 +367,13 @@ fn a_mirror_pod_gets_no_credentials() {
     }))
     .unwrap();
     let (mut selection, mut findings) = (Selection::default(), Default::default());
-    let resolved = Resolved::new(&monitor, &Shop, &mut findings);
+    let resolved = ResolvedMonitor::new(&monitor, &Shop, &mut findings);
     selection.add_pod(&resolved, None, &pod, &mut findings);
-    let paths = Vec::from_iter(selection.pages["n1"].iter().map(|page| &page.path));
+    let paths = Vec::from_iter(
+        selection.pages["n1"]
+            .iter()
+            .map(|scrape_config| &scrape_config.path),
+    );
     assert_eq!(paths, ["/metrics"]);
     assert_eq!(findings.len(), 1);
 }
@@ -382,8 +388,8 @@ fn relabeling_is_bounded_for_each_target_and_namespace() {
     let mut selection = Selection::default();
     // Leave the namespace `shop` only 50,000 bytes of its relabeling budget.
     selection
-        .work
-        .insert("shop".into(), MAX_WORK_OF_NAMESPACE - 50_000);
+        .relabeled_bytes
+        .insert("shop".into(), MAX_RELABELED_BYTES - 50_000);
     for (namespace, spec, expected) in [
         ("shop", &large, "labels of more than 32768 bytes"),
         ("shop", &plain, "relabel more than 256 MiB"),

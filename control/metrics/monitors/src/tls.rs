@@ -36,7 +36,7 @@ impl TlsSettings {
             ca: Reference::secret_or_config_map(&mut fields, "ca")?,
             identity,
         };
-        fields.finish(findings)?;
+        fields.report_remaining(findings)?;
         Ok(Some(settings))
     }
 

@@ -1,26 +1,21 @@
 //! Writes the kube-state-metrics series of nodes, namespaces, Services, storage and quotas.
 //!
 //! `out` adds the kind's prefix, such as `kube_node_`, and the labels that identify the object to
-//! each series. Its methods are:
-//!
-//! - `part`: returns a writer with further labels. Its first argument extends the prefix.
-//! - `info`: a series of value 1, whose labels are read from JSON pointers.
-//! - `named`: a series of value 1, with the field's value as a label.
-//! - `one_of`: a series for each of the space-separated states, which is 1 for the current state.
-//! - `optional`: the field's numeric value, unless the field is unset.
-//! - `counts`: the numeric value of each field, or 0 if the field is unset.
+//! each series. `out.nested` returns a writer with further labels. An `info` series has the value
+//! 1, and its labels are read from JSON pointers. A `state_set` has one series for each
+//! space-separated state, which is 1 for the current state.
 
 use serde_json::Value;
 
-use crate::page::{Subject, items, text};
+use crate::page::{SeriesWriter, items, text};
 
-pub(crate) fn node(out: &mut Subject<'_>, node: &Value) {
+pub(crate) fn node(out: &mut SeriesWriter<'_>, node: &Value) {
     let (spec, status) = (&node["spec"], &node["status"]);
     let internal = items(&status["addresses"])
         .iter()
         .find(|address| address["type"] == "InternalIP");
     let internal = internal.map_or("", |address| text(&address["address"]));
-    out.part(
+    out.nested(
         "",
         &[
             ("internal_ip", internal),
@@ -39,9 +34,9 @@ pub(crate) fn node(out: &mut Subject<'_>, node: &Value) {
     );
     let labels = node["metadata"]["labels"].as_object().into_iter().flatten();
     for role in labels.filter_map(|(name, _)| name.strip_prefix("node-role.kubernetes.io/")) {
-        out.put("role", &[("role", role)], 1);
+        out.series("role", &[("role", role)], 1);
     }
-    out.counts(spec, &[("spec_unschedulable", "unschedulable")]);
+    out.values_or_zero(spec, &[("spec_unschedulable", "unschedulable")]);
     for taint in items(&spec["taints"]) {
         out.info(
             "spec_taint",
@@ -54,8 +49,8 @@ pub(crate) fn node(out: &mut Subject<'_>, node: &Value) {
     out.conditions(status);
 }
 
-pub(crate) fn namespace(out: &mut Subject<'_>, namespace: &Value) {
-    out.one_of(
+pub(crate) fn namespace(out: &mut SeriesWriter<'_>, namespace: &Value) {
+    out.state_set(
         "status_phase",
         "phase",
         "Active Terminating",
@@ -63,7 +58,7 @@ pub(crate) fn namespace(out: &mut Subject<'_>, namespace: &Value) {
     );
 }
 
-pub(crate) fn service(out: &mut Subject<'_>, service: &Value) {
+pub(crate) fn service(out: &mut SeriesWriter<'_>, service: &Value) {
     out.info(
         "info",
         &service["spec"],
@@ -72,17 +67,17 @@ pub(crate) fn service(out: &mut Subject<'_>, service: &Value) {
             ("external_name", "/externalName"),
         ],
     );
-    out.named("spec_type", "type", &service["spec"]["type"]);
+    out.label_if_set("spec_type", "type", &service["spec"]["type"]);
 }
 
-pub(crate) fn volume(out: &mut Subject<'_>, volume: &Value) {
+pub(crate) fn volume(out: &mut SeriesWriter<'_>, volume: &Value) {
     out.info(
         "info",
         volume,
         &[("storageclass", "/spec/storageClassName")],
     );
-    out.optional("capacity_bytes", &volume["spec"]["capacity"]["storage"]);
-    out.one_of(
+    out.value_if_set("capacity_bytes", &volume["spec"]["capacity"]["storage"]);
+    out.state_set(
         "status_phase",
         "phase",
         "Pending Available Bound Released Failed",
@@ -90,7 +85,7 @@ pub(crate) fn volume(out: &mut Subject<'_>, volume: &Value) {
     );
 }
 
-pub(crate) fn claim(out: &mut Subject<'_>, claim: &Value) {
+pub(crate) fn claim(out: &mut SeriesWriter<'_>, claim: &Value) {
     let spec = &claim["spec"];
     out.info(
         "info",
@@ -100,14 +95,14 @@ pub(crate) fn claim(out: &mut Subject<'_>, claim: &Value) {
             ("volumename", "/volumeName"),
         ],
     );
-    out.optional(
+    out.value_if_set(
         "resource_requests_storage_bytes",
         &spec["resources"]["requests"]["storage"],
     );
     for mode in items(&spec["accessModes"]) {
-        out.named("access_mode", "access_mode", mode);
+        out.label_if_set("access_mode", "access_mode", mode);
     }
-    out.one_of(
+    out.state_set(
         "status_phase",
         "phase",
         "Pending Bound Lost",
@@ -115,11 +110,11 @@ pub(crate) fn claim(out: &mut Subject<'_>, claim: &Value) {
     );
 }
 
-pub(crate) fn quota(out: &mut Subject<'_>, quota: &Value) {
+pub(crate) fn quota(out: &mut SeriesWriter<'_>, quota: &Value) {
     for kind in ["hard", "used"] {
         for (resource, amount) in quota["status"][kind].as_object().into_iter().flatten() {
-            out.part("", &[("resource", resource), ("type", kind)])
-                .optional("", amount);
+            out.nested("", &[("resource", resource), ("type", kind)])
+                .value_if_set("", amount);
         }
     }
 }

@@ -4,12 +4,11 @@
 use caravel_store::Snapshot;
 use serde_json::Value;
 
-use crate::page::{Page, Subject};
+use crate::page::{Page, SeriesWriter};
 use crate::{cluster, pods, workloads};
 
-/// Writes the series of one object. The `Subject` adds them to a `Page`, the text of the metrics
-/// endpoint, with the labels that identify the object.
-type Describe = fn(&mut Subject<'_>, &Value);
+/// Writes the series of one object.
+type Describe = fn(&mut SeriesWriter<'_>, &Value);
 
 /// Each row has an API version, a kind, and the function that writes the series of one object. A
 /// kind that the cluster does not serve is skipped.
@@ -43,7 +42,7 @@ pub(crate) fn render(snapshot: &Snapshot) -> Result<String, serde_json::Error> {
         };
         for entry in snapshot.list(&resource_type.prefix(None)) {
             let object = serde_json::from_slice(&entry.json)?;
-            describe(&mut page.subject(kind, &object), &object);
+            describe(&mut page.writer(kind, &object), &object);
         }
     }
     Ok(page.text())
@@ -75,7 +74,7 @@ mod tests {
                 .iter()
                 .find(|(_, kind, _)| object["kind"] == *kind)
                 .unwrap();
-            describe(&mut page.subject(kind, &object), &object);
+            describe(&mut page.writer(kind, &object), &object);
         }
         let text = page.text();
         for expected in [

@@ -1,5 +1,5 @@
 //! Builds the Prometheus text of `/metrics/state` (the *page*), which has the same series as
-//! kube-state-metrics. [`Subject`] has helpers for the forms of series that many kinds share.
+//! kube-state-metrics. [`SeriesWriter`] has helpers for the forms of series that many kinds share.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -15,7 +15,7 @@ use serde_json::Value;
 pub(crate) struct Page(BTreeMap<String, String>);
 
 /// Writes the series of one object, or of a part of it such as a container.
-pub(crate) struct Subject<'a> {
+pub(crate) struct SeriesWriter<'a> {
     page: &'a mut Page,
     /// The start of every metric name, such as `kube_pod`.
     prefix: String,
@@ -25,7 +25,7 @@ pub(crate) struct Subject<'a> {
 
 impl Page {
     /// Returns the writer for an object, after writing the `_created` series that every kind has.
-    pub fn subject(&mut self, kind: &str, object: &Value) -> Subject<'_> {
+    pub fn writer(&mut self, kind: &str, object: &Value) -> SeriesWriter<'_> {
         let (kind, meta) = (kind.to_lowercase(), &object["metadata"]);
         // The label with the object's name is named after the kind. Prometheus reserves `job`.
         let label = if kind == "job" { "job_name" } else { &kind };
@@ -39,13 +39,13 @@ impl Page {
             (label, text(&meta["name"])),
             ("uid", uid),
         ]);
-        let mut subject = Subject {
+        let mut writer = SeriesWriter {
             page: self,
             prefix: format!("kube_{kind}"),
             labels,
         };
-        subject.optional("created", &meta["creationTimestamp"]);
-        subject
+        writer.value_if_set("created", &meta["creationTimestamp"]);
+        writer
     }
 
     pub fn text(self) -> String {
@@ -64,7 +64,7 @@ impl Page {
     }
 }
 
-impl Subject<'_> {
+impl SeriesWriter<'_> {
     fn metric_name(&self, name: &str) -> String {
         match name {
             "" => self.prefix.clone(),
@@ -74,8 +74,8 @@ impl Subject<'_> {
 
     /// Returns a writer for a part of the object. Its series have the additional `labels`. Unless
     /// `name` is empty, it is appended to the prefix.
-    pub fn part(&mut self, name: &str, labels: &[(&str, &str)]) -> Subject<'_> {
-        Subject {
+    pub fn nested(&mut self, name: &str, labels: &[(&str, &str)]) -> SeriesWriter<'_> {
+        SeriesWriter {
             prefix: self.metric_name(name),
             labels: self.labels.clone() + &format_labels(labels),
             page: self.page,
@@ -83,7 +83,7 @@ impl Subject<'_> {
     }
 
     /// Writes one series, whose name is the prefix followed by `name`.
-    pub fn put(&mut self, name: &str, labels: &[(&str, &str)], value: impl Into<f64>) {
+    pub fn series(&mut self, name: &str, labels: &[(&str, &str)], value: impl Into<f64>) {
         let (name, labels) = (
             self.metric_name(name),
             self.labels.clone() + &format_labels(labels),
@@ -98,17 +98,17 @@ impl Subject<'_> {
     }
 
     /// Writes a field that holds a number, a time or a quantity, unless the field is unset.
-    pub fn optional(&mut self, name: &str, field: &Value) {
+    pub fn value_if_set(&mut self, name: &str, field: &Value) {
         if let Some(value) = number(field) {
-            self.put(name, &[], value);
+            self.series(name, &[], value);
         }
     }
 
     /// Writes numeric fields of `object`. Each entry of `fields` is a metric name and a field name.
     /// A missing field counts as 0, because the API omits zeros.
-    pub fn counts(&mut self, object: &Value, fields: &[(&str, &str)]) {
+    pub fn values_or_zero(&mut self, object: &Value, fields: &[(&str, &str)]) {
         for (name, field) in fields {
-            self.put(name, &[], number(&object[field]).unwrap_or(0.0));
+            self.series(name, &[], number(&object[field]).unwrap_or(0.0));
         }
     }
 
@@ -119,21 +119,21 @@ impl Subject<'_> {
             .iter()
             .map(|(label, pointer)| (*label, object.pointer(pointer).map_or("", text)))
             .collect();
-        self.put(name, &labels, 1);
+        self.series(name, &labels, 1);
     }
 
     /// Writes a series of value 1 whose `label` has the field's value, unless the field is unset.
-    pub fn named(&mut self, name: &str, label: &str, field: &Value) {
+    pub fn label_if_set(&mut self, name: &str, label: &str, field: &Value) {
         if let Some(value) = field.as_str() {
-            self.put(name, &[(label, value)], 1);
+            self.series(name, &[(label, value)], 1);
         }
     }
 
     /// Writes a series for each of the space-separated `states`. Its value is 1 if the field has
     /// that state, and 0 otherwise.
-    pub fn one_of(&mut self, name: &str, label: &str, states: &str, field: &Value) {
+    pub fn state_set(&mut self, name: &str, label: &str, states: &str, field: &Value) {
         for state in states.split(' ') {
-            self.put(
+            self.series(
                 name,
                 &[(label, state)],
                 state.eq_ignore_ascii_case(text(field)),
@@ -144,14 +144,14 @@ impl Subject<'_> {
     /// Writes the condition of type `kind` as the metric `name`, if `status` has that condition.
     pub fn condition(&mut self, name: &str, status: &Value, kind: &str) {
         if let Some(found) = condition(status, kind) {
-            self.one_of(name, "condition", "true false unknown", &found["status"]);
+            self.state_set(name, "condition", "true false unknown", &found["status"]);
         }
     }
 
     pub fn conditions(&mut self, status: &Value) {
         for entry in items(&status["conditions"]) {
-            self.part("", &[("condition", text(&entry["type"]))])
-                .one_of(
+            self.nested("", &[("condition", text(&entry["type"]))])
+                .state_set(
                     "status_condition",
                     "status",
                     "true false unknown",
@@ -163,11 +163,11 @@ impl Subject<'_> {
     pub fn owners(&mut self, object: &Value) {
         let owners = items(&object["metadata"]["ownerReferences"]);
         if owners.is_empty() {
-            self.put("owner", &[], 1);
+            self.series("owner", &[], 1);
         }
         for owner in owners {
             let is_controller = (owner["controller"] == true).to_string();
-            self.put(
+            self.series(
                 "owner",
                 &[
                     ("owner_kind", text(&owner["kind"])),
@@ -188,8 +188,8 @@ impl Subject<'_> {
                 _ => "integer",
             };
             let resource = resource.replace(['-', '.', '/'], "_");
-            self.part("", &[("resource", &resource), ("unit", unit)])
-                .optional(name, amount);
+            self.nested("", &[("resource", &resource), ("unit", unit)])
+                .value_if_set(name, amount);
         }
     }
 }

@@ -1,28 +1,22 @@
 //! Writes the `kube_pod_*` series of kube-state-metrics.
 //!
-//! `out` adds the prefix `kube_pod_` and the pod's labels to each series. `out.part` extends that
-//! prefix and those labels, and an empty name adds nothing to the prefix. The first argument of the
-//! other methods is usually the rest of the metric's name:
-//!
-//! - `put` writes one series with the given labels and value.
-//! - `optional` writes a field's value, unless the field is unset.
-//! - `named` writes the value 1 with the field as a label, unless the field is unset.
-//! - `one_of` writes a series for each listed state, which is 1 for the current state.
-//! - `info` writes the value 1 with labels that are read from JSON pointers.
-//! - `counts` writes a series for each pair of a metric's name and a field.
+//! `out` adds the prefix `kube_pod_` and the labels that identify the pod to each series.
+//! `out.nested` returns a writer with a longer prefix and further labels. An `info` series has the
+//! value 1, and its labels are read from JSON pointers. A `state_set` has one series for each
+//! space-separated state, which is 1 for the current state.
 
 use serde_json::Value;
 
-use crate::page::{Subject, condition, items, text};
+use crate::page::{SeriesWriter, condition, items, text};
 
-pub(crate) fn pod(out: &mut Subject<'_>, pod: &Value) {
+pub(crate) fn pod(out: &mut SeriesWriter<'_>, pod: &Value) {
     let (meta, spec, status) = (&pod["metadata"], &pod["spec"], &pod["status"]);
     let node = text(&spec["nodeName"]);
     let controller = items(&meta["ownerReferences"])
         .iter()
         .find(|owner| owner["controller"] == true)
         .unwrap_or(&Value::Null);
-    out.put(
+    out.series(
         "info",
         &[
             ("host_ip", text(&status["hostIP"])),
@@ -36,29 +30,29 @@ pub(crate) fn pod(out: &mut Subject<'_>, pod: &Value) {
         1,
     );
     out.owners(pod);
-    out.optional("start_time", &status["startTime"]);
-    out.optional("deletion_timestamp", &meta["deletionTimestamp"]);
-    out.one_of(
+    out.value_if_set("start_time", &status["startTime"]);
+    out.value_if_set("deletion_timestamp", &meta["deletionTimestamp"]);
+    out.state_set(
         "status_phase",
         "phase",
         "Pending Running Succeeded Failed Unknown",
         &status["phase"],
     );
-    out.one_of(
+    out.state_set(
         "status_qos_class",
         "qos_class",
         "BestEffort Burstable Guaranteed",
         &status["qosClass"],
     );
-    out.named("status_reason", "reason", &status["reason"]);
+    out.label_if_set("status_reason", "reason", &status["reason"]);
     out.condition("status_ready", status, "Ready");
     out.condition("status_scheduled", status, "PodScheduled");
     if condition(status, "PodScheduled").is_some_and(|scheduled| scheduled["status"] == "False") {
-        out.put("status_unschedulable", &[], 1);
+        out.series("status_unschedulable", &[], 1);
     }
     for volume in items(&spec["volumes"]) {
-        out.part("spec_volumes", &[("volume", text(&volume["name"]))])
-            .named(
+        out.nested("spec_volumes", &[("volume", text(&volume["name"]))])
+            .label_if_set(
                 "persistentvolumeclaims_info",
                 "persistentvolumeclaim",
                 &volume["persistentVolumeClaim"]["claimName"],
@@ -69,9 +63,9 @@ pub(crate) fn pod(out: &mut Subject<'_>, pod: &Value) {
         ("init_container", "initContainers", "initContainerStatuses"),
     ] {
         for spec in items(&spec[specs]) {
-            let mut out = out.part(part, &[("container", text(&spec["name"]))]);
+            let mut out = out.nested(part, &[("container", text(&spec["name"]))]);
             for list in ["requests", "limits"] {
-                out.part("resource", &[("node", node)])
+                out.nested("resource", &[("node", node)])
                     .resources(list, &spec["resources"][list]);
             }
             if let Some(status) = items(&status[statuses])
@@ -84,27 +78,28 @@ pub(crate) fn pod(out: &mut Subject<'_>, pod: &Value) {
     }
 }
 
-fn container(out: &mut Subject<'_>, spec: &Value, status: &Value) {
-    out.part("", &[("image_spec", text(&spec["image"]))]).info(
-        "info",
-        status,
-        &[
-            ("image", "/image"),
-            ("image_id", "/imageID"),
-            ("container_id", "/containerID"),
-        ],
-    );
-    let mut out = out.part("status", &[]);
-    out.counts(
+fn container(out: &mut SeriesWriter<'_>, spec: &Value, status: &Value) {
+    out.nested("", &[("image_spec", text(&spec["image"]))])
+        .info(
+            "info",
+            status,
+            &[
+                ("image", "/image"),
+                ("image_id", "/imageID"),
+                ("container_id", "/containerID"),
+            ],
+        );
+    let mut out = out.nested("status", &[]);
+    out.values_or_zero(
         status,
         &[("ready", "ready"), ("restarts_total", "restartCount")],
     );
     for name in ["waiting", "running", "terminated"] {
         let state = &status["state"][name];
-        out.put(name, &[], state.is_object());
-        out.named(&format!("{name}_reason"), "reason", &state["reason"]);
+        out.series(name, &[], state.is_object());
+        out.label_if_set(&format!("{name}_reason"), "reason", &state["reason"]);
     }
     let last = &status["lastState"]["terminated"];
-    out.named("last_terminated_reason", "reason", &last["reason"]);
-    out.optional("last_terminated_exitcode", &last["exitCode"]);
+    out.label_if_set("last_terminated_reason", "reason", &last["reason"]);
+    out.value_if_set("last_terminated_exitcode", &last["exitCode"]);
 }

@@ -1,23 +1,19 @@
 //! Writes the kube-state-metrics series of workloads, PodDisruptionBudgets and autoscalers.
 //!
-//! `out` adds the kind's prefix, such as `kube_deployment_`, and the object's labels to each
-//! series. Its methods write these series:
-//!
-//! - `counts` writes one for each pair of a metric name and a field. A missing field counts as 0.
-//! - `optional` writes a field's value, unless the field is unset.
-//! - `named` and `info` write the value 1, with the given fields as labels.
-//! - `put` writes the given labels and value.
+//! `out` adds the kind's prefix, such as `kube_deployment_`, and the labels that identify the
+//! object to each series. `values_or_zero` takes pairs of a metric name and a field. `info` and
+//! `label_if_set` write a series of value 1, with the given fields as labels.
 
 use serde_json::Value;
 
-use crate::page::{Subject, items};
+use crate::page::{SeriesWriter, items};
 
-fn generations(out: &mut Subject<'_>, object: &Value) {
-    out.counts(
+fn generations(out: &mut SeriesWriter<'_>, object: &Value) {
+    out.values_or_zero(
         &object["metadata"],
         &[("metadata_generation", "generation")],
     );
-    out.counts(
+    out.values_or_zero(
         &object["status"],
         &[("status_observed_generation", "observedGeneration")],
     );
@@ -30,26 +26,26 @@ const REPLICAS: &[(&str, &str)] = &[
     ("status_replicas_updated", "updatedReplicas"),
 ];
 
-pub(crate) fn deployment(out: &mut Subject<'_>, deployment: &Value) {
+pub(crate) fn deployment(out: &mut SeriesWriter<'_>, deployment: &Value) {
     let status = &deployment["status"];
     generations(out, deployment);
-    out.counts(
+    out.values_or_zero(
         &deployment["spec"],
         &[("spec_replicas", "replicas"), ("spec_paused", "paused")],
     );
-    out.counts(status, REPLICAS);
-    out.counts(
+    out.values_or_zero(status, REPLICAS);
+    out.values_or_zero(
         status,
         &[("status_replicas_unavailable", "unavailableReplicas")],
     );
     out.conditions(status);
 }
 
-pub(crate) fn replica_set(out: &mut Subject<'_>, set: &Value) {
+pub(crate) fn replica_set(out: &mut SeriesWriter<'_>, set: &Value) {
     generations(out, set);
     out.owners(set);
-    out.counts(&set["spec"], &[("spec_replicas", "replicas")]);
-    out.counts(
+    out.values_or_zero(&set["spec"], &[("spec_replicas", "replicas")]);
+    out.values_or_zero(
         &set["status"],
         &[
             ("status_replicas", "replicas"),
@@ -58,27 +54,27 @@ pub(crate) fn replica_set(out: &mut Subject<'_>, set: &Value) {
     );
 }
 
-pub(crate) fn stateful_set(out: &mut Subject<'_>, set: &Value) {
+pub(crate) fn stateful_set(out: &mut SeriesWriter<'_>, set: &Value) {
     let status = &set["status"];
     generations(out, set);
-    out.counts(&set["spec"], &[("replicas", "replicas")]);
-    out.counts(status, REPLICAS);
-    out.counts(status, &[("status_replicas_current", "currentReplicas")]);
-    out.named(
+    out.values_or_zero(&set["spec"], &[("replicas", "replicas")]);
+    out.values_or_zero(status, REPLICAS);
+    out.values_or_zero(status, &[("status_replicas_current", "currentReplicas")]);
+    out.label_if_set(
         "status_current_revision",
         "revision",
         &status["currentRevision"],
     );
-    out.named(
+    out.label_if_set(
         "status_update_revision",
         "revision",
         &status["updateRevision"],
     );
 }
 
-pub(crate) fn daemon_set(out: &mut Subject<'_>, set: &Value) {
+pub(crate) fn daemon_set(out: &mut SeriesWriter<'_>, set: &Value) {
     generations(out, set);
-    out.counts(
+    out.values_or_zero(
         &set["status"],
         &[
             ("status_current_number_scheduled", "currentNumberScheduled"),
@@ -92,8 +88,8 @@ pub(crate) fn daemon_set(out: &mut Subject<'_>, set: &Value) {
     );
 }
 
-pub(crate) fn budget(out: &mut Subject<'_>, budget: &Value) {
-    out.counts(
+pub(crate) fn budget(out: &mut SeriesWriter<'_>, budget: &Value) {
+    out.values_or_zero(
         &budget["status"],
         &[
             ("status_current_healthy", "currentHealthy"),
@@ -105,13 +101,13 @@ pub(crate) fn budget(out: &mut Subject<'_>, budget: &Value) {
     );
 }
 
-pub(crate) fn job(out: &mut Subject<'_>, job: &Value) {
+pub(crate) fn job(out: &mut SeriesWriter<'_>, job: &Value) {
     let status = &job["status"];
-    out.put("info", &[], 1);
+    out.series("info", &[], 1);
     out.owners(job);
-    out.optional("spec_completions", &job["spec"]["completions"]);
-    out.optional("spec_parallelism", &job["spec"]["parallelism"]);
-    out.counts(
+    out.value_if_set("spec_completions", &job["spec"]["completions"]);
+    out.value_if_set("spec_parallelism", &job["spec"]["parallelism"]);
+    out.values_or_zero(
         status,
         &[
             ("status_active", "active"),
@@ -119,13 +115,13 @@ pub(crate) fn job(out: &mut Subject<'_>, job: &Value) {
             ("status_failed", "failed"),
         ],
     );
-    out.optional("status_start_time", &status["startTime"]);
-    out.optional("status_completion_time", &status["completionTime"]);
+    out.value_if_set("status_start_time", &status["startTime"]);
+    out.value_if_set("status_completion_time", &status["completionTime"]);
     out.condition("complete", status, "Complete");
     out.condition("failed", status, "Failed");
 }
 
-pub(crate) fn cron_job(out: &mut Subject<'_>, job: &Value) {
+pub(crate) fn cron_job(out: &mut SeriesWriter<'_>, job: &Value) {
     let (spec, status) = (&job["spec"], &job["status"]);
     out.info(
         "info",
@@ -135,13 +131,13 @@ pub(crate) fn cron_job(out: &mut Subject<'_>, job: &Value) {
             ("concurrency_policy", "/concurrencyPolicy"),
         ],
     );
-    out.counts(spec, &[("spec_suspend", "suspend")]);
-    out.put("status_active", &[], items(&status["active"]).len() as f64);
-    out.optional("status_last_schedule_time", &status["lastScheduleTime"]);
-    out.optional("status_last_successful_time", &status["lastSuccessfulTime"]);
+    out.values_or_zero(spec, &[("spec_suspend", "suspend")]);
+    out.series("status_active", &[], items(&status["active"]).len() as f64);
+    out.value_if_set("status_last_schedule_time", &status["lastScheduleTime"]);
+    out.value_if_set("status_last_successful_time", &status["lastSuccessfulTime"]);
 }
 
-pub(crate) fn autoscaler(out: &mut Subject<'_>, autoscaler: &Value) {
+pub(crate) fn autoscaler(out: &mut SeriesWriter<'_>, autoscaler: &Value) {
     let (spec, status) = (&autoscaler["spec"], &autoscaler["status"]);
     out.info(
         "info",
@@ -152,14 +148,14 @@ pub(crate) fn autoscaler(out: &mut Subject<'_>, autoscaler: &Value) {
             ("scaletargetref_name", "/name"),
         ],
     );
-    out.counts(
+    out.values_or_zero(
         spec,
         &[
             ("spec_min_replicas", "minReplicas"),
             ("spec_max_replicas", "maxReplicas"),
         ],
     );
-    out.counts(
+    out.values_or_zero(
         status,
         &[
             ("status_current_replicas", "currentReplicas"),

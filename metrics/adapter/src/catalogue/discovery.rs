@@ -2,16 +2,13 @@
 //! size is limited, and namespaces share the limit fairly.
 //!
 //! A metric that is not listed is still served.
-//!
-//! A [`Catalogue`] holds the metrics of each namespace, and the rules that produce them. A
-//! [`Catalog`] is unrelated: it holds the kinds that the API server serves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use caravel_api::Catalog;
 
-use super::{Catalogue, NamespaceMetrics};
+use super::{MetricRegistry, NamespaceMetrics};
 
 /// The approximate size of a discovery entry, apart from its name.
 const ENTRY_BYTES: usize = 150;
@@ -19,14 +16,14 @@ const MAX_NAMESPACE_BYTES: usize = 384 * 1024;
 const MAX_BYTES: usize = 1 << 20;
 
 /// Resource names such as `pods/http_requests`, each with whether it is namespaced.
-pub(super) type Listed = Arc<BTreeMap<String, bool>>;
+pub(super) type ResourceNames = Arc<BTreeMap<String, bool>>;
 
-impl Catalogue {
+impl MetricRegistry {
     /// Lists the custom metrics as resource names such as `pods/http_requests`, each with whether
     /// it is namespaced.
     pub fn all_custom(&self, kinds: &Catalog) -> Arc<BTreeMap<String, bool>> {
         // The result is cached for as long as the served kinds stay the same.
-        let mut listed = self.listed.lock();
+        let mut listed = self.discovery_cache.lock();
         if let Some((_, known)) = listed
             .as_ref()
             .filter(|(cached_kinds, _)| cached_kinds.is(kinds))
@@ -35,13 +32,15 @@ impl Catalogue {
         }
         // For each rule, a map from a series label to the kind of object that the label names.
         let rules = self.rules.custom.iter();
-        let kinds_by_label: Vec<_> = rules.map(|rule| rule.objects(kinds)).collect();
+        let kinds_by_label: Vec<_> = rules.map(|rule| rule.kinds_by_label(kinds)).collect();
         let kinds_by_label = &kinds_by_label;
         let by_namespace = self
             .namespaces
             .values()
             .map(|metrics: &Arc<NamespaceMetrics>| {
-                // A source is the index of a rule, and the family of series that the rule reads.
+                // Each source of a metric is a pair: the index of a rule, and a family of series
+                // that the rule reads. The metric is listed once for each kind that a label of the
+                // family names, such as `pods` for the label `pod`.
                 metrics.custom.iter().flat_map(move |(metric, sources)| {
                     let resource_types = sources.iter().flat_map(|(rule, family)| {
                         family

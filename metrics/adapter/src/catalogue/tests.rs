@@ -1,7 +1,6 @@
 //! Tests which series and which rule a custom or external metric is computed from, and which
 //! metrics are listed by API discovery. A `Family` is a group of series in one namespace that have
-//! the same name and the same label names. The `Catalogue` lists the available metrics, whereas a
-//! `Catalog` lists the API's kinds.
+//! the same name and the same label names.
 
 use super::*;
 use crate::rules::{Source, resource};
@@ -15,9 +14,9 @@ fn family(namespace: &str, name: &str, labels: &str) -> Family {
     }
 }
 
-/// Builds a catalogue with the default rules, as if each family matched only the selector
+/// Builds a registry with the default rules, as if each family matched only the selector
 /// `{namespace...}`. The rules with that selector look at a series' name, and not at its type.
-fn default_catalogue(families: &[Family]) -> Catalogue {
+fn default_registry(families: &[Family]) -> MetricRegistry {
     let rules = Rules::defaults(Source::Nodes);
     let is_generic_selector = |selector: &&(String, _)| selector.0.starts_with("{namespace");
     let index = rules
@@ -29,12 +28,12 @@ fn default_catalogue(families: &[Family]) -> Catalogue {
     for family in &mut families {
         family.selectors = vec![index as u32];
     }
-    Catalogue::new(&rules, families.iter())
+    MetricRegistry::new(&rules, families.iter())
 }
 
 #[test]
 fn the_default_rules_map_labels_to_resources() {
-    let catalogue = default_catalogue(&[
+    let registry = default_registry(&[
         family(
             "a",
             "http_requests_total",
@@ -45,7 +44,7 @@ fn the_default_rules_map_labels_to_resources() {
         // This name attempts a PromQL injection, and must yield no metric.
         family("b", "x{namespace=\"a\"})+sum(y", "namespace"),
     ]);
-    let all = catalogue.all_custom(&Catalog::built_in());
+    let all = registry.all_custom(&Catalog::built_in());
     let all: Vec<String> = all
         .iter()
         .map(|(name, namespaced)| format!("{name}{}", if *namespaced { "" } else { " cluster" }))
@@ -61,17 +60,17 @@ fn the_default_rules_map_labels_to_resources() {
             "services/http_requests",
         ]
     );
-    let external: Vec<String> = catalogue.all_external().collect();
+    let external: Vec<String> = registry.all_external().collect();
     assert_eq!(external, ["http_requests", "queue_length"]);
     assert_eq!(
-        catalogue.external("a", "http_requests").unwrap().series,
+        registry.external("a", "http_requests").unwrap().series,
         "http_requests_total"
     );
 }
 
 #[test]
 fn each_namespace_has_its_own_metric_names() {
-    let catalogue = default_catalogue(&[
+    let registry = default_registry(&[
         family("gauge", "x", "namespace,pod"),
         family("counter", "x_total", "namespace,pod"),
         family("both", "x", "namespace,pod"),
@@ -81,14 +80,14 @@ fn each_namespace_has_its_own_metric_names() {
     let pods = resource(&kinds, "pods").unwrap();
     for (namespace, series) in [("gauge", "x"), ("counter", "x_total"), ("both", "x")] {
         assert_eq!(
-            catalogue
+            registry
                 .custom(&kinds, pods, namespace, "x")
                 .unwrap()
                 .0
                 .series,
             series
         );
-        assert_eq!(catalogue.external(namespace, "x").unwrap().series, series);
+        assert_eq!(registry.external(namespace, "x").unwrap().series, series);
     }
 }
 
@@ -105,13 +104,14 @@ fn the_last_rule_wins() {
         Source::Nodes,
     )
     .unwrap();
-    let catalogue = Catalogue::new(&rules, [family("a", "x", "pod")].iter());
+    let registry = MetricRegistry::new(&rules, [family("a", "x", "pod")].iter());
     let kinds = Catalog::built_in();
-    let custom = catalogue.custom(&kinds, resource(&kinds, "pods").unwrap(), "a", "x");
-    for entry in [custom.unwrap().0, catalogue.external("a", "x").unwrap()] {
-        let query = entry
-            .rule
-            .of_namespace("x", "a", &caravel_api::Selector::everything());
+    let custom = registry.custom(&kinds, resource(&kinds, "pods").unwrap(), "a", "x");
+    for entry in [custom.unwrap().0, registry.external("a", "x").unwrap()] {
+        let query =
+            entry
+                .rule
+                .external_metric_query("x", "a", &caravel_api::Selector::everything());
         assert_eq!(query.unwrap(), "max(x)");
     }
 }
@@ -133,20 +133,20 @@ fn metrics_discovery_is_bounded_and_shared_fairly_among_namespaces() {
         };
         let mut families: Vec<Family> = (0..3000).map(name).collect();
         families.push(family("z", "zzz", "namespace,pod"));
-        let catalogue = default_catalogue(&families);
-        let listed = catalogue.all_custom(&Catalog::built_in());
+        let registry = default_registry(&families);
+        let listed = registry.all_custom(&Catalog::built_in());
         assert!(
             listed.len() < max_listed && listed.contains_key("pods/zzz"),
             "{}",
             listed.len()
         );
-        assert!(catalogue.all_external().any(|name| name == "zzz"));
-        assert!(catalogue.external("a0", "a990").is_some());
+        assert!(registry.all_external().any(|name| name == "zzz"));
+        assert!(registry.external("a0", "a990").is_some());
     }
 }
 
 #[test]
 fn a_counter_of_seconds_has_two_external_names() {
-    let catalogue = default_catalogue(&[family("a", "x_seconds_total", "namespace")]);
-    assert_eq!(Vec::from_iter(catalogue.all_external()), ["x", "x_seconds"]);
+    let registry = default_registry(&[family("a", "x_seconds_total", "namespace")]);
+    assert_eq!(Vec::from_iter(registry.all_external()), ["x", "x_seconds"]);
 }

@@ -10,14 +10,14 @@ use super::pods::Pods;
 
 /// The size limit of one namespace's families, measured by [`Family::size`]. A family counts
 /// only once, even if several nodes report it.
-const MAX_BYTES: usize = 16 << 20;
+const MAX_NAMESPACE_BYTES: usize = 16 << 20;
 /// The maximum number of families that are accepted from one node. This limit is higher than the
 /// number of series that a node can have.
 const MAX_PER_NODE: usize = 200_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Families {
-    namespaces: HashMap<String, Listed>,
+    namespaces: HashMap<String, NamespaceFamilies>,
     /// The families that each node has contributed, by node and then by namespace.
     nodes: HashMap<String, HashMap<String, Vec<Arc<Family>>>>,
     version: u64,
@@ -25,7 +25,7 @@ pub(crate) struct Families {
 
 /// The families of one namespace.
 #[derive(Debug, Default)]
-pub(crate) struct Listed {
+pub(crate) struct NamespaceFamilies {
     /// Each family, with the number of nodes that have it.
     families: HashMap<Arc<Family>, usize>,
     bytes: usize,
@@ -33,7 +33,7 @@ pub(crate) struct Listed {
     pub version: u64,
 }
 
-impl Listed {
+impl NamespaceFamilies {
     pub fn families(&self) -> Vec<Arc<Family>> {
         self.families.keys().cloned().collect()
     }
@@ -45,7 +45,7 @@ impl Families {
         self.version
     }
 
-    pub fn namespaces(&self) -> impl Iterator<Item = (&String, &Listed)> {
+    pub fn namespaces(&self) -> impl Iterator<Item = (&String, &NamespaceFamilies)> {
         self.namespaces.iter()
     }
 
@@ -86,7 +86,7 @@ impl Families {
         let listed = self.namespaces.get(namespace);
         let known = listed.and_then(|listed| listed.families.get_key_value(family));
         let size = if known.is_some() { 0 } else { family.size() };
-        if listed.map_or(0, |listed| listed.bytes) + size > MAX_BYTES {
+        if listed.map_or(0, |listed| listed.bytes) + size > MAX_NAMESPACE_BYTES {
             return None;
         }
         let shared = known.map_or(family, |(known, _)| known).clone();

@@ -12,10 +12,10 @@ use super::{Gathered, STALE_MS, StoredSeries};
 use crate::promql::{Labels, Lookup, Query, SelectedSeries, Value, evaluate};
 
 /// The memory budget of one query, in bytes.
-const BUDGET: usize = 128 << 20;
+const MAX_QUERY_BYTES: usize = 128 << 20;
 /// The bytes that are charged for comparing one series with up to four matchers. The comparison
 /// allocates nothing, but the charge also bounds the time that a query takes.
-const MATCH_COST: usize = 32;
+const MATCH_COST_BYTES: usize = 32;
 /// The overhead in bytes of a selected series and of each of its labels, apart from their text.
 const SERIES_OVERHEAD: usize = 512;
 const LABEL_OVERHEAD: usize = 64;
@@ -44,7 +44,7 @@ impl Evaluation<'_> {
     /// Charges `bytes` to the budget, and returns whether the query is still within it.
     fn spend(&self, bytes: usize) -> bool {
         self.spent.set(self.spent.get() + bytes);
-        self.spent.get() <= BUDGET
+        self.spent.get() <= MAX_QUERY_BYTES
     }
 
     /// Returns the series that have the selector's metric name. If the selector requires a
@@ -82,7 +82,7 @@ impl Lookup for Evaluation<'_> {
             };
             for service in services {
                 let matchers = selector.0.len();
-                if !self.spend(MATCH_COST * matchers.div_ceil(4)) {
+                if !self.spend(MATCH_COST_BYTES * matchers.div_ceil(4)) {
                     return Vec::new();
                 }
                 if selector.matches(|label| stored.label(label, service).unwrap_or_default()) {

@@ -72,17 +72,17 @@ impl World {
 
     fn round(&mut self, now: u64) {
         for (name, windows) in &mut self.nodes {
-            let question = self
+            let pending = self
                 .gathered
                 .build_request(name, &self.rules, &self.inventory, now);
-            let answer = windows.answer(&question.request, now);
+            let answer = windows.answer(&pending.request, now);
             self.gathered
-                .store_response(name, question, answer, &self.inventory, now);
+                .store_response(name, pending, answer, &self.inventory, now);
         }
     }
 
-    /// Registers the series of a query. Returns a serial number, for which `Gathered::has` is true
-    /// once every node has been asked for those series.
+    /// Registers the series of a query. Returns a serial number, for which
+    /// `Gathered::all_nodes_reached` is true once every node has been asked for those series.
     fn want(&mut self, namespace: &str, text: &str, now: u64) -> Result<u64, TooMany> {
         let wants = Query::parse(text).unwrap().wants();
         self.gathered.want(namespace, &wants, now)
@@ -145,9 +145,9 @@ fn series_are_summed_by_service_and_each_pod_counts_once() {
     let text = "sum(irate(hits_total{namespace=\"shop\"}[1m])) by (service)";
     world.round(30_000);
     let serial = world.want("shop", text, 30_000).unwrap();
-    assert!(!world.gathered.has(serial));
+    assert!(!world.gathered.all_nodes_reached(serial));
     world.round(31_000);
-    assert!(world.gathered.has(serial));
+    assert!(world.gathered.all_nodes_reached(serial));
     assert_eq!(world.query(text, 31_000), "all 6; web 2");
     // The pod is not counted twice, although two Services select it.
     assert_eq!(world.query("sum(irate(hits_total[1m]))", 31_000), " 6");
@@ -191,15 +191,15 @@ fn a_family_without_a_namespace_is_listed_in_the_namespaces_of_the_nodes_pods() 
     let mut world = World::new();
     world.scrape(0, "shop/a", &[], 0, "x 1\n");
     world.scrape(1, "bank/b", &[], 0, "y 1\n");
-    let question = world
+    let pending = world
         .gathered
         .build_request("n1", &world.rules, &world.inventory, 0);
-    let mut answer = world.nodes[0].1.answer(&question.request, 0);
+    let mut answer = world.nodes[0].1.answer(&pending.request, 0);
     // A node of an older release sends its families without a namespace.
     answer.families[0].namespace.clear();
     world
         .gathered
-        .store_response("n1", question, answer, &world.inventory, 0);
+        .store_response("n1", pending, answer, &world.inventory, 0);
     assert_eq!(world.family_names(), "shop/x");
 }
 
@@ -271,10 +271,10 @@ fn a_namespace_cannot_exhaust_another_namespaces_quota_of_queried_metrics() {
     assert_eq!(world.want("greedy", &long(2000), 0), Err(TooMany));
     let text = "sum(x{namespace=\"shop\"})";
     world.want("shop", text, 0).unwrap();
-    let question = world
+    let pending = world
         .gathered
         .build_request("n1", &world.rules, &world.inventory, 0);
-    assert!(prost::Message::encoded_len(&question.request) < 512 * 1024);
+    assert!(prost::Message::encoded_len(&pending.request) < 512 * 1024);
     assert!(
         world
             .gathered
@@ -331,7 +331,7 @@ fn the_ingress_request_rate_counts_arrivals_rather_than_responses() {
         let selector = caravel_api::Selector::parse(selector).unwrap();
         let query = rule
             .unwrap()
-            .of_objects(series, "service", "a", &["web"], &selector)
+            .custom_metric_query(series, "service", "a", &["web"], &selector)
             .unwrap();
         world.want("a", &query, 0).unwrap();
         for second in (0..=90).step_by(15) {
@@ -370,7 +370,7 @@ fn the_default_rules_use_the_declared_metric_types() {
         world.scrape(0, "shop/a", &[], 15_000 * (step + 1), &page);
     }
     world.round(60_000);
-    let catalogue = crate::Catalogue::of_nodes(&world.rules, &world.gathered.families, None);
+    let registry = crate::MetricRegistry::of_nodes(&world.rules, &world.gathered.families, None);
     let (kinds, everything) = (Catalog::built_in(), Selector::everything());
     let pods = crate::resource(&kinds, "pods").unwrap();
     // `expected` is the metric's value, or `None` if the metric must not exist. Each is queried
@@ -392,13 +392,16 @@ fn the_default_rules_use_the_declared_metric_types() {
         ("seats", Some("0")),
         ("own_per_second", Some("4")),
     ] {
-        let custom = catalogue.custom(&kinds, pods, "shop", metric);
+        let custom = registry.custom(&kinds, pods, "shop", metric);
         let custom = custom.map(|(entry, label)| {
-            (entry.rule).of_objects(&entry.series, &label, "shop", &["a"], &everything)
+            (entry.rule).custom_metric_query(&entry.series, &label, "shop", &["a"], &everything)
         });
-        let external = catalogue.external("shop", metric);
-        let external =
-            external.map(|entry| entry.rule.of_namespace(&entry.series, "shop", &everything));
+        let external = registry.external("shop", metric);
+        let external = external.map(|entry| {
+            entry
+                .rule
+                .external_metric_query(&entry.series, "shop", &everything)
+        });
         for (query, labels) in [(custom, "a"), (external, "")] {
             let found = query.map(Result::unwrap).map(|query| {
                 world.want("shop", &query, 60_000).unwrap();

@@ -9,12 +9,12 @@ use caravel_scrape::wire::Want;
 use prost::Message;
 
 /// A series that no query has used within this time is no longer requested.
-const WANTED_MS: u64 = 300_000;
+const WANT_TTL_MS: u64 = 300_000;
 /// The maximum number of wants of one namespace.
 const MAX_PER_NAMESPACE: usize = 2_000;
 /// The size limit for the wants in one request. A node accepts requests of up to 1 MiB, and half of
 /// that is reserved for the endpoints of ServiceMonitors and PodMonitors.
-const MAX_BYTES: usize = 384 * 1024;
+const MAX_REQUEST_BYTES: usize = 384 * 1024;
 
 /// A namespace uses more distinct series than its limit allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -66,7 +66,7 @@ impl Subscriptions {
 
     pub fn expire(&mut self, now: u64) {
         self.by_namespace.retain(|_, wants| {
-            wants.retain(|_, wanted| wanted.last_used + WANTED_MS >= now);
+            wants.retain(|_, wanted| wanted.last_used + WANT_TTL_MS >= now);
             !wants.is_empty()
         });
     }
@@ -88,7 +88,7 @@ impl Subscriptions {
                     .collect(),
             );
         }
-        let (sent, omitted) = share::split(MAX_BYTES, demands);
+        let (sent, omitted) = share::split(MAX_REQUEST_BYTES, demands);
         let sent: BTreeSet<&Want> = sent.into_iter().collect();
         // Several namespaces may have the same want, which is sent if it fits for any of them.
         let omitted = omitted.into_iter().filter(|want| !sent.contains(want));

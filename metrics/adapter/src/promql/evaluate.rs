@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use caravel_scrape::{NAME, Selector, is_missing};
 
 use super::quantile::{Bucket, quantile};
-use super::rate::{Point, over};
+use super::rate::{Point, apply_range_function};
 use super::{Aggregate, Grouping, Operator, Query};
 
 pub type Labels = BTreeMap<String, String>;
@@ -61,8 +61,7 @@ fn value<'a>(query: &Query, find: &impl Fn(&Selector) -> Vec<SelectedSeries<'a>>
             };
             Value::Vector(find(selector).into_iter().filter_map(newest).collect())
         }
-        // A function over a range of time, such as `rate(hits[1m])`.
-        Query::Over(function, selector, range) => {
+        Query::RangeFunction(function, selector, range) => {
             let result = |mut found: SelectedSeries<'_>| {
                 let newest = *found.ages_ms.last()?;
                 // The range ends at the pod's newest scrape, since pods are not all scraped at the
@@ -74,7 +73,7 @@ fn value<'a>(query: &Query, find: &impl Fn(&Selector) -> Vec<SelectedSeries<'a>>
                 found.labels.remove(NAME);
                 Some(Sample {
                     labels: found.labels,
-                    value: over(*function, &points, *range)?,
+                    value: apply_range_function(*function, &points, *range)?,
                     age_ms: newest,
                 })
             };
@@ -90,8 +89,8 @@ fn value<'a>(query: &Query, find: &impl Fn(&Selector) -> Vec<SelectedSeries<'a>>
         Query::Quantile(fraction, inner) => {
             Value::Vector(quantiles(*fraction, samples(value(inner, find))))
         }
-        // A comparison such as `left > right`, which keeps the samples of `left` that satisfy it.
-        Query::Filter(ordering, left, right) => {
+        // A comparison such as `left > right` keeps the samples of `left` that satisfy it.
+        Query::Comparison(ordering, left, right) => {
             let (mut left, right) = (samples(value(left, find)), value(right, find));
             let holds =
                 |sample: &Sample, limit: &f64| sample.value.partial_cmp(limit) == Some(*ordering);

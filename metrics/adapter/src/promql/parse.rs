@@ -83,7 +83,7 @@ impl<'a> Parser<'a> {
         let mut left = self.sum()?;
         let operators = [(">", Ordering::Greater), ("==", Ordering::Equal)];
         while let Some((text, ordering)) = operators.iter().find(|(text, _)| self.consume(text)) {
-            left = Query::Filter(*ordering, require_vector(left, text)?, self.sum()?.into());
+            left = Query::Comparison(*ordering, require_vector(left, text)?, self.sum()?.into());
         }
         Ok(left)
     }
@@ -176,7 +176,7 @@ impl<'a> Parser<'a> {
         self.require("]")?;
         self.reject_modifiers()?;
         self.require(")")?;
-        Ok(Query::Over(*function, selector, range))
+        Ok(Query::RangeFunction(*function, selector, range))
     }
 
     /// Parses the arguments of `histogram_quantile`.

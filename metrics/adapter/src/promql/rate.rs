@@ -8,7 +8,11 @@ use super::Function;
 pub(super) type Point = (u64, f64);
 
 /// Applies `function` to the points. Returns `None` if there are too few.
-pub(super) fn over(function: Function, points: &[Point], range_ms: u64) -> Option<f64> {
+pub(super) fn apply_range_function(
+    function: Function,
+    points: &[Point],
+    range_ms: u64,
+) -> Option<f64> {
     let values = || points.iter().map(|(_, value)| *value);
     let (_, newest) = *points.last()?;
     #[allow(clippy::cast_precision_loss)]
@@ -37,14 +41,14 @@ pub(super) fn over(function: Function, points: &[Point], range_ms: u64) -> Optio
 /// assumed to start or end there, and is extrapolated by only half a step. The series is never
 /// extrapolated back past the time at which the counter would have been zero.
 fn increase(points: &[Point], range_ms: u64) -> Option<f64> {
-    let ([(oldest, first), .., (newest, last)], steps) = (points, points.len().saturating_sub(1))
+    let ([(oldest_age, first), .., (newest_age, last)], steps) =
+        (points, points.len().saturating_sub(1))
     else {
         return None;
     };
-    // `oldest` and `newest` are ages, and `first` and `last` are the values at those ages.
     let resets = points.windows(2).filter(|pair| pair[1].1 < pair[0].1);
     let growth = last - first + resets.map(|pair| pair[0].1).sum::<f64>();
-    let covered = seconds(oldest.checked_sub(*newest).filter(|ms| *ms > 0)?);
+    let covered = seconds(oldest_age.checked_sub(*newest_age).filter(|ms| *ms > 0)?);
     #[allow(clippy::cast_precision_loss)]
     let step = covered / steps as f64;
     // A node takes extra samples after a sharp rise in load, which shortens the average step. An
@@ -56,11 +60,11 @@ fn increase(points: &[Point], range_ms: u64) -> Option<f64> {
         .max();
     let step = step.max(seconds(longest?).min(caravel_gather::PERIOD.as_secs_f64()));
     let edge = |gap: f64| if gap >= step * 1.1 { step / 2.0 } else { gap };
-    let mut before = edge(seconds(range_ms.saturating_sub(*oldest)));
+    let mut before = edge(seconds(range_ms.saturating_sub(*oldest_age)));
     if growth > 0.0 && *first >= 0.0 {
         before = before.min(covered * first / growth);
     }
-    let after = edge(seconds(*newest));
+    let after = edge(seconds(*newest_age));
     Some(growth * (covered + before + after) / covered)
 }
 
@@ -114,7 +118,7 @@ mod tests {
             (Minimum, "30:7 15:1 0:4", Some(1.0)),
             (Sum, "30:7 15:1 0:4", Some(12.0)),
         ] {
-            let got = over(function, &points(text), 60_000);
+            let got = apply_range_function(function, &points(text), 60_000);
             let near = match (got, expected) {
                 (Some(got), Some(expected)) => (got - expected).abs() < 1e-9,
                 (got, expected) => got == expected,

@@ -89,7 +89,7 @@ fn scrapes_that_exceed_name_and_label_limits_are_rejected() {
     let BadPage(why) = parse(Format::Text, text.as_bytes(), true, 9).unwrap_err();
     assert_eq!(why, "line 1: a series has more than 1024 labels");
     let BadPage(why) = parse(Format::Text, "x".repeat(100_000).as_bytes(), true, 9).unwrap_err();
-    assert_eq!(why.len(), MAX_MESSAGE);
+    assert_eq!(why.len(), MAX_ERROR_BYTES);
 }
 
 #[test]

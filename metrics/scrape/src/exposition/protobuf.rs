@@ -6,7 +6,7 @@
 //! become the same series as in the text format. The field numbers are those of
 //! github.com/prometheus/client_model/io/prometheus/client/metrics.proto.
 
-use super::{BadPage, Exposed, Page, Stamped, push_label};
+use super::{BadPage, ExposedLabels, Page, TimestampedSample, push_label};
 use crate::{MetricType, Series, names};
 
 /// The value of `MetricFamily.type` for a histogram whose bucket counts can decrease.
@@ -66,10 +66,10 @@ fn parse_family(message: &[u8], page: &mut Page<'_>) -> Result<(), BadPage> {
     if name.is_empty() {
         return Err(invalid("a metric family has no name"));
     }
-    if name.len() > Series::LONGEST {
+    if name.len() > Series::MAX_STRING_BYTES {
         return Err(BadPage(format!(
             "a name of more than {} bytes",
-            Series::LONGEST
+            Series::MAX_STRING_BYTES
         )));
     }
     let name = &names::escaped(name, true);
@@ -86,14 +86,14 @@ fn parse_family(message: &[u8], page: &mut Page<'_>) -> Result<(), BadPage> {
 /// histogram.
 struct Metric<'a> {
     name: &'a str,
-    labels: Exposed<'a>,
+    labels: ExposedLabels<'a>,
     timestamp: Option<f64>,
     message: &'a [u8],
 }
 
 impl<'a> Metric<'a> {
     fn read(name: &'a str, message: &'a [u8]) -> Result<Self, BadPage> {
-        let mut labels = Exposed::new();
+        let mut labels = ExposedLabels::new();
         for field in fields(message) {
             // Field 1 is a label, with its name and its value.
             if let (1, field) = field? {
@@ -131,7 +131,7 @@ impl<'a> Metric<'a> {
                 let mut labels = self.labels.clone();
                 labels
                     .extend(bound.map(|(label, bound)| (label.into(), format_bound(bound).into())));
-                let sample = Stamped::new(value, metric_type, self.timestamp);
+                let sample = TimestampedSample::new(value, metric_type, self.timestamp);
                 page.add(&format!("{}{suffix}", self.name), labels, sample)
             };
             match number {

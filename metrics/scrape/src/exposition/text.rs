@@ -9,7 +9,7 @@
 use std::borrow::Cow;
 use std::collections::HashMap;
 
-use super::{BadPage, Exposed, Page, Stamped, push_label};
+use super::{BadPage, ExposedLabels, Page, TimestampedSample, push_label};
 use crate::{MetricType, names};
 
 /// The maximum number of `# TYPE` lines that are remembered. When the limit is reached, all of them
@@ -112,7 +112,7 @@ impl<'a> Parser<'a> {
     fn sample(&mut self, page: &mut Page<'_>) -> Result<(), String> {
         let line = self.line();
         let mut name = self.word(true).map(Cow::from);
-        let mut labels = Exposed::new();
+        let mut labels = ExposedLabels::new();
         if self.consume(b'{') {
             self.labels(&mut name, &mut labels)?;
         }
@@ -136,7 +136,7 @@ impl<'a> Parser<'a> {
                 excerpt(token)
             ));
         }
-        let sample = Stamped::new(value, self.type_of(&name), timestamp);
+        let sample = TimestampedSample::new(value, self.type_of(&name), timestamp);
         page.add(&name, labels, sample).map_err(|BadPage(why)| why)
     }
 
@@ -150,7 +150,7 @@ impl<'a> Parser<'a> {
     fn labels(
         &mut self,
         metric: &mut Option<Cow<'a, str>>,
-        labels: &mut Exposed<'a>,
+        labels: &mut ExposedLabels<'a>,
     ) -> Result<(), String> {
         while !self.consume(b'}') {
             let Some((name, is_quoted)) = self.name(false)? else {

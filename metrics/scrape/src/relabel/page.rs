@@ -4,7 +4,7 @@
 //! mutateSampleLabels and verifyLabelLimits in github.com/prometheus/prometheus/scrape/scrape.go.
 
 use super::{Labels, Relabeler, apply};
-use crate::exposition::{self, Exposed};
+use crate::exposition::{self, ExposedLabels};
 use crate::wire::Monitored;
 use crate::{NAME, Series, names};
 
@@ -12,18 +12,18 @@ use crate::{NAME, Series, names};
 pub struct PageRelabeler<'a> {
     monitored: &'a Monitored,
     /// The pod's namespace, node and name, in the order of [`crate::TARGET_LABELS`].
-    owner: &'a [String; 3],
+    pod_identity: &'a [String; 3],
     rules: Vec<Relabeler>,
 }
 
 impl<'a> PageRelabeler<'a> {
     /// # Errors
     /// A rule is invalid.
-    pub fn new(monitored: &'a Monitored, owner: &'a [String; 3]) -> Result<Self, String> {
+    pub fn new(monitored: &'a Monitored, pod_identity: &'a [String; 3]) -> Result<Self, String> {
         let rules = monitored.relabelings.iter().cloned().map(Relabeler::new);
         Ok(Self {
             monitored,
-            owner,
+            pod_identity,
             rules: rules
                 .collect::<Result<_, _>>()
                 .map_err(|error| error.to_string())?,
@@ -34,9 +34,18 @@ impl<'a> PageRelabeler<'a> {
     ///
     /// # Errors
     /// A rule fails, or a limit is exceeded.
-    pub fn series(&self, name: &str, exposed: &Exposed<'_>) -> Result<Option<Series>, String> {
+    pub fn series(
+        &self,
+        name: &str,
+        exposed: &ExposedLabels<'_>,
+    ) -> Result<Option<Series>, String> {
         // The last argument counts the work of the rules, which is not limited here.
-        let labels = apply(&self.rules, self.owner, self.merged(name, exposed), &mut 0);
+        let labels = apply(
+            &self.rules,
+            self.pod_identity,
+            self.merged(name, exposed),
+            &mut 0,
+        );
         let Some(mut labels) = labels.map_err(|why| format!("metricRelabelings: {why}"))? else {
             return Ok(None);
         };
@@ -48,7 +57,7 @@ impl<'a> PageRelabeler<'a> {
         let new_name = labels.remove(NAME);
         let new_name =
             new_name.ok_or_else(|| format!("metricRelabelings: {name} has no name left"))?;
-        let labels: Exposed<'_> = labels
+        let labels: ExposedLabels<'_> = labels
             .iter()
             .map(|(label, value)| (label.into(), value.into()))
             .collect();
@@ -57,7 +66,7 @@ impl<'a> PageRelabeler<'a> {
 
     /// Combines the series' exposed labels with the monitor's. On a conflict, the exposed label
     /// wins if `honorLabels` is set, and otherwise gets the prefix `exported_`.
-    fn merged(&self, name: &str, exposed: &Exposed<'_>) -> Labels {
+    fn merged(&self, name: &str, exposed: &ExposedLabels<'_>) -> Labels {
         let mut labels = self.monitored.labels.clone();
         let mut conflicts = Vec::new();
         for (label, value) in exposed {
@@ -83,7 +92,7 @@ impl<'a> PageRelabeler<'a> {
         let limits = self.monitored.limits.unwrap_or_default();
         // Count `namespace` and `pod` but not `node`, since Prometheus gives a target only those
         // two.
-        let [namespace, _, pod] = self.owner;
+        let [namespace, _, pod] = self.pod_identity;
         let all = || {
             let own = labels.iter().map(|(label, value)| (label.as_str(), value));
             own.chain([("namespace", namespace), ("pod", pod)])

@@ -6,47 +6,47 @@
 //! - The values of the *wanted* series, which are those that the leader's queries use.
 //!
 //! A `Window` holds the recent samples of one metrics endpoint. `Windows` has all the windows of
-//! this node in its field `pods`, and `keep_ms` is how long samples are kept.
+//! this node.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::BuildHasher;
 
-use super::{KEEP_MS, MAX_KEEP_MS, MISSING, Recorded, Window, Windows};
+use super::{MAX_KEEP_MS, MIN_KEEP_MS, MISSING, Recorded, Window, Windows};
 use crate::share::{self, Demands};
 use crate::wire::{Answer, Family, PodSeries, SeriesRequest, Values, Want, WireSelector};
 use crate::{MetricType, NAME, Selector, Series, TARGET_LABELS, TYPE};
 
 /// The size limit of the list of families, measured by [`Family::size`].
-const FAMILY_BYTES: usize = 16 << 20;
+const MAX_FAMILY_BYTES: usize = 16 << 20;
 /// The size limit of the wanted series and their values.
-const VALUE_BYTES: usize = 24 << 20;
+const MAX_VALUE_BYTES: usize = 24 << 20;
 
 /// A namespace and a series name.
-type Group<'a> = (&'a str, &'a str);
+type NamespaceAndName<'a> = (&'a str, &'a str);
 
 impl Windows {
     /// Builds the response to `request`. The list of families is left out if the leader already has
     /// its current version.
     pub fn answer(&mut self, request: &SeriesRequest, now: u64) -> Answer {
-        self.keep_ms = request.keep_ms.clamp(KEEP_MS, MAX_KEEP_MS);
-        // The version of the list of families. `generation` rises when the set of series changes,
-        // and `request.known` is the version that the leader has.
+        self.keep_ms = request.keep_ms.clamp(MIN_KEEP_MS, MAX_KEEP_MS);
+        // The list of families depends on the set of series and on the selectors, so its version is
+        // a hash of both. `request.known` is the version that the leader already has.
         let version = self
             .families
             .hasher
-            .hash_one((self.generation, &request.selectors));
-        if self.families.known != version {
+            .hash_one((self.change_count, &request.selectors));
+        if self.families.version != version {
             self.families.list = self.list_families(&request.selectors);
-            self.families.known = version;
+            self.families.version = version;
         }
         let (sent, omitted) = self.wanted(&request.wants);
-        let sent: HashSet<Group<'_>> = sent.into_iter().collect();
+        let sent: HashSet<NamespaceAndName<'_>> = sent.into_iter().collect();
         let omitted = omitted.into_iter().map(|(namespace, series)| Want {
             series: series.to_owned(),
             namespace: namespace.to_owned(),
         });
         let pods = self
-            .pods
+            .by_key
             .values()
             .filter_map(|window| self.values(window, &sent, now));
         Answer {
@@ -62,13 +62,13 @@ impl Windows {
     }
 
     /// Splits the wanted series into those that fit into the response and those that do not.
-    fn wanted(&self, wants: &[Want]) -> (Vec<Group<'_>>, Vec<Group<'_>>) {
-        let wants: HashSet<Group<'_>> = wants
+    fn wanted(&self, wants: &[Want]) -> (Vec<NamespaceAndName<'_>>, Vec<NamespaceAndName<'_>>) {
+        let wants: HashSet<NamespaceAndName<'_>> = wants
             .iter()
             .map(|want| (&*want.namespace, &*want.series))
             .collect();
-        let mut sizes: BTreeMap<Group<'_>, usize> = BTreeMap::new();
-        for window in self.pods.values() {
+        let mut sizes: BTreeMap<NamespaceAndName<'_>, usize> = BTreeMap::new();
+        for window in self.by_key.values() {
             for (series, history) in &window.series {
                 let group = (&*window.source.namespace, series.name());
                 // An empty namespace stands for all namespaces.
@@ -84,13 +84,18 @@ impl Windows {
         for (group, size) in sizes {
             demands.entry(group.0).or_default().push((size, group));
         }
-        share::split(VALUE_BYTES, demands)
+        share::split(MAX_VALUE_BYTES, demands)
     }
 
     /// Returns a window's series that are in `sent`. If the endpoint is no longer scraped, each
     /// series gets a final staleness marker, as in Prometheus. The endpoint's gauges then disappear
     /// at once, and its rates fade as the samples leave the query's range.
-    fn values(&self, window: &Window, sent: &HashSet<Group<'_>>, now: u64) -> Option<PodSeries> {
+    fn values(
+        &self,
+        window: &Window,
+        sent: &HashSet<NamespaceAndName<'_>>,
+        now: u64,
+    ) -> Option<PodSeries> {
         let ages = window.times.iter().map(|time| now.saturating_sub(*time));
         let skipped = ages.clone().take_while(|age| *age > self.keep_ms).count();
         let selected = window
@@ -129,8 +134,9 @@ impl Windows {
         let selectors: Vec<Option<Selector>> =
             selectors.iter().map(|s| s.try_into().ok()).collect();
         // Maps each family to the indexes of the selectors that match it.
-        let mut families: BTreeMap<(Group<'_>, Vec<&str>), BTreeSet<u32>> = BTreeMap::new();
-        for window in self.pods.values() {
+        let mut families: BTreeMap<(NamespaceAndName<'_>, Vec<&str>), BTreeSet<u32>> =
+            BTreeMap::new();
+        for window in self.by_key.values() {
             for (series, history) in &window.series {
                 let selected = (0u32..).zip(&selectors).filter(|(_, selector)| {
                     selector.as_ref().is_some_and(|selector| {
@@ -166,7 +172,7 @@ impl Windows {
             let family = (family.size(), family);
             demands.entry(namespace).or_default().push(family);
         }
-        share::split(FAMILY_BYTES, demands).0
+        share::split(MAX_FAMILY_BYTES, demands).0
     }
 
     fn is_selected(

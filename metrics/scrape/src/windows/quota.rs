@@ -38,11 +38,11 @@ pub enum QuotaError {
 
 /// How much of a scrape fits into the quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Capacity {
+pub(super) enum QuotaFit {
     /// The new scrape fits, together with the series that only the page's earlier scrapes had.
-    All,
+    WithVanishedSeries,
     /// Only the series of the new scrape fit, so the page's vanished series must be dropped.
-    PageOnly,
+    NewScrapeOnly,
 }
 
 /// The cost of a page with these series. Each Service that selects the pod adds 1.
@@ -61,34 +61,33 @@ impl Windows {
         &mut self,
         source: &Recorded,
         scrape: &Samples,
-    ) -> Result<Capacity, QuotaError> {
-        // Despite its name, `pods` has one window for each page.
+    ) -> Result<QuotaFit, QuotaError> {
         let earlier = self
-            .pods
+            .by_key
             .get(&source.key)
             .into_iter()
             .flat_map(|window| window.series.keys());
         let vanished = earlier.filter(|series| !scrape.contains_key(series));
-        let (capacity, victims) =
+        let (quota_fit, victims) =
             match self.victims(source, cost(source, scrape.keys().chain(vanished))) {
-                Ok(victims) => (Capacity::All, victims),
+                Ok(victims) => (QuotaFit::WithVanishedSeries, victims),
                 Err(_) => (
-                    Capacity::PageOnly,
+                    QuotaFit::NewScrapeOnly,
                     self.victims(source, cost(source, scrape.keys()))?,
                 ),
             };
         for key in victims {
-            self.pods.remove(&key);
+            self.by_key.remove(&key);
             // This invalidates the cached list of metric families.
-            self.generation += 1;
+            self.change_count += 1;
         }
-        Ok(capacity)
+        Ok(quota_fit)
     }
 
     /// Returns the keys of the pages to evict, so that the page `source` fits with the given cost.
     fn victims(&self, source: &Recorded, cost: usize) -> Result<Vec<String>, QuotaError> {
         let mut others: Vec<_> = self
-            .pods
+            .by_key
             .values()
             .filter(|window| window.source.key != source.key)
             .collect();

@@ -82,7 +82,7 @@ fn values_are_aligned_with_their_times() {
     assert_eq!(ended.ages_ms, [144_000, 5_000, 0]);
     assert!(is_missing(ended.series[0].values[2]));
     windows.retain(|uid| uid == "b", 320_001);
-    assert!(windows.pods.is_empty());
+    assert!(windows.by_key.is_empty());
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn a_pods_series_quota_counts_label_size_and_series_from_earlier_scrapes() {
         windows
             .record(pod_in("a", "p"), round as u64, changing)
             .unwrap();
-        assert!(windows.pods["a/p"].cost <= quota::MAX_PER_POD);
+        assert!(windows.by_key["a/p"].cost <= quota::MAX_PER_POD);
     }
     // A second endpoint of the same pod shares the pod's quota.
     let second = Recorded {
@@ -179,7 +179,7 @@ fn a_pods_series_quota_counts_label_size_and_series_from_earlier_scrapes() {
             .starts_with("the pod has more than 50000 series"),
         "{error}"
     );
-    assert!(!windows.pods.contains_key("second"));
+    assert!(!windows.by_key.contains_key("second"));
 }
 
 /// A namespace always gets its fair share of the node's quota, even if others have filled it.
@@ -202,7 +202,7 @@ fn a_namespace_always_gets_its_fair_share_of_the_nodes_series_quota() {
                     )
                     .unwrap();
             }
-            let cost: usize = windows.pods.values().map(|window| window.cost).sum();
+            let cost: usize = windows.by_key.values().map(|window| window.cost).sum();
             assert!(cost <= quota::MAX_PER_NODE, "seed {seed}");
         }
         assert!(refused > 0, "seed {seed}");

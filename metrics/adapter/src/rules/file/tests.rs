@@ -38,8 +38,7 @@ fn the_rules_from_prometheus_adapters_walkthrough_give_the_expected_queries() {
         assert_eq!(rule.metric(series).as_deref(), metric);
     }
     let kinds = caravel_api::Catalog::built_in();
-    // `objects` maps each label to the kind of object that it names, and `label` is the reverse.
-    let deployments = rule.objects(&kinds)["microservice"];
+    let deployments = rule.kinds_by_label(&kinds)["microservice"];
     assert_eq!(
         (
             deployments.plural.as_str(),
@@ -47,11 +46,10 @@ fn the_rules_from_prometheus_adapters_walkthrough_give_the_expected_queries() {
         ),
         ("deployments", Some("microservice"))
     );
-    assert!(!rule.objects(&kinds).contains_key("service"));
-    // `of_objects` builds the query for a custom metric, and `of_namespace` for an external one.
+    assert!(!rule.kinds_by_label(&kinds).contains_key("service"));
     let everything = caravel_api::Selector::everything();
     assert_eq!(
-        rule.of_objects(
+        rule.custom_metric_query(
             "http_requests_total",
             "pod",
             "shop",
@@ -64,7 +62,7 @@ fn the_rules_from_prometheus_adapters_walkthrough_give_the_expected_queries() {
     let topic = caravel_api::Selector::parse("topic=orders").unwrap();
     assert_eq!(
         rules.external[0]
-            .of_namespace("queue_depth", "shop", &topic)
+            .external_metric_query("queue_depth", "shop", &topic)
             .unwrap(),
         r#"max(queue_depth{topic="orders"})"#
     );
