@@ -66,9 +66,7 @@ pub(crate) async fn follow(api: Arc<ApiServer>, schedule: Schedule) {
         return std::future::pending().await;
     }
     let (dir, cluster) = (schedule.dir.clone(), api.store().identity().cluster);
-    let server_id = api.store().identity().node;
-    let earlier =
-        caravel_host::try_spawn_blocking(move || upload::newest(&dir, cluster, server_id));
+    let earlier = caravel_host::try_spawn_blocking(move || upload::newest(&dir, cluster));
     let mut earlier = earlier.await.unwrap_or_default();
     // The newest snapshot from before this restart may not be uploaded yet. A snapshot's name in
     // the bucket says whether it is proven, so an unchecked snapshot needs its trial restore before

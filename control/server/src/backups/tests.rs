@@ -192,22 +192,3 @@ async fn a_restore_on_a_new_machine_needs_the_old_keys() {
         "a second restore has revisions of its own"
     );
 }
-
-#[tokio::test]
-async fn a_starting_server_uploads_only_its_own_scheduled_snapshot() {
-    let dir = tempfile::tempdir().unwrap();
-    let config = config(dir.path());
-    let store = store(&config).await;
-    let (cluster, server) = (store.identity().cluster, store.identity().node);
-    let own = save(&config, &store).await;
-    // Add two newer snapshots: a manual one, and one that another server has scheduled.
-    for (later, scheduled_by) in [(1, None), (2, Some(server ^ 1))] {
-        let created = own.head.created + later;
-        let (head, pieces) = store.backup(created, scheduled_by).await.unwrap();
-        let path = config.snapshots().join(file_name(&head));
-        fs::write(path, Vec::from_iter(pieces.flatten())).unwrap();
-    }
-    let newest = upload::newest(&config.snapshots(), cluster, server).unwrap();
-    assert_eq!(newest.path, own.path);
-    store.shutdown().await;
-}

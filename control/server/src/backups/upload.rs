@@ -26,9 +26,9 @@ pub(super) struct Saved {
     pub proof: Proof,
 }
 
-/// Returns the newest backup in `dir` that the server with the ID `server` saved on its schedule. A
-/// starting server looks for that backup, because the upload may have been interrupted.
-pub(super) fn newest(dir: &Path, cluster: u128, server: u64) -> Option<Saved> {
+/// Returns this cluster's newest backup in `dir`. A starting server needs it, because its upload
+/// may have been interrupted. A manual snapshot in `dir` counts too.
+pub(super) fn newest(dir: &Path, cluster: u128) -> Option<Saved> {
     let found = list(dir).ok()?.into_iter();
     let saved = found.filter_map(|found| {
         Some(Saved {
@@ -38,9 +38,7 @@ pub(super) fn newest(dir: &Path, cluster: u128, server: u64) -> Option<Saved> {
         })
     });
     let own = saved.filter(|Saved { head, path, .. }| {
-        u128::from_str_radix(&head.cluster, 16) == Ok(cluster)
-            && head.scheduled_by == Some(server)
-            && path.ends_with(file_name(head))
+        u128::from_str_radix(&head.cluster, 16) == Ok(cluster) && path.ends_with(file_name(head))
     });
     own.max_by_key(|saved| (saved.head.revision, saved.head.created))
 }
