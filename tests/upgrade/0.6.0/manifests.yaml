@@ -1,0 +1,1 @@
+../6d6d711/manifests.yaml
