@@ -115,10 +115,11 @@ mod tests {
         };
         let failed = Some(Reason::BackupFailed);
         let many = (0..2 * MAX_REPORTED).map(|index| report("many", index, failed));
-        let others = [report("healthy", 0, None), report("few", 0, failed)];
+        // `quiet` sorts after `many`, so the order of the names alone would not report it.
+        let others = [report("healthy", 0, None), report("quiet", 0, failed)];
         let reported = most_urgent(many.chain(others).collect());
         assert_eq!(reported.len(), MAX_REPORTED);
-        assert_eq!(reported[1].claim.namespace, "few");
+        assert_eq!(reported[1].claim.namespace, "quiet");
         assert!(reported.iter().all(|report| !report.faults.is_empty()));
     }
 }
