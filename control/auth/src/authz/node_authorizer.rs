@@ -491,6 +491,10 @@ mod tests {
         let others = parse_fields("spec.nodeName!=n1").unwrap();
         let secret =
             |user, verb, name| Attributes::resource(user, verb, "", "secrets", "ns").named(name);
+        let renew_lease = |name| {
+            let group = "coordination.k8s.io";
+            Attributes::resource(&n1, "update", group, "leases", NODE_LEASE_NAMESPACE).named(name)
+        };
         let cases = [
             (secret(&n1, "get", "pull"), true),
             (secret(&n1, "watch", "env"), true),
@@ -545,28 +549,8 @@ mod tests {
                 },
                 false,
             ),
-            (
-                Attributes::resource(
-                    &n1,
-                    "update",
-                    "coordination.k8s.io",
-                    "leases",
-                    NODE_LEASE_NAMESPACE,
-                )
-                .named("n1"),
-                true,
-            ),
-            (
-                Attributes::resource(
-                    &n1,
-                    "update",
-                    "coordination.k8s.io",
-                    "leases",
-                    NODE_LEASE_NAMESPACE,
-                )
-                .named("n2"),
-                false,
-            ),
+            (renew_lease("n1"), true),
+            (renew_lease("n2"), false),
             (
                 Attributes::resource(&n1, "create", "authentication.k8s.io", "tokenreviews", ""),
                 true,
