@@ -13,6 +13,7 @@
 //! next reconcile.
 
 use std::time::Duration;
+use std::vec;
 
 use caravel_api::{ApiError, Revision};
 use caravel_store::Epoch;
@@ -35,6 +36,8 @@ const BATCH_BYTES: usize = 2 << 20;
 /// The timeout of one write. It is longer than an admission webhook's timeout, so that the
 /// webhook's failure policy applies and the webhook's error is reported.
 const DEADLINE: Duration = Duration::from_secs(65);
+
+type WriteResult = Result<Option<Applied>, (Attempt, Box<ApiError>)>;
 
 /// The result of executing a plan.
 #[derive(Debug, Default)]
@@ -164,14 +167,14 @@ impl Execution<'_> {
                 done.is_interrupted = true;
                 return false;
             }
-            let batch = if done.turn_ends.is_some() {
-                // Building large objects may block the thread. That applies to deletes too, because
-                // a deletion decodes its object.
-                caravel_host::blocking(|| batch(&mut rest, size.min(LARGE_BATCH_SIZE)))
+            let results = if done.turn_ends.is_some() {
+                // Building and encoding large objects would block the worker thread. That applies
+                // to deletes too, because a deletion decodes its object.
+                caravel_host::offload(self.apply_batch(&mut rest, size.min(LARGE_BATCH_SIZE))).await
             } else {
-                batch(&mut rest, size)
+                self.apply_batch(&mut rest, size).await
             };
-            for result in join_all(batch.into_iter().map(|action| self.apply_one(action))).await {
+            for result in results {
                 match result {
                     Ok(Some(applied)) => done.revision = done.revision.max(applied.revision),
                     Ok(None) => {}
@@ -197,12 +200,15 @@ impl Execution<'_> {
         }
     }
 
+    /// Builds the next batch of at most `size` actions, and applies them concurrently.
+    async fn apply_batch(&self, rest: &mut vec::IntoIter<Action>, size: usize) -> Vec<WriteResult> {
+        let actions = batch(rest, size).into_iter();
+        join_all(actions.map(|action| self.apply_one(action))).await
+    }
+
     /// Applies one action, and emits the Event that its [`WriteEvents`] describe for success or
     /// failure. Returns `Ok(None)` if nothing was written.
-    async fn apply_one(
-        &self,
-        mut action: Action,
-    ) -> Result<Option<Applied>, (Attempt, Box<ApiError>)> {
+    async fn apply_one(&self, mut action: Action) -> WriteResult {
         let note = match action {
             Action::Emit(record) => {
                 self.emit(record);
@@ -458,6 +464,42 @@ mod tests {
             .await;
         assert!(done.is_interrupted && done.outcomes.refused.is_empty());
         assert_eq!(executor.log.lock().len(), 1);
+    }
+
+    /// Blocks its thread, as encoding a large object does, until another task has run.
+    struct BlockingExecutor;
+
+    #[async_trait::async_trait]
+    impl Executor for BlockingExecutor {
+        async fn apply(&self, _: Epoch, _: &str, _: Action) -> Result<Applied, ApiError> {
+            let (sender, receiver) = std::sync::mpsc::channel();
+            tokio::spawn(async move { sender.send(()) });
+            receiver
+                .recv_timeout(Duration::from_secs(20))
+                .map_err(ApiError::internal)?;
+            Ok(Applied {
+                revision: Revision(1),
+                name: String::new(),
+            })
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn other_tasks_run_while_a_large_object_is_written() {
+        let (store, _) = cluster(&[] as &[&str]).await;
+        let epoch = store.leadership().borrow().unwrap();
+        // The plan is spawned, so that it runs on the only worker thread.
+        let plan = tokio::spawn(async move {
+            let execution = Execution {
+                executor: &BlockingExecutor,
+                epoch,
+                identity: "test",
+                events: &mpsc::channel(64).0,
+            };
+            let turn_ends = Some(Instant::now() + DEADLINE);
+            execution.plan(vec![create("large")], turn_ends).await
+        });
+        assert_eq!(plan.await.unwrap().revision, Revision(1));
     }
 
     #[tokio::test]
