@@ -323,7 +323,7 @@ impl fmt::Debug for CustomResourceInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "Made({} {})",
+            "CustomResourceInfo({} {})",
             self.definition.metadata.name,
             self.version().name
         )
