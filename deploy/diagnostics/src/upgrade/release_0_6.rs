@@ -5,6 +5,7 @@
 
 use super::changes::{Change, containers, has_annotation, has_limit};
 use super::discovery::{items, text};
+use caravel_ingress_rules::Options;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -149,12 +150,14 @@ fn is_restriction(entry: &Value) -> bool {
 }
 
 fn selects_traefiks_https_port(ingress: &Value) -> bool {
-    let annotation = |name: &str| {
-        let value = &ingress["metadata"]["annotations"][format!("{TRAEFIK}{name}")];
-        value.as_str().unwrap_or_default().trim()
-    };
-    annotation("router.entrypoints") == "websecure"
-        || annotation("router.tls").eq_ignore_ascii_case("true")
+    let annotations = ingress["metadata"]["annotations"].as_object();
+    let traefiks = annotations
+        .into_iter()
+        .flatten()
+        .filter(|(key, _)| key.starts_with(TRAEFIK))
+        .filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())));
+    let namespace = text(ingress, "/metadata/namespace");
+    Options::of_other_controllers(namespace, &traefiks.collect()).force_ssl_redirect
 }
 
 /// Whether `host` is a wildcard such as `*.0.2.10`, which used to match `192.0.2.10`.
@@ -200,7 +203,7 @@ mod tests {
             (json!({"spec": {"priorityClassName": "system-cluster-critical"}}), json!({"spec": {"priorityClassName": "system-node-critical"}})),
             (json!({"metadata": {"annotations": {"kubernetes.io/config.mirror": "a"}}, "spec": {"volumes": [{"csi": {}}]}}), json!({"spec": {"volumes": [{"csi": {}}]}})),
             (json!({"spec": {"local": {}, "mountOptions": ["noatime,ro"]}}), json!({"spec": {"local": {}, "mountOptions": ["noatime"]}})),
-            (annotated(&entry_points, "websecure"), annotated(&entry_points, "web,websecure")),
+            (annotated(&format!("{TRAEFIK}router.tls"), "1"), annotated(&entry_points, "web,websecure")),
             (json!({"spec": {"rules": [{"host": "*.0.2.10"}]}}), json!({"spec": {"rules": [{"host": "*.0.2.test"}]}})),
             (json!({"spec": {"tls": [{"hosts": ["a"]}], "rules": [{"http": {}}]}}), json!({"spec": {"tls": [{"hosts": ["b"]}], "rules": [{"host": "a", "http": {}}]}})),
             (json!({"metadata": {"name": "podmonitors.monitoring.coreos.com"}}), json!({"metadata": {"name": "probes.monitoring.coreos.com"}})),
