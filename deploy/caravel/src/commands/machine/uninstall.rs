@@ -373,12 +373,31 @@ fn daemons(commands: &[&str]) -> Vec<Process> {
                 .file_name()
                 .is_some_and(|name| name.to_string_lossy().starts_with("caravel"));
             let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            let command = line.split('\0').skip(1).find(|word| !word.starts_with('-'));
-            ours && command.is_some_and(|command| commands.contains(&command))
+            ours && subcommand(&line).is_some_and(|command| commands.contains(&command))
                 && network(pid) == here
         })
         .filter_map(|pid| Process::of(pid.parse().ok()?))
         .collect()
+}
+
+/// Returns the subcommand in a process's `cmdline`, whose words are separated by NUL. Global
+/// options may come before it, as in `caravel --config FILE node`.
+fn subcommand(cmdline: &str) -> Option<&str> {
+    let cli = Cli::command();
+    let takes_value = |name| {
+        cli.get_arguments()
+            .any(|option| option.get_long() == Some(name) && option.get_action().takes_values())
+    };
+    let mut words = cmdline.split('\0').skip(1);
+    loop {
+        let word = words.next()?;
+        if !word.starts_with('-') {
+            return Some(word);
+        }
+        if word.strip_prefix("--").is_some_and(takes_value) {
+            words.next();
+        }
+    }
 }
 
 /// Returns the running shims of containers and pod sandboxes, from the runtime's records.
@@ -454,6 +473,20 @@ fn remove(path: &Path) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_subcommand_is_found_after_global_options() {
+        for (line, expected) in [
+            ("caravel node --config server", Some("node")),
+            ("caravel --config /etc/a.yaml node", Some("node")),
+            ("caravel --config=/etc/a.yaml node", Some("node")),
+            ("caravel --log-json --log debug up", Some("up")),
+            ("caravel --config node doctor", Some("doctor")),
+            ("caravel --version", None),
+        ] {
+            assert_eq!(subcommand(&line.replace(' ', "\0")), expected, "{line}");
+        }
+    }
 
     #[test]
     fn configuration_errors_are_ignored_except_in_the_keys_for_paths() {
