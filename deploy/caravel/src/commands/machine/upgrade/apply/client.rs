@@ -170,3 +170,17 @@ fn message(body: &[u8]) -> String {
     );
     plain(&text).chars().take(1200).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use caravel_api::ApiError;
+
+    #[test]
+    fn a_deleted_node_is_told_from_an_unknown_path() {
+        let deleted = ApiError::not_found_in("", "nodes", "node-1");
+        assert!(names_an_object(&deleted.to_json()));
+        assert!(!names_an_object(&ApiError::no_such_resource().to_json()));
+        assert!(!names_an_object(b"404 page not found"));
+    }
+}
