@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 /// The age of a Lease at which this test expects the node controller to mark the node as not ready.
-const GRACE: Duration = Duration::from_secs(41);
+const GRACE: Duration = Duration::from_secs(51);
 /// How long the controller's write should have been pending when the partition is healed. A write
 /// waits ten seconds for a quorum.
 const PENDING_FOR: Duration = Duration::from_secs(4);
