@@ -22,13 +22,13 @@ const URL: &str = "url";
 const KEY: &str = "key";
 const EMAIL: &str = "email";
 
-fn name(config: &Config) -> ObjectName {
+fn secret_name(config: &Config) -> ObjectName {
     let directory = digest([config.directory.as_str()]);
     ObjectName::new(NAMESPACE, format!("acme-account-{directory}"))
 }
 
-fn stored(context: &Context, config: &Config) -> Option<Arc<Secret>> {
-    context.cluster().get(&name(config)).ok().flatten()
+fn stored_secret(context: &Context, config: &Config) -> Option<Arc<Secret>> {
+    context.cluster().get(&secret_name(config)).ok().flatten()
 }
 
 fn field<'a>(secret: &'a Secret, key: &str) -> &'a [u8] {
@@ -48,7 +48,7 @@ pub async fn open(context: &Context, ca: &Ca, session: &Session) -> Result<Accou
     let email = config.email.as_deref().unwrap_or_default();
     let contact = config.email.as_ref().map(|email| format!("mailto:{email}"));
     let contacts = Vec::from_iter(contact.as_deref());
-    let secret = match stored(context, config) {
+    let secret = match stored_secret(context, config) {
         Some(secret) => secret,
         None => register(context, ca, session, &contacts).await?,
     };
@@ -56,7 +56,7 @@ pub async fn open(context: &Context, ca: &Ca, session: &Session) -> Result<Accou
     let (key, directory) = (field(&secret, KEY).into(), config.directory.to_string());
     let account = match session.account().from_parts(url, key, directory).await {
         Err(instant_acme::Error::KeyRejected) => {
-            let why = format!("the account in Secret {} is damaged", name(config));
+            let why = format!("the account in Secret {} is damaged", secret_name(config));
             return Err(Failure::transient(why));
         }
         result => result?,
@@ -66,7 +66,9 @@ pub async fn open(context: &Context, ca: &Ca, session: &Session) -> Result<Accou
         set(&mut updated, EMAIL, email);
         // A failure to change the email must not block certificates. The next order tries again.
         match account.update_contacts(&contacts).await {
-            Ok(()) => _ = context.apply(Action::update(&updated)).await,
+            Ok(()) => {
+                let _ = context.apply(Action::update(&updated)).await;
+            }
             Err(error) => tracing::warn!(%error, "cannot change the email of the ACME account"),
         }
     }
@@ -81,12 +83,15 @@ async fn register(
     session: &Session,
     contact: &[&str],
 ) -> Result<Arc<Secret>, Failure> {
-    // The lock's value is the end of the delay that the CA requested, with the failure behind it.
-    let (config, mut delayed) = (&ca.config, ca.registration.lock().await);
-    if let Some(secret) = stored(context, config) {
+    let config = &ca.config;
+    // The lock allows one registration at a time, and holds any delay that the CA has requested.
+    let mut requested_delay = ca.registration.lock().await;
+    if let Some(secret) = stored_secret(context, config) {
         return Ok(secret);
     }
-    if let Some((until, failure)) = delayed.as_ref().filter(|entry| entry.0 > Instant::now()) {
+    if let Some((until, failure)) = &*requested_delay
+        && *until > Instant::now()
+    {
         return Err(Failure {
             retry_after: Some(*until - Instant::now()),
             ..failure.clone()
@@ -102,21 +107,24 @@ async fn register(
     };
     let directory = config.directory.to_string();
     let created = session.account().create(&new, directory, external.as_ref());
-    let (account, credentials) = created.await.map_err(|error| {
-        let mut failure = Failure::from(error);
-        failure.message = format!("cannot register an account: {}", failure.message);
-        // After a permanent failure, the namespace's orders back off for up to a day. That is too
-        // long here: once the operator has fixed the registration, certificates should follow soon.
-        failure.is_permanent = false;
-        let until = |pause| Instant::now() + MAX_RETRY_AFTER.min(pause);
-        *delayed = failure
-            .retry_after
-            .map(|delay| (until(delay), failure.clone()));
-        failure
-    })?;
-    let (mut secret, name) = (Secret::default(), name(config));
-    (secret.metadata.namespace, secret.metadata.name) = (Some(name.namespace), Some(name.name));
-    secret.type_ = Some("caravel.io/acme-account".to_owned());
+    let (account, credentials) = match created.await {
+        Ok(registered) => registered,
+        Err(error) => {
+            let failure = registration_failure(error);
+            *requested_delay = failure.retry_after.map(|delay| {
+                let until = Instant::now() + MAX_RETRY_AFTER.min(delay);
+                (until, failure.clone())
+            });
+            return Err(failure);
+        }
+    };
+    let name = secret_name(config);
+    let mut secret = Secret {
+        type_: Some("caravel.io/acme-account".to_owned()),
+        ..Secret::default()
+    };
+    secret.metadata.namespace = Some(name.namespace);
+    secret.metadata.name = Some(name.name);
     set(&mut secret, "directory", config.directory.as_str());
     set(&mut secret, URL, account.id());
     set(
@@ -135,12 +143,21 @@ async fn register(
     Ok(secret.into())
 }
 
+fn registration_failure(error: instant_acme::Error) -> Failure {
+    let mut failure = Failure::from(error);
+    failure.message = format!("cannot register an account: {}", failure.message);
+    // After a permanent failure, the namespace's orders back off for up to a day. That is too long
+    // here: once the operator has fixed the registration, certificates should follow soon.
+    failure.is_permanent = false;
+    failure
+}
+
 /// Deletes the stored account after the CA has lost it, as a test CA does on restart. The next
 /// order registers anew.
 pub async fn forget(context: &Context, config: &Config, account: &Account) {
-    let stored =
-        stored(context, config).filter(|secret| field(secret, URL) == account.id().as_bytes());
-    if let Some(secret) = stored {
-        _ = context.apply(Action::delete(&*secret)).await;
+    if let Some(secret) = stored_secret(context, config)
+        && field(&secret, URL) == account.id().as_bytes()
+    {
+        let _ = context.apply(Action::delete(&*secret)).await;
     }
 }

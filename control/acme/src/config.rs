@@ -37,8 +37,8 @@ pub struct ExternalAccount {
 pub struct ConfigError(&'static str, String);
 
 fn read(flag: &'static str, path: &Path) -> Result<Vec<u8>, ConfigError> {
-    let describe = |error| ConfigError(flag, format!("read {}: {error}", path.display()));
-    std::fs::read(path).map_err(describe)
+    let to_config_error = |error| ConfigError(flag, format!("read {}: {error}", path.display()));
+    std::fs::read(path).map_err(to_config_error)
 }
 
 impl Config {

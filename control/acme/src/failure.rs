@@ -61,7 +61,7 @@ impl Failure {
 
     /// Classifies an ACME error document.
     pub fn of_problem(problem: &Problem) -> Self {
-        let kind = kind(problem);
+        let kind = kind_of(problem);
         Self {
             is_permanent: !matches!(
                 kind,
@@ -84,32 +84,33 @@ impl Failure {
             _ => Self::transient(format!("the CA responded with {status}")),
         };
         // Let's Encrypt also reports a brief overload as `rateLimited`, with status 503. Such an
-        // overload is not a rate limit, and does not get the long default pause. At this point,
-        // `retry_after` is set only for `rateLimited`.
+        // overload is not a rate limit, and does not get the long default pause.
+        let says_rate_limited = failure.retry_after.is_some();
         let is_rate_limit = status == StatusCode::TOO_MANY_REQUESTS
-            || failure.retry_after.is_some() && !status.is_server_error();
-        let default = is_rate_limit.then_some(RATE_LIMIT_PAUSE);
-        failure.retry_after = caravel_http::retry_after(response.headers()).or(default);
+            || (says_rate_limited && !status.is_server_error());
+        let default_pause = is_rate_limit.then_some(RATE_LIMIT_PAUSE);
+        failure.retry_after = caravel_http::retry_after(response.headers()).or(default_pause);
         failure.is_resumable =
             is_rate_limit || failure.is_bad_nonce || caravel_http::is_transient(status);
-        failure.is_permanent &= !failure.is_resumable;
+        if failure.is_resumable {
+            failure.is_permanent = false;
+        }
         failure
     }
 }
 
-fn kind(problem: &Problem) -> &str {
+/// The problem's type without its prefix, such as `badNonce`.
+fn kind_of(problem: &Problem) -> &str {
     let kind = problem.r#type.as_deref().unwrap_or("error");
     kind.strip_prefix(ERROR_PREFIX).unwrap_or(kind)
 }
 
 pub fn describe(problem: &Problem) -> String {
-    let details = problem
-        .subproblems
-        .iter()
-        .map(|subproblem| &subproblem.detail);
-    let details = std::iter::once(&problem.detail).chain(details).flatten();
-    let details = Vec::from_iter(details.map(String::as_str));
-    format!("{}: {}", kind(problem), details.join("; "))
+    let mut details: Vec<&str> = Vec::from_iter(problem.detail.as_deref());
+    for subproblem in &problem.subproblems {
+        details.extend(subproblem.detail.as_deref());
+    }
+    format!("{}: {}", kind_of(problem), details.join("; "))
 }
 
 impl From<Error> for Failure {
@@ -121,8 +122,8 @@ impl From<Error> for Failure {
                 Err(other) => Self::transient(other.to_string()),
             },
             Error::Json(error) => Self {
-                // A response that is not JSON, such as a maintenance page, is a temporary problem.
-                // Valid JSON of the wrong shape is a lasting one.
+                // A response that is not JSON, such as a maintenance page, leaves the order
+                // intact. After valid JSON of the wrong shape (`is_data`), a new order is placed.
                 is_resumable: !error.is_data(),
                 ..Self::transient(format!(
                     "the CA's response is not ACME; is acme-directory right? {error}"

@@ -1,12 +1,17 @@
-//! One attempt to get a certificate: places or resumes the order, publishes its challenges, and
-//! stores the result.
-//!
-//! The certificate is stored in the *tenant's Secret*, which is the TLS Secret that an Ingress or
-//! Gateway names.
+//! One attempt to get an ACME certificate for the *tenant's Secret*, which is the TLS Secret that
+//! an Ingress or Gateway names.
 //!
 //! Each attempt is written to the namespace's [`Records`], which are stored in `kube-system` and
 //! have two parts. The *ledger* is a history of orders, from which rate limits and back-offs are
 //! computed. The *open orders* are the unfinished orders, which a later attempt can resume.
+//!
+//! [`Issuance::run`] takes these steps:
+//!
+//! 1. It records the attempt in advance, so that the attempt counts even if this leader crashes.
+//! 2. `fetch` gets the certificate. It opens the order (`place_or_resume`), hands the challenges to
+//!    the proxies (`publish`), has the CA validate them, and submits the CSR.
+//! 3. `store` writes the certificate to the tenant's Secret.
+//! 4. It records the result, and deactivates the order's authorizations at the CA.
 
 use std::time::Duration;
 
@@ -110,32 +115,50 @@ impl<'a> Issuance<'a> {
             Ok(Err(failure)) => Err(failure),
             Err(_) => Err(self.session.timed_out()),
         };
+        self.record_result(records, renewal, &result);
+        records.write(context).await?;
+        // Once the order no longer needs its authorizations, deactivate them, so that the CA does
+        // not reuse them for another namespace. Skip this if the CA has requested a delay.
+        let open = records.orders.get(&wanted.secret);
+        let needs_authorizations = open.is_some_and(|open| open.chain.is_none());
+        let is_delay_requested = result.is_err_and(|failure| failure.retry_after.is_some());
+        if needs_authorizations || is_delay_requested {
+            return Ok(());
+        }
+        if let Some(order) = &mut self.order {
+            _ = timeout(DEACTIVATION_TIMEOUT, order.deactivate()).await;
+        }
+        Ok(())
+    }
+
+    /// Updates the ledger, and removes the open order unless a later attempt can resume it.
+    fn record_result(
+        &mut self,
+        records: &mut Records,
+        renewal: &Renewal,
+        result: &Result<(), Failure>,
+    ) {
+        let (context, wanted) = (self.context, self.wanted);
+        // Once the CA has accepted the CSR, the certificate counts against the rate limits, even if
+        // a later step has failed.
         if self.order.as_mut().is_some_and(Order::is_finalized) {
             records.ledger.record_finalized(wanted);
         }
-        match &result {
-            Ok(()) => _ = records.ledger.backoffs.remove(&wanted.secret),
+        match result {
+            Ok(()) => {
+                records.ledger.backoffs.remove(&wanted.secret);
+                records.orders.remove(&wanted.secret);
+            }
             Err(failure) => {
                 tracing::warn!(secret = %self.secret, "an ACME order failed: {failure}");
                 records
                     .ledger
                     .record_failure(wanted, failure, renewal.expires, context.now());
+                if !failure.is_resumable {
+                    records.orders.remove(&wanted.secret);
+                }
             }
         }
-        if !result.as_ref().is_err_and(|failure| failure.is_resumable) {
-            records.orders.remove(&wanted.secret);
-        }
-        records.write(context).await?;
-        // Once the order no longer needs its authorizations, deactivate them, so that the CA does
-        // not reuse them for another namespace. Skip this if the CA has requested a delay.
-        let open = records.orders.get(&wanted.secret);
-        if open.is_none_or(|open| open.chain.is_some())
-            && !result.is_err_and(|failure| failure.retry_after.is_some())
-            && let Some(order) = &mut self.order
-        {
-            _ = timeout(DEACTIVATION_TIMEOUT, order.deactivate()).await;
-        }
-        Ok(())
     }
 
     /// Gets the certificate from the CA, unless the open order already holds it. Returns the
@@ -163,6 +186,7 @@ impl<'a> Issuance<'a> {
             .as_ref()
             .is_err_and(|failure| failure.is_account_unknown)
         {
+            // The CA has lost the account, so the next attempt must register a new one.
             account::forget(context, &self.ca.config, &account).await;
         }
         let (mut order, key) = result?;
@@ -178,6 +202,8 @@ impl<'a> Issuance<'a> {
             return Err(unusable("it does not name the hosts"));
         }
         records.ledger.record_issued(wanted, &leaf, context.now());
+        // Keep the chain in the open order. If the Secret cannot be written, the next attempt then
+        // needs no new certificate.
         records.orders.set_chain(&wanted.secret, &chain);
         Ok((chain, key))
     }
@@ -195,9 +221,13 @@ impl<'a> Issuance<'a> {
             let order = Order::resume(account, &self.session, &open.url).await?;
             return Ok((order, open.key.clone()));
         }
-        let mut failed = Vec::new();
-        let result = Order::place(account, &self.session, request, &mut failed).await;
-        records.ledger.record_failed_validations(wanted, &failed);
+        // Placing an order may deactivate pending authorizations of an earlier order. The CA counts
+        // those as failed validations, whether or not the new order is placed.
+        let mut failed_hosts = Vec::new();
+        let result = Order::place(account, &self.session, request, &mut failed_hosts).await;
+        records
+            .ledger
+            .record_failed_validations(wanted, &failed_hosts);
         let order = result?;
         let key = order::new_key()?;
         let open = OpenOrder::new(
@@ -259,8 +289,9 @@ impl<'a> Issuance<'a> {
 
     /// Writes `pem`, a chain and its key, to the tenant's Secret.
     async fn store(&self, pem: &(String, String)) -> Result<(), Failure> {
-        let (context, wanted) = (self.context, self.wanted);
-        let leaf = Leaf::parse(pem.0.as_bytes()).ok_or_else(|| unusable("it is not PEM"))?;
+        let context = self.context;
+        let (chain, _key) = pem;
+        let leaf = Leaf::parse(chain.as_bytes()).ok_or_else(|| unusable("it is not PEM"))?;
         let directory = self.ca.config.directory.as_str();
         for attempt in 1.. {
             let stored = context.cluster().get::<Secret>(&self.secret).ok().flatten();
@@ -275,18 +306,27 @@ impl<'a> Issuance<'a> {
                 Err(error) => return Err(Failure::of_write("the certificate", &error)),
             }
         }
-        let hosts = Vec::from_iter(wanted.hosts.keys().take(3).map(String::as_str)).join(", ");
-        let more = if wanted.hosts.len() > 3 {
+        self.announce(&leaf);
+        Ok(())
+    }
+
+    /// Reports the new certificate in the log and in Events.
+    fn announce(&self, leaf: &Leaf) {
+        const HOSTS_SHOWN: usize = 3;
+        let (context, wanted) = (self.context, self.wanted);
+        let hosts =
+            Vec::from_iter(wanted.hosts.keys().take(HOSTS_SHOWN).map(String::as_str)).join(", ");
+        let more = if wanted.hosts.len() > HOSTS_SHOWN {
             " and others"
         } else {
             ""
         };
         let message = format!("issued for {hosts}{more}, valid until {}", leaf.not_after);
         tracing::info!(secret = %self.secret, "an ACME certificate was {message}");
-        for event in wanted.events(false, ISSUED, &message) {
+        let is_warning = false;
+        for event in wanted.events(is_warning, ISSUED, &message) {
             _ = context.events.try_send(event);
         }
-        Ok(())
     }
 }
 

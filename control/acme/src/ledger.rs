@@ -1,22 +1,17 @@
-//! The *ledger* of a namespace: its recent ACME orders, back-offs and proved hosts, from which its
-//! rate limits are computed. This module does no I/O.
-//!
-//! The *tenant* is whoever can write to the namespace. A namespace has *proved* a host once the CA
-//! has validated that host for one of the namespace's own orders. A *duplicate* is a certificate
-//! for exactly the same hosts as an earlier one.
+//! The *ledger* of a namespace: its recent ACME orders, back-offs and validated hosts, from which
+//! its rate limits are computed. This module does no I/O.
 //!
 //! All namespaces share one ACME account, so the ledger keeps each namespace within a share of the
-//! CA's limits. A *back-off* follows a failure, and the tenant can reset it by changing the hosts
-//! or the annotation `caravel.io/acme-retry`. A *limit* counts orders in a time window, and cannot
-//! be reset. For example, with at most 2 orders in three hours:
+//! CA's limits. A *back-off* follows a failure. The namespace's users can reset it by changing the
+//! hosts or the annotation `caravel.io/acme-retry`. A *limit* counts orders in a time window, and
+//! cannot be reset. For example, with at most 2 orders in three hours:
 //!
 //! ```text
 //! 10:00  the first order fails     back-off until 10:01
 //! 10:01  the second order fails    back-off until 10:05, limit until 13:00
 //! ```
 //!
-//! The ledger is stored where the tenant cannot write (ADR 61). An order is recorded as failed
-//! before it is placed, so that it still counts if the leader changes.
+//! The ledger is stored where the namespace's users cannot write (ADR 61).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -42,20 +37,33 @@ const WEEK: i64 = 7 * DAY;
 /// The most failed validations of one host in an hour. Let's Encrypt allows five, so one is left
 /// for another namespace.
 const MAX_FAILED_VALIDATIONS: usize = 4;
-/// The most certificates for one set of hosts in a week, as Let's Encrypt allows.
+/// The most *duplicates* in a week, as Let's Encrypt allows. Duplicates are certificates for
+/// exactly the same set of hosts.
 const MAX_DUPLICATES: usize = 5;
 /// How many of these certificates can be ordered without a pause.
 const QUICK_DUPLICATES: usize = 3;
 /// The pause before each further duplicate. In this time, the CA's limit refills by one
 /// certificate.
 const DUPLICATE_PAUSE: i64 = 34 * HOUR;
-/// How long a namespace keeps its proof of a host that it no longer requests. With a longer time,
-/// the namespace could take back a host that has moved to another namespace.
+/// A namespace has *proved* a host once the CA has validated the host for one of its orders. This
+/// is how long it keeps that proof after it stops requesting the host. With a longer time, the
+/// namespace could take back a host that has moved to another namespace.
 const PROOF_RETENTION: i64 = HOUR;
+/// An entry that is further in the future than this was written by a wrong clock.
+const MAX_CLOCK_SKEW: i64 = DAY;
 /// The message that is recorded before an attempt. It remains if the attempt never finishes.
 const INTERRUPTED: &str = "the order was interrupted";
 pub const MAX_RETRY_AFTER: Duration = Duration::from_secs(WEEK.unsigned_abs());
 
+/// The time until which a limit forbids an order, and the limit's description.
+type Limit = (Timestamp, String);
+
+/// The controller asks [`Ledger::limit`] whether it may order, and then reports each step:
+///
+/// 1. `begin` or `resume` counts the attempt as failed in advance, in case the leader changes.
+/// 2. `record_placed` says that the order exists at the CA, and can be resumed.
+/// 3. `record_finalized` says that the CA has accepted the CSR.
+/// 4. `record_issued` or `record_failure` gives the result.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Ledger {
@@ -68,7 +76,7 @@ pub struct Ledger {
     /// may take such a host.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     released: BTreeMap<String, Timestamp>,
-    /// The last certificate of each of the tenant's Secrets, by the Secret's name.
+    /// The last certificate of each of the namespace's Secrets, by the Secret's name.
     pub issued: BTreeMap<String, Issued>,
     /// The back-off of each Secret, by its name.
     pub backoffs: BTreeMap<String, Backoff>,
@@ -91,7 +99,7 @@ pub struct Issued {
     /// Consecutive transient failures of the request for renewal information.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub check_failures: Option<u32>,
-    /// The middle of the certificate's lifetime. It is stored here because the tenant could forge
+    /// The middle of the certificate's lifetime. It is stored here because a user could forge
     /// the certificate in the Secret.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub half_life: Option<Timestamp>,
@@ -132,9 +140,26 @@ struct Order {
     issued: bool,
 }
 
+impl Order {
+    /// Whether a limit still counts the order, or its `Retry-After` is not over yet.
+    fn is_needed(&self, now: Timestamp) -> bool {
+        let counts_as_certificate = self.issued || !self.domains.is_empty();
+        let window = if counts_as_certificate {
+            WEEK
+        } else {
+            ORDER_WINDOW
+        };
+        after(self.at, window) > now || self.retry_at.is_some_and(|retry_at| retry_at > now)
+    }
+}
+
+fn is_far_ahead(at: Timestamp, now: Timestamp) -> bool {
+    at > after(now, MAX_CLOCK_SKEW)
+}
+
 /// The last two labels of `host`, which approximate the registered domain that the CA limits. All
 /// hosts below a suffix such as `co.uk` count as one domain, which is stricter than the CA.
-fn domain(host: &str) -> &str {
+fn domain_of(host: &str) -> &str {
     let dot = host.rmatch_indices('.').nth(1);
     dot.map_or(host, |(index, _)| &host[index + 1..])
 }
@@ -161,8 +186,10 @@ impl Ledger {
         is_taken: impl Fn(&str) -> bool,
         now: Timestamp,
     ) {
+        // Forget the expired proofs, and those written by a clock that was far ahead.
         self.released
-            .retain(|_, at| after(*at, PROOF_RETENTION) > now && *at <= after(now, DAY));
+            .retain(|_, at| after(*at, PROOF_RETENTION) > now && !is_far_ahead(*at, now));
+        // Restore the released hosts that are requested again.
         for host in requested {
             let key = digest([host]);
             if self.released.contains_key(&key) && !is_taken(host) {
@@ -170,22 +197,24 @@ impl Ledger {
                 self.hosts.insert((*host).to_owned());
             }
         }
-        self.hosts.retain(|host| {
-            let is_requested = requested.contains(host.as_str());
-            if !is_requested && self.released.len() < MAX_HOSTS_OF_NAMESPACE {
+        // Release the hosts that are no longer requested.
+        let unrequested = self
+            .hosts
+            .extract_if(.., |host| !requested.contains(host.as_str()));
+        for host in unrequested {
+            if self.released.len() < MAX_HOSTS_OF_NAMESPACE {
                 self.released.insert(digest([host]), now);
             }
-            is_requested
-        });
+        }
     }
 
     /// Drops the entries that no limit needs any more, and those written by a clock that was far
-    /// ahead. `leaf` reads a Secret's certificate. If another CA has been configured, only the
-    /// proved and released hosts are kept.
+    /// ahead. `read_certificate` reads the certificate in a Secret. If another CA has been
+    /// configured, only the proved and released hosts are kept.
     pub fn prune(
         &mut self,
         wanted: &[WantedCertificate],
-        leaf: impl Fn(&str) -> Option<Leaf>,
+        read_certificate: impl Fn(&str) -> Option<Leaf>,
         config: &Config,
         now: Timestamp,
     ) {
@@ -197,31 +226,49 @@ impl Ledger {
                 ..Self::default()
             };
         }
-        let secrets = BTreeMap::from_iter(wanted.iter().map(|wanted| (&wanted.secret, wanted)));
-        let tomorrow = after(now, DAY);
-        let mut unwanted = 0;
+        let by_secret = BTreeMap::from_iter(wanted.iter().map(|one| (one.secret.as_str(), one)));
+        self.prune_issued(&by_secret, read_certificate, now);
+        self.prune_backoffs(&by_secret, now);
+        self.orders
+            .retain(|order| order.is_needed(now) && !is_far_ahead(order.at, now));
+    }
+
+    fn prune_issued(
+        &mut self,
+        wanted_by_secret: &BTreeMap<&str, &WantedCertificate>,
+        read_certificate: impl Fn(&str) -> Option<Leaf>,
+        now: Timestamp,
+    ) {
+        let mut unwanted_count = 0;
         self.issued.retain(|secret, issued| {
-            if secrets.contains_key(secret) {
-                return issued.at <= tomorrow;
+            if wanted_by_secret.contains_key(secret.as_str()) {
+                return !is_far_ahead(issued.at, now);
             }
             // The entry of a Secret that is no longer wanted is kept while that Secret still holds
-            // the unexpired certificate.
-            let is_stored =
-                leaf(secret).is_some_and(|stored| stored.id == issued.id && stored.not_after > now);
-            unwanted += usize::from(is_stored);
-            is_stored && unwanted <= MAX_SECRETS_OF_NAMESPACE
+            // the unexpired certificate. The number of such entries is limited.
+            let is_stored = read_certificate(secret)
+                .is_some_and(|stored| stored.id == issued.id && stored.not_after > now);
+            if !is_stored {
+                return false;
+            }
+            unwanted_count += 1;
+            unwanted_count <= MAX_SECRETS_OF_NAMESPACE
         });
+    }
+
+    /// Drops the back-offs whose request has changed or is gone.
+    fn prune_backoffs(
+        &mut self,
+        wanted_by_secret: &BTreeMap<&str, &WantedCertificate>,
+        now: Timestamp,
+    ) {
+        // No valid back-off is longer than a week.
+        let latest_valid_end = after(now, MAX_CLOCK_SKEW + WEEK);
         self.backoffs.retain(|secret, backoff| {
-            let is_same = |wanted: &&WantedCertificate| request_digest(wanted) == backoff.request;
-            secrets.get(secret).is_some_and(is_same) && backoff.until <= after(tomorrow, WEEK)
-        });
-        self.orders.retain(|order| {
-            let window = if order.domains.is_empty() && !order.issued {
-                ORDER_WINDOW
-            } else {
-                WEEK
+            let Some(wanted) = wanted_by_secret.get(secret.as_str()) else {
+                return false;
             };
-            order.at <= tomorrow && (after(order.at, window) > now || order.retry_at > Some(now))
+            request_digest(wanted) == backoff.request && backoff.until <= latest_valid_end
         });
     }
 
@@ -234,100 +281,147 @@ impl Ledger {
 
     /// The end of the delay that the CA requested for these hosts, with a description. It is the
     /// only limit that also applies to resuming an order.
-    pub fn retry_after(
-        &self,
-        wanted: &WantedCertificate,
-        now: Timestamp,
-    ) -> Option<(Timestamp, String)> {
-        let hosts = wanted.hosts_digest();
-        let same = self.orders.iter().filter(|order| order.hosts == hosts);
+    pub fn retry_after(&self, wanted: &WantedCertificate, now: Timestamp) -> Option<Limit> {
+        let hosts_digest = wanted.hosts_digest();
+        let same = self
+            .orders
+            .iter()
+            .filter(|order| order.hosts == hosts_digest);
         let until = same.filter_map(|order| order.retry_at).max()?;
         (until > now).then(|| (until, "the CA requested a delay".to_owned()))
     }
 
     /// If a limit forbids a new order now, returns when the limit expires, and a description of it.
+    /// If several limits apply, the one that expires last is returned.
     pub fn limit(
         &self,
         wanted: &WantedCertificate,
         config: &Config,
         now: Timestamp,
-    ) -> Option<(Timestamp, String)> {
-        let mut limits = Vec::from_iter(self.retry_after(wanted, now));
-        if let Some(at) = self.below_limit_at(config.max_orders, ORDER_WINDOW, |_| true) {
-            let count = config.max_orders;
-            let why = format!(
-                "this namespace has placed {count} orders in 3 hours (acme-namespace-orders)"
-            );
-            limits.push((at, why));
-        }
+    ) -> Option<Limit> {
+        let mut limits = Vec::new();
+        limits.extend(self.retry_after(wanted, now));
+        limits.extend(self.order_limit(config.max_orders));
         limits.extend(self.duplicate_limit(wanted));
         for host in wanted.hosts.keys() {
-            let (host_digest, domain_digest) = (digest([host]), digest([domain(host)]));
-            let failed = self.below_limit_at(MAX_FAILED_VALIDATIONS, HOUR, |order| {
-                order.failed.contains(&host_digest)
-            });
-            let why =
-                || format!("{host} has failed {MAX_FAILED_VALIDATIONS} validations in an hour");
-            limits.extend(failed.map(|at| (at, why())));
-            let count = config.max_certificates;
-            let full =
-                self.below_limit_at(count, WEEK, |order| order.domains.contains(&domain_digest));
-            if let Some(at) = full.filter(|_| !self.is_renewal(wanted)) {
-                let why = format!(
-                    "this namespace got {count} new certificates under {} in a week (acme-namespace-certificates)",
-                    domain(host)
-                );
-                limits.push((at, why));
+            limits.extend(self.failed_validation_limit(host));
+            if let Some(limit) = self.domain_limit(domain_of(host), config.max_certificates)
+                && !self.is_renewal(wanted)
+            {
+                limits.push(limit);
             }
         }
-        limits.into_iter().max().filter(|(at, _)| *at > now)
+        let (until, why) = limits.into_iter().max()?;
+        (until > now).then_some((until, why))
+    }
+
+    /// The limit on all of the namespace's orders.
+    fn order_limit(&self, max: usize) -> Option<Limit> {
+        let until = self.next_allowed_at(max, ORDER_WINDOW, |_any_order| true)?;
+        let why =
+            format!("this namespace has placed {max} orders in 3 hours (acme-namespace-orders)");
+        Some((until, why))
+    }
+
+    fn failed_validation_limit(&self, host: &str) -> Option<Limit> {
+        let host_digest = digest([host]);
+        let has_failed = |order: &Order| order.failed.contains(&host_digest);
+        let until = self.next_allowed_at(MAX_FAILED_VALIDATIONS, HOUR, has_failed)?;
+        let why = format!("{host} has failed {MAX_FAILED_VALIDATIONS} validations in an hour");
+        Some((until, why))
+    }
+
+    /// The limit on new certificates under one domain.
+    fn domain_limit(&self, domain: &str, max: usize) -> Option<Limit> {
+        let domain_digest = digest([domain]);
+        let is_under_domain = |order: &Order| order.domains.contains(&domain_digest);
+        let until = self.next_allowed_at(max, WEEK, is_under_domain)?;
+        let why = format!(
+            "this namespace got {max} new certificates under {domain} in a week (acme-namespace-certificates)"
+        );
+        Some((until, why))
     }
 
     /// The limit on duplicates: after [`QUICK_DUPLICATES`] in a week, each further one needs a
     /// pause, and [`MAX_DUPLICATES`] is the maximum. The limit expires at the latest when the
-    /// Secret's certificate is due for renewal, so it never delays a renewal.
-    fn duplicate_limit(&self, wanted: &WantedCertificate) -> Option<(Timestamp, String)> {
-        let hosts = wanted.hosts_digest();
-        let is_same = |order: &Order| order.issued && order.hosts == hosts;
-        let quick = self.below_limit_at(QUICK_DUPLICATES, WEEK, is_same)?;
-        let paused = self.below_limit_at(1, DUPLICATE_PAUSE, is_same)?.min(quick);
-        let full = self.below_limit_at(MAX_DUPLICATES, WEEK, is_same);
-        let until = full.map_or(paused, |at| at.max(paused));
-        let issued = self
-            .issued
-            .get(&wanted.secret)
-            .filter(|issued| issued.hosts == hosts);
-        let due = issued
-            .into_iter()
-            .flat_map(|issued| [issued.half_life, issued.renew_at]);
-        let count = self.orders.iter().filter(|order| is_same(order)).count();
+    /// Secret's certificate is due for renewal, so it never delays a renewal. For a user who
+    /// deletes the Secret every hour:
+    ///
+    /// ```text
+    /// hours 0, 1, 2   three certificates without a pause
+    /// hours 36, 70    two more, each after a pause of 34 hours
+    /// hour 168        the next one, because the first is now a week old
+    /// ```
+    fn duplicate_limit(&self, wanted: &WantedCertificate) -> Option<Limit> {
+        let hosts_digest = wanted.hosts_digest();
+        let is_duplicate = |order: &Order| order.issued && order.hosts == hosts_digest;
+
+        // Wait for the pause after the newest duplicate, but only until the last week has so few
+        // duplicates that no pause is needed.
+        let no_pause_from = self.next_allowed_at(QUICK_DUPLICATES, WEEK, is_duplicate)?;
+        let newest = self.orders.iter().rfind(|order| is_duplicate(order))?;
+        let mut until = after(newest.at, DUPLICATE_PAUSE).min(no_pause_from);
+        // At the weekly maximum, also wait until the count has fallen below it.
+        if let Some(below_maximum_at) = self.next_allowed_at(MAX_DUPLICATES, WEEK, is_duplicate) {
+            until = until.max(below_maximum_at);
+        }
+        if let Some(renewal_at) = self.renewal_due_at(&wanted.secret, &hosts_digest) {
+            until = until.min(renewal_at);
+        }
+
+        let count = self
+            .orders
+            .iter()
+            .filter(|order| is_duplicate(order))
+            .count();
         let why = format!(
             "this namespace got {count} certificates for the same hosts in a week, and CAs allow about {MAX_DUPLICATES}. Keep the Secret instead of deleting it"
         );
-        Some((due.flatten().fold(until, Timestamp::min), why))
+        Some((until, why))
+    }
+
+    /// When the Secret's last certificate is due for renewal, if it is for these hosts.
+    fn renewal_due_at(&self, secret: &str, hosts_digest: &str) -> Option<Timestamp> {
+        let issued = self.issued.get(secret)?;
+        if issued.hosts != hosts_digest {
+            return None;
+        }
+        [issued.half_life, issued.renew_at]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Applies a limit of `max` orders in `window` seconds to the orders for which `counts` is
     /// true. Returns the time at which the limit allows the next order, or `None` if fewer than
-    /// `max` such orders are recorded.
-    fn below_limit_at(
+    /// `max` such orders are recorded. That time may be in the past. For example, with orders at
+    /// 10:00, 10:20 and 10:40, a limit of 2 in an hour allows the next order at 11:20.
+    fn next_allowed_at(
         &self,
         max: usize,
         window: i64,
         counts: impl Fn(&Order) -> bool,
     ) -> Option<Timestamp> {
         let mut newest_first = self.orders.iter().rev().filter(|order| counts(order));
-        Some(after(newest_first.nth(max.saturating_sub(1))?.at, window))
+        // Fewer than `max` orders are left in the window once this one has left it.
+        let oldest_counted = newest_first.nth(max.saturating_sub(1))?;
+        Some(after(oldest_counted.at, window))
     }
 
+    /// Digests of the domains under which the certificate counts as new. A renewal has none.
     fn new_domains(&self, wanted: &WantedCertificate) -> BTreeSet<String> {
-        let new_hosts = wanted.hosts.keys().filter(|_| !self.is_renewal(wanted));
-        new_hosts.map(|host| digest([domain(host)])).collect()
+        if self.is_renewal(wanted) {
+            return BTreeSet::new();
+        }
+        let hosts = wanted.hosts.keys();
+        hosts.map(|host| digest([domain_of(host)])).collect()
     }
 
     fn last_order(&mut self, wanted: &WantedCertificate) -> Option<&mut Order> {
-        let hosts = wanted.hosts_digest();
-        self.orders.iter_mut().rfind(|order| order.hosts == hosts)
+        let hosts_digest = wanted.hosts_digest();
+        self.orders
+            .iter_mut()
+            .rfind(|order| order.hosts == hosts_digest)
     }
 
     fn push_order(&mut self, wanted: &WantedCertificate, now: Timestamp) {
@@ -366,7 +460,9 @@ impl Ledger {
     ) {
         self.push_order(wanted, now);
         let backoff = self.count_attempt(wanted);
-        backoff.until = after(now, delay(backoff.failures, false, expires, now));
+        // An interruption counts as a transient failure.
+        let is_permanent = false;
+        backoff.until = after(now, delay(backoff.failures, is_permanent, expires, now));
     }
 
     /// Records an attempt to resume an order. `placed` is when the order was placed. The order is
@@ -410,10 +506,12 @@ impl Ledger {
             order.issued = true;
             order.domains.extend(domains);
         }
-        let hosts = wanted.hosts_digest();
+        // The limit on duplicates needs only the newest ones. Unmark the others, so that `prune`
+        // can drop them sooner.
+        let hosts_digest = wanted.hosts_digest();
         let newest_first = self.orders.iter_mut().rev();
-        let same = newest_first.filter(|order| order.issued && order.hosts == hosts);
-        for order in same.skip(MAX_DUPLICATES) {
+        let duplicates = newest_first.filter(|order| order.issued && order.hosts == hosts_digest);
+        for order in duplicates.skip(MAX_DUPLICATES) {
             order.issued = false;
         }
     }
@@ -447,14 +545,14 @@ impl Ledger {
         self.record_failed_validations(wanted, &failure.hosts);
         if let Some(order) = self.last_order(wanted) {
             // An order that got no certificate does not count against the limit of its domains.
-            order.domains.retain(|_| order.issued);
+            if !order.issued {
+                order.domains.clear();
+            }
             order.retry_at = retry_at;
         }
         if let Some(backoff) = self.backoffs.get_mut(&wanted.secret) {
-            let backoff_end = after(
-                now,
-                delay(backoff.failures, failure.is_permanent, expires, now),
-            );
+            let seconds = delay(backoff.failures, failure.is_permanent, expires, now);
+            let backoff_end = after(now, seconds);
             backoff.until = retry_at.map_or(backoff_end, |at| at.max(backoff_end));
             backoff.message.clone_from(&failure.message);
         }
@@ -466,10 +564,14 @@ impl Ledger {
 /// expiry, before or after it, the cap shrinks to a quarter of the time between now and the expiry,
 /// but not below a minute.
 fn delay(failures: u32, is_permanent: bool, expires: Option<Timestamp>, now: Timestamp) -> i64 {
-    let longest = if is_permanent { DAY } else { HOUR };
-    let distance = expires.map(|at| (at.as_second() - now.as_second()).abs());
-    let longest = distance.map_or(longest, |distance| (distance / 4).clamp(MINUTE, longest));
-    (MINUTE << (2 * failures.saturating_sub(1).min(8))).min(longest)
+    let mut cap = if is_permanent { DAY } else { HOUR };
+    if let Some(expires) = expires {
+        let seconds_from_expiry = (expires.as_second() - now.as_second()).abs();
+        cap = (seconds_from_expiry / 4).clamp(MINUTE, cap);
+    }
+    // The exponent is bounded to prevent an overflow. 4^8 minutes exceed any cap.
+    let exponent = failures.saturating_sub(1).min(8);
+    (MINUTE * 4_i64.pow(exponent)).min(cap)
 }
 
 #[cfg(test)]

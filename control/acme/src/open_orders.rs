@@ -83,7 +83,7 @@ fn name(namespace: &str) -> String {
     format!("acme-orders.{namespace}")
 }
 
-fn stored(cluster: &Cluster, namespace: &str) -> Option<Arc<Entry>> {
+fn stored_entry(cluster: &Cluster, namespace: &str) -> Option<Arc<Entry>> {
     cluster.entry(&Secret::resource_type().key(NAMESPACE, &name(namespace)))
 }
 
@@ -119,7 +119,7 @@ pub struct OpenOrders(BTreeMap<String, OpenOrder>);
 impl OpenOrders {
     pub fn read(cluster: &Cluster, namespace: &str) -> Self {
         Self(
-            stored(cluster, namespace)
+            stored_entry(cluster, namespace)
                 .as_ref()
                 .map(parse)
                 .unwrap_or_default(),
@@ -161,8 +161,11 @@ impl OpenOrders {
     /// match a certificate in `wanted`.
     pub fn prune(&mut self, wanted: &[WantedCertificate], config: &Config, now: Timestamp) {
         self.0.retain(|secret, order| {
-            let wanted = wanted.iter().find(|wanted| wanted.secret == *secret);
-            wanted.is_some_and(|wanted| request_digest(wanted, config) == order.request)
+            let certificate = wanted
+                .iter()
+                .find(|certificate| certificate.secret == *secret);
+            certificate
+                .is_some_and(|certificate| request_digest(certificate, config) == order.request)
                 && after(now, -MAX_ORDER_AGE_SECONDS) < order.placed
                 && order.placed <= after(now, DAY)
         });
@@ -170,8 +173,8 @@ impl OpenOrders {
 
     /// Stores the orders, or deletes the Secret if there are none.
     pub async fn write(&self, context: &Context, namespace: &str) -> Result<(), ApiError> {
-        let stored =
-            stored(&context.cluster(), namespace).and_then(|entry| entry.decode::<Secret>().ok());
+        let stored = stored_entry(&context.cluster(), namespace)
+            .and_then(|entry| entry.decode::<Secret>().ok());
         let mut secret = stored.as_deref().cloned().unwrap_or_default();
         secret.metadata.namespace = Some(NAMESPACE.to_owned());
         secret.metadata.name = Some(name(namespace));

@@ -1,13 +1,17 @@
 //! One ACME order (RFC 8555, section 7.4). Each step starts from the order's status at the CA, so a
-//! step can safely be repeated.
+//! step can safely be repeated:
+//!
+//! ```text
+//! place, resume   pending             the CA offers an authorization with challenges for each host
+//! tokens          pending             the caller has the proxies serve the challenges' tokens
+//! validate        pending -> ready    the CA fetches the tokens
+//! finalize        ready -> valid      the CA signs the CSR, and is `processing` meanwhile
+//! ```
 //!
 //! All namespaces use one ACME account. A CA caches the account's authorization for a host, and
 //! would issue a certificate to the next namespace without a challenge. So an order accepts only
 //! authorizations whose challenges nobody has answered yet, and deactivates them when it is done.
 //! To *answer* a challenge is to tell the CA that the challenge is ready for validation.
-//!
-//! After a *resumable* `Failure`, the next attempt continues with the same order. After any other,
-//! it places a new order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -43,6 +47,8 @@ pub struct Token {
     pub key_authorization: String,
 }
 
+/// An order at the CA. After a *resumable* [`Failure`], the next attempt continues with the same
+/// order. After any other failure, it places a new order.
 pub struct Order {
     order: instant_acme::Order,
     session: Session,
@@ -71,14 +77,14 @@ pub fn new_key() -> Result<String, Failure> {
 }
 
 impl Order {
-    /// Places an order with a fresh challenge for every host. `failed` receives the hosts whose
-    /// pending authorization had to be deactivated, which Let's Encrypt counts as a failed
+    /// Places an order with a fresh challenge for every host. `failed_hosts` receives the hosts
+    /// whose pending authorization had to be deactivated, which Let's Encrypt counts as a failed
     /// validation.
     pub async fn place(
         account: &Account,
         session: &Session,
         request: &Request<'_>,
-        failed: &mut Vec<String>,
+        failed_hosts: &mut Vec<String>,
     ) -> Result<Self, Failure> {
         // If the first order reuses answered authorizations, they are deactivated, so that a second
         // order gets new ones.
@@ -87,7 +93,8 @@ impl Order {
                 order: new_order(account, request).await?,
                 session: session.clone(),
             };
-            if order.deactivate_answered(failed).await? {
+            let had_answered = order.deactivate_answered(failed_hosts).await?;
+            if had_answered {
                 continue;
             }
             let tokens = order.tokens().await?;
@@ -125,7 +132,10 @@ impl Order {
 
     /// Deactivates the authorizations that were answered before, and returns whether there were
     /// any.
-    async fn deactivate_answered(&mut self, failed: &mut Vec<String>) -> Result<bool, Failure> {
+    async fn deactivate_answered(
+        &mut self,
+        failed_hosts: &mut Vec<String>,
+    ) -> Result<bool, Failure> {
         let mut authorizations = self.order.authorizations();
         let mut is_any_answered = false;
         while let Some(authorization) = authorizations.next().await {
@@ -135,9 +145,11 @@ impl Order {
             }
             is_any_answered = true;
             if authorization.status == AuthorizationStatus::Pending {
-                failed.push(authorization.identifier().to_string());
+                failed_hosts.push(authorization.identifier().to_string());
             }
-            if let Err(failure) = authorization.deactivate().await.map_err(Failure::from)
+            // A refusal is ignored here. If the authorization is then reused again, `place` fails.
+            let deactivated = authorization.deactivate().await.map_err(Failure::from);
+            if let Err(failure) = deactivated
                 && failure.is_resumable
             {
                 return Err(failure);
@@ -180,10 +192,13 @@ impl Order {
         let failure = match polled.await {
             Ok(OrderStatus::Pending) => Failure::resumable("the CA is still validating the hosts"),
             Ok(_) => return Ok(()),
+            // A resumable failure, such as an outage of the CA, says nothing about the hosts.
             Err(failure) if failure.is_resumable => return Err(failure),
             Err(failure) => failure,
         };
-        Err(self.explain(failure).await?)
+        // The order has failed or is still pending. Its challenges may say why.
+        let explained = self.explain(failure).await?;
+        Err(explained)
     }
 
     async fn answer_challenges(&mut self) -> Result<(), Failure> {
@@ -192,10 +207,14 @@ impl Order {
         while let Some(authorization) = authorizations.next().await {
             let mut authorization = authorization?;
             let url = authorization.url().to_owned();
-            if is_unanswered(&authorization)
-                && let Some(mut challenge) = authorization.challenge(ChallengeType::Http01)
-                && let Err(failure) = challenge.set_ready().await.map_err(Failure::from)
-            {
+            if !is_unanswered(&authorization) {
+                continue;
+            }
+            let Some(mut challenge) = authorization.challenge(ChallengeType::Http01) else {
+                continue;
+            };
+            let answered = challenge.set_ready().await.map_err(Failure::from);
+            if let Err(failure) = answered {
                 if failure.is_resumable {
                     return Err(failure);
                 }
@@ -270,28 +289,7 @@ impl Order {
     /// PEM.
     pub async fn finalize(&mut self, hosts: &[String], key: &str) -> Result<String, Failure> {
         if self.status() == OrderStatus::Ready {
-            let request = signing_request(hosts, key);
-            let request = request
-                .map_err(|error| Failure::transient(format!("cannot create a CSR: {error}")))?;
-            if let Err(failure) = self
-                .order
-                .finalize_csr(&request)
-                .await
-                .map_err(Failure::from)
-            {
-                // If a response was lost, the repeated request gets `orderNotReady` although the CA
-                // has accepted the CSR. The order's status shows whether that happened.
-                if !failure.is_resumable {
-                    self.order.refresh().await?;
-                }
-                if self.status() == OrderStatus::Ready {
-                    return Err(failure);
-                }
-                if !self.is_finalized() {
-                    let problem = self.order.state().error.as_ref();
-                    return Err(problem.map_or(failure, Failure::of_problem));
-                }
-            }
+            self.submit_csr(hosts, key).await?;
         }
         let waiting = [OrderStatus::Ready, OrderStatus::Processing];
         let chain = match self.poll_while(&waiting).await? {
@@ -299,6 +297,30 @@ impl Order {
             _ => None,
         };
         chain.ok_or_else(|| Failure::resumable("the CA is still signing the certificate"))
+    }
+
+    /// Succeeds if the CA has accepted the CSR, even if the request itself failed.
+    async fn submit_csr(&mut self, hosts: &[String], key: &str) -> Result<(), Failure> {
+        let csr = signing_request(hosts, key)
+            .map_err(|error| Failure::transient(format!("cannot create a CSR: {error}")))?;
+        let submitted = self.order.finalize_csr(&csr).await.map_err(Failure::from);
+        let Err(failure) = submitted else {
+            return Ok(());
+        };
+        // If a response was lost, the repeated request gets `orderNotReady` although the CA has
+        // accepted the CSR. The order's status shows whether that happened.
+        if !failure.is_resumable {
+            self.order.refresh().await?;
+        }
+        if self.is_finalized() {
+            return Ok(());
+        }
+        if self.status() == OrderStatus::Ready {
+            return Err(failure);
+        }
+        // The order is no longer ready, and has no CSR either. Prefer the CA's own reason.
+        let problem = self.order.state().error.as_ref();
+        Err(problem.map_or(failure, Failure::of_problem))
     }
 
     /// Deactivates the order's authorizations. Errors are ignored, because the next order for a

@@ -5,8 +5,13 @@
 //! (*open*) orders and its *ledger*. The ledger has the history of orders and back-offs, and the
 //! hosts that the namespace has *proved*, which means that the CA has validated them.
 //!
-//! A *requester* is an Ingress or Gateway that asks for a certificate. A [`Step`] is what to do
-//! next about one of the certificates.
+//! [`reconcile`] works in three stages:
+//!
+//! 1. `observe` finds the *requesters*, the Ingresses and Gateways that ask for certificates. It
+//!    plans one [`Step`] for each certificate: order it, ask the CA when to renew it, or wait.
+//! 2. The events are sent, and the time of the next reconcile is computed.
+//! 3. The most urgent step that needs the CA is carried out. The next reconcile then follows at
+//!    once, for the remaining steps.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -55,6 +60,7 @@ const NO_ACCOUNT: &str = "the cluster has no ACME account, so no certificate is 
 pub struct SentEvents(HashMap<String, Timestamp>);
 
 impl SentEvents {
+    /// Sends the events that were not sent recently, and forgets those that are not in `events`.
     fn send(&mut self, context: &Context, events: Vec<EventRecord>, now: Timestamp) {
         let (earlier, mut budget) = (std::mem::take(&mut self.0), MAX_EVENTS_PER_RECONCILE);
         for event in events {
@@ -73,92 +79,6 @@ impl SentEvents {
     }
 }
 
-struct Observed {
-    records: Records,
-    steps: Vec<(WantedCertificate, Step)>,
-    events: Vec<EventRecord>,
-}
-
-fn observe(cluster: &Cluster, namespace: &str, config: &Config, now: Timestamp) -> Observed {
-    let requesters = requesters(cluster, namespace);
-    let mut records = Records::read(cluster, namespace);
-    let Records { ledger, orders, .. } = &mut records;
-    let is_ordered_elsewhere = |host: &str| records::is_ordered_by_other(cluster, host, namespace);
-    let is_proved_by_other =
-        |host: &str| records::proved_by(cluster, host).any(|owner| owner != namespace);
-    let is_taken = |host: &str| is_proved_by_other(host) || is_ordered_elsewhere(host);
-    ledger.update_proved_hosts(&wanted::requested(&requesters), is_taken, now);
-    let ownership = |host: &str| Ownership {
-        ingress: owner(ingress_owner(cluster, host).iter(), namespace),
-        gateway: owner(gateway_owners(cluster, host).iter(), namespace),
-        certificate: if ledger.hosts.contains(host) {
-            Owner::Own
-        } else if is_proved_by_other(host) {
-            Owner::Other
-        } else {
-            Owner::Nobody
-        },
-    };
-    let (wanted, events) = wanted::collect(&requesters, config.max_hosts(), ownership);
-    let content = |name: &str| {
-        let stored = cluster.get::<Secret>(&ObjectName::new(namespace, name));
-        // Treat a Secret that cannot be decoded as an empty one, rather than as missing.
-        let stored = stored.unwrap_or_else(|_| Some(Secret::default().into()));
-        secret::content(stored.as_deref(), config.directory.as_str())
-    };
-    let leaf = |name: &str| match content(name) {
-        SecretContent::Certificate(leaf) => Some(leaf),
-        _ => None,
-    };
-    ledger.prune(&wanted, leaf, config, now);
-    orders.prune(&wanted, config, now);
-    let step = |wanted: WantedCertificate| {
-        let is_open = orders.get(&wanted.secret).is_some();
-        let mut step = plan::next(
-            &wanted,
-            &content(&wanted.secret),
-            ledger,
-            is_open,
-            config,
-            now,
-        );
-        let is_reserved = |host: &String| orders.reserves(host) || is_ordered_elsewhere(host);
-        match step {
-            Step::Idle(..) | Step::CheckRenewal(_) => {
-                ledger.backoffs.remove(&wanted.secret);
-                orders.remove(&wanted.secret);
-            }
-            Step::Wait(..) => {
-                // If a rate limit is the reason for the wait, record that for metrics and `doctor`.
-                if let Some((_, why)) = ledger.limit(&wanted, config, now) {
-                    ledger.record_delay(&wanted, &why);
-                }
-            }
-            Step::Order(_) if !is_open && wanted.hosts.keys().any(is_reserved) => {
-                step = Step::Wait(None, wanted.events(false, PENDING, HOST_RESERVED_MESSAGE));
-            }
-            Step::Order(_) => {}
-        }
-        (wanted, step)
-    };
-    let steps = wanted.into_iter().map(step).collect();
-    Observed {
-        records,
-        steps,
-        events,
-    }
-}
-
-/// Says who owns a host, given the `namespaces` that have it. `own` is the namespace that is being
-/// reconciled, and wins if it is among them.
-fn owner<'a>(namespaces: impl Iterator<Item = &'a String>, own: &str) -> Owner {
-    match namespaces.map(|namespace| namespace == own).max() {
-        None => Owner::Nobody,
-        Some(true) => Owner::Own,
-        Some(false) => Owner::Other,
-    }
-}
-
 /// Returns when to reconcile again; `None` if the namespace requests nothing and has no record.
 pub async fn reconcile(
     context: &Context,
@@ -166,22 +86,8 @@ pub async fn reconcile(
     sent_events: &mut SentEvents,
 ) -> Result<Option<Timestamp>, ApiError> {
     let (cluster, now, started) = (context.cluster(), context.now(), Instant::now());
-    // If no CA is configured, drop the open orders and back-offs, and warn each requester.
     let Some(ca) = &context.ca else {
-        let mut records = caravel_host::blocking(|| Records::read(&cluster, namespace));
-        records.orders = OpenOrders::default();
-        records.ledger.backoffs.clear();
-        records.write(context).await?;
-        let requesters = caravel_host::blocking(|| requesters(&cluster, namespace));
-        let event = |object| EventRecord::warning(object, IDENTITY, NOT_CONFIGURED, NO_ACCOUNT);
-        let events = Vec::from_iter(
-            requesters
-                .into_iter()
-                .map(|requester| event(requester.object)),
-        );
-        let again = (!events.is_empty()).then(|| after(now, EVENT_REPEAT_SECONDS));
-        sent_events.send(context, events, now);
-        return Ok(again);
+        return reconcile_without_ca(context, &cluster, namespace, sent_events, now).await;
     };
     let Observed {
         mut records,
@@ -192,19 +98,7 @@ pub async fn reconcile(
     if started.elapsed() > SLOW_READ {
         sleep(MAX_PAUSE.min(started.elapsed() * PAUSE_FACTOR)).await;
     }
-    let mut again = after(now, EVENT_REPEAT_SECONDS);
-    for (_, step) in &mut steps {
-        if let Step::Wait(until, step_events) | Step::Idle(until, step_events) = step {
-            again = again.min(until.unwrap_or(again));
-            events.append(step_events);
-        }
-    }
-    if events
-        .iter()
-        .any(|event| [PENDING, NOT_OWNED].contains(&event.reason.as_str()))
-    {
-        again = again.min(after(now, RECHECK_SECONDS));
-    }
+    let mut again = collect_waits(&mut steps, &mut events, now);
     let is_idle = steps.is_empty() && events.is_empty() && records.ledger.is_empty();
     sent_events.send(context, events, now);
     // Renewals come first, ordered by expiry. They must not wait behind orders for new
@@ -224,8 +118,8 @@ pub async fn reconcile(
                 let result = Box::pin(issuance.run(&mut records, renewal)).await;
                 if let Err(error) = &result {
                     let message = format!("cannot record the order: {}", error.message);
-                    // `true` makes the events warnings.
-                    for event in wanted.events(true, FAILED, &message) {
+                    let is_warning = true;
+                    for event in wanted.events(is_warning, FAILED, &message) {
                         _ = context.events.try_send(event);
                     }
                 }
@@ -243,4 +137,152 @@ pub async fn reconcile(
     }
     records.write(context).await?;
     Ok((!is_idle).then_some(again))
+}
+
+/// Drops the open orders and back-offs, and warns each requester that no CA is configured.
+async fn reconcile_without_ca(
+    context: &Context,
+    cluster: &Cluster,
+    namespace: &str,
+    sent_events: &mut SentEvents,
+    now: Timestamp,
+) -> Result<Option<Timestamp>, ApiError> {
+    let mut records = caravel_host::blocking(|| Records::read(cluster, namespace));
+    records.orders = OpenOrders::default();
+    records.ledger.backoffs.clear();
+    records.write(context).await?;
+    let to_warn = caravel_host::blocking(|| requesters(cluster, namespace));
+    let warning = |object| EventRecord::warning(object, IDENTITY, NOT_CONFIGURED, NO_ACCOUNT);
+    let events = Vec::from_iter(
+        to_warn
+            .into_iter()
+            .map(|requester| warning(requester.object)),
+    );
+    let again = (!events.is_empty()).then(|| after(now, EVENT_REPEAT_SECONDS));
+    sent_events.send(context, events, now);
+    Ok(again)
+}
+
+/// Moves the events of the waiting steps into `events`, and returns when the first wait is over.
+fn collect_waits(
+    steps: &mut [(WantedCertificate, Step)],
+    events: &mut Vec<EventRecord>,
+    now: Timestamp,
+) -> Timestamp {
+    let mut again = after(now, EVENT_REPEAT_SECONDS);
+    for (_, step) in steps {
+        if let Step::Wait(until, step_events) | Step::Idle(until, step_events) = step {
+            if let Some(until) = *until {
+                again = again.min(until);
+            }
+            events.append(step_events);
+        }
+    }
+    let waits_for_host_or_port = events
+        .iter()
+        .any(|event| [PENDING, NOT_OWNED].contains(&event.reason.as_str()));
+    if waits_for_host_or_port {
+        again = again.min(after(now, RECHECK_SECONDS));
+    }
+    again
+}
+
+struct Observed {
+    records: Records,
+    steps: Vec<(WantedCertificate, Step)>,
+    events: Vec<EventRecord>,
+}
+
+/// Reads the namespace's state, and plans a step for each certificate. The records are brought up
+/// to date in memory, and nothing is written.
+fn observe(cluster: &Cluster, namespace: &str, config: &Config, now: Timestamp) -> Observed {
+    let requesters = requesters(cluster, namespace);
+    let mut records = Records::read(cluster, namespace);
+    let Records { ledger, orders, .. } = &mut records;
+    // Work out which hosts the namespace is entitled to, and from that the wanted certificates.
+    let is_ordered_elsewhere = |host: &str| records::is_ordered_by_other(cluster, host, namespace);
+    let is_proved_by_other =
+        |host: &str| records::proved_by(cluster, host).any(|owner| owner != namespace);
+    let is_taken = |host: &str| is_proved_by_other(host) || is_ordered_elsewhere(host);
+    ledger.update_proved_hosts(&wanted::requested(&requesters), is_taken, now);
+    let ownership = |host: &str| Ownership {
+        ingress: owner(ingress_owner(cluster, host).iter(), namespace),
+        gateway: owner(gateway_owners(cluster, host).iter(), namespace),
+        certificate: if ledger.hosts.contains(host) {
+            Owner::Own
+        } else if is_proved_by_other(host) {
+            Owner::Other
+        } else {
+            Owner::Nobody
+        },
+    };
+    let (wanted, events) = wanted::collect(&requesters, config.max_hosts(), ownership);
+    // Drop the records that the wanted certificates and their Secrets no longer need.
+    let content = |name: &str| {
+        let stored = cluster.get::<Secret>(&ObjectName::new(namespace, name));
+        // Treat a Secret that cannot be decoded as an empty one, rather than as missing.
+        let stored = stored.unwrap_or_else(|_| Some(Secret::default().into()));
+        secret::content(stored.as_deref(), config.directory.as_str())
+    };
+    let leaf = |name: &str| match content(name) {
+        SecretContent::Certificate(leaf) => Some(leaf),
+        _ => None,
+    };
+    ledger.prune(&wanted, leaf, config, now);
+    orders.prune(&wanted, config, now);
+    let plan_step = |wanted: WantedCertificate| {
+        let is_open = orders.get(&wanted.secret).is_some();
+        let mut step = plan::next(
+            &wanted,
+            &content(&wanted.secret),
+            ledger,
+            is_open,
+            config,
+            now,
+        );
+        let is_reserved = |host: &String| orders.reserves(host) || is_ordered_elsewhere(host);
+        match step {
+            // No order is needed, so earlier failures and an open order no longer matter.
+            Step::Idle(..) | Step::CheckRenewal(_) => {
+                ledger.backoffs.remove(&wanted.secret);
+                orders.remove(&wanted.secret);
+            }
+            Step::Wait(..) => {
+                // If a rate limit is the reason for the wait, record that for metrics and `doctor`.
+                if let Some((_, why)) = ledger.limit(&wanted, config, now) {
+                    ledger.record_delay(&wanted, &why);
+                }
+            }
+            // A new order waits while any open order has one of its hosts, because the CA would
+            // give both orders the same challenge.
+            Step::Order(_) if !is_open && wanted.hosts.keys().any(is_reserved) => {
+                let is_warning = false;
+                step = Step::Wait(
+                    None,
+                    wanted.events(is_warning, PENDING, HOST_RESERVED_MESSAGE),
+                );
+            }
+            Step::Order(_) => {}
+        }
+        (wanted, step)
+    };
+    let steps = wanted.into_iter().map(plan_step).collect();
+    Observed {
+        records,
+        steps,
+        events,
+    }
+}
+
+/// Says who owns a host, given the `namespaces` that have it. `own` is the namespace that is being
+/// reconciled, and wins if it is among them.
+fn owner<'a>(namespaces: impl Iterator<Item = &'a String>, own: &str) -> Owner {
+    let mut found = Owner::Nobody;
+    for namespace in namespaces {
+        if namespace == own {
+            return Owner::Own;
+        }
+        found = Owner::Other;
+    }
+    found
 }

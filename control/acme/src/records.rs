@@ -101,19 +101,18 @@ pub fn failing_orders(entry: &Arc<Entry>) -> Vec<FailingOrder> {
 
 /// Everything that is stored for one namespace.
 pub struct Records {
-    /// The ledger's ConfigMap.
-    config_map: StoredConfigMap,
+    ledger_config_map: StoredConfigMap,
     pub ledger: Ledger,
     pub orders: OpenOrders,
 }
 
 impl Records {
     pub fn read(cluster: &Cluster, namespace: &str) -> Self {
-        let config_map = StoredConfigMap::ledger(cluster, namespace);
+        let ledger_config_map = StoredConfigMap::ledger(cluster, namespace);
         Self {
-            ledger: config_map.read(),
+            ledger: ledger_config_map.read(),
             orders: OpenOrders::read(cluster, namespace),
-            config_map,
+            ledger_config_map,
         }
     }
 
@@ -122,11 +121,11 @@ impl Records {
     /// their hosts.
     pub async fn write(&mut self, context: &Context) -> Result<(), ApiError> {
         if self.ledger.is_empty() {
-            self.config_map.delete(context).await?;
+            self.ledger_config_map.delete(context).await?;
         } else {
-            self.config_map.write(context, &self.ledger).await?;
+            self.ledger_config_map.write(context, &self.ledger).await?;
         }
-        let namespace = &self.config_map.namespace;
+        let namespace = &self.ledger_config_map.namespace;
         self.orders.write(context, namespace).await?;
         let mut config_map = StoredConfigMap::challenges(&context.cluster(), namespace);
         let challenges: Vec<Challenge> = config_map.read();

@@ -60,17 +60,42 @@ pub async fn run(
     tasks.first_end().await
 }
 
-/// When to reconcile again, or `Err` after a failure.
-type Outcome = Result<Option<Timestamp>, ()>;
+/// The result of reconciling a namespace.
+#[derive(Clone, Copy, PartialEq)]
+enum Outcome {
+    /// No further reconcile is needed.
+    Done,
+    AgainAt(Timestamp),
+    Failed,
+}
+
+impl Outcome {
+    /// Converts the wall-clock time of `AgainAt` to the monotonic clock, which the queue uses.
+    fn next_reconcile(self, context: &Context, now: Instant) -> Option<Instant> {
+        let Self::AgainAt(at) = self else {
+            return None;
+        };
+        let wait = Duration::try_from(at.duration_since(context.now())).unwrap_or_default();
+        Some(now + wait)
+    }
+}
+
+/// The queue's key for a namespace.
+fn queue_key(namespace: &str) -> ObjectName {
+    ObjectName::new(namespace, "")
+}
 
 /// The controller's loop: watches for changes, and hands namespaces to workers. It never returns.
+///
+/// The outer loop starts the watches, and queues every namespace that may have work. It repeats
+/// only when a watch fails. The inner loop starts a worker for each namespace that is due. It then
+/// waits for a changed object, for the queue's next timer, or for a worker to finish.
 pub(crate) async fn control(context: Arc<Context>) {
     let (mut queue, mut workers) = (Queue::default(), JoinSet::new());
     // The namespaces that request certificates or have stored ACME state, each with the Events that
     // were already recorded in it. A change to a Secret triggers a reconcile only in these
     // namespaces.
     let mut active = HashMap::<String, SentEvents>::new();
-    let key = |namespace: &str| ObjectName::new(namespace, "");
     loop {
         let snapshot = context.store.snapshot();
         let Some([mut ingresses, mut gateways, mut secrets]) =
@@ -90,13 +115,14 @@ pub(crate) async fn control(context: Arc<Context>) {
                 .map(|entry| &entry.meta.namespace);
             let all = requesting.chain(records::namespaces(&snapshot));
             all.chain(active.keys())
-                .for_each(|namespace| queue.add(key(namespace)));
+                .for_each(|namespace| queue.add(queue_key(namespace)));
         });
         drop(snapshot);
         loop {
             // Queue the delayed namespaces that are due.
             queue.wake(Instant::now());
             while let Some(key) = queue.take(WORKERS) {
+                // The worker takes the sent Events along, and returns them with its outcome.
                 let sent_events = std::mem::take(active.entry(key.namespace.clone()).or_default());
                 workers.spawn(monitored(reconcile_catching_panics(
                     context.clone(),
@@ -112,11 +138,10 @@ pub(crate) async fn control(context: Arc<Context>) {
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => continue,
                 Some(Ok((key, sent_events, outcome))) = workers.join_next() => {
                     let now = Instant::now();
-                    let wait = |at: Timestamp| Duration::try_from(at.duration_since(context.now())).unwrap_or_default();
-                    let again = outcome.ok().flatten().map(|at| now + wait(at));
-                    queue.done(&key, outcome.is_ok(), again, now);
+                    let has_succeeded = outcome != Outcome::Failed;
+                    queue.done(&key, has_succeeded, outcome.next_reconcile(&context, now), now);
                     // A namespace that needs no further reconcile is no longer active.
-                    if outcome == Ok(None) {
+                    if outcome == Outcome::Done {
                         active.remove(&key.namespace);
                     } else {
                         active.insert(key.namespace, sent_events);
@@ -128,7 +153,7 @@ pub(crate) async fn control(context: Arc<Context>) {
                 Ok(WatchItem::Event(event)) => {
                     let namespace = &event.entry.meta.namespace;
                     if !is_secret || active.contains_key(namespace) {
-                        queue.later(&key(namespace), Instant::now() + BATCH_DELAY);
+                        queue.later(&queue_key(namespace), Instant::now() + BATCH_DELAY);
                     }
                 }
                 Ok(_) => {}
@@ -167,12 +192,15 @@ async fn reconcile_catching_panics(
     let namespace = &key.namespace;
     let step = Box::pin(reconcile(&context, namespace, &mut sent_events));
     let outcome = match AssertUnwindSafe(step).catch_unwind().await {
-        Ok(result) => {
-            result.map_err(|error| tracing::warn!(namespace, %error, "cannot write an ACME record"))
+        Ok(Ok(None)) => Outcome::Done,
+        Ok(Ok(Some(at))) => Outcome::AgainAt(at),
+        Ok(Err(error)) => {
+            tracing::warn!(namespace, %error, "cannot write an ACME record");
+            Outcome::Failed
         }
-        Err(_) => {
+        Err(_panic) => {
             tracing::error!(namespace, "the ACME controller panicked; this is a bug");
-            Err(())
+            Outcome::Failed
         }
     };
     (key, sent_events, outcome)

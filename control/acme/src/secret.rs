@@ -45,7 +45,10 @@ impl Leaf {
     pub fn parse(chain: &[u8]) -> Option<Self> {
         let der = CertificateDer::from_pem_slice(chain).ok()?;
         let (_, parsed) = x509_parser::parse_x509_certificate(&der).ok()?;
-        let names = &parsed.subject_alternative_name().ok()??.value.general_names;
+        let Ok(Some(extension)) = parsed.subject_alternative_name() else {
+            return None;
+        };
+        let names = &extension.value.general_names;
         let host = |name: &GeneralName<'_>| match name {
             GeneralName::DNSName(host) => Some(host.to_ascii_lowercase()),
             _ => None,
@@ -81,7 +84,8 @@ pub fn content(secret: Option<&Secret>, directory: &str) -> SecretContent {
     };
     match certificate::pem(secret) {
         Ok(pem) if digest(pem) == checksum => {
-            let leaf = Leaf::parse(pem[0]).filter(|_| annotation(DIRECTORY) == Some(directory));
+            let [chain, _key] = pem;
+            let leaf = Leaf::parse(chain).filter(|_| annotation(DIRECTORY) == Some(directory));
             leaf.map_or(SecretContent::Nothing, SecretContent::Certificate)
         }
         _ => SecretContent::Unmanaged("somebody else changed its certificate"),
@@ -112,6 +116,7 @@ pub fn write(
     let data = [("tls.crt", chain), ("tls.key", key)];
     let data = data.map(|(name, pem)| (name.to_owned(), ByteString(pem.clone().into())));
     secret.data.get_or_insert_default().extend(data);
+    // Check that the proxies can load the result.
     certificate::pem(&secret)
         .and_then(|[chain, key]| certificate::from_pem(chain, key))
         .map_err(|error| error.to_string())?;

@@ -109,13 +109,13 @@ impl World {
         let mut event_text = String::new();
         for _ in 0..5 {
             let (context, mut events) = self.context(config.clone());
-            let again = reconcile(&context, namespace, &mut SentEvents::default())
+            let next_reconcile_at = reconcile(&context, namespace, &mut SentEvents::default())
                 .await
                 .unwrap();
             event_text.extend(std::iter::from_fn(|| {
                 Some(format!("{}\n", events.try_recv().ok()?))
             }));
-            if again != Some(context.now()) {
+            if next_reconcile_at != Some(context.now()) {
                 return event_text;
             }
         }
@@ -291,10 +291,8 @@ async fn a_namespace_that_is_being_deleted_orders_nothing() {
     let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata});
     world.executor.put(&namespace).await.unwrap();
     world.ingress("shop", "a.test", "").await;
-    assert_eq!(
-        (world.settle("shop").await, world.orders()),
-        Default::default()
-    );
+    assert_eq!(world.settle("shop").await, "");
+    assert_eq!(world.orders().len(), 0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -2,7 +2,13 @@
 //!
 //! After a transient failure, the same signed bytes are sent again. If the CA has processed them
 //! already, it responds with `badNonce`. The ACME client (`instant_acme`) then signs the request
-//! with a new nonce and sends it once more. So any request may take effect twice.
+//! with a new nonce and sends it once more. So any request may take effect twice:
+//!
+//! ```text
+//! POST, nonce 1   the CA processes it, but the response is lost   `Session::send` repeats it
+//! POST, nonce 1   badNonce                                        the ACME client signs it again
+//! POST, nonce 2   the CA processes it a second time
+//! ```
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,10 +70,13 @@ pub struct Session {
     state: Arc<Mutex<State>>,
 }
 
+/// The progress of the current request. It outlives one call of `Session::send`, because the ACME
+/// client calls that function again for each new nonce.
 #[derive(Default)]
 struct State {
     /// Why the current request is being repeated.
     failure: Option<Failure>,
+    /// How many `badNonce` responses the current request has got.
     bad_nonces: u32,
     retry_after: Option<Duration>,
 }
@@ -95,6 +104,7 @@ impl Session {
         failure.unwrap_or_else(|| Failure::resumable("the CA did not finish the order in time"))
     }
 
+    /// Sends one signed request, and repeats it after transient failures.
     async fn send(self, request: Request<BodyWrapper<Bytes>>) -> Result<BytesResponse, Failure> {
         let (head, body) = request.into_parts();
         let Ok(body) = body.collect().await;
@@ -136,7 +146,8 @@ impl Session {
         if !response.status().is_success() {
             let failure = Failure::of_response(&response);
             state.bad_nonces += u32::from(failure.is_bad_nonce);
-            if !failure.is_bad_nonce || state.bad_nonces >= MAX_NONCES {
+            let client_will_retry = failure.is_bad_nonce && state.bad_nonces < MAX_NONCES;
+            if !client_will_retry {
                 return Err(failure);
             }
         } else if request.method() != Method::HEAD {

@@ -3,14 +3,14 @@
 //! does no I/O.
 //!
 //! A *frontend* is the proxy that serves a host's HTTP-01 challenge: the Ingress proxy, or that of
-//! one Gateway. A namespace has *proved* a host once the CA has validated its order for that host.
+//! one Gateway.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use caravel_api::field::abbreviated;
 use caravel_api::names;
 use caravel_controllers::EventRecord;
-use caravel_controllers::network::acme_request::Requester;
+use caravel_controllers::network::acme_request::{Requester, Unreachable};
 use caravel_ingress_rules::MAX_SECRETS_OF_NAMESPACE;
 use caravel_ingress_rules::acme::Frontend;
 use caravel_ingress_rules::acme::reason::{INVALID, NOT_OWNED, PENDING, WILDCARD};
@@ -53,7 +53,8 @@ pub struct Ownership {
     pub ingress: Owner,
     /// The owner of a Gateway listener or route that named the host before any Ingress did.
     pub gateway: Owner,
-    /// The namespace that has proved the host to the CA, and still requests it.
+    /// The namespace that has *proved* the host, by passing the CA's validation, and that still
+    /// requests it.
     pub certificate: Owner,
 }
 
@@ -75,10 +76,10 @@ impl WantedCertificate {
         let frontends = self.hosts.entry(host.to_owned()).or_default();
         match &requester.frontend {
             Ok(frontend) if frontends.len() < MAX_FRONTENDS_OR_REQUESTERS => {
-                _ = frontends.insert(frontend.clone())
+                frontends.insert(frontend.clone());
             }
             Ok(_) => {}
-            Err(why) => self.no_frontend_reason = why.0,
+            &Err(Unreachable(reason)) => self.no_frontend_reason = reason,
         }
         if !self.objects.contains(&requester.object)
             && self.objects.len() < MAX_FRONTENDS_OR_REQUESTERS
@@ -93,7 +94,10 @@ impl WantedCertificate {
 pub fn requested(requesters: &[Requester]) -> BTreeSet<&str> {
     let mut all = Vec::from_iter(requesters);
     // Valid requesters go first, so that the limit below drops no host that `collect` uses.
-    all.sort_by_key(|requester| requester.refusal.is_some() || !requester.is_served);
+    all.sort_by_key(|requester| {
+        let is_valid = requester.refusal.is_none() && requester.is_served;
+        if is_valid { 0 } else { 1 }
+    });
     let secrets = all.into_iter().flat_map(|requester| &requester.secrets);
     let hosts = secrets.flat_map(|(_, hosts)| hosts).map(String::as_str);
     hosts.take(MAX_HOSTS_OF_NAMESPACE).collect()
@@ -110,8 +114,12 @@ pub fn collect(
     max_hosts: usize,
     ownership: impl Fn(&str) -> Ownership,
 ) -> (Vec<WantedCertificate>, Vec<EventRecord>) {
-    let (mut all, mut events) = (BTreeMap::<&str, WantedCertificate>::new(), Vec::new());
-    let mut budget = MAX_HOSTS_OF_NAMESPACE;
+    let mut collector = Collector {
+        by_secret: BTreeMap::new(),
+        hosts_left: MAX_HOSTS_OF_NAMESPACE,
+        max_hosts,
+    };
+    let mut events = Vec::new();
     for requester in requesters {
         let object = || requester.object.clone();
         if let Some(why) = &requester.refusal {
@@ -123,48 +131,79 @@ pub fn collect(
             events.push(EventRecord::normal(object(), IDENTITY, PENDING, why));
             continue;
         }
-        let mut problems = Vec::from_iter(
-            requester
-                .problems
-                .iter()
-                .map(|problem| (INVALID, problem.clone())),
-        );
-        let secrets = requester.secrets.iter();
-        for (secret, host) in secrets.flat_map(|entry| entry.1.iter().map(|host| (&entry.0, host)))
-        {
-            let known = all.get(secret.as_str());
-            if budget == 0 || known.is_none() && all.len() >= MAX_SECRETS_OF_NAMESPACE {
-                problems.push((INVALID, format!(
-                    "a namespace gets certificates for at most {MAX_HOSTS_OF_NAMESPACE} hosts, in {MAX_SECRETS_OF_NAMESPACE} Secrets"
-                )));
-                break;
-            }
-            budget -= 1;
-            let is_full = |wanted: &WantedCertificate| {
-                wanted.hosts.len() >= max_hosts && !wanted.hosts.contains_key(host)
-            };
-            let too_many = || {
-                (
-                    INVALID,
-                    format!("Secret {secret}: a certificate has at most {max_hosts} hosts"),
-                )
-            };
-            let refusal =
-                name_problem(secret, host).or_else(|| known.is_some_and(is_full).then(too_many));
-            match refusal.or_else(|| ownership_problem(requester, host, ownership(host))) {
-                Some(problem) => problems.push(problem),
-                None => {
-                    let wanted = all.entry(secret).or_default();
-                    wanted.secret.clone_from(secret);
-                    wanted.add(host, requester);
+        let mut problems = collector.add_hosts(requester, &ownership);
+        problems.dedup();
+        for (reason, why) in problems.into_iter().take(MAX_EVENTS_PER_OBJECT) {
+            events.push(EventRecord::warning(object(), IDENTITY, reason, why));
+        }
+    }
+    (collector.by_secret.into_values().collect(), events)
+}
+
+/// The certificates that [`collect`] has found so far.
+struct Collector<'a> {
+    by_secret: BTreeMap<&'a str, WantedCertificate>,
+    /// How many more hosts the namespace may request. Hosts that are left out count too.
+    hosts_left: usize,
+    /// The limit for one certificate.
+    max_hosts: usize,
+}
+
+impl<'a> Collector<'a> {
+    /// Adds the requester's hosts to their certificates, and returns the requester's problems. A
+    /// host with a problem is left out, and only its first problem is returned.
+    fn add_hosts(
+        &mut self,
+        requester: &'a Requester,
+        ownership: &impl Fn(&str) -> Ownership,
+    ) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        for message in &requester.problems {
+            problems.push((INVALID, message.clone()));
+        }
+        for (secret, hosts) in &requester.secrets {
+            for host in hosts {
+                if let Some(problem) = self.namespace_limit_problem(secret) {
+                    problems.push(problem);
+                    return problems;
                 }
+                self.hosts_left -= 1;
+                let problem = name_problem(secret, host)
+                    .or_else(|| self.certificate_limit_problem(secret, host))
+                    .or_else(|| ownership_problem(requester, host, ownership(host)));
+                if let Some(problem) = problem {
+                    problems.push(problem);
+                    continue;
+                }
+                let wanted = self.by_secret.entry(secret.as_str()).or_default();
+                wanted.secret.clone_from(secret);
+                wanted.add(host, requester);
             }
         }
-        problems.dedup();
-        let event = |(reason, why): Problem| EventRecord::warning(object(), IDENTITY, reason, why);
-        events.extend(problems.into_iter().take(MAX_EVENTS_PER_OBJECT).map(event));
+        problems
     }
-    (all.into_values().collect(), events)
+
+    fn namespace_limit_problem(&self, secret: &str) -> Option<Problem> {
+        let has_room_for_secret =
+            self.by_secret.contains_key(secret) || self.by_secret.len() < MAX_SECRETS_OF_NAMESPACE;
+        if self.hosts_left > 0 && has_room_for_secret {
+            return None;
+        }
+        let why = format!(
+            "a namespace gets certificates for at most {MAX_HOSTS_OF_NAMESPACE} hosts, in {MAX_SECRETS_OF_NAMESPACE} Secrets"
+        );
+        Some((INVALID, why))
+    }
+
+    fn certificate_limit_problem(&self, secret: &str, host: &str) -> Option<Problem> {
+        let hosts = &self.by_secret.get(secret)?.hosts;
+        let max_hosts = self.max_hosts;
+        if hosts.len() < max_hosts || hosts.contains_key(host) {
+            return None;
+        }
+        let why = format!("Secret {secret}: a certificate has at most {max_hosts} hosts");
+        Some((INVALID, why))
+    }
 }
 
 fn name_problem(secret: &str, host: &str) -> Option<Problem> {
@@ -193,15 +232,22 @@ fn name_problem(secret: &str, host: &str) -> Option<Problem> {
 fn ownership_problem(requester: &Requester, host: &str, owners: Ownership) -> Option<Problem> {
     let is_ingress = requester.object.kind.as_deref() == Some("Ingress");
     let by_ingress = "an Ingress of another namespace has it";
-    let why = match (owners.certificate, owners.gateway, owners.ingress) {
-        (Owner::Other, ..) => "another namespace has a certificate for it",
-        (.., Owner::Other) if is_ingress => by_ingress,
-        (.., Owner::Nobody) if is_ingress => "no rule serves it; add one with this host",
-        (Owner::Nobody, Owner::Other, _) => {
-            "a Gateway or route of another namespace named it first"
+    let why = if owners.certificate == Owner::Other {
+        "another namespace has a certificate for it"
+    } else if is_ingress && owners.ingress == Owner::Other {
+        // An Ingress needs a rule of its own namespace for the host, even for a proved host.
+        by_ingress
+    } else if is_ingress && owners.ingress == Owner::Nobody {
+        "no rule serves it; add one with this host"
+    } else if owners.certificate == Owner::Own {
+        return None;
+    } else {
+        // Nobody has proved the host, so it belongs to the namespace that named it first.
+        match owners.gateway {
+            Owner::Other => "a Gateway or route of another namespace named it first",
+            Owner::Nobody if owners.ingress == Owner::Other => by_ingress,
+            Owner::Nobody | Owner::Own => return None,
         }
-        (Owner::Nobody, Owner::Nobody, Owner::Other) => by_ingress,
-        _ => return None,
     };
     Some((NOT_OWNED, format!("{host} gets no certificate: {why}")))
 }
@@ -256,10 +302,12 @@ mod tests {
                 event_text.contains(expected),
                 "{kind} {ingress:?} {certificate:?}: {event_text}"
             );
-            assert_eq!(
-                (wanted.len(), event_text.is_empty()),
-                (expected.is_empty().into(), expected.is_empty())
-            );
+            if expected.is_empty() {
+                assert_eq!(wanted.len(), 1);
+                assert_eq!(event_text, "");
+            } else {
+                assert!(wanted.is_empty());
+            }
         }
     }
 
@@ -271,16 +319,19 @@ mod tests {
             certificate: Nobody,
         };
         // `expected` is the number of certificates, and the total number of their hosts.
-        for (secrets, hosts, max_hosts, expected) in [
+        for (secrets, hosts_per_secret, max_hosts, expected) in [
+            // One certificate has one host more than `max_hosts`.
             (1, 101, 100, (1, 100)),
             (1, 26, 25, (1, 25)),
+            // A namespace has at most 512 Secrets.
             (600, 1, 100, (512, 512)),
+            // A namespace has at most 2048 hosts: 20 full certificates, and a part of one more.
             (30, 100, 100, (21, 2048)),
         ] {
             let secret = |index| {
                 (
                     format!("s{index}"),
-                    Vec::from_iter((0..hosts).map(|host| format!("h{host}.s{index}"))),
+                    Vec::from_iter((0..hosts_per_secret).map(|host| format!("h{host}.s{index}"))),
                 )
             };
             let requester = requester(
@@ -289,13 +340,8 @@ mod tests {
                 (0..secrets).map(secret).collect(),
             );
             let (wanted, events) = collect(&[requester], max_hosts, own);
-            assert_eq!(
-                (
-                    wanted.len(),
-                    wanted.iter().map(|wanted| wanted.hosts.len()).sum()
-                ),
-                expected
-            );
+            let total_hosts: usize = wanted.iter().map(|wanted| wanted.hosts.len()).sum();
+            assert_eq!((wanted.len(), total_hosts), expected);
             assert_eq!(events.len(), 1);
         }
     }

@@ -1,8 +1,15 @@
 //! A fake ACME CA, for what the test server Pebble cannot do: renewal information, rate limits, and
 //! injected faults. It checks no signature, and every challenge succeeds.
 //!
-//! The *kind* of a request is the first segment of its path, such as `finalize`. The second segment
-//! is the host that the request is about.
+//! The *kind* of a request is the first segment of its path, and the second segment is the host, as
+//! in `/finalize/a.test`. The CA keeps its state by host, and derives an order's status from it:
+//!
+//! ```text
+//! after the request   authorization   certificate   order
+//! new                 pending         none          pending
+//! challenge           valid           none          ready
+//! finalize            valid           signed        valid (`processing` until `signs_at`)
+//! ```
 //!
 //! An order for a host that starts with `hangs.` gets no response. An order for a host that starts
 //! with `limited.` hits a rate limit.
@@ -95,17 +102,24 @@ impl State {
     fn fault_for(&mut self, request: &Request<Bytes>) -> Option<Fault> {
         let kind = request.uri().path().split('/').nth(1).unwrap();
         self.requests.push(kind.to_owned());
-        if let Ok(signed) = serde_json::from_slice::<Value>(request.body()) {
-            let header: Value = serde_json::from_slice(&decode(&signed["protected"])).unwrap();
+        if let Ok(jws) = serde_json::from_slice::<Value>(request.body()) {
+            let header: Value = serde_json::from_slice(&decode(&jws["protected"])).unwrap();
             if !self.used_nonces.insert(header["nonce"].to_string()) {
                 return Some(Fault::Error(400, "badNonce", None));
             }
         }
-        let (_, fault, left) = self.fault.as_mut().filter(|injected| injected.0 == kind)?;
-        *left = left.checked_sub(1)?;
+        let (_, fault, left) = self
+            .fault
+            .as_mut()
+            .filter(|(faulty_kind, ..)| *faulty_kind == kind)?;
+        if *left == 0 {
+            return None;
+        }
+        *left -= 1;
         Some(*fault)
     }
 
+    /// The status of the host's authorization.
     fn status(&self, host: &str) -> &'static str {
         if self.skips_validation {
             "valid"
@@ -161,9 +175,8 @@ impl State {
 impl FakeCa {
     /// Handles a request. Returns `None` if the connection is to hang.
     fn respond(&self, request: &Request<Bytes>) -> Option<Response<Bytes>> {
-        let signed: Value = serde_json::from_slice(request.body()).unwrap_or_default();
-        let payload: Value =
-            serde_json::from_slice(&decode(&signed["payload"])).unwrap_or_default();
+        let jws: Value = serde_json::from_slice(request.body()).unwrap_or_default();
+        let payload: Value = serde_json::from_slice(&decode(&jws["payload"])).unwrap_or_default();
         let path = &request.uri().path()[1..];
         let (kind, mut host) = path.split_once('/').unwrap_or((path, ""));
         let (mut state, mut response) = (self.state.lock(), Response::builder());
@@ -177,6 +190,7 @@ impl FakeCa {
                 state.orders.push(payload.clone());
                 state.certificates.remove(host);
                 let authorization = state.authorizations.entry(host.to_owned()).or_default();
+                // As a real CA does, reuse an authorization that an earlier order has answered.
                 if !["valid", "processing"].contains(authorization) {
                     *authorization = "pending";
                 }
@@ -189,6 +203,7 @@ impl FakeCa {
                     state.order(host)
                 }
             }
+            // A test uses this path as the directory URL of a silent CA.
             "hangs" => return None,
             "order" => state.order(host),
             "authorization" => {
@@ -197,6 +212,7 @@ impl FakeCa {
                 }
                 json!({"identifier": {"type": "dns", "value": host}, "status": state.status(host).replace("processing", "pending"), "challenges": [state.challenge(host)]})
             }
+            // These two arms refuse a step that is repeated or comes too early.
             "challenge" if state.status(host) != "pending" => {
                 return Some(problem(400, "malformed", None));
             }
@@ -223,6 +239,7 @@ impl FakeCa {
             }
             other => panic!("{other}"),
         };
+        // The certificate is sent as PEM, and every other body as JSON.
         let text = body
             .as_str()
             .map_or_else(|| body.to_string(), str::to_owned);

@@ -20,11 +20,14 @@ const REQUESTS: [&str; 4] = ["challenge", "order", "finalize", "certificate"];
 /// A 503 response with a `Retry-After` of 60 seconds.
 const DOWN: Fault = Fault::Error(503, "serverInternal", Some(60));
 
+/// The number of requests that a fault affects.
+const ONCE: usize = 1;
+
 impl World {
     /// Creates a cluster with one Ingress, and a CA that fails once on this kind of request.
     async fn with_fault(request: &'static str, fault: Fault) -> Self {
         let world = Self::new().await;
-        world.ca.state.lock().fault = Some((request, fault, 1));
+        world.ca.state.lock().fault = Some((request, fault, ONCE));
         world.ingress("shop", "a.test", "").await;
         world
     }
@@ -76,12 +79,12 @@ impl World {
         let state = self.ca.state.lock();
         assert_eq!((state.orders.len(), state.signed), (1, 1));
         assert_eq!(state.authorizations["a.test"], "deactivated");
+        // The ledger has exactly one order, which counts as a certificate under its domain.
         let orders = json!(self.records().ledger)["orders"].take();
-        assert_eq!(
-            (&orders[0]["issued"], &orders[1]),
-            (&json!(true), &Value::Null)
-        );
+        assert_eq!(orders[0]["issued"], json!(true));
+        assert_eq!(orders[1], Value::Null, "there is no second order");
         assert_ne!(orders[0]["domains"], json!([]));
+        // No open order and no back-off remain.
         assert!(self.records().orders.get("tls").is_none() && !self.is_reserved());
         assert_eq!(self.failure_messages(), "");
     }
@@ -91,10 +94,11 @@ impl World {
 async fn the_next_leader_resumes_an_order_at_once() {
     join_all(REQUESTS.map(async |request| {
         let world = World::with_fault(request, Fault::Hang).await;
+        // The first leader crashes during this request. That is not reported as a failure.
         world.interrupt().await;
         assert_eq!(world.failure_messages(), "");
         // The second leader crashes too. The challenges must stay published.
-        world.ca.state.lock().fault = Some(("directory", Fault::Hang, 1));
+        world.ca.state.lock().fault = Some(("directory", Fault::Hang, ONCE));
         world.interrupt().await;
         let challenges = ConfigMap::resource_type().key("kube-system", "acme-challenges.shop");
         assert!(world.store.snapshot().entry(&challenges).is_some());
@@ -122,6 +126,8 @@ async fn an_order_is_resumed_after_an_outage() {
         world.ingress("shop", "a.test", "again").await;
         assert_contains(&world.settle("shop").await, "CertificateDelayed");
         assert_eq!(world.failure_messages(), "the CA requested a delay");
+        // Wait out the `Retry-After`. One case waits for more than three hours, after which the
+        // ledger has dropped the order and must add it again.
         world.set_time(if request == "order" { 4 * HOUR } else { MINUTE });
         world.assert_only_order_finishes().await;
     }))
@@ -138,6 +144,7 @@ async fn a_certificate_whose_secret_is_refused_is_stored_later_without_a_new_ord
         &world.settle("shop").await,
         "cannot store the certificate: exceeded quota",
     );
+    // The certificate has been fetched, so the order no longer blocks other namespaces.
     assert!(!world.is_reserved());
     *world.executor.refuse.lock() = None;
     world.set_time(MINUTE);
@@ -148,22 +155,26 @@ async fn a_certificate_whose_secret_is_refused_is_stored_later_without_a_new_ord
 async fn an_order_that_cannot_be_resumed_is_replaced() {
     let cases = ["old", "other host", "other profile", "invalid", "unknown"];
     join_all(cases.map(async |case| {
+        // An outage leaves an open order. Each case then makes that order unusable.
         let world = World::with_fault("challenge", DOWN).await;
         assert_contains(&world.settle("shop").await, "CertificateFailed");
         world.set_time(MINUTE);
         let mut config = config();
         match case {
+            // An open order is dropped after a day.
             "old" => world.set_time(DAY),
             "other host" => world.ingress("shop", "b.test", "").await,
             "other profile" => config.profile = None,
+            // Resuming fails, because the CA has invalidated the order. Wait out the back-off.
             "invalid" => {
                 world.ca.state.lock().authorizations = [("a.test".into(), "deactivated")].into();
                 assert_contains(&world.settle("shop").await, "the order is invalid");
                 world.set_time(HOUR);
             }
+            // "unknown": resuming fails, because the CA no longer has the order.
             _ => {
                 world.ca.state.lock().fault =
-                    Some(("order", Fault::Error(404, "malformed", None), 1));
+                    Some(("order", Fault::Error(404, "malformed", None), ONCE));
                 assert_contains(&world.settle("shop").await, "malformed: the reason");
                 world.set_time(HOUR);
             }
@@ -203,6 +214,7 @@ async fn with_stored_order() -> World {
     let world = World::new().await;
     let stored = include_str!("../../../../tests/upgrade/acme/orders.json");
     world.executor.put(&stored.parse().unwrap()).await.unwrap();
+    // Give the CA the state in which it has received that order.
     world.ca.state.lock().orders.push(json!({}));
     world.ca.state.lock().authorizations = [("a.test".into(), "pending")].into();
     world
@@ -222,11 +234,13 @@ async fn a_stored_order_is_finished_with_its_key() {
 #[tokio::test]
 async fn an_open_order_never_shares_an_authorization_with_another_namespace() {
     let world = with_stored_order().await;
+    // The open order of `shop` reserves the host, so `other` must wait.
     world.ingress("other", "a.test", "").await;
     assert_contains(
         &world.settle("other").await,
         "waiting for an unfinished order",
     );
+    // The controller must find `shop` by its stored order, although `shop` has no Ingress.
     let snapshot = world.store.snapshot();
     assert_eq!(
         Vec::from_iter(crate::records::namespaces(&snapshot)),
@@ -246,7 +260,7 @@ async fn renewal_information_backs_off_after_transient_failures() {
     // minutes until the next request. A 404 is not transient, so it resets the back-off.
     let outage = [1, 4, 16, 64, 256, 360].map(|minutes| (DOWN, minutes));
     for (fault, minutes) in outage.into_iter().chain([(absent, 360), (DOWN, 1)]) {
-        world.ca.state.lock().fault = Some(("renewal", fault, 1));
+        world.ca.state.lock().fault = Some(("renewal", fault, ONCE));
         world.settle("shop").await;
         now += minutes * MINUTE;
         assert_eq!(
@@ -274,6 +288,7 @@ async fn an_order_is_resumed_after_a_maintenance_page() {
 async fn an_open_order_keeps_its_challenges_during_another_order_and_waits_for_an_address() {
     let world = World::with_fault("challenge", DOWN).await;
     assert_contains(&world.settle("shop").await, "CertificateFailed");
+    // The order for `a.test` is now open. Request a second certificate, for `b.test`.
     let tls = json!([{"hosts": ["a.test"], "secretName": "tls"}, {"hosts": ["b.test"], "secretName": "second"}]);
     let mut ingress = json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "Ingress",
@@ -287,6 +302,7 @@ async fn an_open_order_keeps_its_challenges_during_another_order_and_waits_for_a
         StoredConfigMap::challenges(&world.store.snapshot().into(), "shop").read();
     assert_contains(&challenges.to_string(), "a.test");
 
+    // Take the address away. No proxy serves the challenge now, so it must not be answered.
     ingress["status"] = json!({});
     world.executor.put(&ingress).await.unwrap();
     world.set_time(MINUTE);

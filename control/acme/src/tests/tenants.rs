@@ -1,10 +1,15 @@
 //! Tests which of two namespaces, `a` and `b`, gets the certificate for a host that both request.
-//! Each test is a list of histories, and a history is a list of [`Step`]s.
+//! Each test is a list of histories, and a history is a list of [`Step`]s. For example:
+//!
+//! ```text
+//! Ingress("a", REQUESTS), Gets("a", ISSUED)            `a` requests the certificate, and gets it
+//! Ingress("b", REQUESTS), Gets("b", PROVED_BY_OTHER)   `b` requests it too, and is refused
+//! ```
 //!
 //! A namespace has *proved* a host once the CA has validated the host for one of the namespace's
 //! orders. An unproved host belongs to the object that named it first, which is the object with the
-//! lowest *rank*. An Ingress in a third namespace keeps port 80 open on the nodes, for the
-//! challenges. `World` is the test fixture, with a store and a fake CA.
+//! lowest *rank*. In these tests, an object's rank is the index of the step that created it.
+//! `World` is the test fixture, with a store and a fake CA.
 
 use caravel_api::Kind as _;
 use caravel_store::{Change, Expect, Txn};
@@ -16,6 +21,22 @@ const HOST: &str = "www.shop.test";
 const ISSUED: &str = "CertificateIssued";
 const PROVED_BY_OTHER: &str = "another namespace has a certificate for it";
 const NAMED_BY_OTHER: &str = "a Gateway or route of another namespace named it first";
+const NO_EVENT: &str = "";
+
+// The values of the annotation `caravel.io/acme`.
+const REQUESTS: &str = "true";
+const ONLY_NAMES: &str = "false";
+const MISSPELLED: &str = "True";
+
+// The arguments of `Step::Listener`.
+const NO_HOSTNAME: &str = "";
+const ON_NODES: bool = true;
+const OWN_ADDRESS: bool = false;
+
+/// The value of `caravel.io/ingress-claims` for an Ingress whose only host has this rank.
+fn ingress_claims(rank: usize) -> String {
+    format!("r{rank}x1")
+}
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
@@ -62,6 +83,7 @@ impl World {
         .await;
     }
 
+    /// Stores a Gateway, with the Service and the ConfigMap that its controller would create.
     async fn gateway(&self, namespace: &str, host: &str, acme: &str, on_nodes: bool, rank: usize) {
         let listener = json!({"name": "https", "port": 8443, "protocol": "HTTPS", "hostname": host, "tls": {"certificateRefs": [{"name": "tls"}]}});
         self.put(json!({
@@ -90,6 +112,7 @@ impl World {
     }
 }
 
+/// Runs one history in a new cluster. The error describes the first step with unexpected events.
 async fn play(steps: &[Step]) -> Result<World, String> {
     let world = World::new().await;
     let names =
@@ -104,23 +127,23 @@ async fn play(steps: &[Step]) -> Result<World, String> {
         "status": {"acceptedNames": names, "conditions": conditions},
     });
     world.put(crd).await;
+    // An Ingress in a third namespace keeps port 80 open on the nodes, for the challenges.
     world.ingress("third", "third.test", "").await;
     let mut ranks = std::collections::HashMap::new();
     for (index, step) in steps.iter().enumerate() {
         match *step {
             Ingress(namespace, acme) => {
-                let rank = ranks.entry((namespace, "Ingress")).or_insert(index);
-                // `r<rank>x1` means that one host has this rank.
-                let annotations = json!({"caravel.io/acme": acme, "caravel.io/ingress-claims": format!("r{rank}x1")});
+                let rank = *ranks.entry((namespace, "Ingress")).or_insert(index);
+                let annotations = json!({"caravel.io/acme": acme, "caravel.io/ingress-claims": ingress_claims(rank)});
                 world.annotated_ingress(namespace, HOST, annotations).await;
             }
             Gateway(namespace, acme) => {
                 let rank = *ranks.entry((namespace, "Gateway")).or_insert(index);
-                world.gateway(namespace, HOST, acme, true, rank).await;
+                world.gateway(namespace, HOST, acme, ON_NODES, rank).await;
             }
             Listener(namespace, host, on_nodes) => {
                 world
-                    .gateway(namespace, host, "false", on_nodes, index)
+                    .gateway(namespace, host, ONLY_NAMES, on_nodes, index)
                     .await;
             }
             Route(namespace, parent) => {
@@ -151,6 +174,7 @@ async fn play(steps: &[Step]) -> Result<World, String> {
     Ok(world)
 }
 
+/// Plays each history, and asserts that each of its `Gets` steps has the expected events.
 async fn check(histories: &[&[Step]]) {
     let mut failures = Vec::new();
     for (row, steps) in histories.iter().enumerate() {
@@ -164,10 +188,12 @@ async fn check(histories: &[&[Step]]) {
 #[rustfmt::skip] // a table
 async fn a_proved_host_stays_with_its_namespace_while_it_is_requested() {
     check(&[
-        &[Gateway("a", "true"), Gets("a", ISSUED), Ingress("b", "true"), Gets("a", ""), Gets("b", PROVED_BY_OTHER), At(71 * DAY), Gets("a", ISSUED)],
-        &[Ingress("a", "true"), Gets("a", ISSUED), Ingress("b", "true"), Ingress("a", "True"), Gets("a", "must be true or false"), Gets("b", PROVED_BY_OTHER)],
+        // The Gateway of `a` keeps the host against an Ingress of `b`, and still renews on day 71.
+        &[Gateway("a", REQUESTS), Gets("a", ISSUED), Ingress("b", REQUESTS), Gets("a", NO_EVENT), Gets("b", PROVED_BY_OTHER), At(71 * DAY), Gets("a", ISSUED)],
+        // A typo in the annotation does not cost `a` the host.
+        &[Ingress("a", REQUESTS), Gets("a", ISSUED), Ingress("b", REQUESTS), Ingress("a", MISSPELLED), Gets("a", "must be true or false"), Gets("b", PROVED_BY_OTHER)],
         // The host moves to `b` once `a` stops requesting it.
-        &[Ingress("a", "true"), Gets("a", ISSUED), Ingress("b", "true"), DeleteIngress("a"), Gets("a", ""), Gets("b", ISSUED), Gateway("a", "true"), Gets("a", PROVED_BY_OTHER)],
+        &[Ingress("a", REQUESTS), Gets("a", ISSUED), Ingress("b", REQUESTS), DeleteIngress("a"), Gets("a", NO_EVENT), Gets("b", ISSUED), Gateway("a", REQUESTS), Gets("a", PROVED_BY_OTHER)],
     ]).await;
 }
 
@@ -175,37 +201,44 @@ async fn a_proved_host_stays_with_its_namespace_while_it_is_requested() {
 #[rustfmt::skip] // a table
 async fn an_unproved_host_goes_to_the_namespace_that_named_it_first() {
     check(&[
-        &[Gateway("a", "false"), Gateway("b", "true"), Gets("b", NAMED_BY_OTHER), Gateway("a", "true"), Gets("a", ISSUED)],
-        &[Gateway("a", "false"), Ingress("b", "true"), Gets("b", NAMED_BY_OTHER), Gateway("a", "true"), Gets("a", ISSUED)],
-        &[Ingress("a", "false"), Gateway("b", "true"), Gets("b", "an Ingress of another namespace"), Ingress("a", "true"), Gets("a", ISSUED)],
-        &[Listener("a", "", true), Route("a", "a"), Gateway("b", "true"), Gets("b", NAMED_BY_OTHER)],
+        // `a` names the host first without requesting a certificate, for each mix of kinds.
+        &[Gateway("a", ONLY_NAMES), Gateway("b", REQUESTS), Gets("b", NAMED_BY_OTHER), Gateway("a", REQUESTS), Gets("a", ISSUED)],
+        &[Gateway("a", ONLY_NAMES), Ingress("b", REQUESTS), Gets("b", NAMED_BY_OTHER), Gateway("a", REQUESTS), Gets("a", ISSUED)],
+        &[Ingress("a", ONLY_NAMES), Gateway("b", REQUESTS), Gets("b", "an Ingress of another namespace"), Ingress("a", REQUESTS), Gets("a", ISSUED)],
+        // A route names a host too.
+        &[Listener("a", NO_HOSTNAME, ON_NODES), Route("a", "a"), Gateway("b", REQUESTS), Gets("b", NAMED_BY_OTHER)],
         // A route's host also counts as named by the namespace of the route's Gateway.
-        &[Listener("a", "", true), Route("b", "a"), Gateway("a", "true"), Gets("a", ISSUED)],
-        &[Listener("a", "*.shop.test", true), Ingress("b", "true"), Gets("b", NAMED_BY_OTHER)],
-        &[Ingress("b", "true"), Listener("a", "*.shop.test", true), Gets("b", ISSUED)],
-        // These Gateways do not keep `b` from getting the host.
-        &[Listener("a", "*.shop.test", false), Ingress("b", "true"), Gets("b", ISSUED)],
-        &[Listener("a", "*.test", true), Ingress("b", "true"), Gets("b", ISSUED)],
-        &[Listener("a", "", true), Ingress("b", "true"), Gets("b", ISSUED)],
-        &[Gateway("a", "false"), Ingress("b", "true"), Listener("a", "other.test", true), Gets("b", ISSUED)],
+        &[Listener("a", NO_HOSTNAME, ON_NODES), Route("b", "a"), Gateway("a", REQUESTS), Gets("a", ISSUED)],
+        // A wildcard listener on the nodes' addresses names the host, unless an Ingress was first.
+        &[Listener("a", "*.shop.test", ON_NODES), Ingress("b", REQUESTS), Gets("b", NAMED_BY_OTHER)],
+        &[Ingress("b", REQUESTS), Listener("a", "*.shop.test", ON_NODES), Gets("b", ISSUED)],
+        // These Gateways do not keep `b` from getting the host. Row by row: the Gateway has its own
+        // address, has a wider wildcard, has no hostname, or has changed to another host.
+        &[Listener("a", "*.shop.test", OWN_ADDRESS), Ingress("b", REQUESTS), Gets("b", ISSUED)],
+        &[Listener("a", "*.test", ON_NODES), Ingress("b", REQUESTS), Gets("b", ISSUED)],
+        &[Listener("a", NO_HOSTNAME, ON_NODES), Ingress("b", REQUESTS), Gets("b", ISSUED)],
+        &[Gateway("a", ONLY_NAMES), Ingress("b", REQUESTS), Listener("a", "other.test", ON_NODES), Gets("b", ISSUED)],
     ]).await;
 }
 
 #[tokio::test]
 #[rustfmt::skip] // a table
 async fn proof_and_renewal_time_survive_a_short_gap_in_requesting_the_host() {
-    let issued = [Ingress("a", "true"), Gets("a", ISSUED), Gateway("b", "false")];
+    let issued = [Ingress("a", REQUESTS), Gets("a", ISSUED), Gateway("b", ONLY_NAMES)];
     // The certificate is renewed after day 70, as the CA suggested. If the suggestion had been lost
     // in the gap, the certificate would be renewed on day 60.
-    let kept = [Ingress("a", "true"), Gets("a", ""), Gateway("b", "true"), Gets("b", PROVED_BY_OTHER), At(65 * DAY), Gets("a", ""), At(71 * DAY), Gets("a", ISSUED)];
+    let kept = [Ingress("a", REQUESTS), Gets("a", NO_EVENT), Gateway("b", REQUESTS), Gets("b", PROVED_BY_OTHER), At(65 * DAY), Gets("a", NO_EVENT), At(71 * DAY), Gets("a", ISSUED)];
+    // `issued` gives `a` the certificate, and lets `b` name the host. During `gap`, `a` does not
+    // validly request the host. `kept` checks that `a` has lost nothing.
     let history = |gap: &[Step]| [&issued, gap, &kept].concat();
     check(&[
-        &history(&[Ingress("a", "True"), Gets("a", "must be true or false")]),
-        &history(&[Ingress("a", "false"), Gets("a", "")]),
-        &history(&[DeleteIngress("a"), Gets("a", ""), At(HOUR - 1), Gets("a", "")]),
+        &history(&[Ingress("a", MISSPELLED), Gets("a", "must be true or false")]),
+        &history(&[Ingress("a", ONLY_NAMES), Gets("a", NO_EVENT)]),
+        &history(&[DeleteIngress("a"), Gets("a", NO_EVENT), At(HOUR - 1), Gets("a", NO_EVENT)]),
         // After a gap of an hour, `a` has lost its proof, although it still has the certificate.
-        &[Ingress("a", "true"), Gets("a", ISSUED), DeleteIngress("a"), Gets("a", ""), Ingress("b", "false"), At(HOUR), Gateway("a", "true"), Gets("a", "an Ingress of another namespace")],
-        &[Ingress("a", "true"), Gets("a", ISSUED), DeleteIngress("a"), Gets("a", ""), At(65 * DAY), Gets("a", ""), Ingress("a", "true"), Gets("a", "")],
+        &[Ingress("a", REQUESTS), Gets("a", ISSUED), DeleteIngress("a"), Gets("a", NO_EVENT), Ingress("b", ONLY_NAMES), At(HOUR), Gateway("a", REQUESTS), Gets("a", "an Ingress of another namespace")],
+        // The suggested time of renewal survives even a long gap, so day 65 brings no renewal.
+        &[Ingress("a", REQUESTS), Gets("a", ISSUED), DeleteIngress("a"), Gets("a", NO_EVENT), At(65 * DAY), Gets("a", NO_EVENT), Ingress("a", REQUESTS), Gets("a", NO_EVENT)],
     ]).await;
 }
 
@@ -213,12 +246,14 @@ async fn proof_and_renewal_time_survive_a_short_gap_in_requesting_the_host() {
 #[rustfmt::skip] // a table
 async fn repeatedly_deleting_a_secret_delays_its_next_certificate() {
     let again = [DeleteSecret("a"), Gets("a", ISSUED)];
-    let thrice = [[Ingress("a", "true"), Gets("a", ISSUED)], again, again].concat();
+    let thrice = [[Ingress("a", REQUESTS), Gets("a", ISSUED)], again, again].concat();
     let delayed = Gets("a", "CertificateDelayed: Secret tls: this namespace got 3 certificates for the same hosts");
     let history = |rest: &[Step]| [&thrice, rest].concat();
     check(&[
+        // The fourth certificate for the same hosts comes after a pause of 34 hours.
         &history(&[DeleteSecret("a"), delayed, At(34 * HOUR - 1), delayed, At(34 * HOUR), Gets("a", ISSUED)]),
-        &history(&[DeleteSecret("a"), DeleteIngress("a"), At(DAY), Gets("a", ""), Ingress("a", "true"), delayed]),
+        // Recreating the Ingress does not reset the count.
+        &history(&[DeleteSecret("a"), DeleteIngress("a"), At(DAY), Gets("a", NO_EVENT), Ingress("a", REQUESTS), delayed]),
     ]).await;
 }
 
@@ -226,10 +261,11 @@ async fn repeatedly_deleting_a_secret_delays_its_next_certificate() {
 async fn a_gateways_rank_is_read_from_the_recorded_storage_format() {
     let stored = include_str!("../../../../tests/upgrade/acme/claims.json");
     // The stored Gateway has rank 812. The Ingress's annotation gives it rank 811 or 813.
-    for (rank, expected) in [("r811x1", ISSUED), ("r813x1", NAMED_BY_OTHER)] {
+    for (rank, expected) in [(811, ISSUED), (813, NAMED_BY_OTHER)] {
         let world = World::new().await;
         world.put(stored.parse().unwrap()).await;
-        let annotations = json!({"caravel.io/acme": "true", "caravel.io/ingress-claims": rank});
+        let annotations =
+            json!({"caravel.io/acme": "true", "caravel.io/ingress-claims": ingress_claims(rank)});
         world.annotated_ingress("b", "a.test", annotations).await;
         assert_contains(&world.settle("b").await, expected);
     }
