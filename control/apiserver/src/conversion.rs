@@ -3,6 +3,10 @@
 //! Objects that are already in the requested version are never sent to the webhook. Kinds without a
 //! conversion webhook are not handled here.
 //!
+//! Reads use [`from_storage`] or [`all_from_storage`], and writes use [`for_storage`]. They all
+//! call [`convert`], which picks the objects that need the webhook. `call` sends those objects in
+//! one ConversionReview, and checks the response.
+//!
 //! Follows `apiextensions-apiserver/pkg/apiserver/conversion`.
 
 mod review;
@@ -117,7 +121,9 @@ pub(crate) async fn all_from_storage(
     );
     while rest.peek().is_some() {
         let (mut batch, mut bytes) = (Vec::new(), 0);
-        while let Some(mut json) = rest.next_if(|_| bytes < BATCH_BYTES) {
+        while bytes < BATCH_BYTES
+            && let Some(mut json) = rest.next()
+        {
             // The webhook must see the defaults of the version that it converts from, so the object
             // is first pruned and defaulted by that version's schema.
             if let Some(stored_as) = stored_type(converter, resource_type, &json)
@@ -128,21 +134,13 @@ pub(crate) async fn all_from_storage(
             bytes += json.len();
             batch.push(serde_json::from_slice(&json).map_err(ApiError::internal)?);
         }
-        for object in Box::pin(convert(
-            converter,
-            resource_type,
-            batch,
-            &resource_type.api_version(),
-        ))
-        .await?
-        {
+        // Each batch takes one call of the webhook.
+        let api_version = resource_type.api_version();
+        let objects = Box::pin(convert(converter, resource_type, batch, &api_version)).await?;
+        for object in objects {
             // `shown` prunes and defaults the object by the requested version's schema.
-            converted.push(
-                rules
-                    .shown(object.to_string().as_bytes())
-                    .map_err(ApiError::internal)?
-                    .into(),
-            );
+            let json = rules.shown(object.to_string().as_bytes());
+            converted.push(json.map_err(ApiError::internal)?.into());
         }
     }
     Ok(converted)
@@ -155,12 +153,12 @@ pub(crate) async fn for_storage(
     resource_type: &ResourceType,
     object: Encoded,
 ) -> Result<Encoded, ApiError> {
-    let (Some(rules), Some(custom)) = (
-        rules(resource_type).filter(|_| !resource_type.is_storage_version()),
-        &resource_type.custom,
-    ) else {
+    let (Some(rules), Some(custom)) = (rules(resource_type), &resource_type.custom) else {
         return Ok(object);
     };
+    if resource_type.is_storage_version() {
+        return Ok(object);
+    }
     let object = serde_json::from_slice(&object.json).map_err(ApiError::internal)?;
     let wanted = format!("{}/{}", resource_type.group, custom.storage_version());
     let converted = Box::pin(convert(converter, resource_type, vec![object], &wanted))
@@ -187,6 +185,7 @@ pub(crate) async fn convert(
         .iter_mut()
         .filter(|object| object["apiVersion"] != api_version)
         .collect();
+    // `from` is only for the error message. Without an object to convert, no call is needed.
     let Some(from) = to_convert
         .first()
         .map(|first| first["apiVersion"].as_str().unwrap_or_default().to_owned())
@@ -211,6 +210,7 @@ pub(crate) async fn convert(
     Ok(objects)
 }
 
+/// Sends `objects` to the webhook, and replaces each of them by its converted form.
 async fn call(
     converter: &Converter,
     resource_type: &ResourceType,

@@ -7,7 +7,8 @@
 //! # Layers
 //!
 //! A module imports only from the layers below its own. Each layer takes a struct of its own
-//! dependencies, and only the first three refer to [`ApiServer`]. `tests/tidy` checks this list.
+//! dependencies, and only the `server` modules refer to [`ApiServer`]. `tests/tidy` checks this
+//! list, which starts with the top layer.
 //!
 //! - `server::offline`: an API server without a cluster, for `caravel upgrade check`.
 //! - `server::assembly`: builds each layer's inputs.
@@ -23,7 +24,7 @@
 //! - `authentication`, `conversion`, `quota::datastore_quota`, `quota::resource_quota`: OIDC and
 //!   revocation, CRD conversion, and the accounting of quotas.
 //! - `authorization`, `metrics`, `outbound`, `replacement`: access decisions, request metrics,
-//!   outgoing requests, and changes to other objects in a transaction.
+//!   outgoing requests, and the changes that admission makes to a second object, such as a quota.
 //! - `encoding`: the formats of requests and responses.
 //! - `request`: a parsed request.
 //! - `connection`: bodies, peers, and the limits on connections and memory.

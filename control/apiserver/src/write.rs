@@ -141,7 +141,9 @@ impl Writer<'_> {
             // A conflict takes precedence over the quota's refusal, so that a client that creates
             // an existing object still gets AlreadyExists.
             Err(refusal) => {
-                let conflict = store.check(&txn).err().ok_or(refusal)?;
+                let Err(conflict) = store.check(&txn) else {
+                    return Err(refusal);
+                };
                 return Ok(Proposed::Conflict(conflict.key, conflict.revision));
             }
         };
@@ -157,7 +159,9 @@ impl Writer<'_> {
         // The leader acknowledges a write before a follower has applied it. If this server is a
         // follower, a flood of large writes would make it fall ever further behind, and delay all
         // its consistent reads. So a write keeps its queue permit until this server has applied it.
-        if let (Some(_), Ok(committed)) = (&queue_permit, &outcome) {
+        if queue_permit.is_some()
+            && let Ok(committed) = &outcome
+        {
             _ = freshness::at_least(store, committed.revision).await;
         }
         match outcome {

@@ -15,35 +15,36 @@ use std::collections::BTreeSet;
 const GROUP: &str = "resource.k8s.io";
 const ADMIN_ACCESS: &str = "resource.kubernetes.io/admin-access";
 
+/// Checks the status in an update of a ResourceClaim, and the requests in the creation of a
+/// ResourceClaim or a ResourceClaimTemplate. `write` is the request that is being admitted.
 pub(super) fn admit(
     write: &mut Admission<'_>,
     object: &mut New<'_>,
     old: Old<'_>,
 ) -> Result<(), ApiError> {
-    let Some(object) = object
-        .as_deref()
-        .filter(|_| write.target.resource_type.group == GROUP)
-    else {
+    let Some(object) = object.as_deref() else {
         return Ok(());
     };
-    let (claim, template) = (
-        object.typed::<ResourceClaim>(),
-        object.typed::<ResourceClaimTemplate>(),
-    );
-    let checked = match (claim, old.and_then(|old| old.typed::<ResourceClaim>())) {
-        (Some(new), Some(old)) => check_status(
-            write,
-            &new.status.clone().unwrap_or_default(),
-            &old.status.clone().unwrap_or_default(),
-        ),
-        (Some(new), None) => check_requests(write, new.spec.as_ref()),
+    if write.target.resource_type.group != GROUP {
+        return Ok(());
+    }
+    let checked = if let Some(claim) = object.typed::<ResourceClaim>() {
+        match old.and_then(|old| old.typed::<ResourceClaim>()) {
+            Some(old_claim) => check_status(
+                write,
+                &claim.status.clone().unwrap_or_default(),
+                &old_claim.status.clone().unwrap_or_default(),
+            ),
+            None => check_requests(write, claim.spec.as_ref()),
+        }
+    } else if old.is_none()
+        && let Some(template) = object.typed::<ResourceClaimTemplate>()
+    {
         // A template is checked only when it is created, because its spec is immutable.
-        (None, _) => check_requests(
-            write,
-            template
-                .filter(|_| old.is_none())
-                .and_then(|template| template.spec.as_ref()?.spec.as_ref()),
-        ),
+        let claim_spec = template.spec.as_ref().and_then(|spec| spec.spec.as_ref());
+        check_requests(write, claim_spec)
+    } else {
+        Ok(())
     };
     checked.map_err(|(path, why)| {
         let errors = FieldErrors(vec![FieldError::forbidden(&Path::new(path), why)]);
@@ -98,6 +99,11 @@ fn has_admin_access(status: &ResourceClaimStatus) -> bool {
         .any(|result| result.admin_access == Some(true))
 }
 
+/// Checks the three status changes that need a permission of their own:
+///
+/// - Newly allocated admin access needs a label on the namespace.
+/// - A change of `allocation` or `reservedFor` needs access to `resourceclaims/binding`.
+/// - A change of a driver's entries in `devices` needs access to `resourceclaims/driver`.
 fn check_status(
     write: &Admission<'_>,
     new: &ResourceClaimStatus,
@@ -106,20 +112,46 @@ fn check_status(
     if has_admin_access(new) && !has_admin_access(old) {
         check_admin_access(write, "status.allocation.devices.results")?;
     }
-    let is_allowed_to = |prefix: &str, subresource, namespace, name| {
-        ["update", "patch"].iter().any(|verb| {
-            let verb = format!("{prefix}{verb}");
-            let attributes =
-                Attributes::resource(write.user, &verb, GROUP, "resourceclaims", namespace);
-            let attributes = attributes.sub(subresource).named(name);
-            authorization::decide(&write.inputs.store, &attributes).is_allowed()
-        })
-    };
-    if (&new.allocation, &new.reserved_for) != (&old.allocation, &old.reserved_for)
-        && !is_allowed_to("", "binding", "", "")
-    {
+    check_binding(write, new, old)?;
+    check_device_status(write, new, old)
+}
+
+/// Whether the user has the verb `<verb_prefix>update` or `<verb_prefix>patch` on a subresource of
+/// ResourceClaims.
+fn may_update(
+    write: &Admission<'_>,
+    verb_prefix: &str,
+    subresource: &str,
+    namespace: &str,
+    name: &str,
+) -> bool {
+    ["update", "patch"].iter().any(|verb| {
+        let verb = format!("{verb_prefix}{verb}");
+        let attributes =
+            Attributes::resource(write.user, &verb, GROUP, "resourceclaims", namespace);
+        let attributes = attributes.sub(subresource).named(name);
+        authorization::decide(&write.inputs.store, &attributes).is_allowed()
+    })
+}
+
+fn check_binding(
+    write: &Admission<'_>,
+    new: &ResourceClaimStatus,
+    old: &ResourceClaimStatus,
+) -> Checked {
+    let changes_binding = new.allocation != old.allocation || new.reserved_for != old.reserved_for;
+    let (no_prefix, all_namespaces, all_names) = ("", "", "");
+    if changes_binding && !may_update(write, no_prefix, "binding", all_namespaces, all_names) {
         return Err(("status.allocation", r#"changing status.allocation or status.reservedFor requires resource="resourceclaims/binding" permission"#.to_owned()));
     }
+    Ok(())
+}
+
+fn check_device_status(
+    write: &Admission<'_>,
+    new: &ResourceClaimStatus,
+    old: &ResourceClaimStatus,
+) -> Checked {
     // Changing a driver's entries needs the verb `arbitrary-node:update` (or `patch`). For a
     // service account on the claim's own node, `associated-node:update` is enough.
     let node = write
@@ -130,9 +162,9 @@ fn check_status(
         && node.is_some_and(|node| Some(node) == allocated_node(new));
     let namespace = write.target.namespace.as_str();
     for driver in changed_drivers(new, old) {
-        if !(is_allowed_to("arbitrary-node:", "driver", namespace, driver)
-            || on_node && is_allowed_to("associated-node:", "driver", namespace, driver))
-        {
+        let may_report = may_update(write, "arbitrary-node:", "driver", namespace, driver)
+            || on_node && may_update(write, "associated-node:", "driver", namespace, driver);
+        if !may_report {
             let verb = if on_node {
                 "associated-node:update"
             } else {

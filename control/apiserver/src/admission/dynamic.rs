@@ -85,17 +85,24 @@ impl<'a> Review<'a> {
         }
         let request = Request::new(caller, &snapshot, target, operation, options());
         let phases = [&configuration.mutating, &configuration.validating];
+        // The object's name is not known yet, so this checks whether any name could match.
+        let unknown_name = None;
         // A matcher has the rules of one webhook or policy.
-        let matches = phases
+        let has_matching_rule = phases
             .iter()
             .flat_map(|phase| phase.matchers())
-            .any(|matcher| matcher.matched_version(&request.subject(None)).is_some());
-        Ok(matches.then(|| {
-            Box::new(Self {
-                request,
-                configuration,
-            })
-        }))
+            .any(|matcher| {
+                matcher
+                    .matched_version(&request.subject(unknown_name))
+                    .is_some()
+            });
+        if !has_matching_rule {
+            return Ok(None);
+        }
+        Ok(Some(Box::new(Self {
+            request,
+            configuration,
+        })))
     }
 
     /// Whether a mutating webhook or policy may apply. This check is cheap, because it does not
@@ -108,9 +115,12 @@ impl<'a> Review<'a> {
     /// as a match.
     fn selects(&self, phase: &Phase, new: Option<&dyn Object>, old: Option<&dyn Object>) -> bool {
         let name_and_labels = NameAndLabels::of(&self.request, new, old);
-        phase
-            .matchers()
-            .any(|matcher| !matches!(self.request.matched(matcher, &name_and_labels), Ok(None)))
+        phase.matchers().any(
+            |matcher| match self.request.matched(matcher, &name_and_labels) {
+                Ok(matched_version) => matched_version.is_some(),
+                Err(_) => true,
+            },
+        )
     }
 
     /// Runs one round of the mutating phase. Returns the object if it was changed.
@@ -128,10 +138,10 @@ impl<'a> Review<'a> {
             rounds,
         ))
         .await?;
-        changed
-            .zip(new)
-            .map(|(changed, new)| self.request.decode_mutated(&changed.new, new))
-            .transpose()
+        let (Some(changed), Some(new)) = (changed, new) else {
+            return Ok(None);
+        };
+        Ok(Some(self.request.decode_mutated(&changed.new, new)?))
     }
 
     pub(crate) async fn validate(
@@ -147,24 +157,28 @@ impl<'a> Review<'a> {
         Box::pin(validating::validate(&self.request, phase, &objects)).await
     }
 
-    /// Mutates and validates a body that is not stored: a Binding, an Eviction, a TokenRequest or connect options.
+    /// Mutates and validates a body that is not stored: a Binding, an Eviction, a TokenRequest or
+    /// connect options.
     pub(crate) async fn admit_body(&self, mut body: Value) -> Result<Value, ApiError> {
         let Self {
             request,
             configuration,
         } = self;
-        (body["apiVersion"], body["kind"]) = request.type_meta();
-        let mut objects = Objects::new(request.target.version.clone(), body, Arc::new(Value::Null));
+        let (api_version, kind) = request.type_meta();
+        body["apiVersion"] = api_version;
+        body["kind"] = kind;
+        let no_old_object = Arc::new(Value::Null);
+        let mut objects = Objects::new(request.target.version.clone(), body, no_old_object);
         let mut rounds = Rounds::default();
         for _ in 0..Rounds::COUNT {
-            match Box::pin(mutating::round(
+            let changed = Box::pin(mutating::round(
                 request,
                 &configuration.mutating,
                 objects.clone(),
                 &mut rounds,
             ))
-            .await?
-            {
+            .await?;
+            match changed {
                 Some(changed) => objects = changed,
                 None => break,
             }

@@ -153,7 +153,7 @@ async fn run(
     object: &mut New<'_>,
     old: Old<'_>,
 ) -> Result<(), ApiError> {
-    let series = &write.inputs.metrics;
+    let metrics = &write.inputs.metrics;
     let operation = match write.operation {
         Operation::Create => "CREATE",
         Operation::Update => "UPDATE",
@@ -165,17 +165,17 @@ async fn run(
     let mut result = Ok(());
     // Each plugin's histogram for accepted writes is cached, to save a lookup by labels on every
     // write. The cache is indexed by step, operation and plugin.
-    let cached = series.accepting_plugins[usize::from(step == "validate")]
-        [write.operation as usize]
+    let step_index = usize::from(step == "validate");
+    let cached_histograms = metrics.accepting_plugins[step_index][write.operation as usize]
         .get_or_init(|| vec![OnceLock::new(); plugins.len()]);
-    for ((name, plugin), cached) in plugins.iter().zip(cached) {
+    for ((name, plugin), cached) in plugins.iter().zip(cached_histograms) {
         result = match plugin {
             Immediate(rule) => rule(write, object, old),
             Async(rule) => rule(write, object, old).await,
         };
         let now = Instant::now();
         let labels = [*name, step, operation, rejected(&result)];
-        let histogram = || series.admission_plugins.with_label_values(&labels);
+        let histogram = || metrics.admission_plugins.with_label_values(&labels);
         let seconds = (now - previous).as_secs_f64();
         match result {
             Ok(()) => cached.get_or_init(histogram).observe(seconds),
@@ -188,7 +188,7 @@ async fn run(
         }
     }
     let labels = [step, operation, rejected(&result)];
-    series
+    metrics
         .admission_steps
         .with_label_values(&labels)
         .observe((previous - started).as_secs_f64());

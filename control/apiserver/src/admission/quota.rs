@@ -5,6 +5,9 @@
 //! writers cannot exceed a limit together. This plugin computes the increase, which is called a
 //! *charge*. The module `resource_quota` commits the charge. Admission never lowers the usage: the
 //! quota controller does that later.
+//!
+//! For example, resizing a pod's CPU request from 200m to 500m charges 300m to each quota that
+//! covers the pod and limits `requests.cpu`. Resizing it back charges nothing.
 
 use super::{Admission, New, Old};
 use crate::quota::resource_quota::ledger::Charge;
@@ -23,14 +26,16 @@ pub(super) fn charge(
     old: Old<'_>,
 ) -> Result<(), ApiError> {
     let target = write.target;
-    let Some(object) = object.as_deref().filter(|_| {
-        target.resource_type.is_namespaced() && matches!(target.subresource, "" | "resize")
-    }) else {
+    let Some(object) = object.as_deref() else {
         return Ok(());
     };
+    if !target.resource_type.is_namespaced() || !matches!(target.subresource, "" | "resize") {
+        return Ok(());
+    }
+    let is_creation = old.is_none();
     let quotas = write.all::<ResourceQuota>()?;
     // Creating an object that exists must fail with AlreadyExists, not with a quota error.
-    if let (Some(_), None, Some(_)) = (quotas.first(), old, write.snapshot.entry(&target.key())) {
+    if !quotas.is_empty() && is_creation && write.snapshot.entry(&target.key()).is_some() {
         return Err(ApiError::already_exists(
             &target.resource_type,
             &target.name,
@@ -43,27 +48,24 @@ pub(super) fn charge(
         }
         let name = quota.metadata.name();
         let hard = resources::read(quota.spec.as_ref().and_then(|spec| spec.hard.as_ref()));
-        if old.is_none()
+        // A new pod must specify each CPU or memory value that the quota limits.
+        if is_creation
             && let Some(pod) = object.typed::<Pod>().and_then(|pod| pod.spec.as_ref())
             && let Some(missing) = missing_requirements(pod, &hard)
         {
             return Err(write.forbidden(format!("failed quota: {name}: must specify {missing}")));
         }
         let now = time::now();
+        // An object that only now enters the quota's scopes had no usage in this quota before.
         let before = old
             .filter(|old| usage::covers(&scopes, old.as_any()))
             .map(|old| usage::of_object(&target.resource_type, old.as_any(), now))
             .unwrap_or_default();
-        let mut increase = usage::of_object(&target.resource_type, object.as_any(), now);
-        if let Some(claim) = object.typed::<ResourceClaim>().filter(|_| old.is_none()) {
-            increase.extend(as_extended(write, claim));
+        let mut after = usage::of_object(&target.resource_type, object.as_any(), now);
+        if is_creation && let Some(claim) = object.typed::<ResourceClaim>() {
+            after.extend(as_extended(write, claim));
         }
-        increase.retain(|resource, amount| {
-            if let Some(before) = before.get(resource) {
-                *amount = amount.sub(before);
-            }
-            hard.contains_key(resource) && amount.nanos() > 0
-        });
+        let increase = limited_increase(&before, after, &hard);
         if increase.is_empty() {
             continue;
         }
@@ -71,6 +73,21 @@ pub(super) fn charge(
         write.charges.push(charge);
     }
     Ok(())
+}
+
+/// Subtracts `before` from `after`, and keeps the resources that grow and that `hard` limits.
+fn limited_increase(
+    before: &ResourceList,
+    mut after: ResourceList,
+    hard: &ResourceList,
+) -> ResourceList {
+    after.retain(|resource, amount| {
+        if let Some(old_amount) = before.get(resource) {
+            *amount = amount.sub(old_amount);
+        }
+        hard.contains_key(resource) && amount.nanos() > 0
+    });
+    after
 }
 
 /// A ResourceClaim's usage in terms of extended resources. The scheduler may create a claim for a

@@ -130,9 +130,9 @@ pub(super) fn set_last_phase_transition_time(
         .and_then(|old| old.status.clone())
         .unwrap_or_default();
     let status = volume.status.get_or_insert_default();
-    let time = &mut status.last_phase_transition_time;
-    if time.is_none() || *time == before.last_phase_transition_time {
-        *time = match status.phase == before.phase {
+    let transition = &mut status.last_phase_transition_time;
+    if transition.is_none() || *transition == before.last_phase_transition_time {
+        *transition = match status.phase == before.phase {
             true => before.last_phase_transition_time,
             false => Some(time::time(time::now())),
         };

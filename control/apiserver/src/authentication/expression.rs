@@ -72,7 +72,8 @@ impl Expression {
             let field = rest.trim_start().strip_prefix('.').unwrap_or_default();
             let field =
                 field.trim_start_matches(|letter: char| letter == '?' || letter.is_whitespace());
-            field.split(|letter| !is_word(letter)).next() == Some(claim)
+            let first_word = field.split(|letter| !is_word(letter)).next();
+            first_word == Some(claim)
         })
     }
 

@@ -86,11 +86,14 @@ impl OidcAuthenticator {
         if self.providers.read().is_empty() {
             return None;
         }
-        let token = Token::parse(token).filter(|token| {
-            self.service_account_issuers
-                .iter()
-                .all(|own| own != token.issuer())
-        })?;
+        let token = Token::parse(token)?;
+        let is_service_account = self
+            .service_account_issuers
+            .iter()
+            .any(|issuer| issuer == token.issuer());
+        if is_service_account {
+            return None;
+        }
         let algorithms = &self.settings.algorithms;
         let user = match self.provider(token.issuer()) {
             Some(provider) => provider.authenticate(&token, algorithms).await,

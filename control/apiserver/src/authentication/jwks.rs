@@ -1,5 +1,5 @@
 //! Parses an OIDC provider's public keys (RFC 7517), and verifies tokens with them. It supports the
-//! signature algorithms of RFC 7518 that upstream accepts. Pure.
+//! signature algorithms of RFC 7518 that upstream accepts. It does no I/O.
 //!
 //! A key's type and curve must fit the token's algorithm. Symmetric keys, and keys in a token's own
 //! header, are never used. The crate `jsonwebtoken` is not used, because it lacks ES512 and would
@@ -92,12 +92,15 @@ impl Key {
             let first = bytes.iter().position(|byte| *byte != 0)?;
             Some(bytes[first..].to_vec())
         };
-        let size: usize = match (&*jwk.kty, &*jwk.crv) {
-            _ if !matches!(&*jwk.r#use, "" | "sig") => return None,
-            ("RSA", _) => {
-                let (n, e) = (number(&jwk.n)?, number(&jwk.e)?);
-                return Some(Self::Rsa(RsaPublicKeyComponents { n, e }));
-            }
+        let is_for_signatures = matches!(&*jwk.r#use, "" | "sig");
+        if !is_for_signatures {
+            return None;
+        }
+        if jwk.kty == "RSA" {
+            let (n, e) = (number(&jwk.n)?, number(&jwk.e)?);
+            return Some(Self::Rsa(RsaPublicKeyComponents { n, e }));
+        }
+        let coordinate_bytes: usize = match (&*jwk.kty, &*jwk.crv) {
             ("EC", "P-256") => 32,
             ("EC", "P-384") => 48,
             ("EC", "P-521") => 66,
@@ -106,7 +109,10 @@ impl Key {
         // The leading 4 marks an uncompressed point (SEC 1).
         let mut point = vec![4];
         for coordinate in [number(&jwk.x)?, number(&jwk.y)?] {
-            point.extend(std::iter::repeat_n(0, size.checked_sub(coordinate.len())?));
+            point.extend(std::iter::repeat_n(
+                0,
+                coordinate_bytes.checked_sub(coordinate.len())?,
+            ));
             point.extend(coordinate);
         }
         Some(Self::Ec(jwk.crv.clone(), point))

@@ -79,9 +79,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn sign_in_requests_are_rate_limited_per_client_after_a_burst() {
         let limits = Limits::default();
-        let admits = |last: u8| {
+        let admits = |client: u8| {
             limits
-                .charge(Some([192, 0, 2, last].into()), RELAY_COST)
+                .charge(Some([192, 0, 2, client].into()), RELAY_COST)
                 .is_ok()
         };
         assert_eq!((0..100).filter(|_| admits(0)).count(), 30);

@@ -96,8 +96,13 @@ impl Mapping {
                 false => Ok(name),
             };
         };
-        match claims.get("email_verified").filter(|_| claim == "email") {
-            _ if name.is_empty() => Err(format!("parse username claim {claim:?}: it is empty")),
+        if name.is_empty() {
+            return Err(format!("parse username claim {claim:?}: it is empty"));
+        }
+        if claim != "email" {
+            return Ok(format!("{prefix}{name}"));
+        }
+        match claims.get("email_verified") {
             None | Some(Json::Bool(true)) => Ok(format!("{prefix}{name}")),
             Some(Json::Bool(false) | Json::Null) => Err("email not verified".to_owned()),
             Some(_) => Err("parse 'email_verified' claim: not a boolean".to_owned()),

@@ -82,7 +82,8 @@ impl Provider {
 
     async fn verify(&self, token: &Token<'_>) -> Result<(), String> {
         let verifies = |cache: &Cache| cache.keys.as_ref().is_some_and(|keys| keys.verifies(token));
-        let (arrived, mut cache) = (Some(Instant::now()), self.cache.borrow().clone());
+        let arrived = Instant::now();
+        let mut cache = self.cache.borrow().clone();
         if verifies(&cache) {
             return Ok(());
         }
@@ -94,7 +95,7 @@ impl Provider {
             // Wait for an attempt that began after this request arrived: an earlier attempt may
             // have missed a new key.
             let fetched =
-                changes.wait_for(|cache| cache.attempt >= arrived || cache.error.is_some());
+                changes.wait_for(|cache| cache.attempt >= Some(arrived) || cache.error.is_some());
             let _ = tokio::time::timeout(KEY_REFRESH_TIMEOUT, fetched).await;
             cache = self.cache.borrow().clone();
             if verifies(&cache) {

@@ -42,18 +42,19 @@ pub(crate) async fn run(authentication: &OidcAuthenticator, outbound: &Outbound)
             refreshing.await;
             return;
         };
-        // `refreshing` completes only if there are no providers. After a reload, the loop starts
-        // over with the new providers.
-        if let Either::Left((_, reloaded)) =
-            future::select(refreshing, pin!(reload(authentication, file))).await
-        {
-            reloaded.await;
+        let reloading = pin!(reload(authentication, file));
+        let first_finished = future::select(refreshing, reloading).await;
+        // `refreshing` finishes first only if there are no providers. Keep watching the file then.
+        if let Either::Left((_, still_reloading)) = first_finished {
+            still_reloading.await;
         }
+        // The file was reloaded, so start over with the new providers.
     }
 }
 
 /// Polls the configuration file, and returns once a change has been applied.
 async fn reload(authentication: &OidcAuthenticator, file: &mut ConfigFile) {
+    // Whether the previous poll failed to read the file.
     let mut unreadable = false;
     // The server shows a `Warning` to administrators until the `Warning` is dropped.
     let mut warning = None;
@@ -62,6 +63,7 @@ async fn reload(authentication: &OidcAuthenticator, file: &mut ConfigFile) {
         // While this guard exists, the supervisor checks that the loop does not stall.
         let _busy = caravel_supervisor::busy();
         let applied = match settings::read(&file.path).await {
+            // The previous poll has already reported that the file cannot be read.
             Err(_) if unreadable => continue,
             Err(error) => {
                 unreadable = true;
@@ -70,7 +72,9 @@ async fn reload(authentication: &OidcAuthenticator, file: &mut ConfigFile) {
             Ok(bytes) => {
                 // After a read error, even unchanged content is loaded again, which clears the
                 // warning.
-                if !std::mem::take(&mut unreadable) && bytes == file.bytes {
+                let was_unreadable = unreadable;
+                unreadable = false;
+                if !was_unreadable && bytes == file.bytes {
                     continue;
                 }
                 file.bytes = bytes;
@@ -79,7 +83,10 @@ async fn reload(authentication: &OidcAuthenticator, file: &mut ConfigFile) {
         };
         let path = file.path.display();
         match applied {
-            Ok(()) => return tracing::info!(%path, "reloaded authentication config"),
+            Ok(()) => {
+                tracing::info!(%path, "reloaded authentication config");
+                return;
+            }
             Err(error) => {
                 tracing::error!(%error, %path, "failed to reload authentication config; keeping the previous one");
                 let message = format!("the authentication config {path} is not in use: {error}");
@@ -92,6 +99,14 @@ async fn reload(authentication: &OidcAuthenticator, file: &mut ConfigFile) {
     }
 }
 
+/// Fetches a provider's keys again and again, and stores each result in the provider's cache.
+///
+/// - After a success, the next fetch comes in 5 minutes. A token that no cached key verifies
+///   requests an earlier fetch, which comes after 2 s at the soonest.
+/// - After a failure, the next fetch comes after a back-off, and administrators see a warning.
+///
+/// The discovery document, which gives the keys' URL, is fetched too if it is 5 minutes old or the
+/// last attempt failed.
 async fn keep_keys_current(outbound: &Outbound, provider: &Provider) {
     let issuer = &provider.issuer.url;
     let mut backoff = Backoff::new(MIN_INTERVAL, MAX_BACKOFF);
@@ -99,18 +114,23 @@ async fn keep_keys_current(outbound: &Outbound, provider: &Provider) {
     let mut warning = None;
     loop {
         let began = Instant::now();
-        let discover = last_discovery.is_none_or(|at| at.elapsed() >= MAX_INTERVAL);
+        let is_discovery_due = last_discovery.is_none_or(|at| at.elapsed() >= MAX_INTERVAL);
         let busy = caravel_supervisor::busy();
-        let result = fetch(outbound, provider, discover).await;
+        let result = fetch(outbound, provider, is_discovery_due).await;
         drop(busy);
-        let (error, mut changed) = (result.as_ref().err().cloned(), false);
+        let error = result.as_ref().err().cloned();
+        // Only the first outcome, and one that differs from the previous outcome, is logged.
+        let mut is_new_outcome = false;
         provider.cache.send_modify(|cache| {
-            changed = cache.error != error || cache.attempt.is_none();
-            (cache.attempt, cache.error) = (Some(began), error.clone());
+            is_new_outcome = cache.error != error || cache.attempt.is_none();
+            cache.attempt = Some(began);
+            cache.error = error.clone();
             if let Ok((discovery, keys)) = result {
-                (cache.discovery, cache.keys) = (Some(discovery), Some(Arc::new(keys)));
+                cache.discovery = Some(discovery);
+                cache.keys = Some(Arc::new(keys));
             }
         });
+        // Withdraw the warning of the previous attempt.
         drop(warning.take());
         if let Some(error) = error {
             let message =
@@ -119,21 +139,22 @@ async fn keep_keys_current(outbound: &Outbound, provider: &Provider) {
                 message,
                 "check the issuer's URL and CA, and that this server reaches it",
             ));
-            if changed {
+            if is_new_outcome {
                 tracing::error!(%issuer, %error, "oidc: cannot fetch the provider's keys; retrying");
             }
             sleep(backoff.next_delay()).await;
             last_discovery = None;
             continue;
         }
-        if changed {
+        if is_new_outcome {
             tracing::info!(%issuer, "oidc: fetched the provider's keys");
         }
-        if discover {
+        if is_discovery_due {
             last_discovery = Some(began);
         }
         backoff.reset();
         sleep(MIN_INTERVAL).await;
+        // Wait until a token requests a fetch, or until `MAX_INTERVAL` is over.
         let _ = timeout(
             MAX_INTERVAL - MIN_INTERVAL,
             provider.refresh_requested.notified(),
@@ -142,39 +163,41 @@ async fn keep_keys_current(outbound: &Outbound, provider: &Provider) {
     }
 }
 
-/// Fetches the provider's keys. The discovery document is fetched first if `discover` is set, or if
-/// none is cached.
+/// Fetches the provider's keys. The discovery document is fetched first if that is due, or if none
+/// is cached.
 async fn fetch(
     outbound: &Outbound,
     provider: &Provider,
-    discover: bool,
+    is_discovery_due: bool,
 ) -> Result<(Arc<Discovery>, KeySet), String> {
     let issuer = &provider.issuer;
     let cached = provider.cache.borrow().discovery.clone();
     let discovery = match cached {
-        Some(cached) if !discover => cached,
-        _ => {
-            let base = issuer.url.strip_suffix('/').unwrap_or(&issuer.url);
-            let url = match issuer.discovery_url.as_str() {
-                "" => format!("{base}/.well-known/openid-configuration"),
-                given => given.to_owned(),
-            };
-            let document = https::get(outbound, issuer, &url).await?;
-            let document: Discovery = serde_json::from_slice(&document)
-                .map_err(|error| format!("failed to decode provider discovery object: {error}"))?;
-            if document.issuer != issuer.url {
-                return Err(format!(
-                    "issuer did not match the issuer returned by provider, expected {:?} got {:?}",
-                    issuer.url,
-                    abbreviated(&document.issuer)
-                ));
-            }
-            Arc::new(document)
-        }
+        Some(cached) if !is_discovery_due => cached,
+        _ => Arc::new(fetch_discovery(outbound, provider).await?),
     };
-    let keys = https::get(outbound, issuer, &discovery.jwks_uri).await?;
-    Ok((
-        discovery,
-        KeySet::parse(&keys).map_err(|error| error.to_string())?,
-    ))
+    let body = https::get(outbound, issuer, &discovery.jwks_uri).await?;
+    let keys = KeySet::parse(&body).map_err(|error| error.to_string())?;
+    Ok((discovery, keys))
+}
+
+/// Fetches the provider's discovery document, and checks that it names the configured issuer.
+async fn fetch_discovery(outbound: &Outbound, provider: &Provider) -> Result<Discovery, String> {
+    let issuer = &provider.issuer;
+    let base = issuer.url.strip_suffix('/').unwrap_or(&issuer.url);
+    let url = match issuer.discovery_url.as_str() {
+        "" => format!("{base}/.well-known/openid-configuration"),
+        given => given.to_owned(),
+    };
+    let body = https::get(outbound, issuer, &url).await?;
+    let document: Discovery = serde_json::from_slice(&body)
+        .map_err(|error| format!("failed to decode provider discovery object: {error}"))?;
+    if document.issuer != issuer.url {
+        return Err(format!(
+            "issuer did not match the issuer returned by provider, expected {:?} got {:?}",
+            issuer.url,
+            abbreviated(&document.issuer)
+        ));
+    }
+    Ok(document)
 }

@@ -61,11 +61,11 @@ pub enum AuthenticationError {
 
 impl AuthenticationSettings {
     pub fn from_flags(flags: OidcFlags) -> Result<Self, AuthenticationError> {
-        let known = |name: &String| {
+        let supported = |name: &String| {
             let found = ALGORITHMS.into_iter().find(|known| known == name);
             found.ok_or_else(|| AuthenticationError::Algorithm(name.clone()))
         };
-        let algorithms: Result<_, _> = flags.signing_algs.iter().map(known).collect();
+        let algorithms: Result<_, _> = flags.signing_algs.iter().map(supported).collect();
         Self::new(flags.into(), algorithms?, None)
     }
 

@@ -4,6 +4,13 @@
 //! Both endpoints are unauthenticated and grant nothing themselves. A request is relayed only to
 //! the token endpoint in a configured issuer's discovery document. The caller gets tokens only in
 //! exchange for a code or refresh token that the caller already holds.
+//!
+//! A sign-in has three steps:
+//!
+//! 1. The UI gets `/ui/oidc/providers` (`sign_in_parameters`), and sends the browser to a provider.
+//! 2. The provider redirects the browser back to `/ui/`, with an authorization code.
+//! 3. The UI posts the code to `/ui/oidc/token`. `read` parses that request, and `relay` exchanges
+//!    the code for tokens.
 
 use super::provider::{Discovery, Provider};
 use super::{https, limit};
@@ -88,8 +95,10 @@ fn sign_in_parameters(sign_in: &SignIn, provider: &Provider) -> Option<Value> {
     if scopes.is_empty() {
         let supported = discovery.scopes_supported.as_ref();
         scopes = USUAL_SCOPES.map(str::to_owned).into();
-        // If the provider does not list its scopes, only `email` is requested.
-        scopes.retain(|scope| supported.map_or(scope == "email", |all| all.contains(scope)));
+        match supported {
+            Some(supported) => scopes.retain(|scope| supported.contains(scope)),
+            None => scopes.retain(|scope| scope == "email"),
+        }
     }
     scopes.retain(|scope| scope != "openid");
     scopes.insert(0, "openid".to_owned());
@@ -169,6 +178,8 @@ async fn read(context: &RequestContext, body: Body) -> Result<Grant, ApiError> {
     }
 }
 
+/// Exchanges a grant for tokens at its provider. The tokens are returned only if the cluster
+/// accepts the ID token among them.
 async fn relay(sign_in: &SignIn, grant: &Grant) -> Result<Value, ApiError> {
     let Some(provider) = sign_in.authentication.provider(&grant.issuer) else {
         let issuer = abbreviated(&grant.issuer);
@@ -191,6 +202,7 @@ async fn relay(sign_in: &SignIn, grant: &Grant) -> Result<Value, ApiError> {
     let body: Value = serde_json::from_slice(response.body()).unwrap_or_default();
     let text = |name: &str| body[name].as_str().unwrap_or_default();
     let rejected = |message: String| Err(ApiError::new(401, "Unauthorized", message));
+    // An OAuth error, such as `invalid_grant`, gives 401. Any other failure gives 503.
     if response.status().is_client_error() && !text("error").is_empty() {
         let cause = format!("{} {}", text("error"), text("error_description"));
         let cause = abbreviated(cause.trim());
@@ -217,6 +229,7 @@ async fn relay(sign_in: &SignIn, grant: &Grant) -> Result<Value, ApiError> {
     Ok(tokens)
 }
 
+/// Posts the form `fields` to the provider's token endpoint, with the client's credentials.
 async fn post(
     sign_in: &SignIn,
     provider: &Provider,
@@ -249,6 +262,8 @@ async fn post(
     https::send(&sign_in.outbound, issuer, &endpoint, request, form.into()).await
 }
 
+/// Whether the provider accepts the client secret as a form field, and not by HTTP Basic
+/// authentication.
 fn wants_secret_in_form(discovery: &Discovery) -> bool {
     let methods = &discovery.token_endpoint_auth_methods_supported;
     let has = |method: &str| {

@@ -226,6 +226,7 @@ fn a_signature_needs_the_key_with_its_id_and_curve() {
     let p256 = generate_key(&signature::ECDSA_P256_SHA256_FIXED_SIGNING);
     let p384 = generate_key(&signature::ECDSA_P384_SHA384_FIXED_SIGNING);
     for (alg, curve, (point, sign)) in [("ES256", "P-256", p256), ("ES384", "P-384", p384)] {
+        // An uncompressed point is one tag byte, followed by the two coordinates.
         let (x, y) = point[1..].split_at(point.len() / 2);
         let jwk = json!({"kty": "EC", "crv": curve, "kid": "1", "x": BASE64.encode(x), "y": BASE64.encode(y)});
         // Columns: changes to the header, changes to the key, whether the claims are changed after

@@ -83,17 +83,20 @@ impl ErrorList {
         new
     }
 
-    /// Compiles the CEL expression `source`, which may read `variable` and must have the type
+    /// Compiles the CEL expression `code`, which may read `variable` and must have the type
     /// `result`.
     fn expression(
         &mut self,
-        source: &str,
+        code: &str,
         variable: Variable,
         result: &str,
         at: &Path,
     ) -> Option<Expression> {
-        let compiled = Expression::compile(source, variable, result);
-        compiled.map_err(|why| self.invalid(at, source, &why)).ok()
+        let compiled = Expression::compile(code, variable, result);
+        if let Err(why) = &compiled {
+            self.invalid(at, code, why);
+        }
+        compiled.ok()
     }
 
     fn url(&mut self, text: &str, at: &Path) {
@@ -105,10 +108,10 @@ impl ErrorList {
             Err(error) => return self.invalid(at, text, &error.to_string()),
         };
         let given = |part: Option<&str>| part.is_some_and(|part| !part.is_empty());
-        let user = !url.username().is_empty() || url.password().is_some();
+        let has_user = !url.username().is_empty() || url.password().is_some();
         for (wrong, why) in [
             (url.scheme() != "https", "URL scheme must be https"),
-            (user, "URL must not contain a username or password"),
+            (has_user, "URL must not contain a username or password"),
             (given(url.query()), "URL must not contain a query"),
             (given(url.fragment()), "URL must not contain a fragment"),
         ] {
@@ -142,6 +145,10 @@ impl ErrorList {
             let why = "data does not contain any valid RSA or ECDSA certificates";
             self.invalid(&at.child("certificateAuthority"), "<omitted>", why);
         }
+        self.egress_selector(issuer, at);
+    }
+
+    fn egress_selector(&mut self, issuer: &Issuer, at: &Path) {
         let why = match issuer.egress_selector_type.as_str() {
             "" => return,
             "controlplane" | "cluster" => "egress selectors are not supported",
@@ -187,19 +194,27 @@ impl ErrorList {
         };
         mapping.uid = self.source(&uid, &at.child("uid"));
         self.extra(&given.extra, &mut mapping, &at.child("extra"));
-        if let Source::Expression(name) = &mapping.username {
-            let rules = mapping.claim_rules.iter().map(|(rule, _)| rule);
-            let extra = mapping.extra.iter().map(|(_, value)| value);
-            let mut all = rules.chain(extra).chain([name]);
-            if name.selects("email") && !all.any(|expression| expression.selects("email_verified"))
-            {
-                let at = at.child("username").child("expression");
-                self.invalid(&at, &name.source, UNVERIFIED_EMAIL);
-            }
-        }
+        self.require_verified_email(&mapping, &at);
         let at = root.child("userValidationRules");
         self.user_rules(&jwt.user_validation_rules, &mut mapping, &at);
         mapping
+    }
+
+    /// If the username's expression reads `claims.email`, some expression must read
+    /// `claims.email_verified`.
+    fn require_verified_email(&mut self, mapping: &Mapping, at: &Path) {
+        let Source::Expression(username) = &mapping.username else {
+            return;
+        };
+        let rules = mapping.claim_rules.iter().map(|(rule, _)| rule);
+        let extra = mapping.extra.iter().map(|(_, value)| value);
+        let mut expressions = rules.chain(extra).chain([username]);
+        if username.selects("email")
+            && !expressions.any(|expression| expression.selects("email_verified"))
+        {
+            let at = at.child("username").child("expression");
+            self.invalid(&at, &username.source, UNVERIFIED_EMAIL);
+        }
     }
 
     /// Compiles the source of a user attribute, which is either a claim with a prefix or an
@@ -207,12 +222,12 @@ impl ErrorList {
     fn source(&mut self, given: &Prefixed, at: &Path) -> Source {
         match (&*given.claim, &*given.expression, &given.prefix) {
             ("", "", _) => {}
-            ("", source, prefix) => {
+            ("", code, prefix) => {
                 if let Some(prefix) = prefix {
                     self.invalid(&at.child("prefix"), prefix, ONLY_WITH_CLAIM);
                 }
                 let at = at.child("expression");
-                let compiled = self.expression(source, Variable::Claims, "dyn", &at);
+                let compiled = self.expression(code, Variable::Claims, "dyn", &at);
                 return compiled.map(Source::Expression).unwrap_or_default();
             }
             (name, "", Some(prefix)) => {
@@ -244,15 +259,15 @@ impl ErrorList {
                     self.unique(&mut claims, claim, &at.child("claim"));
                     mapping.required.push((claim.to_owned(), value.clone()));
                 }
-                ("", source) => {
+                ("", code) => {
                     if !value.is_empty() {
                         self.invalid(&at.child("requiredValue"), value, ONLY_WITH_CLAIM);
                     }
                     let at = at.child("expression");
-                    if self.unique(&mut expressions, source, &at)
-                        && let Some(compiled) =
-                            self.expression(source, Variable::Claims, "bool", &at)
-                    {
+                    if !self.unique(&mut expressions, code, &at) {
+                        continue;
+                    }
+                    if let Some(compiled) = self.expression(code, Variable::Claims, "bool", &at) {
                         mapping.claim_rules.push((compiled, rule.message.clone()));
                     }
                 }
@@ -264,15 +279,15 @@ impl ErrorList {
     fn extra(&mut self, extra: &[Extra], mapping: &mut Mapping, at: &Path) {
         let mut keys = HashSet::new();
         for (index, given) in extra.iter().enumerate() {
-            let (key, source, at) = (&given.key, &given.value_expression, at.index(index));
+            let (key, code, at) = (&given.key, &given.value_expression, at.index(index));
             self.extra_key(key, &at.child("key"));
             if !self.unique(&mut keys, key, &at.child("key")) {
                 continue;
             }
             let at = at.child("valueExpression");
-            if source.is_empty() {
+            if code.is_empty() {
                 self.required(&at, "");
-            } else if let Some(compiled) = self.expression(source, Variable::Claims, "dyn", &at) {
+            } else if let Some(compiled) = self.expression(code, Variable::Claims, "dyn", &at) {
                 mapping.extra.push((key.clone(), compiled));
             }
         }
@@ -307,12 +322,15 @@ impl ErrorList {
     fn user_rules(&mut self, rules: &[UserRule], mapping: &mut Mapping, at: &Path) {
         let mut seen = HashSet::new();
         for (index, rule) in rules.iter().enumerate() {
-            let (source, at) = (&rule.expression, at.index(index).child("expression"));
-            if source.is_empty() {
+            let (code, at) = (&rule.expression, at.index(index).child("expression"));
+            if code.is_empty() {
                 self.required(&at, "");
-            } else if self.unique(&mut seen, source, &at)
-                && let Some(compiled) = self.expression(source, Variable::User, "bool", &at)
-            {
+                continue;
+            }
+            if !self.unique(&mut seen, code, &at) {
+                continue;
+            }
+            if let Some(compiled) = self.expression(code, Variable::User, "bool", &at) {
                 mapping.user_rules.push((compiled, rule.message.clone()));
             }
         }

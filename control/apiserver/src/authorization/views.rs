@@ -55,7 +55,7 @@ impl View<'_> {
     }
 
     /// The UID and the deletion time of an object that a service account token is bound to.
-    fn bound<K: Kind>(&self, namespace: &str, name: &str) -> Option<BoundObject> {
+    fn token_target<K: Kind>(&self, namespace: &str, name: &str) -> Option<BoundObject> {
         let meta = &self.0.entry(&K::resource_type().key(namespace, name))?.meta;
         Some(BoundObject {
             uid: meta.uid.to_string(),
@@ -86,16 +86,18 @@ impl RbacView for View<'_> {
 
 impl NodeView for View<'_> {
     fn any_pod_on(&self, node: &str, namespace: Option<&str>, test: &dyn Fn(&Pod) -> bool) -> bool {
-        let pods = Pod::resource_type().prefix(namespace);
-        let bound = self.0.on_node_in(node, &pods);
-        bound.filter_map(decoded::<Pod>).any(|pod| test(&pod))
+        let pod_keys = Pod::resource_type().prefix(namespace);
+        let on_node = self.0.on_node_in(node, &pod_keys);
+        on_node.filter_map(decoded::<Pod>).any(|pod| test(&pod))
     }
 
     fn pod_on(&self, node: &str, namespace: &str, name: &str) -> Option<Arc<Pod>> {
         let entry = self.0.entry(&Pod::resource_type().key(namespace, name))?;
         let meta = &entry.meta;
-        let is_bound = meta.node.as_deref() == Some(node) && meta.namespace == namespace;
-        is_bound.then(|| decoded(&entry))?
+        if meta.node.as_deref() != Some(node) || meta.namespace != namespace {
+            return None;
+        }
+        decoded(&entry)
     }
 
     fn uid_of_node(&self, node: &str) -> Option<String> {
@@ -124,7 +126,8 @@ impl NodeView for View<'_> {
         namespace: &str,
         claim: &str,
     ) -> Option<k8s_openapi::api::core::v1::CSIPersistentVolumeSource> {
-        let volume = self.get::<PersistentVolume>("", &self.volume_of_claim(namespace, claim)?)?;
+        let volume_name = self.volume_of_claim(namespace, claim)?;
+        let volume = self.get::<PersistentVolume>("", &volume_name)?;
         volume.spec.as_ref()?.csi.clone()
     }
 
@@ -141,10 +144,13 @@ impl NodeView for View<'_> {
     /// points back to the claim, because a user can name any volume in a claim.
     fn volume_of_claim(&self, namespace: &str, name: &str) -> Option<String> {
         let claim = self.get::<PersistentVolumeClaim>(namespace, name)?;
-        let volume =
-            self.get::<PersistentVolume>("", claim.spec.as_ref()?.volume_name.as_ref()?)?;
+        let volume_name = claim.spec.as_ref()?.volume_name.as_ref()?;
+        let volume = self.get::<PersistentVolume>("", volume_name)?;
         let claim_ref = volume.spec.as_ref()?.claim_ref.as_ref()?;
-        (claim_ref.uid == claim.metadata.uid).then(|| volume.metadata.name.clone())?
+        if claim_ref.uid != claim.metadata.uid {
+            return None;
+        }
+        volume.metadata.name.clone()
     }
 }
 
@@ -157,15 +163,15 @@ impl IdentityView for View<'_> {
     }
 
     fn pod(&self, namespace: &str, name: &str) -> Option<BoundObject> {
-        self.bound::<Pod>(namespace, name)
+        self.token_target::<Pod>(namespace, name)
     }
 
     fn secret(&self, namespace: &str, name: &str) -> Option<BoundObject> {
-        self.bound::<Secret>(namespace, name)
+        self.token_target::<Secret>(namespace, name)
     }
 
     fn node(&self, name: &str) -> Option<BoundObject> {
-        self.bound::<Node>("", name)
+        self.token_target::<Node>("", name)
     }
 
     fn bootstrap_token(&self, id: &str) -> Option<BootstrapToken> {

@@ -13,10 +13,10 @@ use tokio::time::{Instant, sleep};
 /// The request counter of one connection. A request only updates atomics, so it does not wake the
 /// task that waits in [`Activity::idle`].
 pub(crate) struct Activity {
-    since: Instant,
-    open: AtomicUsize,
+    created: Instant,
+    open_requests: AtomicUsize,
     had_request: AtomicBool,
-    /// When the last request finished, in milliseconds after `since`.
+    /// When the last request finished, in milliseconds after `created`.
     last_finished: AtomicU64,
 }
 
@@ -26,21 +26,21 @@ pub(crate) struct Open(Arc<Activity>);
 impl Activity {
     pub(crate) fn new() -> Self {
         Self {
-            since: Instant::now(),
-            open: AtomicUsize::new(0),
+            created: Instant::now(),
+            open_requests: AtomicUsize::new(0),
             had_request: AtomicBool::new(false),
             last_finished: AtomicU64::new(0),
         }
     }
 
     pub(crate) fn open(this: &Arc<Self>) -> Open {
-        this.open.fetch_add(1, Ordering::SeqCst);
+        this.open_requests.fetch_add(1, Ordering::SeqCst);
         this.had_request.store(true, Ordering::SeqCst);
         Open(this.clone())
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        self.open.load(Ordering::SeqCst) == 0
+        self.open_requests.load(Ordering::SeqCst) == 0
     }
 
     pub(crate) fn had_request(&self) -> bool {
@@ -52,19 +52,25 @@ impl Activity {
     /// `idle_timeout`.
     pub(crate) async fn idle(&self, first_request_timeout: Duration, idle_timeout: Duration) {
         sleep(first_request_timeout).await;
-        while self.had_request() {
-            let idle_for = if self.open.load(Ordering::SeqCst) > 0 {
-                Duration::ZERO
-            } else {
-                let last_finished =
-                    Duration::from_millis(self.last_finished.load(Ordering::SeqCst));
-                self.since.elapsed().saturating_sub(last_finished)
-            };
-            match idle_timeout.checked_sub(idle_for) {
-                Some(rest) if !rest.is_zero() => sleep(rest).await,
-                _ => return,
-            }
+        if !self.had_request() {
+            return;
         }
+        loop {
+            let remaining = idle_timeout.saturating_sub(self.idle_for());
+            if remaining.is_zero() {
+                return;
+            }
+            sleep(remaining).await;
+        }
+    }
+
+    /// How long no request has been open.
+    fn idle_for(&self) -> Duration {
+        if !self.is_idle() {
+            return Duration::ZERO;
+        }
+        let last_finished = Duration::from_millis(self.last_finished.load(Ordering::SeqCst));
+        self.created.elapsed().saturating_sub(last_finished)
     }
 }
 
@@ -77,9 +83,9 @@ impl Open {
 
 impl Drop for Open {
     fn drop(&mut self) {
-        let now = u64::try_from(self.0.since.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let now = u64::try_from(self.0.created.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.0.last_finished.store(now, Ordering::SeqCst);
-        self.0.open.fetch_sub(1, Ordering::SeqCst);
+        self.0.open_requests.fetch_sub(1, Ordering::SeqCst);
     }
 }
 

@@ -140,17 +140,22 @@ pub async fn read(body: Body) -> Result<Bytes, ReadError> {
     read_charged(body, None).await
 }
 
+/// Like [`read`], but adds the bytes to `charge` as they arrive.
 pub(crate) async fn read_charged(
     mut body: Body,
     charge: Option<&mut Charge<'_>>,
 ) -> Result<Bytes, ReadError> {
-    let read = read_within(&mut body, MAX_BODY, |_| None, charge).await;
+    let read = read_within(&mut body, MAX_BODY, no_length_prefix, charge).await;
     if matches!(read, Err(ReadError::TooLarge(_) | ReadError::OverShare)) {
         // A client that is still sending its body may not read the error response. So the rest of
         // the body is read and discarded, within limits.
         let _ = tokio::time::timeout(DRAIN_DEADLINE, drain(&mut body)).await;
     }
     read
+}
+
+fn no_length_prefix(_first_bytes: &[u8]) -> Option<usize> {
+    None
 }
 
 /// Reads a body of at most `limit` bytes. `announced` extracts the body's total size from its first
@@ -178,8 +183,11 @@ pub(crate) async fn read_within(
 pub(crate) async fn drain(body: &mut Body) -> bool {
     let mut left = MAX_DRAINED_BYTES;
     while let Some(frame) = body.frame().await {
-        let size = frame.map(|frame| frame.data_ref().map_or(0, Bytes::len));
-        match size.ok().and_then(|size| left.checked_sub(size)) {
+        let Ok(frame) = frame else {
+            return false;
+        };
+        let size = frame.data_ref().map_or(0, Bytes::len);
+        match left.checked_sub(size) {
             Some(rest) => left = rest,
             None => return false,
         }
@@ -187,6 +195,8 @@ pub(crate) async fn drain(body: &mut Body) -> bool {
     true
 }
 
+/// Joins the frames of a body, and checks `limit` and grows `charge` after each frame. The caller,
+/// [`read_within`], enforces the deadline.
 async fn collect(
     body: &mut Body,
     limit: usize,
@@ -195,18 +205,22 @@ async fn collect(
 ) -> Result<Bytes, ReadError> {
     let length = body.size_hint().upper();
     let length = length.and_then(|length| usize::try_from(length).ok());
+    // The first frame is kept apart, so that a body of one frame is returned without a copy.
     let mut first: Option<Bytes> = None;
     let mut more = BytesMut::new();
     while let Some(frame) = body.frame().await {
+        // A frame without data holds trailers, which are ignored.
         let Ok(data) = frame.map_err(ReadError::Interrupted)?.into_data() else {
             continue;
         };
         let received = first.as_ref().map_or(0, Bytes::len) + more.len() + data.len();
+        // The total size comes from the body's length prefix, or else from `Content-Length`.
         let expected = announced(first.as_ref().unwrap_or(&data)).or(length);
         if received.max(expected.unwrap_or(0)) > limit {
             return Err(ReadError::TooLarge(limit));
         }
         if let Some(charge) = &mut charge {
+            // A body of unknown size is assumed to be as large as the limit allows.
             let charged = charge.add(data.len(), received, expected.unwrap_or(limit));
             charged.await.map_err(|_| ReadError::OverShare)?;
         }
@@ -306,6 +320,7 @@ mod tests {
             item,
             close,
         ]);
+        // There are three items, two commas and two brackets.
         assert_eq!(list.size_hint().exact(), Some(150_004));
         let all = list.collect().await.unwrap().to_bytes();
         assert_eq!(all.len(), 150_004);

@@ -24,7 +24,10 @@ use tokio::time::Instant;
 const LONGEST_TICK: Duration = Duration::from_millis(10);
 /// The resolution of timers. If a tick would be shorter than this, it delays no write.
 const SHORTEST_TICK: Duration = Duration::from_millis(1);
-/// The approximate CPU time of a write. Without joint commits, a tick lasts this long for each write of the previous tick.
+/// The duration of a tick that delays no write. It only counts writes, to notice a rising load.
+const COUNTING_TICK: Duration = Duration::from_millis(2);
+/// The approximate CPU time of a write. Without joint commits, a tick lasts this long for each
+/// write of the previous tick. For example, a tick with 100 writes is followed by a tick of 2 ms.
 const WRITE_TIME: Duration = Duration::from_micros(20);
 /// A tick that has a joint commit and more writes than this, over all watches, makes the next tick
 /// last `LONGEST_TICK`.
@@ -35,7 +38,9 @@ const BUSY_WRITES: u32 = 32;
 pub(crate) struct Coalescer {
     tick: Arc<Mutex<Tick>>,
     last_write: Option<Instant>,
+    /// The commit time of this watch's latest event.
     last_commit: Option<Instant>,
+    /// Whether this watch has seen a joint commit since its last write.
     saw_joint_commit: bool,
 }
 
@@ -49,22 +54,24 @@ struct Tick {
 }
 
 impl Tick {
+    /// The tick that follows this one. It is started by the first write after this tick's end,
+    /// which happens at `now`.
     fn next(&self, now: Instant) -> Tick {
+        // After a pause, this tick's count says nothing about the current load.
         let follows_closely = self.end.is_some_and(|end| now - end < LONGEST_TICK);
-        let length = if self.saw_joint_commit && self.writes > BUSY_WRITES {
+        let batching_period = if self.saw_joint_commit && self.writes > BUSY_WRITES {
             LONGEST_TICK
         } else {
             LONGEST_TICK.min(WRITE_TIME * self.writes)
         };
-        let delays_writes = follows_closely && length >= SHORTEST_TICK;
+        let delays_writes = follows_closely && batching_period >= SHORTEST_TICK;
+        let duration = if delays_writes {
+            batching_period
+        } else {
+            COUNTING_TICK
+        };
         Tick {
-            end: Some(
-                now + if delays_writes {
-                    length
-                } else {
-                    2 * SHORTEST_TICK
-                },
-            ),
+            end: Some(now + duration),
             delays_writes,
             ..Tick::default()
         }
@@ -75,21 +82,30 @@ impl Coalescer {
     /// Records an event that the next write will send. `committed` is the time of its commit, so
     /// two events with the same time come from a joint commit.
     pub(crate) fn record_event(&mut self, committed: Instant) {
-        self.saw_joint_commit |= self.last_commit.replace(committed) == Some(committed);
+        if self.last_commit == Some(committed) {
+            self.saw_joint_commit = true;
+        }
+        self.last_commit = Some(committed);
     }
 
     /// Counts a write that sent all of the watch's pending events. If the watch should now pause,
     /// returns the time at which it may poll for more events.
     pub(crate) fn wrote(&mut self, now: Instant) -> Option<Instant> {
         let last_write = self.last_write.replace(now);
+        // A watch whose previous write was 20 ms ago or more counts as quiet, and does not pause.
         let is_sustained = last_write.is_some_and(|last| now - last < 2 * LONGEST_TICK);
         let mut tick = self.tick.lock();
         if tick.end.is_none_or(|end| end <= now) {
             *tick = tick.next(now);
         }
         tick.writes += 1;
-        tick.saw_joint_commit |= std::mem::take(&mut self.saw_joint_commit);
-        tick.end.filter(|_| is_sustained && tick.delays_writes)
+        tick.saw_joint_commit |= self.saw_joint_commit;
+        self.saw_joint_commit = false;
+        if is_sustained && tick.delays_writes {
+            tick.end
+        } else {
+            None
+        }
     }
 }
 
@@ -103,16 +119,21 @@ mod tests {
         // events in a commit, and the longest wait of an event in the steady state, in
         // milliseconds.
         for (watches, interval, events_per_commit, expected) in [
+            // There are too few writes to delay any.
             (1, 1, 1, 0),
             (10, 1, 1, 0),
             (3, 1, 5, 0),
+            // The next commit comes only after the tick has ended.
             (100, 5, 1, 0),
             (1000, 50, 5, 0),
+            // The tick grows with the number of writes, up to `LONGEST_TICK`.
             (100, 1, 1, 1),
             (300, 1, 1, 5),
             (1000, 1, 1, 9),
+            // Joint commits lead to `LONGEST_TICK` with fewer writes.
             (100, 1, 5, 9),
         ] {
+            // The watches are clones of one `Coalescer`, and so share their ticks.
             let mut all = vec![(Coalescer::default(), None); watches];
             let start = Instant::now();
             let mut longest = Duration::ZERO;
@@ -121,6 +142,7 @@ mod tests {
                 for (watch, paused_until) in &mut all {
                     (0..events_per_commit).for_each(|_| watch.record_event(now));
                     match paused_until.filter(|until| *until > now) {
+                        // The first 50 commits only warm up, so their waits are not measured.
                         Some(until) if commit > 50 => longest = longest.max(until - now),
                         Some(_) => {}
                         None => *paused_until = watch.wrote(now),

@@ -1,13 +1,11 @@
 //! Limits the memory of request bodies, over HTTP and gRPC.
 //!
-//! The memory is a pool that is shared among *holders*. A holder is a user, the namespace of a
-//! service account, or the address of an anonymous client. A *charge* is the memory that one
-//! request has taken from the pool. When the pool is full, the holder that uses the most has its
-//! new requests refused, or its existing charges revoked.
+//! All requests take their memory from one pool. Each counts against a [`Holder`]: a user, the
+//! namespace of a service account, or the address of an anonymous client. When the pool is full,
+//! the holder that uses the most has its new requests refused, or its running ones cancelled.
 //!
 //! A body is charged as its bytes arrive, so a client that only announces a large body takes
-//! nothing from others. A body that grows beyond [`SMALL_BODY_BYTES`] also needs a *turn*: it
-//! reserves its announced size in its holder's semaphore, and waits if the semaphore is exhausted.
+//! nothing from others.
 
 use crate::connection::holder::Holder;
 use crate::connection::keyed::Keyed;
@@ -20,26 +18,28 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 /// The maximum size of the pool in bytes. A server with little memory has a smaller pool.
 const MAX_POOL_BYTES: usize = 192 << 20;
-/// A body of up to this many bytes never waits for a turn.
+/// A body of up to this many bytes needs no reservation, and so never waits.
 const SMALL_BODY_BYTES: usize = 64 << 10;
 /// The memory of a request's task and context, without its headers.
 const REQUEST_OVERHEAD_BYTES: usize = 8 << 10;
-/// The bytes that HTTP/2 buffers for a body that waits for its turn.
+/// The bytes that HTTP/2 buffers for a body that waits for its reservation.
 const HTTP2_WINDOW_BYTES: usize = 256 << 10;
 
-fn total() -> usize {
+fn pool_bytes() -> usize {
     MAX_POOL_BYTES.min(memory::REQUEST_BODIES.bytes())
 }
 
-/// The total announced size of the large bodies that one holder may send at once; further ones wait. Otherwise a burst would fill
-/// the pool with partial bodies, and none would finish.
-fn max_announced() -> usize {
-    total() / 3 * 2
+/// A large body reserves its announced size, and waits while its holder's reservations would exceed
+/// this limit. Otherwise a burst would fill the pool with partial bodies, and none would finish.
+/// With a pool of 192 MiB, for example, a holder can send 42 bodies of 3 MiB at once.
+fn max_reserved_bytes() -> usize {
+    pool_bytes() / 3 * 2
 }
 
 pub(crate) struct Inbox {
     pool: Pool<Holder>,
-    announced: Keyed<Holder, Semaphore>,
+    /// Each holder's semaphore, with one permit for each byte that the holder may reserve.
+    reservable: Keyed<Holder, Semaphore>,
 }
 
 /// The memory charged for one request. Dropping it releases the memory.
@@ -47,14 +47,14 @@ pub(crate) struct Charge<'a> {
     inbox: &'a Inbox,
     holder: Holder,
     permit: Permit<Holder>,
-    turn: Option<OwnedSemaphorePermit>,
+    reservation: Option<OwnedSemaphorePermit>,
 }
 
 impl Default for Inbox {
     fn default() -> Self {
         Self {
-            pool: Pool::sized_by(total),
-            announced: Keyed::default(),
+            pool: Pool::sized_by(pool_bytes),
+            reservable: Keyed::default(),
         }
     }
 }
@@ -64,6 +64,7 @@ impl Inbox {
         self.pool.used() as u64
     }
 
+    /// Charges the head of a new request. [`Charge::add`] then charges its body.
     pub(crate) fn open(
         &self,
         holder: Holder,
@@ -73,7 +74,7 @@ impl Inbox {
             inbox: self,
             permit: self.pool.take(holder.clone(), head_size(headers))?,
             holder,
-            turn: None,
+            reservation: None,
         })
     }
 
@@ -97,8 +98,8 @@ fn head_size(headers: &HeaderMap) -> usize {
 }
 
 impl Charge<'_> {
-    /// Charges `added` newly received bytes, and waits for a turn if the body needs one. `received`
-    /// is the body's size so far, and `announced` is its expected total size.
+    /// Charges `added` newly received bytes, and waits for a reservation if the body needs one.
+    /// `received` is the body's size so far, and `announced` is its expected total size.
     pub(crate) async fn add(
         &mut self,
         added: usize,
@@ -106,21 +107,22 @@ impl Charge<'_> {
         announced: usize,
     ) -> Result<(), OverShare> {
         self.permit.grow(added)?;
-        if received <= SMALL_BODY_BYTES || self.turn.is_some() {
+        if received <= SMALL_BODY_BYTES || self.reservation.is_some() {
             return Ok(());
         }
-        let turns = self
+        let reservable = self
             .inbox
-            .announced
-            .get(&self.holder, || Semaphore::new(max_announced()));
+            .reservable
+            .get(&self.holder, || Semaphore::new(max_reserved_bytes()));
         let size = u32::try_from(announced).map_err(|_| OverShare)?;
-        if let Ok(turn) = Arc::clone(&turns).try_acquire_many_owned(size) {
-            self.turn = Some(turn);
+        if let Ok(reservation) = Arc::clone(&reservable).try_acquire_many_owned(size) {
+            self.reservation = Some(reservation);
             return Ok(());
         }
+        // The body must wait. Meanwhile HTTP/2 buffers more of it, so those bytes are charged too.
         let buffered = announced.saturating_sub(received).min(HTTP2_WINDOW_BYTES);
         self.permit.grow(buffered)?;
-        self.turn = turns.acquire_many_owned(size).await.ok();
+        self.reservation = reservable.acquire_many_owned(size).await.ok();
         self.permit.shrink(buffered);
         Ok(())
     }
@@ -146,22 +148,28 @@ mod tests {
     /// is refused.
     fn receive<'a>(inbox: &'a Inbox, name: &str, received: usize) -> Option<Charge<'a>> {
         let mut charge = open(inbox, name).ok()?;
-        charge.add(received, received, BODY).now_or_never()?.ok()?;
-        Some(charge)
+        let result = charge.add(received, received, BODY).now_or_never();
+        let is_accepted = matches!(result, Some(Ok(())));
+        is_accepted.then_some(charge)
+    }
+
+    /// Starts bodies and never finishes them, until one has to wait or is refused.
+    fn flood<'a>(inbox: &'a Inbox, name: &str, received: usize) -> Vec<Charge<'a>> {
+        std::iter::from_fn(|| receive(inbox, name, received)).collect()
     }
 
     #[test]
     fn unfinished_bodies_block_only_their_own_sender() {
         for received in [0, SMALL_BODY_BYTES, SMALL_BODY_BYTES + 1, BODY - 1] {
             let inbox = Inbox::default();
-            let greedy = ["greedy", "accomplice"]
-                .map(|name| Vec::from_iter(std::iter::from_fn(|| receive(&inbox, name, received))));
-            assert!(
-                greedy[0].len() >= max_announced() / BODY && inbox.pool.used() <= MAX_POOL_BYTES
-            );
+            let greedy = flood(&inbox, "greedy", received);
+            let accomplice = flood(&inbox, "accomplice", received);
+            assert!(greedy.len() >= max_reserved_bytes() / BODY);
+            assert!(inbox.pool.used() <= MAX_POOL_BYTES);
+            // A third user can still send whole bodies.
             let others = [(); 8].map(|()| receive(&inbox, "other", BODY));
             assert!(others.iter().all(Option::is_some), "{received}");
-            drop((greedy, others));
+            drop((greedy, accomplice, others));
             assert_eq!(inbox.pool.used(), 0);
         }
     }
@@ -169,9 +177,10 @@ mod tests {
     #[test]
     fn a_lone_senders_burst_waits_instead_of_being_refused() {
         let inbox = Inbox::default();
-        let first = Vec::from_iter(std::iter::from_fn(|| receive(&inbox, "lone", BODY)));
+        let first = flood(&inbox, "lone", BODY);
         let mut charge = open(&inbox, "lone").unwrap();
-        let mut waiting = Box::pin(charge.add(2 * SMALL_BODY_BYTES, 2 * SMALL_BODY_BYTES, BODY));
+        let received = 2 * SMALL_BODY_BYTES;
+        let mut waiting = Box::pin(charge.add(received, received, BODY));
         assert_eq!(waiting.as_mut().now_or_never(), None);
         drop(first);
         assert_eq!(waiting.now_or_never(), Some(Ok(())));

@@ -2,10 +2,7 @@
 //! holder and in total. A *holder* is a user, the namespace of a service account, or the address of
 //! an anonymous client.
 //!
-//! A response's bytes are counted until hyper has dropped its last reference to them. A list
-//! response also *pins* the stored objects that it refers to. If the store replaces one of them,
-//! the old revision is *superseded*, and its bytes count too. A response's [`Footprint`] gives the
-//! size of these objects, and of any other memory that the response retains.
+//! A response's bytes are counted until hyper has dropped its last reference to them.
 //!
 //! Once a second, a *sweep* aborts the responses that have made no progress for [`STALL_TIMEOUT`].
 //! The outbox is *full* while more than [`total_limit`] bytes are in use. A holder is then *over
@@ -100,7 +97,15 @@ impl Client {
     }
 }
 
-/// Tracks all responses that are being sent.
+/// Tracks all responses that are being sent. A response passes through these steps:
+///
+/// 1. [`Outbox::admit`] may refuse the request before its handler runs.
+/// 2. [`Outbox::send`] registers a [`ResponseState`], and wraps the body in a [`TrackedBody`].
+/// 3. That body splits each frame into pieces for hyper. Each [`Piece`] holds two guards:
+///    [`FrameMemory`] counts the frame's bytes, and [`PendingData`] marks the response as waiting.
+/// 4. hyper drops a piece once it has written it. Dropping the guards records the progress and,
+///    after the frame's last piece, releases the bytes.
+/// 5. [`Outbox::sweep`] reads those counts, and aborts the responses that are stuck.
 pub(crate) struct Outbox {
     begun: Instant,
     responses: [Mutex<Vec<Weak<ResponseState>>>; SHARDS],
@@ -161,10 +166,15 @@ impl Outbox {
 
     /// Refuses a holder that is over its share with 429.
     pub(crate) fn admit(&self, holder: &Holder) -> Result<(), ApiError> {
-        if self.is_over(0) && !self.full.swap(true, Relaxed) {
-            // The outbox has just become full. Sweep now, so that a burst of requests is refused
-            // without waiting for the next periodic sweep.
-            self.sweep(0);
+        // Only the periodic sweep is told the size of the old revisions.
+        let superseded = 0;
+        if self.is_over(superseded) {
+            let was_full = self.full.swap(true, Relaxed);
+            if !was_full {
+                // Sweep now, so that a burst of requests is refused without waiting for the next
+                // periodic sweep.
+                self.sweep(superseded);
+            }
         }
         if self.full.load(Relaxed) && self.over_share.lock().contains(holder) {
             return Err(self.retry_after.lock().reject());
@@ -172,7 +182,8 @@ impl Outbox {
         Ok(())
     }
 
-    /// Starts to track a response, which `stream` can abort. A connection with too many unread bytes gets 429 instead.
+    /// Starts to track a response, which `stream` can abort. A connection with too many unread
+    /// bytes gets 429 instead.
     pub(crate) fn send(
         self: &Arc<Self>,
         mut response: Response<Body>,
@@ -217,24 +228,18 @@ impl Outbox {
         }))
     }
 
-    /// Whether the limit is exceeded. `superseded` is the size of the old revisions of objects that readers keep in memory.
+    /// Whether the limit is exceeded. `superseded` is the size of the old revisions of objects that
+    /// stay in memory only because readers, such as list responses, still refer to (*pin*) them.
     pub(crate) fn is_over(&self, superseded: u64) -> bool {
         self.bytes.load(Relaxed) + superseded > total_limit()
     }
 
-    /// Aborts the stalled responses, and returns their number. Call it once a second.
+    /// Aborts the stalled responses, and returns their number. Call it once a second. `superseded`
+    /// is the size of the old revisions of objects that readers keep in memory.
     pub(crate) fn sweep(&self, superseded: u64) -> usize {
         let full = self.is_over(superseded);
         self.full.store(full, Relaxed);
-        let mut responses = Vec::new();
-        for shard in &self.responses {
-            shard.lock().retain(|state| {
-                let state = state.upgrade();
-                let is_alive = state.is_some();
-                responses.extend(state);
-                is_alive
-            });
-        }
+        let responses = self.unfinished_responses();
         responses.iter().for_each(|state| state.free_seat_if_slow());
         let over_share = if full {
             largest_holders(&responses, superseded)
@@ -247,15 +252,32 @@ impl Outbox {
         } else {
             STALL_TIMEOUT_WHEN_FULL
         };
-        responses.retain(|state| {
-            state.is_stuck(over_share.contains(&state.holder).then_some(short_timeout))
-        });
+        let is_stuck = |state: &Arc<ResponseState>| {
+            let is_over_share = over_share.contains(&state.holder);
+            state.is_stuck(is_over_share.then_some(short_timeout))
+        };
+        let stuck: Vec<_> = responses.into_iter().filter(is_stuck).collect();
         *self.over_share.lock() = over_share;
-        responses.iter().for_each(|state| state.abort());
-        responses.len()
+        stuck.iter().for_each(|state| state.abort());
+        stuck.len()
     }
 
-    fn now(&self) -> u64 {
+    /// Returns the responses that are still being sent, and forgets the finished ones.
+    fn unfinished_responses(&self) -> Vec<Arc<ResponseState>> {
+        let mut responses = Vec::new();
+        for shard in &self.responses {
+            shard.lock().retain(|state| match state.upgrade() {
+                Some(state) => {
+                    responses.push(state);
+                    true
+                }
+                None => false,
+            });
+        }
+        responses
+    }
+
+    fn elapsed_millis(&self) -> u64 {
         u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 }
@@ -263,15 +285,22 @@ impl Outbox {
 /// The holders with at least half as many bytes as the largest holder. `superseded` is the size of
 /// the old revisions that responses still pin.
 fn largest_holders(responses: &[Arc<ResponseState>], superseded: u64) -> HashSet<Holder> {
-    let mut usage = HashMap::<&Holder, (u64, u64)>::new();
+    #[derive(Default)]
+    struct Usage {
+        unread: u64,
+        pinned: u64,
+    }
+    let mut usage = HashMap::<&Holder, Usage>::new();
     for state in responses {
-        let (bytes, pinned) = usage.entry(&state.holder).or_default();
-        *bytes += state.bytes.load(Relaxed);
+        let holder_usage = usage.entry(&state.holder).or_default();
+        holder_usage.unread += state.bytes.load(Relaxed);
         if state.pending.load(Relaxed) > 0 {
-            *pinned += state.footprint.pinned as u64;
+            holder_usage.pinned += state.footprint.pinned as u64;
         }
     }
-    let size = |(bytes, pinned): &(u64, u64)| bytes + superseded.min(*pinned);
+    // Only the total of superseded bytes is known, and not who pins them. So each holder is charged
+    // for the objects that its waiting responses pin, up to that total.
+    let size = |usage: &Usage| usage.unread + superseded.min(usage.pinned);
     let largest = usage.values().map(size).max().unwrap_or(0);
     usage.retain(|_, holder_usage| 2 * size(holder_usage) >= largest.max(1));
     usage.into_keys().cloned().collect()
@@ -288,20 +317,23 @@ impl ResponseState {
     /// Whether the response must be aborted. `short_timeout` is set if its holder is over its
     /// share, and then replaces the normal stall timeout.
     fn is_stuck(&self, short_timeout: Option<Duration>) -> bool {
-        if short_timeout.is_none() && self.long_running == Some(LongRunning::Proxied) {
+        let is_over_share = short_timeout.is_some();
+        if !is_over_share && self.long_running == Some(LongRunning::Proxied) {
             return false;
         }
         let stalled_for = match self.pending.load(Acquire) {
+            // The response waits for its own data, such as a watch's next event, and not for the
+            // client.
             0 => 0,
             _ => self
                 .outbox
-                .now()
+                .elapsed_millis()
                 .saturating_sub(self.last_progress.load(Relaxed)),
         };
-        Duration::from_millis(stalled_for) >= short_timeout.unwrap_or(STALL_TIMEOUT)
-            || (short_timeout.is_some()
-                && self.long_running.is_none()
-                && self.begun.elapsed() > RESPONSE_TIMEOUT_WHEN_FULL)
+        let is_stalled =
+            Duration::from_millis(stalled_for) >= short_timeout.unwrap_or(STALL_TIMEOUT);
+        let has_deadline = is_over_share && self.long_running.is_none();
+        is_stalled || (has_deadline && self.begun.elapsed() > RESPONSE_TIMEOUT_WHEN_FULL)
     }
 
     /// Resets the stream. If that was done before and the response still holds memory, closes the connection.
@@ -349,7 +381,9 @@ impl PendingData {
         // Store the time before raising the count. Otherwise a sweep could see the new count with
         // an old time, and abort a response that has only begun to wait.
         if state.pending.load(Relaxed) == 0 {
-            state.last_progress.store(state.outbox.now(), Relaxed);
+            state
+                .last_progress
+                .store(state.outbox.elapsed_millis(), Relaxed);
         }
         state.pending.fetch_add(1, Release);
         Self(state.clone())
@@ -358,7 +392,9 @@ impl PendingData {
 
 impl Drop for PendingData {
     fn drop(&mut self) {
-        self.0.last_progress.store(self.0.outbox.now(), Relaxed);
+        self.0
+            .last_progress
+            .store(self.0.outbox.elapsed_millis(), Relaxed);
         self.0.pending.fetch_sub(1, Relaxed);
     }
 }
@@ -399,7 +435,9 @@ impl http_body::Body for TrackedBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        // hyper is ready for more data, so it has passed the previous piece on.
         self.pending = None;
+        // Fetch the next frame once the last one is used up.
         if self.rest.is_empty() {
             self.memory = None;
             let frame = match ready!(Pin::new(&mut self.body).poll_frame(cx)) {

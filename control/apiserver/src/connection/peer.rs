@@ -75,7 +75,10 @@ impl Peer {
 
     /// The time until the client certificate expires.
     pub(crate) fn remaining_validity(&self) -> Option<Duration> {
-        let parse = || Some(Validity::of_der(self.certificates.first()?)?.not_after);
+        let parse = || {
+            let leaf = self.certificates.first()?;
+            Some(Validity::of_der(leaf)?.not_after)
+        };
         let not_after = (*self.not_after.get_or_init(parse))?;
         Some(
             not_after

@@ -5,6 +5,15 @@
 //! renewal waits behind every runnable list and watch each time that it is woken, so under load
 //! healthy nodes become NotReady. A connection moves only after a successful renewal with a node's
 //! certificate, so no other client can occupy the thread. See ADR 40.
+//!
+//! [`Placement::arrive`] and [`Placement::renewed`] decide where the connection belongs, and
+//! [`Placement::run`] moves it there:
+//!
+//! ```text
+//!  0 s  a renewal arrives, and succeeds on the workers: the connection moves to the thread
+//! 10 s  the next renewal is served on the thread
+//! 15 s  a GET arrives: the connection moves back to the workers
+//! ```
 
 mod socket;
 
@@ -29,14 +38,27 @@ const MIN_INTERVAL: Duration = Duration::from_millis(200);
 /// Decides whether one connection runs on the workers or on the dedicated thread.
 #[derive(Default)]
 pub(crate) struct Placement {
+    /// Whether the connection belongs on the dedicated thread.
     wants_dedicated: AtomicBool,
+    /// Whether it runs there now.
     is_dedicated: AtomicBool,
+    /// The connection's most recent request.
     latest: Mutex<Option<Arrival>>,
 }
 
 /// A request's sequence number on its connection, and its time of arrival.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Arrival(u64, Instant);
+pub(crate) struct Arrival {
+    sequence: u64,
+    time: Instant,
+}
+
+/// How a connection's time on one thread ends.
+enum Outcome<T, F> {
+    Finished(T),
+    /// The unfinished connection must continue on the other thread.
+    MustMove(Pin<Box<F>>),
+}
 
 impl Placement {
     /// Records a new request. `is_alone` means that the connection has no other open request. If
@@ -44,16 +66,20 @@ impl Placement {
     /// [`Self::renewed`].
     pub(crate) fn arrive<B>(&self, request: &Request<B>, is_alone: bool) -> Option<Arrival> {
         let mut latest = self.latest.lock();
-        let arrival = Arrival(latest.map_or(0, |latest| latest.0 + 1), Instant::now());
+        let arrival = Arrival {
+            sequence: latest.map_or(0, |latest| latest.sequence + 1),
+            time: Instant::now(),
+        };
         let previous = latest.replace(arrival);
-        let is_eligible = is_alone
-            && matches!(*request.method(), Method::PATCH | Method::PUT)
-            && request.uri().path().starts_with(LEASES)
-            && previous.is_none_or(|previous| arrival.1 - previous.1 >= MIN_INTERVAL);
-        if !is_eligible {
-            self.wants_dedicated.store(false, SeqCst);
+        let is_renewal = matches!(*request.method(), Method::PATCH | Method::PUT)
+            && request.uri().path().starts_with(LEASES);
+        let is_infrequent =
+            previous.is_none_or(|previous| arrival.time - previous.time >= MIN_INTERVAL);
+        if is_alone && is_renewal && is_infrequent {
+            return Some(arrival);
         }
-        is_eligible.then_some(arrival)
+        self.wants_dedicated.store(false, SeqCst);
+        None
     }
 
     /// Records that a node's renewal succeeded. The connection then moves to the dedicated thread,
@@ -73,15 +99,21 @@ impl Placement {
         self.is_dedicated.load(SeqCst)
     }
 
-    /// Waits until the connection has moved to the thread where it belongs. Call this method only
-    /// from a request that runs in the connection's own task, as with HTTP/1. No waker is
-    /// registered, because [`Self::run`] polls that task's future again after moving it.
+    fn must_move(&self) -> bool {
+        self.is_dedicated() != self.wants_dedicated()
+    }
+
+    /// Waits until the connection has moved to the thread where it belongs.
+    ///
+    /// No waker is registered: `Pending` makes [`Self::run`] move the connection and poll it again.
+    /// So call this method only from a request that is polled as part of the connection's own
+    /// future, as with HTTP/1.
     pub(crate) async fn settled(&self) {
         poll_fn(|_| {
-            if self.is_dedicated() == self.wants_dedicated() {
-                Poll::Ready(())
-            } else {
+            if self.must_move() {
                 Poll::Pending
+            } else {
+                Poll::Ready(())
             }
         })
         .await;
@@ -91,38 +123,42 @@ impl Placement {
     pub(crate) async fn run<F>(
         self: Arc<Self>,
         dedicated: &DedicatedThread,
-        mut work: Pin<Box<F>>,
+        mut connection: Pin<Box<F>>,
     ) -> F::Output
     where
         F: Future<Output: Send> + Send + 'static,
     {
         loop {
-            let is_dedicated = self.wants_dedicated();
-            self.is_dedicated.store(is_dedicated, SeqCst);
-            let stay = self.clone().until_moved(work);
-            let outcome = if is_dedicated {
-                dedicated.run(stay).await
+            let use_dedicated = self.wants_dedicated();
+            self.is_dedicated.store(use_dedicated, SeqCst);
+            let serving = self.clone().poll_until_move(connection);
+            let outcome = if use_dedicated {
+                dedicated.run(serving).await
             } else {
-                stay.await
+                serving.await
             };
             match outcome {
-                Ok(output) => return output,
-                Err(unfinished) => work = unfinished,
+                Outcome::Finished(output) => return output,
+                Outcome::MustMove(unfinished) => connection = unfinished,
             }
         }
     }
 
-    /// Polls `work` until it finishes, or until the connection must move. If the connection must
-    /// move, the unfinished future is returned as the error.
-    async fn until_moved<F: Future>(
+    /// Polls `connection` until it finishes, or until it must move.
+    async fn poll_until_move<F: Future>(
         self: Arc<Self>,
-        mut work: Pin<Box<F>>,
-    ) -> Result<F::Output, Pin<Box<F>>> {
-        let output = poll_fn(|context| match work.as_mut().poll(context) {
-            Poll::Pending if self.is_dedicated() != self.wants_dedicated() => Poll::Ready(None),
-            polled => polled.map(Some),
-        });
-        output.await.ok_or(work)
+        mut connection: Pin<Box<F>>,
+    ) -> Outcome<F::Output, F> {
+        let output_if_finished = poll_fn(|context| match connection.as_mut().poll(context) {
+            Poll::Ready(output) => Poll::Ready(Some(output)),
+            Poll::Pending if self.must_move() => Poll::Ready(None),
+            Poll::Pending => Poll::Pending,
+        })
+        .await;
+        match output_if_finished {
+            Some(output) => Outcome::Finished(output),
+            None => Outcome::MustMove(connection),
+        }
     }
 }
 
@@ -130,32 +166,43 @@ impl Placement {
 mod tests {
     use super::*;
 
+    const ALONE: bool = true;
+    const CONCURRENT: bool = false;
+
     #[tokio::test(start_paused = true)]
     async fn only_infrequent_renewals_on_an_otherwise_idle_connection_get_the_dedicated_thread() {
+        const SUCCEEDS: bool = true;
+        const FAILS: bool = false;
+        const DEDICATED: bool = true;
+        const WORKERS: bool = false;
         let placement = Placement::default();
         let lease = &*format!("{LEASES}node-1");
-        // Each case has the milliseconds since the previous request, the method and the path,
-        // whether the request is alone, whether it succeeds, and whether the dedicated thread is
-        // wanted during and after the request.
-        for (pause, method, path, is_alone, succeeds, expected) in [
-            (0, "PATCH", lease, true, false, (false, false)),
-            (1000, "PATCH", lease, false, true, (false, false)),
-            (1000, "PATCH", lease, true, true, (false, true)),
-            (1000, "PUT", lease, true, false, (true, true)),
-            (10, "PATCH", lease, true, true, (false, false)),
-            (1000, "PATCH", lease, true, true, (false, true)),
-            (1000, "GET", lease, true, true, (false, false)),
-            (1000, "PATCH", "/api/v1/nodes/a", true, true, (false, false)),
-        ] {
-            tokio::time::advance(Duration::from_millis(pause)).await;
+        // The rows are successive requests on one connection. The last column is where the
+        // connection belongs during and after the request.
+        #[rustfmt::skip] // a table
+        let requests = [
+            (0, "PATCH", lease, ALONE, FAILS, (WORKERS, WORKERS)),
+            (1000, "PATCH", lease, CONCURRENT, SUCCEEDS, (WORKERS, WORKERS)),
+            (1000, "PATCH", lease, ALONE, SUCCEEDS, (WORKERS, DEDICATED)),
+            // A failed renewal does not move the connection back.
+            (1000, "PUT", lease, ALONE, FAILS, (DEDICATED, DEDICATED)),
+            // A renewal within `MIN_INTERVAL` does.
+            (10, "PATCH", lease, ALONE, SUCCEEDS, (WORKERS, WORKERS)),
+            (1000, "PATCH", lease, ALONE, SUCCEEDS, (WORKERS, DEDICATED)),
+            // These requests are not renewals.
+            (1000, "GET", lease, ALONE, SUCCEEDS, (WORKERS, WORKERS)),
+            (1000, "PATCH", "/api/v1/nodes/a", ALONE, SUCCEEDS, (WORKERS, WORKERS)),
+        ];
+        for (pause_ms, method, path, is_alone, succeeds, expected) in requests {
+            tokio::time::advance(Duration::from_millis(pause_ms)).await;
             let request = Request::builder().method(method).uri(path).body(());
             let arrival = placement.arrive(&request.unwrap(), is_alone);
             let during = placement.wants_dedicated();
-            if let Some(arrival) = arrival.filter(|_| succeeds) {
+            if succeeds && let Some(arrival) = arrival {
                 placement.renewed(arrival);
             }
             let found = (during, placement.wants_dedicated());
-            assert_eq!(found, expected, "{method} {path} after {pause} ms");
+            assert_eq!(found, expected, "{method} {path} after {pause_ms} ms");
         }
     }
 
@@ -163,8 +210,8 @@ mod tests {
     async fn a_request_that_arrives_during_a_renewal_keeps_the_connection_on_the_workers() {
         let placement = Placement::default();
         let renewal = Request::patch(format!("{LEASES}node-1")).body(()).unwrap();
-        let arrival = placement.arrive(&renewal, true).unwrap();
-        placement.arrive(&Request::new(()), false);
+        let arrival = placement.arrive(&renewal, ALONE).unwrap();
+        placement.arrive(&Request::new(()), CONCURRENT);
         placement.renewed(arrival);
         assert!(!placement.wants_dedicated());
     }

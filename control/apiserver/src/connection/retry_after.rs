@@ -30,18 +30,22 @@ impl Default for RetryAfter {
 
 impl RetryAfter {
     pub(crate) fn reject(&mut self) -> ApiError {
-        too_many_requests(self.count())
+        too_many_requests(self.count_rejection())
     }
 
-    /// Counts a rejection, and returns the delay in seconds.
-    fn count(&mut self) -> u32 {
+    /// Counts a rejection, and returns the delay in seconds. The delay changes only at the first
+    /// rejection after a window has ended. With 10 rejections a second, it becomes 2 after 1 s,
+    /// 4 after 3 s, 8 after 7 s, and so on.
+    fn count_rejection(&mut self) -> u32 {
         let elapsed = self.window_start.elapsed().as_secs();
         if elapsed >= u64::from(self.seconds) {
             if elapsed > 2 * u64::from(self.seconds) {
+                // Nothing was rejected for a whole further window, so the overload is over.
                 self.seconds = 1;
             } else if self.rejected >= OVERLOAD_REJECTIONS_PER_SECOND * elapsed {
                 self.seconds = MAX_SECONDS.min(2 * self.seconds);
             } else if self.rejected < elapsed {
+                // The window had fewer than one rejection per second.
                 self.seconds = self.seconds.div_ceil(2);
             }
             self.window_start = Instant::now();
@@ -69,19 +73,22 @@ mod tests {
         // Each step has a number of rejections, the milliseconds between them, and the delay in
         // seconds after the last one.
         for (count, interval, expected) in [
+            // The first window has not ended yet.
             (1000, 0, 1),
             (30, 1000, 2),
             (600, 100, 32),
             (600, 100, 32),
+            // Two rejections a second neither raise nor lower the delay.
             (100, 500, 32),
             (100, 2000, 1),
             (600, 100, 32),
+            // A long pause resets the delay.
             (1, 100_000, 1),
         ] {
             let mut delay = 0;
             for _ in 0..count {
                 tokio::time::advance(Duration::from_millis(interval)).await;
-                delay = retry.count();
+                delay = retry.count_rejection();
             }
             assert_eq!(delay, expected, "{count} every {interval} ms");
         }

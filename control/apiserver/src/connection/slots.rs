@@ -8,6 +8,10 @@
 //!
 //! A connection with a large read buffer counts as several connections. That number is its
 //! *weight*.
+//!
+//! [`Connections::admit`] gives each new connection a [`Slot`]. For each request, the server then
+//! calls `read_head` while the headers arrive, `request_arrived` once they are complete, and
+//! `used_by` once it knows the user.
 
 use crate::connection::holder::Holder;
 use caravel_host::memory;
@@ -45,13 +49,13 @@ pub(crate) struct Slot {
 struct State {
     holder: Holder,
     /// The connection's share of the pool `open`.
-    permit: Option<Permit<Holder>>,
+    open_permit: Option<Permit<Holder>>,
     /// The number of connections that this connection counts as.
     weight: usize,
     /// Bytes read since the last request arrived, at times when no request was open.
     head_bytes: usize,
     /// The connection's share of the pool `heads`.
-    head: Option<Permit<Holder>>,
+    head_permit: Option<Permit<Holder>>,
     is_upgraded: bool,
 }
 
@@ -80,10 +84,10 @@ impl Connections {
             close,
             state: Mutex::new(State {
                 holder,
-                permit: Some(permit),
+                open_permit: Some(permit),
                 weight: 1,
                 head_bytes: 0,
-                head: None,
+                head_permit: None,
                 is_upgraded: false,
             }),
         })
@@ -94,18 +98,20 @@ impl Slot {
     /// Charges bytes that belong to no request yet.
     pub(crate) fn read_head(&self, bytes: usize) -> Result<(), OverShare> {
         let mut state = self.state.lock();
+        // After an upgrade, the bytes belong to the new protocol and not to a request's head.
         if state.is_upgraded {
             return Ok(());
         }
         state.head_bytes += bytes;
         if state.head_bytes > UNCHARGED_HEAD_BYTES {
-            state.head = None;
+            // Release the old permit first, because the new one covers the whole head.
+            state.head_permit = None;
             let (holder, close) = (state.holder.clone(), self.close.clone());
-            state.head = Some(
-                self.pools
-                    .heads
-                    .take_replacing(holder, state.head_bytes, close)?,
-            );
+            state.head_permit = Some(self.pools.heads.take_replacing(
+                holder,
+                state.head_bytes,
+                close,
+            )?);
         }
         Ok(())
     }
@@ -117,7 +123,9 @@ impl Slot {
     pub(crate) fn request_arrived(&self, body: usize) {
         let mut state = self.state.lock();
         let buffer = std::mem::take(&mut state.head_bytes).max(body);
-        state.head = None;
+        state.head_permit = None;
+        // For example, 200,000 bytes need a buffer of 256 KiB. That is the memory of 6 idle
+        // connections, so the weight is 7.
         let weight = 1 + buffer.min(MAX_READ_BUFFER_BYTES).next_power_of_two() / CONNECTION_BYTES;
         if weight > state.weight {
             state.weight = weight;
@@ -142,7 +150,7 @@ impl Slot {
 
     /// Replaces the permit, after the holder or the weight has changed.
     fn charge(&self, state: &mut State) {
-        state.permit = None;
+        state.open_permit = None;
         let (open, holder, close) = (&self.pools.open, state.holder.clone(), self.close.clone());
         // An address may stand for many clients, so its oldest connection is closed to make room
         // for a new one. For a user, the new connection is closed instead.
@@ -152,7 +160,7 @@ impl Slot {
             open.take_cancelling(holder, state.weight, close)
         };
         match permit {
-            Ok(permit) => state.permit = Some(permit),
+            Ok(permit) => state.open_permit = Some(permit),
             Err(OverShare) => self.close.cancel(),
         }
     }
@@ -186,6 +194,7 @@ mod tests {
             let before = connect(&pools, Some("other"));
             let flood = Vec::from_iter((0..total + 100).map(|_| connect(&pools, flooder)));
             let after = connect(&pools, Some("other"));
+            // The flood keeps the whole pool, except for the other user's two connections.
             assert_eq!(still_open(&flood), total - 2);
             assert_eq!(still_open(&[before, after]), 2);
         }

@@ -27,6 +27,7 @@ const WATCH_BYTES: usize = 12 << 10;
 const SESSION_BYTES: usize = 64 << 10;
 /// The memory of a parsed selector, for each byte of its text.
 const SELECTOR_BYTES_PER_QUERY_BYTE: usize = 32;
+const RETRY_AFTER_SECONDS: u32 = 1;
 
 /// A request extension whose token aborts the request's HTTP/2 stream or HTTP/1 connection.
 /// Requests that the server makes to itself lack this extension, and are not limited.
@@ -70,6 +71,7 @@ impl Streams {
         }
     }
 
+    /// Takes a slot for a request. Returns `None` if the request is not limited (see [`Abort`]).
     pub(crate) fn open(
         &self,
         kind: Kind,
@@ -97,7 +99,7 @@ impl Streams {
             holder,
             abort: abort.clone(),
             _revocable: request.get().cloned(),
-            _permit: Arc::new(permit.map_err(|_| too_many_requests(1))?),
+            _permit: Arc::new(permit.map_err(|_| too_many_requests(RETRY_AFTER_SECONDS))?),
         }))
     }
 }
@@ -122,7 +124,10 @@ mod tests {
                 request.insert(Abort(CancellationToken::new()));
                 streams.open(kind, Holder::Namespace(namespace.into()), &request)
             };
-            let greedy = Vec::from_iter(std::iter::from_fn(|| open("greedy").ok()?));
+            let mut greedy = Vec::new();
+            while let Ok(Some(slot)) = open("greedy") {
+                greedy.push(slot);
+            }
             assert_eq!(greedy.len(), total);
             assert!(open("other").is_ok());
             let aborted = greedy.iter().filter(|slot| slot.abort.is_cancelled());

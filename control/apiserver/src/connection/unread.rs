@@ -67,6 +67,7 @@ impl UnreadBody {
     /// a proxy to a node, is left alone. If an HTTP/1.1 body is not drained, `response` gets
     /// `Connection: close`.
     pub(crate) async fn drain(self, response: &mut Response<body::Body>) {
+        // `into_inner` returns `None` while another reader still holds the body.
         let rest = self.rest.and_then(Arc::into_inner);
         let Some(Rest {
             body: Some(mut body),
@@ -76,9 +77,14 @@ impl UnreadBody {
             return;
         };
         let skips_drain = self.expects_continue || (self.http1 && begun);
-        let drained = body.is_end_stream()
-            || (!skips_drain
-                && tokio::time::timeout(DEADLINE, body::drain(&mut body)).await == Ok(true));
+        let drained = if body.is_end_stream() {
+            true
+        } else if skips_drain {
+            false
+        } else {
+            let reached_end = tokio::time::timeout(DEADLINE, body::drain(&mut body)).await;
+            reached_end.unwrap_or(false)
+        };
         if self.http1 && !drained {
             response
                 .headers_mut()
@@ -138,6 +144,7 @@ mod tests {
             (true, true, true),
         ] {
             let first = futures::stream::iter([Ok::<_, BoxError>(Frame::data(Bytes::from("abc")))]);
+            // An incomplete body waits for ever for one more frame.
             let frames = first.chain(futures::stream::pending().take(usize::from(!complete)));
             let mut request = Request::new(BodyExt::boxed_unsync(http_body_util::StreamBody::new(
                 frames,

@@ -24,10 +24,8 @@ pub(super) fn objects(body: &[u8], version: &str, uid: &str) -> Result<Vec<Value
         expect_equal("response.uid", &uid.into(), &response["uid"])?;
     }
     let result = &response["result"];
-    if let Some(message) = result["message"]
-        .as_str()
-        .filter(|text| !text.is_empty() && result["status"] != "Success")
-    {
+    let message = result["message"].as_str().unwrap_or_default();
+    if result["status"] != "Success" && !message.is_empty() {
         return Err(message.chars().take(4096).collect());
     }
     expect_equal(

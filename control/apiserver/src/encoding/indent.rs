@@ -55,12 +55,16 @@ pub(crate) fn indent_at(json: &[u8], mut depth: usize) -> Vec<u8> {
 /// The length of the string at the start of `json`, including its quotes.
 fn string_length(json: &[u8]) -> usize {
     let mut escaped = false;
-    let end = json.iter().skip(1).position(|byte| {
-        let ends = *byte == b'"' && !escaped;
-        escaped = *byte == b'\\' && !escaped;
-        ends
-    });
-    end.map_or(json.len(), |end| end + 2)
+    for (index, &byte) in json.iter().enumerate().skip(1) {
+        if escaped {
+            escaped = false;
+        } else if byte == b'\\' {
+            escaped = true;
+        } else if byte == b'"' {
+            return index + 1;
+        }
+    }
+    json.len()
 }
 
 #[cfg(test)]

@@ -3,6 +3,13 @@
 //!
 //! A large list is encoded piece by piece while it is sent (KEP-5116), so it needs memory for only
 //! one piece beside the stored objects. For JSON, the stored bytes are joined without being parsed.
+//!
+//! A handler builds a [`List`] in one of the shapes, and calls [`List::respond`]. `List::encode`
+//! then builds the body in one of three ways:
+//!
+//! - `List::joined` serves compact JSON whose items need no conversion.
+//! - `pieces::stream` serves any other large list.
+//! - `pieces::whole` serves any other small list, from a single buffer.
 
 mod format;
 mod item;
@@ -40,14 +47,14 @@ pub(crate) struct List {
 }
 
 impl List {
-    /// A list of whole objects. `kind` is the list's kind. `built_in` is the items' kind, and is
-    /// `None` for custom resources. As in upstream, built-in items omit `apiVersion` and `kind`.
+    /// A list of whole objects. `kind` is the list's kind. `built_in_item_kind` is `None` for
+    /// custom resources. As in upstream, built-in items omit `apiVersion` and `kind`.
     pub(crate) fn objects(
         api_version: &str,
         kind: &str,
         metadata: Value,
         items: Vec<Item>,
-        built_in: Option<&str>,
+        built_in_item_kind: Option<&str>,
     ) -> Self {
         let prefix = |kind| format!(r#"{{"kind":"{kind}","apiVersion":"{api_version}","#);
         Self {
@@ -55,7 +62,7 @@ impl List {
             kind: kind.to_owned(),
             metadata,
             items,
-            shape: built_in
+            shape: built_in_item_kind
                 .map(prefix)
                 .map_or(ItemShape::Whole, ItemShape::WithoutType),
         }
@@ -131,6 +138,7 @@ impl List {
                 Format::Protobuf
             }
             Encoding::Json if accepted.pretty => Format::Pretty,
+            // A kind without a protobuf form falls back to JSON.
             Encoding::Json | Encoding::Protobuf => Format::Json,
         };
         // Whether no item needs a conversion to another shape or API version.
@@ -159,7 +167,9 @@ impl List {
         Ok(response)
     }
 
-    /// The list's JSON without its items and its closing brace, and the name of the field that holds the items.
+    /// The list's JSON without its items and its closing brace, and the name of the field that
+    /// holds the items. For example, `{"kind":"PodList","apiVersion":"v1","metadata":{}` and
+    /// `items`.
     fn head(&self) -> (String, &'static str) {
         let Self {
             api_version,
@@ -181,19 +191,20 @@ impl List {
         let mut parts = Vec::with_capacity(self.items.len() * 2 + 2);
         parts.push(Bytes::from(format!(r#"{head},"items":["#)));
         for (index, Item { mut json, .. }) in self.items.into_iter().enumerate() {
-            // The first item has no comma before it, so the separator's first byte is skipped.
-            let skipped = usize::from(index == 0);
+            let (separator, separator_and_brace) = if index == 0 { ("", "{") } else { (",", ",{") };
             match &self.shape {
-                // `prefix` is the start of an item's JSON, with its `kind` and `apiVersion`.
+                // `prefix` is text such as `{"kind":"Pod","apiVersion":"v1",`. Replacing it by `{`
+                // removes both members.
                 ItemShape::WithoutType(prefix) if json.starts_with(prefix.as_bytes()) => {
                     json.advance(prefix.len());
-                    parts.extend([Bytes::from_static(&b",{"[skipped..]), json]);
+                    parts.extend([Bytes::from(separator_and_brace), json]);
                 }
+                // The item does not begin with that text, so the two members must be searched for.
                 ItemShape::WithoutType(_) => {
-                    parts.push(Bytes::from_static(&b","[skipped..]));
+                    parts.push(Bytes::from(separator));
                     push_without_type_meta(&mut parts, &json);
                 }
-                _ => parts.extend([Bytes::from_static(&b","[skipped..]), json]),
+                _ => parts.extend([Bytes::from(separator), json]),
             }
         }
         parts.push(Bytes::from_static(b"]}\n"));

@@ -22,6 +22,8 @@ const GZIP_THRESHOLD_BYTES: u64 = 128 * 1024;
 const GZIP_SLICE: usize = 64 * 1024;
 /// The memory of one compressor.
 const GZIP_STATE_BYTES: usize = 320 * 1024;
+const MAX_WARNINGS: usize = 32;
+const MAX_WARNING_CHARS: usize = 1024;
 
 /// The supported media types, which the errors 406 and 415 list.
 pub(crate) const MEDIA_TYPES: &[&str] = &[
@@ -117,10 +119,10 @@ pub(crate) fn error(error: &ApiError, accepted: Accepted) -> Response<Body> {
 
 /// Adds `Warning: 299 - "text"` headers, each text once.
 pub(crate) fn warn(response: &mut Response<Body>, warnings: &[String]) {
-    for text in warnings.iter().take(32) {
+    for text in warnings.iter().take(MAX_WARNINGS) {
         let mut quoted = String::with_capacity(text.len() + 10);
         quoted.push_str("299 - \"");
-        for character in text.chars().take(1024) {
+        for character in text.chars().take(MAX_WARNING_CHARS) {
             match character {
                 '"' | '\\' => quoted.extend(['\\', character]),
                 character if character.is_control() => quoted.push(' '),
@@ -179,8 +181,10 @@ pub(crate) fn gzip(response: Response<Body>) -> Response<Body> {
     )
 }
 
+/// A body that compresses `inner` in slices of at most [`GZIP_SLICE`] bytes.
 struct Gzip {
     inner: Body,
+    /// The compressor, or `None` once `inner` has ended.
     encoder: Option<GzEncoder<Vec<u8>>>,
     /// The part of the latest frame from `inner` that is not compressed yet.
     input: Bytes,
@@ -201,11 +205,13 @@ impl http_body::Body for Gzip {
             let Some(encoder) = this.encoder.as_mut() else {
                 return Poll::Ready(None);
             };
+            // Yield to other tasks, and ask to be polled again.
             if this.since_yield >= GZIP_SLICE {
                 this.since_yield = 0;
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
+            // Finish the latest frame before fetching another.
             let frame = if this.input.is_empty() {
                 ready!(Pin::new(&mut this.inner).poll_frame(cx))
             } else {
@@ -217,6 +223,7 @@ impl http_body::Body for Gzip {
                     let Ok(mut data) = frame.into_data() else {
                         continue;
                     };
+                    // Compress one slice now, and keep the rest of the frame for later.
                     this.input = data.split_off(data.len().min(GZIP_SLICE));
                     this.since_yield += data.len();
                     if let Err(error) = encoder.write_all(&data) {
@@ -224,12 +231,14 @@ impl http_body::Body for Gzip {
                     }
                     std::mem::take(encoder.get_mut())
                 }
+                // `inner` has ended, so send the compressor's remaining output.
                 None => match this.encoder.take().map(GzEncoder::finish) {
                     Some(Ok(rest)) => rest,
                     Some(Err(error)) => return Poll::Ready(Some(Err(error.into()))),
                     None => return Poll::Ready(None),
                 },
             };
+            // The compressor buffers its input, so a slice may produce no output yet.
             if !out.is_empty() {
                 return Poll::Ready(Some(Ok(Frame::data(out.into()))));
             }

@@ -1,5 +1,5 @@
-//! Converts stored objects for responses: to the requested version, to rows of a Table, or to their metadata only.
-//! Upstream: apiserver/pkg/endpoints/handlers/response.go.
+//! Converts stored objects for responses: to the requested version, to rows of a Table, or to their
+//! metadata only. Upstream: apiserver/pkg/endpoints/handlers/response.go.
 
 use crate::request::negotiate::Shape;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -56,13 +56,13 @@ pub(crate) fn row_of(
     let value: Value = serde_json::from_slice(object).map_err(ApiError::internal)?;
     // A kind's columns are defined only for its main API version, which has a Rust type. An object
     // in another version is converted first.
-    let typed = match resource_type.conversion {
+    let converted = match resource_type.conversion {
         Some(_) => crate::encoding::version::typed(resource_type, value.clone()).ok(),
         None => None,
     };
     let cells = table::cells(
         resource_type.typed_version(),
-        typed.as_ref().unwrap_or(&value),
+        converted.as_ref().unwrap_or(&value),
         now,
     );
     let included = match include {
@@ -91,16 +91,16 @@ struct Table {
     rows: Vec<Box<RawValue>>,
 }
 
-/// A Table of objects. `list` is the list's metadata. `columns` says whether to include the column
-/// definitions, which a watch sends only in its first event.
+/// A Table of objects. A watch sends the column definitions only in its first event, and clears
+/// `with_columns` after that.
 pub(crate) fn table(
     resource_type: &ResourceType,
     objects: &[Bytes],
-    list: Value,
+    list_metadata: Value,
     include: Include,
-    columns: bool,
+    with_columns: bool,
 ) -> Result<Bytes, ApiError> {
-    let columns = columns.then(|| table::columns(resource_type.typed_version()));
+    let columns = with_columns.then(|| table::columns(resource_type.typed_version()));
     let now = caravel_api::time::now();
     // Each row is serialized immediately, because a `Value` takes ten times the memory.
     let text_of = |object| {
@@ -110,7 +110,7 @@ pub(crate) fn table(
         api_version: "meta.k8s.io/v1",
         column_definitions: json!(columns),
         kind: "Table",
-        metadata: list,
+        metadata: list_metadata,
         rows: objects.iter().map(text_of).collect::<Result<_, _>>()?,
     };
     serde_json::to_vec(&out)
@@ -127,13 +127,14 @@ pub(crate) fn convert_object(
 ) -> Result<Bytes, ApiError> {
     match shape {
         Shape::Table => {
-            let version = revision_of(&object);
+            let list_metadata = json!({ "resourceVersion": revision_of(&object) });
+            let with_columns = true;
             table(
                 resource_type,
                 &[object],
-                json!({ "resourceVersion": version }),
+                list_metadata,
                 include,
-                true,
+                with_columns,
             )
         }
         Shape::Metadata => metadata(&object),
@@ -144,9 +145,9 @@ pub(crate) fn convert_object(
 /// Whether an object that was stored at the revision `written` can be served byte for byte in the
 /// version of `resource_type`.
 ///
-/// `can_serve_as_stored` checks that the requested version is the storage version, and that the kind's
-/// CRD, if any, has not changed since `written`. A built-in object must also have all keys that
-/// [`with_unset_keys`] would add.
+/// The requested version must be the storage version, and the kind's CRD, if any, must not have
+/// changed since `written`. A built-in object must also have all keys that [`with_unset_keys`]
+/// would add.
 pub(crate) fn is_served_as_stored(
     resource_type: &ResourceType,
     json: &[u8],
@@ -172,11 +173,12 @@ pub(crate) fn to_version(
         return Ok(json);
     }
     if resource_type.can_serve_as_stored(written) {
+        // The version is right, and only some keys are missing.
         return Ok(with_unset_keys(json));
     }
-    if let Some(rules) = caravel_registry::extension::custom::rules(resource_type) {
+    if let Some(schema_rules) = caravel_registry::extension::custom::rules(resource_type) {
         // A custom resource is pruned and defaulted by the requested version's schema.
-        return rules
+        return schema_rules
             .shown(&json)
             .map(Bytes::from)
             .map_err(ApiError::internal);
@@ -196,8 +198,11 @@ fn remove_nulls(value: &mut Value) {
         Value::Object(members) => {
             members.retain(|_, member| !member.is_null());
             // A ControllerRevision's `data` is arbitrary JSON, whose nulls are kept.
-            let typed = members.iter_mut().filter(|(name, _)| *name != "data");
-            typed.for_each(|(_, member)| remove_nulls(member));
+            for (name, member) in members {
+                if name != "data" {
+                    remove_nulls(member);
+                }
+            }
         }
         _ => {}
     }
@@ -206,17 +211,17 @@ fn remove_nulls(value: &mut Value) {
 /// `metadata.resourceVersion` of an object.
 pub(crate) fn revision_of(object: &[u8]) -> String {
     #[derive(Deserialize)]
-    struct Version {
-        metadata: Option<Inner>,
+    struct WithMetadata {
+        metadata: Option<WithResourceVersion>,
     }
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
-    struct Inner {
+    struct WithResourceVersion {
         resource_version: Option<String>,
     }
-    serde_json::from_slice::<Version>(object)
+    serde_json::from_slice::<WithMetadata>(object)
         .ok()
-        .and_then(|version| version.metadata)
-        .and_then(|inner| inner.resource_version)
+        .and_then(|parsed| parsed.metadata)
+        .and_then(|metadata| metadata.resource_version)
         .unwrap_or_default()
 }

@@ -37,10 +37,13 @@ pub(crate) fn serve(
     items.retain(|item| {
         let name = &item["metadata"]["name"];
         // `fields` is the field selector, and `equal` tells `=` from `!=`.
-        let selected = info
-            .fields
-            .iter()
-            .all(|field| (*name == field.value) == field.equal);
+        let selected = info.fields.iter().all(|field| {
+            if field.equal {
+                *name == field.value
+            } else {
+                *name != field.value
+            }
+        });
         // ComponentStatuses have no labels.
         selected
             && labels.matches(&Default::default())

@@ -58,7 +58,8 @@ pub(crate) async fn page(
     let document = match parts.as_slice() {
         [] => paths(endpoint, catalog),
         ["api"] | ["apis"] if aggregated_format(context).is_some() => {
-            return Ok(aggregated_page(endpoint, catalog, context, parts[0] == "api").await);
+            let is_core = parts[0] == "api";
+            return Ok(aggregated_page(endpoint, catalog, context, is_core).await);
         }
         ["api"] => discovery::core_versions(&endpoint.advertise),
         ["api", version] => {
@@ -110,7 +111,7 @@ pub(crate) async fn page(
 
 fn groups(endpoint: &Discovery, catalog: &Catalog) -> Value {
     let mut list = discovery::group_list(catalog);
-    add(
+    extend_array(
         &mut list["groups"],
         computed::discovery::groups(&endpoint.aggregator.computed),
     );
@@ -137,7 +138,7 @@ fn aggregated_format(context: &RequestContext) -> Option<(&'static str, &'static
     }
 }
 
-fn add(list: &mut Value, more: Vec<Value>) {
+fn extend_array(list: &mut Value, more: Vec<Value>) {
     if let Value::Array(list) = list {
         list.extend(more);
     }
@@ -154,7 +155,7 @@ async fn aggregated_page(
     let mut document = discovery::aggregated(catalog, core, version);
     if !core {
         let more = computed::discovery::aggregated(&endpoint.aggregator.computed).await;
-        add(&mut document["items"], more);
+        extend_array(&mut document["items"], more);
         aggregation::discovery::items(&endpoint.aggregator, &mut document["items"]);
     }
     let body = Bytes::from(document.to_string());
@@ -173,12 +174,12 @@ async fn respond_with_etag(
     media: &'static str,
 ) -> Result<Response<Body>, ApiError> {
     let etag = format!("\"{}\"", document.etag);
-    let known = context
+    let if_none_match = context
         .headers
         .get(header::IF_NONE_MATCH)
         .and_then(|value| value.to_str().ok());
-    let unchanged = known.is_some_and(|known| {
-        known
+    let unchanged = if_none_match.is_some_and(|etags| {
+        etags
             .split(',')
             .any(|one| one.trim().trim_start_matches("W/") == etag)
     });

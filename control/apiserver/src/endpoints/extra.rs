@@ -35,8 +35,9 @@ pub use crate::request::offload;
 pub enum Mount {
     /// Reads of this path, which are authorized as a non-resource URL.
     Path(&'static str),
-    /// Requests for this path. The response is a stream that replaces watches of the `Resources`.
-    /// The limits on watches apply, and the user must be allowed to list and watch each resource.
+    /// Requests for this path, whose response streams changes of these `Resources`, as watches
+    /// would. The limits on watches apply, and the user must be allowed to list and watch each
+    /// resource.
     Watch(&'static str, Resources),
     /// Requests for `pods/NAME/log` whose query parameter `report` has this value.
     PodLogReport(&'static str),
@@ -109,8 +110,7 @@ impl Routes {
     pub(crate) fn pod_log_report(&self, context: &RequestContext) -> Option<&dyn Handler> {
         let report = context.query.text("report")?;
         self.handlers.iter().find_map(|(mount, handler)| {
-            matches!(mount, Mount::PodLogReport(mounted_at) if *mounted_at == report)
-                .then_some(&**handler)
+            matches!(mount, Mount::PodLogReport(served) if *served == report).then_some(&**handler)
         })
     }
 }
@@ -149,9 +149,13 @@ impl Request<'_> {
         self.context.query.text(name)
     }
 
-    /// Takes the token whose cancellation aborts the response of a [`Mount::Watch`].
+    /// Takes the token whose cancellation aborts the response of a [`Mount::Watch`]. A request
+    /// without a connection gets a token whose cancellation has no effect.
     pub fn take_abort(&mut self) -> CancellationToken {
-        self.abort.take().map(|abort| abort.0).unwrap_or_default()
+        match self.abort.take() {
+            Some(Abort(token)) => token,
+            None => CancellationToken::new(),
+        }
     }
 
     /// Authorizes the request again, without its object name.

@@ -11,7 +11,7 @@ use caravel_exporter::Families;
 use caravel_exporter::prometheus::IntCounterVec;
 use caravel_store::Store;
 use caravel_supervisor::Statuses;
-use http::{HeaderValue, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
@@ -44,22 +44,23 @@ impl HealthChecks {
             result_counts,
         }
     }
+
+    fn count_result(&self, name: &str, endpoint: &str, status: &str) {
+        self.result_counts
+            .with_label_values(&[name, endpoint, status])
+            .inc();
+    }
 }
 
 /// Serves `/version`.
 pub(crate) fn version(context: &RequestContext) -> Response<Body> {
-    let platform = match std::env::consts::ARCH {
-        "aarch64" => "linux/arm64",
-        "x86_64" => "linux/amd64",
-        other => {
-            return respond::document(
-                StatusCode::OK,
-                version_json(&format!("linux/{other}")),
-                context.accepted,
-            );
-        }
+    let go_arch = match std::env::consts::ARCH {
+        "aarch64" => "arm64",
+        "x86_64" => "amd64",
+        other => other,
     };
-    respond::document(StatusCode::OK, version_json(platform), context.accepted)
+    let json = version_json(&format!("linux/{go_arch}"));
+    respond::document(StatusCode::OK, json, context.accepted)
 }
 
 fn version_json(platform: &str) -> bytes::Bytes {
@@ -116,21 +117,21 @@ pub(crate) fn is_ready(health: &HealthChecks) -> bool {
     CHECKS
         .iter()
         .chain(READY)
-        .all(|(_, check)| check(health).is_ok())
+        .all(|(_, run)| run(health).is_ok())
 }
 
-/// Runs the checks of the endpoint `kind`, such as `readyz`. Returns the name of each check, with
-/// its problem if it fails.
+/// Runs the checks of `endpoint`, such as `readyz`. Returns the name of each check, with its
+/// problem if it fails.
 ///
 /// Only `/healthz` checks the components: a failing controller must neither take a server out of a
 /// load balancer nor cause the server to be killed.
-fn results(health: &HealthChecks, kind: &str) -> Vec<(String, Option<String>)> {
+fn run_checks(health: &HealthChecks, endpoint: &str) -> Vec<(String, Option<String>)> {
     let mut results: Vec<_> = CHECKS
         .iter()
-        .chain(if kind == "readyz" { READY } else { &[] })
-        .map(|(name, check)| ((*name).to_owned(), check(health).err().map(str::to_owned)))
+        .chain(if endpoint == "readyz" { READY } else { &[] })
+        .map(|(name, run)| ((*name).to_owned(), run(health).err().map(str::to_owned)))
         .collect();
-    if kind == "healthz" {
+    if endpoint == "healthz" {
         for status in health.components.list() {
             let problem = status.problem();
             results.push((status.name, problem));
@@ -157,90 +158,96 @@ pub(crate) fn check(
     peer: Option<&Peer>,
 ) -> Result<Response<Body>, ApiError> {
     let mut parts = path.trim_start_matches('/').splitn(2, '/');
-    let kind = parts.next().unwrap_or_default();
-    let only = parts.next();
+    // For `/readyz/leader`, `endpoint` is `readyz` and `single_check` is `leader`.
+    let endpoint = parts.next().unwrap_or_default();
+    let single_check = parts.next();
+    let mut results = run_checks(health, endpoint);
+    if let Some(wanted) = single_check {
+        results.retain(|(name, _)| name == wanted);
+    }
+    if results.is_empty() {
+        return Err(ApiError::no_such_resource());
+    }
     // A component's error is shown only to an authenticated user who requests that single check.
     // The error is left out of the list of all checks, which everybody may read, because a panic's
     // message may quote any object.
-    let shows_reasons = only.is_some() && !context.user.is_anonymous();
-    let checks = results(health, kind).into_iter();
+    let shows_reasons = single_check.is_some() && !context.user.is_anonymous();
     let excluded: Vec<&str> = context.query.all("exclude").collect();
-    let (mut lines, mut failed, mut found) = (String::new(), false, false);
-    for (name, problem) in checks.filter(|(name, _)| only.is_none_or(|only| only == *name)) {
-        found = true;
+    let mut lines = String::new();
+    let mut failed = false;
+    for (name, problem) in results {
         if excluded.contains(&name.as_str()) {
             lines.push_str(&format!("[+]{name} excluded: ok\n"));
             continue;
         }
-        let status = if problem.is_none() {
-            "success"
-        } else {
-            "error"
+        let Some(why) = problem else {
+            health.count_result(&name, endpoint, "success");
+            lines.push_str(&format!("[+]{name} ok\n"));
+            continue;
         };
-        health
-            .result_counts
-            .with_label_values(&[name.as_str(), kind, status])
-            .inc();
-        match problem {
-            None => lines.push_str(&format!("[+]{name} ok\n")),
-            Some(why) => {
-                failed = true;
-                tracing::warn!(check = name, why, "health check failed");
-                let is_fixed_text = CHECKS.iter().chain(READY).any(|(check, _)| *check == name);
-                let why = if shows_reasons || is_fixed_text {
-                    &why
-                } else {
-                    "reason withheld"
-                };
-                lines.push_str(&format!("[-]{name} failed: {why}\n"));
-            }
-        }
-    }
-    if !found {
-        return Err(ApiError::no_such_resource());
+        health.count_result(&name, endpoint, "error");
+        failed = true;
+        tracing::warn!(check = name, why, "health check failed");
+        let reason = if shows_reasons || has_public_reason(&name) {
+            why.as_str()
+        } else {
+            "reason withheld"
+        };
+        lines.push_str(&format!("[-]{name} failed: {reason}\n"));
     }
     let mut response = if failed {
         text(
             StatusCode::INTERNAL_SERVER_ERROR,
-            format!("{lines}{kind} check failed\n"),
+            format!("{lines}{endpoint} check failed\n"),
         )
-    } else if context.query.get("verbose").is_some() && only.is_none() {
-        text(StatusCode::OK, format!("{lines}{kind} check passed\n"))
+    } else if context.query.get("verbose").is_some() && single_check.is_none() {
+        text(StatusCode::OK, format!("{lines}{endpoint} check passed\n"))
     } else {
         text(StatusCode::OK, "ok")
     };
-    // The `Date` of `/readyz` is the cluster's time, which is corrected if this machine's clock is
-    // wrong. Nodes use it to decide when to renew their certificates. The other endpoints give this
-    // machine's own time, so that `caravel doctor` can detect a wrong clock.
-    let date = if kind == "readyz" {
+    add_date(response.headers_mut(), endpoint);
+    if endpoint == "readyz" {
+        add_readyz_headers(response.headers_mut(), &health.store, peer, failed);
+    }
+    Ok(response)
+}
+
+/// The checks in this file fail with constant texts, which anybody may read.
+fn has_public_reason(name: &str) -> bool {
+    CHECKS.iter().chain(READY).any(|(known, _)| *known == name)
+}
+
+/// The `Date` of `/readyz` is the cluster's time, which is corrected if this machine's clock is
+/// wrong. Nodes use it to decide when to renew their certificates. The other endpoints give this
+/// machine's own time, so that `caravel doctor` can detect a wrong clock.
+fn add_date(headers: &mut HeaderMap, endpoint: &str) {
+    let now = if endpoint == "readyz" {
         caravel_api::time::now()
     } else {
         caravel_api::time::local()
     };
-    let date = date.strftime("%a, %d %b %Y %H:%M:%S GMT").to_string();
-    if let Ok(date) = date.parse() {
-        response.headers_mut().insert(http::header::DATE, date);
+    let date = now.strftime("%a, %d %b %Y %H:%M:%S GMT").to_string();
+    if let Ok(value) = date.parse() {
+        headers.insert(http::header::DATE, value);
     }
-    if kind == "readyz" {
-        // These headers tell a node which cluster this is, and the source address that the server
-        // sees. From that address, the node learns whether it is behind NAT.
-        let id = health.store.identity().cluster;
-        if let Ok(cluster) = format!("{id:032x}/{}", health.store.generation()).parse() {
-            response.headers_mut().insert(caravel_rpc::CLUSTER, cluster);
-        }
-        let source = peer.and_then(|peer| peer.address);
-        if let Some(Ok(source)) =
-            source.map(|address| address.ip().to_canonical().to_string().parse())
-        {
-            response.headers_mut().insert(caravel_rpc::SOURCE, source);
-        }
+}
+
+fn add_readyz_headers(headers: &mut HeaderMap, store: &Store, peer: Option<&Peer>, failed: bool) {
+    // This header tells a node which cluster this is.
+    let id = store.identity().cluster;
+    if let Ok(cluster) = format!("{id:032x}/{}", store.generation()).parse() {
+        headers.insert(caravel_rpc::CLUSTER, cluster);
+    }
+    // From the source address that the server sees, a node learns whether it is behind NAT.
+    if let Some(address) = peer.and_then(|peer| peer.address)
+        && let Ok(source) = address.ip().to_canonical().to_string().parse()
+    {
+        headers.insert(caravel_rpc::SOURCE, source);
     }
     // This header lets load balancers send fewer requests to the leader.
-    if kind == "readyz" && !failed && health.store.leadership().borrow().is_some() {
-        let headers = response.headers_mut();
+    if !failed && store.leadership().borrow().is_some() {
         headers.insert(caravel_rpc::LEADS, HeaderValue::from_static("true"));
     }
-    Ok(response)
 }
 
 /// `/metrics/slis`: the current result of each health check, and the counts of the results that
@@ -252,18 +259,19 @@ pub(crate) fn slis(health: &HealthChecks) -> Response<Body> {
     let mut counts = String::new();
     let total = "kubernetes_healthchecks_total";
     caravel_exporter::text::family(&mut counts, total, "counter", "Results of health checks.");
-    for kind in ["healthz", "livez", "readyz"] {
-        for (name, problem) in results(health, kind) {
+    for endpoint in ["healthz", "livez", "readyz"] {
+        for (name, problem) in run_checks(health, endpoint) {
             let passes = u8::from(problem.is_none());
-            page +=
-                &format!("kubernetes_healthcheck{{name=\"{name}\",type=\"{kind}\"}} {passes}\n");
+            page += &format!(
+                "kubernetes_healthcheck{{name=\"{name}\",type=\"{endpoint}\"}} {passes}\n"
+            );
             for status in ["success", "error"] {
                 let count = health
                     .result_counts
-                    .with_label_values(&[name.as_str(), kind, status])
+                    .with_label_values(&[name.as_str(), endpoint, status])
                     .get();
                 counts += &format!(
-                    "{total}{{name=\"{name}\",status=\"{status}\",type=\"{kind}\"}} {count}\n"
+                    "{total}{{name=\"{name}\",status=\"{status}\",type=\"{endpoint}\"}} {count}\n"
                 );
             }
         }

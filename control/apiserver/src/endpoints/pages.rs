@@ -88,6 +88,7 @@ impl PaginationSnapshots {
     }
 }
 
+/// Removes and returns the oldest snapshot of the holder that has the most.
 fn evict(kept: &mut VecDeque<KeptSnapshot>) -> Option<KeptSnapshot> {
     let mut counts = HashMap::<&Holder, usize>::new();
     for entry in kept.iter() {

@@ -26,15 +26,21 @@ pub(crate) async fn serve(store: &Store) -> Result<Response<Body>, ApiError> {
 }
 
 fn render(snapshot: &Snapshot) -> String {
-    let mut requests = String::new();
-    let mut limits = String::new();
+    let mut request_lines = String::new();
+    let mut limit_lines = String::new();
+    // Each metric starts with its HELP and TYPE lines.
     family(
-        &mut requests,
+        &mut request_lines,
         REQUEST,
         "gauge",
         "Resources that a pod requests.",
     );
-    family(&mut limits, LIMIT, "gauge", "Resource limits of a pod.");
+    family(
+        &mut limit_lines,
+        LIMIT,
+        "gauge",
+        "Resource limits of a pod.",
+    );
     for entry in snapshot.list(&Pod::resource_type().prefix(None)) {
         // This avoids `Entry::decode`, which caches its result: a scrape of all pods would evict
         // the objects that controllers use from that cache.
@@ -57,8 +63,8 @@ fn render(snapshot: &Snapshot) -> String {
         // `labels` puts a comma before every label, including the first.
         let pod_labels = pod_labels.trim_start_matches(',');
         for (output, name, amounts) in [
-            (&mut requests, REQUEST, resources::requests(&spec)),
-            (&mut limits, LIMIT, resources::limits(&spec)),
+            (&mut request_lines, REQUEST, resources::requests(&spec)),
+            (&mut limit_lines, LIMIT, resources::limits(&spec)),
         ] {
             for (resource, amount) in amounts.iter().filter(|(_, amount)| amount.milli() != 0) {
                 let resource_labels = labels(&[("resource", resource), ("unit", unit(resource))]);
@@ -67,7 +73,7 @@ fn render(snapshot: &Snapshot) -> String {
             }
         }
     }
-    requests + &limits
+    request_lines + &limit_lines
 }
 
 fn unit(resource: &str) -> &'static str {

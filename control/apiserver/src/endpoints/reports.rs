@@ -100,10 +100,12 @@ pub(crate) async fn of_resource(
             )?;
         }
     }
-    if matches!(
+    let needs_leader = matches!(
         report,
         Report::Autoscaler(_) | Report::Traffic(_) | Report::Problems(..) | Report::Failure(..)
-    ) && let Some(response) = forward::to_leader(&reporter.leader, context, uri).await?
+    );
+    if needs_leader
+        && let Some(response) = forward::to_leader(&reporter.leader, context, uri).await?
     {
         return Ok(response);
     }

@@ -183,9 +183,7 @@ async fn serve_non_resource_url(
         .next()
         .unwrap_or_default();
     match first {
-        "" | "api" | "apis" | "openapi" if path != "/openid" => {
-            discovery::page(&router.discovery, context, path).await
-        }
+        "" | "api" | "apis" | "openapi" => discovery::page(&router.discovery, context, path).await,
         "version" if path == "/version" => Ok(health::version(context)),
         "healthz" | "livez" | "readyz" => {
             health::check(&router.health, context, path, peer.as_ref())
@@ -317,19 +315,17 @@ async fn api_service(
             Request::new(body::full(sent.clone())),
         )
     };
-    match create().await {
+    let error = match create().await {
+        Ok(response) => return Ok(response),
+        Err(error) => error,
+    };
+    let was_removed =
+        handover::remove_conflicting_entry(&router.aggregator, &router.pipeline, context, &error)
+            .await?;
+    if was_removed {
+        create().await
+    } else {
         Err(error)
-            if handover::remove_conflicting_entry(
-                &router.aggregator,
-                &router.pipeline,
-                context,
-                &error,
-            )
-            .await? =>
-        {
-            create().await
-        }
-        result => result,
     }
 }
 

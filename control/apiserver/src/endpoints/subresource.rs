@@ -86,7 +86,8 @@ fn success(context: &RequestContext, status: StatusCode) -> Response<Body> {
     respond::document(status, Bytes::from(body.to_string()), context.accepted)
 }
 
-/// Rejects a body whose name or namespace differs from the path's, since the path is what was authorized.
+/// Rejects a body whose name or namespace differs from the path's, since the path is what was
+/// authorized.
 fn check_matches_path(
     target: &Target,
     kind: &str,
@@ -94,7 +95,7 @@ fn check_matches_path(
     namespace: Option<&str>,
 ) -> Result<(), ApiError> {
     let differs = |sent: Option<&str>, expected: &str| {
-        sent.is_some_and(|sent| !matches!(sent, "") && sent != expected)
+        sent.is_some_and(|sent| !sent.is_empty() && sent != expected)
     };
     if differs(namespace, &target.namespace) {
         return Err(ApiError::bad_request(
@@ -122,7 +123,7 @@ pub(crate) async fn binding(
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
     let writer = writer(pipeline, context, "CreateOptions")?;
-    let binding: Binding = decode_body(context, body).await?;
+    let mut binding: Binding = decode_body(context, body).await?;
     let mut target = Target {
         subresource: "binding",
         ..pod
@@ -137,7 +138,27 @@ pub(crate) async fn binding(
         meta.name.as_deref(),
         meta.namespace.as_deref(),
     )?;
-    let name = &target.name;
+    check_names_a_node(&binding, &target.name)?;
+    if let Route::Kind(resource_type, None) = &context.info.route {
+        // The path has no subresource, so the request is for `bindings`. Run the webhooks and
+        // policies for that resource first. `bind` then runs those for `pods/binding`.
+        let bindings_target = Target::new(
+            resource_type,
+            target.namespace.clone(),
+            target.name.clone(),
+            "",
+        );
+        binding = writer
+            .admit_typed(&bindings_target, &binding)
+            .await?
+            .unwrap_or(binding);
+    }
+    bind(&writer, &target, &binding).await?;
+    Ok(success(context, StatusCode::CREATED))
+}
+
+/// Validates the Binding's field `target`, which must name a Node.
+fn check_names_a_node(binding: &Binding, pod_name: &str) -> Result<(), ApiError> {
     let mut errors = Vec::new();
     let target_path = Path::new("target");
     if binding
@@ -160,30 +181,15 @@ pub(crate) async fn binding(
         return Err(ApiError::invalid_kind(
             "",
             "Binding",
-            name,
+            pod_name,
             &FieldErrors(errors),
         ));
     }
-    let mut binding = binding;
-    if let Route::Kind(resource_type, None) = &context.info.route {
-        // The path has no subresource, so the request is for `bindings`. Run the webhooks and
-        // policies for that resource first. `bind` then runs those for `pods/binding`.
-        let bindings_target = Target::new(
-            resource_type,
-            target.namespace.clone(),
-            target.name.clone(),
-            "",
-        );
-        binding = writer
-            .admit_typed(&bindings_target, &binding)
-            .await?
-            .unwrap_or(binding);
-    }
-    bind(&writer, &target, &binding).await?;
-    Ok(success(context, StatusCode::CREATED))
+    Ok(())
 }
 
-/// Binds a pod to a node. It fails if the pod is already bound, is terminating, or has scheduling gates.
+/// Binds a pod to a node. It fails if the pod is already bound, is terminating, or has scheduling
+/// gates.
 pub(crate) async fn bind(
     writer: &Writer<'_>,
     target: &Target,
@@ -211,47 +217,8 @@ pub(crate) async fn bind(
                 let pod = object
                     .typed_mut::<Pod>()
                     .ok_or_else(|| ApiError::internal("the object to bind is not a Pod"))?;
-                let name = &target.name;
-                let refuse = |why: String| {
-                    ApiError::new(
-                        409,
-                        "Conflict",
-                        format!("Operation cannot be fulfilled on pods/binding {name:?}: {why}"),
-                    )
-                };
-                if let Some(uid) = binding
-                    .metadata
-                    .uid
-                    .as_deref()
-                    .filter(|uid| !uid.is_empty())
-                    && pod.metadata.uid.as_deref() != Some(uid)
-                {
-                    let actual = pod.metadata.uid();
-                    return Err(refuse(format!(
-                        "Precondition failed: UID in precondition: {uid}, UID in object meta: {actual}"
-                    )));
-                }
-                if pod.metadata.deletion_timestamp.is_some() {
-                    return Err(refuse(format!(
-                        "pod {name} is being deleted, cannot be assigned to a host"
-                    )));
-                }
-                let spec = pod.spec.get_or_insert_default();
-                if let Some(bound) = spec.node_name.as_deref().filter(|bound| !bound.is_empty()) {
-                    return Err(refuse(format!(
-                        "pod {name} is already assigned to node {bound:?}"
-                    )));
-                }
-                if spec
-                    .scheduling_gates
-                    .as_ref()
-                    .is_some_and(|gates| !gates.is_empty())
-                {
-                    return Err(refuse(format!(
-                        "pod {name} has non-empty .spec.schedulingGates"
-                    )));
-                }
-                spec.node_name = Some(node.clone());
+                check_bindable(pod, &target.name, binding)?;
+                pod.spec.get_or_insert_default().node_name = Some(node.clone());
                 warn_if_stale(writer, binding, pod);
                 if let Some(annotations) = &binding.metadata.annotations {
                     pod.metadata
@@ -264,6 +231,45 @@ pub(crate) async fn bind(
             },
         )
         .await
+}
+
+/// Returns a conflict if the stored pod, which is called `name`, cannot take this Binding.
+fn check_bindable(pod: &Pod, name: &str, binding: &Binding) -> Result<(), ApiError> {
+    let refuse = |why: String| {
+        ApiError::new(
+            409,
+            "Conflict",
+            format!("Operation cannot be fulfilled on pods/binding {name:?}: {why}"),
+        )
+    };
+    let uid = binding.metadata.uid.as_deref().unwrap_or_default();
+    if !uid.is_empty() && pod.metadata.uid.as_deref() != Some(uid) {
+        let actual = pod.metadata.uid();
+        return Err(refuse(format!(
+            "Precondition failed: UID in precondition: {uid}, UID in object meta: {actual}"
+        )));
+    }
+    if pod.metadata.deletion_timestamp.is_some() {
+        return Err(refuse(format!(
+            "pod {name} is being deleted, cannot be assigned to a host"
+        )));
+    }
+    let Some(spec) = &pod.spec else {
+        return Ok(());
+    };
+    let bound = spec.node_name.as_deref().unwrap_or_default();
+    if !bound.is_empty() {
+        return Err(refuse(format!(
+            "pod {name} is already assigned to node {bound:?}"
+        )));
+    }
+    let gates = spec.scheduling_gates.as_deref().unwrap_or_default();
+    if !gates.is_empty() {
+        return Err(refuse(format!(
+            "pod {name} has non-empty .spec.schedulingGates"
+        )));
+    }
+    Ok(())
 }
 
 /// Kubernetes treats a Binding's resourceVersion as a precondition. Earlier releases of Caravel
@@ -298,7 +304,8 @@ fn set_scheduled_condition(pod: &mut Pod) {
     }
 }
 
-/// Serves `namespaces/finalize`, which replaces `spec.finalizers`. A terminating namespace is deleted when none remain.
+/// Serves `namespaces/finalize`, which replaces `spec.finalizers`. A terminating namespace is
+/// deleted when none remain.
 pub(crate) async fn finalize(
     pipeline: &Pipeline,
     context: &RequestContext,

@@ -54,10 +54,10 @@ pub(crate) async fn serve(
     })?;
     // The error is not 404, because that would tell the node that this server does not support
     // tunnels.
-    let uid = uid(&tunnels.store, name)
+    let uid = node_uid(&tunnels.store, name)
         .ok_or_else(|| ApiError::unavailable(format!("node {name:?} is not registered")))?;
     let node = tunnels.nodes.address(name)?;
-    let advice = advice(&tunnels.store.snapshot(), &node.host, source);
+    let advice = advice_for(&tunnels.store.snapshot(), &node.host, source);
     // The dialer reserves room for the tunnel, or returns `None` if no new tunnel is needed.
     let considered = tunnels
         .nodes
@@ -105,7 +105,7 @@ fn caller<'a>(
     (certificate_user.as_node() == Some(name)).then(|| (name, source, peer.clone()))
 }
 
-fn uid(store: &Store, node: &str) -> Option<String> {
+fn node_uid(store: &Store, node: &str) -> Option<String> {
     let snapshot = store.snapshot();
     let entry = snapshot.entry(&Node::resource_type().key("", node))?;
     Some(entry.meta.uid.to_string())
@@ -113,14 +113,14 @@ fn uid(store: &Store, node: &str) -> Option<String> {
 
 /// Completes when the Node with the UID `original` no longer exists.
 async fn deleted(store: &Store, node: &str, original: &str) {
-    while uid(store, node).is_some_and(|uid| uid == original) {
+    while node_uid(store, node).is_some_and(|uid| uid == original) {
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
 /// The instructions in the response to an offer: when to offer again, and the servers' public URLs
 /// if the node needs them.
-fn advice(snapshot: &Snapshot, host: &str, source: IpAddr) -> Advice {
+fn advice_for(snapshot: &Snapshot, host: &str, source: IpAddr) -> Advice {
     let nodes = snapshot.count(&Node::resource_type().prefix(None));
     let mut servers = Vec::new();
     if is_outside(host, source) {
@@ -164,11 +164,14 @@ fn public_urls(snapshot: &Snapshot) -> Vec<String> {
 fn urls_of(node: &Node, endpoints: &[SocketAddr]) -> Vec<String> {
     let annotations = node.metadata.annotations.as_ref();
     let is_configured = annotations.is_some_and(|all| all.contains_key(protocol::SETS_EXTERNAL_IP));
+    if !is_configured {
+        return Vec::new();
+    }
     let internal = addresses(node, "InternalIP");
     let endpoint = endpoints
         .iter()
         .find(|candidate| internal.contains(&candidate.ip()));
-    let Some(endpoint) = endpoint.filter(|_| is_configured) else {
+    let Some(endpoint) = endpoint else {
         return Vec::new();
     };
     let url = |ip| format!("https://{}", SocketAddr::new(ip, endpoint.port()));

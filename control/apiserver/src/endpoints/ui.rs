@@ -65,17 +65,17 @@ pub struct Ui {
 impl Ui {
     /// The response for one of the UI's files, or `None` if the request is for anything else.
     pub(crate) fn file(&self, request: &Request<Body>) -> Option<Response<Body>> {
-        let name = request.uri().path().strip_prefix("/ui")?;
+        let below_ui = request.uri().path().strip_prefix("/ui")?;
         if self.files.is_empty() || !matches!(*request.method(), Method::GET | Method::HEAD) {
             return None;
         }
-        let name = match name {
+        let name = match below_ui {
             "" => {
                 let moved = Response::builder().status(StatusCode::FOUND);
                 return moved.header(header::LOCATION, "ui/").body(empty()).ok();
             }
             "/" => "index.html",
-            name => name.strip_prefix('/')?,
+            path => path.strip_prefix('/')?,
         };
         let file = self.files.iter().find(|file| file.name == name)?;
         // The last eight bytes of a gzip file are the checksum and the length of its content.
@@ -90,7 +90,8 @@ impl Ui {
             .header(header::VARY, "Accept-Encoding")
             .header(header::ETAG, &tag);
         let headers = request.headers();
-        let response = if (headers.get(header::IF_NONE_MATCH)).is_some_and(|sent| *sent == *tag) {
+        let cached_tag = headers.get(header::IF_NONE_MATCH);
+        let response = if cached_tag.is_some_and(|cached| *cached == *tag) {
             response.status(StatusCode::NOT_MODIFIED).body(empty())
         } else if request.method() == Method::HEAD {
             response.body(empty())

@@ -40,13 +40,13 @@ pub(crate) async fn serve(
         &everything,
         &authorization::decide(&upgrades.store, &everything),
     )?;
-    let [kind, machine, name] = path.split('/').collect::<Vec<_>>()[..] else {
+    let [kind, machine, call_name] = path.split('/').collect::<Vec<_>>()[..] else {
         return Err(ApiError::no_such_resource());
     };
     let query = request.uri().query().unwrap_or_default();
-    let call = Call::parse(&context.method, name, query).map_err(refused)?;
+    let call = Call::parse(&context.method, call_name, query).map_err(refused)?;
     let body = body::read(request.into_body()).await?;
-    let status = match (kind, machine.parse::<u64>()) {
+    let response_body = match (kind, machine.parse::<u64>()) {
         ("servers", Ok(id)) if id == upgrades.store.identity().node => {
             // Wait for a linearizable read first, so that a successful response also shows that
             // this server is in the quorum and has caught up.
@@ -84,7 +84,11 @@ pub(crate) async fn serve(
         }
         _ => return Err(ApiError::no_such_resource()),
     };
-    Ok(respond::plain(StatusCode::OK, "application/json", status))
+    Ok(respond::plain(
+        StatusCode::OK,
+        "application/json",
+        response_body,
+    ))
 }
 
 fn refused(error: CallError) -> ApiError {

@@ -27,14 +27,14 @@ use http::{Response, StatusCode};
 /// The deepest JSON nesting that a body may have.
 const MAX_DEPTH: usize = 120;
 
-/// The writer for a request, with its user and options. The argument `options` names the kind of
-/// the options, such as `CreateOptions`.
+/// The writer for a request, with its user and options. `options_kind` is a name such as
+/// `CreateOptions`.
 pub(crate) fn writer<'a>(
     pipeline: &'a Pipeline,
     context: &'a RequestContext,
-    options: &'static str,
+    options_kind: &'static str,
 ) -> Result<Writer<'a>, ApiError> {
-    let options = WriteOptions::parse(&context.query, context.user_agent(), options)?;
+    let options = WriteOptions::parse(&context.query, context.user_agent(), options_kind)?;
     Ok(Writer {
         pipeline,
         user: &context.user,
@@ -101,20 +101,22 @@ pub(crate) fn yaml_to_json(bytes: &[u8], ty: TypeRef<'_>) -> Result<Bytes, ApiEr
 
 /// Rejects JSON that is nested too deeply or has too many objects and lists, before a recursive decoder sees it.
 pub(crate) fn check_depth(json: &[u8]) -> Result<(), ApiError> {
+    const OBJECT_WEIGHT: usize = 4;
+    const LIST_WEIGHT: usize = 1;
     let (mut depth, mut in_string, mut escaped) = (0usize, false, false);
-    // `containers` estimates the memory of the decoded value: an object counts 4 and a list 1.
-    // An empty object or list allocates nothing and counts 0. So `opened` holds the weight of the
-    // container that was just opened, until the next byte shows whether that container is empty.
-    let (mut containers, mut opened) = (0, 0);
+    // The weight estimates the memory of the decoded value. An object weighs 4 and a list 1, but an
+    // empty one allocates nothing and weighs 0. For example, `{"a":[1],"b":{}}` weighs 5.
+    let mut total_weight = 0;
+    // The weight of the object or list that was just opened, which may still turn out to be empty.
+    let mut pending_weight = 0;
     for byte in json {
-        if opened > 0 && !byte.is_ascii_whitespace() {
-            containers += if matches!(byte, b'}' | b']') {
-                0
-            } else {
-                opened
-            };
-            opened = 0;
-            if containers > 4 * body::MAX_OBJECTS {
+        if pending_weight > 0 && !byte.is_ascii_whitespace() {
+            let is_empty = matches!(byte, b'}' | b']');
+            if !is_empty {
+                total_weight += pending_weight;
+            }
+            pending_weight = 0;
+            if total_weight > OBJECT_WEIGHT * body::MAX_OBJECTS {
                 return Err(ApiError::too_large(
                     "the request contains too many JSON objects and lists",
                 ));
@@ -126,7 +128,11 @@ pub(crate) fn check_depth(json: &[u8]) -> Result<(), ApiError> {
             b'"' => in_string = !in_string,
             b'{' | b'[' if !in_string => {
                 depth += 1;
-                opened = if *byte == b'{' { 4 } else { 1 };
+                pending_weight = if *byte == b'{' {
+                    OBJECT_WEIGHT
+                } else {
+                    LIST_WEIGHT
+                };
                 if depth > MAX_DEPTH {
                     return Err(ApiError::bad_request(
                         "the object provided is unrecognized: exceeded max depth",
@@ -155,13 +161,13 @@ pub(crate) fn decode(
 /// The fast decoder. It returns `None` for any unusual body, such as one with an error or an
 /// unknown field.
 fn decode_single_pass(
-    version: &ResourceType,
+    resource_type: &ResourceType,
     source: &mut dyn Source<'_>,
 ) -> Option<Box<dyn Object>> {
-    if version.conversion.is_some() {
+    if resource_type.conversion.is_some() {
         return None;
     }
-    caravel_registry::resource(version).decode_single_pass(source)
+    caravel_registry::resource(resource_type).decode_single_pass(source)
 }
 
 /// Decodes a body that the single-pass decoder declines. It takes several passes, and reports all errors and warnings.

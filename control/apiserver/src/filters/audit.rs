@@ -28,6 +28,7 @@ use event::Event;
 pub(crate) use event::Outcome;
 use http::{Request, Response};
 use policy::{AuditPolicy, AuditPolicyError, Level, Stage, Verdict};
+use serde_json::value::RawValue;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,7 +83,7 @@ pub(crate) struct Log {
     /// bytes has its new records written without bodies. The pool may revoke that holder's permits
     /// to make room for another holder. Revocation only changes the accounting: a record that is
     /// already queued keeps its bodies.
-    permits: Pool<Holder>,
+    body_bytes: Pool<Holder>,
     events: IntCounter,
     errors: IntCounter,
 }
@@ -120,7 +121,7 @@ impl Log {
         let log = Self {
             jobs,
             policy,
-            permits: Pool::new(MAX_QUEUED_BODY_BYTES),
+            body_bytes: Pool::new(MAX_QUEUED_BODY_BYTES),
             events,
             errors: errors.clone(),
         };
@@ -164,6 +165,16 @@ impl Log {
 
 /// The audit event of one request. It holds `None` if auditing is disabled. If the context is
 /// dropped before the response is ready, it records that the request did not complete.
+///
+/// The handler chain fills the event in, and these steps write a record, unless the policy omits
+/// their stage:
+///
+/// ```text
+/// step             ordinary request  watch             upgraded connection
+/// authenticated    RequestReceived   RequestReceived   RequestReceived
+/// record_response  ResponseComplete  ResponseStarted   ResponseStarted
+/// drop             -                 ResponseComplete  -
+/// ```
 pub(crate) struct AuditContext(Option<Box<PendingEvent>>);
 
 struct PendingEvent {
@@ -200,17 +211,40 @@ impl PendingEvent {
             return None;
         }
         let mut permits = Vec::new();
-        let [request, response] = [self.request.take(), self.response.take()].map(|body| {
-            let json = body?.json(self.verdict.omit_managed_fields).transpose()?;
-            let queued = json.and_then(|json| {
-                let permit = self.log.permits.take(self.holder.clone(), json.get().len());
-                permits.push(permit.map_err(|_| Truncated)?);
-                Ok(json)
-            });
-            queued.map_err(|Truncated| self.event.truncated()).ok()
-        });
-        (self.event.request_object, self.event.response_object) = (request, response);
+        let (request, response) = (self.request.take(), self.response.take());
+        self.event.request_object = self.body_json(request, &mut permits);
+        self.event.response_object = self.body_json(response, &mut permits);
         Some(Job::Line(self.event.line(stage), permits))
+    }
+
+    /// Returns a body as JSON, and adds the permit for its bytes to `permits`.
+    ///
+    /// A body that was not captured, or is empty, is simply absent from the record. A body that is
+    /// too large, is undecodable or gets no permit is left out too, but then the event is annotated
+    /// as truncated.
+    fn body_json(
+        &mut self,
+        captured: Option<Captured>,
+        permits: &mut Vec<Permit<Holder>>,
+    ) -> Option<Box<RawValue>> {
+        let json = match captured?.json(self.verdict.omit_managed_fields) {
+            Ok(Some(json)) => json,
+            Ok(None) => return None,
+            Err(Truncated) => {
+                self.event.truncated();
+                return None;
+            }
+        };
+        let Ok(permit) = self
+            .log
+            .body_bytes
+            .take(self.holder.clone(), json.get().len())
+        else {
+            self.event.truncated();
+            return None;
+        };
+        permits.push(permit);
+        Some(json)
     }
 
     async fn write(&mut self, stage: Stage) {
@@ -336,8 +370,10 @@ impl AuditContext {
             return response;
         };
         pending.event.outcome(response.status().as_u16(), &outcome);
-        if !is_long_running || !response.status().is_success() && response.status().as_u16() != 101
-        {
+        let is_upgrade = response.status().as_u16() == 101;
+        // A long-running request that has failed is over, like an ordinary request.
+        let stays_open = is_long_running && (response.status().is_success() || is_upgrade);
+        if !stays_open {
             let stage = match outcome {
                 Outcome::Panicked => Stage::Panic,
                 _ => Stage::ResponseComplete,
@@ -345,7 +381,7 @@ impl AuditContext {
             pending.write(stage).await;
             return response;
         }
-        if response.status().as_u16() == 101 {
+        if is_upgrade {
             // An upgraded connection has no response body, so its end cannot be observed here.
             pending.write_started().await;
             return response;
@@ -381,12 +417,12 @@ impl Drop for AuditContext {
 /// Opens the log file. Returns the [`Log`] in which requests queue their records, and the
 /// [`Writer`] that must be run to drain that queue.
 pub(crate) fn open<E: From<caravel_exporter::MetricsError>>(
-    log: &AuditLog,
+    settings: &AuditLog,
     registry: &Registry,
     unwritable: impl FnOnce(std::io::Error) -> E,
 ) -> Result<(Log, Writer), E> {
-    let file = file::Rotating::open(log).map_err(unwritable)?;
-    let (log, queue, errors) = Log::new(registry, log.policy.clone())?;
+    let file = file::Rotating::open(settings).map_err(unwritable)?;
+    let (log, queue, errors) = Log::new(registry, settings.policy.clone())?;
     Ok((
         log,
         Writer {
@@ -411,18 +447,20 @@ impl Writer {
     pub(crate) fn run(mut self) {
         let mut batch = Vec::new();
         while self.queue.blocking_recv_many(&mut batch, 256) > 0 {
-            let mut flushed = Vec::new();
-            let failures = self.errors.get();
+            let mut flush_requests = Vec::new();
+            let errors_before = self.errors.get();
             for job in batch.drain(..) {
                 match job {
                     Job::Line(line, _permits) => self.write(&line),
-                    Job::Flush(done) => flushed.push(done),
+                    Job::Flush(done) => flush_requests.push(done),
                 }
             }
             self.flush();
             // Withdraw the warning if the whole batch was written without an error.
-            self.warning.take_if(|_| self.errors.get() == failures);
-            for done in flushed {
+            if self.errors.get() == errors_before {
+                self.warning = None;
+            }
+            for done in flush_requests {
                 let _ = done.send(());
             }
         }

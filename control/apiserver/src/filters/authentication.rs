@@ -48,13 +48,13 @@ pub(crate) fn register_certificate_expiration(
 
 /// Sets the request's user. After a failure, the user is anonymous.
 pub(crate) async fn authenticate(
-    filter: &Authenticators,
+    authenticators: &Authenticators,
     context: &mut RequestContext,
     extensions: &http::Extensions,
 ) -> Result<(), ApiError> {
-    identify(filter, context, extensions).await?;
+    identify(authenticators, context, extensions).await?;
     let machine =
-        revocation::check(&filter.store.snapshot(), &context.user).map_err(|revoked| {
+        revocation::check(&authenticators.store.snapshot(), &context.user).map_err(|revoked| {
             context.user = UserInfo::anonymous();
             // This is logged only at debug level, because a revoked machine retries many times a
             // second.
@@ -62,14 +62,16 @@ pub(crate) async fn authenticate(
             ApiError::unauthorized()
         })?;
     // If the user is a node's machine, register the request so that a later revocation aborts it.
-    if let Some((machine, Abort(abort))) = machine.zip(extensions.get::<Abort>()) {
-        context.revocable = Some(filter.machine_requests.add(machine, abort.clone()));
+    if let Some(machine) = machine
+        && let Some(Abort(abort)) = extensions.get::<Abort>()
+    {
+        context.revocable = Some(authenticators.machine_requests.add(machine, abort.clone()));
     }
     Ok(())
 }
 
 async fn identify(
-    filter: &Authenticators,
+    authenticators: &Authenticators,
     context: &mut RequestContext,
     extensions: &http::Extensions,
 ) -> Result<(), ApiError> {
@@ -84,7 +86,9 @@ async fn identify(
     }
     let observe_expiry = || {
         if let Some(left) = peer.and_then(Peer::remaining_validity) {
-            filter.certificate_expiration.observe(left.as_secs_f64());
+            authenticators
+                .certificate_expiration
+                .observe(left.as_secs_f64());
         }
     };
     // The connection caches the user of its client certificate. The cache does not apply to a front
@@ -96,10 +100,10 @@ async fn identify(
         context.headers.remove(header::AUTHORIZATION);
         return Ok(());
     }
-    let found = filter.authenticator.authenticate(
+    let found = authenticators.authenticator.authenticate(
         &context.headers,
         certificates,
-        &View(&filter.store.snapshot()),
+        &View(&authenticators.store.snapshot()),
     );
     let refused = |error: &str| {
         let path = caravel_api::field::abbreviated(&context.info.path);
@@ -114,13 +118,13 @@ async fn identify(
             }
             context.user = found.user;
         }
-        Ok(None) if filter.oidc.allows_anonymous(&context.info.path) => {}
+        Ok(None) if authenticators.oidc.allows_anonymous(&context.info.path) => {}
         Ok(None) => return Err(refused("anonymous requests to this path are disabled")),
         // The cluster did not accept the token as one of its own, so try the OIDC providers.
         Err(error @ AuthnError::Token(_)) => {
             let token = authn::bearer(&context.headers).ok().flatten();
             let token = token.unwrap_or_default();
-            let user = Box::pin(filter.oidc.authenticate(&token)).await;
+            let user = Box::pin(authenticators.oidc.authenticate(&token)).await;
             let user = user.unwrap_or_else(|| Err(error.to_string()));
             context.user = user.map_err(|error| refused(&error))?;
         }

@@ -43,15 +43,19 @@ const SEATS: usize = 600;
 /// The longest wait in a queue: a quarter of a request's deadline, as upstream.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The server's flow control: its configuration, seats, queues and
-/// metrics.
+/// The server's flow control: its configuration, seats, queues and metrics. A request passes
+/// through these steps:
+///
+/// 1. `classify` finds its FlowSchema.
+/// 2. `enter` determines its flow, and calls `take_seat`.
+/// 3. `take_seat` takes a free seat, or queues the request (`Capacity::arrive`) and waits.
+/// 4. The request runs while it holds its [`Permit`]. Dropping the permit frees the seat, which
+///    `Capacity::dispatch` then sends to a queued request.
 pub(crate) struct FlowControl {
     capacity: Arc<Capacity>,
-    /// The store revision at which the configuration was read, a [`Version`] that changes whenever
-    /// a FlowSchema or a priority level changes, and the configuration itself.
-    config: RwLock<(Revision, Version, Config)>,
-    /// The newest revision at which `config` is known to be current.
-    checked: AtomicU64,
+    loaded: RwLock<LoadedConfig>,
+    /// The newest revision at which `loaded` is known to be current.
+    current_at: AtomicU64,
     metrics: Metrics,
     hasher: RandomState,
     /// Limits how many service accounts of one namespace get separate flows.
@@ -63,6 +67,16 @@ pub(crate) struct FlowControl {
     retry_after: Mutex<HashMap<String, RetryAfter>>,
 }
 
+/// The configuration in effect.
+struct LoadedConfig {
+    /// The store revision at which the configuration was read.
+    read_at: Revision,
+    /// A value that changes whenever a FlowSchema or a priority level changes.
+    version: Version,
+    config: Config,
+}
+
+/// The seats and queues. Each seat and each queued request refers to them, to leave when dropped.
 struct Capacity {
     pool: Mutex<SeatPool<Waiter>>,
 }
@@ -79,8 +93,7 @@ struct Seat {
     capacity: Arc<Capacity>,
     /// The indexes of the request's priority level and queue.
     ticket: Ticket,
-    /// False if the seat was already freed, so that dropping it must do nothing.
-    taken: bool,
+    is_freed: bool,
 }
 
 /// The permission to run a request, until it is dropped.
@@ -98,20 +111,24 @@ impl FlowControl {
 
     fn with(registry: &Registry, seats: usize) -> Result<Self, MetricsError> {
         let config = Config::new(Vec::new(), Vec::new());
-        let flow = Self {
+        let control = Self {
             capacity: Arc::new(Capacity {
                 pool: Mutex::new(SeatPool::new(&config.levels, seats)),
             }),
-            config: RwLock::new((Revision(0), (0, Revision(0)), config)),
-            checked: AtomicU64::new(0),
+            loaded: RwLock::new(LoadedConfig {
+                read_at: Revision(0),
+                version: (0, Revision(0)),
+                config,
+            }),
+            current_at: AtomicU64::new(0),
             metrics: Metrics::new(registry)?,
             hasher: RandomState::new(),
             accounts: AccountFlows::default(),
             relists: Relists::default(),
             retry_after: Mutex::default(),
         };
-        flow.apply(&flow.config.read().2);
-        Ok(flow)
+        control.apply(&control.loaded.read().config);
+        Ok(control)
     }
 
     /// Finds the request's FlowSchema, in the configuration of `snapshot` or in a newer one.
@@ -122,35 +139,42 @@ impl FlowControl {
         info: &RequestInfo,
     ) -> Arc<Schema> {
         let revision = snapshot.revision();
-        if revision.0 > self.checked.load(Ordering::Acquire) {
+        if revision.0 > self.current_at.load(Ordering::Acquire) {
             self.refresh(snapshot);
-            self.checked.fetch_max(revision.0, Ordering::Release);
+            self.current_at.fetch_max(revision.0, Ordering::Release);
         }
-        self.config.read().2.classify(user, info).clone()
+        self.loaded.read().config.classify(user, info).clone()
     }
 
+    /// Loads the configuration of `snapshot`, if it differs from the current one and is newer.
     fn refresh(&self, snapshot: &Snapshot) {
         let version = config::version(snapshot);
-        let is_stale = |(read_at, known, _): &(Revision, Version, Config)| {
-            *known != version && *read_at < snapshot.revision()
+        let is_stale = |loaded: &LoadedConfig| {
+            loaded.version != version && loaded.read_at < snapshot.revision()
         };
-        if !is_stale(&self.config.read()) {
+        if !is_stale(&self.loaded.read()) {
             return;
         }
-        let mut current = self.config.write();
+        let mut current = self.loaded.write();
+        // Another request may have loaded it between the two locks.
         if !is_stale(&current) {
             return;
         }
         let config = Config::of(snapshot);
-        for old in &current.2.schemas {
+        for old in &current.config.schemas {
             if config.schemas.iter().all(|new| labels(new) != labels(old)) {
                 self.metrics.remove_schema(labels(old));
             }
         }
         self.apply(&config);
-        *current = (snapshot.revision(), version, config);
+        *current = LoadedConfig {
+            read_at: snapshot.revision(),
+            version,
+            config,
+        };
     }
 
+    /// Divides the seats among the levels of `config`, which may let queued requests run.
     fn apply(&self, config: &Config) {
         let mut pool = self.capacity.pool.lock();
         pool.configure(&config.levels);
@@ -174,40 +198,61 @@ impl FlowControl {
         continues: bool,
     ) -> Result<Permit, ApiError> {
         let labels = labels(schema);
-        let mut own_flow = None;
-        let seat = if schema.exempt {
+        if schema.exempt {
+            return Ok(Permit {
+                _seat: None,
+                _own_flow: None,
+                _running: self.metrics.running(labels),
+            });
+        }
+        let (flow, own_flow) = self.assign_flow(schema, user, info);
+        // The first page of a node's list waits in `relists` first. Others pass at once.
+        let relist_permit = if continues {
             None
         } else {
-            // The second part is empty, except in the shared flow of a namespace.
-            let mut flow = (schema.flow(user, info), "");
-            if let Some((namespace, account)) = user.as_service_account()
-                && flow.0 == user.name
-            {
-                own_flow = self.accounts.enter(namespace, account);
-                // Too many of the namespace's accounts are active, so this one uses a shared flow.
-                if own_flow.is_none() {
-                    flow = ("", namespace);
-                }
-            }
-            let flow = self.hasher.hash_one((&schema.name, flow));
-            let _relist_permit = if continues {
-                None
-            } else {
-                self.relists.enter(user, info).await.map_err(|TimedOut| {
-                    self.metrics.rejected(labels, "time-out");
-                    too_many_requests(1)
-                })?
-            };
-            Some(self.seat(&schema.level, flow, continues, labels).await?)
+            self.relists.enter(user, info).await.map_err(|TimedOut| {
+                self.metrics.rejected(labels, "time-out");
+                too_many_requests(1)
+            })?
         };
+        let seat = self
+            .take_seat(&schema.level, flow, continues, labels)
+            .await?;
+        drop(relist_permit);
         Ok(Permit {
-            _seat: seat,
+            _seat: Some(seat),
             _own_flow: own_flow,
             _running: self.metrics.running(labels),
         })
     }
 
-    async fn seat(
+    /// Returns the hash that identifies the request's flow. The [`OwnFlow`] is set for a service
+    /// account that gets a flow of its own.
+    fn assign_flow(
+        &self,
+        schema: &Schema,
+        user: &UserInfo,
+        info: &RequestInfo,
+    ) -> (u64, Option<OwnFlow>) {
+        let hash = |distinguisher: &str, shared_by_namespace: &str| {
+            self.hasher
+                .hash_one((&schema.name, (distinguisher, shared_by_namespace)))
+        };
+        // The distinguisher is the user's name, the request's namespace, or empty.
+        let distinguisher = schema.flow(user, info);
+        if let Some((namespace, account)) = user.as_service_account()
+            && distinguisher == user.name
+        {
+            return match self.accounts.enter(namespace, account) {
+                Some(own_flow) => (hash(distinguisher, ""), Some(own_flow)),
+                // Too many of the namespace's accounts are active, so this one uses a shared flow.
+                None => (hash("", namespace), None),
+            };
+        }
+        (hash(distinguisher, ""), None)
+    }
+
+    async fn take_seat(
         &self,
         level: &str,
         flow: u64,
@@ -215,12 +260,12 @@ impl FlowControl {
         labels: Labels<'_>,
     ) -> Result<Seat, ApiError> {
         let arrival = Capacity::arrive(&self.capacity, level, flow, continues);
-        let mut waiting = match arrival {
-            Ok(Entry::Seated(seat)) => {
+        let mut position = match arrival {
+            Ok(Admission::Seated(seat)) => {
                 self.metrics.waited(labels, true, Duration::ZERO);
                 return Ok(seat);
             }
-            Ok(Entry::Waiting(waiting)) => waiting,
+            Ok(Admission::Queued(position)) => position,
             Err(why) => {
                 self.metrics.rejected(labels, why.reason());
                 return Err(self.reject(level));
@@ -228,7 +273,7 @@ impl FlowControl {
         };
         let since = Instant::now();
         let queued = self.metrics.queued(labels);
-        let seat = waiting.seat().await;
+        let seat = position.wait_for_seat().await;
         drop(queued);
         self.metrics.waited(labels, seat.is_some(), since.elapsed());
         seat.ok_or_else(|| {
@@ -243,9 +288,9 @@ impl FlowControl {
     }
 }
 
-enum Entry {
+enum Admission {
     Seated(Seat),
-    Waiting(Waiting),
+    Queued(QueuePosition),
 }
 
 impl Capacity {
@@ -254,24 +299,24 @@ impl Capacity {
         level: &str,
         flow: u64,
         continues: bool,
-    ) -> Result<Entry, fair::Refused> {
+    ) -> Result<Admission, fair::Refused> {
         let mut pool = this.pool.lock();
         // The level may have been removed since the request was classified.
         let level = pool
             .position(level)
             .ok_or(fair::Refused::ConcurrencyLimit)?;
         match pool.arrive(level, flow, continues) {
-            Arrival::Runs(ticket) => Ok(Entry::Seated(Seat::new(this, ticket))),
+            Arrival::Runs(ticket) => Ok(Admission::Seated(Seat::new(this, ticket))),
             Arrival::Refused(why) => Err(why),
             Arrival::Waits(ticket) => {
-                let (sender, seat) = oneshot::channel();
+                let (sender, receiver) = oneshot::channel();
                 let number = pool.number();
                 pool.wait(ticket, Waiter { number, sender });
-                Ok(Entry::Waiting(Waiting {
+                Ok(Admission::Queued(QueuePosition {
                     capacity: this.clone(),
                     ticket,
                     number,
-                    seat,
+                    receiver,
                 }))
             }
         }
@@ -284,7 +329,7 @@ impl Capacity {
             let Some((ticket, waiter)) = next else { return };
             if let Err(mut seat) = waiter.sender.send(Seat::new(this, ticket)) {
                 // The request was just cancelled. Free its seat here, because `Seat::drop` would recurse into this function.
-                seat.taken = false;
+                seat.is_freed = true;
                 this.pool.lock().leave(ticket);
             }
         }
@@ -296,14 +341,14 @@ impl Seat {
         Self {
             capacity: capacity.clone(),
             ticket,
-            taken: true,
+            is_freed: false,
         }
     }
 }
 
 impl Drop for Seat {
     fn drop(&mut self) {
-        if self.taken {
+        if !self.is_freed {
             self.capacity.pool.lock().leave(self.ticket);
             Capacity::dispatch(&self.capacity);
         }
@@ -311,30 +356,36 @@ impl Drop for Seat {
 }
 
 /// A request's position in a queue. Dropping it removes the request from the queue.
-struct Waiting {
+struct QueuePosition {
     capacity: Arc<Capacity>,
     ticket: Ticket,
     number: u64,
-    seat: oneshot::Receiver<Seat>,
+    receiver: oneshot::Receiver<Seat>,
 }
 
-impl Waiting {
-    async fn seat(&mut self) -> Option<Seat> {
-        match tokio::time::timeout(QUEUE_TIMEOUT, &mut self.seat).await {
+impl QueuePosition {
+    async fn wait_for_seat(&mut self) -> Option<Seat> {
+        match tokio::time::timeout(QUEUE_TIMEOUT, &mut self.receiver).await {
             Ok(seat) => seat.ok(),
-            Err(_) if self.give_up() => None,
-            // The request got its seat just as the wait timed out.
-            Err(_) => self.seat.try_recv().ok(),
+            Err(_timed_out) => {
+                let was_queued = self.give_up();
+                if was_queued {
+                    return None;
+                }
+                // The request got its seat just as the wait timed out.
+                self.receiver.try_recv().ok()
+            }
         }
     }
 
+    /// Leaves the queue, and returns whether the request was still in it.
     fn give_up(&self) -> bool {
         let mut pool = self.capacity.pool.lock();
         pool.give_up(self.ticket, |waiter| waiter.number == self.number)
     }
 }
 
-impl Drop for Waiting {
+impl Drop for QueuePosition {
     fn drop(&mut self) {
         self.give_up();
     }
@@ -364,18 +415,18 @@ mod tests {
 
     /// Builds APF with 24 seats. The level `global-default` then has two nominal seats, and
     /// lends at most one of them. It may also borrow the seats that other levels lend.
-    fn flow() -> (FlowControl, Registry) {
+    fn flow_control() -> (FlowControl, Registry) {
         let registry = Registry::new();
         (FlowControl::with(&registry, 24).unwrap(), registry)
     }
 
     async fn enter(
-        flow: &FlowControl,
+        control: &FlowControl,
         user: &UserInfo,
         info: &RequestInfo,
     ) -> Result<Permit, ApiError> {
-        let schema = flow.config.read().2.classify(user, info).clone();
-        flow.enter(&schema, user, info, false).await
+        let schema = control.loaded.read().config.classify(user, info).clone();
+        control.enter(&schema, user, info, false).await
     }
 
     fn has_metric(registry: &Registry, line: &str) -> bool {
@@ -385,25 +436,25 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn one_users_flood_is_refused_while_other_users_are_served() {
-        let (flow, registry) = flow();
+        let (control, registry) = flow_control();
         let (joe, ann, info) = (user("joe"), user("ann"), pods("a"));
         let mut running = Vec::new();
-        while let Some(Ok(permit)) = enter(&flow, &joe, &info).now_or_never() {
+        while let Some(Ok(permit)) = enter(&control, &joe, &info).now_or_never() {
             running.push(permit);
         }
         assert!(running.len() > 2 && running.len() < 24, "{}", running.len());
         // An administrator and a node still run.
         let masters = UserInfo::new("admin", &["system:masters"]);
-        assert!(enter(&flow, &masters, &info).now_or_never().is_some());
+        assert!(enter(&control, &masters, &info).now_or_never().is_some());
         assert!(
-            enter(&flow, &UserInfo::node("n"), &info)
+            enter(&control, &UserInfo::node("n"), &info)
                 .now_or_never()
                 .is_some()
         );
         // Joe's flow has 6 queues of 50 requests. Once they are full, he is refused without
         // waiting.
         let mut waiting: Vec<_> = (0..400)
-            .map(|_| enter(&flow, &joe, &info).boxed())
+            .map(|_| enter(&control, &joe, &info).boxed())
             .collect();
         let finished = join_all(
             waiting
@@ -418,7 +469,7 @@ mod tests {
             assert_eq!((error.code, error.retry_after_seconds()), (429, Some(1)));
         }
         // Ann gets the next free seat, ahead of all of Joe's queued requests.
-        let mut ann_waits = enter(&flow, &ann, &info).boxed();
+        let mut ann_waits = enter(&control, &ann, &info).boxed();
         assert!(ann_waits.as_mut().now_or_never().is_none());
         running.pop();
         assert!(
@@ -442,12 +493,15 @@ mod tests {
             (1, 1000, 20, true),
             (1000, 5, 1000, true),
         ] {
-            let flow = Arc::new(flow().0);
+            let control = Arc::new(flow_control().0);
             let mut requests = tokio::task::JoinSet::new();
             for index in 0..nodes * lists {
-                let (flow, node) = (flow.clone(), UserInfo::node(&format!("n{}", index % nodes)));
+                let (control, node) = (
+                    control.clone(),
+                    UserInfo::node(&format!("n{}", index % nodes)),
+                );
                 requests.spawn(async move {
-                    let permit = enter(&flow, &node, &pods("a")).await;
+                    let permit = enter(&control, &node, &pods("a")).await;
                     tokio::time::sleep(Duration::from_millis(time)).await;
                     permit.is_err()
                 });
@@ -463,7 +517,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn service_accounts_of_one_namespace_cannot_fill_all_flow_control_queues() {
-        let (flow, _) = flow();
+        let (control, _) = flow_control();
         let account = |namespace, name: usize| {
             let mut user = UserInfo::service_account(namespace, &name.to_string(), "uid");
             user.groups.push("system:authenticated".into());
@@ -472,50 +526,44 @@ mod tests {
         let accounts = Vec::from_iter((0..200).map(|name| account("greedy", name)));
         let (other, info) = (account("other", 0), pods("a"));
         let users = accounts.iter().cycle().take(10_000);
-        let mut flood = Vec::from_iter(users.map(|user| enter(&flow, user, &info).boxed()));
+        let mut flood = Vec::from_iter(users.map(|user| enter(&control, user, &info).boxed()));
         let finished = Vec::from_iter(flood.iter_mut().filter_map(FutureExt::now_or_never));
         // The namespace gets at most 5 flows, each with 6 queues of 50 requests.
         assert!(flood.len() - finished.len() <= 5 * 6 * 50);
-        let queued = enter(&flow, &other, &info).now_or_never();
+        let queued = enter(&control, &other, &info).now_or_never();
         assert!(queued.is_none(), "another namespace is queued, not refused");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_queued_request_times_out_and_a_cancelled_one_leaks_no_seat() {
-        let (flow, registry) = flow();
+        let (control, registry) = flow_control();
         let (joe, info) = (user("joe"), pods("a"));
         let mut running = Vec::new();
-        while let Some(Ok(permit)) = enter(&flow, &joe, &info).now_or_never() {
+        while let Some(Ok(permit)) = enter(&control, &joe, &info).now_or_never() {
             running.push(permit);
         }
         let seat_count = running.len();
         // The clock is paused, so it jumps to the queue's timeout.
-        let error = enter(&flow, &joe, &info).await.err().unwrap();
+        let error = enter(&control, &joe, &info).await.err().unwrap();
         assert_eq!(error.code, 429);
-        let mut cancelled = enter(&flow, &joe, &info).boxed();
+        let mut cancelled = enter(&control, &joe, &info).boxed();
         assert!(cancelled.as_mut().now_or_never().is_none());
         drop(cancelled);
         // This request gets a seat, but is dropped before it is polled again.
-        let mut late = enter(&flow, &joe, &info).boxed();
+        let mut late = enter(&control, &joe, &info).boxed();
         assert!(late.as_mut().now_or_never().is_none());
         running.pop();
         drop(late);
         running.clear();
-        while let Some(Ok(permit)) = enter(&flow, &joe, &info).now_or_never() {
+        while let Some(Ok(permit)) = enter(&control, &joe, &info).now_or_never() {
             running.push(permit);
         }
         assert_eq!(running.len(), seat_count, "no seat was lost");
-        for (line, is_present) in [
-            (
-                "apiserver_flowcontrol_current_inqueue_requests{flow_schema=\"global-default\",priority_level=\"global-default\"} 0",
-                true,
-            ),
-            (
-                "apiserver_flowcontrol_rejected_requests_total{flow_schema=\"global-default\",priority_level=\"global-default\",reason=\"time-out\"} 1",
-                true,
-            ),
+        for line in [
+            "apiserver_flowcontrol_current_inqueue_requests{flow_schema=\"global-default\",priority_level=\"global-default\"} 0",
+            "apiserver_flowcontrol_rejected_requests_total{flow_schema=\"global-default\",priority_level=\"global-default\",reason=\"time-out\"} 1",
         ] {
-            assert_eq!(has_metric(&registry, line), is_present, "{line}");
+            assert!(has_metric(&registry, line), "{line}");
         }
     }
 }

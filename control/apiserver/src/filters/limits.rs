@@ -4,15 +4,8 @@
 //! account it is the namespace, and for an anonymous client the address.
 //!
 //! A long-running request, such as a watch or an exec session, holds one of a limited number of
-//! *stream slots* until its response is complete. Any other request has a deadline, and acquires
-//! these things in order:
-//!
-//! 1. Memory for its body. The server revokes this *charge* if a holder that uses less memory needs
-//!    the space.
-//! 2. Memory for decoding its object.
-//! 3. A seat of API Priority and Fairness.
-//! 4. If its object takes megabytes once decoded, a *turn*: one of the few permits to work on such
-//!    an object.
+//! stream slots until its response is complete. Any other request has a deadline, and acquires in
+//! order: memory for its body, memory for decoding, and a seat of API Priority and Fairness.
 
 mod decoding;
 mod pools;
@@ -78,39 +71,47 @@ where
         &context.user,
         &context.info,
     ));
-    let continues = context.info.verb == "list" && context.query.text("continue").is_some();
+    let is_later_page = context.info.verb == "list" && context.query.text("continue").is_some();
+
     // The body is read before the seat is taken, so that a slow sender holds no seat.
-    let charge = tokio::time::timeout(
-        deadline,
-        pools::read_body(limits, context, holder.clone(), &mut request),
-    );
-    let charge = charge
+    let read_body = pools::read_body(limits, context, holder.clone(), &mut request);
+    let body_memory = tokio::time::timeout(deadline, read_body)
         .await
         .map_err(timed_out)
         .and_then(|read| read.map_err(ApiError::from))
         .inspect_err(count_termination)?;
-    let reservation = decoding::reserve(limits, context, &holder, &mut request, deadline);
-    let reserved = pools::unless_revoked(charge.as_ref(), reservation)
+
+    // During each of the next three waits, the server revokes the body's memory if a holder that
+    // uses less needs the space. The request then fails.
+    let wait_for_memory = decoding::reserve(limits, context, &holder, &mut request, deadline);
+    let decoding_memory = pools::unless_revoked(body_memory.as_ref(), wait_for_memory)
         .await
         .inspect_err(count_termination)?;
-    let seat = limits
-        .flow_control
-        .enter(schema, &context.user, &context.info, continues);
-    let permit = pools::unless_revoked(charge.as_ref(), seat)
+    let wait_for_seat =
+        limits
+            .flow_control
+            .enter(schema, &context.user, &context.info, is_later_page);
+    let seat = pools::unless_revoked(body_memory.as_ref(), wait_for_seat)
         .await
         .inspect_err(count_termination)?;
-    let _turn = pools::unless_revoked(charge.as_ref(), reserved.turn(context, deadline))
-        .await
-        .inspect_err(count_termination)?;
+    // Only a few requests at a time may work on an object that takes megabytes once decoded.
+    let _turn = pools::unless_revoked(
+        body_memory.as_ref(),
+        decoding_memory.turn(context, deadline),
+    )
+    .await
+    .inspect_err(count_termination)?;
+
     let is_mutating = !matches!(context.method, http::Method::GET | http::Method::HEAD);
-    let _counted = limits.metrics.requests.in_flight(is_mutating);
-    let mut response = tokio::time::timeout(deadline, handler(request))
+    let _in_flight = limits.metrics.requests.in_flight(is_mutating);
+    let handled = tokio::time::timeout(deadline, handler(request))
         .await
         .map_err(timed_out)
-        .inspect_err(count_termination)??;
+        .inspect_err(count_termination)?;
+    let mut response = handled?;
     if context.info.verb == "list" {
         // A list keeps its seat while its body is sent, because sending is most of a list's cost.
-        response.extensions_mut().insert(Seat(Arc::new(permit)));
+        response.extensions_mut().insert(Seat(Arc::new(seat)));
     }
     Ok(response)
 }

@@ -94,7 +94,7 @@ async fn respond_to(stack: &Stack, request: Request<Body>) -> Response<Body> {
     let mut audit_context = AuditContext::begin(stack.audit.as_ref(), &context, &request);
     let (request, unread) = UnreadBody::of(request);
     let mut flow_schema = None;
-    let outcome = AssertUnwindSafe(run(
+    let result = AssertUnwindSafe(run(
         stack,
         &mut context,
         &mut audit_context,
@@ -103,7 +103,7 @@ async fn respond_to(stack: &Stack, request: Request<Body>) -> Response<Body> {
     ))
     .catch_unwind()
     .await;
-    let (mut response, outcome) = match outcome {
+    let (mut response, outcome) = match result {
         Ok(Ok(response)) => (response, Outcome::Responded),
         Ok(Err(error)) => (
             respond::error(&error, context.accepted),

@@ -1,5 +1,12 @@
 //! Sends a request to a host, or to a ready endpoint of a Service. [`Outbound`] has what all such
 //! requests of the API server share, including the connection pool.
+//!
+//! [`Backend::send`] works in these steps:
+//!
+//! 1. `addresses` resolves the backend to a host, or to the Service's endpoints in random order.
+//! 2. If the pool has a connection to the first address, the request is sent on that connection.
+//! 3. Otherwise `dial` opens a TLS connection, and `open` starts HTTP/1.1 on it.
+//! 4. If no connection can be opened, the next address is tried from step 2.
 
 use super::tls::Tls;
 use crate::connection::body::{Body, BoxError, full};
@@ -26,6 +33,7 @@ const ENDPOINT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Why a backend is unavailable: a reason for an APIService's condition `Available`, and a message.
 pub(crate) type Unavailable = (&'static str, String);
+/// The reason for a backend that has an address, but cannot be reached or does not respond.
 pub(crate) const NO_RESPONSE: &str = "FailedDiscoveryCheck";
 
 type Stream = tokio_rustls::client::TlsStream<Box<dyn caravel_http::Stream>>;
@@ -80,19 +88,22 @@ impl Backend {
             let epoch = (self.tls.front_proxy).then(|| front_proxy_epoch(outbound));
             let key = (address.host_port.clone(), self.tls.clone(), epoch);
             if let Some(mut sender) = outbound.connections.take(&key) {
-                let copy = replay.clone().map(|body| copy(&request, body));
+                let replayed = replay.clone().map(|body| copy(&request, body));
                 match sender.try_send_request(request).await {
                     Ok(response) => {
                         outbound.connections.put(key, sender);
                         return Ok(response);
                     }
-                    Err(mut error) => match error.take_message().or(copy) {
+                    // `take_message` returns the request if no part of it was written.
+                    Err(mut error) => match error.take_message().or(replayed) {
                         Some(again) => request = again,
                         None => return Err((NO_RESPONSE, error.into_error().to_string())),
                     },
                 }
             }
             match self.open(outbound, address).await {
+                // A failure on a new connection is final, because the backend may have received the
+                // request.
                 Ok(mut sender) => {
                     let response = sender.send_request(request).await;
                     outbound.connections.put(key, sender);
@@ -115,6 +126,7 @@ impl Backend {
         Ok(sender)
     }
 
+    /// Opens a TLS connection to one address, within a timeout.
     async fn dial(&self, outbound: &Outbound, to: &Address) -> Result<Stream, BoxError> {
         let dial = Box::pin(async {
             let connector =
@@ -129,6 +141,7 @@ impl Backend {
                 (Some(node), _) => {
                     secure(pod_network::connect(&outbound.nodes, node, &to.host_port).await?).await
                 }
+                // A host outside the cluster may be reached through an HTTP proxy.
                 (None, Location::Host(_)) => caravel_http::connect(&to.host_port, secure).await,
                 // A Service's name is in the cluster's domain, so an HTTP proxy is bypassed.
                 (None, Location::Service(..)) => {
@@ -137,9 +150,10 @@ impl Backend {
             };
             Ok::<_, BoxError>(stream?)
         });
-        let is_address = to.host_port.parse::<std::net::SocketAddr>().is_ok();
+        // A Service of the type ExternalName has a host name instead, and gets the longer timeout.
+        let is_ip_address = to.host_port.parse::<std::net::SocketAddr>().is_ok();
         let limit = match self.location {
-            Location::Service(..) if is_address => ENDPOINT_TIMEOUT,
+            Location::Service(..) if is_ip_address => ENDPOINT_TIMEOUT,
             _ => caravel_http::CONNECT_TIMEOUT,
         };
         let dialled = tokio::time::timeout(limit, dial).await;
@@ -176,12 +190,15 @@ impl Backend {
                 format!("{description} is not listening on port {port}"),
             )
         })?;
-        let port = service_port.name.as_deref().unwrap_or_default();
-        let found = pod_network::endpoints(snapshot, name, port);
+        // EndpointSlices refer to a Service's port by its name, not by its number.
+        let port_name = service_port.name.as_deref().unwrap_or_default();
+        let found = pod_network::endpoints(snapshot, name, port_name);
         if found.is_empty() {
             return Err((
                 "MissingEndpoints",
-                format!("endpoints for {description} have no addresses with port name {port:?}"),
+                format!(
+                    "endpoints for {description} have no addresses with port name {port_name:?}"
+                ),
             ));
         }
         Ok(found)

@@ -109,10 +109,10 @@ async fn with_connect_timeout<T>(
 
 async fn send_over(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    node: &Endpoint,
+    endpoint: &Endpoint,
     request: Request<Body>,
 ) -> Result<Response<hyper::body::Incoming>, KubeletError> {
-    let Endpoint { host, port } = node.clone();
+    let Endpoint { host, port } = endpoint.clone();
     let failed = |error: hyper::Error| KubeletError::Request(host.clone(), error.into());
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
         .await
@@ -218,21 +218,23 @@ pub(crate) struct OwnWebSocket;
 /// Like [`forward`], but on a connection that is already open.
 pub(crate) async fn forward_over(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    node: &Endpoint,
+    endpoint: &Endpoint,
     path_and_query: &str,
     mut original: Request<Body>,
 ) -> Result<Response<Body>, KubeletError> {
-    let bad = |error: http::Error| KubeletError::Request(node.host.clone(), error.into());
+    let failed = |error: http::Error| KubeletError::Request(endpoint.host.clone(), error.into());
     let upgrade = wants_upgrade(original.headers());
     let client_upgrade = upgrade.then(|| hyper::upgrade::on(&mut original));
     // The `StreamSlot` counts an upgraded connection against the server's limit on streams.
     let stream_slot = original.extensions_mut().remove();
     let mut headers = forwardable_headers(original.headers(), upgrade);
-    let host = host_port(&node.host, node.port);
-    let client_host = original.extensions().get::<ClientHost>();
-    if let Ok(host) = HeaderValue::from_str(client_host.map_or(&host, |client_host| &client_host.0))
-    {
-        headers.insert(header::HOST, host);
+    let address = host_port(&endpoint.host, endpoint.port);
+    let host = match original.extensions().get::<ClientHost>() {
+        Some(ClientHost(client_host)) => client_host,
+        None => &address,
+    };
+    if let Ok(value) = HeaderValue::from_str(host) {
+        headers.insert(header::HOST, value);
     }
     let is_own_websocket = original.extensions().get::<OwnWebSocket>().is_some();
     // A WebSocket handshake must be a GET, even if the request was authorized as a POST.
@@ -245,18 +247,18 @@ pub(crate) async fn forward_over(
         .method(method)
         .uri(path_and_query)
         .body(())
-        .map_err(bad)?;
+        .map_err(failed)?;
     *request.headers_mut() = headers;
     let body = if upgrade {
         empty()
     } else {
         original.into_body()
     };
-    let mut response = send_over(stream, node, request.map(|()| body)).await?;
+    let mut response = send_over(stream, endpoint, request.map(|()| body)).await?;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let Some(client) = client_upgrade else {
             return Err(KubeletError::Request(
-                node.host.clone(),
+                endpoint.host.clone(),
                 "the node switched protocols without an upgrade request".into(),
             ));
         };
@@ -282,16 +284,16 @@ pub(crate) async fn get(
     node: &Target,
     path_and_query: &str,
 ) -> Result<Response<hyper::body::Incoming>, KubeletError> {
-    let bad = |error: BoxError| KubeletError::Request(node.host.clone(), error);
+    let failed = |error: BoxError| KubeletError::Request(node.host.clone(), error);
     let uri: Uri = path_and_query
         .parse()
-        .map_err(|error: http::uri::InvalidUri| bad(error.into()))?;
+        .map_err(|error: http::uri::InvalidUri| failed(error.into()))?;
     let request = Request::builder()
         .method(Method::GET)
         .uri(uri)
         .header(header::HOST, host_port(&node.host, node.port))
         .body(empty())
-        .map_err(|error| bad(error.into()))?;
+        .map_err(|error| failed(error.into()))?;
     send(dialer, node, request).await
 }
 

@@ -61,6 +61,7 @@ pub(crate) fn endpoints(snapshot: &Snapshot, service: &ObjectName, port: &str) -
             .flatten()
             .find(|slice_port| slice_port.name.as_deref().unwrap_or_default() == port)
             .and_then(|slice_port| slice_port.port);
+        let Some(number) = number else { continue };
         let ready = slice.endpoints.iter().flatten().filter(|endpoint| {
             endpoint
                 .conditions
@@ -70,7 +71,7 @@ pub(crate) fn endpoints(snapshot: &Snapshot, service: &ObjectName, port: &str) -
         });
         found.extend(ready.filter_map(|endpoint| {
             Some(Address {
-                host_port: caravel_net::host_port(endpoint.addresses.first()?, number?),
+                host_port: caravel_net::host_port(endpoint.addresses.first()?, number),
                 node: endpoint.node_name.clone(),
             })
         }));

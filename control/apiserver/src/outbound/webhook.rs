@@ -57,10 +57,11 @@ impl Client {
                 let url = url.map_err(|error| format!("invalid URL: {error}"))?;
                 let host = url.host_str().unwrap_or_default();
                 let authority = format!("{host}:{}", url.port().unwrap_or(443));
-                let name = host.trim_matches(['[', ']']).to_owned();
+                // An IPv6 address loses its brackets.
+                let server_name = host.trim_matches(['[', ']']).to_owned();
                 (
                     Location::Host(authority.clone()),
-                    name,
+                    server_name,
                     authority,
                     url.path().to_owned(),
                 )

@@ -53,16 +53,16 @@ impl Ledger {
         self.total -= growth.bytes;
         match self.namespaces.get_mut(&growth.namespace) {
             Some(bytes) if *bytes > growth.bytes => *bytes -= growth.bytes,
-            _ => _ = self.namespaces.remove(&growth.namespace),
+            _ => {
+                self.namespaces.remove(&growth.namespace);
+            }
         }
     }
 
     fn release_applied(&mut self, applied: Revision) {
-        while self
+        while let Some((_, growth)) = self
             .committed
-            .front()
-            .is_some_and(|(revision, _)| *revision <= applied)
-            && let Some((_, growth)) = self.committed.pop_front()
+            .pop_front_if(|(revision, _)| *revision <= applied)
         {
             self.release(&growth);
         }
@@ -159,9 +159,10 @@ fn check(ledger: &Ledger, growth: &Growth, snapshot: &Snapshot) -> Result<(), Ap
         in_namespace + pending_in_namespace * limit.servers,
         total + ledger.total * limit.servers,
     ) {
+        let retry_after_seconds = 1;
         return Err(ApiError::too_many_requests(
             "The writes in flight may fill the datastore, please try again later.",
-            1,
+            retry_after_seconds,
         ));
     }
     Ok(())

@@ -53,7 +53,7 @@ pub(crate) struct QuotaBatches {
     /// different epochs need separate batches, because a transaction has only one epoch.
     newest: Keyed<(String, Option<Epoch>), Mutex<Weak<Batch>>>,
     /// For each namespace, a semaphore that limits the total bytes of its large writes in progress.
-    windows: Keyed<String, Semaphore>,
+    large_write_budgets: Keyed<String, Semaphore>,
 }
 
 struct Batch {
@@ -88,21 +88,27 @@ impl QuotaBatches {
         size: usize,
         quota: Option<&Key>,
     ) -> Option<OwnedSemaphorePermit> {
-        let namespace = quota
-            .filter(|_| size >= write_queue::MEDIUM)?
-            .object()
-            .namespace;
-        let window = self
-            .windows
+        let quota = quota?;
+        if size < write_queue::MEDIUM {
+            return None;
+        }
+        let namespace = quota.object().namespace;
+        let budget = self
+            .large_write_budgets
             .get(&namespace, || Semaphore::new(2 * MAX_BYTES));
-        window
+        budget
             .acquire_many_owned(size.min(MAX_BYTES) as u32)
             .await
             .ok()
     }
 
-    /// Commits `txn` with its charges, if it has any. A deferred write gets a conflict on the key
-    /// of its first quota.
+    /// Commits `txn` with its charges, in three steps:
+    ///
+    /// 1. The write joins the namespace's newest batch, or starts a new batch.
+    /// 2. It awaits the batch's future `done`, which stores the `outcome` of each decided write.
+    /// 3. If the write has no outcome, it was deferred, and gets a conflict on its first quota.
+    ///
+    /// A write without charges needs no batch, and is proposed at once.
     pub(crate) async fn commit(
         &self,
         store: &Store,
@@ -121,34 +127,52 @@ impl QuotaBatches {
         let namespace = quota.object().namespace;
         let turn = self.turns.get(&namespace, Default::default);
         let newest = self.newest.get(&(namespace, epoch), Default::default);
-        let batch = {
-            let mut newest = newest.lock();
-            newest
-                .upgrade()
-                .filter(|batch| batch.join(&write))
-                .unwrap_or_else(|| {
-                    let batch = Arc::new(Batch::new(store.clone(), epoch, turn));
-                    batch.join(&write);
-                    *newest = Arc::downgrade(&batch);
-                    batch
-                })
-        };
+        let batch = join_or_start(&newest, &write, || Batch::new(store.clone(), epoch, turn));
         let revision = batch.done.clone().await?;
-        Ok(write
-            .outcome
-            .get()
-            .cloned()
-            .unwrap_or(Err(CommitError::Conflict(quota, revision))))
+        match write.outcome.get() {
+            Some(outcome) => Ok(outcome.clone()),
+            None => {
+                let deferred = CommitError::Conflict(quota, revision);
+                Ok(Err(deferred))
+            }
+        }
     }
 }
 
+/// Adds `write` to the `newest` batch, or to a new one if that batch is full or has begun its turn.
+fn join_or_start(
+    newest: &Mutex<Weak<Batch>>,
+    write: &Arc<Write>,
+    new_batch: impl FnOnce() -> Batch,
+) -> Arc<Batch> {
+    let mut newest = newest.lock();
+    if let Some(batch) = newest.upgrade() {
+        let has_joined = batch.join(write);
+        if has_joined {
+            return batch;
+        }
+    }
+    let batch = Arc::new(new_batch());
+    // An empty batch accepts any write.
+    batch.join(write);
+    *newest = Arc::downgrade(&batch);
+    batch
+}
+
 impl Batch {
+    /// Creates an empty batch. Its future `done` takes these steps once a writer polls it:
+    ///
+    /// 1. It waits for its turn, and then closes the batch to further writes.
+    /// 2. It waits for a snapshot that includes the previous batch.
+    /// 3. `merge` builds one transaction from the writes that fit, and `propose` commits it.
+    /// 4. After a conflict it repeats from step 2. Otherwise `distribute` stores the outcomes.
     fn new(store: Store, epoch: Option<Epoch>, turn: Arc<tokio::sync::Mutex<Revision>>) -> Self {
         let waiting = Arc::new(Mutex::new(Some(Waiting::default())));
-        let joined = waiting.clone();
+        let waiting_at_turn = waiting.clone();
         let done = async move {
             let mut latest = turn.lock().await;
-            let writes = joined.lock().take().unwrap_or_default().writes;
+            // Taking the writes leaves `None`, which closes the batch.
+            let writes = waiting_at_turn.lock().take().unwrap_or_default().writes;
             for _ in 0..MAX_ATTEMPTS {
                 let snapshot = store
                     .at_least(*latest, Instant::now() + CATCH_UP_TIMEOUT)
@@ -158,6 +182,7 @@ impl Batch {
                 *latest = snapshot.revision();
                 let (txn, accepted) = merge(&snapshot, &writes)?;
                 if accepted.is_empty() {
+                    // Every write was deferred, was cancelled, or has a conflict of its own.
                     break;
                 }
                 match propose(&store, epoch, txn).await {
@@ -167,10 +192,11 @@ impl Batch {
                     Err(CommitError::Conflict(_, found)) => {
                         *latest = found.max(Revision(latest.0 + 1))
                     }
+                    // A success, or any other error, is the result of all accepted writes.
                     outcome => {
-                        *latest = outcome
-                            .as_ref()
-                            .map_or(*latest, |committed| committed.revision);
+                        if let Ok(committed) = &outcome {
+                            *latest = committed.revision;
+                        }
                         distribute(&outcome, &accepted);
                         break;
                     }
@@ -190,6 +216,7 @@ impl Batch {
         let Some(waiting) = waiting.as_mut() else {
             return false;
         };
+        // A write that does not fit is counted too, so a full batch also refuses all later writes.
         waiting.changes += write.txn.changes.len() + write.charges.len();
         waiting.bytes += write_queue::size(&write.txn);
         let has_room = waiting.writes.is_empty()
@@ -202,7 +229,8 @@ impl Batch {
 }
 
 /// Merges the writes that can be committed together into one transaction. Returns the transaction
-/// and the writes in it.
+/// and the writes in it. The transaction has the writes' changes in order, and then one update of
+/// each quota.
 fn merge(snapshot: &Snapshot, writes: &[Weak<Write>]) -> Result<(Txn, Vec<Arc<Write>>), ApiError> {
     let undecided = writes
         .iter()
@@ -221,7 +249,9 @@ fn merge(snapshot: &Snapshot, writes: &[Weak<Write>]) -> Result<(Txn, Vec<Arc<Wr
         writes.retain(
             |write| match ledger.add(&write.txn.changes, &write.charges) {
                 Ok(()) => true,
+                // The write keeps its empty outcome, which marks it as deferred.
                 Err(Exclusion::Deferred) => false,
+                // The write's own precondition has failed, which is its final outcome.
                 Err(Exclusion::Conflict(key, found)) => {
                     write
                         .outcome
@@ -239,20 +269,22 @@ fn merge(snapshot: &Snapshot, writes: &[Weak<Write>]) -> Result<(Txn, Vec<Arc<Wr
     Ok((txn.unwrap_or_default().with_all(updates), writes))
 }
 
-/// Gives each write the revisions of its own changes.
+/// Gives each write the revisions of its own changes. A commit reports one revision for each
+/// change, in the transaction's order, so each write takes the next ones. An error is copied to
+/// every write.
 fn distribute(outcome: &Outcome, writes: &[Arc<Write>]) {
     let mut revisions = outcome
         .iter()
         .flat_map(|committed| &committed.revisions)
         .copied();
     for write in writes {
-        let own = outcome
-            .as_ref()
-            .map_err(Clone::clone)
-            .map(|committed| Committed {
+        let own = match outcome {
+            Ok(committed) => Ok(Committed {
                 revision: committed.revision,
                 revisions: revisions.by_ref().take(write.txn.changes.len()).collect(),
-            });
+            }),
+            Err(error) => Err(error.clone()),
+        };
         write.outcome.get_or_init(|| own);
     }
 }
@@ -277,6 +309,7 @@ mod tests {
             batches.enter(size, Some(&quota)).now_or_never()
         };
         let admitted = Vec::from_iter((0..16).filter_map(|_| enter(1 << 20, "greedy")));
+        // Each large write counts as at most one batch, and the budget holds two batches.
         assert_eq!(admitted.len(), 2);
         assert!(enter(1 << 10, "greedy").is_some());
         assert!(enter(1 << 20, "other").is_some());

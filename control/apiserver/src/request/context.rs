@@ -39,10 +39,8 @@ impl Annotations {
     }
 
     pub(crate) fn warn(&self, text: &str) {
-        let (text, mut warnings): (String, _) = (
-            text.chars().take(MAX_WARNING_CHARS).collect(),
-            self.warnings.lock(),
-        );
+        let text: String = text.chars().take(MAX_WARNING_CHARS).collect();
+        let mut warnings = self.warnings.lock();
         if !text.is_empty() && warnings.len() < MAX_WARNINGS && !warnings.contains(&text) {
             warnings.push(text);
         }

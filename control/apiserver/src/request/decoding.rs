@@ -6,7 +6,8 @@
 //! taken from the budget of an [`Account`], and the write waits while earlier writes use up that
 //! budget.
 //!
-//! A *holder* is a user, or all service accounts of one namespace.
+//! For example, a write of 32 KiB of JSON reserves 256 times as much, which is 8 MiB. A budget of
+//! 100 MiB therefore lets 12 such writes run at once. No write reserves more than 160 MiB.
 
 use crate::connection::holder::Holder;
 use crate::connection::keyed::Keyed;
@@ -27,6 +28,8 @@ pub(crate) const MIN_RESERVED_JSON_BYTES: usize = 2 << 10;
 const LARGE_JSON_BYTES: usize = 32 << 10;
 
 /// The owner of a budget. An account has separate budgets in each namespace, since a node or an operator works for many tenants.
+///
+/// A *holder* is a user, or all service accounts of one namespace.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Account {
     /// A holder's reads. They have their own budget, because a write may wait for a webhook that
@@ -90,6 +93,8 @@ impl DecodingBudgets {
         Some([own, shared])
     }
 
+    /// Like `reserve`, with `total` as the size of a new budget. Returns `None` if the JSON
+    /// is too small to need a reservation.
     async fn reserve_within(
         &self,
         total: usize,
@@ -106,6 +111,7 @@ impl DecodingBudgets {
             total,
             free: Arc::new(Semaphore::new(total)),
         });
+        // A write that needs more than the whole budget takes all of it, and so runs alone.
         let reserved_bytes = bytes
             .saturating_mul(MAX_DECODING_EXPANSION)
             .min(MAX_RESERVED_BYTES)
@@ -139,7 +145,11 @@ mod tests {
                 Box::pin(budgets.reserve_within(total, account, namespace, bytes))
             };
             let write = || reserve(own.clone(), "a", bytes);
-            let mut running = Vec::from_iter(std::iter::from_fn(|| write().now_or_never()?));
+            // Start writes until one has to wait.
+            let mut running = Vec::new();
+            while let Some(reservation) = write().now_or_never().flatten() {
+                running.push(reservation);
+            }
             assert_eq!(running.len(), at_once);
             let mut next = write();
             assert!(next.as_mut().now_or_never().is_none());

@@ -84,7 +84,13 @@ pub enum Route {
 const SEGMENTS: usize = 10;
 
 impl RequestInfo {
-    /// Parses the attributes of a request, and routes it among the kinds of `catalog`.
+    /// Parses the attributes of a request, and routes it among the kinds of `catalog`. The path's
+    /// segments are consumed from left to right, for example:
+    ///
+    /// ```text
+    /// /api/v1    /namespaces/a   /pods      /web   /proxy        /logs/today
+    ///  version    namespace       resource   name   subresource   rest
+    /// ```
     #[must_use]
     pub fn parse(method: &Method, path: &str, query: &Query, catalog: &Catalog) -> Self {
         let untrimmed = path.trim_start_matches('/');
@@ -96,41 +102,46 @@ impl RequestInfo {
             verb: method.as_str().to_ascii_lowercase(),
             ..Self::default()
         };
-        let mut rest = match parts.as_slice() {
-            [api, version, rest @ ..] if api == "api" && !rest.is_empty() => {
+        let mut unread = match parts.as_slice() {
+            [api, version, after @ ..] if api == "api" && !after.is_empty() => {
                 info.version.push_str(version);
-                rest
+                after
             }
-            [apis, group, version, rest @ ..] if apis == "apis" && !rest.is_empty() => {
+            [apis, group, version, after @ ..] if apis == "apis" && !after.is_empty() => {
                 info.group.push_str(group);
                 info.version.push_str(version);
-                rest
+                after
             }
+            // Any other path is a non-resource URL, such as `/healthz` or `/api/v1`.
             _ => return info,
         };
         info.is_resource = true;
-        let has_watch_prefix = rest.len() > 1 && rest[0] == "watch";
+        let has_watch_prefix = unread.len() > 1 && unread[0] == "watch";
         if has_watch_prefix {
-            rest = &rest[1..];
+            unread = &unread[1..];
         }
         let mut in_namespace = false;
-        if rest.len() > 1 && rest[0] == "namespaces" {
-            info.namespace.push_str(&rest[1]);
-            in_namespace = rest.len() > 2 && !matches!(&*rest[2], "status" | "finalize");
+        if unread.len() > 1 && unread[0] == "namespaces" {
+            info.namespace.push_str(&unread[1]);
+            // `namespaces/a` and `namespaces/a/status` address the Namespace object itself. Their
+            // segments stay unread, and become the resource, the name and the subresource below.
+            in_namespace = unread.len() > 2 && !matches!(&*unread[2], "status" | "finalize");
             if in_namespace {
-                rest = &rest[2..];
+                unread = &unread[2..];
             }
         }
-        let text = |at: usize| rest.get(at).cloned().unwrap_or_default().into_owned();
+        let text = |at: usize| unread.get(at).cloned().unwrap_or_default().into_owned();
         (info.resource, info.name, info.subresource) = (text(0), text(1), text(2));
-        let resource_index = parts.len() - rest.len();
+        let resource_index = parts.len() - unread.len();
         // The parsed part ends after at most three segments: resource, name and subresource.
         let parsed_count = parts.len().min(resource_index + 3);
         info.rest = raw[parsed_count..].join("/");
-        if !info.rest.is_empty() && untrimmed.len() > path.len() {
+        // A proxied path keeps its trailing slash, which was trimmed above.
+        let has_trailing_slash = untrimmed.len() > path.len();
+        if !info.rest.is_empty() && has_trailing_slash {
             info.rest.push('/');
         }
-        let named = rest.len() > 1;
+        let named = unread.len() > 1;
         info.verb = verb(method, named, has_watch_prefix, query).to_owned();
         if !named {
             info.parse_field_selector(query);
@@ -147,7 +158,7 @@ impl RequestInfo {
             in_namespace,
             named,
             has_watch_prefix,
-            has_subresource: rest.len() > 2,
+            has_subresource: unread.len() > 2,
             is_read: matches!(*method, Method::GET | Method::HEAD),
             is_ambiguous: !parts[..parsed_count].iter().enumerate().all(is_unambiguous),
         };
@@ -209,13 +220,17 @@ impl RequestInfo {
             },
         };
         let takes_path = subresource.is_some_and(|subresource| subresource.name == "proxy");
-        // Kinds that are not stored, such as Bindings, have nothing to list.
-        let is_stored = resource_type.is_stored();
-        if !self.rest.is_empty() && !takes_path || named && !resource_type.has_verb("get") {
+        let has_extra_segments = !self.rest.is_empty() && !takes_path;
+        // A kind without the verb `get`, such as Binding, has no objects to address by name.
+        let has_unsupported_name = named && !resource_type.has_verb("get");
+        if has_extra_segments || has_unsupported_name {
             return Route::NotFound;
         }
+        // Kinds that are not stored, such as Bindings, have nothing to list.
+        let is_stored = resource_type.is_stored();
         match (resource_type.is_namespaced(), in_namespace) {
             (true, true) | (false, false) => Route::Kind(resource_type.clone(), subresource),
+            // This is a collection across all namespaces, such as `/api/v1/pods`.
             (true, false) if is_stored && !named => match self.verb.as_str() {
                 "list" | "watch" => Route::Kind(resource_type.clone(), subresource),
                 _ => Route::MethodNotAllowed,
@@ -361,6 +376,7 @@ mod tests {
 
     #[test]
     fn paths_are_routed_by_scope_and_method() {
+        // The expected text is the routed resource and subresource, or else the kind of route.
         for (method, target, want) in [
             ("GET", "/api/v1/pods", "pods"),
             ("GET", "/api/v1/namespaces/a/pods/b/log", "pods log"),
@@ -368,31 +384,35 @@ mod tests {
             ("GET", "//api/v1/namespaces/a/pods/", "pods"),
             ("GET", "/api/v1/watch/namespaces/a/pods/b", "pods"),
             ("POST", "/api/v1/namespaces/a/bindings", "bindings"),
-            ("DELETE", "/api/v1/pods", "other method"),
-            ("POST", "/api/v1/watch/namespaces/a/pods", "other method"),
-            ("GET", "/version", "page"),
+            ("DELETE", "/api/v1/pods", "405"),
+            ("POST", "/api/v1/watch/namespaces/a/pods", "405"),
+            ("GET", "/version", "non-resource"),
             // Cluster-scoped objects are not served in a namespace, and namespaced objects are
             // served only in a namespace.
-            ("GET", "/api/v1/namespaces/a/namespaces", "nowhere"),
-            ("DELETE", "/api/v1/namespaces/a/namespaces/b", "nowhere"),
-            ("GET", "/api/v1/namespaces/a/nodes/n", "nowhere"),
-            ("GET", "/api/v1/pods/b", "nowhere"),
-            ("POST", "/api/v1/bindings", "nowhere"),
-            ("POST", "/api/v1/namespaces/a/bindings/b", "nowhere"),
-            ("GET", "/api/v1/namespaces/a/pods/b/nothing", "nowhere"),
-            ("GET", "/api/v1/namespaces/a/pods/b/status/c", "nowhere"),
-            ("GET", "/api/v1/watch/namespaces/a/pods/b/log", "nowhere"),
-            ("GET", "/apis/apps/v1/namespaces/a", "elsewhere"),
-            ("GET", "/apis/a.example/v1/namespaces/a/b/*/c", "elsewhere"),
-            ("GET", "/apis/a.example/v1/namespaces/a/b/c/d/e", "nowhere"),
+            ("GET", "/api/v1/namespaces/a/namespaces", "404"),
+            ("DELETE", "/api/v1/namespaces/a/namespaces/b", "404"),
+            ("GET", "/api/v1/namespaces/a/nodes/n", "404"),
+            ("GET", "/api/v1/pods/b", "404"),
+            ("POST", "/api/v1/bindings", "404"),
+            ("POST", "/api/v1/namespaces/a/bindings/b", "404"),
+            ("GET", "/api/v1/namespaces/a/pods/b/nothing", "404"),
+            ("GET", "/api/v1/namespaces/a/pods/b/status/c", "404"),
+            ("GET", "/api/v1/watch/namespaces/a/pods/b/log", "404"),
+            ("GET", "/apis/apps/v1/namespaces/a", "not in catalog"),
+            (
+                "GET",
+                "/apis/a.example/v1/namespaces/a/b/*/c",
+                "not in catalog",
+            ),
+            ("GET", "/apis/a.example/v1/namespaces/a/b/c/d/e", "404"),
             // These have a segment that another server could read as two segments, or drop.
-            ("DELETE", "/api/v1/namespaces//pods", "nowhere"),
-            ("GET", "/api/v1//pods", "nowhere"),
-            ("GET", "/api/v1/namespaces/a%2Fpods", "nowhere"),
-            ("GET", "/api/v1/namespaces/a/pods/..%2F..%2Fb", "nowhere"),
-            ("GET", "/api/v1/namespaces/../pods", "nowhere"),
-            ("GET", "/api/v1/namespaces/a/pods/%2e", "nowhere"),
-            ("GET", "/api/v1/namespaces/a%0A/pods/b", "nowhere"),
+            ("DELETE", "/api/v1/namespaces//pods", "404"),
+            ("GET", "/api/v1//pods", "404"),
+            ("GET", "/api/v1/namespaces/a%2Fpods", "404"),
+            ("GET", "/api/v1/namespaces/a/pods/..%2F..%2Fb", "404"),
+            ("GET", "/api/v1/namespaces/../pods", "404"),
+            ("GET", "/api/v1/namespaces/a/pods/%2e", "404"),
+            ("GET", "/api/v1/namespaces/a%0A/pods/b", "404"),
         ] {
             let info = RequestInfo::parse(
                 &method.parse().unwrap(),
@@ -401,10 +421,10 @@ mod tests {
                 &Catalog::built_in(),
             );
             let route = match info.route {
-                Route::NonResource => "page".to_owned(),
-                Route::NotInCatalog => "elsewhere".to_owned(),
-                Route::MethodNotAllowed => "other method".to_owned(),
-                Route::NotFound => "nowhere".to_owned(),
+                Route::NonResource => "non-resource".to_owned(),
+                Route::NotInCatalog => "not in catalog".to_owned(),
+                Route::MethodNotAllowed => "405".to_owned(),
+                Route::NotFound => "404".to_owned(),
                 Route::Kind(resource_type, None) => resource_type.plural.to_string(),
                 Route::Kind(resource_type, Some(part)) => {
                     format!("{} {}", resource_type.plural, part.name)

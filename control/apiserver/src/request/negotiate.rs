@@ -43,6 +43,9 @@ pub struct Accepted {
     pub pretty: bool,
 }
 
+/// Further clauses of a header are ignored.
+const MAX_CLAUSES: usize = 64;
+
 /// One clause of an `Accept` header.
 struct Clause<'a> {
     media: &'a str,
@@ -56,7 +59,7 @@ struct Clause<'a> {
 fn clauses(header: &str) -> Vec<Clause<'_>> {
     let mut found: Vec<Clause<'_>> = header
         .split(',')
-        .take(64)
+        .take(MAX_CLAUSES)
         .filter_map(|part| {
             let mut fields = part.split(';').map(str::trim);
             let media = fields.next().filter(|media| !media.is_empty())?;
@@ -203,6 +206,7 @@ mod tests {
     #[test]
     fn accepts() {
         // The objects in this test have no protobuf encoding, but their metadata always has one.
+        let (pretty, has_protobuf) = (false, || false);
         for (header, want) in [
             ("", Some((Encoding::Json, Shape::Object))),
             ("*/*", Some((Encoding::Json, Shape::Object))),
@@ -237,7 +241,7 @@ mod tests {
             let mut headers = HeaderMap::new();
             headers.insert(ACCEPT, header.parse().unwrap());
             assert_eq!(
-                accept(&headers, false, || false)
+                accept(&headers, pretty, has_protobuf)
                     .map(|accepted| (accepted.encoding, accepted.shape)),
                 want,
                 "{header}"

@@ -9,6 +9,8 @@
 //! Permits bound how many offloaded requests decode and encode at once, which also bounds their
 //! threads and memory. The permits are given out round-robin among *holders*. A request's holder is
 //! its user. For a service account, it is the account's namespace.
+//!
+//! Work outside a scope, such as a response stream, calls [`run`] or one of its variants instead.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -81,11 +83,13 @@ async fn stream_permit(pool: &Pool<Holder>, holder: Holder) -> Permit<Holder> {
     }
 }
 
+/// The state of one request, which [`scope`] and [`reserve`] share through a task-local variable.
 #[derive(Default)]
 struct State {
     is_offloaded: Cell<bool>,
     largest_cost: Cell<usize>,
     holder: RefCell<Holder>,
+    /// The request's current permit, and the size of work that the permit is for.
     permit: RefCell<Option<(Size, FairPermit<Holder>)>>,
 }
 
@@ -93,7 +97,15 @@ tokio::task_local! {
     static STATE: State;
 }
 
-/// Runs one request, in which [`reserve`] takes effect.
+/// Runs one request, in which [`reserve`] takes effect. A large write, for example, is polled like
+/// this:
+///
+/// ```text
+/// poll 1   on the worker   reserve marks the request as offloaded, and yields
+/// poll 2   in blocking     reserve takes a permit; the request decodes, and then awaits Raft
+///                          the poll returns Pending, and the permit is released
+/// poll 3   in blocking     the request continues without a permit, unless it reserves again
+/// ```
 pub(crate) fn scope<F: Future>(request: F) -> impl Future<Output = F::Output> + use<F> {
     let mut request = Box::pin(request);
     let polls = poll_fn(move |context| {
@@ -122,6 +134,7 @@ pub async fn reserve(cost: usize) {
         return;
     }
     let Ok(was_offloaded) = STATE.try_with(|state| state.is_offloaded.replace(true)) else {
+        // The caller is not in a scope, so nothing can be offloaded.
         return;
     };
     STATE.with(|state| state.largest_cost.update(|largest| largest.max(cost)));
@@ -129,9 +142,11 @@ pub async fn reserve(cost: usize) {
         // Yields, so that `scope` polls the rest of the request as blocking work.
         tokio::task::yield_now().await;
     }
+    // Keep the current permit if it is for work of at least this size. Otherwise release it, and
+    // wait for a permit of the right size.
     let held = STATE.with(|state| state.permit.take());
-    let permit = match held.filter(|(held, _)| *held >= size) {
-        Some(held) => Some(held),
+    let permit = match held.filter(|(held_size, _)| *held_size >= size) {
+        Some(held) => held,
         None => {
             let permits = if size == Size::Large {
                 &PERMITS.large
@@ -139,10 +154,10 @@ pub async fn reserve(cost: usize) {
                 &PERMITS.medium
             };
             let holder = STATE.with(|state| state.holder.borrow().clone());
-            Some((size, permits.acquire(&holder).await))
+            (size, permits.acquire(&holder).await)
         }
     };
-    STATE.with(|state| state.permit.replace(permit));
+    STATE.with(|state| state.permit.replace(Some(permit)));
 }
 
 /// Takes a permit again before the request retries its work. The permit is for the largest cost
@@ -226,13 +241,16 @@ mod tests {
         let pool = Pool::new(2);
         let permit = |name: &str| Box::pin(stream_permit(&pool, Holder::User(name.into())));
         let busy = [permit("greedy").await, permit("greedy").await];
+        // These two streams are polled once while the pool is full, and then never again.
         let mut stalled = [permit("greedy"), permit("greedy")];
         assert!(
             stalled
                 .iter_mut()
                 .all(|stream| stream.now_or_never().is_none())
         );
+        // Another holder does not wait, but takes a permit from the greedy one.
         assert!(permit("other").now_or_never().is_some());
+        // The freed permits must not pass to the stalled streams.
         drop(busy);
         assert_eq!(pool.used(), 0);
     }

@@ -39,7 +39,7 @@ impl WriteOptions {
         kind: &str,
     ) -> Result<Self, ApiError> {
         let mut errors = Vec::new();
-        let dry_run = dry_run(query.all("dryRun"), &mut errors);
+        let dry_run = parse_dry_run(query.all("dryRun"), &mut errors);
         let validation = match query.text("fieldValidation").unwrap_or("Warn") {
             "Ignore" => Validation::Ignore,
             "Warn" => Validation::Warn,
@@ -78,7 +78,7 @@ impl WriteOptions {
     }
 }
 
-fn dry_run<'a>(values: impl Iterator<Item = &'a str>, errors: &mut Vec<FieldError>) -> bool {
+fn parse_dry_run<'a>(values: impl Iterator<Item = &'a str>, errors: &mut Vec<FieldError>) -> bool {
     let mut dry = false;
     for value in values {
         match value {
@@ -97,7 +97,7 @@ fn dry_run<'a>(values: impl Iterator<Item = &'a str>, errors: &mut Vec<FieldErro
 /// Validates a `dryRun` list from a request body (`DeleteOptions.dryRun`), and returns whether it requests a dry run.
 pub(crate) fn dry_run_list(values: &[String], kind: &str) -> Result<bool, ApiError> {
     let mut errors = Vec::new();
-    let dry = dry_run(values.iter().map(String::as_str), &mut errors);
+    let dry = parse_dry_run(values.iter().map(String::as_str), &mut errors);
     refuse_invalid_options(kind, errors)?;
     Ok(dry)
 }

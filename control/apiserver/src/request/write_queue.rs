@@ -48,12 +48,12 @@ impl WriteQueue {
         size: usize,
         holder: impl FnOnce() -> Holder,
     ) -> Option<FairPermit<Holder>> {
-        let turns = match size {
+        let semaphore = match size {
             0..MEDIUM => return None,
             MEDIUM..LARGE => &self.medium,
             _ => &self.large,
         };
-        Some(turns.acquire(&holder()).await)
+        Some(semaphore.acquire(&holder()).await)
     }
 }
 

@@ -69,8 +69,8 @@ impl ApiServer {
     /// # Errors
     /// See [`ConfigError`].
     pub fn new(mut config: Config) -> Result<Arc<Self>, ConfigError> {
-        let shared = shared(&mut config)?;
-        let stack = Arc::new(stack(&config, &shared)?);
+        let shared = build_shared(&mut config)?;
+        let stack = Arc::new(build_stack(&config, &shared)?);
         let add_standard_services =
             |routes| grpc::with_standard_services(routes, stack.router.health.clone());
         Ok(Arc::new(Self {
@@ -105,7 +105,7 @@ impl ApiServer {
 }
 
 /// Builds the shared state. It moves the authentication settings out of `config`.
-fn shared(config: &mut Config) -> Result<Shared, ConfigError> {
+fn build_shared(config: &mut Config) -> Result<Shared, ConfigError> {
     let oidc = OidcAuthenticator::new(
         std::mem::take(&mut config.authentication),
         config.authority.tokens().default_audiences(),
@@ -124,7 +124,7 @@ fn shared(config: &mut Config) -> Result<Shared, ConfigError> {
         connections: Default::default(),
     });
     Ok(Shared {
-        pipeline: Arc::new(pipeline(config, &outbound)?),
+        pipeline: Arc::new(build_pipeline(config, &outbound)?),
         nodes,
         outbound,
         aggregator: Arc::new(Aggregator {
@@ -143,14 +143,20 @@ fn shared(config: &mut Config) -> Result<Shared, ConfigError> {
     })
 }
 
-fn pipeline(config: &Config, outbound: &Arc<Outbound>) -> Result<Pipeline, ConfigError> {
+/// Parses the Service CIDRs, and checks that each has an allowed size.
+fn parse_service_cidrs(text: &str) -> Result<caravel_net::Cidrs, String> {
+    let cidrs = text
+        .parse::<caravel_net::Cidrs>()
+        .map_err(|error| error.to_string())?;
+    for cidr in cidrs.iter() {
+        ServiceRange::new(cidr)?;
+    }
+    Ok(cidrs)
+}
+
+fn build_pipeline(config: &Config, outbound: &Arc<Outbound>) -> Result<Pipeline, ConfigError> {
     let store = &config.store;
-    let services = (config.service_cidr.parse::<caravel_net::Cidrs>())
-        .map_err(|error| error.to_string())
-        .and_then(|all| {
-            all.iter()
-                .try_fold(all, |all, cidr| ServiceRange::new(cidr).map(|_| all))
-        })
+    let services = parse_service_cidrs(&config.service_cidr)
         .map_err(|why| ConfigError::ServiceCidr(config.service_cidr.clone(), why))?;
     let converter = Arc::new(Converter::new(
         store.clone(),
@@ -183,7 +189,7 @@ fn pipeline(config: &Config, outbound: &Arc<Outbound>) -> Result<Pipeline, Confi
     })
 }
 
-fn router(config: &Config, shared: &Shared) -> Result<Router, ConfigError> {
+fn build_router(config: &Config, shared: &Shared) -> Result<Router, ConfigError> {
     let Config {
         store,
         authority,
@@ -276,7 +282,7 @@ fn router(config: &Config, shared: &Shared) -> Result<Router, ConfigError> {
 }
 
 /// Builds the stack of request filters, with the router behind them.
-fn stack(config: &Config, shared: &Shared) -> Result<Stack, ConfigError> {
+fn build_stack(config: &Config, shared: &Shared) -> Result<Stack, ConfigError> {
     let store = &config.store;
     let audit = match &config.audit {
         None => None,
@@ -316,6 +322,6 @@ fn stack(config: &Config, shared: &Shared) -> Result<Stack, ConfigError> {
             metrics: shared.metrics.clone(),
         },
         metrics: shared.metrics.clone(),
-        router: router(config, shared)?,
+        router: build_router(config, shared)?,
     })
 }

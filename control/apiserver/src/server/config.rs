@@ -37,7 +37,8 @@ pub struct Config {
     pub advertise: String,
     /// The audit log's settings. Without them no audit log is written.
     pub audit: Option<AuditLog>,
-    /// The API groups whose objects are computed for each request instead of being stored, such as metrics.
+    /// The API groups whose objects are computed for each request instead of being stored, such as
+    /// metrics.
     pub computed: Vec<Arc<dyn ComputedApi>>,
     /// Locates the leader among the cluster's servers. The leader serves the groups in `computed`.
     pub leader: Leader,
@@ -50,7 +51,7 @@ pub struct Config {
 /// An error in the configuration of an API server.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// The service CIDR is invalid.
+    /// The service CIDR is invalid. The fields are its text and the reason.
     #[error("service CIDR {0:?}: {1}")]
     ServiceCidr(String, String),
     /// Client-certificate verification could not be set up.

@@ -22,19 +22,20 @@ impl OfflineServer {
     /// # Errors
     /// The store or the keys cannot be created.
     pub async fn new() -> Result<Self, ApiError> {
-        let tls = rustls::ClientConfig::builder_with_provider(tls::provider())
+        // The configuration needs a TLS client. This one trusts no server, and is never used.
+        let client_tls = rustls::ClientConfig::builder_with_provider(tls::provider())
             .with_safe_default_protocol_versions()
             .map_err(ApiError::internal)?
             .with_root_certificates(rustls::RootCertStore::empty())
             .with_no_client_auth();
-        let tls = Arc::new(tls);
+        let client_tls = Arc::new(client_tls);
         let config = Config {
             store: Store::memory().await.map_err(ApiError::internal)?,
             authority: Arc::new(Authority::create(DEFAULT_ISSUER).map_err(ApiError::internal)?),
             service_cidr: "10.43.0.0/16".into(),
             node_ports: 30000..=32767,
             extra_routes: Vec::new(),
-            dialer: caravel_tunnel::Dialer::new(tls.clone()),
+            dialer: caravel_tunnel::Dialer::new(client_tls.clone()),
             components: Default::default(),
             grpc: None,
             metrics: caravel_exporter::Registry::new(),
@@ -47,7 +48,7 @@ impl OfflineServer {
             leader: Leader {
                 locate: Arc::new(|| LeaderLocation::Here),
                 address: Arc::new(|_| None),
-                tls,
+                tls: client_tls,
             },
         };
         ApiServer::new(config).map(Self).map_err(ApiError::internal)
@@ -84,11 +85,12 @@ impl OfflineServer {
         let object = caravel_registry::resource(resource_type)
             .from_value(object)
             .map_err(|error| ApiError::bad_request(error.to_string()))?;
+        let no_subresource = "";
         let target = Target::new(
             &resource_type.into(),
             object.meta().namespace(),
             object.meta().name(),
-            "",
+            no_subresource,
         );
         let writer = Writer {
             pipeline: &self.0.loopback.pipeline,

@@ -9,6 +9,11 @@
 //!
 //! Except for Health, a caller is authenticated before its message is read. An anonymous caller may
 //! send only a few KiB.
+//!
+//! The function `call` is the entry point. It runs `respond`, which has two steps:
+//!
+//! 1. `admit` applies the called service's rule for access, and chooses the message size limit.
+//! 2. `serve` reads the message within that limit, runs the tonic service, and builds the response.
 
 mod call;
 mod health;
@@ -152,8 +157,9 @@ async fn admit(
                 .await;
         let is_identified = authenticated.is_ok() && !context.user.is_anonymous();
         let user = is_identified.then(|| context.user.clone());
-        let call = Call::new(grpc.stack.clone(), user, request);
-        request.extensions_mut().insert(call);
+        // The service's handler takes this from the request, and sends its HTTP request through it.
+        let objects_call = Call::new(grpc.stack.clone(), user, request);
+        request.extensions_mut().insert(objects_call);
         return Ok(if is_identified {
             message::MAX_LARGE_BYTES
         } else {
@@ -174,20 +180,21 @@ async fn admit(
         }
         return Ok(message::MAX_JOIN_BYTES);
     }
+    // Every other service needs the RBAC check on the call's path.
     if let Err(error) = stack::admit(&grpc.stack, context, &mut audit_context, request).await {
         let response = refused(status::of(&error));
         let outcome = Outcome::Failed(Box::new(error));
-        return Err(Box::new(
-            audit_context
-                .record_response(response, outcome, false)
-                .await,
-        ));
+        let audited = audit_context
+            .record_response(response, outcome, false)
+            .await;
+        return Err(Box::new(audited));
     }
     audit_context.record_call_start().await;
     request.extensions_mut().insert(context.user.clone());
     Ok(message::MAX_LARGE_BYTES)
 }
 
+/// Runs an admitted call, whose messages may have at most `limit` bytes.
 async fn serve(
     grpc: &Grpc,
     routes: Routes,
@@ -195,14 +202,13 @@ async fn serve(
     limit: usize,
     mut request: Request<Body>,
 ) -> Result<Response<Body>, Status> {
-    // Only a call of the Objects service has a `Call`.
-    let call = request.extensions().get::<Arc<Call>>().cloned();
+    let objects_call = request.extensions().get::<Arc<Call>>().cloned();
     let holder = context.holder();
     // Work that this request moves to other threads is charged to the holder too.
     offload::charge_to(holder.clone());
     // A slot counts against the limit on long-running requests. An Objects call needs none here,
     // because the HTTP request that it becomes has its own limits.
-    let slot = if call.is_some() {
+    let slot = if objects_call.is_some() {
         None
     } else {
         let slot = grpc
@@ -211,28 +217,39 @@ async fn serve(
         slot.map_err(|error| status::of(&error))?
     };
     let path = request.uri().path();
-    let read = if path.starts_with(REFLECTION) {
-        message::read_stream(&grpc.inbox, holder, message::MAX_SMALL_BYTES, &mut request)
-            .map(|()| None)
-    } else if path == EXEC {
-        message::read_stream(&grpc.inbox, holder, limit, &mut request).map(|()| None)
-    } else {
-        let read = message::read(&grpc.inbox, holder, limit, &mut request);
-        read.await.map(Some)
-    };
-    // The message's memory stays charged to the caller until this is dropped.
-    let _charge = read.map_err(|error| match error {
-        ReadError::TooLarge(_) if call.is_some() && context.user.is_anonymous() => {
+    let refusal = |error: ReadError| match error {
+        // The message has exceeded the small limit for anonymous callers. The real fault is that
+        // the caller is not authenticated.
+        ReadError::TooLarge(_) if objects_call.is_some() && context.user.is_anonymous() => {
             status::of(&ApiError::unauthorized())
         }
         error => message::refusal(&error),
-    })?;
-    let Ok(response) = routes.oneshot(request.map(tonic::body::Body::new)).await;
+    };
+    let stream_limit = if path.starts_with(REFLECTION) {
+        Some(message::MAX_SMALL_BYTES)
+    } else if path == EXEC {
+        Some(limit)
+    } else {
+        None
+    };
+    // A single message's memory stays charged to the holder until this is dropped. A stream of
+    // messages is charged while tonic reads it.
+    let _charge = if let Some(stream_limit) = stream_limit {
+        message::read_stream(&grpc.inbox, holder, stream_limit, &mut request).map_err(refusal)?;
+        None
+    } else {
+        let charge = message::read(&grpc.inbox, holder, limit, &mut request).await;
+        Some(charge.map_err(refusal)?)
+    };
+    let Ok(tonic_response) = routes.oneshot(request.map(tonic::body::Body::new)).await;
     // The reply has the parts of the response that an Objects handler cannot return through tonic.
-    let reply = call.map(|call| call.take_reply()).unwrap_or_default();
+    // For a list, it has a whole response that is already encoded, which replaces tonic's.
+    let reply = objects_call
+        .map(|call| call.take_reply())
+        .unwrap_or_default();
     let mut response = reply.response.unwrap_or_else(|| {
         let mut response =
-            response.map(|messages| body::with_guard(with_limited_trailers(messages), slot));
+            tonic_response.map(|messages| body::with_guard(with_limited_trailers(messages), slot));
         let extensions = response.extensions_mut();
         // The response may last as long as the client keeps reading, and the memory of its frames
         // is charged to the caller.
@@ -244,8 +261,9 @@ async fn serve(
         response
     });
     // Clients limit the size of metadata, and the details of a failure can fill that limit. So only
-    // a successful call gets further metadata.
-    if !response.headers().contains_key(Status::GRPC_STATUS) {
+    // a successful call gets further metadata. Its status is in the trailers, not in the headers.
+    let has_failed = response.headers().contains_key(Status::GRPC_STATUS);
+    if !has_failed {
         response.headers_mut().extend(reply.metadata);
     }
     Ok(response)

@@ -42,6 +42,8 @@ use std::sync::Arc;
 /// The maximum size of a response. A limit is needed because the response may come from an
 /// extension API server.
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
+/// The size of the request body of a write that has to decode only the stored object.
+const NO_BODY_BYTES: usize = 0;
 
 /// The parts of the server that every [`Internal`] client uses.
 pub(crate) struct Loopback {
@@ -93,60 +95,56 @@ impl Internal {
             .is_some_and(|epoch| !self.loopback.pipeline.store.is_leader_with_quorum(epoch))
     }
 
-    /// Sends a GET for `target` (path and query), authorized as this user, and returns the JSON.
+    /// Sends a GET for `uri` (path and query), authorized as this user, and returns the JSON.
     /// Use this for resources that are not in the store, such as
     /// `/apis/metrics.k8s.io/v1beta1/nodes`.
     ///
     /// # Errors
     /// The Status that the same request would get over HTTP.
-    pub async fn read(&self, target: &str) -> Result<Bytes, ApiError> {
-        self.send(Method::GET, target, empty()).await
+    pub async fn read(&self, uri: &str) -> Result<Bytes, ApiError> {
+        self.send(Method::GET, uri, empty()).await
     }
 
-    /// Sends a PUT to `target`, like [`read`](Self::read). Use this for subresources that any kind
+    /// Sends a PUT to `uri`, like [`read`](Self::read). Use this for subresources that any kind
     /// may have, such as `scale`.
     ///
     /// # Errors
     /// As [`read`](Self::read); 503 once this server is no longer the leader.
-    pub async fn put(&self, target: &str, object: &Value) -> Result<Bytes, ApiError> {
-        self.send(Method::PUT, target, full(object.to_string()))
-            .await
+    pub async fn put(&self, uri: &str, object: &Value) -> Result<Bytes, ApiError> {
+        self.send(Method::PUT, uri, full(object.to_string())).await
     }
 
-    /// Sends a DELETE to `target`, and ignores 404.
-    pub(crate) async fn remove(&self, target: &str, preconditions: Value) -> Result<(), ApiError> {
+    /// Sends a DELETE to `uri`, and ignores 404.
+    pub(crate) async fn remove(&self, uri: &str, preconditions: Value) -> Result<(), ApiError> {
         let options = json!({"apiVersion": "v1", "kind": "DeleteOptions", "propagationPolicy": "Background", "preconditions": preconditions});
         ignore_not_found(
-            self.send(Method::DELETE, target, full(options.to_string()))
+            self.send(Method::DELETE, uri, full(options.to_string()))
                 .await,
         )
     }
 
-    /// Sends a JSON merge patch to `target`, and ignores 404.
-    pub(crate) async fn merge_at(&self, target: &str, patch: &Value) -> Result<(), ApiError> {
-        ignore_not_found(
-            self.send(Method::PATCH, target, full(patch.to_string()))
-                .await,
-        )
+    /// Sends a JSON merge patch to `uri`, and ignores 404.
+    pub(crate) async fn merge_at(&self, uri: &str, patch: &Value) -> Result<(), ApiError> {
+        ignore_not_found(self.send(Method::PATCH, uri, full(patch.to_string())).await)
     }
 
     fn send<'a>(
         &'a self,
         method: Method,
-        target: &'a str,
+        uri: &'a str,
         body: Body,
     ) -> BoxFuture<'a, Result<Bytes, ApiError>> {
-        Box::pin(self.request(method, target, body))
+        Box::pin(self.request(method, uri, body))
     }
 
-    async fn request(&self, method: Method, target: &str, body: Body) -> Result<Bytes, ApiError> {
+    async fn request(&self, method: Method, uri: &str, body: Body) -> Result<Bytes, ApiError> {
         let content_type = match method {
             Method::PATCH => "application/merge-patch+json",
             _ => "application/json",
         };
         let mut request = Request::builder()
             .method(method)
-            .uri(target)
+            .uri(uri)
             .header(header::ACCEPT, "application/json")
             .header(header::CONTENT_TYPE, content_type)
             .header(header::USER_AGENT, self.manager.as_str())
@@ -222,7 +220,7 @@ impl Internal {
         let resource_type = <PersistentVolume as caravel_api::Kind>::resource_type();
         let target = target(resource_type.into(), "", volume.metadata.name(), "");
         Box::pin(offload::scope(async move {
-            let _reservation = self.writes().reserve(&target, 0).await;
+            let _reservation = self.writes().reserve(&target, NO_BODY_BYTES).await;
             let edit = |_: &Current<'_>| {
                 let object = caravel_codec::to_value(volume);
                 let object = target.resource().from_value(object);
@@ -270,7 +268,7 @@ impl Internal {
                     .from_value(patched)
                     .map_err(|error| ApiError::bad_request(error.to_string()))
             };
-            let _reservation = self.writes().reserve(&target, 0).await;
+            let _reservation = self.writes().reserve(&target, NO_BODY_BYTES).await;
             let request = write::Request::update(&target).with_managed_fields();
             self.writes()
                 .writer()
@@ -305,7 +303,7 @@ impl Internal {
         binding.metadata.name = Some(pod.to_owned());
         binding.metadata.namespace = Some(namespace.to_owned());
         Box::pin(offload::scope(async move {
-            let _reservation = self.writes().reserve(&target, 0).await;
+            let _reservation = self.writes().reserve(&target, NO_BODY_BYTES).await;
             subresource::bind(&self.writes().writer(), &target, &binding).await
         }))
     }

@@ -1,4 +1,5 @@
-//! The accept loop, and a task for each connection.
+//! The accept loop, [`serve`], which starts a task for each connection. That task runs
+//! [`connection`].
 //!
 //! A connection has timeouts for the handshake, its first request, request headers and idleness. It
 //! also has a limit on streams, and bounded buffers in both directions. On shutdown it is closed
@@ -12,6 +13,7 @@
 
 use crate::connection::activity::Activity;
 use crate::connection::body::{Body, BoxError};
+use crate::connection::holder::Holder;
 use crate::connection::outbox::{Client, LongRunning, Outbox};
 use crate::connection::pacer::{Class, Pacer};
 use crate::connection::peer::Peer;
@@ -73,12 +75,12 @@ where
     F: Future + Send + 'static,
 {
     fn execute(&self, stream: F) {
-        let end = CancellationToken::new();
-        let ended = end.clone();
-        let task = STREAM.scope(end, async move {
+        let abort = CancellationToken::new();
+        let aborted = abort.clone();
+        let task = STREAM.scope(abort, async move {
             tokio::select! {
                 _ = stream => {}
-                () = ended.cancelled() => {}
+                () = aborted.cancelled() => {}
             }
         });
         // hyper has already passed the request to the service, so `placement` already knows whether
@@ -119,7 +121,7 @@ pub(crate) async fn serve(
     tls: Arc<rustls::ServerConfig>,
     shutdown: CancellationToken,
 ) -> std::io::Result<()> {
-    let leases = Arc::new(DedicatedThread::start("leases")?);
+    let lease_thread = Arc::new(DedicatedThread::start("leases")?);
     let acceptor = tokio_rustls::TlsAcceptor::from(tls);
     let cores = caravel_host::cores();
     let connections = Connections::new(cores);
@@ -128,8 +130,8 @@ pub(crate) async fn serve(
     // The shutdown waits for the tasks in `tracker`, so the pacer is not among them. The pacer
     // never ends by itself, and responses need it until the end of the grace period.
     let mut tasks = caravel_supervisor::Tasks::default();
-    let running = pacer.clone();
-    tasks.spawn("pacer", async move { running.run().await });
+    let task_pacer = pacer.clone();
+    tasks.spawn("pacer", async move { task_pacer.run().await });
     if let Some(audit) = &server.audit {
         tasks.spawn("audit-log", audit.writer_ended());
     }
@@ -160,7 +162,7 @@ pub(crate) async fn serve(
             slot: Arc::new(slot),
         };
         let (server, acceptor, shutdown) = (server.clone(), acceptor.clone(), shutdown.clone());
-        let (pacer, leases) = (pacer.clone(), leases.clone());
+        let (pacer, lease_thread) = (pacer.clone(), lease_thread.clone());
         tracker.spawn(async move {
             let placement = Arc::new(Placement::default());
             let work = connection(
@@ -171,7 +173,7 @@ pub(crate) async fn serve(
                 acceptor,
                 shutdown,
             );
-            if let Err(error) = placement.run(&leases, Box::pin(work)).await {
+            if let Err(error) = placement.run(&lease_thread, Box::pin(work)).await {
                 tracing::debug!(%error, %address, "connection ended");
             }
         });
@@ -200,6 +202,13 @@ struct Accepted {
     slot: Arc<Slot>,
 }
 
+/// Serves one connection, in three phases:
+///
+/// 1. It completes the TLS handshake, and identifies the peer.
+/// 2. hyper calls `service` for each request. `service` records the request's arrival, calls the
+///    handler, and passes the response through the pacer and the outbox.
+/// 3. The connection ends. At shutdown or when it is idle, open requests get a grace period. If its
+///    certificate is no longer trusted, or a limit has closed it, it is dropped at once.
 async fn connection(
     server: Arc<Server>,
     pacer: Arc<Pacer>,
@@ -217,19 +226,21 @@ async fn connection(
     stream.set_nodelay(true)?;
     socket2::SockRef::from(&stream).set_tcp_notsent_lowat(MAX_UNSENT_BYTES)?;
     let activity = Arc::new(Activity::new());
-    let stream = Socket::new(stream, placement.clone(), slot.clone(), activity.clone());
-    let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream));
-    let Some(stream) = client.close.run_until_cancelled(handshake).await else {
+    let socket = Socket::new(stream, placement.clone(), slot.clone(), activity.clone());
+    let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(socket));
+    let Some(timed_handshake) = client.close.run_until_cancelled(handshake).await else {
         return Ok(());
     };
-    let stream = stream?.inspect_err(|error| server.wrong_clocks.record(address.ip(), error))?;
-    let peer = peer_of(address, stream.get_ref().1);
+    let handshake_result = timed_handshake?;
+    let tls_stream =
+        handshake_result.inspect_err(|error| server.wrong_clocks.record(address.ip(), error))?;
+    let peer = peer_of(address, tls_stream.get_ref().1);
     // This future completes if a CA rotation stops trusting the client's certificate.
     let revoked = server.authority.revoked(peer.certificates.clone());
     let identity = (server.authority.clone(), peer.clone());
-    let requests = activity.clone();
+    let service_activity = activity.clone();
     let closed = client.close.clone();
-    let streams = StreamExecutor {
+    let executor = StreamExecutor {
         placement: placement.clone(),
         workers: Handle::current(),
     };
@@ -237,9 +248,11 @@ async fn connection(
         hyper::service::service_fn(move |mut request: http::Request<hyper::body::Incoming>| {
             // This is `Some` if the request is a Lease renewal that may run on the dedicated
             // thread.
-            let renewal = placement.arrive(&request, requests.is_idle());
+            let renewal = placement.arrive(&request, service_activity.is_idle());
             let (placement, peer) = (placement.clone(), peer.clone());
-            let (server, open) = (server.clone(), Activity::open(&requests));
+            let server = server.clone();
+            // The connection is not idle until this guard is dropped with the response's body.
+            let open_request = Activity::open(&service_activity);
             let client = client.clone();
             let pacer = pacer.clone();
             let slot = slot.clone();
@@ -258,12 +271,13 @@ async fn connection(
                 let response = server.handler.handle(request).await;
                 // The handler puts the request's user, the *holder*, into the response's
                 // extensions. From now on, the connection counts against that user's share.
-                if let Some(holder) = response.extensions().get() {
+                if let Some(holder) = response.extensions().get::<Holder>() {
                     slot.used_by(holder);
                 }
                 if response.status() == http::StatusCode::SWITCHING_PROTOCOLS {
                     slot.upgraded();
                 }
+                // Only a node's successful renewal earns the connection the dedicated thread.
                 let is_node = peer.is_node();
                 if let Some(renewal) = renewal
                     && response.status().is_success()
@@ -271,23 +285,32 @@ async fn connection(
                 {
                     placement.renewed(renewal);
                 }
-                let class = match response.extensions().get() {
+                // The pacer has a separate queue for each class of response.
+                let class = match response.extensions().get::<LongRunning>() {
                     Some(LongRunning::Watch) => Class::Watch,
                     _ if is_node || peer.is_node_service() => Class::Node,
                     _ => Class::Other,
                 };
-                let holder = response.extensions().get().cloned().unwrap_or_default();
+                let holder = response
+                    .extensions()
+                    .get::<Holder>()
+                    .cloned()
+                    .unwrap_or_default();
                 let response = response.map(|body| pacer.pace(body, class, holder));
                 let response = server
                     .outbox
                     .send(response, &client, abort)
                     .unwrap_or_else(|error| respond::error(&error, Default::default()));
-                Ok::<_, std::convert::Infallible>(response.map(|body| open.until_sent(body)))
+                Ok::<_, std::convert::Infallible>(
+                    response.map(|body| open_request.until_sent(body)),
+                )
             }
         });
-    let builder = http_builder(streams);
-    let serving = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
+    let builder = http_builder(executor);
+    let serving = builder.serve_connection_with_upgrades(TokioIo::new(tls_stream), service);
     tokio::pin!(serving);
+    // This future completes when the server wants to end the connection. It yields whether open
+    // requests may finish first.
     let ends_gracefully = poll_only_when_woken(async {
         tokio::select! {
             () = revoked => false,
@@ -322,8 +345,8 @@ fn peer_of(address: SocketAddr, tls: &rustls::ServerConnection) -> Peer {
 }
 
 /// Sets the limits and timeouts of HTTP/1 and HTTP/2.
-fn http_builder(streams: StreamExecutor) -> auto::Builder<StreamExecutor> {
-    let mut builder = auto::Builder::new(streams);
+fn http_builder(executor: StreamExecutor) -> auto::Builder<StreamExecutor> {
+    let mut builder = auto::Builder::new(executor);
     builder
         .http1()
         .timer(TokioTimer::new())

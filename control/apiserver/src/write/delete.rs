@@ -12,7 +12,7 @@ use super::transaction::{Commit, Transaction};
 use super::{Target, Writer, Written, check_uid, encode};
 use crate::admission::dynamic::{Review, Rounds};
 use crate::admission::network::allocate;
-use crate::admission::{Operation, lists};
+use crate::admission::{Admission, Operation, lists};
 use crate::conversion;
 use crate::request::offload;
 use crate::request::options::{dry_run_list, refuse_invalid_options};
@@ -56,7 +56,7 @@ pub struct DeleteOptions {
 /// DeleteOptions as a client sends them.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Wire {
+struct WireOptions {
     grace_period_seconds: Option<i64>,
     preconditions: Option<Preconditions>,
     orphan_dependents: Option<bool>,
@@ -74,9 +74,9 @@ struct Preconditions {
 impl DeleteOptions {
     /// Parses the options from the JSON body, or from the query if the body is empty.
     pub(crate) fn parse(body: &[u8], query: &Query) -> Result<Self, ApiError> {
-        let wire: Wire = if body.is_empty() {
+        let wire: WireOptions = if body.is_empty() {
             let grace = query.number("gracePeriodSeconds");
-            Wire {
+            WireOptions {
                 grace_period_seconds: grace.map_err(|text| {
                     ApiError::bad_request(format!(
                         "strconv.ParseInt: parsing {text:?}: invalid syntax"
@@ -99,15 +99,15 @@ impl DeleteOptions {
 
     /// The options as they are sent to admission webhooks.
     fn to_json(&self) -> serde_json::Value {
-        let preconditions = self.uid.is_some() || self.revision.is_some();
+        let has_preconditions = self.uid.is_some() || self.revision.is_some();
         serde_json::json!({
             "gracePeriodSeconds": self.grace,
             "propagationPolicy": self.propagation.map(|policy| format!("{policy:?}")),
-            "preconditions": preconditions.then(|| serde_json::json!({"uid": self.uid, "resourceVersion": self.revision})),
+            "preconditions": has_preconditions.then(|| serde_json::json!({"uid": self.uid, "resourceVersion": self.revision})),
         })
     }
 
-    fn from_wire(wire: Wire, query: &Query) -> Result<Self, ApiError> {
+    fn from_wire(wire: WireOptions, query: &Query) -> Result<Self, ApiError> {
         let mut errors = Vec::new();
         let policy_path = Path::new("propagationPolicy");
         if wire.orphan_dependents.is_some() && wire.propagation_policy.is_some() {
@@ -167,7 +167,11 @@ impl Writer<'_> {
         }
     }
 
-    /// Makes one attempt to delete the object as `snapshot` has it.
+    /// Makes one attempt to delete the object as `snapshot` has it, in three steps:
+    ///
+    /// 1. It loads the object, checks the preconditions, and runs admission.
+    /// 2. `prepare` decides whether the object is removed now, or is kept and marked for deletion.
+    /// 3. It commits the removal or the marked object, and repeats that if a dependency changed.
     async fn delete_on(
         &self,
         snapshot: &Snapshot,
@@ -183,31 +187,24 @@ impl Writer<'_> {
         check_preconditions(target, options, &entry.meta.uid, entry.revision)?;
         // A large object is processed off the async workers, and may wait for a permit.
         offload::reserve(entry.json.len()).await;
-        let mut found = load(target, &entry, review.is_some())?;
-        let mut new = found.current().copy();
+        let mut loaded = load(target, &entry, review.is_some())?;
+        // `new` is stored only if the object is kept. Its managedFields are encoded separately.
+        let mut new = loaded.current().copy();
         new.meta_mut().managed_fields = None;
-        let old = found.object.clone();
+        let old = loaded.object.clone();
         let mut admission = self.admission(snapshot, target, Operation::Delete);
-        lists::mutate(&mut admission, None, Some(&*old)).await?;
-        lists::restrict_nodes(&mut admission, None, Some(&*old))?;
-        lists::validate(&mut admission, None, Some(&*old)).await?;
-        if let Some(review) = review {
-            if review.mutates(None, Some(&*old)) {
-                Box::pin(review.mutate(None, Some(&*old), &mut Rounds::default())).await?;
-            }
-            Box::pin(review.validate(None, Some(&*old))).await?;
-        }
+        admit(&mut admission, review, &*old).await?;
         // A grace period that has begun is shortened only by an explicit value in the request, and
         // never by the object's own default.
         let grace = match (options.grace, old.meta().deletion_grace_period_seconds) {
-            (None, Some(running)) => Grace::After(running),
+            (None, Some(current_seconds)) => Grace::After(current_seconds),
             (requested, _) => resource.grace(&*old, requested),
         };
         let mut warnings = admission.warnings.clone();
         if options.propagation.is_none() && !resource.deletion_warning().is_empty() {
             warnings.push(resource.deletion_warning().to_owned());
         }
-        let written = |json, revision, deleted| {
+        let respond = |json, revision, deleted| {
             Ok(Outcome::Written(Written {
                 json,
                 name: target.name.clone(),
@@ -219,19 +216,22 @@ impl Writer<'_> {
         };
 
         let disposition = prepare(target, options, grace, &mut *new, &*old);
+        // `encoded` is the marked object to store, or `None` to remove the object.
         let encoded = match disposition {
             Disposition::Remove => None,
+            // The object is already marked in the same way, so nothing needs to be written.
             Disposition::Keep if resource.same(&*new, &*old) => {
-                return written(entry.json.clone(), entry.revision, false);
+                return respond(entry.json.clone(), entry.revision, false);
             }
             Disposition::Keep => Some(encode::for_storage(
                 target,
                 &*new,
-                &found.managed_fields(),
-                Some(&found),
+                &loaded.managed_fields(),
+                Some(&loaded),
             )?),
         };
-        let mut cached = (encoded.is_some() && stored::is_cacheable(target)).then_some(new);
+        // The store caches the decoded form of a marked object. Only the first commit passes it on.
+        let mut to_cache = (encoded.is_some() && stored::is_cacheable(target)).then_some(new);
         let mut transaction = Transaction::new(self, admission);
         let revision = loop {
             // Add the admission plugins' preconditions and charges to the transaction.
@@ -248,7 +248,7 @@ impl Writer<'_> {
                 allocate::release(&mut transaction.admission, &*old);
                 Change::Delete { key, expect }
             };
-            match transaction.commit(change, cached.take()).await? {
+            match transaction.commit(change, to_cache.take()).await? {
                 Commit::At(revision) => break revision,
                 Commit::ObjectChanged(revision) => return Ok(Outcome::ObjectChanged(revision)),
                 // Only another key changed, such as a quota, so only the commit is repeated.
@@ -260,8 +260,27 @@ impl Writer<'_> {
             Some(encoded) => encoded.at(revision),
             None => entry.encoded().at(revision),
         };
-        written(json, revision, disposition == Disposition::Remove)
+        respond(json, revision, disposition == Disposition::Remove)
     }
+}
+
+/// Runs the built-in admission plugins, and then the webhooks and policies of `review`.
+async fn admit(
+    admission: &mut Admission<'_>,
+    review: Option<&Review<'_>>,
+    old: &dyn Object,
+) -> Result<(), ApiError> {
+    // Admission sees a deletion as a write that has an old object, but no new one (`None`).
+    lists::mutate(admission, None, Some(old)).await?;
+    lists::restrict_nodes(admission, None, Some(old))?;
+    lists::validate(admission, None, Some(old)).await?;
+    if let Some(review) = review {
+        if review.mutates(None, Some(old)) {
+            Box::pin(review.mutate(None, Some(old), &mut Rounds::default())).await?;
+        }
+        Box::pin(review.validate(None, Some(old))).await?;
+    }
+    Ok(())
 }
 
 /// Decodes the object that is to be deleted. `is_reviewed` means that webhooks or policies will see
@@ -292,15 +311,16 @@ fn prepare(
 ) -> Disposition {
     let resource = target.resource();
     // The kind's default propagation policy applies only if no finalizer has selected a policy.
-    let undecided = || {
-        !new.meta()
+    let is_policy_finalizer = |name: &String| name == ORPHAN || name == FOREGROUND;
+    let orphans_by_default = resource.orphans()
+        && !new
+            .meta()
             .finalizers
             .iter()
             .flatten()
-            .any(|finalizer| finalizer == ORPHAN || finalizer == FOREGROUND)
-    };
-    let by_default = (resource.orphans() && undecided()).then_some(Propagation::Orphan);
-    set_propagation_finalizer(new.meta_mut(), options.propagation.or(by_default));
+            .any(is_policy_finalizer);
+    let default_policy = orphans_by_default.then_some(Propagation::Orphan);
+    set_propagation_finalizer(new.meta_mut(), options.propagation.or(default_policy));
     let held = resource.held(new);
     let disposition = mark(new, grace, held);
     if disposition != Disposition::Remove
@@ -326,6 +346,10 @@ enum Disposition {
 /// Sets the deletion timestamp and the grace period, or decides to remove the object now. `held`
 /// means that a finalizer or a rule of the kind delays the removal. A grace period that has begun
 /// can only be shortened.
+///
+/// For example, a deletion at 12:00:00 with 30 seconds sets the timestamp to 12:00:30. A later
+/// deletion with 10 seconds moves it to 12:00:10, and one with 0 seconds removes the object, unless
+/// it is held.
 fn mark(object: &mut dyn Object, grace: Grace, held: bool) -> Disposition {
     let now = time::now();
     let meta = object.meta_mut();
@@ -334,30 +358,37 @@ fn mark(object: &mut dyn Object, grace: Grace, held: bool) -> Disposition {
         _ => 0,
     };
     match (&meta.deletion_timestamp, requested_seconds) {
+        // The first deletion begins the grace period.
         (None, seconds) if seconds > 0 => {
             meta.deletion_timestamp = Some(time::time(time::after(now, seconds)));
             meta.deletion_grace_period_seconds = Some(seconds);
             bump_generation(meta);
             Disposition::Keep
         }
+        // A repeated deletion with a grace period can only move the timestamp to an earlier time.
         (Some(at), seconds) if seconds > 0 => {
-            let running = meta.deletion_grace_period_seconds.unwrap_or(0);
-            if running == 0 && !held {
+            let current_seconds = meta.deletion_grace_period_seconds.unwrap_or(0);
+            // The object was only waiting because it was held, and no longer is.
+            if current_seconds == 0 && !held {
                 return Disposition::Remove;
             }
-            if seconds < running {
-                meta.deletion_timestamp = Some(time::time(time::after(at.0, seconds - running)));
+            if seconds < current_seconds {
+                meta.deletion_timestamp =
+                    Some(time::time(time::after(at.0, seconds - current_seconds)));
                 meta.deletion_grace_period_seconds = Some(seconds);
             }
             Disposition::Keep
         }
+        // The remaining arms have no grace period, so only a held object stays.
         (_, _) if !held => Disposition::Remove,
+        // The first deletion of a held object marks it.
         (None, _) => {
             meta.deletion_timestamp = Some(time::time(now));
             meta.deletion_grace_period_seconds = Some(0);
             bump_generation(meta);
             Disposition::Keep
         }
+        // A repeated deletion of a held object ends any grace period that has begun.
         (Some(_), _) => {
             if meta.deletion_grace_period_seconds.unwrap_or(0) != 0 {
                 meta.deletion_timestamp = Some(time::time(now));
@@ -388,10 +419,14 @@ fn set_propagation_finalizer(meta: &mut ObjectMeta, propagation: Option<Propagat
         Some(Propagation::Background) => None,
     };
     let mut finalizers = meta.finalizers.take().unwrap_or_default();
+    // Remove the finalizers of other policies, and then add the wanted one if it is missing.
     finalizers
         .retain(|name| wanted == Some(name.as_str()) || (name != ORPHAN && name != FOREGROUND));
-    let missing = wanted.filter(|wanted| finalizers.iter().all(|name| name != wanted));
-    finalizers.extend(missing.map(str::to_owned));
+    if let Some(wanted) = wanted
+        && finalizers.iter().all(|name| name != wanted)
+    {
+        finalizers.push(wanted.to_owned());
+    }
     meta.finalizers = (!finalizers.is_empty()).then_some(finalizers);
 }
 

@@ -1,7 +1,7 @@
 //! Turns an object and its managedFields into the bytes to store. See `docs/adr/084-*`.
 //!
-//! [`plain`] is the reference implementation. For built-in kinds, [`text`] is a fast path that gives the same bytes without
-//! decoding managedFields or parsing the result.
+//! [`plain`] is the reference implementation. For built-in kinds, [`text`] is a fast path that
+//! gives the same bytes without decoding managedFields or parsing the result.
 
 mod document;
 #[cfg(test)]
@@ -26,17 +26,31 @@ pub(super) fn for_storage(
     managed_fields: &[u8],
     old: Option<&Stored>,
 ) -> Result<Encoded, ApiError> {
-    let fast_path = || {
-        // An empty list is not stored.
-        let list = (EMPTY_MANAGED_FIELDS != managed_fields)
-            .then_some(str::from_utf8(managed_fields).ok()?);
-        // For an update, copy the unchanged top-level fields ("members") from the stored bytes. If
-        // that is not possible, encode the whole object.
-        let spliced =
-            old.and_then(|old| text::members(&old.entry, &changed_members(new, old)?, list));
-        spliced.or_else(|| text::object(target, new, list))
-    };
-    fast_path().map_or_else(|| plain(target, new, managed_fields), Ok)
+    match fast_path(target, new, managed_fields, old) {
+        Some(encoded) => Ok(encoded),
+        None => plain(target, new, managed_fields),
+    }
+}
+
+/// Returns `None` if the object needs [`plain`].
+fn fast_path(
+    target: &Target,
+    new: &dyn Object,
+    managed_fields: &[u8],
+    old: Option<&Stored>,
+) -> Option<Encoded> {
+    let list_text = str::from_utf8(managed_fields).ok()?;
+    // An empty list is not stored.
+    let list = (EMPTY_MANAGED_FIELDS != managed_fields).then_some(list_text);
+    // For an update, copy the unchanged top-level fields ("members") from the stored bytes. If that
+    // is not possible, encode the whole object.
+    if let Some(old) = old
+        && let Some(changed) = changed_members(new, old)
+        && let Some(spliced) = text::members(&old.entry, &changed, list)
+    {
+        return Some(spliced);
+    }
+    text::object(target, new, list)
 }
 
 fn plain(target: &Target, new: &dyn Object, managed_fields: &[u8]) -> Result<Encoded, ApiError> {
@@ -70,7 +84,10 @@ pub(super) fn for_comparison<'a>(
 /// old object is known to equal its stored bytes (`is_verbatim`), since only then can the unchanged
 /// fields be copied from those bytes.
 fn changed_members(new: &dyn Object, old: &Stored) -> Option<members::Changed> {
-    members::changed(new, &*Some(old).filter(|old| old.is_verbatim)?.object)
+    if !old.is_verbatim {
+        return None;
+    }
+    members::changed(new, &*old.object)
 }
 
 pub(super) fn set_managed_fields(object: &mut dyn Object, json: &[u8]) -> Result<(), ApiError> {

@@ -58,7 +58,8 @@ impl<'a> InProcess<'a> {
     }
 
     /// Reserves the memory to decode `added` bytes of JSON and the stored object, if there is one.
-    /// It waits until that memory is available.
+    /// It waits until that memory is available. The two reservations are from the caller's own
+    /// budget and from that of all controllers. A small object needs none.
     pub(crate) async fn reserve(self, target: &Target, added: usize) -> Option<[Reservation; 2]> {
         let stored = self.pipeline.store.snapshot().entry(&target.key());
         let bytes = added + stored.map_or(0, |entry| entry.json.len());
@@ -89,11 +90,10 @@ impl<'a> InProcess<'a> {
                 return Box::pin(self.replace_metadata(target, &*object)).await;
             }
             // The first attempt uses the object that is already decoded. A retry decodes it again.
-            let mut first = Some(object);
-            let edit = |_: &Current<'_>| {
-                first
-                    .take()
-                    .map_or_else(|| input.object(&target.resource_type), Ok)
+            let mut decoded = Some(object);
+            let edit = |_: &Current<'_>| match decoded.take() {
+                Some(object) => Ok(object),
+                None => input.object(&target.resource_type),
             };
             self.writer()
                 .update(Request::update(&target), Origin::Client, edit)
@@ -112,10 +112,8 @@ impl<'a> InProcess<'a> {
         target: Target,
         object: &dyn Object,
     ) -> Result<Written, ApiError> {
-        let (meta, entry) = (
-            object.meta(),
-            self.pipeline.store.snapshot().entry(&target.key()),
-        );
+        let meta = object.meta();
+        let entry = self.pipeline.store.snapshot().entry(&target.key());
         let stored = entry.and_then(|entry| target.resource().decode_stored(&entry.json).ok());
         let is_garbage_collection = stored.is_some_and(|stored_object| {
             stored_object.meta().finalizers != meta.finalizers
@@ -141,11 +139,14 @@ impl<'a> InProcess<'a> {
     /// If the kind has a conversion webhook, changes the target to the version that its object is
     /// stored in, so that the object can be read without the webhook.
     fn as_stored(self, target: Target) -> Target {
-        let entry = conversion::rules(&target.resource_type)
-            .and_then(|_| self.pipeline.store.snapshot().entry(&target.key()));
-        match entry.and_then(|entry| {
-            conversion::stored_type(&self.pipeline.converter, &target.resource_type, &entry.json)
-        }) {
+        if conversion::rules(&target.resource_type).is_none() {
+            return target;
+        }
+        let Some(entry) = self.pipeline.store.snapshot().entry(&target.key()) else {
+            return target;
+        };
+        let converter = &self.pipeline.converter;
+        match conversion::stored_type(converter, &target.resource_type, &entry.json) {
             Some(resource_type) => Target::new(
                 &resource_type,
                 target.namespace,

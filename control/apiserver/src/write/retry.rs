@@ -1,4 +1,12 @@
 //! Decides whether a write or a deletion is tried again, and on which snapshot.
+//!
+//! The first attempt uses this server's local snapshot, which may lag behind the leader. There are
+//! two reasons to try again:
+//!
+//! - The commit found that a concurrent write has changed the object.
+//! - The attempt ended without a commit, and the snapshot turns out to be stale. For example, a
+//!   client creates a pod through server A, and at once patches it through server B. B has not
+//!   applied the create yet, and would respond with 404.
 
 use super::{Target, Writer, Written};
 use crate::request::{freshness, offload};
@@ -7,9 +15,9 @@ use caravel_store::Snapshot;
 
 /// After this many attempts, the client gets the conflict.
 const MAX_ATTEMPTS: usize = 8;
-/// The limit on attempts for a write that passes through webhooks or policies. Such a write is
+/// The limit on attempts for a write that webhooks or policies review. Such a write is
 /// slower, and so conflicts more often. The request's deadline still applies.
-const MAX_ATTEMPTS_WITH_WEBHOOKS: usize = 64;
+const MAX_ATTEMPTS_IF_REVIEWED: usize = 64;
 
 /// The result of one attempt.
 pub(super) enum Outcome {
@@ -56,13 +64,12 @@ impl<'a> Retry<'a> {
             },
         };
         self.attempts += 1;
-        if self.attempts
-            >= if is_reviewed {
-                MAX_ATTEMPTS_WITH_WEBHOOKS
-            } else {
-                MAX_ATTEMPTS
-            }
-        {
+        let max_attempts = if is_reviewed {
+            MAX_ATTEMPTS_IF_REVIEWED
+        } else {
+            MAX_ATTEMPTS
+        };
+        if self.attempts >= max_attempts {
             return Err(ApiError::stale(
                 &self.target.resource_type,
                 &self.target.name,
@@ -88,11 +95,13 @@ impl<'a> Retry<'a> {
             // A write that produced no new revision was a no-op.
             Ok(Outcome::Written(written)) => !written.created && written.revision <= revision,
             Ok(Outcome::ObjectChanged(_)) => false,
+            // Forbidden, NotFound, Conflict and Invalid can all depend on stored objects.
             Err(error) => matches!(error.code, 403 | 404 | 409 | 422),
         };
-        if !is_unconfirmed || std::mem::replace(&mut self.has_refreshed, true) {
+        if !is_unconfirmed || self.has_refreshed {
             return Ok(None);
         }
+        self.has_refreshed = true;
         let fresh = freshness::current(&self.writer.pipeline.store).await?;
         Ok((fresh.revision() > revision).then_some(fresh))
     }

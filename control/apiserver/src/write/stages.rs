@@ -1,6 +1,11 @@
 //! The stages of a create, an update, a patch and an apply. [`Writer::attempt`] lists them, and
 //! `stages/` has their code. A `Writer` performs writes as one user.
 //!
+//! There are two nested retry loops:
+//!
+//! - If the object itself has changed concurrently, [`Writer::write`] repeats the whole attempt.
+//! - If only another object has changed, such as a quota, `attempt` repeats just its last stages.
+//!
 //! In Kubernetes, the stages up to mutating admission are in
 //! `endpoints/handlers/{create,update,patch}.go`, and the later ones in
 //! `registry/generic/registry/store.go`.
@@ -62,8 +67,11 @@ struct Write<'a> {
 /// and the generated name and UID, so that webhooks see the same object in each attempt.
 #[derive(Default)]
 struct Shared<'a> {
+    /// The latest attempt's operation, with the webhooks and policies for that operation if there
+    /// are any. It is `None` until the first attempt has looked them up.
     review: Option<(Operation, Option<Box<Review<'a>>>)>,
     identity: prepare::Identity,
+    /// The number of creates that have failed because the name was taken.
     collisions: usize,
 }
 
@@ -88,16 +96,21 @@ impl<'w> Writer<'w> {
                     // Retry as if a concurrent write had come first.
                     Ok(Outcome::ObjectChanged(Revision(0)))
                 }
+                // AlreadyExists is final, so `retry` need not check it on a newer snapshot.
                 Err(error) if error.is_already_exists() => return Err(error),
                 outcome => outcome,
             };
-            let is_reviewed = matches!(shared.review, Some((_, Some(_))));
+            let is_reviewed = shared
+                .review
+                .as_ref()
+                .is_some_and(|(_, review)| review.is_some());
             if let Some(written) = retry.finish_or_retry(outcome, is_reviewed).await? {
                 return Ok(written);
             }
         }
     }
 
+    /// Runs the stages once, on the old object in `snapshot`. Each call on `write` is one stage.
     async fn attempt(
         &self,
         request: Request<'_>,
@@ -113,6 +126,8 @@ impl<'w> Writer<'w> {
         // `1073741824`, to the same text in both objects, so that the later stages can compare with
         // `==`.
         write.track_fields(&mut new)?;
+        // Mutating admission runs first. The kind's strategy then resets the fields that the writer
+        // may not set, and a new object gets its UID.
         write.mutate(&mut new, &mut shared.identity).await?;
         write.prepare(&mut *new, &mut shared.identity);
 
@@ -147,9 +162,13 @@ impl Shared<'_> {
     /// missing object is retried as an update of the object that has appeared.
     fn retry_after_collision(&mut self, request: Request<'_>) -> bool {
         self.collisions += 1;
-        matches!(self.review, Some((Operation::Create, _)))
-            && self.collisions <= MAX_COLLISIONS
-            && (self.identity.forget_generated_name() || !matches!(request.verb, Verb::Create))
+        let was_creating = matches!(self.review, Some((Operation::Create, _)));
+        if !was_creating || self.collisions > MAX_COLLISIONS {
+            return false;
+        }
+        let had_generated_name = self.identity.forget_generated_name();
+        let can_become_update = !matches!(request.verb, Verb::Create);
+        had_generated_name || can_become_update
     }
 }
 

@@ -23,6 +23,7 @@ pub(super) fn is_cacheable(target: &Target) -> bool {
 /// The managedFields of an object that has none.
 pub(super) const EMPTY_MANAGED_FIELDS: Bytes = Bytes::from_static(b"[]");
 
+/// The old object of a write, with the store's entry that it was loaded from.
 pub(super) struct Stored {
     pub entry: Arc<Entry>,
     /// The entry's JSON, or the result of converting it to the request's version with a webhook.
@@ -118,7 +119,7 @@ pub(super) fn with_cached(txn: Txn, mut object: Box<dyn Object>) -> Txn {
     }
     txn.with_decoded(move |revision| {
         object.meta_mut().resource_version = Some(revision.to_string());
-        let object: Box<dyn Any + Send + Sync> = object;
-        Arc::from(object)
+        let type_erased: Box<dyn Any + Send + Sync> = object;
+        Arc::from(type_erased)
     })
 }

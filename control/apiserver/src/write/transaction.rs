@@ -66,11 +66,11 @@ impl<'a> Transaction<'a> {
             txn = stored::with_cached(txn, object);
         }
         let charges = std::mem::take(&mut self.admission.charges);
-        let revision = match writer.propose(txn, charges).await? {
+        let dependency_revision = match writer.propose(txn, charges).await? {
             Proposed::Done(done) => {
-                return Ok(Commit::At(
-                    *done.revisions.first().unwrap_or(&done.revision),
-                ));
+                // `change` is the first of the transaction's changes.
+                let revision = *done.revisions.first().unwrap_or(&done.revision);
+                return Ok(Commit::At(revision));
             }
             Proposed::Conflict(key, revision) if key == target.key() => {
                 return Ok(Commit::ObjectChanged(revision));
@@ -88,7 +88,7 @@ impl<'a> Transaction<'a> {
                 .get(&target.namespace, Default::default);
             self.namespace_lock = Some(lock.lock_owned().await);
         }
-        self.admission.snapshot = writer.snapshot_after_conflict(revision).await?;
+        self.admission.snapshot = writer.snapshot_after_conflict(dependency_revision).await?;
         // The retry repeats the work, so a large write must again wait for a permit to do CPU-heavy
         // work.
         offload::reserve_again().await;

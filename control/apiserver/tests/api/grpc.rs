@@ -346,6 +346,7 @@ async fn a_large_deleted_collection_is_counted_but_returned_only_in_part() {
         .await
         .unwrap()
         .into_inner();
+    // All five are deleted, but only three fit into the response.
     assert_eq!((deleted.count, deleted.objects.len()), (5, 3));
 }
 

@@ -41,19 +41,12 @@ async fn the_body_of_a_refused_request_is_drained() {
     let api = server().await;
     let (merge, text) = ("application/merge-patch+json", "text/plain");
     let one = format!("{CONFIG_MAPS}/one");
-    for (version, user, method, path, content_type, status, chunks_read) in [
-        (Version::HTTP_2, "nobody", "PATCH", &*one, merge, 403, 3),
-        (Version::HTTP_11, "nobody", "PATCH", &*one, merge, 403, 3),
-        (Version::HTTP_2, "admin", "PATCH", &*one, text, 415, 3),
-        (
-            Version::HTTP_2,
-            "admin",
-            "PATCH",
-            CONFIG_MAPS,
-            merge,
-            405,
-            3,
-        ),
+    let chunk_count = 3;
+    for (version, user, method, path, content_type, status) in [
+        (Version::HTTP_2, "nobody", "PATCH", &*one, merge, 403),
+        (Version::HTTP_11, "nobody", "PATCH", &*one, merge, 403),
+        (Version::HTTP_2, "admin", "PATCH", &*one, text, 415),
+        (Version::HTTP_2, "admin", "PATCH", CONFIG_MAPS, merge, 405),
         (
             Version::HTTP_2,
             "admin",
@@ -61,13 +54,12 @@ async fn the_body_of_a_refused_request_is_drained() {
             "/apis/a.b/v1/c",
             text,
             404,
-            3,
         ),
-        (Version::HTTP_2, "admin", "POST", "/healthz", text, 405, 3),
+        (Version::HTTP_2, "admin", "POST", "/healthz", text, 405),
     ] {
         let sent = Arc::new(AtomicUsize::new(0));
         let count = sent.clone();
-        let pieces = futures::stream::iter(0..3).map(move |_| {
+        let chunks = futures::stream::iter(0..chunk_count).map(move |_| {
             count.fetch_add(1, Ordering::Relaxed);
             Ok(Frame::data(Bytes::from_static(b"{}")))
         });
@@ -82,17 +74,18 @@ async fn the_body_of_a_refused_request_is_drained() {
             .uri(path)
             .header("content-type", content_type)
             .extension(UserInfo::new(user, groups))
-            .body(StreamBody::new(pieces).boxed_unsync())
+            .body(StreamBody::new(chunks).boxed_unsync())
             .unwrap();
         let response = api.handle(request).await;
         assert_eq!(response.status(), status, "{method} {path}");
-        assert_eq!(sent.load(Ordering::Relaxed), chunks_read, "{method} {path}");
+        assert_eq!(sent.load(Ordering::Relaxed), chunk_count, "{method} {path}");
     }
 }
 
 #[tokio::test]
 async fn each_request_gets_the_expected_status_and_body() {
     let api = server().await;
+    let oversized = "x".repeat(4 * 1024 * 1024);
     let deep = format!("{}1{}", "{\"a\":".repeat(10_000), "}".repeat(10_000));
     let one = format!("{CONFIG_MAPS}/one");
     // The rows run in order, so later ones see the effects of earlier ones. The columns are the
@@ -105,7 +98,7 @@ async fn each_request_gets_the_expected_status_and_body() {
         ("POST", format!("yaml:{CONFIG_MAPS}"), "a: [b".into(), 400, "/reason", "BadRequest"),
         ("POST", CONFIG_MAPS.into(), deep, 400, "/message", "the object provided is unrecognized: exceeded max depth"),
         ("POST", format!("text:{CONFIG_MAPS}"), config_map("x"), 415, "/reason", "UnsupportedMediaType"),
-        ("POST", CONFIG_MAPS.into(), "x".repeat(4 << 20), 413, "/reason", "RequestEntityTooLarge"),
+        ("POST", CONFIG_MAPS.into(), oversized, 413, "/reason", "RequestEntityTooLarge"),
         ("POST", CONFIG_MAPS.into(), config_map("Bad_Name"), 422, "/reason", "Invalid"),
         ("POST", format!("{CONFIG_MAPS}?dryRun=All"), config_map("dry"), 201, "/metadata/name", "dry"),
         ("GET", format!("{CONFIG_MAPS}/dry"), String::new(), 404, "/message", "configmaps \"dry\" not found"),

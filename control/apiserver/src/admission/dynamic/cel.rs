@@ -94,14 +94,19 @@ impl<'a> Scope<'a> {
     /// Whether all match conditions are true. If any condition is false, errors in the other
     /// conditions are ignored.
     pub(super) fn all_conditions_hold(&self, conditions: &[Expression]) -> Result<bool, String> {
-        let (mut budget, mut result) = (Budget::of(CONDITIONS_COST), Ok(true));
+        let mut budget = Budget::of(CONDITIONS_COST);
+        let mut first_error = None;
         for condition in conditions {
             match self.test(condition, &mut budget) {
+                Ok(true) => {}
                 Ok(false) => return Ok(false),
-                outcome => result = result.and(outcome),
+                Err(error) => first_error = first_error.or(Some(error)),
             }
         }
-        result
+        match first_error {
+            Some(error) => Err(error),
+            None => Ok(true),
+        }
     }
 
     fn namespace(&self) -> Value {

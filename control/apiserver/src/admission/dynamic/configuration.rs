@@ -1,5 +1,10 @@
 //! Compiles and caches the admission webhooks, policies and bindings in a snapshot of the
 //! datastore. Each object is compiled once per revision.
+//!
+//! `Cache::current` is the entry point. If any of those objects has changed,
+//! `Configuration::updated` compiles the changed ones with the functions in `KINDS`, and sorts the
+//! results into the mutating and the validating `Phase`. Every write has its own revision, so a
+//! revision identifies one version of one object.
 
 use super::matching::Matcher;
 use caravel_api::{ApiError, KeyRange, Kind, Revision};
@@ -89,16 +94,19 @@ type Compile = fn(&Arc<Entry>) -> Result<Compiled, Undecodable>;
 /// For each configuration kind: its key range, whether it is mutating, and the function that
 /// compiles one object. Policies are listed before the bindings that refer to them.
 static KINDS: LazyLock<[(KeyRange, bool, Compile); 6]> = LazyLock::new(|| {
-    fn kind<K: Kind>(mutating: bool, compile: Compile) -> (KeyRange, bool, Compile) {
-        (K::resource_type().prefix(None), mutating, compile)
+    fn mutating<K: Kind>(compile: Compile) -> (KeyRange, bool, Compile) {
+        (K::resource_type().prefix(None), true, compile)
+    }
+    fn non_mutating<K: Kind>(compile: Compile) -> (KeyRange, bool, Compile) {
+        (K::resource_type().prefix(None), false, compile)
     }
     [
-        kind::<MutatingWebhookConfiguration>(true, mutating_webhooks),
-        kind::<MutatingAdmissionPolicy>(true, mutating_policy),
-        kind::<MutatingAdmissionPolicyBinding>(true, mutating_binding),
-        kind::<ValidatingWebhookConfiguration>(false, validating_webhooks),
-        kind::<ValidatingAdmissionPolicy>(false, validating_policy),
-        kind::<ValidatingAdmissionPolicyBinding>(false, validating_binding),
+        mutating::<MutatingWebhookConfiguration>(mutating_webhooks),
+        mutating::<MutatingAdmissionPolicy>(mutating_policy),
+        mutating::<MutatingAdmissionPolicyBinding>(mutating_binding),
+        non_mutating::<ValidatingWebhookConfiguration>(validating_webhooks),
+        non_mutating::<ValidatingAdmissionPolicy>(validating_policy),
+        non_mutating::<ValidatingAdmissionPolicyBinding>(validating_binding),
     ]
 });
 
@@ -122,12 +130,12 @@ impl Cache {
         if revisions.peek().is_none() {
             return Ok(None);
         }
-        let known = self.0.lock().clone();
-        if revisions.eq(known.sources.iter().map(|(revision, _)| *revision)) {
-            return Ok(Some(known));
+        let cached = self.0.lock().clone();
+        if revisions.eq(cached.sources.iter().map(|(revision, _)| *revision)) {
+            return Ok(Some(cached));
         }
         // Compiling CEL is slow and needs a large stack, which `blocking` provides.
-        let next = Arc::new(blocking(|| known.updated(snapshot)).map_err(ApiError::internal)?);
+        let next = Arc::new(blocking(|| cached.updated(snapshot)).map_err(ApiError::internal)?);
         *self.0.lock() = next.clone();
         Ok(Some(next))
     }
@@ -136,12 +144,14 @@ impl Cache {
 impl Configuration {
     /// Builds the configuration of `snapshot`, and reuses the unchanged objects of `self`.
     fn updated(&self, snapshot: &Snapshot) -> Result<Self, Undecodable> {
-        let known: HashMap<_, _> = self
+        let by_revision: HashMap<_, _> = self
             .sources
             .iter()
             .map(|(revision, compiled)| (revision.0, compiled))
             .collect();
-        let (mut next, mut policies) = (Self::default(), HashMap::new());
+        let mut next = Self::default();
+        // Bindings look up their policy here, by whether it is mutating and by its name.
+        let mut policies = HashMap::new();
         for (keys, mutating, compile) in KINDS.iter() {
             let phase = if *mutating {
                 &mut next.mutating
@@ -149,24 +159,28 @@ impl Configuration {
                 &mut next.validating
             };
             for entry in snapshot.list(keys) {
-                let compiled = known
-                    .get(&entry.revision.0)
-                    .map_or_else(|| compile(entry), |compiled| Ok((*compiled).clone()))?;
+                let compiled = match by_revision.get(&entry.revision.0) {
+                    Some(&unchanged) => unchanged.clone(),
+                    None => compile(entry)?,
+                };
                 match compiled.clone() {
                     Compiled::Webhooks(hooks) => phase.webhooks.extend(hooks),
                     Compiled::Policy(policy) => {
-                        drop(policies.insert((*mutating, policy.name.clone()), policy))
+                        policies.insert((*mutating, policy.name.clone()), policy);
                     }
+                    // A policy is invoked once for each of its bindings. A binding without a policy
+                    // is ignored.
                     Compiled::Binding(binding) => {
-                        let policy = policies.get(&(*mutating, binding.policy.clone()));
-                        phase
-                            .policies
-                            .extend(policy.map(|policy| (policy.clone(), binding)));
+                        if let Some(policy) = policies.get(&(*mutating, binding.policy.clone())) {
+                            phase.policies.push((policy.clone(), binding));
+                        }
                     }
                 }
                 next.sources.push((entry.revision, compiled));
             }
-            phase.policies.sort_by(|a, b| a.0.name.cmp(&b.0.name));
+            phase
+                .policies
+                .sort_by(|(one, _), (other, _)| one.name.cmp(&other.name));
         }
         Ok(next)
     }
@@ -193,7 +207,9 @@ fn conditions(list: Option<&[MatchCondition]>, has_params: bool) -> Vec<Expressi
         .collect()
 }
 
-fn variables(
+/// Compiles a policy's variables, and declares each in `environment` for the expressions that
+/// follow.
+fn compile_variables(
     environment: &mut Environment,
     list: Option<Vec<Variable>>,
 ) -> HashMap<String, Expression> {
@@ -243,7 +259,7 @@ fn validating_policy(entry: &Arc<Entry>) -> Result<Compiled, Undecodable> {
         .clone()
         .unwrap_or_default();
     let environment = &mut Environment::new(spec.param_kind.is_some());
-    let variables = variables(environment, spec.variables);
+    let variables = compile_variables(environment, spec.variables);
     let validations = spec.validations.into_iter().flatten().map(|validation| {
         let test = expression(environment, &validation.expression, Purpose::Condition);
         let message = validation
@@ -285,7 +301,7 @@ fn mutating_policy(entry: &Arc<Entry>) -> Result<Compiled, Undecodable> {
         .clone()
         .unwrap_or_default();
     let environment = &mut Environment::new(spec.param_kind.is_some());
-    let variables = variables(environment, spec.variables);
+    let variables = compile_variables(environment, spec.variables);
     let mutations = spec.mutations.into_iter().flatten().map(|mutation| {
         let (purpose, source) = match mutation.json_patch {
             Some(patch) => (Purpose::JsonPatch, patch.expression),

@@ -26,27 +26,26 @@ pub(crate) async fn admit(
     // The name in a proxy's path may be `scheme:name:port`. Rules are matched against the bare
     // name, so that a client cannot evade them by adding a port.
     let parts: Vec<&str> = target.name.split(':').collect();
-    let name = parts[usize::from(parts.len() == 3)].to_owned();
-    // There is no review if no rule matches. The closure builds the AdmissionRequest's field
-    // `options`, which is null for CONNECT.
-    let Some(review) = Review::of(
-        caller,
-        &Target {
-            name,
-            ..target.clone()
-        },
-        "CONNECT",
-        &|| Value::Null,
-    )?
-    else {
+    let bare_name = match parts[..] {
+        [_scheme, name, _port] => name,
+        _ => parts[0],
+    };
+    let bare_target = Target {
+        name: bare_name.to_owned(),
+        ..target.clone()
+    };
+    // The AdmissionRequest's own field `options`, such as CreateOptions, is null for CONNECT.
+    let no_operation_options = || Value::Null;
+    let Some(review) = Review::of(caller, &bare_target, "CONNECT", &no_operation_options)? else {
+        // No webhook or policy matches the request.
         return Ok(None);
     };
-    let options = options(context, target);
-    let mut admitted = Box::pin(review.admit_body(options.clone())).await?;
+    let requested = requested_options(context, target);
+    let mut admitted = Box::pin(review.admit_body(requested.clone())).await?;
     if let Some(members) = admitted.as_object_mut() {
         members.retain(|key, _| key != "apiVersion" && key != "kind");
     }
-    if admitted == options {
+    if admitted == requested {
         return Ok(None);
     }
     if target.subresource == "proxy" {
@@ -54,15 +53,22 @@ pub(crate) async fn admit(
             "admission changed the path of a proxy request, which is not supported",
         ));
     }
+    Ok(Some(to_query(&admitted)))
+}
+
+/// Converts an options object back to a query. A list becomes a repeated parameter.
+fn to_query(options: &Value) -> Query {
     let mut pairs = Vec::new();
-    for (key, value) in admitted.as_object().into_iter().flatten() {
-        for value in value
-            .as_array()
-            .map_or(std::slice::from_ref(value), Vec::as_slice)
-        {
-            let text = value
-                .as_str()
-                .map_or_else(|| value.to_string(), str::to_owned);
+    for (key, member) in options.as_object().into_iter().flatten() {
+        let values = match member {
+            Value::Array(items) => items.as_slice(),
+            single => std::slice::from_ref(single),
+        };
+        for value in values {
+            let text = match value {
+                Value::String(text) => text.clone(),
+                other => other.to_string(),
+            };
             pairs.push(format!(
                 "{}={}",
                 percent::encode(key),
@@ -70,12 +76,12 @@ pub(crate) async fn admit(
             ));
         }
     }
-    Ok(Some(Query::parse(Some(&pairs.join("&")))))
+    Query::parse(Some(&pairs.join("&")))
 }
 
 /// Builds the options object, such as a PodExecOptions, from the request. False and empty options
 /// are omitted.
-fn options(context: &RequestContext, target: &Target) -> Value {
+fn requested_options(context: &RequestContext, target: &Target) -> Value {
     let query = &context.query;
     let mut options = match target.subresource {
         "proxy" => {

@@ -52,7 +52,9 @@ impl Matcher {
     /// Builds the matcher of a webhook. A webhook without rules matches nothing.
     pub(super) fn of_webhook(resources: &MatchResources) -> Self {
         let mut matcher = Self::new(Some(resources));
-        matcher.rules.get_or_insert_default();
+        if matcher.rules.is_none() {
+            matcher.rules = Some(Vec::new());
+        }
         matcher
     }
 
@@ -82,15 +84,15 @@ impl Matcher {
         } else {
             1
         };
-        let matches_name = |rule: &NamedRuleWithOperations| match rule
-            .resource_names
-            .as_deref()
-            .unwrap_or_default()
-        {
-            [] => true,
-            names => subject.name.map_or(matches_unknown_name, |name| {
-                names.iter().any(|one| one == name)
-            }),
+        let matches_name = |rule: &NamedRuleWithOperations| {
+            let names = rule.resource_names.as_deref().unwrap_or_default();
+            if names.is_empty() {
+                return true;
+            }
+            match subject.name {
+                Some(name) => names.iter().any(|one| one == name),
+                None => matches_unknown_name,
+            }
         };
         let mut versions = subject.versions.iter().take(count);
         versions.find(|resource_type| {

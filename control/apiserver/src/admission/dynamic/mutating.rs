@@ -48,8 +48,8 @@ impl Rounds {
                 .is_some_and(|changes_seen| *changes_seen < self.changes)
     }
 
-    fn record_call(&mut self, position: usize, changed: bool, may_reinvoke: bool) {
-        self.changes += usize::from(changed);
+    fn record_call(&mut self, position: usize, has_changed: bool, may_reinvoke: bool) {
+        self.changes += usize::from(has_changed);
         if may_reinvoke {
             self.changes_seen.insert(position, self.changes);
         }
@@ -64,19 +64,21 @@ pub(super) async fn round(
     mut objects: Arc<Objects>,
     rounds: &mut Rounds,
 ) -> Result<Option<Arc<Objects>>, ApiError> {
-    let before = rounds.changes;
+    let changes_before = rounds.changes;
     for (position, (policy, binding)) in phase.policies.iter().enumerate() {
-        if rounds.is_due(position)
-            && !objects.new.is_null()
-            && let Some((mutated, changed)) =
-                policy::mutation::mutate(request, policy, binding, &objects).await?
-        {
-            if changed {
-                objects = with_mutation(request, &objects, &mutated).await?;
-            }
-            let may_reinvoke = policy.reinvokes_if_needed;
-            rounds.record_call(position, changed, may_reinvoke);
+        // A deletion has no new object to mutate.
+        if !rounds.is_due(position) || objects.new.is_null() {
+            continue;
         }
+        let Some((mutated, has_changed)) =
+            policy::mutation::mutate(request, policy, binding, &objects).await?
+        else {
+            continue;
+        };
+        if has_changed {
+            objects = with_mutation(request, &objects, &mutated).await?;
+        }
+        rounds.record_call(position, has_changed, policy.reinvokes_if_needed);
     }
     for (index, hook) in phase.webhooks.iter().enumerate() {
         let position = phase.policies.len() + index;
@@ -87,35 +89,28 @@ pub(super) async fn round(
         let Some(versioned) = webhook::objects_if_matched(request, hook, &objects).await? else {
             continue;
         };
-        let call = format!("round_{}_index_{index}", rounds.finished);
-        let patched = webhook::call(request, hook, &versioned, &call)
+        let call_id = format!("round_{}_index_{index}", rounds.finished);
+        let patched = webhook::call(request, hook, &versioned, &call_id)
             .await?
             .filter(|patched| *patched != versioned.new);
-        let record = json!({"configuration": hook.configuration, "webhook": hook.spec.name, "mutated": patched.is_some()});
+        let audit_record = json!({"configuration": hook.configuration, "webhook": hook.spec.name, "mutated": patched.is_some()});
         request.annotate(
-            format!("mutation.webhook.admission.k8s.io/{call}"),
-            &record.to_string(),
+            format!("mutation.webhook.admission.k8s.io/{call_id}"),
+            &audit_record.to_string(),
         );
-        rounds.record_call(
-            position,
-            patched.is_some(),
-            hook.spec.reinvocation_policy.as_deref() == Some("IfNeeded"),
-        );
+        let may_reinvoke = hook.spec.reinvocation_policy.as_deref() == Some("IfNeeded");
+        rounds.record_call(position, patched.is_some(), may_reinvoke);
         if let Some(patched) = patched {
-            objects = with_mutation(
-                request,
-                &objects,
-                &Objects::new(
-                    versioned.resource_type.clone(),
-                    patched,
-                    versioned.old.clone(),
-                ),
-            )
-            .await?;
+            let mutated = Objects::new(
+                versioned.resource_type.clone(),
+                patched,
+                versioned.old.clone(),
+            );
+            objects = with_mutation(request, &objects, &mutated).await?;
         }
     }
     rounds.finished += 1;
-    Ok((rounds.changes > before).then_some(objects))
+    Ok((rounds.changes > changes_before).then_some(objects))
 }
 
 /// Returns a copy of `objects` whose new object is `mutated.new`, converted to the API version of

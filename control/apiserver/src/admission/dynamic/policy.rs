@@ -41,14 +41,14 @@ async fn params(
     policy: &Policy,
     binding: &Binding,
 ) -> Result<Vec<Value>, String> {
-    let (Some(kind), Some(param_ref)) = (&policy.param_kind, &binding.param) else {
+    let (Some(param_kind), Some(param_ref)) = (&policy.param_kind, &binding.param) else {
         return Ok(vec![Value::Null]);
     };
     let dynamic = request.caller.dynamic;
     let failed = |why: &str| format!("failed to configure binding: {why}");
     let (version, kind) = (
-        kind.api_version.as_deref().unwrap_or_default(),
-        kind.kind.as_deref().unwrap_or_default(),
+        param_kind.api_version.as_deref().unwrap_or_default(),
+        param_kind.kind.as_deref().unwrap_or_default(),
     );
     let snapshot = dynamic.store.snapshot();
     let resource_type = snapshot
@@ -57,22 +57,22 @@ async fn params(
         .filter(|resource_type| resource_type.is_stored())
         .cloned();
     let resource_type = resource_type.ok_or_else(|| format!("failed to configure policy: failed to find resource referenced by paramKind: '{version}, Kind={kind}'"))?;
-    let namespace = match (
-        resource_type.is_namespaced(),
-        param_ref.namespace.as_deref().unwrap_or_default(),
-    ) {
-        (true, "") if request.target.namespace.is_empty() => {
-            return Err(failed(
-                "cannot use namespaced paramRef in policy binding that matches cluster-scoped resources",
-            ));
-        }
-        (true, "") => request.target.namespace.as_str(),
-        (true, given) | (false, given @ "") => given,
-        (false, _) => {
-            return Err(failed(
-                "paramRef.namespace must not be provided for a cluster-scoped `paramKind`",
-            ));
-        }
+    let given_namespace = param_ref.namespace.as_deref().unwrap_or_default();
+    if !resource_type.is_namespaced() && !given_namespace.is_empty() {
+        return Err(failed(
+            "paramRef.namespace must not be provided for a cluster-scoped `paramKind`",
+        ));
+    }
+    let uses_request_namespace = resource_type.is_namespaced() && given_namespace.is_empty();
+    if uses_request_namespace && request.target.namespace.is_empty() {
+        return Err(failed(
+            "cannot use namespaced paramRef in policy binding that matches cluster-scoped resources",
+        ));
+    }
+    let namespace = if uses_request_namespace {
+        request.target.namespace.as_str()
+    } else {
+        given_namespace
     };
     let found: Vec<_> = match &param_ref.selector {
         None => Vec::from_iter(

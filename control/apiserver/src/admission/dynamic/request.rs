@@ -4,6 +4,10 @@
 //! A request's `target` names its object. `target.version` is the resource in the API version that
 //! the client uses, and `target.resource_type` is the same resource in the server's internal
 //! version.
+//!
+//! For some requests, webhooks see another kind than the resource's own; `body_kind` names it. For
+//! `scale`, the objects are converted to Scales and back (`encode_objects`, `decode_mutated`).
+//! Other such bodies, such as an Eviction, arrive as JSON and are never converted.
 
 use super::Dynamic;
 use super::matching::{Matcher, Subject};
@@ -75,6 +79,7 @@ impl Objects {
 /// The name of a request's object, and the labels of the new and the old object.
 pub(super) struct NameAndLabels {
     name: String,
+    /// The labels of the new object and then those of the old object. An absent object has no item.
     labels: Vec<BTreeMap<String, String>>,
 }
 
@@ -84,23 +89,15 @@ impl NameAndLabels {
         new: Option<&dyn Object>,
         old: Option<&dyn Object>,
     ) -> Self {
-        // A Scale has no labels.
-        let labels = |object: &dyn Object| {
-            object
-                .meta()
-                .labels
-                .clone()
-                .filter(|_| request.body_kind.is_none())
+        let labels_of = |object: &dyn Object| match request.body_kind {
+            // A Scale has no labels.
+            Some(_) => BTreeMap::new(),
+            None => object.meta().labels.clone().unwrap_or_default(),
         };
+        let name_in_body = new.and_then(|new| new.meta().name.as_deref());
         Self {
-            name: request
-                .name(new.and_then(|new| new.meta().name.as_deref()))
-                .to_owned(),
-            labels: new
-                .into_iter()
-                .chain(old)
-                .map(|object| labels(object).unwrap_or_default())
-                .collect(),
+            name: request.name(name_in_body).to_owned(),
+            labels: new.into_iter().chain(old).map(labels_of).collect(),
         }
     }
 
@@ -134,6 +131,7 @@ impl<'a> Request<'a> {
     ) -> Self {
         let (requested, subresource) = (&target.version, target.subresource);
         let catalog = snapshot.catalog();
+        // The equivalent versions are those that share the storage and have the same subresource.
         let others = catalog.resource_types().filter(|resource_type| {
             requested.is_stored()
                 && resource_type.storage == requested.storage
@@ -142,6 +140,7 @@ impl<'a> Request<'a> {
         });
         let body_kind = match (requested.plural.as_str(), subresource) {
             (_, "scale") => Some(("autoscaling", "v1", "Scale")),
+            // The remaining special bodies exist only in the core group.
             _ if !requested.group.is_empty() => None,
             ("bindings", _) | (_, "binding") => Some(("", "v1", "Binding")),
             (_, "eviction") => Some(("policy", "v1", "Eviction")),
@@ -178,9 +177,10 @@ impl<'a> Request<'a> {
     /// The object's name. On creation it comes from the body, and is empty until a name has been
     /// generated.
     pub(super) fn name<'s>(&'s self, in_body: Option<&'s str>) -> &'s str {
-        match self.operation == "CREATE" && self.body_kind.is_none() {
-            true => in_body.unwrap_or_default(),
-            false => &self.target.name,
+        if self.operation == "CREATE" && self.body_kind.is_none() {
+            in_body.unwrap_or_default()
+        } else {
+            &self.target.name
         }
     }
 
@@ -200,9 +200,10 @@ impl<'a> Request<'a> {
             .store
             .snapshot()
             .entry(&resource_type.key("", name));
-        found
-            .map(Some)
-            .ok_or_else(|| ApiError::not_found(resource_type, name))
+        match found {
+            Some(entry) => Ok(Some(entry)),
+            None => Err(ApiError::not_found(resource_type, name)),
+        }
     }
 
     /// The API version in which `matcher` matches this request, or `None` if its rules or selectors
@@ -217,31 +218,34 @@ impl<'a> Request<'a> {
         else {
             return Ok(None);
         };
-        if !matcher.objects.is_empty()
-            && !name_and_labels
+        // The `objectSelector` may match either the new or the old object.
+        let is_object_selected = matcher.objects.is_empty()
+            || name_and_labels
                 .labels
                 .iter()
-                .any(|labels| matcher.objects.matches(labels))
-        {
+                .any(|labels| matcher.objects.matches(labels));
+        if !is_object_selected {
             return Ok(None);
         }
-        let selected = if matcher.namespaces.is_empty() {
+        let is_namespace_selected = if matcher.namespaces.is_empty() {
             true
         } else if self.is_namespace() {
-            // `name_and_labels.labels` has the new labels first and the stored ones last. A write
-            // to a subresource is matched by the stored labels.
+            // A Namespace is matched by its own labels: the new ones, or the stored ones in a write
+            // to a subresource.
             let labels = match self.target.subresource {
                 "" => name_and_labels.labels.first(),
                 _ => name_and_labels.labels.last(),
             };
             labels.is_some_and(|labels| matcher.namespaces.matches(labels))
         } else {
+            // Any other cluster-scoped object matches every `namespaceSelector`.
             self.namespace()?
                 .is_none_or(|namespace| matcher.namespaces.matches(&namespace.meta.labels))
         };
-        Ok(selected.then_some(resource_type))
+        Ok(is_namespace_selected.then_some(resource_type))
     }
 
+    /// The group, version and kind of the request's body in the API version `resource_type`.
     fn kind<'s>(&self, resource_type: &'s ResourceType) -> (&'s str, &'s str, &'s str) {
         self.body_kind.unwrap_or((
             &resource_type.group,
@@ -285,16 +289,14 @@ impl<'a> Request<'a> {
             "options": self.options,
         });
         let name = self.name(objects.new["metadata"]["name"].as_str());
+        let namespace = if self.is_namespace() {
+            name
+        } else {
+            &self.target.namespace
+        };
         for (field, value) in [
             ("name", name),
-            (
-                "namespace",
-                if self.is_namespace() {
-                    name
-                } else {
-                    &self.target.namespace
-                },
-            ),
+            ("namespace", namespace),
             ("subResource", self.target.subresource),
             ("requestSubResource", self.target.subresource),
         ] {
@@ -323,18 +325,20 @@ impl<'a> Request<'a> {
         old: Option<&dyn Object>,
     ) -> Result<Arc<Objects>, ApiError> {
         let resource_type = &self.target.version;
-        let shown = |object: Option<&dyn Object>| match object {
+        let encode = |object: Option<&dyn Object>| match object {
             None => Ok(Value::Null),
+            // Of the special bodies, only a Scale is derived from a stored object.
             Some(object) if self.body_kind.is_some() => {
                 scale::of(&self.target.resource_type, &object.to_value())
                     .map_err(ApiError::internal)
             }
             Some(object) => Ok(version::to_value(resource_type, object)),
         };
-        let (new, mut old) = (shown(new)?, shown(old)?);
+        let (new, mut old) = (encode(new)?, encode(old)?);
         // In a deletion, a custom resource is still in the version that it was stored in, so its
         // conversion webhook, if it has one, must convert it to the request's version.
         if self.operation == "DELETE" && conversion::has_webhook(resource_type) {
+            // A conversion by webhook does not use the argument `from`.
             old = self.convert(old, resource_type, resource_type).await?;
         }
         Ok(Objects::new(resource_type.clone(), new, Arc::new(old)))
@@ -382,9 +386,10 @@ impl<'a> Request<'a> {
             return Err("the mutated object is too large".to_owned());
         }
         if self.body_kind.is_some() {
-            return Some(mutated)
-                .filter(Value::is_object)
-                .ok_or_else(|| "the result is not an object".to_owned());
+            if !mutated.is_object() {
+                return Err("the result is not an object".to_owned());
+            }
+            return Ok(mutated);
         }
         let mut object =
             version::from_value(resource_type, mutated).map_err(|error| error.to_string())?;

@@ -1,8 +1,9 @@
 //! Calls one admission webhook and applies its failure policy. Follows
 //! `apiserver/pkg/admission/plugin/webhook`.
 //!
-//! `Request` is the API request under admission, and `Objects` holds its new and its old object as
-//! JSON.
+//! The caller first checks with `objects_if_matched` that the webhook applies, and then runs
+//! `call`. `Request` is the API request under admission, and `Objects` holds its new and its old
+//! object as JSON.
 
 pub(crate) mod health;
 mod response;
@@ -25,6 +26,21 @@ use tokio::time::Instant;
 /// object.
 const MAX_RESPONSE: usize = 4 << 20;
 
+/// The result of a call that has not failed. `failurePolicy` does not apply to it.
+enum Verdict {
+    Allowed,
+    /// The request is allowed, and this is its object after the webhook's patch.
+    Patched(Value),
+    Rejected(ApiError),
+}
+
+struct Fetched {
+    /// The webhook's response, or why the call has failed.
+    response: Result<Response, String>,
+    /// Whether the result is that of an earlier attempt of this write, so that no call was made.
+    is_from_cache: bool,
+}
+
 fn ignores_failures(hook: &Webhook) -> bool {
     hook.spec.failure_policy.as_deref() == Some("Ignore")
 }
@@ -34,10 +50,8 @@ fn ignores_failures(hook: &Webhook) -> bool {
 fn is_heartbeat(request: &Request<'_>) -> bool {
     let target = &request.target;
     request.caller.user.as_node().is_some()
-        && (
-            target.resource_type.group.as_str(),
-            target.resource_type.plural.as_str(),
-        ) == ("coordination.k8s.io", "leases")
+        && target.resource_type.group.as_str() == "coordination.k8s.io"
+        && target.resource_type.plural.as_str() == "leases"
         && target.namespace == "kube-node-lease"
 }
 
@@ -63,12 +77,13 @@ pub(super) async fn objects_if_matched(
     if hook.conditions.is_empty() {
         return Ok(Some(objects));
     }
-    let holds = || {
+    let evaluate_conditions = || {
         Scope::new(request, &objects, &caravel_cel::Value::Null, None)
             .all_conditions_hold(&hook.conditions)
     };
-    match cel::run(holds).await {
-        Ok(holds) => Ok(holds.then_some(objects)),
+    match cel::run(evaluate_conditions).await {
+        Ok(true) => Ok(Some(objects)),
+        Ok(false) => Ok(None),
         Err(_) if ignores_failures(hook) => Ok(None),
         Err(why) => Err(request.forbidden(
             &objects,
@@ -77,113 +92,63 @@ pub(super) async fn objects_if_matched(
     }
 }
 
-/// Returns the patched object, if the webhook sent a patch. `position` names the call in audit annotations.
+/// Returns the patched object, if the webhook sent a patch. `position` names the call in audit
+/// annotations.
 pub(super) async fn call(
     request: &Request<'_>,
     hook: &Webhook,
     objects: &Objects,
     position: &str,
 ) -> Result<Option<Value>, ApiError> {
-    let (name, metrics) = (&hook.spec.name, &request.caller.dynamic.metrics);
     let started = Instant::now();
-    let (response, was_sent) = response(request, hook, objects).await;
-    let outcome = response.and_then(|response| decide(request, hook, objects, response));
-    let code = match &outcome {
-        Ok(Ok(_)) => 200,
-        Ok(Err(denial)) => denial.code,
-        Err(_) => 503,
-    };
-    let fails_open = outcome.is_err() && ignores_failures(hook);
-    if was_sent {
-        // Remember the error of the latest call, or clear it after a success.
-        *hook.failure.lock() = outcome
-            .as_ref()
-            .err()
-            .map(|why| (Instant::now(), why.clone()));
-        metrics.webhook(hook, request.operation, code, fails_open, started.elapsed());
+    let fetched = fetch_response(request, hook, objects).await;
+    let outcome = fetched
+        .response
+        .and_then(|response| decide(request, hook, objects, response));
+    if !fetched.is_from_cache {
+        record_call(request, hook, &outcome, started);
     }
-    outcome.unwrap_or_else(|why| {
-        if was_sent {
-            tracing::warn!(
-                webhook = name,
-                configuration = hook.configuration,
-                fails_open,
-                why,
-                "calling an admission webhook failed"
-            );
+    match outcome {
+        Ok(Verdict::Allowed) => Ok(None),
+        Ok(Verdict::Patched(object)) => Ok(Some(object)),
+        Ok(Verdict::Rejected(error)) => Err(error),
+        Err(_) if ignores_failures(hook) => {
+            annotate_ignored_failure(request, hook, position);
+            Ok(None)
         }
-        if !fails_open {
-            return Err(ApiError::internal(format!(
-                "failed calling webhook {name:?}: {why}"
-            )));
-        }
-        let phase = if hook.mutating {
-            "mutation"
-        } else {
-            "validating"
+        Err(why) => Err(ApiError::internal(format!(
+            "failed calling webhook {:?}: {why}",
+            hook.spec.name
+        ))),
+    }
+}
+
+/// Calls the webhook. If a write is retried and would send the same AdmissionRequest, the earlier
+/// result is reused.
+async fn fetch_response(request: &Request<'_>, hook: &Webhook, objects: &Objects) -> Fetched {
+    let admission_request = encode_admission_request(request, objects);
+    // The memory address identifies the webhook.
+    let cache_key = (std::ptr::from_ref(hook).addr(), admission_request.clone());
+    let cached = request.responses.lock().get(&cache_key).cloned();
+    if let Some(cached) = cached {
+        return Fetched {
+            response: cached.and_then(|body| response::decode(&body)),
+            is_from_cache: true,
         };
-        request.annotate(
-            format!("failed-open.{phase}.webhook.admission.k8s.io/{position}"),
-            name,
-        );
-        Ok(None)
-    })
+    }
+    let (response, cache_entry) = match post(request, hook, &admission_request).await {
+        Ok((response, body)) => (Ok(response), Ok(body)),
+        Err(why) => (Err(why.clone()), Err(why)),
+    };
+    request.responses.lock().insert(cache_key, cache_entry);
+    Fetched {
+        response,
+        is_from_cache: false,
+    }
 }
 
-/// Interprets the webhook's response. The outer error is a failed call, which `failurePolicy` may
-/// ignore. The inner error rejects the request.
-fn decide(
-    request: &Request<'_>,
-    hook: &Webhook,
-    objects: &Objects,
-    response: Response,
-) -> Result<Result<Option<Value>, ApiError>, String> {
-    let name = &hook.spec.name;
-    for (key, value) in response.audit_annotations.iter().flatten() {
-        request.annotate(format!("{name}/{key}"), value);
-    }
-    response
-        .warnings
-        .iter()
-        .flatten()
-        .for_each(|text| request.warn(text));
-    if !response.allowed.unwrap_or_default() {
-        return Ok(Err(response.denial(name)));
-    }
-    let Some(patch) = response.patch()?.filter(|_| hook.mutating) else {
-        return Ok(Ok(None));
-    };
-    let failed = |why: &str| ApiError::internal(format!("admission webhook {name:?} {why}"));
-    if objects.new.is_null() {
-        return Ok(Err(failed(
-            "attempted to modify the object, which is not supported for this operation",
-        )));
-    }
-    let patched = match version::apply_json_patch(&objects.new, &patch) {
-        Err(PatchError::Malformed(why)) => {
-            return Err(format!(
-                "received undecodable patch in webhook response: {}",
-                response::truncate(&why)
-            ));
-        }
-        Err(error) => Err(error.to_string()),
-        Ok(patched) => request.defaulted(&objects.resource_type, patched),
-    };
-    Ok(patched.map(Some).map_err(|why| {
-        failed(&format!(
-            "returned a patch that cannot be applied: {}",
-            response::truncate(&why)
-        ))
-    }))
-}
-
-/// Returns the webhook's response, and whether a call was made. When a write is retried and its
-/// AdmissionReview is unchanged, the earlier response is reused.
-async fn response(
-    request: &Request<'_>,
-    hook: &Webhook,
-    objects: &Objects,
-) -> (Result<Response, String>, bool) {
+/// Encodes the AdmissionRequest without its `uid`, so that it is the same in a retry.
+fn encode_admission_request(request: &Request<'_>, objects: &Objects) -> Bytes {
     #[derive(Serialize)]
     #[serde(rename_all = "camelCase")]
     struct AdmissionRequest<'a> {
@@ -192,58 +157,146 @@ async fn response(
         object: &'a Value,
         old_object: &'a Value,
     }
-    // Adds the empty fields that Go's JSON encoder always writes, because webhooks may expect them.
-    let object = version::with_unset_keys(&objects.new);
-    let old_object = version::with_unset_keys(&objects.old);
-    let review = AdmissionRequest {
+    // Add the empty fields that Go's JSON encoder always writes, because webhooks may expect them.
+    let completed_new = version::with_unset_keys(&objects.new);
+    let completed_old = version::with_unset_keys(&objects.old);
+    let admission_request = AdmissionRequest {
         attributes: request.attributes(objects),
-        object: object.as_ref().unwrap_or(&objects.new),
-        old_object: old_object.as_ref().unwrap_or(&objects.old),
+        object: completed_new.as_ref().unwrap_or(&objects.new),
+        old_object: completed_old.as_ref().unwrap_or(&objects.old),
     };
     // JSON values always serialize.
-    let review = Bytes::from(serde_json::to_vec(&review).unwrap_or_default());
-    let key = (std::ptr::from_ref(hook).addr(), review.clone());
-    let cached = request.responses.lock().get(&key).cloned();
-    if let Some(cached) = cached {
-        return (cached.and_then(|body| response::decode(&body)), false);
-    }
-    let body = post(request, hook, &review).await;
-    let response = body
-        .as_ref()
-        .map(|(response, _)| response.clone())
-        .map_err(String::clone);
-    request
-        .responses
-        .lock()
-        .insert(key, body.map(|(_, body)| body));
-    (response, true)
+    Bytes::from(serde_json::to_vec(&admission_request).unwrap_or_default())
 }
 
+/// Sends `admission_request` in an AdmissionReview, under a new `uid`. Returns the verified
+/// response, and its raw body for the cache.
 async fn post(
     request: &Request<'_>,
     hook: &Webhook,
-    review: &[u8],
+    admission_request: &[u8],
 ) -> Result<(Response, Bytes), String> {
     let (spec, uid) = (&hook.spec, caravel_api::generate::uuid());
-    let version = review_version(&spec.admission_review_versions);
+    let api_version = review_version(&spec.admission_review_versions);
     let head = format!(
-        r#"{{"kind":"AdmissionReview","apiVersion":"admission.k8s.io/{version}","request":{{"uid":"{uid}","#
+        r#"{{"kind":"AdmissionReview","apiVersion":"admission.k8s.io/{api_version}","request":{{"uid":"{uid}","#
     );
-    // `review` is a JSON object. Its opening brace is dropped, so that its members follow `uid`.
-    let body = [head.as_bytes(), review.get(1..).unwrap_or_default(), b"}"].concat();
-    let seconds = spec.timeout_seconds.unwrap_or(10).unsigned_abs().into();
+    // The request's opening brace is dropped, so that its members follow `uid`.
+    let members = admission_request.get(1..).unwrap_or_default();
+    let review = [head.as_bytes(), members, b"}"].concat();
+    let timeout_seconds = spec.timeout_seconds.unwrap_or(10).unsigned_abs().into();
     let body = Client::new(&spec.client_config)?
         .post(
             &request.caller.dynamic.outbound,
-            body.into(),
-            seconds,
+            review.into(),
+            timeout_seconds,
             MAX_RESPONSE,
         )
-        .await;
-    let body = body.map_err(|why| format!("failed to call webhook: {why}"))?;
-    let response = response::verify(&body, version, &uid, hook.mutating);
-    Ok((
-        response.map_err(|why| format!("received invalid webhook response: {why}"))?,
-        body,
-    ))
+        .await
+        .map_err(|why| format!("failed to call webhook: {why}"))?;
+    let verified = response::verify(&body, api_version, &uid, hook.mutating)
+        .map_err(|why| format!("received invalid webhook response: {why}"))?;
+    Ok((verified, body))
+}
+
+/// Interprets the webhook's response. An error means that the call counts as failed.
+fn decide(
+    request: &Request<'_>,
+    hook: &Webhook,
+    objects: &Objects,
+    response: Response,
+) -> Result<Verdict, String> {
+    let name = &hook.spec.name;
+    for (key, value) in response.audit_annotations.iter().flatten() {
+        request.annotate(format!("{name}/{key}"), value);
+    }
+    for warning in response.warnings.iter().flatten() {
+        request.warn(warning);
+    }
+    if !response.allowed.unwrap_or_default() {
+        return Ok(Verdict::Rejected(response.denial(name)));
+    }
+    match response.patch()? {
+        Some(patch) if hook.mutating => apply_patch(request, name, objects, &patch),
+        _ => Ok(Verdict::Allowed),
+    }
+}
+
+/// A malformed patch counts as a failed call. A valid patch that cannot be applied rejects the
+/// request.
+fn apply_patch(
+    request: &Request<'_>,
+    name: &str,
+    objects: &Objects,
+    patch: &[u8],
+) -> Result<Verdict, String> {
+    let rejected = |why: &str| {
+        Verdict::Rejected(ApiError::internal(format!(
+            "admission webhook {name:?} {why}"
+        )))
+    };
+    if objects.new.is_null() {
+        return Ok(rejected(
+            "attempted to modify the object, which is not supported for this operation",
+        ));
+    }
+    let applied = match version::apply_json_patch(&objects.new, patch) {
+        Ok(object) => request.defaulted(&objects.resource_type, object),
+        Err(PatchError::Malformed(why)) => {
+            return Err(format!(
+                "received undecodable patch in webhook response: {}",
+                response::truncate(&why)
+            ));
+        }
+        Err(error) => Err(error.to_string()),
+    };
+    match applied {
+        Ok(object) => Ok(Verdict::Patched(object)),
+        Err(why) => Ok(rejected(&format!(
+            "returned a patch that cannot be applied: {}",
+            response::truncate(&why)
+        ))),
+    }
+}
+
+/// Records a call in the webhook's `failure`, in the metrics and, if it has failed, in the log.
+fn record_call(
+    request: &Request<'_>,
+    hook: &Webhook,
+    outcome: &Result<Verdict, String>,
+    started: Instant,
+) {
+    let failure = outcome.as_ref().err();
+    // A success clears the error of an earlier call.
+    *hook.failure.lock() = failure.map(|why| (Instant::now(), why.clone()));
+    let code = match outcome {
+        Ok(Verdict::Allowed | Verdict::Patched(_)) => 200,
+        Ok(Verdict::Rejected(error)) => error.code,
+        Err(_) => 503,
+    };
+    let fails_open = failure.is_some() && ignores_failures(hook);
+    let metrics = &request.caller.dynamic.metrics;
+    metrics.webhook(hook, request.operation, code, fails_open, started.elapsed());
+    if let Some(why) = failure {
+        tracing::warn!(
+            webhook = hook.spec.name,
+            configuration = hook.configuration,
+            fails_open,
+            why,
+            "calling an admission webhook failed"
+        );
+    }
+}
+
+/// Notes in the audit record that the request was admitted although the call has failed.
+fn annotate_ignored_failure(request: &Request<'_>, hook: &Webhook, position: &str) {
+    let phase = if hook.mutating {
+        "mutation"
+    } else {
+        "validating"
+    };
+    request.annotate(
+        format!("failed-open.{phase}.webhook.admission.k8s.io/{position}"),
+        &hook.spec.name,
+    );
 }

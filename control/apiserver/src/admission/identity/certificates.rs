@@ -11,7 +11,8 @@ use caravel_auth::Attributes;
 use caravel_registry::certificates::signing_request::condition;
 use caravel_registry::certificates::{signers, x509};
 use k8s_openapi::api::certificates::v1::{
-    CertificateSigningRequest, ClusterTrustBundle, PodCertificateRequest,
+    CertificateSigningRequest, CertificateSigningRequestStatus, ClusterTrustBundle,
+    PodCertificateRequest,
 };
 
 const GROUP: &str = "certificates.k8s.io";
@@ -21,33 +22,52 @@ pub(crate) fn admit(
     object: &mut New<'_>,
     old: Old<'_>,
 ) -> Result<(), ApiError> {
-    let Some(object) = object
-        .as_deref_mut()
-        .filter(|_| write.target.resource_type.group == GROUP)
-    else {
+    if write.target.resource_type.group != GROUP {
+        return Ok(());
+    }
+    let Some(object) = object.as_deref_mut() else {
         return Ok(());
     };
     if let Some(new) = object.typed_mut::<CertificateSigningRequest>() {
         return match old.and_then(|old| old.typed()) {
-            None => create(write, new),
-            Some(old) => update(write, new, old),
+            None => create_signing_request(write, new),
+            Some(old) => update_signing_request(write, new, old),
         };
     }
-    if let Some(new) = object.typed::<ClusterTrustBundle>()
-        && let Some(signer) = &new.spec.signer_name
-        && !old
-            .and_then(|old| old.typed())
-            .is_some_and(|old| same_bundle(new, old))
-    {
-        return require_permission(write, "attest", "for", signer);
+    if let Some(new) = object.typed::<ClusterTrustBundle>() {
+        return admit_bundle(write, new, old.and_then(|old| old.typed()));
     }
-    if let Some(new) = object.typed::<PodCertificateRequest>()
-        && let Some(old) = old.and_then(|old| old.typed::<PodCertificateRequest>())
-        && new.status != old.status
-    {
-        return require_permission(write, "sign", "requests with", &old.spec.signer_name);
+    if let Some(new) = object.typed::<PodCertificateRequest>() {
+        return admit_pod_request(write, new, old.and_then(|old| old.typed()));
     }
     Ok(())
+}
+
+fn admit_pod_request(
+    write: &Admission<'_>,
+    new: &PodCertificateRequest,
+    old: Option<&PodCertificateRequest>,
+) -> Result<(), ApiError> {
+    match old {
+        Some(old) if new.status != old.status => {
+            require_permission(write, "sign", &old.spec.signer_name)
+        }
+        _ => Ok(()),
+    }
+}
+
+fn admit_bundle(
+    write: &Admission<'_>,
+    new: &ClusterTrustBundle,
+    old: Option<&ClusterTrustBundle>,
+) -> Result<(), ApiError> {
+    let Some(signer) = &new.spec.signer_name else {
+        return Ok(());
+    };
+    if old.is_some_and(|old| same_bundle(new, old)) {
+        return Ok(());
+    }
+    require_permission(write, "attest", signer)
 }
 
 /// Whether an update leaves the bundle unchanged, and so needs no `attest` permission. Labels are
@@ -59,7 +79,10 @@ fn same_bundle(new: &ClusterTrustBundle, old: &ClusterTrustBundle) -> bool {
         && new.metadata.annotations == old.metadata.annotations
 }
 
-fn create(write: &Admission<'_>, request: &mut CertificateSigningRequest) -> Result<(), ApiError> {
+fn create_signing_request(
+    write: &Admission<'_>,
+    request: &mut CertificateSigningRequest,
+) -> Result<(), ApiError> {
     let (spec, user) = (&mut request.spec, write.user);
     spec.username = Some(user.name.clone());
     spec.uid = Some(user.uid.clone()).filter(|uid| !uid.is_empty());
@@ -78,7 +101,7 @@ fn create(write: &Admission<'_>, request: &mut CertificateSigningRequest) -> Res
 
 /// The `approval` subresource may write conditions but not the certificate. A signer may write the
 /// status, except for the conditions Approved and Denied.
-fn update(
+fn update_signing_request(
     write: &Admission<'_>,
     new: &mut CertificateSigningRequest,
     old: &CertificateSigningRequest,
@@ -87,27 +110,16 @@ fn update(
     let (signer, status) = (&old.spec.signer_name, new.status.get_or_insert_default());
     if write.target.subresource == "approval" {
         status.certificate = old.status.as_ref().and_then(|old| old.certificate.clone());
-        return require_permission(write, "approve", "requests with", signer);
+        return require_permission(write, "approve", signer);
     }
-    let mut refusal = None;
-    for given in status.conditions.iter_mut().flatten() {
-        if matches!(given.type_.as_str(), "Approved" | "Denied") {
-            match condition(old, &given.type_) {
-                // An existing decision cannot be edited.
-                Some(decided) => given.clone_from(decided),
-                None => {
-                    refusal = Some(format!(
-                        "updates may not add a condition of type {:?}",
-                        given.type_
-                    ))
-                }
-            }
-        }
-    }
+    let added_decision = restore_decisions(status, old);
     if new.status != old.status {
-        require_permission(write, "sign", "requests with", signer)?;
+        require_permission(write, "sign", signer)?;
     }
-    let Some(why) = refusal else { return Ok(()) };
+    let Some(condition_type) = added_decision else {
+        return Ok(());
+    };
+    let why = format!("updates may not add a condition of type {condition_type:?}");
     let error = FieldError::forbidden(&Path::new("status").child("conditions"), why);
     Err(ApiError::invalid(
         &write.target.resource_type,
@@ -116,23 +128,41 @@ fn update(
     ))
 }
 
-/// Requires that the user may perform `verb` on the signer, or on `<its domain>/*`. `what` is the
-/// text between the verb and the signer in the error message.
-fn require_permission(
-    write: &Admission<'_>,
-    verb: &str,
-    what: &str,
-    signer: &str,
-) -> Result<(), ApiError> {
-    let domain = format!("{}/*", signer.split('/').next().unwrap_or_default());
+/// Undoes any edits to the conditions Approved and Denied. If `status` has such a condition that
+/// `old` lacks, returns its type.
+fn restore_decisions(
+    status: &mut CertificateSigningRequestStatus,
+    old: &CertificateSigningRequest,
+) -> Option<String> {
+    let mut added = None;
+    for given in status.conditions.iter_mut().flatten() {
+        if matches!(given.type_.as_str(), "Approved" | "Denied") {
+            match condition(old, &given.type_) {
+                Some(stored) => given.clone_from(stored),
+                None => added = Some(given.type_.clone()),
+            }
+        }
+    }
+    added
+}
+
+/// Requires that the user may perform `verb` on the signer, or on `<its domain>/*`.
+fn require_permission(write: &Admission<'_>, verb: &str, signer: &str) -> Result<(), ApiError> {
+    let domain = signer.split('/').next().unwrap_or_default();
+    let all_of_domain = format!("{domain}/*");
     let allowed = |name| {
         let attributes = Attributes::resource(write.user, verb, GROUP, "signers", "").named(name);
         authorization::decide(&write.inputs.store, &attributes).is_allowed()
     };
-    if allowed(signer) || allowed(&domain) {
+    if allowed(signer) || allowed(&all_of_domain) {
         return Ok(());
     }
+    let after_verb = if verb == "attest" {
+        "for"
+    } else {
+        "requests with"
+    };
     Err(write.forbidden(format!(
-        "user not permitted to {verb} {what} signerName {signer:?}"
+        "user not permitted to {verb} {after_verb} signerName {signer:?}"
     )))
 }

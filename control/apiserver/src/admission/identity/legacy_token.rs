@@ -8,6 +8,8 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
+/// The start of the Secret's name. The account's name is cut to 50 characters, to leave room for
+/// the random suffix. The cut may end in a dot, which is dropped because `.-` is invalid in a name.
 fn prefix(account: &ServiceAccount) -> String {
     format!("{:.50}-token-", account.metadata.name()).replace(".-", "-")
 }
@@ -19,10 +21,10 @@ pub(crate) fn create_secret(
     object: &mut New<'_>,
     _: Old<'_>,
 ) -> Result<(), ApiError> {
-    let Some(account) = write
-        .created::<ServiceAccount>(object)
-        .filter(|_| write.inputs.settings.legacy_token_secrets)
-    else {
+    if !write.inputs.settings.legacy_token_secrets {
+        return Ok(());
+    }
+    let Some(account) = write.created::<ServiceAccount>(object) else {
         return Ok(());
     };
     let name = Some(generate::name(&prefix(account)));
@@ -57,10 +59,10 @@ pub(crate) fn create_secret(
 /// An unnamed volume for the account's token Secret. `None` if the flag is off or the account has
 /// no such Secret.
 pub(crate) fn volume(write: &Admission<'_>, account: &ServiceAccount) -> Option<Volume> {
-    let secrets = account
-        .secrets
-        .as_ref()
-        .filter(|_| write.inputs.settings.legacy_token_secrets)?;
+    if !write.inputs.settings.legacy_token_secrets {
+        return None;
+    }
+    let secrets = account.secrets.as_ref()?;
     let is_token = |name: &String| {
         name.starts_with(&prefix(account))
             && write
@@ -68,15 +70,11 @@ pub(crate) fn volume(write: &Admission<'_>, account: &ServiceAccount) -> Option<
                 .entry(&Secret::resource_type().key(&write.target.namespace, name))
                 .is_some()
     };
-    let secret_name = Some(
-        secrets
-            .iter()
-            .filter_map(|secret| secret.name.clone())
-            .find(is_token)?,
-    );
+    let mut names = secrets.iter().filter_map(|secret| secret.name.clone());
+    let token_secret = names.find(is_token)?;
     Some(Volume {
         secret: Some(SecretVolumeSource {
-            secret_name,
+            secret_name: Some(token_secret),
             ..SecretVolumeSource::default()
         }),
         ..Volume::default()

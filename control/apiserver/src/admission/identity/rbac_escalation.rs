@@ -3,9 +3,12 @@
 
 use crate::admission::{Admission, Operation};
 use caravel_api::ApiError;
-use caravel_auth::escalation::{self, Escalation};
+use caravel_auth::escalation::{Escalation, check_aggregation, check_binding, check_role};
 use caravel_registry::Object;
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding};
+
+/// The namespace of a cluster-scoped object.
+const NO_NAMESPACE: &str = "";
 
 /// Checks a write to a role or a binding. Members of `system:masters` are exempt, and so is an
 /// update that leaves the granted permissions unchanged.
@@ -23,64 +26,14 @@ pub(crate) fn escalation(
     let Some(object) = object.as_deref() else {
         return Ok(());
     };
-    // `view` is the snapshot from which the user's own permissions are read.
-    let (user, view, target) = (write.user, write.view(), write.target);
-    let (namespace, name) = (target.namespace.as_str(), target.name.as_str());
-    let checked = if let Some(role) = object.typed::<Role>() {
-        if old
-            .and_then(|old| old.typed::<Role>())
-            .is_some_and(|old| old.rules == role.rules)
-        {
-            return Ok(());
-        }
-        escalation::check_role(
-            user,
-            "roles",
-            namespace,
-            name,
-            role.rules.as_deref().unwrap_or_default(),
-            &view,
-        )
-    } else if let Some(role) = object.typed::<ClusterRole>() {
-        let unchanged = old
-            .and_then(|old| old.typed::<ClusterRole>())
-            .is_some_and(|old| {
-                old.rules == role.rules && old.aggregation_rule == role.aggregation_rule
-            });
-        if unchanged {
-            return Ok(());
-        }
-        escalation::check_role(
-            user,
-            "clusterroles",
-            "",
-            name,
-            role.rules.as_deref().unwrap_or_default(),
-            &view,
-        )
-        .and_then(|()| {
-            if role.aggregation_rule.is_some() {
-                escalation::check_aggregation(user, name, &view)
-            } else {
-                Ok(())
-            }
-        })
-    } else if let Some(binding) = object.typed::<RoleBinding>() {
-        if old
-            .and_then(|old| old.typed::<RoleBinding>())
-            .is_some_and(|old| old.role_ref == binding.role_ref && old.subjects == binding.subjects)
-        {
-            return Ok(());
-        }
-        escalation::check_binding(user, namespace, &binding.role_ref, &view)
-    } else if let Some(binding) = object.typed::<ClusterRoleBinding>() {
-        if old
-            .and_then(|old| old.typed::<ClusterRoleBinding>())
-            .is_some_and(|old| old.role_ref == binding.role_ref && old.subjects == binding.subjects)
-        {
-            return Ok(());
-        }
-        escalation::check_binding(user, "", &binding.role_ref, &view)
+    let checked = if let Some(new) = object.typed::<Role>() {
+        admit_role(write, new, old.and_then(|old| old.typed()))
+    } else if let Some(new) = object.typed::<ClusterRole>() {
+        admit_cluster_role(write, new, old.and_then(|old| old.typed()))
+    } else if let Some(new) = object.typed::<RoleBinding>() {
+        admit_role_binding(write, new, old.and_then(|old| old.typed()))
+    } else if let Some(new) = object.typed::<ClusterRoleBinding>() {
+        admit_cluster_role_binding(write, new, old.and_then(|old| old.typed()))
     } else {
         return Ok(());
     };
@@ -90,4 +43,60 @@ pub(crate) fn escalation(
             ApiError::not_found_in("rbac.authorization.k8s.io", resource, &name)
         }
     })
+}
+
+fn admit_role(write: &Admission<'_>, new: &Role, old: Option<&Role>) -> Result<(), Escalation> {
+    let is_unchanged = old.is_some_and(|old| old.rules == new.rules);
+    if is_unchanged {
+        return Ok(());
+    }
+    let (namespace, name) = (write.target.namespace.as_str(), write.target.name.as_str());
+    let rules = new.rules.as_deref().unwrap_or_default();
+    check_role(write.user, "roles", namespace, name, rules, &write.view())
+}
+
+fn admit_cluster_role(
+    write: &Admission<'_>,
+    new: &ClusterRole,
+    old: Option<&ClusterRole>,
+) -> Result<(), Escalation> {
+    let is_unchanged = old
+        .is_some_and(|old| old.rules == new.rules && old.aggregation_rule == new.aggregation_rule);
+    if is_unchanged {
+        return Ok(());
+    }
+    let (name, view) = (write.target.name.as_str(), write.view());
+    let rules = new.rules.as_deref().unwrap_or_default();
+    check_role(write.user, "clusterroles", NO_NAMESPACE, name, rules, &view)?;
+    if new.aggregation_rule.is_some() {
+        check_aggregation(write.user, name, &view)?;
+    }
+    Ok(())
+}
+
+fn admit_role_binding(
+    write: &Admission<'_>,
+    new: &RoleBinding,
+    old: Option<&RoleBinding>,
+) -> Result<(), Escalation> {
+    let is_unchanged =
+        old.is_some_and(|old| old.role_ref == new.role_ref && old.subjects == new.subjects);
+    if is_unchanged {
+        return Ok(());
+    }
+    let namespace = write.target.namespace.as_str();
+    check_binding(write.user, namespace, &new.role_ref, &write.view())
+}
+
+fn admit_cluster_role_binding(
+    write: &Admission<'_>,
+    new: &ClusterRoleBinding,
+    old: Option<&ClusterRoleBinding>,
+) -> Result<(), Escalation> {
+    let is_unchanged =
+        old.is_some_and(|old| old.role_ref == new.role_ref && old.subjects == new.subjects);
+    if is_unchanged {
+        return Ok(());
+    }
+    check_binding(write.user, NO_NAMESPACE, &new.role_ref, &write.view())
 }

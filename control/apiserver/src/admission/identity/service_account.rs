@@ -40,12 +40,12 @@ pub(crate) async fn await_default(
     else {
         return Ok(());
     };
-    let account = ServiceAccount::resource_type().key(&write.target.namespace, DEFAULT_ACCOUNT);
-    if !matches!(
+    let key = ServiceAccount::resource_type().key(&write.target.namespace, DEFAULT_ACCOUNT);
+    let uses_default = matches!(
         spec.service_account_name.as_deref(),
         None | Some("" | DEFAULT_ACCOUNT)
-    ) || write.snapshot.entry(&account).is_some()
-    {
+    );
+    if !uses_default || write.snapshot.entry(&key).is_some() {
         return Ok(());
     }
     let (deadline, mut revisions) = (
@@ -55,9 +55,12 @@ pub(crate) async fn await_default(
     loop {
         revisions.borrow_and_update();
         write.snapshot = write.inputs.store.snapshot();
-        if write.snapshot.entry(&account).is_some()
-            || !matches!(timeout_at(deadline, revisions.changed()).await, Ok(Ok(())))
-        {
+        if write.snapshot.entry(&key).is_some() {
+            return Ok(());
+        }
+        let has_changed = matches!(timeout_at(deadline, revisions.changed()).await, Ok(Ok(())));
+        if !has_changed {
+            // `admit` refuses the pod if the account is still missing.
             return Ok(());
         }
     }
@@ -73,7 +76,7 @@ pub(crate) fn require_unchanged_account(
         .created::<Pod>(object)
         .and_then(|pod| pod.spec.as_ref()?.service_account_name.as_ref())
     {
-        let entry = account(write, name)?;
+        let entry = account_entry(write, name)?;
         write.changes.push(Change::Check {
             key: entry.key.clone(),
             expect: Expect::At(entry.revision),
@@ -82,7 +85,7 @@ pub(crate) fn require_unchanged_account(
     Ok(())
 }
 
-fn account(
+fn account_entry(
     write: &Admission<'_>,
     name: &str,
 ) -> Result<std::sync::Arc<caravel_store::Entry>, ApiError> {
@@ -104,13 +107,13 @@ pub(crate) fn admit(
     else {
         return Ok(());
     };
-    let mirror = pod
+    let is_mirror = pod
         .metadata
         .annotations
         .as_ref()
         .is_some_and(|annotations| annotations.contains_key(MIRROR_ANNOTATION));
     let spec = pod.spec.get_or_insert_default();
-    if mirror {
+    if is_mirror {
         return if spec
             .service_account_name
             .as_deref()
@@ -131,7 +134,7 @@ pub(crate) fn admit(
     };
     spec.service_account_name = Some(name.clone());
     spec.service_account = Some(name.clone());
-    let account = account(write, &name)?
+    let account = account_entry(write, &name)?
         .decode::<ServiceAccount>()
         .map_err(ApiError::internal)?;
     if mounts_token(&account, spec) {

@@ -14,6 +14,8 @@
 //! ```
 //!
 //! Upstream: pkg/registry/core/service/{storage/alloc.go,ipallocator,portallocator}.
+//!
+//! `admit` is the entry point. It calls `cluster_ips::allocate`, and then `allocate_ports`.
 
 mod cluster_ips;
 mod families;
@@ -37,25 +39,43 @@ fn port_key(port: u16) -> Key {
 /// The node ports that are allocated to the Service. An ExternalName Service has none, even if it
 /// lists some: earlier releases stored its `nodePort` fields without allocating them.
 fn node_ports_of(service: &Service) -> Vec<u16> {
-    let Some(spec) = service
-        .spec
-        .as_ref()
-        .filter(|_| may_have_node_ports(service))
-    else {
+    let Some(spec) = &service.spec else {
         return Vec::new();
     };
-    let mut ports: Vec<u16> = spec
+    if !may_have_node_ports(service) {
+        return Vec::new();
+    }
+    let mut numbers: Vec<u16> = spec
         .ports
         .iter()
         .flatten()
-        .filter_map(|port| port.node_port)
-        .chain(spec.health_check_node_port)
-        .filter_map(|port| u16::try_from(port).ok())
-        .filter(|port| *port != 0)
+        .filter_map(node_port_of)
         .collect();
-    ports.sort_unstable();
-    ports.dedup();
-    ports
+    if let Some(number) = spec.health_check_node_port.and_then(valid_number) {
+        numbers.push(number);
+    }
+    numbers.sort_unstable();
+    numbers.dedup();
+    numbers
+}
+
+/// The `nodePort` of an entry in `spec.ports`, if it is set and valid.
+fn node_port_of(entry: &ServicePort) -> Option<u16> {
+    entry.node_port.and_then(valid_number)
+}
+
+fn valid_number(field: i32) -> Option<u16> {
+    u16::try_from(field).ok().filter(|number| *number != 0)
+}
+
+/// The `nodePort` of an entry in `spec.ports`, if it is set. It may be invalid.
+fn given_node_port(entry: &ServicePort) -> Option<i32> {
+    entry.node_port.filter(|number| *number != 0)
+}
+
+/// Whether any stored Service has this node port.
+fn is_allocated(write: &Admission<'_>, number: u16) -> bool {
+    write.snapshot.entry(&port_key(number)).is_some()
 }
 
 /// The keys and values that allocate the cluster IPs and node ports of a Service. A caller that
@@ -84,26 +104,24 @@ fn port_record(namespace: &str, name: &str) -> Result<Encoded, MetaError> {
 
 /// Whether a change allocates or frees a cluster IP or a node port.
 fn is_allocation(change: &Change) -> bool {
-    // Only the prefixes of these keys matter.
-    let sample_keys = [port_key(0), ip_key([0; 4].into())];
-    let is_allocation_key = |key: &Key| {
-        sample_keys
-            .iter()
-            .any(|sample| sample.kind_prefix() == key.kind_prefix())
+    let (Change::Put { key, .. } | Change::Delete { key, .. }) = change else {
+        return false;
     };
-    matches!(change, Change::Put { key, .. } | Change::Delete { key, .. } if is_allocation_key(key))
+    // Any key of each kind will do, because only the prefixes are compared.
+    let any_port_key = port_key(0);
+    let any_ip_key = ip_key([0; 4].into());
+    key.kind_prefix() == any_port_key.kind_prefix() || key.kind_prefix() == any_ip_key.kind_prefix()
 }
 
-/// Frees the cluster IPs and node ports of a deleted Service. An update that removes the last
-/// finalizer also deletes the Service, and `admit` may already have added allocations to
-/// `write.changes`, the writes that are committed with the Service. Those allocations are dropped
-/// first.
+/// Frees the cluster IPs and node ports of a deleted Service.
 pub(crate) fn release(write: &mut Admission<'_>, old: &dyn Object) {
     let Some(service) = old.typed::<Service>() else {
         return;
     };
     let addresses = cluster_ips::held_by(service).into_iter().map(ip_key);
     let keys = addresses.chain(node_ports_of(service).into_iter().map(port_key));
+    // An update that removes the last finalizer also deletes the Service. `admit` has then run, and
+    // may have added allocations to the transaction, which must not be committed.
     write.changes.retain(|change| !is_allocation(change));
     write.changes.extend(keys.map(|key| Change::Delete {
         key,
@@ -151,168 +169,181 @@ fn may_have_node_ports(service: &Service) -> bool {
     matches!(kind, Some("NodePort" | "LoadBalancer"))
 }
 
-/// If an update omits a port's `nodePort`, copies it from the old port of the same name, unless the
-/// update assigns that number to another port. Upstream:
+/// If an update omits an entry's `nodePort`, copies it from the old entry of the same name, unless
+/// the update gives that number to another entry. Upstream:
 /// pkg/registry/core/service/storage/storage.go (`patchAllocatedValues`).
-fn keep_node_ports(ports: &mut [ServicePort], old: &[ServicePort]) {
-    let number = |port: &ServicePort| port.node_port.filter(|number| *number != 0);
-    let given: Vec<i32> = ports.iter().filter_map(number).collect();
-    for port in ports.iter_mut().filter(|port| number(port).is_none()) {
-        let same = old.iter().rev().find(|old| old.name == port.name);
-        port.node_port = same.and_then(number).filter(|had| !given.contains(had));
+fn keep_node_ports(entries: &mut [ServicePort], old_entries: &[ServicePort]) {
+    let given: Vec<i32> = entries.iter().filter_map(given_node_port).collect();
+    for entry in entries {
+        if given_node_port(entry).is_some() {
+            continue;
+        }
+        let same_name = old_entries.iter().rev().find(|old| old.name == entry.name);
+        let old_number = same_name.and_then(given_node_port);
+        entry.node_port = old_number.filter(|number| !given.contains(number));
     }
 }
 
+/// Assigns the Service's node ports and its health check port. Then adds the keys of new ports to
+/// the transaction, and deletes those of the ports that the Service no longer uses.
 fn allocate_ports(
     write: &mut Admission<'_>,
     service: &mut Service,
     old: Option<&Service>,
     errors: &mut Vec<FieldError>,
 ) {
-    // `held` lists the Service's node ports before this write, and `taken` those after it.
-    let held = old.map(node_ports_of).unwrap_or_default();
-    let mut taken = Vec::new();
+    // The Service's node ports before and after this write.
+    let old_numbers = old.map(node_ports_of).unwrap_or_default();
+    let mut new_numbers = Vec::new();
     if may_have_node_ports(service) {
         let spec = service.spec.get_or_insert_default();
-        taken = assign_node_ports(write, spec, old, &held, errors);
+        new_numbers = assign_node_ports(write, spec, old, &old_numbers, errors);
     } else if let Some(spec) = service.spec.as_mut() {
-        // A Service of this type cannot have node ports. Clear the ports that it held before, and
+        // A Service of this type cannot have node ports. Clear the ports that it had before, and
         // leave any others for validation to refuse.
-        clear_node_ports(spec, &held);
+        clear_node_ports(spec, &old_numbers);
     }
     if let Some(spec) = &mut service.spec
         && spec.type_.as_deref() == Some("LoadBalancer")
         && spec.external_traffic_policy.as_deref() == Some("Local")
     {
-        taken.extend(assign_health_check_port(
-            write, spec, old, &held, &taken, errors,
-        ));
+        let assigned =
+            assign_health_check_port(write, spec, old, &old_numbers, &new_numbers, errors);
+        if let Some(number) = assigned {
+            new_numbers.push(number);
+        }
     }
-    record_ports(write, &held, taken);
+    record_ports(write, &old_numbers, new_numbers);
 }
 
-/// Checks the node ports that `spec` names, and chooses those that it omits. `held` are the ports
-/// that the Service had before. Returns the ports that the Service uses now.
+/// Checks the node ports that `spec` names, and chooses those that it omits. Returns the node ports
+/// that the Service uses now.
 fn assign_node_ports(
     write: &Admission<'_>,
     spec: &mut ServiceSpec,
     old: Option<&Service>,
-    held: &[u16],
+    old_numbers: &[u16],
     errors: &mut Vec<FieldError>,
 ) -> Vec<u16> {
-    let old_ports: Vec<ServicePort> = old
+    let is_create = old.is_none();
+    let old_entries: Vec<ServicePort> = old
         .filter(|old| may_have_node_ports(old))
         .and_then(|old| old.spec.as_ref()?.ports.clone())
         .unwrap_or_default();
-    let mut taken = Vec::new();
-    let range = write.inputs.node_ports.clone();
     let path = Path::new("spec").child("ports");
     // With `allocateLoadBalancerNodePorts: false`, no port is chosen or copied from the old
     // Service. Explicit node ports are still allocated, and an update that omits one frees that
     // port.
     let auto_allocates = spec.type_.as_deref() == Some("NodePort")
         || spec.allocate_load_balancer_node_ports != Some(false);
-    let ports = spec.ports.get_or_insert_default();
+    let entries = spec.ports.get_or_insert_default();
     if auto_allocates {
-        keep_node_ports(ports, &old_ports);
+        keep_node_ports(entries, &old_entries);
     }
     // In a new Service, the TCP and UDP entries of one port share a node port, as in upstream.
-    let mut node_port_by_port: BTreeMap<i32, i32> = BTreeMap::new();
-    for port in ports.iter().filter(|_| old.is_none()) {
-        if let Some(number) = port.node_port.filter(|number| *number != 0) {
-            node_port_by_port.entry(port.port).or_insert(number);
+    let mut shared_by_port: BTreeMap<i32, i32> = BTreeMap::new();
+    if is_create {
+        for entry in entries.iter() {
+            if let Some(number) = given_node_port(entry) {
+                shared_by_port.entry(entry.port).or_insert(number);
+            }
         }
     }
-    taken.extend(
-        ports
-            .iter()
-            .filter_map(|port| port.node_port)
-            .filter_map(|port| u16::try_from(port).ok())
-            .filter(|port| *port != 0),
-    );
-    for (index, port) in ports.iter_mut().enumerate() {
+    // Start with all explicit node ports, so that none of them is picked for another entry below.
+    let mut new_numbers: Vec<u16> = entries.iter().filter_map(node_port_of).collect();
+    for (index, entry) in entries.iter_mut().enumerate() {
         let at = path.index(index).child("nodePort");
-        match port
-            .node_port
-            .and_then(|port| u16::try_from(port).ok())
-            .filter(|port| *port != 0)
-        {
-            Some(number) if held.contains(&number) => {}
-            Some(number) if !range.contains(&number) => {
-                let why = format!(
-                    "provided port is not in the valid range. The range of valid ports is {}-{}",
-                    range.start(),
-                    range.end()
-                );
-                errors.push(FieldError::invalid(&at, number, why));
+        if let Some(number) = node_port_of(entry) {
+            // A node port that the Service already has is not checked again.
+            if !old_numbers.contains(&number) {
+                check_requested_port(write, number, &at, errors);
             }
-            Some(number) if write.snapshot.entry(&port_key(number)).is_some() => {
-                errors.push(FieldError::invalid(
-                    &at,
-                    number,
-                    "provided port is already allocated",
-                ));
-            }
-            Some(_) => {}
-            None if !auto_allocates => {}
-            None if node_port_by_port.contains_key(&port.port) => {
-                port.node_port = node_port_by_port.get(&port.port).copied();
-            }
-            None => match pick_free_port(write, &[&taken[..], held].concat()) {
-                Some(number) => {
-                    port.node_port = Some(i32::from(number));
-                    taken.push(number);
-                    if old.is_none() {
-                        node_port_by_port.insert(port.port, i32::from(number));
-                    }
-                }
-                None => errors.push(FieldError::internal(
-                    &at,
-                    "failed to allocate a nodePort: range is full",
-                )),
-            },
+            continue;
+        }
+        if !auto_allocates {
+            continue;
+        }
+        if let Some(shared) = shared_by_port.get(&entry.port) {
+            entry.node_port = Some(*shared);
+            continue;
+        }
+        let Some(number) = pick_free_port(write, &[&new_numbers[..], old_numbers].concat()) else {
+            errors.push(FieldError::internal(
+                &at,
+                "failed to allocate a nodePort: range is full",
+            ));
+            continue;
+        };
+        entry.node_port = Some(i32::from(number));
+        new_numbers.push(number);
+        if is_create {
+            shared_by_port.insert(entry.port, i32::from(number));
         }
     }
-    taken
+    new_numbers
 }
 
-fn clear_node_ports(spec: &mut ServiceSpec, held: &[u16]) {
-    for port in spec.ports.iter_mut().flatten() {
-        if port
-            .node_port
-            .and_then(|port| u16::try_from(port).ok())
-            .is_some_and(|port| held.contains(&port))
-        {
-            port.node_port = None;
-        }
+/// Reports an error if the node port `number` is out of range or already allocated.
+fn check_requested_port(
+    write: &Admission<'_>,
+    number: u16,
+    at: &Path,
+    errors: &mut Vec<FieldError>,
+) {
+    let range = &write.inputs.node_ports;
+    if !range.contains(&number) {
+        let why = format!(
+            "provided port is not in the valid range. The range of valid ports is {}-{}",
+            range.start(),
+            range.end()
+        );
+        errors.push(FieldError::invalid(at, number, why));
+    } else if is_allocated(write, number) {
+        errors.push(FieldError::invalid(
+            at,
+            number,
+            "provided port is already allocated",
+        ));
     }
 }
 
-/// Checks or chooses the `healthCheckNodePort`, which must differ from the ports in `taken`.
-/// Returns the port, or reports an error.
+fn clear_node_ports(spec: &mut ServiceSpec, old_numbers: &[u16]) {
+    for entry in spec.ports.iter_mut().flatten() {
+        if node_port_of(entry).is_some_and(|number| old_numbers.contains(&number)) {
+            entry.node_port = None;
+        }
+    }
+}
+
+/// Checks or chooses the `healthCheckNodePort`, which must differ from the Service's other node
+/// ports, the `new_numbers`. Returns the port, or reports an error.
 fn assign_health_check_port(
     write: &Admission<'_>,
     spec: &mut ServiceSpec,
     old: Option<&Service>,
-    held: &[u16],
-    taken: &[u16],
+    old_numbers: &[u16],
+    new_numbers: &[u16],
     errors: &mut Vec<FieldError>,
 ) -> Option<u16> {
-    let had = old.and_then(|old| old.spec.as_ref()?.health_check_node_port);
+    // Use the port in the spec, or else the previous port, or else a free port.
+    let previous = old.and_then(|old| old.spec.as_ref()?.health_check_node_port);
     let wanted = spec
         .health_check_node_port
-        .or(had)
-        .or_else(|| pick_free_port(write, &[taken, held].concat()).map(i32::from));
-    let is_free = |port: &u16| {
-        !taken.contains(port)
-            && (held.contains(port)
-                || write.inputs.node_ports.contains(port)
-                    && write.snapshot.entry(&port_key(*port)).is_none())
+        .or(previous)
+        .or_else(|| pick_free_port(write, &[new_numbers, old_numbers].concat()).map(i32::from));
+    let is_usable = |number: &u16| {
+        if new_numbers.contains(number) {
+            return false;
+        }
+        if old_numbers.contains(number) {
+            return true;
+        }
+        write.inputs.node_ports.contains(number) && !is_allocated(write, *number)
     };
-    let port = wanted
-        .and_then(|port| u16::try_from(port).ok())
-        .filter(is_free);
-    match port {
+    let assigned = wanted
+        .and_then(|number| u16::try_from(number).ok())
+        .filter(is_usable);
+    match assigned {
         Some(_) => spec.health_check_node_port = wanted,
         None => errors.push(FieldError::invalid(
             &Path::new("spec").child("healthCheckNodePort"),
@@ -320,34 +351,40 @@ fn assign_health_check_port(
             "provided port is already allocated, or not in the valid range",
         )),
     }
-    port
+    assigned
 }
 
-/// Adds the changes that reserve the newly `taken` ports and free those that are no longer used.
-fn record_ports(write: &mut Admission<'_>, held: &[u16], mut taken: Vec<u16>) {
-    taken.sort_unstable();
-    taken.dedup();
-    for number in taken.iter().filter(|number| !held.contains(number)) {
+/// Adds the changes that allocate the Service's added node ports, and free its removed ones.
+fn record_ports(write: &mut Admission<'_>, old_numbers: &[u16], mut new_numbers: Vec<u16>) {
+    new_numbers.sort_unstable();
+    new_numbers.dedup();
+    for added in new_numbers
+        .iter()
+        .filter(|number| !old_numbers.contains(number))
+    {
         if let Ok(object) = port_record(&write.target.namespace, &write.target.name) {
             write.changes.push(Change::Put {
-                key: port_key(*number),
+                key: port_key(*added),
                 expect: Expect::Absent,
                 object,
             });
         }
     }
-    for number in held.iter().filter(|number| !taken.contains(number)) {
+    for removed in old_numbers
+        .iter()
+        .filter(|number| !new_numbers.contains(number))
+    {
         write.changes.push(Change::Delete {
-            key: port_key(*number),
+            key: port_key(*removed),
             expect: Expect::Any,
         });
     }
 }
 
-/// Picks a node port that is neither allocated nor in `taken`.
-fn pick_free_port(write: &Admission<'_>, taken: &[u16]) -> Option<u16> {
+/// Picks a node port that is neither allocated nor in `excluded`.
+fn pick_free_port(write: &Admission<'_>, excluded: &[u16]) -> Option<u16> {
     node_port_order::candidates(&write.inputs.node_ports, &mut caravel_host::random::rng())
-        .find(|port| !taken.contains(port) && write.snapshot.entry(&port_key(*port)).is_none())
+        .find(|number| !excluded.contains(number) && !is_allocated(write, *number))
 }
 
 #[cfg(test)]
@@ -365,36 +402,49 @@ mod tests {
 
     #[test]
     fn an_omitted_node_port_is_copied_from_the_old_port_of_the_same_name() {
-        let ports = |text: &str| -> Vec<ServicePort> {
-            let port = |text: &str| {
-                let (name, rest) = text.split_once(':').unwrap();
-                let (port, node_port) = rest.split_once('/').unwrap();
-                ServicePort {
-                    name: Some(name.to_owned()).filter(|name| !name.is_empty()),
-                    port: port.parse().unwrap(),
-                    node_port: node_port.parse().ok(),
-                    ..ServicePort::default()
-                }
-            };
-            text.split(' ').map(port).collect()
+        const OMITTED: Option<i32> = None;
+        let entry = |name: &str, port: i32, node_port: Option<i32>| ServicePort {
+            name: (!name.is_empty()).then(|| name.to_owned()),
+            port,
+            node_port,
+            ..ServicePort::default()
         };
-        // Each case has the old ports and the new ports, written as `NAME:PORT/NODE_PORT`, and the
-        // resulting node ports. 0 means that the port has none.
-        for (old, new, kept) in [
-            (":80/30001", ":8080/", vec![30001]),
+        let a_and_b = vec![entry("a", 1, Some(30001)), entry("b", 2, Some(30002))];
+        for (label, old, mut new, expected) in [
             (
-                "udp:53/30001 tcp:53/30001",
-                "udp:54/ tcp:54/",
-                vec![30001, 30001],
+                "an unnamed entry keeps its node port when its port changes",
+                vec![entry("", 80, Some(30001))],
+                vec![entry("", 8080, OMITTED)],
+                vec![Some(30001)],
             ),
-            ("a:1/30001 b:2/30002", "b:2/ c:1/", vec![30002, 0]),
-            ("a:1/30001 b:2/30002", "a:1/30002 b:2/", vec![30002, 0]),
-            ("a:1/30001", "a:1/0", vec![30001]),
+            (
+                "two entries keep a shared node port",
+                vec![entry("udp", 53, Some(30001)), entry("tcp", 53, Some(30001))],
+                vec![entry("udp", 54, OMITTED), entry("tcp", 54, OMITTED)],
+                vec![Some(30001), Some(30001)],
+            ),
+            (
+                "the name counts, and not the port or the position",
+                a_and_b.clone(),
+                vec![entry("b", 2, OMITTED), entry("c", 1, OMITTED)],
+                vec![Some(30002), None],
+            ),
+            (
+                "a node port that moves to another entry is not copied",
+                a_and_b,
+                vec![entry("a", 1, Some(30002)), entry("b", 2, OMITTED)],
+                vec![Some(30002), None],
+            ),
+            (
+                "0 counts as omitted",
+                vec![entry("a", 1, Some(30001))],
+                vec![entry("a", 1, Some(0))],
+                vec![Some(30001)],
+            ),
         ] {
-            let mut ports_now = ports(new);
-            keep_node_ports(&mut ports_now, &ports(old));
-            let numbers = ports_now.iter().map(|port| port.node_port.unwrap_or(0));
-            assert_eq!(numbers.collect::<Vec<_>>(), kept, "{old} -> {new}");
+            keep_node_ports(&mut new, &old);
+            let numbers: Vec<Option<i32>> = new.iter().map(|port| port.node_port).collect();
+            assert_eq!(numbers, expected, "{label}");
         }
     }
 }

@@ -97,12 +97,9 @@ pub(crate) fn warn(
 fn reserved_warning(write: &Admission<'_>, service: &Service, ip: IpAddr) -> Option<String> {
     let (inputs, snapshot) = (write.inputs, &write.snapshot);
     let service_ranges = service_range::all(inputs.services, snapshot);
-    if inputs
-        .settings
-        .cluster_cidr
-        .is_some_and(|pods| pods.contains(ip))
-        || service_ranges.iter().any(|range| range.network.holds(ip))
-    {
+    let pod_range = inputs.settings.cluster_cidr;
+    let is_pod_address = pod_range.is_some_and(|range| range.contains(ip));
+    if is_pod_address || service_ranges.iter().any(|range| range.network.holds(ip)) {
         return Some(format!(
             "{ip} is in the range of pods or Services, and is ignored"
         ));

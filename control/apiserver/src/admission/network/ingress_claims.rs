@@ -22,18 +22,20 @@ use std::sync::Arc;
 
 /// The routing table of all built-in Ingresses, which the store keeps current with each snapshot.
 #[derive(Clone, Default)]
-struct Routes(Table);
+struct Routes {
+    table: Table,
+}
 
 impl View for Routes {
     type Kind = Ingress;
 
     fn add(&mut self, entry: &Arc<Entry>) {
         let rules = entry.decode().ok().and_then(|ingress| Rules::of(&ingress));
-        self.0.set(&entry.key.object(), rules);
+        self.table.set(&entry.key.object(), rules);
     }
 
     fn remove(&mut self, entry: &Arc<Entry>) {
-        self.0.set(&entry.key.object(), None);
+        self.table.set(&entry.key.object(), None);
     }
 
     fn replace(&mut self, _: &Arc<Entry>, new: &Arc<Entry>) {
@@ -56,18 +58,20 @@ pub(crate) fn record(
         return Ok(());
     };
     let old = old.and_then(|old| old.typed());
-    let find = |name: &str| (write.snapshot).get::<IngressClass>(&ObjectName::cluster(name));
+    let find_class = |name: &str| (write.snapshot).get::<IngressClass>(&ObjectName::cluster(name));
     // `is_served` tells whether the built-in controller serves a class.
-    record_alias(ingress, |name| is_served(name, find).unwrap_or(false));
+    record_alias(ingress, |name| is_served(name, find_class).unwrap_or(false));
     if !is_ours(ingress) {
         // The Ingress belongs to another controller, so these calls remove the annotations.
-        served::record(ingress, None);
-        extras::record(ingress, 0);
-        claims::record(ingress, old, |_| None);
+        let (no_rule_limit, extras_of_others) = (None, 0);
+        served::record(ingress, no_rule_limit);
+        extras::record(ingress, extras_of_others);
+        claims::record(ingress, old, |_claim| None);
         return Ok(());
     }
     let name = ObjectName::new(&write.target.namespace, ingress.metadata.name());
-    let warnings = blocking(|| admit(&write.snapshot.view::<Routes>().0, &name, ingress, old));
+    let warnings =
+        blocking(|| annotate(&write.snapshot.view::<Routes>().table, &name, ingress, old));
     for warning in warnings {
         if !write.warnings.contains(&warning) {
             write.warnings.push(warning);
@@ -77,7 +81,7 @@ pub(crate) fn record(
 }
 
 /// Records the budget and the claims on `new`, and returns the warnings for the client.
-fn admit(
+fn annotate(
     table: &Table,
     name: &ObjectName,
     new: &mut Ingress,
@@ -95,8 +99,8 @@ fn admit(
         table.inherited(&name.namespace, claim)
     });
     let mut warnings = Vec::from_iter(served::problem(new));
-    let annotations = annotation_problems(new);
-    warnings.extend(annotations.into_iter().map(|problem| problem.message));
+    let problems = annotation_problems(new);
+    warnings.extend(problems.into_iter().map(|problem| problem.message));
     if has_new_claims {
         warnings.extend(conflicts(table.clone(), new.clone()));
     }
@@ -113,6 +117,6 @@ fn conflicts(mut table: Table, mut ingress: Ingress) -> Vec<String> {
     let name = rules.name.clone();
     table.set(&name, Some(rules));
     let problems = table.problems(&name).into_iter();
-    let conflicts = problems.filter(|problem| problem.is_conflict());
-    conflicts.map(|problem| problem.message).collect()
+    let conflicting = problems.filter(|problem| problem.is_conflict());
+    conflicting.map(|problem| problem.message).collect()
 }

@@ -16,16 +16,16 @@ pub(crate) struct ServiceRange(IpNet);
 
 impl ServiceRange {
     pub(crate) fn new(network: IpNet) -> Result<Self, String> {
-        let bits = match network {
+        let prefix_lengths = match network {
             IpNet::V4(_) => 8..=30,
             IpNet::V6(_) => 48..=126,
         };
-        match bits.contains(&network.prefix_len()) {
+        match prefix_lengths.contains(&network.prefix_len()) {
             true => Ok(Self(network.trunc())),
             false => Err(format!(
                 "must have between {} and {} bits",
-                bits.start(),
-                bits.end()
+                prefix_lengths.start(),
+                prefix_lengths.end()
             )),
         }
     }
@@ -40,7 +40,11 @@ impl ServiceRange {
 
     /// The offset after the last usable address. Only IPv4 has a broadcast address.
     fn end(self) -> u128 {
-        self.size() - u128::from(self.family() == Family::V4)
+        if self.family() == Family::V4 {
+            self.size() - 1
+        } else {
+            self.size()
+        }
     }
 
     /// Whether the address is in the network and usable as a cluster IP.
@@ -52,11 +56,11 @@ impl ServiceRange {
     /// Picks a random free address. The lowest addresses (at most 256) are left for Services that
     /// request a specific one, and are used only when the rest is full.
     pub(crate) fn free(self, snapshot: &Snapshot) -> Option<IpAddr> {
-        let low = (self.size() / 16).clamp(16, 256).min(self.size() / 2);
-        let start = caravel_host::random::range(low..self.end());
+        let reserved_end = (self.size() / 16).clamp(16, 256).min(self.size() / 2);
+        let start = caravel_host::random::range(reserved_end..self.end());
         (start..self.end())
-            .chain(low..start)
-            .chain(1..low)
+            .chain(reserved_end..start)
+            .chain(1..reserved_end)
             .map(|offset| nth(self.0, offset))
             .find(|address| snapshot.entry(&ip_key(*address)).is_none())
     }
@@ -82,12 +86,12 @@ impl Range {
 
 /// All usable ranges, in the order of allocation: the server's configured CIDRs come first.
 pub(crate) fn all(configured_cidrs: Cidrs, snapshot: &Snapshot) -> Vec<Range> {
-    let configured_cidrs = Vec::from_iter(
+    let configured_networks = Vec::from_iter(
         configured_cidrs
             .iter()
             .filter_map(|network| ServiceRange::new(network).ok()),
     );
-    let configured = configured_cidrs.iter().map(|&network| Range {
+    let configured = configured_networks.iter().map(|&network| Range {
         network,
         service_cidr: None,
     });
@@ -101,21 +105,26 @@ pub(crate) fn all(configured_cidrs: Cidrs, snapshot: &Snapshot) -> Vec<Range> {
         if entry.meta.is_terminating() || !is_ready(&cidr) {
             continue;
         }
-        let networks = cidr
-            .spec
-            .iter()
-            .flat_map(|spec| spec.cidrs.iter().flatten());
-        let networks = networks.filter_map(|text| ServiceRange::new(text.parse().ok()?).ok());
-        ranges.extend(
-            networks
-                .filter(|network| !configured_cidrs.contains(network))
-                .map(|network| Range {
+        for network in valid_networks(&cidr) {
+            if !configured_networks.contains(&network) {
+                ranges.push(Range {
                     network,
                     service_cidr: Some(entry.clone()),
-                }),
-        );
+                });
+            }
+        }
     }
     ranges
+}
+
+fn valid_networks(cidr: &ServiceCIDR) -> impl Iterator<Item = ServiceRange> {
+    let texts = cidr
+        .spec
+        .iter()
+        .flat_map(|spec| spec.cidrs.iter().flatten());
+    texts
+        .filter_map(|text| text.parse::<IpNet>().ok())
+        .filter_map(|network| ServiceRange::new(network).ok())
 }
 
 fn is_ready(cidr: &ServiceCIDR) -> bool {
@@ -145,6 +154,7 @@ mod tests {
             ("10.43.0.0/16", "10.43.255.254", true),
             ("10.43.0.0/16", "10.43.255.255", false),
             ("10.43.0.0/16", "10.44.0.1", false),
+            // This IPv6 address has the same numeric value as 10.43.0.1.
             ("10.43.0.0/16", "::a2b:1", false),
             ("fd00::/112", "fd00::", false),
             ("fd00::/112", "fd00::ffff", true),

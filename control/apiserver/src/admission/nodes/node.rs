@@ -17,8 +17,8 @@ const NOT_READY: &str = "node.kubernetes.io/not-ready";
 
 pub(crate) fn restriction(
     write: &mut Admission<'_>,
-    object: &mut Option<&mut dyn Object>,
-    old: Option<&dyn Object>,
+    object: &mut New<'_>,
+    old: Old<'_>,
 ) -> Result<(), ApiError> {
     let target = write.target;
     let change = node_restriction::Change {
@@ -56,22 +56,24 @@ pub(crate) fn not_revoked(
     if write.operation != Operation::Create || !write.is("", "nodes") {
         return Ok(());
     }
-    // `machine` is `None` if the user is not a node, and an error if the machine has been revoked.
-    let machine = revocation::check(&write.snapshot, write.user);
-    if let Some(machine) = machine.map_err(|revoked| write.forbidden(revoked))? {
-        let key = caravel_auth::revocation::key(&machine.node);
-        let stored = write.snapshot.entry(&key);
-        let expect = stored.map_or(Expect::Absent, |entry| Expect::At(entry.revision));
-        write.changes.push(Change::Check { key, expect });
-    }
+    let machine = match revocation::check(&write.snapshot, write.user) {
+        Ok(Some(machine)) => machine,
+        // The user is not a node.
+        Ok(None) => return Ok(()),
+        Err(revoked) => return Err(write.forbidden(revoked)),
+    };
+    let key = caravel_auth::revocation::key(&machine.node);
+    let stored = write.snapshot.entry(&key);
+    let expect = stored.map_or(Expect::Absent, |entry| Expect::At(entry.revision));
+    write.changes.push(Change::Check { key, expect });
     Ok(())
 }
 
 /// Taints a new Node as not ready, so that it gets no pods before it reports readiness.
 pub(crate) fn taint(
     write: &mut Admission<'_>,
-    object: &mut Option<&mut dyn Object>,
-    _: Option<&dyn Object>,
+    object: &mut New<'_>,
+    _: Old<'_>,
 ) -> Result<(), ApiError> {
     if write.operation != Operation::Create {
         return Ok(());
@@ -107,21 +109,21 @@ pub(crate) fn lease(
     object: &mut New<'_>,
     _: Old<'_>,
 ) -> Result<(), ApiError> {
-    if write.target.namespace == "kube-node-lease"
-        && let Some(grace) = write
-            .inputs
-            .settings
-            .node_grace_seconds
-            .and_then(|grace| i32::try_from(grace).ok())
-        && let Some(lease) = object
-            .as_deref_mut()
-            .and_then(|object| object.typed_mut::<Lease>())
-        && let Some(seconds) = lease
-            .spec
-            .as_mut()
-            .and_then(|spec| spec.lease_duration_seconds.as_mut())
+    if write.target.namespace != "kube-node-lease" {
+        return Ok(());
+    }
+    let grace = write.inputs.settings.node_grace_seconds;
+    let Some(grace) = grace.and_then(|grace| i32::try_from(grace).ok()) else {
+        return Ok(());
+    };
+    let lease = object
+        .as_deref_mut()
+        .and_then(|object| object.typed_mut::<Lease>());
+    if let Some(spec) = lease.and_then(|lease| lease.spec.as_mut())
+        && let Some(seconds) = &mut spec.lease_duration_seconds
     {
-        *seconds = grace.max(1).min(*seconds);
+        let longest = grace.max(1);
+        *seconds = longest.min(*seconds);
     }
     Ok(())
 }

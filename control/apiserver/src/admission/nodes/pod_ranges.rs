@@ -34,6 +34,7 @@ fn index_key(range: IpNet) -> String {
     )
 }
 
+/// The nodes that have a CIDR which is inside `range`, equals it, or contains it.
 fn overlapping(snapshot: &Snapshot, range: IpNet) -> Vec<Arc<Node>> {
     // `2` sorts after both binary digits, so these bounds enclose the keys of all CIDRs in `range`.
     let (first, end) = (index_key(range), index_key(range) + "2");
@@ -59,13 +60,15 @@ pub(crate) fn record(
         return Ok(());
     };
     let old = old.and_then(|old| old.typed::<Node>());
+    // The rank is taken from the stored Node, never from the request. It is computed only in the
+    // write that first sets `podCIDR`, as one more than the highest rank of an overlapping node.
     let mut rank = old.map_or(0, pod_range_rank);
-    let is_set = |node: &Node| {
+    let has_cidr = |node: &Node| {
         node.spec
             .as_ref()
             .is_some_and(|spec| spec.pod_cidr.is_some())
     };
-    if is_set(node) && !old.is_some_and(is_set) {
+    if has_cidr(node) && !old.is_some_and(has_cidr) {
         if let Some(name) = write.user.as_node() {
             return Err(
                 write.forbidden(format!("node {name:?} is not allowed to set spec.podCIDR"))
@@ -75,11 +78,11 @@ pub(crate) fn record(
         for range in pod_ranges(node).into_iter().flat_map(Cidrs::iter) {
             let mut others = overlapping(&write.snapshot, range);
             others.retain(|other| other.metadata.name != node.metadata.name);
-            let Some(last) = others.iter().max_by_key(|other| pod_range_rank(other)) else {
+            let Some(highest) = others.iter().max_by_key(|other| pod_range_rank(other)) else {
                 continue;
             };
-            rank = rank.max(pod_range_rank(last).saturating_add(1));
-            let owner = last.metadata.name();
+            rank = rank.max(pod_range_rank(highest).saturating_add(1));
+            let owner = highest.metadata.name();
             let warning = format!(
                 "spec.podCIDRs: {range} overlaps the range of node {owner}, which keeps its addresses"
             );

@@ -36,9 +36,11 @@ pub(crate) fn charge_eviction(
     let evicted = old
         .filter(|_| write.target.subresource == "eviction")
         .and_then(|old| old.typed::<Pod>());
+    // A pod that is pending, finished or already terminating is evicted without a check.
     let Some(pod) = evicted.filter(|pod| is_active(pod) && phase(pod) != "Pending") else {
         return Ok(());
     };
+    // Find the budgets that select the pod. The index only narrows down the candidates.
     let labels = pod.metadata.labels.clone().unwrap_or_default();
     let terms = labels.iter().map(|(key, value)| label_term(key, value));
     let namespace = Some(write.target.namespace.as_str());
@@ -76,12 +78,15 @@ pub(crate) fn charge_eviction(
         .spec
         .as_ref()
         .and_then(|spec| spec.unhealthy_pod_eviction_policy.as_deref());
-    if !is_ready(pod) && (policy == Some("AlwaysAllow") || healthy >= desired && desired > 0) {
+    // A pod that is not ready can be evicted without a charge, if the policy always allows that or
+    // the application has enough healthy pods.
+    let has_enough_healthy = healthy >= desired && desired > 0;
+    if !is_ready(pod) && (policy == Some("AlwaysAllow") || has_enough_healthy) {
         return Ok(());
     }
     let mut conditions = status.conditions.iter().flatten();
-    if let Some(failure) =
-        conditions.find(|condition| condition.reason == "SyncFailed" && allowed <= 0)
+    if allowed <= 0
+        && let Some(failure) = conditions.find(|condition| condition.reason == "SyncFailed")
     {
         return Err(refusal(format!(
             "The disruption budget {name} does not allow evicting pods currently because it failed sync: {}",
@@ -99,7 +104,8 @@ pub(crate) fn charge_eviction(
         )));
     }
     status.disruptions_allowed = Some(allowed - 1);
-    status.current_healthy = Some(healthy.saturating_sub(is_ready(pod).into()));
+    let healthy_evicted = if is_ready(pod) { 1 } else { 0 };
+    status.current_healthy = Some(healthy.saturating_sub(healthy_evicted));
     // The transaction fails if the budget has changed meanwhile.
     write.add_to_transaction(&budget)
 }

@@ -11,6 +11,7 @@ use caravel_pod::resources::{self, ResourceList, limited, read, requested};
 use caravel_pod::spec::containers;
 use caravel_registry::policy::usage::claimed;
 use k8s_openapi::api::core::v1::{LimitRange, LimitRangeItem, PersistentVolumeClaim, Pod};
+use std::cmp::Ordering;
 
 /// Returns the items of all LimitRanges in the write's namespace.
 fn items(write: &Admission<'_>) -> Result<Vec<LimitRangeItem>, ApiError> {
@@ -22,6 +23,12 @@ fn items(write: &Admission<'_>) -> Result<Vec<LimitRangeItem>, ApiError> {
         .collect())
 }
 
+/// Fills in the requests and limits that a new pod's containers lack, and lists them in an
+/// annotation:
+///
+/// ```text
+/// LimitRanger plugin set: cpu, memory request for container app; cpu limit for container app
+/// ```
 pub(crate) fn defaults(
     write: &mut Admission<'_>,
     object: &mut New<'_>,
@@ -40,7 +47,8 @@ pub(crate) fn defaults(
     for item in items.iter().filter(|item| item.type_ == "Container") {
         let mains = spec.containers.iter_mut().map(|main| ("", main));
         let inits = spec.init_containers.iter_mut().flatten();
-        for (init, container) in mains.chain(inits.map(|init| ("init ", init))) {
+        let inits = inits.map(|init| ("init ", init));
+        for (prefix, container) in mains.chain(inits) {
             let container_resources = container.resources.get_or_insert_default();
             for (word, list, defaults) in [
                 (
@@ -55,7 +63,7 @@ pub(crate) fn defaults(
                 if !missing.is_empty() {
                     let names = missing.keys().cloned().collect::<Vec<_>>().join(", ");
                     defaulted.push(format!(
-                        "{names} {word} for {init}container {}",
+                        "{names} {word} for {prefix}container {}",
                         container.name
                     ));
                     list.get_or_insert_default().extend(missing);
@@ -72,6 +80,8 @@ pub(crate) fn defaults(
     Ok(())
 }
 
+/// Checks a pod when it is created or resized, and a PersistentVolumeClaim when its size is set or
+/// changed. One error lists all violations.
 pub(crate) fn enforce(
     write: &mut Admission<'_>,
     object: &mut New<'_>,
@@ -79,21 +89,18 @@ pub(crate) fn enforce(
 ) -> Result<(), ApiError> {
     let mut violations = Vec::new();
     let sets_resources = old.is_none() || write.target.subresource == "resize";
-    if let Some(pod) = object
-        .as_deref()
-        .filter(|_| sets_resources)
-        .and_then(|object| object.typed::<Pod>()?.spec.as_ref())
-    {
+    let pod = object.as_deref().and_then(|object| object.typed::<Pod>());
+    if sets_resources && let Some(spec) = pod.and_then(|pod| pod.spec.as_ref()) {
         for item in items(write)? {
             match item.type_.as_str() {
                 "Pod" => check(
                     &item,
-                    &resources::requests(pod),
-                    Some(&resources::limits(pod)),
+                    &resources::requests(spec),
+                    Some(&resources::limits(spec)),
                     &mut violations,
                 ),
                 "Container" => {
-                    for declared in containers(pod).map(|container| container.resources.as_ref()) {
+                    for declared in containers(spec).map(|container| container.resources.as_ref()) {
                         check(
                             &item,
                             &requested(declared),
@@ -106,15 +113,15 @@ pub(crate) fn enforce(
             }
         }
     }
-    let size = |claim: Old<'_>| claim?.typed::<PersistentVolumeClaim>().map(claimed);
-    if let Some(new) = size(object.as_deref())
-        && size(old).as_ref() != Some(&new)
+    let size_of_claim = |claim: Old<'_>| claim?.typed::<PersistentVolumeClaim>().map(claimed);
+    if let Some(new_size) = size_of_claim(object.as_deref())
+        && size_of_claim(old).as_ref() != Some(&new_size)
     {
         for item in items(write)?
             .iter()
             .filter(|item| item.type_ == "PersistentVolumeClaim")
         {
-            check(item, &new, None, &mut violations);
+            check(item, &new_size, None, &mut violations);
         }
     }
     violations.dedup();
@@ -125,6 +132,14 @@ pub(crate) fn enforce(
     }
 }
 
+/// An object's requests or its limits.
+#[derive(Clone, Copy)]
+struct Side<'a> {
+    /// The word for them in messages.
+    word: &'static str,
+    amounts: &'a ResourceList,
+}
+
 /// Appends the violations of one LimitRange item. `limits` is `None` for a PersistentVolumeClaim,
 /// whose request is then compared with the maximum.
 fn check(
@@ -133,43 +148,60 @@ fn check(
     limits: Option<&ResourceList>,
     violations: &mut Vec<String>,
 ) {
+    let request_side = Side {
+        word: "request",
+        amounts: requests,
+    };
+    let limit_side = match limits {
+        Some(amounts) => Side {
+            word: "limit",
+            amounts,
+        },
+        None => request_side,
+    };
+    check_bounds(item, request_side, limit_side, violations);
+    check_ratios(item, requests, limit_side.amounts, violations);
+}
+
+/// Checks the item's `min` and `max`. A minimum requires a request, and a maximum requires a limit.
+/// Both apply to the other side too, if it is set.
+fn check_bounds(
+    item: &LimitRangeItem,
+    requests: Side<'_>,
+    limits: Side<'_>,
+    violations: &mut Vec<String>,
+) {
     let kind = &item.type_;
-    let (request_side, limit_side) = (
-        ("request", requests),
-        limits.map_or(("request", requests), |limits| ("limit", limits)),
-    );
-    // Each row has a bound's name, the bound's amounts, and the ordering that violates the bound.
-    // `sides` holds the object's requests and limits, and both are compared with the bound. A
-    // minimum also requires that a request is set, and a maximum that a limit is set.
-    for (bound, amounts, violating_order, sides) in [
-        (
-            "minimum",
-            &item.min,
-            std::cmp::Ordering::Less,
-            [request_side, limit_side],
-        ),
-        (
-            "maximum",
-            &item.max,
-            std::cmp::Ordering::Greater,
-            [limit_side, request_side],
-        ),
+    for (bound_name, bounds, violating_order, required, optional) in [
+        ("minimum", &item.min, Ordering::Less, requests, limits),
+        ("maximum", &item.max, Ordering::Greater, limits, requests),
     ] {
-        for (name, amount) in read(amounts.as_ref()) {
-            let rule = format!("{bound} {name} usage per {kind} is {amount}");
-            let (needed, actual) = sides[0];
-            if !actual.contains_key(&name) {
-                violations.push(format!("{rule}.  No {needed} is specified"));
+        for (name, bound) in read(bounds.as_ref()) {
+            let rule = format!("{bound_name} {name} usage per {kind} is {bound}");
+            if !required.amounts.contains_key(&name) {
+                violations.push(format!("{rule}.  No {} is specified", required.word));
                 continue;
             }
-            violations.extend(sides.iter().find_map(|(word, actual)| {
-                actual
-                    .get(&name)
-                    .filter(|actual| (*actual).cmp(&amount) == violating_order)
-                    .map(|actual| format!("{rule}, but {word} is {actual}"))
-            }));
+            for Side { word, amounts } in [required, optional] {
+                if let Some(actual) = amounts.get(&name)
+                    && actual.cmp(&bound) == violating_order
+                {
+                    violations.push(format!("{rule}, but {word} is {actual}"));
+                    break;
+                }
+            }
         }
     }
+}
+
+/// Checks the item's `maxLimitRequestRatio`.
+fn check_ratios(
+    item: &LimitRangeItem,
+    requests: &ResourceList,
+    limits: &ResourceList,
+    violations: &mut Vec<String>,
+) {
+    let kind = &item.type_;
     for (name, max_ratio) in read(item.max_limit_request_ratio.as_ref()) {
         let rule = format!("{name} max limit to request ratio per {kind} is {max_ratio}");
         let nonzero_amount = |list: &ResourceList| {
@@ -177,7 +209,7 @@ fn check(
                 .filter(|actual| !actual.is_zero())
                 .map(|actual| actual.nanos() as f64)
         };
-        match (nonzero_amount(requests), nonzero_amount(limit_side.1)) {
+        match (nonzero_amount(requests), nonzero_amount(limits)) {
             (None, _) => violations.push(format!(
                 "{rule}, but no request is specified or request is 0"
             )),

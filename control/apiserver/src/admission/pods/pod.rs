@@ -71,16 +71,15 @@ pub(crate) fn supported(
     _: Old<'_>,
 ) -> Result<(), ApiError> {
     let target = write.target;
-    // `pod_in` is `Some` for the kinds that contain a pod or a pod template.
-    let Some(object) = object
-        .as_deref()
-        .filter(|_| support::pod_in(&target.resource_type).is_some())
-        .filter(|_| matches!(target.subresource, "" | "ephemeralcontainers"))
-    else {
+    let Some(object) = object.as_deref() else {
         return Ok(());
     };
-    let pod = object.typed::<Pod>().and_then(|pod| pod.spec.as_ref());
-    if pod.is_some_and(support::is_supported) {
+    let contains_pod_spec = support::pod_in(&target.resource_type).is_some();
+    if !contains_pod_spec || !matches!(target.subresource, "" | "ephemeralcontainers") {
+        return Ok(());
+    }
+    let spec = object.typed::<Pod>().and_then(|pod| pod.spec.as_ref());
+    if spec.is_some_and(support::is_supported) {
         return Ok(());
     }
     // A workload controller only copies a template, and nobody would read the warnings that it

@@ -74,12 +74,14 @@ fn add(pod: &mut Pod, preset: &PodPreset) -> Result<(), String> {
         )?;
         let key = |source: &EnvFromSource| format!("{source:?}");
         let mut known: HashSet<String> = container.env_from.iter().flatten().map(key).collect();
-        for source in preset
-            .env_from
-            .iter()
-            .filter(|source| known.insert(key(source)))
-        {
-            (container.env_from.get_or_insert_default()).push(source.clone());
+        for source in &preset.env_from {
+            let is_new = known.insert(key(source));
+            if is_new {
+                container
+                    .env_from
+                    .get_or_insert_default()
+                    .push(source.clone());
+            }
         }
     }
     Ok(())
@@ -101,6 +103,7 @@ fn merge<T: Clone + PartialEq>(
         .map(|(at, existing)| (key(existing).clone(), at))
         .collect();
     for item in more {
+        // A new key gets the position at which the item is about to be pushed.
         let at = *index_by_key.entry(key(item).clone()).or_insert(list.len());
         match list.get(at) {
             None => list.push(item.clone()),

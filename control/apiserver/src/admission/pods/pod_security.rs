@@ -1,7 +1,8 @@
 //! Pod Security Admission: applies a namespace's labels
 //! `pod-security.kubernetes.io/{enforce,audit,warn}`. Upstream: k8s.io/pod-security-admission.
 //!
-//! Only pods are refused. A violation in a workload's pod template gives a warning.
+//! There are two plugins. `enforce` checks writes of pods and workloads, and `labels` checks writes
+//! of namespaces. Only pods are refused. A violation in a workload's pod template gives a warning.
 
 use super::standards::{Level, violations};
 use crate::admission::{Admission, New, Old};
@@ -52,14 +53,17 @@ pub(crate) fn enforce(
     old: Old<'_>,
 ) -> Result<(), ApiError> {
     let target = write.target;
-    // `pointer` is the JSON pointer to the pod template within the object. It is empty for a Pod.
-    let (Some(object), Some(pointer), "" | "ephemeralcontainers") = (
-        object.as_deref(),
-        caravel_registry::support::pod_in(&target.resource_type),
-        target.subresource,
-    ) else {
+    let Some(object) = object.as_deref() else {
         return Ok(());
     };
+    // This is the JSON pointer to the pod template within the object. It is empty for a Pod.
+    let Some(pointer) = caravel_registry::support::pod_in(&target.resource_type) else {
+        return Ok(());
+    };
+    if !matches!(target.subresource, "" | "ephemeralcontainers") {
+        return Ok(());
+    }
+    let is_pod = pointer.is_empty();
     let Some(namespace) = write
         .snapshot
         .entry(&Namespace::resource_type().key("", &target.namespace))
@@ -67,27 +71,23 @@ pub(crate) fn enforce(
         return Ok(());
     };
     let labels = &namespace.meta.labels;
-    let images = |pod: &dyn Object| {
-        Some(
-            containers(pod.typed::<Pod>()?.spec.as_ref()?)
-                .map(|container| container.image.clone())
-                .collect::<Vec<_>>(),
-        )
-    };
     let restricts = |(key, level): (&String, &String)| {
         matches!(key.strip_prefix(PREFIX), Some("enforce" | "audit" | "warn"))
             && level != "privileged"
     };
-    // Skip the check if the namespace restricts nothing, or if a Pod's update changes no image. An
-    // existing pod can thus still be labelled, or lose its finalizers.
-    if !labels.iter().any(restricts)
-        || pointer.is_empty()
-            && target.subresource.is_empty()
-            && old.and_then(images) == images(object)
-    {
+    if !labels.iter().any(restricts) {
+        return Ok(());
+    }
+    // A Pod's update that changes no image is not checked. An existing pod can thus still be
+    // labelled, or lose its finalizers.
+    let keeps_images =
+        is_pod && target.subresource.is_empty() && old.and_then(images) == images(object);
+    if keeps_images {
         return Ok(());
     }
     let value = object.to_value();
+    // Describes the violations of a mode's policy, if there are any. For example:
+    // `PodSecurity "baseline:latest": host namespaces (hostPID=true)`.
     let violated = |mode| {
         let policy = policy(labels, mode)?;
         let found = violations(value.pointer(pointer)?, policy.level);
@@ -103,9 +103,7 @@ pub(crate) fn enforce(
             &format!("would violate {what}"),
         );
     }
-    if pointer.is_empty()
-        && let Some(what) = violated("enforce")
-    {
+    if is_pod && let Some(what) = violated("enforce") {
         return Err(write.forbidden(format!("violates {what}")));
     }
     // Without a `warn` label, warn about violations of the enforced level.
@@ -120,6 +118,16 @@ pub(crate) fn enforce(
     Ok(())
 }
 
+/// The images of the containers, if the object is a Pod.
+fn images(object: &dyn Object) -> Option<Vec<Option<String>>> {
+    let spec = object.typed::<Pod>()?.spec.as_ref()?;
+    Some(
+        containers(spec)
+            .map(|container| container.image.clone())
+            .collect(),
+    )
+}
+
 /// Refuses invalid values of a namespace's Pod Security labels, and warns of existing pods that
 /// violate a new enforce level.
 pub(crate) fn labels(
@@ -127,49 +135,64 @@ pub(crate) fn labels(
     object: &mut New<'_>,
     old: Old<'_>,
 ) -> Result<(), ApiError> {
-    let Some(new) = object
-        .as_deref()
-        .filter(|_| write.is("", "namespaces"))
-        .and_then(|new| new.meta().labels.as_ref())
-    else {
+    if !write.is("", "namespaces") {
         return Ok(());
-    };
-    let (old, name) = (
-        old.and_then(|old| old.meta().labels.clone())
-            .unwrap_or_default(),
-        &write.target.name,
-    );
-    let changed = new
-        .iter()
-        .filter(|(key, value)| old.get(*key) != Some(value));
-    // `label_error` rejects an empty value for every known label, so `None` means an unknown label.
-    let is_misspelt = |key: &&String| {
-        key.strip_prefix(PREFIX)
-            .is_some_and(|label| label_error(label, "").is_none())
-    };
-    let misspelt = changed.clone().map(|(key, _)| key).filter(is_misspelt);
-    let warnings = misspelt
-        .map(|key| format!("the label {key} has no effect: the modes are enforce, audit and warn"));
-    write.warnings.extend(warnings);
-    let errors = FieldErrors(
-        changed
-            .filter_map(|(key, value)| {
-                Some(FieldError::invalid(
-                    &Path::new("metadata").child("labels").key(key),
-                    value.as_str(),
-                    label_error(key.strip_prefix(PREFIX)?, value)?,
-                ))
-            })
-            .collect(),
-    );
-    if !errors.is_empty() {
-        return Err(ApiError::invalid(Namespace::resource_type(), name, &errors));
     }
-    let Some(enforced) =
-        policy(new, "enforce").filter(|new| Some(new) != policy(&old, "enforce").as_ref())
-    else {
+    let Some(new_labels) = object.as_deref().and_then(|new| new.meta().labels.as_ref()) else {
         return Ok(());
     };
+    let old_labels = old
+        .and_then(|old| old.meta().labels.clone())
+        .unwrap_or_default();
+    check_changed_labels(write, &old_labels, new_labels)?;
+    if let Some(enforced) = policy(new_labels, "enforce")
+        && policy(&old_labels, "enforce").as_ref() != Some(&enforced)
+    {
+        warn_of_existing_pods(write, &enforced)?;
+    }
+    Ok(())
+}
+
+/// Warns of unknown labels with the prefix, and refuses invalid values of the known ones.
+fn check_changed_labels(
+    write: &mut Admission<'_>,
+    old: &BTreeMap<String, String>,
+    new: &BTreeMap<String, String>,
+) -> Result<(), ApiError> {
+    let mut errors = Vec::new();
+    for (key, value) in new {
+        let Some(label) = key.strip_prefix(PREFIX) else {
+            continue;
+        };
+        if old.get(key) == Some(value) {
+            continue;
+        }
+        let mode = label.strip_suffix("-version").unwrap_or(label);
+        if !matches!(mode, "enforce" | "audit" | "warn") {
+            write.warnings.push(format!(
+                "the label {key} has no effect: the modes are enforce, audit and warn"
+            ));
+        } else if let Some(why) = label_error(label, value) {
+            errors.push(FieldError::invalid(
+                &Path::new("metadata").child("labels").key(key),
+                value.as_str(),
+                why,
+            ));
+        }
+    }
+    if errors.is_empty() {
+        return Ok(());
+    }
+    Err(ApiError::invalid(
+        Namespace::resource_type(),
+        &write.target.name,
+        &FieldErrors(errors),
+    ))
+}
+
+/// Warns of the namespace's pods that violate the newly `enforced` policy.
+fn warn_of_existing_pods(write: &mut Admission<'_>, enforced: &Policy) -> Result<(), ApiError> {
+    let name = &write.target.name;
     // The names of the violating pods, grouped by the checks that they fail.
     let mut offenders: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     let pods = write
@@ -185,14 +208,9 @@ pub(crate) fn labels(
     for (pod, found) in pods.iter().zip(checked) {
         let found = found.map_err(ApiError::internal)?;
         if !found.is_empty() {
+            let failed_checks = Vec::from_iter(found.iter().map(|(what, _)| *what)).join(", ");
             offenders
-                .entry(
-                    found
-                        .iter()
-                        .map(|(what, _)| *what)
-                        .collect::<Vec<_>>()
-                        .join(", "),
-                )
+                .entry(failed_checks)
                 .or_default()
                 .push(&pod.meta.name);
         }
@@ -203,12 +221,14 @@ pub(crate) fn labels(
             enforced.name
         ));
     }
-    write
-        .warnings
-        .extend(offenders.iter().map(|(what, pods)| match pods.len() - 1 {
-            0 => format!("{}: {what}", pods[0]),
-            others => format!("{} (and {others} other pods): {what}", pods[0]),
-        }));
+    // Each group gets one warning, such as `web-1 (and 2 other pods): hostPort, privileged`.
+    for (failed_checks, names) in &offenders {
+        let first = names[0];
+        write.warnings.push(match names.len() - 1 {
+            0 => format!("{first}: {failed_checks}"),
+            others => format!("{first} (and {others} other pods): {failed_checks}"),
+        });
+    }
     Ok(())
 }
 

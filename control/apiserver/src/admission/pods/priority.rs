@@ -5,7 +5,7 @@ use crate::admission::{Admission, New, Old, Operation};
 use caravel_api::{ApiError, ObjectName};
 use caravel_registry::policy::priority_class::SYSTEM;
 use caravel_registry::tolerated;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use k8s_openapi::api::scheduling::v1::PriorityClass;
 use std::sync::Arc;
 
@@ -40,55 +40,61 @@ pub(crate) fn resolve(
             .or_else(|| old.preemption_policy.clone());
         return Ok(());
     }
-    let class = match spec.priority_class_name.as_deref() {
-        None | Some("") => default_class(write).unwrap_or_default(),
+    let class = class_of(write, spec)?;
+    let value = class.value.unwrap_or(0);
+    if let Some(given) = spec.priority
+        && given != value
+    {
+        let what = format!("integer value of priority ({given})");
+        return Err(contradicts_class(write, &what, &value.to_string()));
+    }
+    resolve_preemption_policy(write, spec, &class)?;
+    spec.priority = Some(value);
+    spec.priority_class_name.clone_from(&class.metadata.name);
+    Ok(())
+}
+
+fn class_of(write: &Admission<'_>, spec: &PodSpec) -> Result<Arc<PriorityClass>, ApiError> {
+    match spec.priority_class_name.as_deref() {
+        // Without a default class, this gives an empty class, and so the priority 0.
+        None | Some("") => Ok(default_class(write).unwrap_or_default()),
         Some(name) => write
             .snapshot
             .get(&ObjectName::cluster(name))
             .map_err(ApiError::internal)?
-            .ok_or_else(|| {
-                write.forbidden(format!("no PriorityClass with name {name} was found"))
-            })?,
-    };
-    let value = class.value.unwrap_or(0);
-    let refuse = |what: String, computed: &str| {
-        Err(write.forbidden(format!("the {what} must not be provided in pod spec; priority admission controller computed {computed} from the given PriorityClass name")))
-    };
-    if let Some(given) = spec.priority.filter(|given| *given != value) {
-        return refuse(
-            format!("integer value of priority ({given})"),
-            &value.to_string(),
-        );
+            .ok_or_else(|| write.forbidden(format!("no PriorityClass with name {name} was found"))),
     }
-    match (&spec.preemption_policy, &class.preemption_policy) {
-        (Some(given), Some(policy)) if given != policy => {
-            return refuse(
-                format!("string value of PreemptionPolicy ({given})"),
-                policy,
-            );
-        }
-        (Some(given), None) if given == "Never" => {
+}
+
+/// Copies the class's preemption policy to the pod, or checks that the pod's own agrees with it.
+fn resolve_preemption_policy(
+    write: &mut Admission<'_>,
+    spec: &mut PodSpec,
+    class: &PriorityClass,
+) -> Result<(), ApiError> {
+    let computed = class
+        .preemption_policy
+        .as_deref()
+        .unwrap_or("PreemptLowerPriority");
+    match spec.preemption_policy.as_deref() {
+        None => spec.preemption_policy = Some(computed.to_owned()),
+        Some(given) if given == computed => {}
+        Some("Never") if class.preemption_policy.is_none() => {
             // Kubernetes refuses this. Caravel only warns, because an earlier release accepted it.
             let fault = "spec.preemptionPolicy: is Never without a PriorityClass";
             write.warnings.push(tolerated::warning(fault));
         }
-        (Some(given), None) if given != "PreemptLowerPriority" => {
+        Some(given) => {
             let what = format!("string value of PreemptionPolicy ({given})");
-            return refuse(what, "PreemptLowerPriority");
+            return Err(contradicts_class(write, &what, computed));
         }
-        (None, policy) => {
-            spec.preemption_policy = Some(
-                policy
-                    .as_deref()
-                    .unwrap_or("PreemptLowerPriority")
-                    .to_owned(),
-            )
-        }
-        _ => {}
     }
-    spec.priority = Some(value);
-    spec.priority_class_name.clone_from(&class.metadata.name);
     Ok(())
+}
+
+/// The error for a pod that states a priority or a preemption policy other than its class's.
+fn contradicts_class(write: &Admission<'_>, what: &str, computed: &str) -> ApiError {
+    write.forbidden(format!("the {what} must not be provided in pod spec; priority admission controller computed {computed} from the given PriorityClass name"))
 }
 
 /// Refuses a second default class, and the deletion of a system class.
@@ -105,10 +111,11 @@ pub(crate) fn classes(
     {
         return Err(write.forbidden("this is a system priority class and cannot be deleted"));
     }
-    if object
+    let is_marked_default = object
         .as_deref()
         .and_then(|object| object.typed::<PriorityClass>()?.global_default)
-        == Some(true)
+        == Some(true);
+    if is_marked_default
         && let Some(other) = default_class(write).and_then(|class| class.metadata.name.clone())
         && other != write.target.name
     {

@@ -48,15 +48,15 @@ pub(crate) fn apply(
         .overhead
         .as_ref()
         .and_then(|overhead| overhead.pod_fixed.as_ref());
-    if fixed.is_none() {
+    if let Some(fixed) = fixed {
+        let own = spec.overhead.get_or_insert_with(|| fixed.clone());
+        if own != fixed {
+            return Err(write.forbidden(
+                "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead",
+            ));
+        }
+    } else {
         require_no_overhead()?;
-    }
-    if let Some(fixed) = fixed
-        && spec.overhead.get_or_insert_with(|| fixed.clone()) != fixed
-    {
-        return Err(write.forbidden(
-            "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead",
-        ));
     }
     let Some(scheduling) = &class.scheduling else {
         return Ok(());

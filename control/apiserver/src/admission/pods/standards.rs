@@ -47,7 +47,7 @@ impl Level {
 }
 
 /// The checks that the pod fails, in upstream's order. Each item is the check's name, and advice on
-/// what to change.
+/// what to change, such as `("hostPort", "container \"c\" uses hostPort 80")`.
 pub(crate) fn violations(pod: &Value, level: Level) -> Vec<(&'static str, String)> {
     let mut review = Review {
         spec: &pod["spec"],
@@ -58,15 +58,22 @@ pub(crate) fn violations(pod: &Value, level: Level) -> Vec<(&'static str, String
     if level.restricted {
         review.restricted(level);
     }
-    // Merge consecutive violations of the same check.
-    review.found.dedup_by(|later, earlier| {
-        let same = later.0 == earlier.0;
-        if same {
-            earlier.1 = format!("{}; {}", earlier.1, later.1);
+    merge_consecutive(review.found)
+}
+
+/// Merges consecutive violations of the same check.
+fn merge_consecutive(found: Vec<(&'static str, String)>) -> Vec<(&'static str, String)> {
+    let mut merged: Vec<(&'static str, String)> = Vec::new();
+    for (check, advice) in found {
+        match merged.last_mut() {
+            Some((last_check, last_advice)) if *last_check == check => {
+                last_advice.push_str("; ");
+                last_advice.push_str(&advice);
+            }
+            _ => merged.push((check, advice)),
         }
-        same
-    });
-    review.found
+    }
+    merged
 }
 
 /// Collects the violations of one pod.
@@ -75,25 +82,27 @@ struct Review<'a> {
     found: Vec<(&'static str, String)>,
 }
 
+/// The words of a message such as `containers "a", "b" use hostPorts 80, 81`.
+struct Wording {
+    /// The name of the check that fails.
+    check: &'static str,
+    /// In the example, `container`.
+    item: &'static str,
+    /// In the example, `hostPort`.
+    value: &'static str,
+}
+
 impl<'a> Review<'a> {
+    /// Checks the AppArmor profiles, both in security contexts and in the older annotations.
     fn apparmor(&mut self, annotations: &Value) {
         self.check_contexts(
             "forbidden AppArmor profile",
             "must not set AppArmor profile type to \"Unconfined\"",
-            |fields| is_set_outside(&fields["appArmorProfile"]["type"], PROFILES),
+            |context| is_set_outside(&context["appArmorProfile"]["type"], PROFILES),
         );
-        let unconfined = annotations
-            .as_object()
-            .into_iter()
-            .flatten()
-            .filter(|(key, value)| {
-                key.starts_with("container.apparmor.security.beta.kubernetes.io/")
-                    && is_set_outside(value, "runtime/default")
-                    && !value
-                        .as_str()
-                        .is_some_and(|name| name.starts_with("localhost/"))
-            });
-        self.add(
+        let all = annotations.as_object().into_iter().flatten();
+        let unconfined = all.filter(|(key, value)| is_unconfined_annotation(key, value));
+        self.report_details(
             "forbidden AppArmor profile",
             unconfined.map(|(key, value)| format!("{key}={value}")),
         );
@@ -101,95 +110,89 @@ impl<'a> Review<'a> {
 
     /// Runs the baseline checks, except those that a check of the restricted level replaces.
     fn baseline(&mut self, level: Level) {
-        let spec = self.spec;
+        // From 1.22 on, the restricted check "unrestricted capabilities" replaces this one.
         if !level.restricts_since(22) {
-            self.added_capabilities("non-default capabilities", CAPABILITIES);
+            self.check_added_capabilities("non-default capabilities", CAPABILITIES);
         }
-        self.add(
+        self.check_host_access(level);
+        self.check_contexts(
+            "privileged",
+            "must not set securityContext.privileged=true",
+            |context| context["privileged"] == true,
+        );
+        self.check_contexts(
+            "procMount",
+            "must not set securityContext.procMount to \"Unmasked\"",
+            |context| is_set_outside(&context["procMount"], "Default"),
+        );
+        self.check_contexts(
+            "seLinuxOptions",
+            "set forbidden securityContext.seLinuxOptions",
+            |context| has_forbidden_selinux_options(context, level),
+        );
+        // From 1.19 on, the restricted level has a stricter check of the same name.
+        if !level.restricts_since(19) {
+            self.check_contexts(
+                "seccompProfile",
+                "must not set securityContext.seccompProfile.type to \"Unconfined\"",
+                |context| is_set_outside(&context["seccompProfile"]["type"], PROFILES),
+            );
+        }
+        self.check_sysctls(level);
+        self.check_contexts(
+            "hostProcess",
+            "must not set securityContext.windowsOptions.hostProcess=true",
+            |context| context["windowsOptions"]["hostProcess"] == true,
+        );
+    }
+
+    /// Checks the use of the host's namespaces, files and ports, and of other hosts in probes.
+    fn check_host_access(&mut self, level: Level) {
+        let spec = self.spec;
+        self.report_details(
             "host namespaces",
             ["hostNetwork", "hostPID", "hostIPC"]
                 .iter()
                 .filter(|name| spec[name] == true)
                 .map(|name| format!("{name}=true")),
         );
+        // The restricted check "restricted volume types" replaces this one.
         if !level.restricted {
             let on_host = list(&spec["volumes"]).filter(|volume| is_set(&volume["hostPath"]));
             self.report_named("hostPath volumes", "volume", on_host, "");
         }
-        self.report_uses(
-            "hostPort",
-            "container",
-            self.all_containers(),
-            "hostPort",
-            |fields| {
-                let ports = list(&fields["ports"]).map(|port| &port["hostPort"]);
-                ports
-                    .filter(|port| is_set(port))
-                    .map(Value::to_string)
-                    .collect()
-            },
-        );
+        let wording = Wording {
+            check: "hostPort",
+            item: "container",
+            value: "hostPort",
+        };
+        self.check_values(wording, self.all_containers(), host_ports);
         if level.minor >= 34 {
-            let check = "probe or lifecycle host";
-            self.report_uses(check, "container", self.all_containers(), check, |fields| {
-                let probes =
-                    ["livenessProbe", "readinessProbe", "startupProbe"].map(|name| &fields[name]);
-                let hooks = ["postStart", "preStop"].map(|name| &fields["lifecycle"][name]);
-                let handlers = probes.into_iter().chain(hooks);
-                let hosts = handlers
-                    .flat_map(|item| [&item["httpGet"]["host"], &item["tcpSocket"]["host"]]);
-                hosts
-                    .filter(|host| is_set(host))
-                    .map(Value::to_string)
-                    .collect()
-            });
+            let wording = Wording {
+                check: "probe or lifecycle host",
+                item: "container",
+                value: "probe or lifecycle host",
+            };
+            self.check_values(wording, self.all_containers(), probe_and_hook_hosts);
         }
-        self.check_contexts(
-            "privileged",
-            "must not set securityContext.privileged=true",
-            |fields| fields["privileged"] == true,
-        );
-        self.check_contexts(
-            "procMount",
-            "must not set securityContext.procMount to \"Unmasked\"",
-            |fields| is_set_outside(&fields["procMount"], "Default"),
-        );
-        self.check_contexts(
-            "seLinuxOptions",
-            "set forbidden securityContext.seLinuxOptions",
-            |fields| {
-                let options = &fields["seLinuxOptions"];
-                let is_engine = level.minor >= 31 && options["type"] == "container_engine_t";
-                is_set_outside(&options["type"], SELINUX_TYPES) && !is_engine
-                    || is_set(&options["user"])
-                    || is_set(&options["role"])
-            },
-        );
-        if !level.restricts_since(19) {
-            self.check_contexts(
-                "seccompProfile",
-                "must not set securityContext.seccompProfile.type to \"Unconfined\"",
-                |fields| is_set_outside(&fields["seccompProfile"]["type"], PROFILES),
-            );
-        }
+    }
+
+    fn check_sysctls(&mut self, level: Level) {
+        let spec = self.spec;
         let is_safe = |name: &Value| {
             SYSCTLS
                 .iter()
                 .any(|(since, names)| level.minor >= *since && is_in(name, names))
         };
-        self.add(
+        self.report_details(
             "forbidden sysctls",
             list(&spec["securityContext"]["sysctls"])
-                .filter(|item| !is_safe(&item["name"]))
-                .filter_map(|item| item["name"].as_str().map(str::to_owned)),
-        );
-        self.check_contexts(
-            "hostProcess",
-            "must not set securityContext.windowsOptions.hostProcess=true",
-            |fields| fields["windowsOptions"]["hostProcess"] == true,
+                .filter(|sysctl| !is_safe(&sysctl["name"]))
+                .filter_map(|sysctl| sysctl["name"].as_str().map(str::to_owned)),
         );
     }
 
+    /// Runs the checks of the restricted level, each from the version that introduced it.
     fn restricted(&mut self, level: Level) {
         if level.minor >= 8 {
             self.check_containers(
@@ -207,26 +210,15 @@ impl<'a> Review<'a> {
                         .any(|name| name == "ALL")
                 },
             );
-            self.added_capabilities("unrestricted capabilities", "NET_BIND_SERVICE");
+            self.check_added_capabilities("unrestricted capabilities", "NET_BIND_SERVICE");
         }
         let volumes = list(&self.spec["volumes"]);
-        self.report_uses(
-            "restricted volume types",
-            "volume",
-            volumes,
-            "restricted volume type",
-            |volume| {
-                let fields = volume
-                    .as_object()
-                    .into_iter()
-                    .flatten()
-                    .map(|(field, _)| Value::from(field.as_str()));
-                fields
-                    .filter(|field| !is_in(field, VOLUME_FIELDS))
-                    .map(|field| field.to_string())
-                    .collect()
-            },
-        );
+        let wording = Wording {
+            check: "restricted volume types",
+            item: "volume",
+            value: "restricted volume type",
+        };
+        self.check_values(wording, volumes, restricted_volume_types);
         self.check_inherited(
             "runAsNonRoot != true",
             "must set securityContext.runAsNonRoot=true",
@@ -234,8 +226,8 @@ impl<'a> Review<'a> {
             |value| *value == true,
         );
         if level.minor >= 23 {
-            self.check_contexts("runAsUser=0", "must not set runAsUser=0", |fields| {
-                fields["runAsUser"] == 0
+            self.check_contexts("runAsUser=0", "must not set runAsUser=0", |context| {
+                context["runAsUser"] == 0
             });
         }
         if level.minor >= 19 {
@@ -248,8 +240,9 @@ impl<'a> Review<'a> {
         }
     }
 
-    fn added_capabilities(&mut self, check: &'static str, allowed: &str) {
-        let (containers, names) = offenders(self.all_containers(), |container| {
+    /// Reports the containers that add a capability other than the space-separated `allowed` ones.
+    fn check_added_capabilities(&mut self, check: &'static str, allowed: &str) {
+        let (containers, names) = find_offenders(self.all_containers(), |container| {
             let added = list(&container["securityContext"]["capabilities"]["add"]);
             added
                 .filter(|name| !is_in(name, allowed))
@@ -263,21 +256,18 @@ impl<'a> Review<'a> {
         self.report_named(check, "container", containers.into_iter(), &advice);
     }
 
-    /// Reports the items for which `forbidden` returns values. In the message
-    /// `containers "a", "b" use hostPorts 80, 81`, `noun` is `container` and `what` is `hostPort`.
-    fn report_uses(
+    /// Reports the containers or volumes for which `forbidden_values` returns any values.
+    fn check_values(
         &mut self,
-        check: &'static str,
-        noun: &str,
+        wording: Wording,
         items: impl Iterator<Item = &'a Value>,
-        what: &str,
-        forbidden: fn(&Value) -> Vec<String>,
+        forbidden_values: fn(&Value) -> Vec<String>,
     ) {
-        let (offending, values) = offenders(items, forbidden);
-        let verb = if offending.len() == 1 { "uses" } else { "use" };
+        let (offenders, values) = find_offenders(items, forbidden_values);
+        let verb = if offenders.len() == 1 { "uses" } else { "use" };
         let plural = if values.len() == 1 { "" } else { "s" };
-        let advice = format!("{verb} {what}{plural} {}", values.join(", "));
-        self.report_named(check, noun, offending.into_iter(), &advice);
+        let advice = format!("{verb} {}{plural} {}", wording.value, values.join(", "));
+        self.report_named(wording.check, wording.item, offenders.into_iter(), &advice);
     }
 
     fn all_containers(&self) -> impl Iterator<Item = &'a Value> + use<'a> {
@@ -287,6 +277,7 @@ impl<'a> Review<'a> {
             .flat_map(move |name| list(&spec[name]))
     }
 
+    /// Reports the containers for which `violates` is true, with `advice` for the user.
     fn check_containers(
         &mut self,
         check: &'static str,
@@ -326,21 +317,17 @@ impl<'a> Review<'a> {
         field: &str,
         is_allowed: fn(&Value) -> bool,
     ) {
-        let of_pod = self.spec["securityContext"].get(field);
+        let spec = self.spec;
+        let of_pod = spec["securityContext"].get(field);
         if of_pod.is_some_and(|value| !is_allowed(value)) {
-            return self.found.push((check, format!("pod {advice}")));
+            self.found.push((check, format!("pod {advice}")));
+            return;
         }
-        self.report_named(
-            check,
-            "pod or container",
-            self.all_containers().filter(|container| {
-                !container["securityContext"]
-                    .get(field)
-                    .or(of_pod)
-                    .is_some_and(is_allowed)
-            }),
-            advice,
-        );
+        let offenders = self.all_containers().filter(|container| {
+            let effective = container["securityContext"].get(field).or(of_pod);
+            effective.is_none_or(|value| !is_allowed(value))
+        });
+        self.report_named(check, "pod or container", offenders, advice);
     }
 
     /// Reports one violation that names all `offenders`, as in `containers "a", "b" ADVICE`.
@@ -366,7 +353,7 @@ impl<'a> Review<'a> {
     }
 
     /// Reports one violation that lists `details`, unless there are none.
-    fn add(&mut self, check: &'static str, details: impl Iterator<Item = String>) {
+    fn report_details(&mut self, check: &'static str, details: impl Iterator<Item = String>) {
         let details: Vec<String> = details.collect();
         if !details.is_empty() {
             self.found.push((check, details.join(", ")));
@@ -374,21 +361,74 @@ impl<'a> Review<'a> {
     }
 }
 
-/// The items that have forbidden values, and all those values, sorted.
-fn offenders<'a>(
-    all: impl Iterator<Item = &'a Value>,
-    forbidden: impl Fn(&Value) -> Vec<String>,
+fn is_unconfined_annotation(key: &str, profile: &Value) -> bool {
+    let is_local = profile
+        .as_str()
+        .is_some_and(|name| name.starts_with("localhost/"));
+    key.starts_with("container.apparmor.security.beta.kubernetes.io/")
+        && is_set_outside(profile, "runtime/default")
+        && !is_local
+}
+
+fn has_forbidden_selinux_options(context: &Value, level: Level) -> bool {
+    let options = &context["seLinuxOptions"];
+    let is_allowed_engine = level.minor >= 31 && options["type"] == "container_engine_t";
+    let has_forbidden_type = is_set_outside(&options["type"], SELINUX_TYPES) && !is_allowed_engine;
+    has_forbidden_type || is_set(&options["user"]) || is_set(&options["role"])
+}
+
+fn host_ports(container: &Value) -> Vec<String> {
+    let ports = list(&container["ports"]).map(|port| &port["hostPort"]);
+    ports
+        .filter(|port| is_set(port))
+        .map(Value::to_string)
+        .collect()
+}
+
+fn probe_and_hook_hosts(container: &Value) -> Vec<String> {
+    let probes = ["livenessProbe", "readinessProbe", "startupProbe"].map(|name| &container[name]);
+    let hooks = ["postStart", "preStop"].map(|name| &container["lifecycle"][name]);
+    let handlers = probes.into_iter().chain(hooks);
+    let hosts =
+        handlers.flat_map(|handler| [&handler["httpGet"]["host"], &handler["tcpSocket"]["host"]]);
+    hosts
+        .filter(|host| is_set(host))
+        .map(Value::to_string)
+        .collect()
+}
+
+/// The volume's fields that the restricted level forbids, each as a quoted JSON string.
+fn restricted_volume_types(volume: &Value) -> Vec<String> {
+    let fields = volume.as_object().into_iter().flatten();
+    fields
+        .map(|(name, _)| Value::from(name.as_str()))
+        .filter(|name| !is_in(name, VOLUME_FIELDS))
+        .map(|name| name.to_string())
+        .collect()
+}
+
+/// Returns the items that have forbidden values, and all those values, sorted and distinct.
+fn find_offenders<'a>(
+    items: impl Iterator<Item = &'a Value>,
+    forbidden_values: impl Fn(&Value) -> Vec<String>,
 ) -> (Vec<&'a Value>, Vec<String>) {
-    let found = all.map(|item| (item, forbidden(item)));
-    let (items, values): (Vec<_>, Vec<_>) = found.filter(|(_, values)| !values.is_empty()).unzip();
-    let values: BTreeSet<String> = values.into_iter().flatten().collect();
-    (items, values.into_iter().collect())
+    let mut offenders = Vec::new();
+    let mut all_values = BTreeSet::new();
+    for item in items {
+        let values = forbidden_values(item);
+        if !values.is_empty() {
+            offenders.push(item);
+            all_values.extend(values);
+        }
+    }
+    (offenders, all_values.into_iter().collect())
 }
 
 fn list(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
+/// Whether a field has a value other than null, `""` or 0.
 fn is_set(value: &Value) -> bool {
     !value.is_null() && *value != "" && *value != 0
 }
@@ -412,7 +452,7 @@ mod tests {
     fn checks_depend_on_the_version_and_messages_name_the_forbidden_values() {
         let context = json!({"runAsNonRoot": true, "allowPrivilegeEscalation": false, "capabilities": {"add": ["NET_ADMIN"]}});
         let pod = json!({"spec": {"containers": [{"name": "c", "ports": [{"hostPort": 80}], "securityContext": context}]}});
-        let at = |minor| {
+        let restricted_at = |minor| {
             violations(
                 &pod,
                 Level {
@@ -425,10 +465,15 @@ mod tests {
             r#"container "c" must not include "NET_ADMIN" in securityContext.capabilities.add"#;
         let port = ("hostPort", r#"container "c" uses hostPort 80"#.to_owned());
         assert_eq!(
-            at(18),
+            restricted_at(18),
             [("non-default capabilities", added.to_owned()), port]
         );
-        let names = |minor| at(minor).iter().map(|(what, _)| *what).collect::<Vec<_>>();
+        let names = |minor| {
+            restricted_at(minor)
+                .iter()
+                .map(|(check, _)| *check)
+                .collect::<Vec<_>>()
+        };
         assert_eq!(
             names(19),
             ["non-default capabilities", "hostPort", "seccompProfile"]
@@ -474,7 +519,7 @@ mod tests {
                     },
                 )
                 .iter()
-                .map(|(what, _)| *what)
+                .map(|(check, _)| *check)
                 .collect::<String>()
             });
             assert_eq!(found, [baseline, restricted], "{field}");

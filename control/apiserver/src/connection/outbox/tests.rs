@@ -1,14 +1,16 @@
 //! Tests of the outbox, which limits the memory of responses that clients have not read yet.
 //!
-//! The periodic `sweep` aborts stalled responses, and returns how many it aborted. Its argument is
-//! the number of bytes in *superseded* objects: old revisions that only responses still keep in
-//! memory. A `Holder` is the user or namespace that a response is charged to.
+//! `Outbox::sweep` aborts stalled responses, and returns how many it aborted.
 
 use super::*;
 use crate::encoding::respond;
 use http::StatusCode;
 
 const MB: usize = 1 << 20;
+/// The argument of `sweep` is the size of the *superseded* objects: old revisions that only
+/// responses still keep in memory.
+const NONE_SUPERSEDED: u64 = 0;
+const NOT_LONG_RUNNING: Option<LongRunning> = None;
 
 struct Sent {
     body: Body,
@@ -37,7 +39,9 @@ fn send(
     }
 }
 
-async fn read_frame(sent: &mut Sent) -> Bytes {
+/// Takes the next piece of a response, as hyper does. The piece counts as unread by the client for
+/// as long as the test holds it.
+async fn read_piece(sent: &mut Sent) -> Bytes {
     sent.body
         .frame()
         .await
@@ -51,38 +55,40 @@ async fn read_frame(sent: &mut Sent) -> Bytes {
 async fn a_stalled_client_loses_its_stream_and_then_its_connection() {
     let outbox = Outbox::new();
     let client = Client::new(CancellationToken::new());
-    let mut stuck = send(&outbox, &client, MB, None);
-    let mut slow = send(&outbox, &client, MB, None);
+    // Only `stuck` may be aborted. `slow` keeps reading, `proxied` is exempt from the stall
+    // timeout, and `idle` is never polled, so it has no data that waits for the client.
+    let mut stuck = send(&outbox, &client, MB, NOT_LONG_RUNNING);
+    let mut slow = send(&outbox, &client, MB, NOT_LONG_RUNNING);
     let mut proxied = send(&outbox, &client, MB, Some(LongRunning::Proxied));
     let idle = send(&outbox, &client, MB, Some(LongRunning::Watch));
-    let (stuck_frame, mut slow_frame) = (read_frame(&mut stuck).await, read_frame(&mut slow).await);
-    // A frame has `PIECE_BYTES` bytes, and counts as unread by the client for as long as the test
-    // holds it.
+    let (stuck_piece, mut slow_piece) = (read_piece(&mut stuck).await, read_piece(&mut slow).await);
+    // One piece keeps its whole 1 MiB buffer in memory, so both buffers count in full.
     assert_eq!(
-        (stuck_frame.len(), outbox.bytes.load(Relaxed)),
+        (stuck_piece.len(), outbox.bytes.load(Relaxed)),
         (PIECE_BYTES, 2 * MB as u64)
     );
-    let proxied_frame = read_frame(&mut proxied).await;
-    // The second sweep aborts the stuck response's stream, and the third closes its connection.
+    let proxied_piece = read_piece(&mut proxied).await;
+    // The sweeps come at 31, 62 and 93 s, and the stall timeout is 60 s. So the second sweep aborts
+    // the stuck response's stream, and the third closes its connection.
     for aborted in [0, 1, 1] {
         tokio::time::advance(Duration::from_secs(31)).await;
-        slow_frame = read_frame(&mut slow).await;
-        assert_eq!(outbox.sweep(0), aborted);
+        slow_piece = read_piece(&mut slow).await;
+        assert_eq!(outbox.sweep(NONE_SUPERSEDED), aborted);
         assert_eq!(stuck.stream.is_cancelled(), aborted > 0);
     }
     assert!(stuck.client.close.is_cancelled());
     assert!(!slow.stream.is_cancelled() && !idle.stream.is_cancelled());
     drop((
-        stuck_frame,
-        slow_frame,
-        proxied_frame,
+        stuck_piece,
+        slow_piece,
+        proxied_piece,
         stuck,
         slow,
         idle,
         proxied,
     ));
     assert_eq!(outbox.bytes.load(Relaxed), 0);
-    assert_eq!(outbox.sweep(0), 0);
+    assert_eq!(outbox.sweep(NONE_SUPERSEDED), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -101,12 +107,13 @@ async fn a_list_holds_its_seat_until_it_is_sent_or_its_client_is_slow() {
         response.unwrap().into_body()
     });
     let _unread = slow.frame().await;
-    outbox.sweep(0);
+    outbox.sweep(NONE_SUPERSEDED);
+    // No list has timed out yet. `fast` then frees its seat by finishing, and `slow` by timing out.
     assert_eq!(seats_held(), 3);
     drop(fast.collect().await);
     assert_eq!(seats_held(), 2);
     tokio::time::advance(SEAT_TIMEOUT).await;
-    outbox.sweep(0);
+    outbox.sweep(NONE_SUPERSEDED);
     assert_eq!(
         seats_held(),
         1,
@@ -124,30 +131,33 @@ async fn each_connection_and_the_total_are_limited() {
     let mut sent = Vec::new();
     // One connection is refused once it has more than 64 MiB unread.
     let refused = loop {
-        let mut response = send(&outbox, &greedy, 20 * MB, None);
+        let mut response = send(&outbox, &greedy, 20 * MB, NOT_LONG_RUNNING);
+        // A body of another size is the 429 error.
         if response.body.size_hint().exact() != Some(20 * MB as u64) {
-            break read_frame(&mut response).await;
+            break read_piece(&mut response).await;
         }
-        let first = read_frame(&mut response).await;
+        let first = read_piece(&mut response).await;
         sent.push((response, first));
     };
     assert!(String::from_utf8_lossy(&refused).contains("TooManyRequests"));
     assert_eq!(sent.len(), 4);
-    assert!(outbox.sweep(0) == 0 && outbox.admit(&Holder::Server).is_ok());
+    assert!(outbox.sweep(NONE_SUPERSEDED) == 0 && outbox.admit(&Holder::Server).is_ok());
     // Superseded objects count too, and here they fill the outbox. Only the first response has made
     // progress, so the other three are aborted.
     tokio::time::advance(STALL_TIMEOUT_WHEN_FULL).await;
-    sent[0].1 = read_frame(&mut sent[0].0).await;
+    let (first_response, first_piece) = &mut sent[0];
+    *first_piece = read_piece(first_response).await;
     assert_eq!(outbox.sweep(MAX_TOTAL_BYTES), 3);
     assert_eq!(outbox.admit(&Holder::Server).unwrap_err().code, 429);
-    assert!(!sent[0].0.stream.is_cancelled());
+    assert!(!first_response.stream.is_cancelled());
+    // Without the aborted responses and the superseded objects, requests are admitted again.
     sent.truncate(1);
-    assert_eq!(outbox.sweep(0), 0);
+    assert_eq!(outbox.sweep(NONE_SUPERSEDED), 0);
     assert!(outbox.admit(&Holder::Server).is_ok());
 }
 
-/// When the outbox is full, only the holder with the most memory has its responses aborted and its
-/// new requests refused.
+/// A `Holder` is the user or namespace that a response is charged to. When the outbox is full, only
+/// the holder with the most memory has its responses aborted and its new requests refused.
 #[tokio::test(start_paused = true)]
 async fn a_full_response_buffer_rejects_and_aborts_only_the_client_using_the_most_memory() {
     // A `Footprint` is the memory behind a body. `retained` bytes belong to the response alone, and
@@ -163,14 +173,25 @@ async fn a_full_response_buffer_rejects_and_aborts_only_the_client_using_the_mos
     // The greedy holder fills the outbox in four ways: with the frames of watches, with those of
     // proxied responses, with memory that its bodies retain, and with superseded objects.
     for (size, footprint, superseded, long_running) in [
-        (20 * MB, Footprint::default(), 0, LongRunning::Watch),
-        (20 * MB, Footprint::default(), 0, LongRunning::Proxied),
-        (MB, retained, 0, LongRunning::Watch),
+        (
+            20 * MB,
+            Footprint::default(),
+            NONE_SUPERSEDED,
+            LongRunning::Watch,
+        ),
+        (
+            20 * MB,
+            Footprint::default(),
+            NONE_SUPERSEDED,
+            LongRunning::Proxied,
+        ),
+        (MB, retained, NONE_SUPERSEDED, LongRunning::Watch),
         (1, pinned, 2 * MAX_TOTAL_BYTES, LongRunning::Watch),
     ] {
         let outbox = Outbox::new();
         let [greedy, other] = ["greedy", "other"].map(|name| Holder::Namespace(name.into()));
-        let unread = async |holder: &Holder, size, footprint: Footprint| {
+        // Starts a response on a new connection, and stalls it after its first piece.
+        let send_stalled = async |holder: &Holder, size, footprint: Footprint| {
             let mut response = respond::plain(StatusCode::OK, "text/plain", vec![0; size].into());
             response.extensions_mut().insert(holder.clone());
             response.extensions_mut().insert(footprint);
@@ -183,15 +204,17 @@ async fn a_full_response_buffer_rejects_and_aborts_only_the_client_using_the_mos
                 .into_body();
             (stream, body.frame().await, body)
         };
-        let slow = unread(&other, 2 * MB, Footprint::default()).await;
+        let (other_stream, _piece, _body) =
+            send_stalled(&other, 2 * MB, Footprint::default()).await;
         let mut flood = Vec::new();
+        // 14 times 20 MiB exceeds the limit of 256 MiB.
         for _ in 0..14 {
-            flood.push(unread(&greedy, size, footprint).await);
+            flood.push(send_stalled(&greedy, size, footprint).await);
         }
         tokio::time::advance(STALL_TIMEOUT_WHEN_FULL).await;
         assert_eq!(outbox.sweep(superseded), flood.len());
         assert_eq!(outbox.admit(&greedy).unwrap_err().code, 429);
-        assert!(outbox.admit(&other).is_ok() && !slow.0.is_cancelled());
+        assert!(outbox.admit(&other).is_ok() && !other_stream.is_cancelled());
     }
 }
 
@@ -203,7 +226,7 @@ fn the_time_of_last_progress_is_set_before_data_counts_as_pending() {
     // Backdate the outbox's clock, so that every time that it records is greater than zero.
     Arc::get_mut(&mut outbox).unwrap().begun -= 2 * STALL_TIMEOUT;
     let client = Client::new(CancellationToken::new());
-    let _sent = Vec::from_iter((0..50_000).map(|_| send(&outbox, &client, 1, None)));
+    let _sent = Vec::from_iter((0..50_000).map(|_| send(&outbox, &client, 1, NOT_LONG_RUNNING)));
     let listed = outbox
         .responses
         .iter()

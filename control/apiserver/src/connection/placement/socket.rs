@@ -49,7 +49,9 @@ impl Socket {
     /// The stream, registered with the current runtime.
     fn stream(&mut self) -> io::Result<Pin<&mut TcpStream>> {
         let is_dedicated = self.placement.is_dedicated();
-        if let Some(stream) = self.stream.take_if(|_| is_dedicated != self.is_dedicated) {
+        let has_moved = is_dedicated != self.is_dedicated;
+        if has_moved && let Some(stream) = self.stream.take() {
+            // `from_std` registers the socket with the runtime that calls it.
             self.stream = Some(TcpStream::from_std(stream.into_std()?)?);
             self.is_dedicated = is_dedicated;
         }

@@ -97,6 +97,8 @@ impl Encoder {
 
     fn grpc_envelope(&self, length: usize) -> Result<(Vec<u8>, Vec<u8>), ApiError> {
         let metadata = |name: &str| self.metadata[name].as_str().unwrap_or_default().to_owned();
+        // The items come first. Protobuf allows fields in any order, so the message's other fields
+        // are encoded as a message without objects, and appended to the items.
         let tail = ListObjectsResponse {
             objects: Vec::new(),
             api_version: self.api_version.clone(),
@@ -109,6 +111,7 @@ impl Encoder {
         .encode_to_vec();
         let length = u32::try_from(length + tail.len())
             .map_err(|_| ApiError::too_large("the response is larger than 4 GiB; list in pages"))?;
+        // gRPC's prefix is a zero byte, which means "not compressed", and the message's length.
         Ok(([&[0][..], &length.to_be_bytes()].concat(), tail))
     }
 
@@ -119,40 +122,41 @@ impl Encoder {
             ItemShape::WithoutType(_) if self.format.needs_length() => &ItemShape::Whole,
             shape => shape,
         };
-        let list =
+        let protobuf_list =
             (self.format == Format::Protobuf).then(|| protobuf(&self.api_version, &self.kind));
-        let list = list.transpose()?;
+        let protobuf_list = protobuf_list.transpose()?;
         let mut out = Vec::with_capacity(self.cached_length(items).unwrap_or(0));
         for (index, item) in items.iter().enumerate() {
+            // A cached protobuf document only needs its envelope removed.
             if let Some(document) = self.cacheable(item).and_then(Cacheable::protobuf) {
                 let item = caravel_protobuf::List::item_of(&document);
                 out.extend_from_slice(item.map_err(ApiError::internal)?);
                 continue;
             }
             let json = item.shown(shape)?;
-            let separator = |text: &'static [u8]| {
-                if is_first && index == 0 {
-                    &[][..]
-                } else {
-                    text
-                }
-            };
-            match (self.format, &list) {
-                (_, Some(list)) => list.push(&mut out, &json).map_err(ApiError::internal)?,
+            if let Some(list) = &protobuf_list {
+                list.push(&mut out, &json).map_err(ApiError::internal)?;
+                continue;
+            }
+            let begins_list = is_first && index == 0;
+            let separator = |text: &'static [u8]| if begins_list { &[][..] } else { text };
+            match self.format {
                 // Field 1 of `ListObjectsResponse` is `objects`.
-                (Format::Grpc, _) => push_field(
+                Format::Grpc => push_field(
                     &mut out,
                     1,
                     &with_type(&json, &self.api_version, &self.kind),
                 ),
-                (Format::Yaml, _) => {
+                Format::Yaml => {
+                    // Each item is written as a sequence of one, so that it begins with `- `.
                     let value: Value = serde_json::from_slice(&json).map_err(ApiError::internal)?;
                     out.extend_from_slice(caravel_yaml::to_string(&vec![value].into()).as_bytes());
                 }
-                (Format::Pretty, _) => {
+                Format::Pretty => {
                     out.extend_from_slice(separator(b",\n    "));
                     out.extend_from_slice(&indent_at(&json, 2));
                 }
+                // The format is compact JSON.
                 _ => {
                     out.extend_from_slice(separator(b","));
                     out.extend_from_slice(&json);

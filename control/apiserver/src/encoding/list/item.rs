@@ -47,11 +47,11 @@ impl Item {
         let cached_json = cacheable
             .as_ref()
             .and_then(|cacheable| cacheable.without_encoding(Serialization::Json));
-        let needs_no_conversion = cached_json.is_some()
-            || shape::is_served_as_stored(resource_type, &entry.json, entry.revision);
+        let needs_conversion = cached_json.is_none()
+            && !shape::is_served_as_stored(resource_type, &entry.json, entry.revision);
         Self {
             json: cached_json.unwrap_or_else(|| entry.json.clone()),
-            conversion: (!needs_no_conversion).then(|| (resource_type.clone(), entry.revision)),
+            conversion: needs_conversion.then(|| (resource_type.clone(), entry.revision)),
             cacheable,
         }
     }
@@ -101,7 +101,10 @@ pub(super) fn push_without_type_meta(parts: &mut Vec<Bytes>, item: &Bytes) {
         // If these are the object's first two members, both spans include the comma between them.
         // Remove the comma after the second member instead.
         if span.start < from {
-            span = from..span.end + usize::from(item.get(span.end) == Some(&b','));
+            span.start = from;
+            if item.get(span.end) == Some(&b',') {
+                span.end += 1;
+            }
         }
         parts.push(item.slice(from..span.start));
         from = span.end;

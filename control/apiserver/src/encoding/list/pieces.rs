@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use caravel_api::ApiError;
 use caravel_host::PerHost;
-use futures::{StreamExt as _, stream};
+use futures::StreamExt as _;
 use http_body::{Frame, SizeHint};
 use http_body_util::{BodyExt, StreamBody};
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -37,7 +37,7 @@ enum Piece {
     /// Items that were encoded in advance, with the permits for their memory.
     Encoded {
         bytes: Vec<u8>,
-        _kept: SemaphorePermit<'static>,
+        _memory: SemaphorePermit<'static>,
     },
     /// Items that are encoded when they are sent.
     Items(Vec<Item>),
@@ -45,67 +45,93 @@ enum Piece {
 
 /// Encodes a list into a single buffer.
 pub(super) fn whole(encoder: &Encoder, items: &[Item]) -> Result<Body, ApiError> {
-    // `true` says that these items begin the list.
-    let items = encoder.items(items, true)?;
-    let (head, tail) = encoder.envelope(items.len())?;
-    Ok(body::full([head, items, tail].concat()))
+    let is_first = true;
+    let encoded = encoder.items(items, is_first)?;
+    let (head, tail) = encoder.envelope(encoded.len())?;
+    Ok(body::full([head, encoded, tail].concat()))
 }
 
 /// Builds a body that encodes a list as it is read. `holder` is the user, namespace or address that
 /// this work is charged to.
+///
+/// The body sends the bytes before the items (`head`), one frame for each piece, and the bytes
+/// after the items (`tail`).
 pub(super) fn stream(encoder: Encoder, items: Vec<Item>, holder: Holder) -> Result<Body, ApiError> {
     let needs_length = encoder.format.needs_length();
-    let mut length = 0;
-    let mut pieces = Vec::new();
-    for batch in batches(items) {
-        if !needs_length {
-            pieces.push(Piece::Items(batch));
-            continue;
-        }
-        if let Some(cached) = encoder.cached_length(&batch) {
-            length += cached;
-            pieces.push(Piece::Items(batch));
-            continue;
-        }
-        let mut bytes = encoder.items(&batch, pieces.is_empty())?;
-        length += bytes.len();
-        let size = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
-        pieces.push(match PRE_ENCODED_MEMORY.try_acquire_many(size) {
-            Ok(kept) => {
-                bytes.shrink_to_fit();
-                Piece::Encoded { bytes, _kept: kept }
-            }
-            Err(_) => Piece::Items(batch),
-        });
-    }
-    let (head, tail) = encoder.envelope(length)?;
-    let left = (head.len() + length + tail.len()) as u64;
-    let encoder = Arc::new(encoder);
-    let items = stream::iter(pieces.into_iter().enumerate())
-        .then(move |(index, piece)| encode(encoder.clone(), holder.clone(), piece, index == 0));
-    let tail = Some(tail).filter(|tail| !tail.is_empty());
-    let frames = stream::iter([Ok(head)])
-        .chain(items)
-        .chain(stream::iter(tail.map(Ok)));
-    let frames = frames.map(|bytes| bytes.map(|bytes| Frame::data(Bytes::from(bytes))));
-    let body = StreamBody::new(frames).boxed_unsync();
-    Ok(if needs_length {
-        Measured { body, left }.boxed_unsync()
+    let (pieces, items_length) = if needs_length {
+        measure_pieces(&encoder, items)?
     } else {
-        body
-    })
+        // JSON and YAML have no length prefix, so nothing is encoded in advance.
+        (batches(items).map(Piece::Items).collect(), 0)
+    };
+    let (head, tail) = encoder.envelope(items_length)?;
+    let body_length = head.len() + items_length + tail.len();
+
+    let encoder = Arc::new(encoder);
+    let head_chunk = futures::stream::iter([Ok(head)]);
+    let item_chunks = futures::stream::iter(pieces.into_iter().enumerate())
+        .then(move |(index, piece)| encode(encoder.clone(), holder.clone(), piece, index == 0));
+    let tail_chunk = futures::stream::iter(if tail.is_empty() {
+        None
+    } else {
+        Some(Ok(tail))
+    });
+    let chunks = head_chunk.chain(item_chunks).chain(tail_chunk);
+    let frames = chunks.map(|chunk| chunk.map(|bytes| Frame::data(Bytes::from(bytes))));
+    let body = StreamBody::new(frames).boxed_unsync();
+    if !needs_length {
+        return Ok(body);
+    }
+    let remaining_bytes = body_length as u64;
+    Ok(Measured {
+        body,
+        remaining_bytes,
+    }
+    .boxed_unsync())
 }
 
+/// Splits the items into pieces, and returns these with their total encoded length.
+fn measure_pieces(encoder: &Encoder, items: Vec<Item>) -> Result<(Vec<Piece>, usize), ApiError> {
+    let mut pieces = Vec::new();
+    let mut length = 0;
+    for batch in batches(items) {
+        // Items whose encoding the store has cached can be measured without encoding them.
+        if let Some(cached_length) = encoder.cached_length(&batch) {
+            length += cached_length;
+            pieces.push(Piece::Items(batch));
+            continue;
+        }
+        // Other items are encoded now. The result is kept only if the shared memory has room.
+        let is_first = pieces.is_empty();
+        let mut bytes = encoder.items(&batch, is_first)?;
+        length += bytes.len();
+        let permits = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
+        match PRE_ENCODED_MEMORY.try_acquire_many(permits) {
+            Ok(memory) => {
+                bytes.shrink_to_fit();
+                pieces.push(Piece::Encoded {
+                    bytes,
+                    _memory: memory,
+                });
+            }
+            Err(_) => pieces.push(Piece::Items(batch)),
+        }
+    }
+    Ok((pieces, length))
+}
+
+/// Groups the items into batches of about `PIECE_BYTES`, one for each piece.
 fn batches(items: Vec<Item>) -> impl Iterator<Item = Vec<Item>> {
-    let mut items = items.into_iter();
+    let mut remaining = items.into_iter();
     std::iter::from_fn(move || {
         let mut batch = Vec::new();
         let mut size = 0;
-        while size < PIECE_BYTES
-            && let Some(item) = items.next()
-        {
+        for item in remaining.by_ref() {
             size += item.json.len();
             batch.push(item);
+            if size >= PIECE_BYTES {
+                break;
+            }
         }
         (!batch.is_empty()).then_some(batch)
     })
@@ -129,8 +155,7 @@ async fn encode(
 /// A streamed body whose length is known.
 struct Measured {
     body: Body,
-    /// The bytes that remain to be sent.
-    left: u64,
+    remaining_bytes: u64,
 }
 
 impl http_body::Body for Measured {
@@ -144,16 +169,16 @@ impl http_body::Body for Measured {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
         if let Some(Ok(frame)) = &frame {
             let sent = frame.data_ref().map_or(0, Bytes::len);
-            self.left = self.left.saturating_sub(sent as u64);
+            self.remaining_bytes = self.remaining_bytes.saturating_sub(sent as u64);
         }
         Poll::Ready(frame)
     }
 
     fn is_end_stream(&self) -> bool {
-        self.left == 0
+        self.remaining_bytes == 0
     }
 
     fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.left)
+        SizeHint::with_exact(self.remaining_bytes)
     }
 }

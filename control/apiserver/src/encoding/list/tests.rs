@@ -8,8 +8,10 @@ use caravel_store::{Serialization, Snapshot};
 use http_body::Body as _;
 use k8s_openapi::api::core::v1::ConfigMap;
 
-/// Encodes a list, and returns the frames of the response body. `accepted` is the format that the
-/// client has negotiated.
+const MAX_FRAME_LEN: usize = 200 << 10;
+
+/// Encodes a list in the format `accepted`, and returns the frames of the response body. If the
+/// body announces its length, asserts that the frames have that length.
 async fn frames(list: List, accepted: Accepted) -> Vec<Bytes> {
     let mut body = list
         .encode(accepted, false, Holder::Server)
@@ -84,7 +86,7 @@ async fn list_responses_are_streamed_in_small_frames_in_every_format() {
                 assert!(
                     sent.iter()
                         .chain(&json)
-                        .all(|frame| frame.len() < 200 << 10),
+                        .all(|frame| frame.len() < MAX_FRAME_LEN),
                     "{case}"
                 );
             }
@@ -108,6 +110,7 @@ async fn a_protobuf_list_that_exceeds_the_buffer_limit_is_sent_in_full() {
     };
     let sent = frames(list, accepted).await;
     assert!(sent.concat().len() > pieces::MAX_PRE_ENCODED_BYTES);
+    // The first frame opens the list, and each further frame is one of the equal items.
     assert!(sent.len() == count + 1 && sent[1..].iter().all(|frame| *frame == sent[1]));
 }
 

@@ -1,5 +1,10 @@
 //! Serves the `scale` subresource of workloads and custom resources. Upstream:
 //! pkg/registry/apps/deployment/storage.
+//!
+//! A Scale is not stored, but derived from its *parent*, such as a Deployment. A write therefore
+//! derives the current Scale, changes it, and copies the result back (`Change::apply_to`). The
+//! managedFields are translated both ways too, so that the client becomes the manager of the
+//! parent's replica count.
 
 use caravel_api::{ApiError, FieldError, FieldErrors, Path, ResourceType, table, time};
 use caravel_registry::tolerated;
@@ -45,7 +50,14 @@ pub(crate) async fn scale(
             patch::check_options(&writer.options, patch.patch_type)?;
             if patch.patch_type == PatchType::Apply {
                 check_applied(target, &patch.value)?;
-                check_fields(context, &writer, target, &patch.value, true)?;
+                let is_apply_without_replicas = patch.value["spec"]["replicas"].is_null();
+                check_fields(
+                    context,
+                    &writer,
+                    target,
+                    &patch.value,
+                    is_apply_without_replicas,
+                )?;
             }
             (writer, Change::Patch(patch))
         }
@@ -53,7 +65,8 @@ pub(crate) async fn scale(
             let writer = writer(pipeline, context, "UpdateOptions")?;
             let scale = decode_body_as_value(context, body, "Scale", "").await?;
             check_value_matches_path(target, "Scale", &scale)?;
-            check_fields(context, &writer, target, &scale, false)?;
+            let is_apply_without_replicas = false;
+            check_fields(context, &writer, target, &scale, is_apply_without_replicas)?;
             (writer, Change::Replace(scale))
         }
     };
@@ -82,8 +95,8 @@ async fn get(
         .await?
         .entry(&target.key());
     let entry = entry.ok_or_else(|| {
-        let scale = format!("{}/scale", resource_type.plural);
-        ApiError::not_found_in(&resource_type.group, &scale, &target.name)
+        let resource = format!("{}/scale", resource_type.plural);
+        ApiError::not_found_in(&resource_type.group, &resource, &target.name)
     })?;
     let json =
         conversion::from_storage(&pipeline.converter, resource_type, entry.json.clone()).await?;
@@ -116,36 +129,42 @@ impl Change {
         let manager = writer.manager(target, API_VERSION, time::now());
         let (new, has_updated_managed_fields) = match self {
             Self::Replace(scale) => (scale.clone(), false),
-            Self::Patch(patch) if patch.patch_type == PatchType::Apply => {
-                (apply(writer, &manager, &old, &patch.value)?, true)
-            }
+            Self::Patch(patch) if patch.patch_type == PatchType::Apply => (
+                server_side_apply(writer, &manager, &old, &patch.value)?,
+                true,
+            ),
             Self::Patch(patch) => (patch.apply(old.clone(), scale_type())?, false),
         };
+        // Only a custom resource can lack a replica count. A patch must then supply one.
         let is_unset = |scale: &Value| scale.pointer("/spec/replicas") == Some(&Value::Null);
         if matches!(self, Self::Patch(_)) && is_unset(&old) && is_unset(&new) {
             let message = format!("the spec replicas field {path:?} cannot be empty");
             return Err(ApiError::bad_request(message));
         }
-        let replicas = replicas(target, &new)?;
+        let replicas = replica_count(target, &new)?;
         let uid = |scale: &Value| scale["metadata"]["uid"].as_str().map(str::to_owned);
         check_uid(target, uid(&new).as_deref(), &uid(&old).unwrap_or_default())?;
 
         set_replicas(resource_type, object, replicas);
         autoscaled::copy(&new, object);
         object["metadata"]["resourceVersion"] = new["metadata"]["resourceVersion"].clone();
-        let mut tracked = new;
-        if !has_updated_managed_fields {
-            tracked = without_zero(json!({"spec": {"replicas": replicas}}));
+        // `tracked` is a Scale with the new managedFields. A server-side apply has already computed
+        // them. For other changes, they come from comparing the old and the new replica count.
+        let tracked = if has_updated_managed_fields {
+            new
+        } else {
+            let mut updated = without_zero(json!({"spec": {"replicas": replicas}}));
             let old = without_zero(old);
-            managed::track_values(Some(&old), &mut tracked, scale_type(), &manager);
-        }
+            managed::track_values(Some(&old), &mut updated, scale_type(), &manager);
+            updated
+        };
         managed::scale::to_parent(&tracked, path, object);
         Ok(())
     }
 }
 
 /// Merges the `applied` Scale into `old` by server-side apply.
-fn apply(
+fn server_side_apply(
     writer: &Writer<'_>,
     manager: &managed::Writer<'_>,
     old: &Value,
@@ -171,10 +190,15 @@ fn apply(
     result.map_err(patch::apply_error)
 }
 
-fn replicas(target: &Target, scale: &Value) -> Result<i32, ApiError> {
+/// The Scale's replica count. An absent count means zero.
+fn replica_count(target: &Target, scale: &Value) -> Result<i32, ApiError> {
     let replicas = &scale["spec"]["replicas"];
-    let number = replicas.as_u64().or(replicas.is_null().then_some(0));
-    let number = number.and_then(|number| i32::try_from(number).ok());
+    if replicas.is_null() {
+        return Ok(0);
+    }
+    let number = replicas
+        .as_u64()
+        .and_then(|number| i32::try_from(number).ok());
     number.ok_or_else(|| {
         let path = Path::new("spec").child("replicas");
         let why = "must be greater than or equal to 0";
@@ -221,14 +245,13 @@ fn check_fields(
     writer: &Writer<'_>,
     target: &Target,
     sent: &Value,
-    is_apply: bool,
+    is_apply_without_replicas: bool,
 ) -> Result<(), ApiError> {
-    let may_scale_to_zero = is_apply && sent["spec"]["replicas"].is_null();
     // kubectl sends the parent's kind. In that case, only `spec.replicas` is read, even if the
     // parent's own schema has no such field.
     if sent["kind"] == target.resource_type.kind.as_str() {
         let why = "an applied scale of the parent's kind must have spec.replicas";
-        return if may_scale_to_zero {
+        return if is_apply_without_replicas {
             Err(ApiError::bad_request(why))
         } else {
             Ok(())
@@ -236,7 +259,8 @@ fn check_fields(
     }
     let unknown = caravel_schema::unknown_fields(sent.to_string().as_bytes(), scale_type());
     let unknown: Vec<String> = unknown.iter().map(ToString::to_string).collect();
-    if !unknown.is_empty() && (may_scale_to_zero || writer.options.validation == Validation::Strict)
+    if !unknown.is_empty()
+        && (is_apply_without_replicas || writer.options.validation == Validation::Strict)
     {
         let why = format!("strict decoding error: {}", unknown.join(", "));
         return Err(ApiError::bad_request(why));

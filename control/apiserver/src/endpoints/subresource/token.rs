@@ -16,6 +16,8 @@ use k8s_openapi::api::authentication::v1::{TokenRequest, TokenRequestStatus};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
+const DEFAULT_EXPIRATION_SECONDS: i64 = 3600;
+
 /// Issues a token for the service account, bound to a pod, a Secret or a node if the request names one.
 pub(crate) async fn token(
     pipeline: &Pipeline,
@@ -50,7 +52,7 @@ pub(crate) async fn token(
         .spec
         .get_or_insert_default()
         .expiration_seconds
-        .get_or_insert(3600);
+        .get_or_insert(DEFAULT_EXPIRATION_SECONDS);
     // Run admission, which may return a mutated request.
     request = writer
         .admit_typed(target, &request)
@@ -59,7 +61,9 @@ pub(crate) async fn token(
     let admission = writer.admission(&snapshot, target, crate::admission::Operation::Create);
     check_node_restriction(&admission, &request)?;
     let requested = request.spec.get_or_insert_default().clone();
-    let seconds = requested.expiration_seconds.unwrap_or(3600);
+    let seconds = requested
+        .expiration_seconds
+        .unwrap_or(DEFAULT_EXPIRATION_SECONDS);
     check_expiration(name, seconds)?;
     let spec = TokenSpec {
         namespace: namespace.to_owned(),
@@ -69,7 +73,7 @@ pub(crate) async fn token(
         ttl: seconds.unsigned_abs(),
         bound: bound_object(&snapshot, target, &request)?,
     };
-    let machine_uid = machine_uid(&snapshot, context, &spec);
+    let machine_uid = machine_uid_to_record(&snapshot, context, &spec);
     let now = time::now();
     let issued = authority
         .tokens()
@@ -130,7 +134,7 @@ fn check_expiration(name: &str, seconds: i64) -> Result<(), ApiError> {
 
 /// Returns the *machine UID* to record in the token. Revoking a node stores a new machine UID for
 /// the node's name, which invalidates all credentials that carry another one.
-fn machine_uid(
+fn machine_uid_to_record(
     snapshot: &caravel_store::Snapshot,
     context: &RequestContext,
     spec: &TokenSpec,

@@ -213,6 +213,7 @@ pub(crate) async fn delete_collection(
             conversion::all_from_storage(&pipeline.converter, resource_type, stored)
                 .await?
                 .into_iter();
+        // `converted` has one item for each entry, in the same order.
         entries.retain(|_| {
             converted
                 .next()
@@ -229,11 +230,12 @@ pub(crate) async fn delete_collection(
     let targets: Vec<Target> = entries
         .into_iter()
         .map(|entry| {
+            let no_subresource = "";
             Target::new(
                 resource_type,
                 entry.meta.namespace.clone(),
                 entry.meta.name.clone(),
-                "",
+                no_subresource,
             )
         })
         .collect();

@@ -1,6 +1,12 @@
 //! The list verb: the selected objects at one revision, with pagination. The response body is the
 //! stored JSON of the objects, joined by commas.
 //!
+//! [`list`] serves one page in three steps:
+//!
+//! 1. `page_start` chooses the snapshot and the first key, from the query or its continue [`Token`].
+//! 2. The matching objects are read. If more remain, the response gets a token for the next page.
+//! 3. `respond_with_list` builds the response in the requested shape.
+//!
 //! Upstream: apiserver/pkg/registry/generic/registry/store.go (`ListPredicate`),
 //! apiserver/pkg/storage/continue.go.
 
@@ -36,9 +42,11 @@ const TOKEN_SECONDS: i64 = 300;
 /// The most bytes of a key that a token holds, because the token must fit in a URL. A key can be
 /// longer only if its kind does not limit the length of names, as with Roles.
 const MAX_START: usize = 1024;
+/// The `rv` of a token that continues at the current revision.
+const CURRENT_REVISION: i64 = -1;
 
-/// A continue token: the position of the next page, and the revision `rv` at which to read it. An
-/// `rv` of -1 means the current revision. `v` is the version of the token's format.
+/// A continue token: the position of the next page, and the revision `rv` at which to read it.
+/// `v` is the version of the token's format.
 #[derive(Debug, Serialize, Deserialize, PartialEq, Eq)]
 struct Token {
     v: String,
@@ -135,9 +143,10 @@ pub(crate) async fn list(
         snapshot,
         range,
         remaining,
-    } = start(reader, context, resource_type, &full_range).await?;
+    } = page_start(reader, context, resource_type, &full_range).await?;
     // Have the store keep this kind's next changes, for further pages or a watch.
     reader.store.record_list(full_range.start.kind_prefix());
+    // Read one object more than the limit. If it exists, the next page begins with it.
     let mut found = selection
         .find(&snapshot, &range, limit.saturating_add(1))
         .await;
@@ -160,6 +169,8 @@ pub(crate) async fn list(
             .key
             .strip_prefix(resource_type.prefix(None).start.as_str())
             .unwrap_or(&next.key);
+        // The remaining objects are counted only without a selector, and only on the first page.
+        // Later pages subtract from the count in their token.
         let remaining = selection.is_everything().then(|| {
             let total = remaining.unwrap_or_else(|| snapshot.count(&range));
             total.saturating_sub(found.len())
@@ -240,7 +251,7 @@ struct Start {
 }
 
 /// Chooses the snapshot and the range of a page from `resourceVersion`, `resourceVersionMatch` and `continue`.
-async fn start(
+async fn page_start(
     reader: &Reader,
     context: &RequestContext,
     resource_type: &ResourceType,
@@ -269,6 +280,8 @@ async fn start(
             ));
         }
         let range = full_range.from_start(start);
+        // Such a token comes from a 410 error (see `expired`), and continues at the current
+        // revision.
         if token.rv < 0 {
             let snapshot = freshness::current(&reader.store).await?;
             return Ok(Start {
@@ -289,11 +302,15 @@ async fn start(
             remaining: token.remaining,
         });
     }
+    // There is no token, so this is the first page.
     let snapshot = match version {
+        // The snapshot has every write that any server has acknowledged.
         None => freshness::current(&reader.store).await?,
+        // Any revision will do, so use whatever this server has.
         Some("0") => reader.store.snapshot(),
         Some(text) => {
             let revision: Revision = parse_version(text)?;
+            // As in Kubernetes, a `limit` without `resourceVersionMatch` implies `Exact`.
             let exact = version_match == Some("Exact")
                 || (version_match.is_none()
                     && query.number("limit").ok().flatten().unwrap_or(0) > 0);
@@ -357,7 +374,7 @@ fn validate(
 /// The 410 for an expired token. It has a new token, with which the client can get the rest at the current revision.
 fn expired(position: Position) -> ApiError {
     ApiError {
-        continue_at: Some(Token::write(-1, position, None)),
+        continue_at: Some(Token::write(CURRENT_REVISION, position, None)),
         ..ApiError::gone(EXPIRED)
     }
 }
@@ -401,8 +418,8 @@ async fn snapshot_at(
     revision: Revision,
     gone: impl FnOnce() -> ApiError,
 ) -> Result<Snapshot, ApiError> {
-    if let Some(page) = reader.pagination_snapshots.at(resource_type, revision) {
-        return Ok(page);
+    if let Some(kept) = reader.pagination_snapshots.at(resource_type, revision) {
+        return Ok(kept);
     }
     freshness::at_least(&reader.store, revision).await?;
     // Reconstructing a past revision is costly, so move the request off the async workers.

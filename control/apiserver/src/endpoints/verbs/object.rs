@@ -17,9 +17,9 @@ use caravel_registry::Object;
 #[cfg(test)]
 mod tests;
 
-/// The largest protobuf body that is decoded directly. A larger body is first converted to JSON,
-/// because that conversion enforces a limit on the JSON's size. A body of up to this size cannot
-/// exceed the limit.
+/// The largest protobuf body that is decoded in one pass. A larger body is first converted to
+/// JSON, because that conversion enforces a limit on the JSON's size. A body of up to this size
+/// cannot exceed the limit.
 const MAX_SINGLE_PASS: usize = 256 << 10;
 
 /// Decodes a body. Returns the object, and warnings such as those about unknown fields.
@@ -28,7 +28,7 @@ type Decoder =
 
 pub(super) struct RequestObject<'a> {
     /// The resource in the API version of the request.
-    version: &'a ResourceType,
+    resource_type: &'a ResourceType,
     bytes: Bytes,
     decoder: Decoder,
     decoded: Option<Box<dyn Object>>,
@@ -39,7 +39,7 @@ pub(super) struct RequestObject<'a> {
 impl<'a> RequestObject<'a> {
     pub(super) async fn read(
         context: &RequestContext,
-        version: &'a ResourceType,
+        resource_type: &'a ResourceType,
         body: Body,
         validation: Validation,
     ) -> Result<Self, ApiError> {
@@ -48,11 +48,12 @@ impl<'a> RequestObject<'a> {
         let mut bytes = read(body).await?;
         let mut warnings = Vec::new();
         if encoding == Encoding::Yaml {
-            // YAML aliases can expand a short body a lot, which must not block the async worker.
+            // YAML aliases can expand a short body a lot, so a request that may have any is moved
+            // off the async workers.
             reserve_for_aliases(&bytes).await;
             warnings = check_keys(&bytes, validation)?;
             if !bytes.is_empty() {
-                bytes = yaml_to_json(&bytes, caravel_registry::types(version))?;
+                bytes = yaml_to_json(&bytes, caravel_registry::types(resource_type))?;
             }
         }
         let decoder: Decoder = if encoding == Encoding::Protobuf {
@@ -60,15 +61,15 @@ impl<'a> RequestObject<'a> {
         } else {
             decode
         };
-        let (object, unknown) = decoder(version, &bytes, validation)?;
-        warnings.extend(unknown);
+        let (object, decoder_warnings) = decoder(resource_type, &bytes, validation)?;
+        warnings.extend(decoder_warnings);
         let has_name = object
             .meta()
             .name
             .as_ref()
             .is_some_and(|name| !name.is_empty());
         Ok(Self {
-            version,
+            resource_type,
             bytes,
             decoder,
             decoded: Some(object),
@@ -79,23 +80,27 @@ impl<'a> RequestObject<'a> {
 
     /// Returns the object for one attempt to write it.
     pub(super) fn take(&mut self) -> Result<Box<dyn Object>, ApiError> {
-        match self.decoded.take() {
-            Some(object) => Ok(object),
-            None => Ok((self.decoder)(self.version, &self.bytes, Validation::Ignore)?.0),
+        if let Some(object) = self.decoded.take() {
+            return Ok(object);
         }
+        // The first decoding has already validated the body and collected its warnings.
+        let (object, _warnings) =
+            (self.decoder)(self.resource_type, &self.bytes, Validation::Ignore)?;
+        Ok(object)
     }
 }
 
 fn decode_protobuf(
-    version: &ResourceType,
+    resource_type: &ResourceType,
     bytes: &[u8],
     validation: Validation,
 ) -> Result<(Box<dyn Object>, Vec<String>), ApiError> {
+    // The fast decoder declines any unusual body, such as one with an error or an unknown field.
     if bytes.len() <= MAX_SINGLE_PASS
         && let Ok(mut tokens) = caravel_protobuf::tokens(bytes)
-        && let Some(object) = decode_single_pass(version, &mut tokens)
+        && let Some(object) = decode_single_pass(resource_type, &mut tokens)
     {
         return Ok((object, Vec::new()));
     }
-    decode(version, &protobuf_to_json(bytes)?, validation)
+    decode(resource_type, &protobuf_to_json(bytes)?, validation)
 }

@@ -249,6 +249,7 @@ fn patched(
             format_like_go(&patch.value),
             error.to_string(),
         )),
+        // `value` was consumed, so the patch is applied again for the message.
         Err(error) => Err(invalid_patch(quote(&apply()?), error.to_string())),
     }
 }

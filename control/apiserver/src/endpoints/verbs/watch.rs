@@ -1,8 +1,14 @@
-//! The watch verb: streams every change after a revision, in order, until the client, a timeout or the server ends it.
+//! The watch verb: streams every change after a revision, in order, until the client, a timeout or
+//! the server ends it.
 //!
-//! It never drops a change: a watch that falls behind ends with an ERROR event (410), and the client lists again. A slow client
-//! costs one batch of memory, since unread events stay in the store's ring buffer.
-//! Each event is encoded as one *frame* of the response.
+//! It never drops a change: a watch that falls behind ends with an ERROR event (410), and the
+//! client lists again. A slow client costs one batch of memory, since unread events stay in the
+//! store's ring buffer.
+//!
+//! [`watch`] finds the first revision, subscribes to the store, and returns a [`Stream`] as the
+//! response's body. The stream encodes each event as one *frame*, and sends the frames in batches.
+//! `Stream::next` is its main loop, which runs whenever the client can take more data.
+//!
 //! Upstream: apiserver/pkg/endpoints/handlers/{watch,get}.go, apiserver/pkg/storage/cacher.
 
 use crate::connection::body::{Body, BoxError, Footprint};
@@ -74,7 +80,7 @@ pub(crate) async fn watch(
 ) -> Result<Response<Body>, ApiError> {
     let selection = Selection::of(resource_type, context)?;
     let bookmarks = context.query.flag("allowWatchBookmarks");
-    let start = start(watches, &context.query, bookmarks).await?;
+    let start = find_start(watches, &context.query, bookmarks).await?;
     let range = selection.range(&context.info.namespace);
     let filter = selection.watch_filter();
     let encoder = EventEncoder::new(resource_type, context)?;
@@ -111,6 +117,7 @@ pub(crate) async fn watch(
         .await
     {
         Ok(source) => stream.source = Some(source),
+        // The revision is too old. The client gets 200, with a single ERROR event.
         Err(WatchError::Gone) => {
             let oldest = watches.store.snapshot().revision();
             stream.push_or_fail(Err(ApiError::too_old(start.after, oldest)));
@@ -129,7 +136,7 @@ pub(crate) async fn watch(
             .find(snapshot, &range, usize::MAX)
             .await
             .into();
-        stream.end_mark = (start.mark_end && bookmarks).then(|| snapshot.revision());
+        stream.end_mark = start.mark_end.then(|| snapshot.revision());
     }
     Ok(stream.response())
 }
@@ -190,39 +197,30 @@ fn timeout(query: &Query) -> Result<Duration, ApiError> {
     })))
 }
 
-async fn start(watches: &Watches, query: &Query, bookmarks: bool) -> Result<Start, ApiError> {
+/// Validates the query, and decides where the watch begins:
+///
+/// ```text
+/// sendInitialEvents  resourceVersion  initial events        then the changes after
+/// absent             absent or 0      yes                   their snapshot
+/// absent             7                no                    revision 7
+/// false              absent or 0      no                    this server's current revision
+/// false              7                no                    revision 7
+/// true               any              yes, with a bookmark  their snapshot
+/// ```
+///
+/// The bookmark is sent only if the client allows `bookmarks`.
+async fn find_start(watches: &Watches, query: &Query, bookmarks: bool) -> Result<Start, ApiError> {
     let version = query.text("resourceVersion");
-    let version_match = query.text("resourceVersionMatch");
-    let send = query
+    let send_initial = query
         .get("sendInitialEvents")
         .map(|_| query.flag("sendInitialEvents"));
-    let mut errors = Vec::new();
-    let path = Path::new("resourceVersionMatch");
-    match (send, version_match) {
-        (None, Some(_)) => {
-            errors.push(FieldError::forbidden(
-                &path,
-                "resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided",
-            ));
-        }
-        (Some(_), None) => {
-            errors.push(FieldError::forbidden(
-                &Path::new("sendInitialEvents"),
-                "sendInitialEvents requires setting resourceVersionMatch to NotOlderThan",
-            ));
-        }
-        (Some(_), Some(other)) if other != "NotOlderThan" => {
-            errors.push(FieldError::not_supported(&path, other, &["NotOlderThan"]));
-        }
-        _ => {}
-    }
-    refuse_invalid_options("ListOptions", errors)?;
+    validate_version_match(send_initial, query.text("resourceVersionMatch"))?;
     let revision = version
         .map(super::read::parse_version)
         .transpose()?
         .unwrap_or_default();
-    let mark_end = send == Some(true) && bookmarks;
-    if send == Some(false) {
+    let mark_end = send_initial == Some(true) && bookmarks;
+    if send_initial == Some(false) {
         let after = if revision == Revision(0) {
             watches.store.snapshot().revision()
         } else {
@@ -234,7 +232,7 @@ async fn start(watches: &Watches, query: &Query, bookmarks: bool) -> Result<Star
             mark_end,
         });
     }
-    if revision != Revision(0) && send.is_none() {
+    if revision != Revision(0) && send_initial.is_none() {
         return Ok(Start {
             initial: None,
             after: revision,
@@ -252,14 +250,42 @@ async fn start(watches: &Watches, query: &Query, bookmarks: bool) -> Result<Star
     })
 }
 
+/// Checks that `sendInitialEvents` and `resourceVersionMatch=NotOlderThan` are only used together.
+fn validate_version_match(
+    send_initial: Option<bool>,
+    version_match: Option<&str>,
+) -> Result<(), ApiError> {
+    let mut errors = Vec::new();
+    let path = Path::new("resourceVersionMatch");
+    match (send_initial, version_match) {
+        (None, Some(_)) => {
+            errors.push(FieldError::forbidden(
+                &path,
+                "resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided",
+            ));
+        }
+        (Some(_), None) => {
+            errors.push(FieldError::forbidden(
+                &Path::new("sendInitialEvents"),
+                "sendInitialEvents requires setting resourceVersionMatch to NotOlderThan",
+            ));
+        }
+        (Some(_), Some(other)) if other != "NotOlderThan" => {
+            errors.push(FieldError::not_supported(&path, other, &["NotOlderThan"]));
+        }
+        _ => {}
+    }
+    refuse_invalid_options("ListOptions", errors)
+}
+
 /// The type with which a watch reports `event`, or `None` if the watch skips the event. An object
 /// that starts to match the selectors is added, and one that stops matching them is deleted.
 fn event_kind_for(selection: &Selection, event: &Event) -> Option<EventKind> {
     if selection.is_everything() {
         return Some(event.kind);
     }
-    let now = event.kind != EventKind::Deleted && selection.matches(&event.entry);
-    let before = match event.kind {
+    let matches_now = event.kind != EventKind::Deleted && selection.matches(&event.entry);
+    let matched_before = match event.kind {
         EventKind::Added => false,
         EventKind::Modified => event
             .previous
@@ -267,7 +293,7 @@ fn event_kind_for(selection: &Selection, event: &Event) -> Option<EventKind> {
             .is_some_and(|previous| selection.matches(previous)),
         EventKind::Deleted => selection.matches(&event.entry),
     };
-    match (before, now) {
+    match (matched_before, matches_now) {
         (false, false) => None,
         (false, true) => Some(EventKind::Added),
         (true, true) => Some(EventKind::Modified),
@@ -319,8 +345,8 @@ impl Stream {
             ..Footprint::default()
         };
         let frames = futures::stream::unfold(self, |mut stream| async move {
-            let piece = stream.next().await?;
-            Some((Ok::<_, BoxError>(Frame::data(piece)), stream))
+            let batch = stream.next().await?;
+            Some((Ok::<_, BoxError>(Frame::data(batch)), stream))
         });
         let mut response = respond::stream(
             StatusCode::OK,
@@ -365,64 +391,83 @@ impl Stream {
         if self.ready_bytes < MAX_BATCH_BYTES
             && let Some(revision) = self.end_mark.take()
         {
-            let mark = self.encoder.bookmark(revision, true);
+            let ends_initial_events = true;
+            let mark = self.encoder.bookmark(revision, ends_initial_events);
             self.push_or_fail(mark);
         }
         !self.ready.is_empty()
     }
 
-    /// The next bytes to send, `None` at the end.
+    /// The next bytes to send, or `None` at the end. Each pass of the loop either returns queued
+    /// frames, or queues more.
     async fn next(&mut self) -> Option<Bytes> {
         loop {
+            // 1. Send the frames that are already queued.
             let frames = self.ready.len();
-            if let Some(piece) = self.next_batch() {
+            if let Some(batch) = self.next_batch() {
                 self.sent.inc_by((frames - self.ready.len()) as u64);
-                return Some(piece);
+                return Some(batch);
             }
+            // 2. Queue more initial objects, if any are left. `convert_initial` handles kinds with
+            // a conversion webhook, and `queue_initial` all others.
             if self.convert_initial().await || self.queue_initial().await {
                 continue;
             }
+            // 3. Pause if the coalescer asked for that, and then wait for an item from the store.
             if let Some(tick) = self.held_until.take() {
                 tokio::time::sleep_until(tick).await;
             }
-            let item = {
-                let source = self.source.as_mut()?;
-                let crd_watch = self.crd_watch.as_mut();
-                let crd_changed = async {
-                    match crd_watch {
-                        Some(crd_watch) => crd_watch.changed().await,
-                        None => std::future::pending().await,
-                    }
-                };
-                tokio::select! {
-                    biased;
-                    () = crd_changed => return None,
-                    () = &mut self.ended => return None,
-                    item = source.next() => item,
-                }
-            };
+            let item = self.wait_for_item().await?;
+            // 4. Queue the item. With a conversion webhook, items are sent one by one.
             if self.converter.is_some() {
                 Box::pin(self.queue_converted_item(item)).await;
                 continue;
             }
             self.queue_item(item).await;
-            while self.ready_bytes < MAX_BATCH_BYTES
-                && !self.crd_watch.as_mut().is_some_and(CrdWatch::has_changed)
-                && let Some(event) = self
-                    .source
-                    .as_mut()
-                    .and_then(|source| source.try_next().transpose())
-            {
+            // 5. Fill the batch with the events that are available without waiting.
+            while let Some(event) = self.next_event_for_batch() {
                 self.queue_item(event.map(WatchItem::Event)).await;
             }
-            // A full batch means that the watch is behind, so it is not delayed.
+            // 6. Tell the coalescer of the coming write, which may cause a pause in step 3. A full
+            // batch means that the watch is behind, so it is not delayed.
             if (1..MAX_BATCH_BYTES).contains(&self.ready_bytes) {
                 self.held_until = self.coalescer.wrote(Instant::now());
             }
         }
     }
 
-    /// Joins the ready frames into one piece of up to [`MAX_BATCH_BYTES`] bytes. A single frame is
+    /// Waits for the store's next item. Returns `None` if the watch ends first.
+    async fn wait_for_item(&mut self) -> Option<Result<WatchItem, caravel_store::Gone>> {
+        let source = self.source.as_mut()?;
+        let crd_watch = self.crd_watch.as_mut();
+        let crd_changed = async {
+            match crd_watch {
+                Some(crd_watch) => crd_watch.changed().await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            () = crd_changed => None,
+            () = &mut self.ended => None,
+            item = source.next() => Some(item),
+        }
+    }
+
+    /// Takes an event that is available without waiting, unless the batch is full or the CRD has
+    /// changed.
+    fn next_event_for_batch(&mut self) -> Option<Result<Arc<Event>, caravel_store::Gone>> {
+        if self.ready_bytes >= MAX_BATCH_BYTES {
+            return None;
+        }
+        if self.crd_watch.as_mut().is_some_and(CrdWatch::has_changed) {
+            return None;
+        }
+        let source = self.source.as_mut()?;
+        source.try_next().transpose()
+    }
+
+    /// Joins the ready frames into one batch of up to [`MAX_BATCH_BYTES`] bytes. A single frame is
     /// not copied.
     fn next_batch(&mut self) -> Option<Bytes> {
         let first = self.pop()?;
@@ -434,18 +479,18 @@ impl Stream {
         {
             return Some(first);
         }
-        let mut piece =
+        let mut batch =
             BytesMut::with_capacity(MAX_BATCH_BYTES.min(first.len() + self.ready_bytes));
-        piece.put(first);
+        batch.put(first);
         while let Some(next) = self.ready.front() {
-            if !fits(next, piece.len()) {
+            if !fits(next, batch.len()) {
                 break;
             }
             if let Some(next) = self.pop() {
-                piece.put(next);
+                batch.put(next);
             }
         }
-        Some(piece.freeze())
+        Some(batch.freeze())
     }
 
     fn pop(&mut self) -> Option<Bytes> {
@@ -470,6 +515,7 @@ impl Stream {
         let cost = match &item {
             Ok(WatchItem::Event(event)) => {
                 self.coalescer.record_event(event.seen);
+                // The selectors are matched against both the previous and the new object.
                 let previous = event
                     .previous
                     .iter()
@@ -505,13 +551,15 @@ impl Stream {
                     self.encoder
                         .frame(EventKind::Deleted, &last, event.revision)
                 }
+                // The object entered the selection, so a modification is sent as ADDED.
                 Some(kind) => {
                     let entry = &event.entry;
                     self.encoder.frame(kind, &entry.json, entry.revision)
                 }
             },
             Ok(WatchItem::Progress(revision)) if self.bookmarks => {
-                self.encoder.bookmark(revision, false)
+                let ends_initial_events = false;
+                self.encoder.bookmark(revision, ends_initial_events)
             }
             Ok(WatchItem::Progress(_)) => return,
             Err(gone) => Err(ApiError::gone(format!("too old resource version: {gone}"))),

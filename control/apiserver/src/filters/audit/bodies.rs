@@ -22,27 +22,52 @@ use std::time::Duration;
 const MAX_RECORDED: usize = 256 * 1024;
 /// The longest time that a response is delayed while its body is copied. This matters only for a
 /// body that is streamed from another server, since all other bodies are already in memory.
-const READ_AHEAD: Duration = Duration::from_secs(1);
+const READ_AHEAD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Marks a body that is left out of the record, because it is too large or cannot be decoded.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Truncated;
 
 /// The bytes that were copied so far, or `Truncated` once they have exceeded the limit.
-type Bounded = Result<Vec<u8>, Truncated>;
+type BodyCopy = Result<Vec<u8>, Truncated>;
 
-/// The copy of one body, which grows as the body is read.
+/// The copy of one body, which grows as the body is read, and its media type.
 pub(super) struct Captured {
     media_type: String,
-    bytes: Arc<Mutex<Bounded>>,
+    copy: Arc<Mutex<BodyCopy>>,
 }
 
-fn append(copy: &Mutex<Bounded>, frame: &Frame<Bytes>, limit: usize) {
-    let (mut copy, data) = (copy.lock(), frame.data_ref().map_or(&[][..], |data| data));
+/// Appends a frame's data to the copy, or gives up the copy if it would exceed `limit`.
+fn append(copy: &Mutex<BodyCopy>, frame: &Frame<Bytes>, limit: usize) {
+    let data: &[u8] = match frame.data_ref() {
+        Some(data) => data,
+        None => &[],
+    };
+    let mut copy = copy.lock();
     match &mut *copy {
         Ok(bytes) if bytes.len() + data.len() <= limit => bytes.extend_from_slice(data),
         _ => *copy = Err(Truncated),
     }
+}
+
+/// Moves the frames of `body` to `frames_read`, and appends them to `copy`. Returns true at the end
+/// of the body, and false after an error or at the size limit.
+async fn read_ahead(
+    body: &mut Body,
+    frames_read: &mut Vec<Result<Frame<Bytes>, BoxError>>,
+    copy: &Mutex<BodyCopy>,
+) -> bool {
+    while let Some(result) = body.frame().await {
+        if let Ok(frame) = &result {
+            append(copy, frame, MAX_RECORDED);
+        }
+        let must_stop = result.is_err() || copy.lock().is_err();
+        frames_read.push(result);
+        if must_stop {
+            return false;
+        }
+    }
+    true
 }
 
 impl Captured {
@@ -52,45 +77,43 @@ impl Captured {
         let media_type = media_type.and_then(|value| value.split(';').next());
         Self {
             media_type: media_type.unwrap_or_default().to_ascii_lowercase(),
-            bytes: Arc::new(Mutex::new(Ok(Vec::new()))),
+            copy: Arc::new(Mutex::new(Ok(Vec::new()))),
         }
     }
 
+    /// Wraps a request's body, so that it is copied while the handler reads it.
     pub(super) fn of_request(request: &mut http::Request<Body>) -> Self {
         let captured = Self::new(request.headers());
-        let copy = captured.bytes.clone();
+        let copy = captured.copy.clone();
         let body = std::mem::take(request.body_mut());
         *request.body_mut() = TeeBody { body, copy }.boxed_unsync();
         captured
     }
 
+    /// Copies a response's body by reading it ahead of the client, because the record is written
+    /// before the body is sent. `response` then gets a new body with the same content.
     pub(super) async fn of_response(response: &mut http::Response<Body>) -> Self {
         let captured = Self::new(response.headers());
-        let encoded = response.headers().contains_key(header::CONTENT_ENCODING);
-        if encoded || response.body().size_hint().lower() > MAX_RECORDED as u64 {
-            *captured.bytes.lock() = Err(Truncated);
+        let is_compressed = response.headers().contains_key(header::CONTENT_ENCODING);
+        let is_too_large = response.body().size_hint().lower() > MAX_RECORDED as u64;
+        if is_compressed || is_too_large {
+            *captured.copy.lock() = Err(Truncated);
             return captured;
         }
-        let (mut body, mut read) = (std::mem::take(response.body_mut()), Vec::new());
-        let read_all = async {
-            while let Some(frame) = body.frame().await {
-                let copied = frame
-                    .as_ref()
-                    .map(|frame| append(&captured.bytes, frame, MAX_RECORDED))
-                    .is_ok();
-                read.push(frame);
-                if !copied || captured.bytes.lock().is_err() {
-                    return false;
-                }
-            }
-            true
-        };
-        let is_complete = tokio::time::timeout(READ_AHEAD, read_all).await == Ok(true);
-        *response.body_mut() = match &mut *captured.bytes.lock() {
-            Ok(bytes) if is_complete => body::full(bytes.clone()),
-            copy => {
-                *copy = Err(Truncated);
-                let frames = stream::iter(read).chain(BodyStream::new(body));
+        let mut body = std::mem::take(response.body_mut());
+        let mut frames_read = Vec::new();
+        let reading = read_ahead(&mut body, &mut frames_read, &captured.copy);
+        let is_complete = tokio::time::timeout(READ_AHEAD_TIMEOUT, reading)
+            .await
+            .unwrap_or(false);
+        if !is_complete {
+            *captured.copy.lock() = Err(Truncated);
+        }
+        *response.body_mut() = match &*captured.copy.lock() {
+            Ok(bytes) => body::full(bytes.clone()),
+            // The client gets the frames that were read, and then the rest.
+            Err(Truncated) => {
+                let frames = stream::iter(frames_read).chain(BodyStream::new(body));
                 StreamBody::new(frames).boxed_unsync()
             }
         };
@@ -98,61 +121,82 @@ impl Captured {
     }
 
     /// The copy as compact JSON, or `None` if the body is empty.
-    pub(super) fn json(self, omit_managed: bool) -> Result<Option<Box<RawValue>>, Truncated> {
-        let bytes = std::mem::replace(&mut *self.bytes.lock(), Err(Truncated))?;
-        let json = match self.media_type.trim() {
-            _ if bytes.is_empty() => return Ok(None),
-            caravel_protobuf::MEDIA_TYPE => {
-                caravel_protobuf::to_json(&bytes, 4 * MAX_RECORDED).ok()
-            }
-            // The closure says that no schema forces a YAML value to be a string.
-            yaml if yaml.ends_with("yaml") => caravel_yaml::to_json(&bytes, &|_| false).ok(),
-            _ => compact(bytes),
-        };
-        let json = json
-            .filter(|json| json.len() <= MAX_RECORDED)
-            .ok_or(Truncated)?;
+    pub(super) fn json(
+        self,
+        omit_managed_fields: bool,
+    ) -> Result<Option<Box<RawValue>>, Truncated> {
+        // A `TeeBody` may still share the copy. Leaving `Truncated` in its place stops the copying.
+        let bytes = std::mem::replace(&mut *self.copy.lock(), Err(Truncated))?;
+        if bytes.is_empty() {
+            return Ok(None);
+        }
+        let json = to_compact_json(self.media_type.trim(), bytes).ok_or(Truncated)?;
+        if json.len() > MAX_RECORDED {
+            return Err(Truncated);
+        }
         let mut value = serde_json::from_slice(&json).map_err(|_| Truncated)?;
-        if omit_managed {
+        if omit_managed_fields {
             remove_managed_fields(&mut value);
         }
         Ok(serde_json::value::to_raw_value(&value).ok())
     }
 }
 
-/// Validates JSON and strips its whitespace. Unlike decoding, this takes no more memory than the text.
-fn compact(mut json: Vec<u8>) -> Option<Vec<u8>> {
+fn to_compact_json(media_type: &str, bytes: Vec<u8>) -> Option<Vec<u8>> {
+    if media_type == caravel_protobuf::MEDIA_TYPE {
+        let max_json_bytes = 4 * MAX_RECORDED;
+        caravel_protobuf::to_json(&bytes, max_json_bytes).ok()
+    } else if media_type.ends_with("yaml") {
+        let schema_requires_string = |_: &[caravel_yaml::Step<'_>]| false;
+        caravel_yaml::to_json(&bytes, &schema_requires_string).ok()
+    } else {
+        strip_whitespace(bytes)
+    }
+}
+
+/// Validates JSON, and strips the whitespace outside its strings. Unlike decoding, this takes no
+/// more memory than the text.
+fn strip_whitespace(mut json: Vec<u8>) -> Option<Vec<u8>> {
     serde_json::from_slice::<serde::de::IgnoredAny>(&json).ok()?;
-    let (mut quoted, mut escaped) = (false, false);
-    json.retain(|byte| {
-        quoted ^= *byte == b'"' && !escaped;
-        escaped = *byte == b'\\' && !escaped;
-        quoted || !byte.is_ascii_whitespace()
+    let mut is_in_string = false;
+    let mut is_after_backslash = false;
+    json.retain(|&byte| {
+        if is_after_backslash {
+            is_after_backslash = false;
+        } else if byte == b'\\' {
+            is_after_backslash = true;
+        } else if byte == b'"' {
+            is_in_string = !is_in_string;
+        }
+        is_in_string || !byte.is_ascii_whitespace()
     });
     Some(json)
 }
 
 /// Removes `managedFields` from an object, from the items of a list, or from the rows of a Table.
 fn remove_managed_fields(value: &mut Value) {
-    let remove = |object: Option<&mut Value>| {
-        if let Some(Value::Object(metadata)) = object.and_then(|object| object.get_mut("metadata"))
-        {
+    let remove_from = |object: &mut Value| {
+        if let Some(Value::Object(metadata)) = object.get_mut("metadata") {
             metadata.remove("managedFields");
         }
     };
-    for (list, object) in [("items", ""), ("rows", "/object")] {
-        let items = value.get_mut(list).and_then(Value::as_array_mut);
-        for item in items.into_iter().flatten() {
-            remove(item.pointer_mut(object));
+    if let Some(Value::Array(items)) = value.get_mut("items") {
+        for item in items {
+            remove_from(item);
         }
     }
-    remove(Some(value));
+    if let Some(Value::Array(rows)) = value.get_mut("rows") {
+        for object in rows.iter_mut().filter_map(|row| row.get_mut("object")) {
+            remove_from(object);
+        }
+    }
+    remove_from(value);
 }
 
 /// A body that is copied for the audit log as it is read.
 struct TeeBody {
     body: Body,
-    copy: Arc<Mutex<Bounded>>,
+    copy: Arc<Mutex<BodyCopy>>,
 }
 
 impl http_body::Body for TeeBody {
@@ -183,6 +227,9 @@ impl http_body::Body for TeeBody {
 mod tests {
     use super::*;
 
+    const OMIT_MANAGED_FIELDS: bool = true;
+    const KEEP_MANAGED_FIELDS: bool = false;
+
     /// A body of unknown length, in small frames.
     fn streamed(text: &str) -> Body {
         let frames = text.as_bytes().chunks(1000);
@@ -197,7 +244,10 @@ mod tests {
         let mut request = http::Request::new(streamed(&padded));
         let captured = Captured::of_request(&mut request);
         request.into_body().collect().await.unwrap();
-        assert_eq!(captured.json(false).unwrap().unwrap().get(), json);
+        assert_eq!(
+            captured.json(KEEP_MANAGED_FIELDS).unwrap().unwrap().get(),
+            json
+        );
     }
 
     #[tokio::test]
@@ -206,12 +256,14 @@ mod tests {
         let managed = r#"{"metadata":{"managedFields":[]}}"#;
         let list = format!(r#"{{"items":[{managed}],"rows":[{{"object":{managed}}}]}}"#);
         let bare = r#"{"items":[{"metadata":{}}],"rows":[{"object":{"metadata":{}}}]}"#;
+        // Each case has the media type, the body, and the JSON that is recorded.
         #[rustfmt::skip]
         let cases = [
             ("application/json", "{\n\"a\": 1\n}", Ok(Some(r#"{"a":1}"#))),
             ("application/apply-patch+yaml; charset=utf-8", "a: 1\n", Ok(Some(r#"{"a":1}"#))),
             ("application/json", managed, Ok(Some(r#"{"metadata":{}}"#))),
             ("application/json", &list, Ok(Some(bare))),
+            // A second line must not reach the log, where it would pass for another record.
             ("application/json", "{}\n{\"forged\": 1}", Err(&Truncated)),
             ("application/yaml", "", Ok(None)),
             ("application/json", &long, Err(&Truncated)),
@@ -229,7 +281,7 @@ mod tests {
                 ),
             ] {
                 assert_eq!(body.collect().await.unwrap().to_bytes(), sent);
-                let json = captured.json(true);
+                let json = captured.json(OMIT_MANAGED_FIELDS);
                 let json = json.as_ref().map(|json| json.as_deref().map(RawValue::get));
                 assert_eq!(json, expected, "{media_type}");
             }

@@ -253,6 +253,8 @@ mod tests {
         event
     }
 
+    /// Returns the JSON without its timestamps. Asserts that it is one line, and that the
+    /// timestamps have microseconds.
     fn read(mut event: Event) -> Value {
         let line = event.line(Stage::ResponseComplete);
         assert_eq!(line.iter().filter(|byte| **byte == b'\n').count(), 1);

@@ -13,7 +13,8 @@ use std::path::{Path, PathBuf};
 pub(crate) struct Rotating {
     path: PathBuf,
     max_bytes: u64,
-    backups: usize,
+    /// The number of rotated files to keep.
+    max_backups: usize,
     file: BufWriter<File>,
     size: u64,
     /// The timestamp in the name of the last rotated file, in milliseconds. The next name must have a later one.
@@ -22,12 +23,12 @@ pub(crate) struct Rotating {
 
 impl Rotating {
     pub(crate) fn open(log: &AuditLog) -> io::Result<Self> {
-        let file = append(&log.path)?;
+        let file = open_for_append(&log.path)?;
         Ok(Self {
             size: file.metadata()?.len(),
             path: log.path.clone(),
             max_bytes: log.max_bytes.max(1),
-            backups: log.backups,
+            max_backups: log.backups,
             file: BufWriter::with_capacity(64 * 1024, file),
             last_rotation_ms: 0,
         })
@@ -55,20 +56,22 @@ impl Rotating {
     fn rotate(&mut self) -> io::Result<()> {
         self.file.flush()?;
         let now = caravel_host::clock::machine_now().as_millisecond();
-        let (at, rotated) = unused_name(&self.path, now.max(self.last_rotation_ms + 1))?;
+        let earliest_ms = now.max(self.last_rotation_ms + 1);
+        let (rotation_ms, rotated) = unused_name(&self.path, earliest_ms)?;
         caravel_host::files::rename(&self.path, rotated)?;
-        self.last_rotation_ms = at;
-        let file = append(&self.path)?;
+        self.last_rotation_ms = rotation_ms;
+        let file = open_for_append(&self.path)?;
         self.file = BufWriter::with_capacity(64 * 1024, file);
         self.size = 0;
-        for old in self.rotated()?.into_iter().rev().skip(self.backups) {
-            std::fs::remove_file(old)?;
+        let newest_first = self.list_backups()?.into_iter().rev();
+        for surplus in newest_first.skip(self.max_backups) {
+            std::fs::remove_file(surplus)?;
         }
         Ok(())
     }
 
     /// The rotated files, oldest first. Their names sort by time.
-    fn rotated(&self) -> io::Result<Vec<PathBuf>> {
+    fn list_backups(&self) -> io::Result<Vec<PathBuf>> {
         let (stem, extension) = stem_and_extension(&self.path);
         let mut found = Vec::new();
         for entry in std::fs::read_dir(directory(&self.path))? {
@@ -88,7 +91,7 @@ impl Rotating {
     }
 }
 
-fn append(path: &Path) -> io::Result<File> {
+fn open_for_append(path: &Path) -> io::Result<File> {
     OpenOptions::new()
         .append(true)
         .create(true)
@@ -132,6 +135,7 @@ fn unused_name(path: &Path, mut at: i64) -> io::Result<(i64, PathBuf)> {
     }
 }
 
+/// Whether `text` looks like the timestamp in the name of a rotated file.
 fn is_time(text: &str) -> bool {
     let shape = "0000-00-00T00-00-00.000";
     text.len() == shape.len()
@@ -149,7 +153,7 @@ mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt;
 
-    fn names(dir: &Path) -> Vec<String> {
+    fn file_names(dir: &Path) -> Vec<String> {
         let mut names: Vec<String> = std::fs::read_dir(dir)
             .unwrap()
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())
@@ -176,7 +180,8 @@ mod tests {
         file.flush().unwrap();
         // Each file has two lines. Lines 0 to 3 were deleted, 4 to 7 are in rotated files, and 8 is in the current one.
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "line 0008\n");
-        let names = names(dir.path());
+        // The directory has two rotated files, the unrelated file and the current file.
+        let names = file_names(dir.path());
         assert_eq!(names.len(), 4, "{names:?}");
         let rotated = std::fs::read_to_string(dir.path().join(&names[0])).unwrap();
         assert_eq!(rotated, "line 0004\nline 0005\n");

@@ -49,6 +49,7 @@ impl Verdict {
     /// The verdict for every request if there is no policy file.
     pub(crate) const DEFAULT: Self = Self {
         level: Level::Metadata,
+        // Only RequestReceived is omitted.
         omitted: [true, false, false, false],
         omit_managed_fields: false,
     };
@@ -125,11 +126,13 @@ impl AuditPolicy {
         for (index, rule) in policy.rules.iter().enumerate() {
             rule.validate(&Path::new("rules").index(index), &mut errors);
         }
-        match (errors.is_empty(), policy.rules.is_empty()) {
-            (false, _) => Err(AuditPolicyError::Invalid(errors)),
-            (_, true) => Err(AuditPolicyError::NoRules),
-            _ => Ok(policy),
+        if !errors.is_empty() {
+            return Err(AuditPolicyError::Invalid(errors));
         }
+        if policy.rules.is_empty() {
+            return Err(AuditPolicyError::NoRules);
+        }
+        Ok(policy)
     }
 
     /// The verdict of the first rule that matches. `user` is `None` before authentication, or if
@@ -153,28 +156,28 @@ impl AuditPolicy {
 }
 
 /// Whether any item of a rule's list matches. An empty list matches everything.
-fn any<T>(list: &[T], matches: impl Fn(&T) -> bool) -> bool {
+fn empty_or_any<T>(list: &[T], matches: impl Fn(&T) -> bool) -> bool {
     list.is_empty() || list.iter().any(matches)
 }
 
 impl Rule {
     fn matches(&self, user: Option<&UserInfo>, info: &RequestInfo) -> bool {
-        let path = |pattern: &String| match pattern.strip_suffix('*') {
+        let matches_path = |pattern: &String| match pattern.strip_suffix('*') {
             Some(prefix) => !info.is_resource && info.path.starts_with(prefix),
             None => !info.is_resource && info.path == *pattern,
         };
-        any(&self.users, |name| {
-            user.is_some_and(|user| user.name == *name)
-        }) && any(&self.user_groups, |group| {
-            user.is_some_and(|user| user.in_group(group))
-        }) && any(&self.verbs, |verb| info.verb == *verb)
-            && any(&self.namespaces, |namespace| {
-                info.is_resource && info.namespace == *namespace
-            })
-            && any(&self.resources, |resources| {
-                info.is_resource && resources.matches(info)
-            })
-            && any(&self.non_resource_urls, path)
+        let matches_user = |name: &String| user.is_some_and(|user| user.name == *name);
+        let matches_group = |group: &String| user.is_some_and(|user| user.in_group(group));
+        let matches_namespace =
+            |namespace: &String| info.is_resource && info.namespace == *namespace;
+        let matches_resource =
+            |resources: &GroupResources| info.is_resource && resources.matches(info);
+        empty_or_any(&self.users, matches_user)
+            && empty_or_any(&self.user_groups, matches_group)
+            && empty_or_any(&self.verbs, |verb| info.verb == *verb)
+            && empty_or_any(&self.namespaces, matches_namespace)
+            && empty_or_any(&self.resources, matches_resource)
+            && empty_or_any(&self.non_resource_urls, matches_path)
     }
 
     fn validate(&self, at: &Path, errors: &mut FieldErrors) {
@@ -187,10 +190,14 @@ impl Rule {
                 &LEVELS,
             )),
         }
-        let (urls, list) = (&self.non_resource_urls, at.child("nonResourceURLs"));
+        let (urls, urls_at) = (&self.non_resource_urls, at.child("nonResourceURLs"));
         for (index, url) in urls.iter().enumerate().filter(|(_, url)| *url != "*") {
             let mut invalid = |why| {
-                errors.push(FieldError::invalid(&list.index(index), url.as_str(), why));
+                errors.push(FieldError::invalid(
+                    &urls_at.index(index),
+                    url.as_str(),
+                    why,
+                ));
             };
             if !url.starts_with('/') {
                 invalid("non-resource URL rules must begin with a '/' character");
@@ -214,9 +221,10 @@ impl Rule {
             }
         }
         validate_stages(&self.omit_stages, at, errors);
-        if !(urls.is_empty() || self.resources.is_empty() && self.namespaces.is_empty()) {
+        let names_resources = !self.resources.is_empty() || !self.namespaces.is_empty();
+        if !urls.is_empty() && names_resources {
             let why = "rules cannot apply to both regular resources and non-resource URLs";
-            errors.push(FieldError::invalid(&list, urls.clone(), why));
+            errors.push(FieldError::invalid(&urls_at, urls.clone(), why));
         }
     }
 }
@@ -224,16 +232,19 @@ impl Rule {
 impl GroupResources {
     fn matches(&self, info: &RequestInfo) -> bool {
         let (resource, subresource) = (info.resource.as_str(), info.subresource.as_str());
-        let named = |pattern: &String| match pattern.split_once('/') {
+        let matches_resource = |pattern: &String| match pattern.split_once('/') {
+            // `*` matches everything. `pods` matches pods, but none of their subresources.
             None => pattern == "*" || (pattern == resource && subresource.is_empty()),
+            // `pods/*` matches pods and all their subresources.
             Some((name, "*")) => name == resource,
+            // `pods/log` and `*/log` match only that subresource.
             Some((name, sub)) => {
                 (name == "*" || name == resource) && !sub.is_empty() && sub == subresource
             }
         };
         (self.group == "*" || self.group == info.group)
-            && any(&self.resources, named)
-            && any(&self.resource_names, |name| info.name == *name)
+            && empty_or_any(&self.resources, matches_resource)
+            && empty_or_any(&self.resource_names, |name| info.name == *name)
     }
 }
 

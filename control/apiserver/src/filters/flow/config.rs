@@ -21,16 +21,17 @@ const QUEUES_MAX: usize = 1024;
 pub(super) type Version = (usize, Revision);
 
 pub(super) fn version(snapshot: &Snapshot) -> Version {
-    let mut version = (0, Revision(0));
+    let (mut count, mut newest) = (0, Revision(0));
     for resource_type in [
         FlowSchema::resource_type(),
         PriorityLevelConfiguration::resource_type(),
     ] {
         for entry in snapshot.list(&resource_type.prefix(None)) {
-            version = (version.0 + 1, version.1.max(entry.revision));
+            count += 1;
+            newest = newest.max(entry.revision);
         }
     }
-    version
+    (count, newest)
 }
 
 pub(super) struct Config {
@@ -70,7 +71,7 @@ impl Config {
         });
         Self {
             schemas: schemas.collect(),
-            levels: levels.iter().map(|object| level(object)).collect(),
+            levels: levels.iter().map(|object| to_level(object)).collect(),
         }
     }
 
@@ -100,7 +101,7 @@ fn with_defaults<K: Kind>(mut objects: Vec<Arc<K>>, defaults: &[K]) -> Vec<Arc<K
 
 /// Converts a PriorityLevelConfiguration. A *seat* is a unit of concurrency. Requests of an exempt
 /// level never take a seat, so that level's shares only reduce the seats of the other levels.
-fn level(object: &PriorityLevelConfiguration) -> Level {
+fn to_level(object: &PriorityLevelConfiguration) -> Level {
     let count = |value: Option<i32>| value.and_then(|value| usize::try_from(value).ok());
     let (limited, exempt) = (
         object.spec.limited.clone().unwrap_or_default(),

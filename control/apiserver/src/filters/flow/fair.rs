@@ -1,20 +1,19 @@
-//! Decides which requests run and which wait. Seats are divided among priority levels by their shares, and within a level among
-//! flows.
+//! Decides which requests run and which wait. A *seat* is the right to run one request.
 //!
-//! A *seat* is the right to run one request, and a *flow* is the requests of one user or namespace.
-//! A level's *nominal* seats are its share of all seats. A level may lend some of these to other
-//! levels, and the rest are *reserved* for it. Any other free seat goes to the level that uses the
-//! smallest fraction of its nominal seats, and within that level to the queue with the fewest
-//! running requests. A flow may use only a few of its level's queues, which are called its *hand*
-//! (shuffle sharding). A flow that floods its own queues therefore cannot shut out the others.
+//! Seats are first divided among priority levels. A level's *nominal* seats are its share of all
+//! seats. It may lend some of these to other levels, and the rest are reserved for it. Any other
+//! free seat goes to the level that uses the smallest fraction of its nominal seats.
 //!
 //! ```text
 //! There are 20 seats. Level a has 10 and lends half. Levels b and c have 8 and 2, and lend none.
 //! If only b has requests, it runs up to 13: on its own 8 seats, and on the 5 that a lends.
 //! ```
 //!
-//! This follows the ideas of KEP-1040, and uses no clock or task. The configuration bounds the seats, the queues and their
-//! length.
+//! Within a level, a seat goes to the queue with the fewest running requests. A *flow*, the
+//! requests of one user or namespace, may use only a few of the queues (shuffle sharding, see
+//! `hand`). A flow that floods its own queues therefore cannot shut out the others.
+//!
+//! This follows the ideas of KEP-1040, and uses no clock or task.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -93,6 +92,9 @@ struct LevelState<T> {
 }
 
 /// All seats of a server, by priority level. `T` represents a queued request.
+///
+/// The caller passes each new request to `arrive`, and then to `wait` if it must be queued. When a
+/// request finishes, the caller calls `leave`, and then `next` until no queued request can run.
 #[derive(Debug)]
 pub(crate) struct SeatPool<T> {
     seats: usize,
@@ -122,13 +124,12 @@ impl<T> SeatPool<T> {
     /// borrowed seats.
     pub(crate) fn configure(&mut self, levels: &[Level]) {
         let is_removed =
-            |seats: &LevelState<T>| levels.iter().all(|level| level.name != seats.config.name);
-        for seats in self.levels.iter_mut().filter(|seats| is_removed(seats)) {
-            (
-                seats.nominal,
-                seats.reserved,
-                seats.config.borrowing_percent,
-            ) = (0, 0, None);
+            |state: &LevelState<T>| levels.iter().all(|level| level.name != state.config.name);
+        // A removed level loses its own seats, and may borrow without a limit.
+        for state in self.levels.iter_mut().filter(|state| is_removed(state)) {
+            state.nominal = 0;
+            state.reserved = 0;
+            state.config.borrowing_percent = None;
         }
         let total_shares = levels
             .iter()
@@ -136,10 +137,12 @@ impl<T> SeatPool<T> {
             .sum::<usize>()
             .max(1);
         for config in levels {
+            // An existing level keeps its index. A new level takes the index of a removed level
+            // that is idle, or else is appended.
             let reusable_index = || {
                 self.levels
                     .iter()
-                    .position(|seats| seats.running + seats.waiting == 0 && is_removed(seats))
+                    .position(|state| state.running + state.waiting == 0 && is_removed(state))
             };
             let at = self
                 .position(&config.name)
@@ -155,14 +158,16 @@ impl<T> SeatPool<T> {
                     queues: Vec::new(),
                 });
             }
-            let seats = &mut self.levels[at];
-            seats.config.clone_from(config);
-            seats.nominal = (self.seats * config.shares).div_ceil(total_shares);
+            let state = &mut self.levels[at];
+            state.config.clone_from(config);
+            state.nominal = (self.seats * config.shares).div_ceil(total_shares);
             // Rounded down, so that the reserved seats of all levels never exceed the total.
-            seats.reserved =
-                (self.seats * config.shares / total_shares) * (100 - config.lendable_percent) / 100;
-            let queues = seats.queues.len().max(config.queues).max(1);
-            seats.queues.resize_with(queues, || Queue {
+            let nominal_rounded_down = self.seats * config.shares / total_shares;
+            state.reserved = nominal_rounded_down * (100 - config.lendable_percent) / 100;
+            // Queues are never removed, because tickets refer to them. Even a level without
+            // queuing has one, which counts its running requests.
+            let queues = state.queues.len().max(config.queues).max(1);
+            state.queues.resize_with(queues, || Queue {
                 waiting: VecDeque::new(),
                 running: 0,
                 last_dispatch: 0,
@@ -173,7 +178,7 @@ impl<T> SeatPool<T> {
     pub(crate) fn position(&self, level: &str) -> Option<usize> {
         self.levels
             .iter()
-            .position(|seats| seats.config.name == level)
+            .position(|state| state.config.name == level)
     }
 
     /// The nominal seats of a level.
@@ -194,19 +199,19 @@ impl<T> SeatPool<T> {
     /// finish before their continue tokens expire. Otherwise all lists would advance too slowly to
     /// finish.
     pub(crate) fn arrive(&mut self, level: usize, flow: u64, continues: bool) -> Arrival {
-        let queue = self.shortest(level, flow);
+        let queue = self.shortest_queue(level, flow);
         let ticket = Ticket { level, queue };
-        let seats = &self.levels[level];
+        let state = &self.levels[level];
         // A new request never overtakes the queued requests of its level.
-        if seats.waiting == 0 && self.has_seat(level) {
+        if state.waiting == 0 && self.has_seat(level) {
             self.take_seat(ticket);
             return Arrival::Runs(ticket);
         }
-        if seats.config.queues == 0 {
+        if state.config.queues == 0 {
             return Arrival::Refused(Refused::ConcurrencyLimit);
         }
-        let limit = seats.config.queue_length * if continues { 2 } else { 1 };
-        if seats.queues[queue].waiting.len() >= limit {
+        let limit = state.config.queue_length * if continues { 2 } else { 1 };
+        if state.queues[queue].waiting.len() >= limit {
             return Arrival::Refused(Refused::QueueFull);
         }
         Arrival::Waits(ticket)
@@ -242,12 +247,14 @@ impl<T> SeatPool<T> {
 
     /// Dequeues the next request and gives it a seat, if one is available.
     pub(crate) fn next(&mut self) -> Option<(Ticket, T)> {
+        // Pick the level that uses the smallest fraction of its nominal seats, in millionths.
         let level = (0..self.levels.len())
             .filter(|level| self.levels[*level].waiting > 0 && self.has_seat(*level))
             .min_by_key(|level| {
                 let level = &self.levels[*level];
                 level.running * 1_000_000 / level.nominal.max(1)
             })?;
+        // Within that level, pick the queue with the fewest running requests.
         let (queue, _) = self.levels[level]
             .queues
             .iter()
@@ -297,24 +304,30 @@ impl<T> SeatPool<T> {
 
     /// Picks the queue in the flow's hand that has the fewest waiting requests. In a tie, it picks
     /// the one with the fewest running requests.
-    fn shortest(&self, level: usize, flow: u64) -> usize {
-        let seats = &self.levels[level];
-        hand(flow, seats.config.queues.max(1), seats.config.hand.max(1))
+    fn shortest_queue(&self, level: usize, flow: u64) -> usize {
+        let state = &self.levels[level];
+        hand(flow, state.config.queues.max(1), state.config.hand.max(1))
             .min_by_key(|at| {
-                let queue = &seats.queues[*at];
+                let queue = &state.queues[*at];
                 (queue.waiting.len(), queue.running)
             })
             .unwrap_or(0)
     }
 }
 
-/// The queues that a flow may use, dealt from its hash like cards from a deck.
+/// A flow's *hand*: the queues that it may use, dealt from its hash like cards from a deck. For
+/// example, the hash 9 draws two of four queues as follows:
+///
+/// ```text
+/// deck [0, 1, 2, 3]: position 9 % 4 = 1 is queue 1, and 9 / 4 = 2 is left of the hash
+/// deck [0, 2, 3]:    position 2 % 3 = 2 is queue 3
+/// ```
 fn hand(flow: u64, queues: usize, size: usize) -> impl Iterator<Item = usize> {
-    let mut left = flow;
+    let mut rest_of_hash = flow;
     let mut drawn: Vec<usize> = Vec::with_capacity(size);
-    for deck in (1..=queues).rev().take(size) {
-        let mut card = usize::try_from(left % deck as u64).unwrap_or(0);
-        left /= deck as u64;
+    for deck_size in (1..=queues).rev().take(size) {
+        let mut card = usize::try_from(rest_of_hash % deck_size as u64).unwrap_or(0);
+        rest_of_hash /= deck_size as u64;
         // `card` is an index among the cards that remain, so skip those already drawn.
         let mut sorted = drawn.clone();
         sorted.sort_unstable();

@@ -29,15 +29,17 @@ pub(super) struct Metrics {
 #[derive(Debug)]
 pub(super) struct GaugeGuard(IntGauge);
 
+impl GaugeGuard {
+    fn new(gauge: IntGauge) -> Self {
+        gauge.inc();
+        Self(gauge)
+    }
+}
+
 impl Drop for GaugeGuard {
     fn drop(&mut self) {
         self.0.dec();
     }
-}
-
-fn hold(gauge: IntGauge) -> GaugeGuard {
-    gauge.inc();
-    GaugeGuard(gauge)
 }
 
 pub(super) fn labels(schema: &Schema) -> Labels<'_> {
@@ -105,7 +107,8 @@ impl Metrics {
     }
 
     /// Removes the series of a FlowSchema that no longer exists.
-    pub(super) fn remove_schema(&self, labels @ [schema, level]: Labels<'_>) {
+    pub(super) fn remove_schema(&self, labels: Labels<'_>) {
+        let [schema, level] = labels;
         // Removing a series that was never written fails, which is harmless.
         let _ = self.dispatched.remove_label_values(&labels);
         let _ = self.queued.remove_label_values(&labels);
@@ -125,12 +128,12 @@ impl Metrics {
     /// Counts a request as running until the guard is dropped.
     pub(super) fn running(&self, labels: Labels<'_>) -> GaugeGuard {
         self.dispatched.with_label_values(&labels).inc();
-        hold(self.running.with_label_values(&labels))
+        GaugeGuard::new(self.running.with_label_values(&labels))
     }
 
     /// Counts a request as queued until the guard is dropped.
     pub(super) fn queued(&self, labels: Labels<'_>) -> GaugeGuard {
-        hold(self.queued.with_label_values(&labels))
+        GaugeGuard::new(self.queued.with_label_values(&labels))
     }
 
     pub(super) fn rejected(&self, [schema, level]: Labels<'_>, reason: &str) {
@@ -141,8 +144,9 @@ impl Metrics {
 
     /// Records how long a request was queued, and whether it was then executed.
     pub(super) fn waited(&self, [schema, level]: Labels<'_>, is_executed: bool, took: Duration) {
+        let execute = if is_executed { "true" } else { "false" };
         self.wait
-            .with_label_values(&[if is_executed { "true" } else { "false" }, schema, level])
+            .with_label_values(&[execute, schema, level])
             .observe(took.as_secs_f64());
     }
 }

@@ -60,11 +60,13 @@ impl Relists {
         info: &RequestInfo,
     ) -> Result<Option<Turn<'_>>, TimedOut> {
         let is_node_service = |service| user.as_node_service(service).is_some();
-        if info.verb != "list"
-            || !(user.as_node().is_some()
-                || is_node_service(DNS_SERVER)
-                || is_node_service(INGRESS_PROXY))
-        {
+        if info.verb != "list" {
+            return Ok(None);
+        }
+        let is_from_node = user.as_node().is_some()
+            || is_node_service(DNS_SERVER)
+            || is_node_service(INGRESS_PROXY);
+        if !is_from_node {
             return Ok(None);
         }
         let user_permits: Arc<Semaphore> = self
@@ -78,9 +80,10 @@ impl Relists {
         } else {
             &self.others
         };
-        let acquired = timeout(MAX_WAIT, queue.acquire()).await.or(Err(TimedOut))?;
-        Ok(acquired
-            .ok()
-            .map(|queue_permit| (user_permit, queue_permit)))
+        match timeout(MAX_WAIT, queue.acquire()).await {
+            Ok(Ok(queue_permit)) => Ok(Some((user_permit, queue_permit))),
+            Ok(Err(_closed)) => Ok(None),
+            Err(_elapsed) => Err(TimedOut),
+        }
     }
 }

@@ -1,7 +1,12 @@
 //! Reserves the memory for decoding a request's body and the stored object that the request names.
-//! The memory is reserved before the request takes a seat of API Priority and Fairness. The memory
-//! is charged to the request's *holder*, which is the user or, for a service account, the account's
-//! namespace.
+//! This happens before the request takes a seat of API Priority and Fairness. The memory is charged
+//! to the [`Holder`], which is the user or, for a service account, the account's namespace.
+//!
+//! [`reserve`] makes two separate estimates:
+//!
+//! - The bytes of JSON that the request will decode (`json_size`) determine how much is reserved.
+//! - For a write, the size of the decoded object (`may_be_huge`) determines whether the request
+//!   must also wait in [`Reserved::turn`], after it has taken its seat.
 
 use super::Limits;
 use crate::connection::body::{self, Body};
@@ -28,6 +33,7 @@ const HUGE_DECODED_BYTES: usize = 4 << 20;
 /// The longest protobuf or YAML body that is converted to JSON to estimate its decoded size. A
 /// longer one counts as huge.
 const MAX_CONVERTED: usize = 256 << 10;
+const RETRY_AFTER_SECONDS: u32 = 1;
 
 /// The decoding memory that a request holds from before it takes its seat until it responds.
 #[derive(Default)]
@@ -48,7 +54,8 @@ impl Reserved {
         }
         let turn = large_object_turn("requests", &context.info.namespace);
         let turn = tokio::time::timeout(deadline / 4, turn).await;
-        turn.map(Some).map_err(|_| too_many_requests(1))
+        turn.map(Some)
+            .map_err(|_| too_many_requests(RETRY_AFTER_SECONDS))
     }
 }
 
@@ -67,8 +74,10 @@ pub(crate) async fn reserve(
         return Ok(Reserved::default());
     };
     let stored = || {
-        let key =
-            (!info.name.is_empty()).then(|| resource_type.key(&info.namespace, &info.name))?;
+        if info.name.is_empty() {
+            return None;
+        }
+        let key = resource_type.key(&info.namespace, &info.name);
         limits.store.snapshot().entry(&key)
     };
     let mut is_huge = false;
@@ -77,6 +86,8 @@ pub(crate) async fn reserve(
         "list" => return Ok(Reserved::default()),
         // The deleted objects are not known yet, so the largest reservation is made.
         "deletecollection" => (Account::Writes(holder.clone()), MAX_COUNTED_JSON_BYTES),
+        // A get may need little or no decoding, depending on its format. A get of a subresource is
+        // assumed to decode the whole object.
         "get" => {
             let cost = stored().map_or(0, |entry| match subresource {
                 None => encoding_cost(resource_type, context.accepted, &entry),
@@ -84,6 +95,8 @@ pub(crate) async fn reserve(
             });
             (Account::Reads(holder.clone()), cost)
         }
+        // Any other verb is a write, which decodes both its body and the stored object. The body is
+        // taken out of the request to measure it, and then put back.
         _ => {
             let sent = body::read(std::mem::take(request.body_mut())).await?;
             let media_type = context.headers.get(header::CONTENT_TYPE);
@@ -94,11 +107,6 @@ pub(crate) async fn reserve(
             // ConfigMaps and Secrets need none, because their text does not grow when decoded.
             if !info.namespace.is_empty() && !matches!(&*resource_type.kind, "ConfigMap" | "Secret")
             {
-                let is_stored_huge = |entry: Arc<Entry>| {
-                    offload::run_now(entry.json.len(), || {
-                        entry.is_large() && entry.decoded_size() >= HUGE_DECODED_BYTES
-                    })
-                };
                 is_huge =
                     may_be_huge(media_type, &sent, size) || stored().is_some_and(is_stored_huge);
             }
@@ -117,25 +125,32 @@ pub(crate) async fn reserve(
     // if it has no body. This bounds the number of waiting requests. If the pool revokes the
     // charge, the request fails with 429.
     let waiting = limits.inbox.open(holder.clone(), &context.headers);
-    let waiting = waiting.map_err(|_| too_many_requests(1))?;
-    let reservation = async {
+    let waiting = waiting.map_err(|_| too_many_requests(RETRY_AFTER_SECONDS))?;
+    let wait_for_memory = async {
         let pending = limits.decoding.reserve(account, &info.namespace, bytes);
         let pending = tokio::time::timeout(deadline / 4, pending).await;
-        let _reservation = pending.map_err(|_| too_many_requests(1))?;
+        let granted = pending.map_err(|_| too_many_requests(RETRY_AFTER_SECONDS))?;
         Ok(Reserved {
-            _reservation,
+            _reservation: granted,
             is_huge,
         })
     };
-    super::pools::unless_revoked(Some(&waiting), reservation).await
+    super::pools::unless_revoked(Some(&waiting), wait_for_memory).await
 }
 
-/// Whether a body may decode to a huge object. `size` is its [`json_size`]. The estimate needs JSON, so other formats are
-/// converted.
+fn is_stored_huge(entry: Arc<Entry>) -> bool {
+    offload::run_now(entry.json.len(), || {
+        entry.is_large() && entry.decoded_size() >= HUGE_DECODED_BYTES
+    })
+}
+
+/// Whether a body may decode to a huge object. `size` is its [`json_size`]. The estimate needs
+/// JSON, so other formats are converted.
 fn may_be_huge(media_type: &str, body: &[u8], size: usize) -> bool {
     let is_huge = |json: &[u8]| caravel_store::decoded_size(json) >= HUGE_DECODED_BYTES;
     let estimate = || {
         if media_type.to_ascii_lowercase().contains("protobuf") {
+            // A body that cannot be converted within the limits counts as huge.
             body.len() > MAX_CONVERTED
                 || caravel_protobuf::to_json(body, 4 * MAX_CONVERTED)
                     .ok()
@@ -144,10 +159,15 @@ fn may_be_huge(media_type: &str, body: &[u8], size: usize) -> bool {
             // The body has YAML aliases or a JSON Patch `copy`, so it can expand to any size.
             true
         } else if matches!(body.trim_ascii_start(), [b'{' | b'[', ..]) {
+            // The body is JSON.
             is_huge(body)
         } else {
+            // The body is YAML without aliases. An estimate needs no schema, so no field is known
+            // to be a string.
+            let is_string_field = false;
             body.len() > MAX_CONVERTED
-                || caravel_yaml::to_json(body, &|_| false).is_ok_and(|json| is_huge(&json))
+                || caravel_yaml::to_json(body, &|_path| is_string_field)
+                    .is_ok_and(|json| is_huge(&json))
         }
     };
     // Decoding multiplies the size of JSON by at most `MAX_DECODING_EXPANSION`, so a smaller body

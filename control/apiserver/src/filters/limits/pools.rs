@@ -1,14 +1,12 @@
 //! Charges an authorized request to the server's shared pools (`docs/project/pools.md`):
 //!
-//! - The *outbox* limits the memory of responses that clients have not read yet.
-//! - The *stream slots* limit the number of watches and other long-running requests.
-//! - The *inbox* limits the memory of request bodies.
+//! - `admit_response` checks `outbox`, the memory of responses that clients have not read yet.
+//! - `open_stream` takes a slot in `streams`, which limits the number of long-running requests.
+//! - `read_body` charges `inbox`, the memory of request bodies.
 //!
-//! The request is charged to its *holder*: its user, the namespace of a service account, or the
+//! A request is charged to its *holder*: its user, the namespace of a service account, or the
 //! address of an anonymous client. When a pool is full, the holder that uses the most of it is
 //! refused, or one of its requests is aborted to make room.
-//!
-//! A stream that multiplexes the watches of several resources counts as one watch.
 
 use super::Limits;
 use crate::connection::body::{self, Body, ReadError};
@@ -40,7 +38,8 @@ pub(crate) fn admit_response(
     limits.outbox.admit(holder)
 }
 
-/// Takes a stream slot for a watch, another long-running request, or a connection upgrade.
+/// Takes a stream slot for a watch, another long-running request, or a connection upgrade. A
+/// request that multiplexes the watches of several resources counts as one watch.
 pub(crate) fn open_stream(
     limits: &Limits,
     context: &RequestContext,
@@ -48,17 +47,18 @@ pub(crate) fn open_stream(
     request: &mut Request<Body>,
 ) -> Result<Option<StreamSlot>, ApiError> {
     let kind = if context.info.verb == "watch" || context.multiplexed_watches.is_some() {
-        // The length of the query counts, because a watch keeps its parsed selectors in memory.
-        Kind::Watch(request.uri().query().map_or(0, str::len))
+        // A long query costs more, because a watch keeps its parsed selectors in memory.
+        let query_length = request.uri().query().map_or(0, str::len);
+        Kind::Watch(query_length)
     } else if context.is_long_running() || wants_upgrade(request.headers()) {
         Kind::Session
     } else {
         return Ok(None);
     };
-    // A request with a node's credentials has a `revocable` handle. The slot keeps a clone, so that
-    // the stream is aborted if those credentials are revoked.
-    if let Some(revocable) = &context.revocable {
-        request.extensions_mut().insert(revocable.clone());
+    // `streams.open` finds this handle in the extensions, and keeps it in the slot. A node's stream
+    // is then aborted if the node's credentials are withdrawn.
+    if let Some(node_credentials) = &context.revocable {
+        request.extensions_mut().insert(node_credentials.clone());
     }
     let slot = limits
         .streams
@@ -84,29 +84,40 @@ pub(crate) async fn read_body<'a>(
     if !is_write || !is_from_socket || request.body().is_end_stream() {
         return Ok(None);
     }
-    // A path that is not served by a known kind may belong to an aggregated API.
-    if !matches!(info.route, Route::Kind(..))
-        && let Some((group, version)) = info.group_version_to_proxy()
-        && aggregation::remote(&limits.store.snapshot(), group, version).is_some()
-    {
+    if is_for_aggregated_api(limits, context) {
         return Ok(None);
     }
-    let charge = limits.inbox.open(holder, &context.headers);
-    let mut charge = charge.map_err(|_| ReadError::OverShare)?;
-    let sent = std::mem::take(request.body_mut());
-    *request.body_mut() = body::full(body::read_charged(sent, Some(&mut charge)).await?);
+    let Ok(mut charge) = limits.inbox.open(holder, &context.headers) else {
+        return Err(ReadError::OverShare);
+    };
+    let unread = std::mem::take(request.body_mut());
+    let bytes = body::read_charged(unread, Some(&mut charge)).await?;
+    *request.body_mut() = body::full(bytes);
     Ok(Some(charge))
 }
 
-/// Runs `wait`, but fails with 429 if the inbox meanwhile takes back the memory that was charged
-/// for the request's body.
+fn is_for_aggregated_api(limits: &Limits, context: &RequestContext) -> bool {
+    let is_served_here = matches!(context.info.route, Route::Kind(..));
+    if is_served_here {
+        return false;
+    }
+    let Some((group, version)) = context.info.group_version_to_proxy() else {
+        return false;
+    };
+    aggregation::remote(&limits.store.snapshot(), group, version).is_some()
+}
+
+/// Runs `wait`, but fails with 429 if the inbox meanwhile revokes `charge`, to give its memory to
+/// another holder.
 pub(crate) async fn unless_revoked<T>(
     charge: Option<&Charge<'_>>,
     wait: impl Future<Output = Result<T, ApiError>>,
 ) -> Result<T, ApiError> {
+    // Without a charge, this future yields `None`, which disables its branch below.
+    let revoked = OptionFuture::from(charge.map(Charge::revoked));
     tokio::select! {
         biased;
-        done = wait => done,
-        Some(()) = OptionFuture::from(charge.map(Charge::revoked)) => Err(ReadError::OverShare.into()),
+        result = wait => result,
+        Some(()) = revoked => Err(ReadError::OverShare.into()),
     }
 }

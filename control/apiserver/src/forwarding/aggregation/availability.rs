@@ -1,6 +1,10 @@
 //! Checks each APIService's *backend*, the extension API server behind it, by periodically fetching
 //! its discovery document. Every control plane server runs the checks, because each needs the
 //! document to serve discovery. The leader also writes the condition `Available`.
+//!
+//! [`follow`] finds the APIServices, and runs one `check_until_changed` for each. When a spec
+//! changes, that function returns, and `follow` starts it again with the new spec. [`discover`] is
+//! a separate, single check that a proxied request triggers.
 
 use super::metrics::Outages;
 use super::{BackendDiscovery, name, proxy, remotes};
@@ -57,20 +61,21 @@ pub(crate) async fn follow(checker: &Checker) {
     // This function is restarted after a failure. The cached discovery documents may then include
     // APIServices that were deleted in the meantime.
     checker.aggregator.backends.lock().clear();
-    let (mut being_checked, mut checks, mut poll) = (
-        BTreeSet::new(),
-        FuturesUnordered::new(),
-        interval(POLL_INTERVAL),
-    );
+    let mut being_checked = BTreeSet::new();
+    let mut checks = FuturesUnordered::new();
+    let mut poll = interval(POLL_INTERVAL);
     loop {
         tokio::select! {
-            Some(finished) = checks.next() => drop(being_checked.remove(&finished)),
+            Some(finished) = checks.next() => {
+                being_checked.remove(&finished);
+            }
             // The poll also drops idle connections to backends.
             _ = poll.tick() => checker.outbound.connections.sweep(),
         }
         // A *remote* APIService is one that has a backend.
         for api in remotes(&checker.aggregator.store.snapshot()) {
-            if being_checked.insert(name(&api).to_owned()) {
+            let is_new = being_checked.insert(name(&api).to_owned());
+            if is_new {
                 checks.push(check_catching_panics(checker, api));
             }
         }
@@ -92,52 +97,45 @@ async fn check_catching_panics(checker: &Checker, api: Arc<APIService>) -> Strin
 }
 
 /// Checks one backend repeatedly. Returns when the APIService is deleted or its spec changes.
-async fn check_until_changed(checker: &Checker, first: Arc<APIService>) {
-    let (group, version) = group_version(&first);
-    let name = name(&first).to_owned();
+async fn check_until_changed(checker: &Checker, original: Arc<APIService>) {
+    let (group, version) = group_version(&original);
+    let name = name(&original).to_owned();
     let (mut due, mut openapi_due) = (Instant::now(), Instant::now());
     let (mut openapi, mut swagger) = (None, None);
-    let mut outages = Outages::new(&checker.outages, &first);
-    while let Some(api) = super::remote(&checker.aggregator.store.snapshot(), group, version)
-        .filter(|current| current.spec == first.spec && current.metadata.uid == first.metadata.uid)
+    let mut outages = Outages::new(&checker.outages, &original);
+    let is_unchanged = |current: &Arc<APIService>| {
+        current.spec == original.spec && current.metadata.uid == original.metadata.uid
+    };
+    while let Some(api) =
+        super::remote(&checker.aggregator.store.snapshot(), group, version).filter(is_unchanged)
     {
+        // Sleep in short steps, so that a change of the APIService is noticed soon.
         if Instant::now() < due {
             sleep(POLL_INTERVAL).await;
             continue;
         }
         // The supervisor reports a stall if this guard is held for too long.
         let busy_guard = caravel_supervisor::busy();
-        let found = resources(&checker.outbound, &api).await;
+        // 1. Fetch the discovery document. This alone decides whether the backend is available.
+        let discovery = fetch_resources(&checker.outbound, &api).await;
         // Count an outage in the metrics if an available backend has begun to fail.
-        outages.checked(found.as_ref().err().map(|(reason, _)| *reason));
-        if found.is_ok() && Instant::now() >= openapi_due {
-            let document = get(
-                &checker.outbound,
-                &api,
-                format!("/openapi/v3/apis/{group}/{version}"),
-            )
-            .await;
-            openapi = document.ok().and_then(|json| {
-                offload::run_now(json.len(), || {
-                    serde_json::from_slice::<serde::de::IgnoredAny>(&json).ok()?;
-                    Some(Document::new(json.into()))
-                })
-            });
-            let document = get(&checker.outbound, &api, "/openapi/v2".to_owned()).await;
-            swagger = document.ok().and_then(|json| {
-                offload::run_now(json.len(), || Extension::read(&json, group, version))
-            });
+        outages.checked(discovery.as_ref().err().map(|(reason, _)| *reason));
+        // 2. Once a minute, fetch OpenAPI v3 (`openapi`) and v2 (`swagger`). Both are optional.
+        if discovery.is_ok() && Instant::now() >= openapi_due {
+            openapi = fetch_openapi_v3(&checker.outbound, &api).await;
+            swagger = fetch_openapi_v2(&checker.outbound, &api).await;
             openapi_due = Instant::now() + OPENAPI_INTERVAL;
         }
         drop(busy_guard);
         let mut checked = (*api).clone();
-        due = Instant::now()
-            + if found.is_ok() {
-                AVAILABLE_INTERVAL
-            } else {
-                FAILING_INTERVAL
-            };
-        match found {
+        let delay = if discovery.is_ok() {
+            AVAILABLE_INTERVAL
+        } else {
+            FAILING_INTERVAL
+        };
+        due = Instant::now() + delay;
+        // 3. Update this server's discovery cache, and the condition in the copy `checked`.
+        match discovery {
             Ok(resources) => {
                 checker.aggregator.backends.lock().insert(
                     name.clone(),
@@ -154,6 +152,7 @@ async fn check_until_changed(checker: &Checker, first: Arc<APIService>) {
                 set_available(&mut checked, false, reason, &message);
             }
         }
+        // 4. On the leader, store the condition if it has changed, and retry soon if that fails.
         // The epoch is the leader's term. It is `None` on a follower.
         let epoch = *checker.aggregator.store.leadership().borrow();
         if epoch.is_some()
@@ -166,12 +165,29 @@ async fn check_until_changed(checker: &Checker, first: Arc<APIService>) {
     }
 }
 
+async fn fetch_openapi_v3(outbound: &Outbound, api: &APIService) -> Option<Document> {
+    let (group, version) = group_version(api);
+    let path = format!("/openapi/v3/apis/{group}/{version}");
+    let json = get(outbound, api, path).await.ok()?;
+    offload::run_now(json.len(), || {
+        // The document is only checked to be valid JSON.
+        serde_json::from_slice::<serde::de::IgnoredAny>(&json).ok()?;
+        Some(Document::new(json.into()))
+    })
+}
+
+async fn fetch_openapi_v2(outbound: &Outbound, api: &APIService) -> Option<Extension> {
+    let (group, version) = group_version(api);
+    let json = get(outbound, api, "/openapi/v2".to_owned()).await.ok()?;
+    offload::run_now(json.len(), || Extension::read(&json, group, version))
+}
+
 /// Checks a backend at once, if it has served a request before its first periodic check. The client
 /// that sent the request will expect to find the backend's resources in discovery, and the
 /// APIService to be `Available`.
 pub(crate) async fn discover(checker: &Checker, api: &APIService) {
     if !checker.aggregator.backends.lock().contains_key(name(api)) {
-        let Ok(resources) = resources(&checker.outbound, api).await else {
+        let Ok(resources) = fetch_resources(&checker.outbound, api).await else {
             return;
         };
         let served = BackendDiscovery {
@@ -211,7 +227,10 @@ async fn write_status(
 }
 
 /// Fetches the resources that the backend lists in its discovery document.
-async fn resources(outbound: &Outbound, api: &APIService) -> Result<Arc<[Value]>, Unavailable> {
+async fn fetch_resources(
+    outbound: &Outbound,
+    api: &APIService,
+) -> Result<Arc<[Value]>, Unavailable> {
     let (group, version) = group_version(api);
     // Decoding into the typed list keeps one backend's malformed response from breaking discovery
     // for all groups.

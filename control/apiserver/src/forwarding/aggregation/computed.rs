@@ -9,9 +9,9 @@ use crate::forwarding::aggregation::leader::Leader;
 use crate::request::info::RequestInfo;
 use crate::request::query::Query;
 use async_trait::async_trait;
+use caravel_api::ApiError;
 use caravel_api::selector::{FieldRequirement, Selector};
 use caravel_api::table::Column;
-use caravel_api::{ApiError, selector};
 use caravel_schema::openapi::Document;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -104,7 +104,7 @@ impl ComputedRequest<'_> {
         self.query
             .text(parameter)
             .map_or_else(|| Ok(Selector::everything()), Selector::parse)
-            .map_err(bad)
+            .map_err(|error| ApiError::bad_request(error.to_string()))
     }
 
     /// The requirements of `fieldSelector`, which may name only the fields in `known`.
@@ -129,10 +129,6 @@ impl ComputedRequest<'_> {
             ))),
         }
     }
-}
-
-fn bad(error: selector::BadSelector) -> ApiError {
-    ApiError::bad_request(error.to_string())
 }
 
 /// The object or list that a computed API returns.

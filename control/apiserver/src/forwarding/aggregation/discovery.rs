@@ -8,19 +8,20 @@ use crate::forwarding::aggregation::computed::discovery::to_aggregated_format;
 use caravel_api::{KINDS, definition};
 use caravel_registry::aggregation::group_version;
 use caravel_schema::openapi::{Document, Extension};
-use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
+use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{APIService, APIServiceSpec};
 use serde_json::{Value, json};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// Adds the remote groups to `/apis` in the legacy format.
 pub(crate) fn groups(aggregator: &Aggregator, groups: &mut Value) {
     merge(aggregator, groups, "/name", |api| {
         let (group, version) = group_version(api);
-        (
-            json!({"name": group, "versions": []}),
-            json!({"groupVersion": format!("{group}/{version}"), "version": version}),
-        )
+        Entries {
+            group: json!({"name": group, "versions": []}),
+            version: json!({"groupVersion": format!("{group}/{version}"), "version": version}),
+        }
     });
     for group in groups.as_array_mut().into_iter().flatten() {
         group["preferredVersion"] = group["versions"][0].clone();
@@ -37,33 +38,37 @@ pub(crate) fn items(aggregator: &Aggregator, items: &mut Value) {
         let resources = served
             .map(|served| to_aggregated_format(group, version, &served.resources))
             .unwrap_or_default();
-        (
-            json!({"metadata": {"name": group}, "versions": []}),
-            json!({"version": version, "resources": resources, "freshness": freshness}),
-        )
+        Entries {
+            group: json!({"metadata": {"name": group}, "versions": []}),
+            version: json!({"version": version, "resources": resources, "freshness": freshness}),
+        }
     });
 }
 
+/// The JSON that describes one APIService in a discovery format.
+struct Entries {
+    /// The APIService's group, without any versions.
+    group: Value,
+    version: Value,
+}
+
 /// Adds each remote APIService to `groups`, and sorts the groups and their versions by priority.
-/// `entries` builds two JSON values for an APIService: its group without any versions, and its
-/// version. `name_pointer` is the JSON pointer to a group's name.
+/// `name_pointer` is the JSON pointer to a group's name, which differs between the two formats.
 fn merge(
     aggregator: &Aggregator,
     groups: &mut Value,
     name_pointer: &str,
-    entries: impl Fn(&APIService) -> (Value, Value),
+    entries: impl Fn(&APIService) -> Entries,
 ) {
     let snapshot = aggregator.store.snapshot();
     let remotes = remotes(&snapshot);
-    let Some(groups) = groups.as_array_mut().filter(|_| !remotes.is_empty()) else {
+    if remotes.is_empty() {
+        return;
+    }
+    let Some(groups) = groups.as_array_mut() else {
         return;
     };
     let all: Vec<_> = snapshot.all::<APIService>(None).flatten().collect();
-    let specs = |group: String| {
-        all.iter()
-            .flat_map(|api| &api.spec)
-            .filter(move |spec| spec.group.as_ref() == Some(&group))
-    };
     let name_of = |group: &Value| {
         group
             .pointer(name_pointer)
@@ -72,8 +77,9 @@ fn merge(
             .to_owned()
     };
     for api in remotes {
-        let (group, version) = entries(&api);
+        let Entries { group, version } = entries(&api);
         let name = name_of(&group);
+        // Find the group, or append it if it is new.
         let at = groups
             .iter()
             .position(|known| name_of(known) == name)
@@ -84,35 +90,64 @@ fn merge(
         let Some(versions) = groups[at]["versions"].as_array_mut() else {
             continue;
         };
-        // If an add-on serves one version of a built-in metrics group, it is meant to replace the
-        // whole group. Its versions therefore sort first, so that clients prefer them.
+        // The remote version replaces an existing entry for the same version.
         versions.retain(|known| known["version"] != version["version"]);
         versions.push(version);
         let is_built_in_metrics_group = aggregator.computed.find(&name).is_some();
-        versions.sort_by_cached_key(|known| {
-            let version = known["version"].as_str();
-            let spec = specs(name.clone()).find(|spec| spec.version.as_deref() == version);
-            Reverse((
-                spec.map(|spec| {
-                    (
-                        is_built_in_metrics_group && spec.service.is_some(),
-                        spec.version_priority,
-                    )
-                }),
-                definition::priority(version.unwrap_or_default()),
-            ))
-        });
+        sort_versions(versions, &name, &all, is_built_in_metrics_group);
     }
     // The built-in groups stay in front. kubectl resolves a name such as `deployments` to the first
     // group that has it, and an aggregated API must not take that name over.
     groups.sort_by_cached_key(|group| {
         let name = name_of(group);
-        // A built-in group gets the key `None`, which sorts first.
-        KINDS
+        let is_built_in = KINDS
             .iter()
-            .all(|resource_type| resource_type.group != name)
-            .then(|| Reverse(specs(name).map(|spec| spec.group_priority_minimum).max()))
+            .any(|resource_type| resource_type.group == name);
+        if is_built_in {
+            return GroupRank::BuiltIn;
+        }
+        let priorities = specs_of(&all, &name).map(|spec| spec.group_priority_minimum);
+        GroupRank::ByPriority(Reverse(priorities.max()))
     });
+}
+
+/// The sort key of a group: the built-in groups first, and then by falling `groupPriorityMinimum`.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum GroupRank<Priority> {
+    BuiltIn,
+    ByPriority(Reverse<Priority>),
+}
+
+/// Sorts a group's versions by three criteria, each from highest to lowest: whether an add-on
+/// serves the version, its `versionPriority`, and its name (`v2`, `v1`, `v1beta1`).
+fn sort_versions(
+    versions: &mut [Value],
+    group: &str,
+    all: &[Arc<APIService>],
+    is_built_in_metrics_group: bool,
+) {
+    versions.sort_by_cached_key(|known| {
+        let version = known["version"].as_str();
+        let spec = specs_of(all, group).find(|spec| spec.version.as_deref() == version);
+        let by_spec = spec.map(|spec| {
+            // An add-on that serves one version of a built-in metrics group is meant to replace
+            // the whole group, so clients must prefer the add-on's versions.
+            let is_metrics_add_on = is_built_in_metrics_group && spec.service.is_some();
+            (is_metrics_add_on, spec.version_priority)
+        });
+        let by_name = definition::priority(version.unwrap_or_default());
+        Reverse((by_spec, by_name))
+    });
+}
+
+/// The specs of a group's APIServices, both local and remote.
+fn specs_of<'a>(
+    all: &'a [Arc<APIService>],
+    group: &'a str,
+) -> impl Iterator<Item = &'a APIServiceSpec> {
+    all.iter()
+        .flat_map(|api| &api.spec)
+        .filter(move |spec| spec.group.as_deref() == Some(group))
 }
 
 /// Replaces our OpenAPI v3 documents, by path, with those of the backends.

@@ -79,14 +79,19 @@ pub(super) async fn send(
         .unwrap_or_default();
     let backend = backend::of(api);
     let host = backend.tls.server_name.clone();
-    let explained = |(reason, why): Unavailable| match reason {
+    let name_host_in_error = |(reason, why): Unavailable| match reason {
         NO_RESPONSE => failed(format!(
             "failing or missing response from https://{host}: {why}"
         )),
         _ => (reason, why),
     };
     if kubelet::wants_upgrade(request.headers()) {
-        let stream = Box::new(backend.connect(outbound).await.map_err(explained)?);
+        let stream = Box::new(
+            backend
+                .connect(outbound)
+                .await
+                .map_err(name_host_in_error)?,
+        );
         let to = kubelet::Endpoint { host, port: 443 };
         let forwarded = Box::pin(kubelet::forward_over(stream, &to, &target, request)).await;
         return forwarded.map_err(|error| failed(error.to_string()));
@@ -101,18 +106,18 @@ pub(super) async fn send(
         .header(header::HOST, format!("{host}:443"))
         .body(body)
         .map_err(|error| failed(error.to_string()))?;
-    // `false` means no protocol upgrade.
+    let is_upgrade = false;
     request
         .headers_mut()
-        .extend(kubelet::forwardable_headers(&head.headers, false));
+        .extend(kubelet::forwardable_headers(&head.headers, is_upgrade));
     let response = timeout(
         RESPONSE_HEAD_TIMEOUT,
         Box::pin(backend.send(outbound, request, replay)),
     )
     .await;
     let response = response.unwrap_or_else(|_| Err(failed("i/o timeout".to_owned())));
-    let (mut head, body) = response.map_err(explained)?.into_parts();
-    head.headers = kubelet::forwardable_headers(&head.headers, false);
+    let (mut head, body) = response.map_err(name_host_in_error)?.into_parts();
+    head.headers = kubelet::forwardable_headers(&head.headers, is_upgrade);
     Ok(Response::from_parts(
         head,
         body.map_err(Into::into).boxed_unsync(),

@@ -35,8 +35,10 @@ pub(super) struct Links {
 }
 
 impl Links {
+    /// Rewrites the `Location` header of any response, and the body of an HTML page.
     pub(super) fn rewrite(self, response: Response<Body>) -> Response<Body> {
         let (mut parts, body) = response.into_parts();
+        // A value that is not text becomes `?`, which matches none of the cases below.
         let text = |name| {
             parts
                 .headers
@@ -47,22 +49,21 @@ impl Links {
         let is_page = text(header::CONTENT_TYPE)
             .and_then(|kind| kind.split(';').next())
             .is_some_and(|kind| kind.trim() == "text/html");
-        let (gzip, readable) = match text(header::CONTENT_ENCODING) {
+        let (gzip, is_decodable) = match text(header::CONTENT_ENCODING) {
             Some("gzip") => (Some(GzDecoder::new(Vec::new())), true),
             other => (None, other.is_none()),
         };
         if let Some(location) = location.and_then(|url| HeaderValue::from_str(&url).ok()) {
             parts.headers.insert(header::LOCATION, location);
         }
-        if !is_page
-            || !readable
-            || matches!(
-                parts.status,
-                StatusCode::PARTIAL_CONTENT | StatusCode::SWITCHING_PROTOCOLS
-            )
-        {
+        let is_range_or_upgrade = matches!(
+            parts.status,
+            StatusCode::PARTIAL_CONTENT | StatusCode::SWITCHING_PROTOCOLS
+        );
+        if !is_page || !is_decodable || is_range_or_upgrade {
             return Response::from_parts(parts, body);
         }
+        // The rewritten page has another length, and is sent uncompressed.
         parts.headers.remove(header::CONTENT_LENGTH);
         parts.headers.remove(header::CONTENT_ENCODING);
         let page = Page {
@@ -78,16 +79,16 @@ impl Links {
 
     /// Whether a URL's host refers to the pod. It may be the pod's address, or the `Host` header
     /// that the client sent. Some web servers, such as nginx, replace that header's port with their
-    /// own.
+    /// own. So if the client sent `localhost:8001` and the pod's port is 80, all of
+    /// `localhost:8001`, `localhost:80` and `localhost` refer to the pod.
     fn is_pod(&self, host: &str) -> bool {
         let pod_port = format!(":{}", self.pod.port());
         let name = host.strip_suffix(&pod_port).unwrap_or(host);
         let is_client_host = |sent: &str| {
-            sent == host
-                || sent
-                    .rsplit_once(':')
-                    .map_or(sent, |(sent_name, _)| sent_name)
-                    == name
+            let sent_name = sent
+                .rsplit_once(':')
+                .map_or(sent, |(before_port, _)| before_port);
+            sent == host || sent_name == name
         };
         name == self.pod.ip().to_string() || self.host.as_deref().is_some_and(is_client_host)
     }
@@ -96,11 +97,13 @@ impl Links {
     /// `None` for any other URL.
     fn behind_proxy(&self, url: &str) -> Option<String> {
         let path = match url.split_once("://") {
+            // This is an absolute path. A URL that starts with `//` names a host instead.
             _ if url.starts_with('/') && !url.starts_with("//") => url,
             Some((_, rest)) => {
                 let (host, path) = rest.split_at(rest.find('/')?);
                 self.is_pod(host).then_some(path)?
             }
+            // A relative URL needs no change, and a `//host` URL is left alone.
             None => return None,
         };
         Some(if path.starts_with(&self.root) {
@@ -111,9 +114,12 @@ impl Links {
     }
 }
 
+/// An HTML page that is being rewritten. Its bytes pass from `body` through `unread` and `gzip` to
+/// `scanner`, which finds and replaces the URLs.
 struct Page {
     links: Links,
     body: Body,
+    /// The rest of the body's latest frame.
     unread: Bytes,
     gzip: Option<GzDecoder<Vec<u8>>>,
     scanner: html::Scanner,
@@ -129,6 +135,7 @@ impl Page {
         while page.unread.is_empty() {
             match page.body.frame().await.transpose()? {
                 Some(frame) => page.unread = frame.into_data().unwrap_or_default(),
+                // The body has ended, so the last piece is the input that the scanner held back.
                 None => return Ok(Some((Frame::data(page.scanner.finish().into()), None))),
             }
         }

@@ -22,7 +22,7 @@ use http_body_util::BodyExt;
 use k8s_openapi::api::core::v1::Pod;
 use std::sync::Arc;
 
-fn pod(store: &Store, target: &Target) -> Result<Arc<Pod>, ApiError> {
+fn find_pod(store: &Store, target: &Target) -> Result<Arc<Pod>, ApiError> {
     let name = ObjectName::new(target.namespace.as_str(), target.name.as_str());
     store
         .snapshot()
@@ -46,7 +46,7 @@ fn mark_proxied(mut response: Response<Body>) -> Response<Body> {
 }
 
 /// Selects the container of a request: the one that it names, or else the pod's only one.
-fn container(pod: &Pod, requested: Option<&str>) -> Result<String, ApiError> {
+fn select_container(pod: &Pod, requested: Option<&str>) -> Result<String, ApiError> {
     let name = pod.metadata.name();
     let Some(spec) = pod.spec.as_ref() else {
         return Err(ApiError::internal("the pod has no spec"));
@@ -117,7 +117,7 @@ const LOG_OPTIONS: &[&str] = &[
     "stream",
 ];
 
-fn check_log(query: &Query, pod: &str) -> Result<(), ApiError> {
+fn check_log(query: &Query, pod_name: &str) -> Result<(), ApiError> {
     let mut errors = Vec::new();
     for (name, least, why) in [
         ("tailLines", 0, "must be greater than or equal to 0"),
@@ -130,6 +130,7 @@ fn check_log(query: &Query, pod: &str) -> Result<(), ApiError> {
             }
             Ok(_) => {}
             Err(given) => {
+                // The message is the one that upstream passes on from Go.
                 return Err(ApiError::bad_request(format!(
                     "strconv.ParseInt: parsing {given:?}: invalid syntax"
                 )));
@@ -148,7 +149,7 @@ fn check_log(query: &Query, pod: &str) -> Result<(), ApiError> {
         Err(ApiError::invalid_kind(
             "",
             "PodLogOptions",
-            pod,
+            pod_name,
             &FieldErrors(errors),
         ))
     }
@@ -160,15 +161,15 @@ pub(crate) async fn log(
     context: &RequestContext,
     target: &Target,
 ) -> Result<Response<Body>, ApiError> {
-    let pod = pod(&nodes.store, target)?;
+    let pod = find_pod(&nodes.store, target)?;
     check_log(&context.query, &target.name)?;
-    let container = container(&pod, context.query.text("container"))?;
-    let name = node_name(&pod);
-    if name.is_empty() {
+    let container = select_container(&pod, context.query.text("container"))?;
+    let node = node_name(&pod);
+    if node.is_empty() {
         // A pod that is not scheduled yet has an empty log, which is not an error.
         return Ok(text(StatusCode::OK, ""));
     }
-    let endpoint = nodes.address(name)?;
+    let endpoint = nodes.address(node)?;
     let options: Vec<String> = LOG_OPTIONS
         .iter()
         .filter_map(|option| {
@@ -179,18 +180,16 @@ pub(crate) async fn log(
         })
         .collect();
     let path = format!(
-        "/containerLogs/{}/{}/{container}{}{}",
-        target.namespace,
-        target.name,
-        if options.is_empty() { "" } else { "?" },
-        options.join("&")
+        "/containerLogs/{}/{}/{container}",
+        target.namespace, target.name
     );
+    let path = with_options(path, &options);
     let skips_verification = context.query.flag("insecureSkipTLSVerifyBackend");
     let unverified = skips_verification.then(|| nodes.unverified_dialer(&endpoint));
     let dialer = unverified.as_ref().unwrap_or(&nodes.dialer);
     let response = kubelet::get(dialer, &endpoint, &path)
         .await
-        .map_err(|error| nodes.unreachable(name, &error))?;
+        .map_err(|error| nodes.unreachable(node, &error))?;
     let status = response.status();
     if status == StatusCode::OK {
         let body = response.into_body().map_err(Into::into).boxed_unsync();
@@ -223,69 +222,13 @@ pub(crate) async fn stream(
     if !matches!(*request.method(), Method::GET | Method::POST) {
         return Err(ApiError::method_not_allowed_here());
     }
-    let pod = pod(&nodes.store, target)?;
-    let mut options = Vec::new();
-    let mut path = match target.subresource {
-        "portforward" => {
-            options.extend(
-                query
-                    .all("ports")
-                    .flat_map(|ports| ports.split(','))
-                    .filter(|port| !port.is_empty())
-                    .map(|port| format!("port={}", percent::encode(port))),
-            );
-            format!("/portForward/{}/{}", target.namespace, target.name)
-        }
-        subresource => {
-            let wants = |name: &str| query.flag(name);
-            if !(wants("stdin") || wants("stdout") || wants("stderr")) {
-                let path = Path::root();
-                let errors = vec![FieldError::invalid(
-                    &path,
-                    "",
-                    "you must specify at least one of stdin, stdout, stderr",
-                )];
-                let kind = if subresource == "exec" {
-                    "PodExecOptions"
-                } else {
-                    "PodAttachOptions"
-                };
-                return Err(ApiError::invalid_kind(
-                    "",
-                    kind,
-                    &target.name,
-                    &FieldErrors(errors),
-                ));
-            }
-            if subresource == "exec" && query.all("command").next().is_none() {
-                return Err(ApiError::bad_request(
-                    "you must specify at least 1 command for the container",
-                ));
-            }
-            for (name, kubelet_name) in [
-                ("stdin", "input"),
-                ("stdout", "output"),
-                ("stderr", "error"),
-                ("tty", "tty"),
-            ] {
-                if wants(name) {
-                    options.push(format!("{kubelet_name}=1"));
-                }
-            }
-            options.extend(
-                query
-                    .all("command")
-                    .map(|word| format!("command={}", percent::encode(word))),
-            );
-            let container = container(&pod, query.text("container"))?;
-            format!(
-                "/{subresource}/{}/{}/{container}",
-                target.namespace, target.name
-            )
-        }
+    let pod = find_pod(&nodes.store, target)?;
+    let path = match target.subresource {
+        "portforward" => port_forward_path(query, target),
+        _ => exec_or_attach_path(query, target, &pod)?,
     };
-    let name = node_name(&pod);
-    if name.is_empty() {
+    let node = node_name(&pod);
+    if node.is_empty() {
         return Err(ApiError::bad_request(format!(
             "pod {} does not have a host assigned",
             target.name
@@ -294,14 +237,72 @@ pub(crate) async fn stream(
     if !kubelet::wants_upgrade(request.headers()) {
         return Err(ApiError::bad_request("Upgrade request required"));
     }
-    let endpoint = nodes.address(name)?;
-    if !options.is_empty() {
-        path = format!("{path}?{}", options.join("&"));
-    }
+    let endpoint = nodes.address(node)?;
     kubelet::forward(&nodes.dialer, &endpoint, &path, request)
         .await
         .map(mark_proxied)
-        .map_err(|error| nodes.unreachable(name, &error))
+        .map_err(|error| nodes.unreachable(node, &error))
+}
+
+/// Returns the path and query of the kubelet's `portForward` endpoint.
+fn port_forward_path(query: &Query, target: &Target) -> String {
+    let options: Vec<String> = query
+        .all("ports")
+        .flat_map(|ports| ports.split(','))
+        .filter(|port| !port.is_empty())
+        .map(|port| format!("port={}", percent::encode(port)))
+        .collect();
+    let path = format!("/portForward/{}/{}", target.namespace, target.name);
+    with_options(path, &options)
+}
+
+/// Validates the options, and returns the path and query of the kubelet's endpoint.
+fn exec_or_attach_path(query: &Query, target: &Target, pod: &Pod) -> Result<String, ApiError> {
+    let subresource = target.subresource;
+    let is_exec = subresource == "exec";
+    if !(query.flag("stdin") || query.flag("stdout") || query.flag("stderr")) {
+        let why = "you must specify at least one of stdin, stdout, stderr";
+        let errors = FieldErrors(vec![FieldError::invalid(&Path::root(), "", why)]);
+        let kind = if is_exec {
+            "PodExecOptions"
+        } else {
+            "PodAttachOptions"
+        };
+        return Err(ApiError::invalid_kind("", kind, &target.name, &errors));
+    }
+    if is_exec && query.all("command").next().is_none() {
+        return Err(ApiError::bad_request(
+            "you must specify at least 1 command for the container",
+        ));
+    }
+    let mut options = Vec::new();
+    for (flag, kubelet_flag) in [
+        ("stdin", "input"),
+        ("stdout", "output"),
+        ("stderr", "error"),
+        ("tty", "tty"),
+    ] {
+        if query.flag(flag) {
+            options.push(format!("{kubelet_flag}=1"));
+        }
+    }
+    for word in query.all("command") {
+        options.push(format!("command={}", percent::encode(word)));
+    }
+    let container = select_container(pod, query.text("container"))?;
+    let path = format!(
+        "/{subresource}/{}/{}/{container}",
+        target.namespace, target.name
+    );
+    Ok(with_options(path, &options))
+}
+
+/// Appends `options`, which have the form `NAME=VALUE`, as a query string.
+fn with_options(path: String, options: &[String]) -> String {
+    if options.is_empty() {
+        return path;
+    }
+    format!("{path}?{}", options.join("&"))
 }
 
 /// Serves `nodes/proxy`.
@@ -337,10 +338,13 @@ pub(crate) async fn proxy(
         .map(|query| format!("?{query}"))
         .unwrap_or_default();
     let path = format!("/{}{query}", context.info.rest);
-    let request = if kubelet::wants_upgrade(request.headers()) || *request.method() != Method::GET {
-        request
+    // A plain GET is forwarded without its body.
+    let is_plain_get =
+        *request.method() == Method::GET && !kubelet::wants_upgrade(request.headers());
+    let request = if is_plain_get {
+        request.map(|_body| empty())
     } else {
-        request.map(|_| empty())
+        request
     };
     let unreachable = |error| nodes.unreachable(&endpoint.name, &error);
     let connection = kubelet::connect(&nodes.dialer, &endpoint).await;
@@ -387,8 +391,9 @@ mod tests {
             }))
             .unwrap()
         };
-        let chosen =
-            |pod: Pod, requested| container(&pod, requested).unwrap_or_else(|error| error.message);
+        let chosen = |pod: Pod, requested| {
+            select_container(&pod, requested).unwrap_or_else(|error| error.message)
+        };
         assert_eq!(chosen(pod(&["a"], &["i"]), None), "a");
         assert_eq!(chosen(pod(&["a"], &["i"]), Some("i")), "i");
         assert_eq!(

@@ -129,14 +129,14 @@ fn of_service(snapshot: &Snapshot, name: &ObjectName, port: &str) -> Result<PodE
             candidate.name.as_deref() == Some(port) || port.parse() == Ok(candidate.port)
         }),
     };
-    let name_only = &name.name;
+    let service_name = &name.name;
     let chosen = chosen.ok_or_else(|| {
         ApiError::unavailable(format!(
-            "no service port {port:?} found for service {name_only:?}"
+            "no service port {port:?} found for service {service_name:?}"
         ))
     })?;
-    let port = chosen.name.as_deref().unwrap_or_default();
-    pod_network::endpoints(snapshot, name, port)
+    let port_name = chosen.name.as_deref().unwrap_or_default();
+    pod_network::endpoints(snapshot, name, port_name)
         .into_iter()
         .filter_map(|endpoint| {
             Some((
@@ -146,7 +146,9 @@ fn of_service(snapshot: &Snapshot, name: &ObjectName, port: &str) -> Result<PodE
         })
         .find(|(address, node)| is_pod_of(snapshot, &name.namespace, node, address.ip()))
         .ok_or_else(|| {
-            ApiError::unavailable(format!("no endpoints available for service {name_only:?}"))
+            ApiError::unavailable(format!(
+                "no endpoints available for service {service_name:?}"
+            ))
         })
 }
 

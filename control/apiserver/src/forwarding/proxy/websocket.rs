@@ -12,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 use caravel_api::ApiError;
 use caravel_auth::authn::TOKEN_PROTOCOL;
 use futures::{SinkExt, StreamExt};
-use http::{Request, Response, StatusCode, header};
+use http::{HeaderMap, Request, Response, StatusCode, header};
 use http_body_util::BodyExt;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
@@ -23,6 +23,7 @@ use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
+use tokio_util::sync::CancellationToken;
 
 const BINARY: &str = "binary.k8s.io";
 const BASE64: &str = "base64.binary.k8s.io";
@@ -30,6 +31,8 @@ const BASE64: &str = "base64.binary.k8s.io";
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum size of a client's message. It is small, because the client sends no data.
 const INCOMING_MAX: usize = 4096;
+/// The size of the big-endian length that precedes each protobuf event.
+const PREFIX_BYTES: usize = 4;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Content {
@@ -37,7 +40,7 @@ pub(crate) enum Content {
     Watch,
 }
 
-/// How the stream is split into messages.
+/// How a response body is split into messages.
 #[derive(Clone, Copy)]
 enum Framing {
     Binary,
@@ -49,48 +52,53 @@ enum Framing {
 }
 
 impl Framing {
-    /// Takes the next whole message from the start of `data`.
-    fn next(self, data: &mut BytesMut) -> Result<Option<Message>, BoxError> {
-        Ok(match self {
-            _ if data.is_empty() => None,
-            Self::Binary => Some(Message::Binary(data.split().freeze())),
-            Self::Base64 => Some(Message::text(
-                base64::engine::general_purpose::STANDARD.encode(data.split()),
-            )),
-            Self::Lines => match data.iter().position(|byte| *byte == b'\n') {
-                Some(end) => Some(Message::Text(data.split_to(end + 1).try_into()?)),
-                None => None,
-            },
-            Self::Prefixed => {
-                let end = data
-                    .first_chunk()
-                    .map(|prefix| 4 + u32::from_be_bytes(*prefix) as usize);
-                let end = end.filter(|end| *end <= data.len());
-                end.map(|end| Message::Binary(data.split_to(end).freeze().slice(4..)))
+    /// Takes the next whole message from the start of `data`, if there is one.
+    fn take_message(self, data: &mut BytesMut) -> Result<Option<Message>, BoxError> {
+        if data.is_empty() {
+            return Ok(None);
+        }
+        let message = match self {
+            Self::Binary => Message::Binary(data.split().freeze()),
+            Self::Base64 => {
+                Message::text(base64::engine::general_purpose::STANDARD.encode(data.split()))
             }
-        })
+            Self::Lines => {
+                let Some(newline) = data.iter().position(|byte| *byte == b'\n') else {
+                    return Ok(None);
+                };
+                Message::Text(data.split_to(newline + 1).try_into()?)
+            }
+            Self::Prefixed => {
+                let Some(prefix) = data.first_chunk::<PREFIX_BYTES>() else {
+                    return Ok(None);
+                };
+                let end = PREFIX_BYTES + u32::from_be_bytes(*prefix) as usize;
+                if data.len() < end {
+                    return Ok(None);
+                }
+                Message::Binary(data.split_to(end).freeze().slice(PREFIX_BYTES..))
+            }
+        };
+        Ok(Some(message))
     }
 }
 
-/// Upgrades to WebSocket and sends `stream` as messages, if the request is a WebSocket handshake.
-/// Otherwise returns `stream` unchanged.
+/// Upgrades to WebSocket and sends the body of `response` as messages, if the request is a
+/// WebSocket handshake. Otherwise returns `response` unchanged.
 pub(crate) fn offer(
     outbox: &Arc<Outbox>,
-    mut stream: Response<Body>,
+    response: Response<Body>,
     mut request: Request<Body>,
     content: Content,
 ) -> Result<Response<Body>, ApiError> {
     let headers = request.headers();
-    let upgrade = headers
-        .get(header::UPGRADE)
-        .filter(|_| wants_upgrade(headers));
-    if !upgrade.is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket")) {
-        return Ok(stream);
+    if !wants_websocket(headers) {
+        return Ok(response);
     }
     let key = headers
         .get(header::SEC_WEBSOCKET_KEY)
         .ok_or_else(|| ApiError::bad_request("the header Sec-WebSocket-Key is missing"))?;
-    let mut response = Response::builder()
+    let mut handshake = Response::builder()
         .status(StatusCode::SWITCHING_PROTOCOLS)
         .header(header::CONNECTION, "Upgrade")
         .header(header::UPGRADE, "websocket")
@@ -98,85 +106,114 @@ pub(crate) fn offer(
             header::SEC_WEBSOCKET_ACCEPT,
             derive_accept_key(key.as_bytes()),
         );
-    // A browser sends its bearer token as a subprotocol, which must not be chosen. A watch accepts
-    // any other subprotocol, and a log only the two that upstream defines.
-    let offered = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter();
-    let offered: Vec<_> = offered
-        .flat_map(|list| list.to_str().unwrap_or_default().split(','))
-        .map(str::trim)
-        .filter(|protocol| !protocol.is_empty() && !protocol.starts_with(TOKEN_PROTOCOL))
-        .collect();
-    let chosen = offered
-        .iter()
-        .find(|protocol| content == Content::Watch || [BINARY, BASE64].contains(protocol));
-    match chosen {
-        Some(protocol) => response = response.header(header::SEC_WEBSOCKET_PROTOCOL, *protocol),
-        None if offered.is_empty() => {}
-        None => {
-            return Err(ApiError::bad_request(format!(
-                "none of the requested protocols is supported; use {BINARY} or {BASE64}"
-            )));
-        }
+    let subprotocol = choose_subprotocol(headers, content)?;
+    if let Some(subprotocol) = subprotocol {
+        handshake = handshake.header(header::SEC_WEBSOCKET_PROTOCOL, subprotocol);
     }
-    let is_json = (stream.headers().get(header::CONTENT_TYPE))
-        .is_some_and(|media_type| media_type.as_bytes().starts_with(b"application/json"));
+    let content_type = response.headers().get(header::CONTENT_TYPE);
+    let is_json =
+        content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/json"));
     let framing = match content {
-        Content::Log if chosen == Some(&BASE64) => Framing::Base64,
+        Content::Log if subprotocol == Some(BASE64) => Framing::Base64,
         Content::Log => Framing::Binary,
         Content::Watch if is_json => Framing::Lines,
         Content::Watch => Framing::Prefixed,
     };
-    let client = hyper::upgrade::on(&mut request);
-    // The stream still passes through the `outbox`, which limits the unread bytes of slow clients.
-    // The `slot` counts the stream towards the limit on open streams, and `reader.close` aborts the
-    // stream.
-    let slot = request.extensions_mut().remove::<StreamSlot>();
-    let mut reader = Client::new(Default::default());
-    if let Some(slot) = &slot {
-        reader.close = slot.abort.clone();
-        stream.extensions_mut().insert(slot.holder.clone());
+    spawn_sender(outbox, response, &mut request, framing)?;
+    handshake.body(empty()).map_err(ApiError::internal)
+}
+
+fn wants_websocket(headers: &HeaderMap) -> bool {
+    let Some(protocol) = headers.get(header::UPGRADE) else {
+        return false;
+    };
+    wants_upgrade(headers) && protocol.as_bytes().eq_ignore_ascii_case(b"websocket")
+}
+
+/// Chooses one of the subprotocols that the client offers. Returns `None` if it offers none.
+fn choose_subprotocol(headers: &HeaderMap, content: Content) -> Result<Option<&str>, ApiError> {
+    let lists = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter();
+    // A browser sends its bearer token as a subprotocol, which must not be chosen.
+    let offered: Vec<&str> = lists
+        .flat_map(|list| list.to_str().unwrap_or_default().split(','))
+        .map(str::trim)
+        .filter(|protocol| !protocol.is_empty() && !protocol.starts_with(TOKEN_PROTOCOL))
+        .collect();
+    if offered.is_empty() {
+        return Ok(None);
     }
-    let stream = outbox
-        .send(stream, &reader, reader.close.clone())?
+    for protocol in offered {
+        // A watch accepts any subprotocol, and a log only the two that upstream defines.
+        if content == Content::Watch || protocol == BINARY || protocol == BASE64 {
+            return Ok(Some(protocol));
+        }
+    }
+    Err(ApiError::bad_request(format!(
+        "none of the requested protocols is supported; use {BINARY} or {BASE64}"
+    )))
+}
+
+/// Spawns the task that sends the body of `response` once the connection has been upgraded.
+fn spawn_sender(
+    outbox: &Arc<Outbox>,
+    mut response: Response<Body>,
+    request: &mut Request<Body>,
+    framing: Framing,
+) -> Result<(), ApiError> {
+    let upgrade = hyper::upgrade::on(&mut *request);
+    // The slot counts towards the limit on open streams. Revoking it closes the WebSocket.
+    let slot = request.extensions_mut().remove::<StreamSlot>();
+    let mut client = Client::new(CancellationToken::new());
+    if let Some(slot) = &slot {
+        client.close = slot.abort.clone();
+        response.extensions_mut().insert(slot.holder.clone());
+    }
+    // The body passes through the outbox, which limits the unread bytes of slow clients.
+    let body = outbox
+        .send(response, &client, client.close.clone())?
         .into_body();
     spawn::drive(async move {
-        let _slot = slot;
-        let sent = reader
+        let _held_slot = slot;
+        let sending = client
             .close
-            .run_until_cancelled(send(stream, client, framing));
-        if let Some(Err(error)) = sent.await {
+            .run_until_cancelled(send(body, upgrade, framing));
+        if let Some(Err(error)) = sending.await {
             tracing::debug!(%error, "a WebSocket failed");
         }
     });
-    response.body(empty()).map_err(ApiError::internal)
+    Ok(())
 }
 
-/// Sends messages until the stream ends or the client disconnects.
-async fn send(mut stream: Body, client: OnUpgrade, framing: Framing) -> Result<(), BoxError> {
-    let client = TokioIo::new(timeout(HANDSHAKE_TIMEOUT, client).await??);
+/// Sends messages until `body` ends or the client disconnects.
+async fn send(mut body: Body, upgrade: OnUpgrade, framing: Framing) -> Result<(), BoxError> {
+    let connection = TokioIo::new(timeout(HANDSHAKE_TIMEOUT, upgrade).await??);
     let config = WebSocketConfig::default()
         .read_buffer_size(INCOMING_MAX)
         .max_frame_size(Some(INCOMING_MAX))
         .max_message_size(Some(INCOMING_MAX));
-    let mut socket = WebSocketStream::from_raw_socket(client, Role::Server, Some(config)).await;
+    let mut socket = WebSocketStream::from_raw_socket(connection, Role::Server, Some(config)).await;
     // Upstream begins a log with an empty message, and clients skip it.
     match framing {
         Framing::Binary => socket.send(Message::Binary(Bytes::new())).await?,
         Framing::Base64 => socket.send(Message::text("")).await?,
         Framing::Lines | Framing::Prefixed => {}
     }
-    let mut data = BytesMut::new();
+    let mut unsent = BytesMut::new();
     loop {
         tokio::select! {
-            frame = stream.frame() => match frame.transpose()? {
-                Some(frame) => data.extend_from_slice(&frame.into_data().unwrap_or_default()),
+            frame = body.frame() => match frame.transpose()? {
+                Some(frame) => unsent.extend_from_slice(&frame.into_data().unwrap_or_default()),
                 None => return Ok(timeout(HANDSHAKE_TIMEOUT, socket.close(None)).await??),
             },
-            received = socket.next() => if received.transpose()?.is_none() {
-                return Ok(());
+            received = socket.next() => match received {
+                // The client's messages are ignored.
+                Some(Ok(_)) => {}
+                Some(Err(error)) => return Err(error.into()),
+                // The client has disconnected.
+                None => return Ok(()),
             },
         }
-        while let Some(message) = framing.next(&mut data)? {
+        while let Some(message) = framing.take_message(&mut unsent)? {
             socket.feed(message).await?;
         }
         socket.flush().await?;
@@ -189,9 +226,8 @@ mod tests {
 
     #[test]
     fn a_message_is_one_whole_event() {
-        // Each case has the framing, the input, the expected messages, and the number of bytes
-        // left.
-        for (framing, stream, expected, rest) in [
+        // Each input has two whole events, and the start of a third.
+        for (framing, input, expected, bytes_left) in [
             (
                 Framing::Lines,
                 &b"{}\n[]\n{"[..],
@@ -205,13 +241,13 @@ mod tests {
                 5,
             ),
         ] {
-            let mut data = BytesMut::from(stream);
-            let messages = std::iter::from_fn(|| framing.next(&mut data).unwrap());
+            let mut data = BytesMut::from(input);
+            let messages = std::iter::from_fn(|| framing.take_message(&mut data).unwrap());
             assert_eq!(
                 messages.map(Message::into_data).collect::<Vec<_>>(),
                 expected
             );
-            assert_eq!(data.len(), rest);
+            assert_eq!(data.len(), bytes_left);
         }
     }
 }

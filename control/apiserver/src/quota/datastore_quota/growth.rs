@@ -2,6 +2,7 @@
 //! datastore's quota is nearly used up.
 //!
 //! A write of a higher priority may use more of the quota. From lowest to highest, they are:
+//!
 //! - `Ordinary`: any other write.
 //! - `Small`: a client's small update.
 //! - `Healing`: a controller's write, which keeps a workload running.
@@ -64,6 +65,7 @@ impl Growth {
         let old = snapshot.entry(key);
         let begins_deletion = object.meta.is_terminating()
             && old.as_ref().is_some_and(|old| !old.meta.is_terminating());
+        // Marking an object for deletion adds a few bytes, but is the way to free space.
         if begins_deletion || author == Author::Server {
             return None;
         }
@@ -89,23 +91,30 @@ fn added(change: &Change, snapshot: &Snapshot) -> u64 {
     footprint(key, object).saturating_sub(old)
 }
 
+/// Chooses the priority of a write that adds `bytes`. The first arm that matches decides.
 fn priority(author: Author, key: &Key, meta: &Meta, is_update: bool, bytes: u64) -> Priority {
     let is_system = matches!(&*meta.namespace, "kube-system" | "kube-node-lease");
     let is_cluster_scoped = meta.namespace.is_empty();
     match (author, key.kind_prefix()) {
+        // Nothing depends on Events, so they get no priority from any author.
         (_, EVENTS) => Priority::Ordinary,
+        // A node writes its own Node and Lease, and otherwise the status of its pods.
         (Author::Node, _) if is_system || is_cluster_scoped => Priority::System,
         (Author::Node, _) => Priority::Status,
+        // A controller's write is `Healing`, unless it maintains the cluster itself or advances a
+        // deletion.
         (Author::Controller, _) if is_system || (is_cluster_scoped && is_update) => {
             Priority::System
         }
         (Author::Controller, _) if meta.is_terminating() => Priority::Status,
         (Author::Controller, _) => Priority::Healing,
+        // The remaining writes are those of clients. Only a small one can get a higher priority.
         _ if bytes > MAX_SMALL_WRITE_BYTES => Priority::Ordinary,
         _ if is_system => Priority::System,
         (_, RESOURCE_QUOTAS) => Priority::Status,
         (_, LEASES) => Priority::Small,
         _ if is_update || is_cluster_scoped => Priority::Small,
+        // The client creates an object in a tenant's namespace.
         _ => Priority::Ordinary,
     }
 }

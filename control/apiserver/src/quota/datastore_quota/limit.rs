@@ -10,9 +10,9 @@
 //!                            Status  (19 x free)    stops at 95, with  5 free
 //! ```
 //!
-//! Once the important writes of the largest namespace have filled 95, a multiple of 4 would block
-//! the ordinary writes of the other namespaces too. Every namespace that is smaller than the
-//! largest one therefore gets a larger multiple.
+//! Every namespace that is smaller than the largest one gets a larger multiple. Suppose that
+//! namespace A has grown to 57 with `Status` writes, B holds 40, and 3 are free. With a multiple of
+//! 4, A would have blocked B's ordinary writes (40 > 4 x 3). With 20, they still fit (40 < 20 x 3).
 
 /// How much the cluster needs a write, from least to most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,18 +81,20 @@ impl Limit {
     ) -> bool {
         let priority_quota = self.priority_quota();
         // The columns are the quota in bytes, the multiple for the largest namespace, and the
-        // multiple for any smaller namespace. Every `multiple_if_smaller` exceeds every `multiple`,
-        // so the largest namespace is refused first whatever the priorities. The values of
-        // `multiple_if_smaller` are close together, so that the important writes of one smaller
-        // namespace leave room for the ordinary writes of another.
-        let (space, multiple, multiple_if_smaller) = match priority {
+        // multiple for any smaller namespace. The multiples have two properties:
+        //
+        // - All values in the last column exceed all values in the middle column, so the largest
+        //   namespace is refused first whatever the priorities.
+        // - The values in the last column are close together, so the important writes of one
+        //   smaller namespace leave room for the ordinary writes of another.
+        let (quota, multiple, multiple_if_smaller) = match priority {
             Priority::Ordinary => (self.bytes, 4, 20),
             Priority::Small => (priority_quota, 5, 22),
             Priority::Healing => (priority_quota, 9, 25),
             Priority::Status => (priority_quota, 19, 30),
             Priority::System => (priority_quota.saturating_add(priority_quota / 20), 19, 30),
         };
-        let free = space.saturating_sub(total);
+        let free = quota.saturating_sub(total);
         own <= free.saturating_mul(multiple)
             || (own <= free.saturating_mul(multiple_if_smaller) && own < largest())
     }

@@ -3,8 +3,11 @@
 //! Each write has a *priority*. From lowest to highest, these are `Ordinary`, `Small` (a client's
 //! small update), `Healing` (a controller keeps a workload running), `Status` (existing pods or
 //! deletions need the write) and `System`. As the datastore fills, the largest namespace is refused
-//! first, beginning with its writes of the lowest priority. The space that higher priorities can
-//! still use when `Ordinary` writes are refused is called their *reserve*.
+//! first, beginning with its writes of the lowest priority.
+//!
+//! A namespace may hold at most a multiple of the free space. For the largest namespace, the
+//! multiple is 4 for `Ordinary`, 5 for `Small`, 9 for `Healing` and 19 for the rest. A smaller
+//! namespace gets 20 or more.
 
 use super::limit::Priority::{self, Healing, Ordinary, Small, Status, System};
 use super::*;
@@ -41,39 +44,42 @@ fn write(collection: &str, bytes: usize) -> Txn {
 fn only_growth_is_limited_and_large_objects_of_clients_get_no_priority() {
     use Author::{Client, Controller, Node, Server};
     let lease = "coordination.k8s.io/leases/a";
+    // An object is given by its bytes of data, and by whether it is terminating.
+    let live = |bytes: usize| (bytes, false);
+    let terminating = |bytes: usize| (bytes, true);
     // The columns are the author, the collection, the old object, the new object, and the expected
-    // priority, which is `None` if the write is always admitted. Each object is given as its bytes
-    // of data and whether it is terminating.
+    // priority, which is `None` if the write is always admitted.
     #[rustfmt::skip]
     let cases = [
-        (Client, "core/secrets/a", None, (0, false), Some(Ordinary)),
-        (Client, "core/secrets/a", Some((MB, false)), (MB, false), None),
-        (Client, "core/secrets/a", Some((0, false)), (100, false), Some(Small)),
-        (Client, "core/secrets/a", Some((0, false)), (MB, false), Some(Ordinary)),
-        (Client, "core/pods/a", Some((0, false)), (500, true), None),
-        (Client, "core/pods/a", Some((0, true)), (MB, true), Some(Ordinary)),
-        (Client, "core/pods/a", None, (0, true), Some(Ordinary)),
-        (Client, lease, None, (500, false), Some(Small)),
-        (Client, lease, Some((500, false)), (1500, false), None),
-        (Client, lease, Some((500, false)), (MB, false), Some(Ordinary)),
-        (Client, lease, None, (MB, false), Some(Ordinary)),
-        (Client, "core/resourcequotas/a", None, (500, false), Some(Status)),
-        (Client, "core/secrets/kube-system", None, (500, false), Some(System)),
-        (Client, "core/secrets/kube-system", None, (MB, false), Some(Ordinary)),
-        (Client, "core/namespaces", None, (0, false), Some(Small)),
-        (Controller, "core/pods/a", None, (20_000, false), Some(Healing)),
-        (Controller, "core/pods/a", Some((0, true)), (500, true), Some(Status)),
-        (Controller, "core/nodes", Some((0, false)), (500, false), Some(System)),
-        (Controller, "core/events/kube-system", None, (0, false), Some(Ordinary)),
-        (Node, "core/events/a", None, (0, false), Some(Ordinary)),
-        (Node, "core/pods/a", Some((0, false)), (20_000, false), Some(Status)),
-        (Node, "core/nodes", None, (20_000, false), Some(System)),
-        (Server, "core/services/default", None, (500, false), None),
+        (Client, "core/secrets/a", None, live(0), Some(Ordinary)),
+        (Client, "core/secrets/a", Some(live(MB)), live(MB), None),
+        (Client, "core/secrets/a", Some(live(0)), live(100), Some(Small)),
+        (Client, "core/secrets/a", Some(live(0)), live(MB), Some(Ordinary)),
+        // Only the write that begins a deletion is exempt, and not every terminating object.
+        (Client, "core/pods/a", Some(live(0)), terminating(500), None),
+        (Client, "core/pods/a", Some(terminating(0)), terminating(MB), Some(Ordinary)),
+        (Client, "core/pods/a", None, terminating(0), Some(Ordinary)),
+        (Client, lease, None, live(500), Some(Small)),
+        (Client, lease, Some(live(500)), live(1500), None),
+        (Client, lease, Some(live(500)), live(MB), Some(Ordinary)),
+        (Client, lease, None, live(MB), Some(Ordinary)),
+        (Client, "core/resourcequotas/a", None, live(500), Some(Status)),
+        (Client, "core/secrets/kube-system", None, live(500), Some(System)),
+        (Client, "core/secrets/kube-system", None, live(MB), Some(Ordinary)),
+        (Client, "core/namespaces", None, live(0), Some(Small)),
+        (Controller, "core/pods/a", None, live(20_000), Some(Healing)),
+        (Controller, "core/pods/a", Some(terminating(0)), terminating(500), Some(Status)),
+        (Controller, "core/nodes", Some(live(0)), live(500), Some(System)),
+        (Controller, "core/events/kube-system", None, live(0), Some(Ordinary)),
+        (Node, "core/events/a", None, live(0), Some(Ordinary)),
+        (Node, "core/pods/a", Some(live(0)), live(20_000), Some(Status)),
+        (Node, "core/nodes", None, live(20_000), Some(System)),
+        (Server, "core/services/default", None, live(500), None),
     ];
     for (author, collection, old, new, expected) in cases {
-        let object = |(bytes, is_terminating)| object(collection, bytes, is_terminating);
-        let (key, encoded) = object(new);
-        let snapshot = Snapshot::detached(old.map(object));
+        let build = |(bytes, is_terminating)| object(collection, bytes, is_terminating);
+        let (key, encoded) = build(new);
+        let snapshot = Snapshot::detached(old.map(build));
         let growth = Growth::of(&Txn::create(key, encoded), author, &snapshot);
         assert_eq!(
             growth.map(|growth| growth.priority),
@@ -87,16 +93,19 @@ fn only_growth_is_limited_and_large_objects_of_clients_get_no_priority() {
 fn the_datastore_quota_rejects_writes_of_the_largest_namespace_first() {
     // The columns are the size of the largest namespace, the size of all objects, the size of all
     // objects when the quota took effect (`baseline`), and the priorities with which the largest
-    // namespace may still write. Sizes are percentages of the quota.
+    // namespace may still write. Sizes are percentages of the quota. In the third row 10 is free,
+    // and 60 exceeds 5 x 10 but not 9 x 10, so `Healing` is the lowest priority that is allowed.
     #[rustfmt::skip]
     let cases: [(u64, u64, u64, &[Priority]); 9] = [
         (80, 80, 0, &[Ordinary, Small, Healing, Status, System]),
         (81, 81, 0, &[Small, Healing, Status, System]),
         (60, 90, 0, &[Healing, Status, System]),
         (30, 90, 0, &[Ordinary, Small, Healing, Status, System]),
+        // `System` writes have a quota of 105.
         (86, 96, 0, &[System]),
         (10, 96, 0, &[Ordinary, Small, Healing, Status, System]),
         (1, 105, 0, &[]),
+        // With a baseline of 200, the priorities above `Ordinary` have a quota of 250.
         (205, 205, 200, &[Small, Healing, Status, System]),
         (250, 250, 200, &[]),
     ];
@@ -107,7 +116,9 @@ fn the_datastore_quota_rejects_writes_of_the_largest_namespace_first() {
             ..LIMIT
         };
         let mut allowed = vec![Ordinary, Small, Healing, Status, System];
-        allowed.retain(|priority| limit.allows(*priority, own, total, || own));
+        // The writer is itself the largest namespace.
+        let largest = || own;
+        allowed.retain(|priority| limit.allows(*priority, own, total, largest));
         assert_eq!(allowed, expected, "{own} {total} {baseline}");
     }
 }
@@ -115,6 +126,7 @@ fn the_datastore_quota_rejects_writes_of_the_largest_namespace_first() {
 /// Grows `namespace` by as much as the limit allows, up to `wanted`, and returns the bytes added.
 fn grow(sizes: &mut [u64], namespace: usize, priority: Priority, wanted: u64) -> u64 {
     let mut added = 0;
+    // Try each power of two, from the largest to the smallest, as in a binary search.
     for step in (0..24).rev().map(|power| 1 << power) {
         let largest = || sizes.iter().copied().max().unwrap();
         let total = sizes.iter().sum::<u64>() + step;
@@ -154,9 +166,10 @@ fn high_priority_writes_of_one_namespace_do_not_block_ordinary_writes_of_smaller
             } else {
                 sizes[writer] / 3 * 2
             };
-            for other in
-                (0..sizes.len()).filter(|other| added > 0 && sizes[*other] < protected_size)
-            {
+            if added == 0 {
+                continue;
+            }
+            for other in (0..sizes.len()).filter(|other| sizes[*other] < protected_size) {
                 // A smaller namespace may hold 20 times the free space, and growing uses up that
                 // space. So it can grow by 1/21 of its distance from `protected_size`.
                 let wanted = (protected_size - sizes[other]) / 21;
@@ -169,10 +182,14 @@ fn high_priority_writes_of_one_namespace_do_not_block_ordinary_writes_of_smaller
 
 #[test]
 fn each_higher_priority_gives_a_smaller_namespace_more_room() {
+    let (largest, smaller) = (0, 1);
     let mut sizes = [0, 0];
-    grow(&mut sizes, 0, Status, u64::MAX);
+    grow(&mut sizes, largest, Status, u64::MAX);
     for priority in [Ordinary, Small, Healing, Status, System] {
-        assert!(grow(&mut sizes, 1, priority, u64::MAX) > 0, "{priority:?}");
+        assert!(
+            grow(&mut sizes, smaller, priority, u64::MAX) > 0,
+            "{priority:?}"
+        );
     }
 }
 
@@ -180,7 +197,9 @@ fn each_higher_priority_gives_a_smaller_namespace_more_room() {
 #[test]
 fn concurrent_writers_cannot_exceed_the_datastore_quota() {
     let txn = write("core/secrets/a", MB);
-    // `expected` is the number of 1 MB writes that one server admits at the same time.
+    // `expected` is the number of 1 MB writes that one server admits at the same time. A lone
+    // namespace may fill just under 8 of the 10 MB. With three servers, each write in flight counts
+    // three times, so the third write needs 2 x 3 + 1 MB, and a fourth would need 10 MB.
     for (servers, expected) in [(1, 7), (3, 3)] {
         let quota = DatastoreQuota::default();
         quota.set(Limit { servers, ..LIMIT });

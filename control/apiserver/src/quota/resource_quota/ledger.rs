@@ -28,7 +28,12 @@ impl Charge {
         hard: ResourceList,
         requested: ResourceList,
     ) -> Result<Self, String> {
-        fits(quota.metadata.name(), &requested, &used(&quota), &hard)?;
+        fits(
+            quota.metadata.name(),
+            &requested,
+            &stored_usage(&quota),
+            &hard,
+        )?;
         let key =
             ResourceQuota::resource_type().key(quota.metadata.namespace(), quota.metadata.name());
         Ok(Self {
@@ -40,7 +45,7 @@ impl Charge {
     }
 }
 
-fn used(quota: &ResourceQuota) -> ResourceList {
+fn stored_usage(quota: &ResourceQuota) -> ResourceList {
     resources::read(
         quota
             .status
@@ -79,11 +84,15 @@ impl<'a> Ledger<'a> {
 
     /// Accepts a write with all its charges, or changes nothing.
     pub(super) fn add(&mut self, changes: &[Change], charges: &[Charge]) -> Result<(), Exclusion> {
-        let writes = |change: &Change| !matches!(change, Change::Check { .. });
+        // A `Change::Check` is only a precondition on a key.
+        let is_write = |change: &Change| !matches!(change, Change::Check { .. });
+        // First check each change against the snapshot, and against the writes accepted so far.
         for change in changes {
             let key = change.key();
             let found = self.snapshot.entry(key).map(|entry| entry.revision);
-            if ![Expect::Any, found.map_or(Expect::Absent, Expect::At)].contains(&change.expect()) {
+            let actual = found.map_or(Expect::Absent, Expect::At);
+            let precondition_holds = [Expect::Any, actual].contains(&change.expect());
+            if !precondition_holds {
                 return Err(Exclusion::Conflict(key.clone(), found.unwrap_or_default()));
             }
             // The store checks every precondition against the state before the transaction. Two
@@ -91,18 +100,21 @@ impl<'a> Ledger<'a> {
             if self
                 .keys
                 .get(key)
-                .is_some_and(|is_written| *is_written || writes(change))
+                .is_some_and(|is_written| *is_written || is_write(change))
             {
                 return Err(Exclusion::Deferred);
             }
         }
-        let charged = charges
-            .iter()
-            .map(|charge| Some((charge.key.clone(), self.usage_after(charge)?)));
-        let charged: Option<Vec<_>> = charged.collect();
-        self.quotas.extend(charged.ok_or(Exclusion::Deferred)?);
+        // Then compute each quota's new usage.
+        let mut charged = Vec::new();
+        for charge in charges {
+            let usage = self.usage_after(charge).ok_or(Exclusion::Deferred)?;
+            charged.push((charge.key.clone(), usage));
+        }
+        // The ledger changes only from here on, once every check has passed.
+        self.quotas.extend(charged);
         for change in changes {
-            *self.keys.entry(change.key().clone()).or_default() |= writes(change);
+            *self.keys.entry(change.key().clone()).or_default() |= is_write(change);
         }
         Ok(())
     }
@@ -110,13 +122,15 @@ impl<'a> Ledger<'a> {
     /// The quota and its usage with `charge` added. It is `None` if the charge does not fit, or if
     /// the quota was changed or deleted since admission read it.
     fn usage_after(&self, charge: &Charge) -> Option<(Arc<ResourceQuota>, ResourceList)> {
+        // Start from the usage after the accepted writes, or from the stored usage if this is the
+        // batch's first charge to the quota.
         let (quota, mut used) = self.quotas.get(&charge.key).cloned().or_else(|| {
             let quota = self
                 .snapshot
                 .entry(&charge.key)?
                 .decode::<ResourceQuota>()
                 .ok()?;
-            let used = used(&quota);
+            let used = stored_usage(&quota);
             Some((quota, used))
         })?;
         if quota.spec != charge.quota.spec {
@@ -145,6 +159,7 @@ impl<'a> Ledger<'a> {
     }
 }
 
+/// Checks that `used` plus `requested` stays within `hard`. The errors are upstream's messages.
 fn fits(
     quota: &str,
     requested: &ResourceList,

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use caravel_api::ApiError;
 use caravel_auth::UserInfo;
 use futures::{StreamExt as _, stream};
-use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, BodyStream, LengthLimitError, Limited, StreamBody};
 use parking_lot::Mutex;
@@ -39,7 +39,7 @@ pub(super) struct Reply {
     pub response: Option<http::Response<Body>>,
 }
 
-/// One call of the gRPC service `Objects`.
+/// One call of the gRPC service that reads and writes Kubernetes objects.
 pub(super) struct Call {
     /// The server's HTTP filters, and the router behind them.
     pub stack: Arc<Stack>,
@@ -61,14 +61,17 @@ impl Call {
         user: Option<UserInfo>,
         request: &http::Request<Body>,
     ) -> Arc<Self> {
-        let is_passed = |name: &HeaderName| match name.as_str() {
-            "user-agent" | "audit-id" => true,
-            name if name == "authorization" || name.starts_with("x-remote-") => user.is_none(),
-            name => name.starts_with("impersonate-"),
+        let is_copied = |name: &str| {
+            let is_credential = name == "authorization" || name.starts_with("x-remote-");
+            if is_credential {
+                return user.is_none();
+            }
+            matches!(name, "user-agent" | "audit-id") || name.starts_with("impersonate-")
         };
-        let headers = request.headers().iter();
-        let headers = headers
-            .filter(|(name, _)| is_passed(name))
+        let headers = request
+            .headers()
+            .iter()
+            .filter(|(name, _)| is_copied(name.as_str()))
             .map(|(name, value)| (name.clone(), value.clone()))
             .collect();
         Arc::new(Self {
@@ -128,8 +131,8 @@ impl Call {
     ) -> Result<http::Response<Body>, Status> {
         let (method, uri) = (request.method().clone(), request.uri().clone());
         let response = self.stack.handle(request).await;
-        let code = response.status();
-        if code.is_success() || code == StatusCode::SWITCHING_PROTOCOLS {
+        let http_status = response.status();
+        if http_status.is_success() || http_status == StatusCode::SWITCHING_PROTOCOLS {
             let mut reply = self.reply.lock();
             reply.metadata = status::success_metadata(response.headers());
             reply.long_running = response.extensions().get().copied();
@@ -137,7 +140,7 @@ impl Call {
         }
         let (head, error_body) = response.into_parts();
         let error_body = read_body(error_body).await?;
-        let mut failure = Failure::of_response(code.as_u16(), head.headers, &error_body);
+        let mut failure = Failure::of_response(http_status.as_u16(), head.headers, &error_body);
         if matches!(failure.code(), Code::NotFound | Code::Unimplemented) {
             // If the server does not serve this path at all, give a message that says why.
             let catalog = self.stack.store.snapshot().catalog();
@@ -148,11 +151,13 @@ impl Call {
         Err(failure.into_status())
     }
 
+    /// Sends a GET, and returns the response with its body unread.
     pub(super) async fn open(&self, url: Url) -> Result<http::Response<Body>, Status> {
         let request = self.request(Method::GET, url, None)?;
         self.send(request).await
     }
 
+    /// Sends a GET, and returns the whole body of the response.
     pub(super) async fn get(&self, url: Url) -> Result<Bytes, Status> {
         let response = self.open(url).await?;
         read_body(response.into_body()).await
@@ -164,8 +169,8 @@ impl Call {
         let (mut head, message) = response.into_parts();
         let grpc = HeaderValue::from_static("application/grpc");
         head.headers = HeaderMap::from_iter([(header::CONTENT_TYPE, grpc)]);
-        let is_ok = (Status::GRPC_STATUS, HeaderValue::from_static("0"));
-        let trailers = Frame::trailers(HeaderMap::from_iter([is_ok]));
+        let status_ok = (Status::GRPC_STATUS, HeaderValue::from_static("0"));
+        let trailers = Frame::trailers(HeaderMap::from_iter([status_ok]));
         let frames = BodyStream::new(message).chain(stream::iter([Ok(trailers)]));
         let response = http::Response::from_parts(head, StreamBody::new(frames).boxed_unsync());
         self.reply.lock().response = Some(response);

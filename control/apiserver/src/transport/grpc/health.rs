@@ -51,9 +51,12 @@ impl HealthWatch {
             }
             // Shutdown interrupts the wait, so that the client's last message is NOT_SERVING.
             shutting_down.run_until_cancelled(self.tick.tick()).await;
-            let now = status(&self.checks, &self.service);
-            if self.last.replace(now) != Some(now) {
-                let response = HealthCheckResponse { status: now.into() };
+            let current = status(&self.checks, &self.service);
+            if self.last != Some(current) {
+                self.last = Some(current);
+                let response = HealthCheckResponse {
+                    status: current.into(),
+                };
                 return Some((Ok(response), self));
             }
         }

@@ -3,6 +3,14 @@
 //!
 //! The `Inbox` enforces that limit. It charges the bytes to a *holder*, which is the calling user,
 //! namespace or client address. It fails with `OverShare` if the holder uses more than its share.
+//!
+//! [`read`] handles a call with one request, and [`read_stream`] a call with a stream of requests.
+//! On the wire, each message has a prefix of five bytes:
+//!
+//! ```text
+//! 01           00 00 00 2a          ...
+//! compressed   length, big-endian   42 bytes of payload
+//! ```
 
 use super::status;
 use crate::connection::body::{self, Body, BoxError, ReadError};
@@ -31,6 +39,13 @@ pub(super) const MAX_LARGE_BYTES: usize = 4 << 20;
 pub(super) const ENCODINGS: &str = "identity,deflate,gzip";
 /// The size of a message's prefix: the compression flag and the length.
 const PREFIX_BYTES: usize = 5;
+/// The two values of the compression flag.
+const UNCOMPRESSED: u8 = 0;
+const COMPRESSED: u8 = 1;
+/// DEFLATE expands a byte to at most this many bytes.
+const MAX_EXPANSION: usize = 1032;
+/// Decompressing is taken to be this many times as fast as decoding JSON.
+const DECOMPRESSION_SPEEDUP: usize = 64;
 /// The number of copies of a streamed message in memory: one in this module's buffer, one in
 /// tonic's buffer, and the decoded message.
 const COPIES: usize = 3;
@@ -58,8 +73,10 @@ impl Compression {
     /// soon as the result exceeds `limit`.
     fn inflate(self, message: &[u8], limit: usize) -> Result<Bytes, ReadError> {
         let compressed = message.get(PREFIX_BYTES..).unwrap_or_default();
+        // Reading one byte beyond the limit shows whether the message is too large.
         let most = limit as u64 + 1;
-        let mut plain = vec![0; PREFIX_BYTES];
+        // The length in the new prefix is filled in below.
+        let mut plain = vec![UNCOMPRESSED, 0, 0, 0, 0];
         let read = match self {
             Self::Gzip => GzDecoder::new(compressed)
                 .take(most)
@@ -70,8 +87,8 @@ impl Compression {
         };
         let length = read.map_err(|error| ReadError::Interrupted(Box::new(Corrupt(error))))?;
         match u32::try_from(length) {
-            Ok(prefix) if length <= limit => {
-                plain[1..PREFIX_BYTES].copy_from_slice(&prefix.to_be_bytes());
+            Ok(length_field) if length <= limit => {
+                plain[1..PREFIX_BYTES].copy_from_slice(&length_field.to_be_bytes());
                 Ok(plain.into())
             }
             _ => Err(ReadError::TooLarge(limit)),
@@ -94,18 +111,20 @@ async fn decompress(
     holder: &Holder,
     limit: usize,
 ) -> Result<Bytes, ReadError> {
-    let Some(compression) = compression.filter(|_| message.first() == Some(&1)) else {
+    let is_compressed = message.first() == Some(&COMPRESSED);
+    let Some(compression) = compression.filter(|_| is_compressed) else {
         return Ok(message);
     };
     // `run_for` keeps costly work from blocking the async worker. It measures the cost in bytes of
-    // JSON to decode, and inflating is taken to be 64 times as fast as decoding. DEFLATE expands a
-    // byte to at most 1,032 bytes.
-    let cost = limit.min(message.len() * 1032) / 64;
+    // JSON to decode.
+    let max_output = limit.min(message.len() * MAX_EXPANSION);
+    let cost = max_output / DECOMPRESSION_SPEEDUP;
     let inflate = || compression.inflate(&message, limit);
     offload::run_for(holder.clone(), cost, inflate).await
 }
 
-/// Reads a call's only message, of at most `limit` bytes, and replaces the request's body with the buffered copy.
+/// Reads a call's only message, of at most `limit` bytes, and replaces the request's body with the
+/// buffered copy.
 pub(super) async fn read<'a>(
     inbox: &'a Inbox,
     holder: Holder,
@@ -125,8 +144,10 @@ pub(super) async fn read<'a>(
     let compression = Compression::take(request.headers_mut());
     let message = decompress(message, compression, &holder, limit).await?;
     if message.len() > received {
-        // The arguments are the added bytes, the size so far, and the expected total size.
-        let charged = charge.add(message.len() - received, message.len(), message.len());
+        // Decompression has grown the message, so the difference is charged too.
+        let size_so_far = message.len();
+        let final_size = size_so_far;
+        let charged = charge.add(size_so_far - received, size_so_far, final_size);
         charged.await.map_err(|_| ReadError::OverShare)?;
     }
     *request.body_mut() = body::full(message);
@@ -163,6 +184,7 @@ pub(super) fn read_stream(
     Ok(())
 }
 
+/// Splits a request body into its messages.
 struct Messages {
     body: Body,
     buffer: BytesMut,
@@ -181,13 +203,15 @@ impl Messages {
                 Some(length) if length > PREFIX_BYTES + self.limit => {
                     return Err(ReadError::TooLarge(self.limit));
                 }
+                // A whole message is in the buffer.
                 Some(length) if length <= self.buffer.len() => {
                     let message = self.buffer.split_to(length).freeze();
                     let message =
                         decompress(message, self.compression, &self.holder, self.limit).await?;
-                    self.charge(message.len())?;
+                    self.grow_permit_to(message.len())?;
                     return Ok(Some(message));
                 }
+                // The prefix or the payload is incomplete, so read another frame below.
                 _ => {}
             }
             let Some(frame) = self.body.frame().await else {
@@ -197,13 +221,13 @@ impl Messages {
                 return Err(ReadError::Interrupted(Box::new(Incomplete)));
             };
             if let Some(data) = frame.map_err(ReadError::Interrupted)?.data_ref() {
-                self.charge(self.buffer.len() + data.len())?;
+                self.grow_permit_to(self.buffer.len() + data.len())?;
                 self.buffer.extend_from_slice(data);
             }
         }
     }
 
-    fn charge(&mut self, size: usize) -> Result<(), ReadError> {
+    fn grow_permit_to(&mut self, size: usize) -> Result<(), ReadError> {
         if size > self.largest {
             let grown = self.permit.grow(COPIES * (size - self.largest));
             grown.map_err(|_| ReadError::OverShare)?;
@@ -251,9 +275,10 @@ mod tests {
     fn gzipped(payload: &[u8]) -> Vec<u8> {
         let mut encoder = GzEncoder::new(Vec::new(), flate2::Compression::best());
         encoder.write_all(payload).unwrap();
-        framed(1, &encoder.finish().unwrap())
+        framed(COMPRESSED, &encoder.finish().unwrap())
     }
 
+    /// A request whose body arrives in small frames, which do not line up with the messages.
     fn request(bytes: &[u8]) -> Request<Body> {
         let pieces = bytes.chunks(7).map(Bytes::copy_from_slice);
         let frames = Vec::from_iter(pieces.map(|piece| Ok::<_, BoxError>(Frame::data(piece))));
@@ -264,7 +289,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_stream_that_ends_inside_a_message_fails() {
-        let mut streamed = request(&framed(0, b"standard input")[..9]);
+        let mut streamed = request(&framed(UNCOMPRESSED, b"standard input")[..9]);
         read_stream(
             &Inbox::default(),
             Holder::Server,
@@ -282,18 +307,24 @@ mod tests {
         for (sent, expected) in [
             (
                 gzipped(&[7; MAX_SMALL_BYTES]),
-                Ok(framed(0, &[7; MAX_SMALL_BYTES])),
+                Ok(framed(UNCOMPRESSED, &[7; MAX_SMALL_BYTES])),
             ),
-            (framed(0, b"plain"), Ok(framed(0, b"plain"))),
+            (
+                framed(UNCOMPRESSED, b"plain"),
+                Ok(framed(UNCOMPRESSED, b"plain")),
+            ),
             (
                 gzipped(&[7; MAX_SMALL_BYTES + 1]),
                 Err(Code::ResourceExhausted),
             ),
             (
-                framed(0, &[7; MAX_SMALL_BYTES + 1]),
+                framed(UNCOMPRESSED, &[7; MAX_SMALL_BYTES + 1]),
                 Err(Code::ResourceExhausted),
             ),
-            (framed(1, b"this is not gzip"), Err(Code::InvalidArgument)),
+            (
+                framed(COMPRESSED, b"this is not gzip"),
+                Err(Code::InvalidArgument),
+            ),
         ] {
             let mut unary = request(&sent);
             let outcome = read(&inbox, Holder::Server, MAX_SMALL_BYTES, &mut unary)

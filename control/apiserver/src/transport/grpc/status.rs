@@ -35,7 +35,7 @@ const MAX_DESCRIPTION: usize = 512;
 const MAX_NAME: usize = 320;
 const ELLIPSIS: &str = " ... ";
 
-/// Everything that HTTP tells a caller about a failure.
+/// Everything that HTTP tells a caller status_details a failure.
 #[derive(Default)]
 pub(super) struct Failure {
     pub status: meta::Status,
@@ -81,7 +81,7 @@ impl Failure {
     /// Builds the gRPC status. As long as its details are too large, the last cause or the last
     /// warning is dropped, from whichever list takes more bytes.
     pub(super) fn into_status(self) -> Status {
-        let message = message(self.status.message.as_deref().unwrap_or_default());
+        let message = short_message(self.status.message.as_deref().unwrap_or_default());
         let causes = self.causes().iter().take(MAX_CAUSES);
         let mut causes = Vec::from_iter(causes.map(violation));
         let all_warnings = respond::warnings(&self.headers);
@@ -106,7 +106,8 @@ impl Failure {
                 return Status::with_details(self.code(), message, encoded.into());
             }
             let cause_bytes: usize = causes.iter().map(Message::encoded_len).sum();
-            if warnings.is_empty() || cause_bytes > warnings.iter().map(String::len).sum() {
+            let warning_bytes: usize = warnings.iter().map(String::len).sum();
+            if warnings.is_empty() || cause_bytes > warning_bytes {
                 causes.pop();
             } else {
                 warnings.pop();
@@ -150,7 +151,7 @@ impl Failure {
         // webhook denied the request without giving a reason.
         let default_reason = if code == 404 { "NotFound" } else { "Unknown" };
         ErrorInfo {
-            reason: name(self.status.reason.as_deref().unwrap_or(default_reason)),
+            reason: short_name(self.status.reason.as_deref().unwrap_or(default_reason)),
             domain: "caravel.io".to_owned(),
             metadata,
         }
@@ -159,11 +160,11 @@ impl Failure {
     /// The details that are never dropped.
     fn fixed_details(&self) -> Vec<Any> {
         let header_text = |name: &str| self.headers.get(name)?.to_str().ok();
-        let about = self.status.details.as_ref();
+        let status_details = self.status.details.as_ref();
         let mut details = Vec::new();
         let delay = header_text(header::RETRY_AFTER.as_str())
             .and_then(|seconds| seconds.parse::<i32>().ok())
-            .or(about.and_then(|about| about.retry_after_seconds));
+            .or(status_details.and_then(|status_details| status_details.retry_after_seconds));
         if let Some(seconds) = delay.filter(|seconds| *seconds > 0) {
             let retry_delay = Some(details::Duration {
                 seconds: seconds.into(),
@@ -171,18 +172,18 @@ impl Failure {
             });
             details.push(any("RetryInfo", &RetryInfo { retry_delay }));
         }
-        if let Some(about) = about
-            && let Some(kind) = &about.kind
+        if let Some(status_details) = status_details
+            && let Some(kind) = &status_details.kind
         {
-            let group = about.group.as_deref().unwrap_or_default();
+            let group = status_details.group.as_deref().unwrap_or_default();
             let resource = ResourceInfo {
-                resource_type: name(format!("{kind}.{group}").trim_end_matches('.')),
-                resource_name: name(about.name.as_deref().unwrap_or_default()),
+                resource_type: short_name(format!("{kind}.{group}").trim_end_matches('.')),
+                resource_name: short_name(status_details.name.as_deref().unwrap_or_default()),
             };
             details.push(any("ResourceInfo", &resource));
         }
         if let Some(id) = header_text("audit-id") {
-            let request_id = name(id);
+            let request_id = short_name(id);
             details.push(any("RequestInfo", &RequestInfo { request_id }));
         }
         details
@@ -230,7 +231,7 @@ pub(super) fn limit_message(metadata: &mut HeaderMap) {
     if sent.is_some_and(|sent| sent.len() > MAX_MESSAGE)
         && let Some(long) = Status::from_header_map(metadata)
     {
-        let short = Status::new(long.code(), message(long.message()));
+        let short = Status::new(long.code(), short_message(long.message()));
         // A percent-encoded message is always a valid header.
         let _ = short.add_header(metadata);
     }
@@ -246,14 +247,14 @@ fn any(name: &str, detail: &impl Message) -> Any {
 fn violation(cause: &StatusCause) -> FieldViolation {
     let description = cause.message.as_deref().unwrap_or_default();
     FieldViolation {
-        field: name(cause.field.as_deref().unwrap_or_default()),
+        field: short_name(cause.field.as_deref().unwrap_or_default()),
         description: shortened(description, MAX_DESCRIPTION),
-        reason: name(cause.reason.as_deref().unwrap_or_default()),
+        reason: short_name(cause.reason.as_deref().unwrap_or_default()),
     }
 }
 
 /// Shortens a name, a field path or a reason to `MAX_NAME`.
-fn name(text: &str) -> String {
+fn short_name(text: &str) -> String {
     shortened(text, MAX_NAME)
 }
 
@@ -262,11 +263,12 @@ fn shortened(text: &str, limit: usize) -> String {
 }
 
 /// Shortens a message so that it fits into `MAX_MESSAGE` after percent-encoding.
-fn message(text: &str) -> String {
+fn short_message(text: &str) -> String {
     without_middle(text, MAX_MESSAGE, |character| {
         if character.is_ascii_alphanumeric() || "-._,:/=()[]".contains(character) {
             1
         } else {
+            // Each byte becomes `%XX`.
             3 * character.len_utf8()
         }
     })
@@ -275,20 +277,30 @@ fn message(text: &str) -> String {
 /// Shortens a text to `limit` bytes, where `cost` gives the bytes of a character. It keeps both
 /// ends, because a validation error names the field first and the rule last.
 fn without_middle(text: &str, limit: usize, cost: fn(char) -> usize) -> String {
-    let fitting = |characters: &mut dyn Iterator<Item = char>, mut left: usize| -> usize {
-        let kept = characters.map_while(|character| {
-            left = left.checked_sub(cost(character))?;
-            Some(character.len_utf8())
-        });
-        kept.sum()
-    };
-    if fitting(&mut text.chars(), limit) == text.len() {
+    if fitting_bytes(text.chars(), limit, cost) == text.len() {
         return text.to_owned();
     }
     let half = (limit - ELLIPSIS.chars().map(cost).sum::<usize>()) / 2;
-    let start = fitting(&mut text.chars(), half);
-    let end = text.len() - fitting(&mut text.chars().rev(), half);
+    let start = fitting_bytes(text.chars(), half, cost);
+    let end = text.len() - fitting_bytes(text.chars().rev(), half, cost);
     [&text[..start], ELLIPSIS, &text[end..]].concat()
+}
+
+/// Takes `characters` while their total cost is within `limit`, and returns their UTF-8 length.
+fn fitting_bytes(
+    characters: impl Iterator<Item = char>,
+    limit: usize,
+    cost: fn(char) -> usize,
+) -> usize {
+    let (mut spent, mut bytes) = (0, 0);
+    for character in characters {
+        spent += cost(character);
+        if spent > limit {
+            break;
+        }
+        bytes += character.len_utf8();
+    }
+    bytes
 }
 
 #[cfg(test)]

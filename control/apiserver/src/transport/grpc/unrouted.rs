@@ -16,7 +16,8 @@ pub(super) fn explain(
     catalog: &Catalog,
 ) -> Option<String> {
     let info = RequestInfo::parse(method, path, &Query::default(), catalog);
-    if matches!(info.route, Route::Kind(..) | Route::NonResource) {
+    let is_served = matches!(info.route, Route::Kind(..) | Route::NonResource);
+    if is_served {
         return None;
     }
     let RequestInfo {
@@ -29,7 +30,8 @@ pub(super) fn explain(
     } = &info;
     let Some(served) = catalog.by_resource(group, version, resource) else {
         // An aggregated API is not in the catalog, and explains its own failures with a Status.
-        if response.starts_with(b"{") {
+        let is_json_status = response.starts_with(b"{");
+        if is_json_status {
             return None;
         }
         let hint = suggestion(resource, catalog).unwrap_or_default();
@@ -42,15 +44,17 @@ pub(super) fn explain(
             "resource: {resource} have no subresource {subresource:?}"
         ));
     }
-    match (served.is_namespaced(), namespace.is_empty()) {
-        (true, true) => Some(format!(
+    if served.is_namespaced() && namespace.is_empty() {
+        return Some(format!(
             "namespace: required, because {resource} are namespaced"
-        )),
-        (false, false) => Some(format!(
-            "namespace: must be empty, because {resource} are cluster-scoped"
-        )),
-        _ => None,
+        ));
     }
+    if !served.is_namespaced() && !namespace.is_empty() {
+        return Some(format!(
+            "namespace: must be empty, because {resource} are cluster-scoped"
+        ));
+    }
+    None
 }
 
 fn suggestion(name: &str, catalog: &Catalog) -> Option<String> {

@@ -188,6 +188,7 @@ mod tests {
         let catalog = Catalog::built_in();
         let mut accepted = 0;
         for number in 0..WORDS.len().pow(4) {
+            // Each of the four digits of `number`, in base `WORDS.len()`, selects one word.
             let [plural, namespace, name, subresource] = [0, 1, 2, 3]
                 .map(|position| WORDS[number / WORDS.len().pow(position) % WORDS.len()]);
             let resource = resource("", "v1", plural);

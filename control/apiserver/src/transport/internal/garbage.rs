@@ -34,8 +34,9 @@ impl Internal {
             // The snapshot is newer than the lists, so it contains every existing local owner
             // of the listed objects.
             let snapshot = freshness::current(&self.loopback.pipeline.store).await?;
-            objects.extend(offload::run(offload::LARGE, || dependents(&snapshot, &kinds)).await);
-            let gone = self.deleted_owners(&snapshot, &kinds, &objects).await;
+            objects
+                .extend(offload::run(offload::LARGE, || local_dependents(&snapshot, &kinds)).await);
+            let gone = self.gone_owners(&snapshot, &kinds, &objects).await;
             let all_servers_listed = failures.is_empty();
             let actions = owners::plan(&objects, &gone, all_servers_listed);
             if actions.is_empty() {
@@ -59,9 +60,13 @@ impl Internal {
             .iter()
             .filter_map(|object| object.disown(|uid| uid == owner));
         self.apply_all(actions.collect()).await?;
-        failures.into_iter().next().map_or(Ok(()), Err)
+        match failures.into_iter().next() {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
+    /// Lists the objects of all `kinds`. A list that fails is skipped, and is added to `failures`.
     async fn list_remote_objects(
         &self,
         kinds: &[StoredKind],
@@ -69,11 +74,14 @@ impl Internal {
     ) -> Vec<GcObject> {
         let (mut objects, mut seen) = (Vec::new(), BTreeSet::new());
         for kind in kinds {
-            let listed = self.list_if_served(&kind.collection(None)).await;
-            for meta in listed
-                .map_err(|error| failures.push(error))
-                .unwrap_or_default()
-            {
+            let listed = match self.list_if_served(&kind.collection(None)).await {
+                Ok(listed) => listed,
+                Err(error) => {
+                    failures.push(error);
+                    continue;
+                }
+            };
+            for meta in listed {
                 // Each version of a kind lists the same objects.
                 if let (Some(name), Some(uid)) = (&meta.name, &meta.uid)
                     && seen.insert(uid.clone())
@@ -90,8 +98,13 @@ impl Internal {
         objects
     }
 
-    /// The UIDs of the owners that are confirmed not to exist.
-    async fn deleted_owners(
+    /// The UIDs of the owners that are confirmed not to exist. An owner is *missing* if it is
+    /// neither among `objects` nor in the snapshot. The owner's kind decides how that is treated:
+    ///
+    /// - A missing local owner is gone, because the snapshot is current.
+    /// - A missing remote owner is gone only if a second list of its kind lacks it too.
+    /// - An owner of an unknown kind never counts as gone.
+    async fn gone_owners(
         &self,
         snapshot: &Snapshot,
         kinds: &[StoredKind],
@@ -101,29 +114,25 @@ impl Internal {
         let is_missing = |owner: &&OwnerReference| {
             !listed.contains(&*owner.uid) && snapshot.by_uid(&owner.uid).is_none()
         };
-        let (catalog, mut gone) = (snapshot.catalog(), BTreeSet::new());
+        let catalog = snapshot.catalog();
+        let mut gone = BTreeSet::new();
+        // The UIDs of the missing remote owners, by the path of their kind's collection.
         let mut unconfirmed: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
         for object in objects {
-            // A cluster-scoped object cannot have a namespaced owner.
-            let can_reference = |namespaced: bool| {
-                !namespaced
-                    || object
-                        .meta
-                        .namespace
-                        .as_ref()
-                        .is_some_and(|name| !name.is_empty())
-            };
+            let namespace = object.meta.namespace.as_ref();
+            let has_namespace = namespace.is_some_and(|name| !name.is_empty());
+            // A cluster-scoped object cannot have a namespaced owner. Such a reference is ignored.
+            let can_reference = |is_owner_namespaced: bool| has_namespace || !is_owner_namespaced;
             for owner in object.owners().iter().filter(is_missing) {
                 let is_owner_kind = |kind: &&StoredKind| {
                     kind.api_version == owner.api_version && kind.kind == owner.kind
                 };
-                // A local owner that is not in the snapshot is gone. The absence of a remote owner
-                // must be confirmed below.
+                // The catalog has the local kinds, and `kinds` has the remote ones.
                 if let Some(resource_type) = catalog.by_api_version(&owner.api_version, &owner.kind)
                 {
-                    gone.extend(
-                        can_reference(resource_type.is_namespaced()).then(|| owner.uid.clone()),
-                    );
+                    if can_reference(resource_type.is_namespaced()) {
+                        gone.insert(owner.uid.clone());
+                    }
                 } else if let Some(kind) = kinds
                     .iter()
                     .find(is_owner_kind)
@@ -148,6 +157,7 @@ impl Internal {
         gone
     }
 
+    /// Attempts every action, and returns the first error.
     async fn apply_all(&self, actions: Vec<GcAction>) -> Result<(), ApiError> {
         let mut outcome = Ok(());
         for action in actions {
@@ -165,7 +175,7 @@ impl Internal {
 }
 
 /// The local objects that have an owner in the API group of one of `kinds`.
-fn dependents(snapshot: &Snapshot, kinds: &[StoredKind]) -> Vec<GcObject> {
+fn local_dependents(snapshot: &Snapshot, kinds: &[StoredKind]) -> Vec<GcObject> {
     let groups: BTreeSet<&str> = kinds.iter().map(|kind| group(&kind.api_version)).collect();
     let (catalog, everything) = (snapshot.catalog(), KeyRange::all());
     let owned = snapshot.list(&everything).filter(|entry| {

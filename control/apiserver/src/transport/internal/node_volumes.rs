@@ -44,21 +44,25 @@ impl Internal {
         let given = local.map_or("", |local| &local.path);
         let name = given.rsplit('/').next().unwrap_or_default();
         let is_new = volume.metadata.resource_version.is_none();
-        let (method, path) = match annotation(&volume.metadata, NODE_PATH) {
+        let (method, expected_path) = match annotation(&volume.metadata, NODE_PATH) {
+            // An existing volume already has its full path, and is resized.
             _ if !is_new => (Method::PATCH, given.to_owned()),
             Some(node_path) => (Method::PUT, format!("{node_path}/volumes/{name}")),
+            // Only the node knows its data directory, so the server cannot expect a path.
             None => (Method::PUT, String::new()),
         };
-        let created = self
-            .directory_request(node, method, name, &path, size)
+        let directory = self
+            .directory_request(node, method, name, &expected_path, size)
             .await?;
-        if !is_volume_path(&created.path, name) || !(path.is_empty() || path == created.path) {
+        // The reported path is stored in the PersistentVolume, so it is checked first.
+        let is_expected = expected_path.is_empty() || expected_path == directory.path;
+        if !is_volume_path(&directory.path, name) || !is_expected {
             return Err(ApiError::internal(format!(
                 "node {node:?} reported a path that is not <data directory or nodePath>/volumes/{name}"
             )));
         }
-        object["spec"]["local"]["path"] = created.path.into();
-        object["metadata"]["annotations"][SIZE_ENFORCED] = created.is_limited.to_string().into();
+        object["spec"]["local"]["path"] = directory.path.into();
+        object["metadata"]["annotations"][SIZE_ENFORCED] = directory.is_limited.to_string().into();
         match is_new {
             true => self.create(resource_type, "", object).await,
             false => self.update(resource_type, "", object).await,
@@ -72,8 +76,9 @@ impl Internal {
     /// of its volume directories.
     pub async fn remove_directory(&self, node: &str, path: &str) -> Result<(), ApiError> {
         let name = path.rsplit('/').next().unwrap_or_default();
+        let no_size = 0;
         let removed = self
-            .directory_request(node, Method::DELETE, name, path, 0)
+            .directory_request(node, Method::DELETE, name, path, no_size)
             .await?
             .path;
         if removed == path {

@@ -1,7 +1,8 @@
 //! Plans garbage collection where the owner or the dependent is stored in an extension (aggregated)
 //! API server. It does no I/O.
 //!
-//! Follows `pkg/controller/garbagecollector`. An owner counts as deleted only if a lookup has confirmed that.
+//! Follows `pkg/controller/garbagecollector`. An owner counts as deleted only if a lookup has
+//! confirmed that.
 
 use caravel_api::ObjectMetaExt;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
@@ -54,6 +55,13 @@ impl GcObject {
         }
     }
 
+    /// A patch that removes the finalizers `orphan` and `foregroundDeletion`.
+    fn without_gc_finalizers(&self) -> GcAction {
+        let is_other = |finalizer: &&String| ![ORPHAN, FOREGROUND].contains(&finalizer.as_str());
+        let kept: Vec<_> = self.finalizers().iter().filter(is_other).collect();
+        self.patch("finalizers", json!(kept))
+    }
+
     /// A patch that removes the owner references whose UID `should_remove` selects, or `None` if it
     /// selects none.
     pub fn disown(&self, should_remove: impl Fn(&str) -> bool) -> Option<GcAction> {
@@ -66,9 +74,21 @@ impl GcObject {
     }
 }
 
-/// Plans the writes for `objects`. `gone` has the UIDs of deleted owners. `complete` means that every extension server was
-/// listed, so that all dependents are known.
-pub(super) fn plan(objects: &[GcObject], gone: &BTreeSet<String>, complete: bool) -> Vec<GcAction> {
+/// Plans the writes for `objects`. `knows_all_dependents` is false if an extension server could not
+/// be listed.
+///
+/// Each object gets at most one action, which is the first of these that applies:
+///
+/// 1. A live object whose owners are all deleted is deleted too.
+/// 2. An object loses its references to owners that orphan their dependents. A live object also
+///    loses its references to deleted owners.
+/// 3. A terminating owner loses the finalizers `orphan` and `foregroundDeletion`, once no dependent
+///    blocks it.
+pub(super) fn plan(
+    objects: &[GcObject],
+    deleted_uids: &BTreeSet<String>,
+    knows_all_dependents: bool,
+) -> Vec<GcAction> {
     let terminating_with = |finalizer| -> BTreeSet<&str> {
         let all = objects
             .iter()
@@ -76,10 +96,11 @@ pub(super) fn plan(objects: &[GcObject], gone: &BTreeSet<String>, complete: bool
         all.map(GcObject::uid).collect()
     };
     let (orphaning, foreground) = (terminating_with(ORPHAN), terminating_with(FOREGROUND));
-    // The dependents of an owner are collected once it is deleted, or is being deleted in the
-    // foreground.
-    let is_owner_deleted =
-        |uid: &str| gone.contains(uid) || foreground.contains(uid) && !orphaning.contains(uid);
+    // An owner that is being deleted in the foreground counts as deleted, because its dependents
+    // must be deleted first.
+    let is_owner_deleted = |uid: &str| {
+        deleted_uids.contains(uid) || (foreground.contains(uid) && !orphaning.contains(uid))
+    };
     // The owners that must keep their finalizer, because a dependent still refers to them.
     let blocked_owners: BTreeSet<&str> = objects
         .iter()
@@ -89,28 +110,27 @@ pub(super) fn plan(objects: &[GcObject], gone: &BTreeSet<String>, complete: bool
         .collect();
     let action_for = |object: &GcObject| {
         let owners = object.owners();
-        if object.meta.deletion_timestamp.is_none()
-            && !owners.is_empty()
-            && owners.iter().all(|owner| is_owner_deleted(&owner.uid))
-        {
+        let is_live = object.meta.deletion_timestamp.is_none();
+        let has_only_deleted_owners =
+            !owners.is_empty() && owners.iter().all(|owner| is_owner_deleted(&owner.uid));
+        if is_live && has_only_deleted_owners {
             return Some(GcAction::Delete {
                 path: object.path.clone(),
                 preconditions: json!({"uid": object.meta.uid, "resourceVersion": object.meta.resource_version}),
             });
         }
-        let is_live = object.meta.deletion_timestamp.is_none();
         let disowned =
-            object.disown(|uid| orphaning.contains(uid) || is_live && is_owner_deleted(uid));
+            object.disown(|uid| orphaning.contains(uid) || (is_live && is_owner_deleted(uid)));
+        if disowned.is_some() {
+            return disowned;
+        }
         let waits_for_dependents =
             object.is_terminating_with(ORPHAN) || object.is_terminating_with(FOREGROUND);
-        disowned.or_else(|| {
-            let other_finalizers = object
-                .finalizers()
-                .iter()
-                .filter(|own| ![ORPHAN, FOREGROUND].contains(&own.as_str()));
-            (waits_for_dependents && complete && !blocked_owners.contains(object.uid()))
-                .then(|| object.patch("finalizers", json!(other_finalizers.collect::<Vec<_>>())))
-        })
+        let is_unblocked = knows_all_dependents && !blocked_owners.contains(object.uid());
+        if waits_for_dependents && is_unblocked {
+            return Some(object.without_gc_finalizers());
+        }
+        None
     };
     objects.iter().filter_map(action_for).collect()
 }
@@ -119,20 +139,22 @@ pub(super) fn plan(objects: &[GcObject], gone: &BTreeSet<String>, complete: bool
 mod tests {
     use super::*;
 
-    /// Parses `UID[:FINALIZER][<OWNER,...]`. An object with a finalizer is terminating. For
-    /// example, `b:orphan<a` is terminating, has the finalizer `orphan`, and is owned by `a`.
-    fn parse_object(text: &str) -> GcObject {
-        let (own, owners) = text.split_once('<').unwrap_or((text, ""));
-        let (uid, finalizer) = own.split_once(':').unwrap_or((own, ""));
-        let owners = owners.split(',').filter(|uid| !uid.is_empty());
+    fn live(uid: &str, owners: &[&str]) -> GcObject {
         let owners: Vec<_> = owners
+            .iter()
             .map(|uid| json!({"apiVersion": "e/v1", "kind": "K", "name": uid, "uid": uid, "blockOwnerDeletion": true}))
             .collect();
-        let mut meta = json!({"uid": uid, "ownerReferences": owners});
-        if !finalizer.is_empty() {
-            meta["finalizers"] = json!([finalizer]);
-            meta["deletionTimestamp"] = "2026-01-01T00:00:00Z".into();
-        }
+        gc_object(uid, json!({"uid": uid, "ownerReferences": owners}))
+    }
+
+    fn terminating(finalizer: &str, original: GcObject) -> GcObject {
+        let mut meta = json!(original.meta);
+        meta["finalizers"] = json!([finalizer]);
+        meta["deletionTimestamp"] = "2026-01-01T00:00:00Z".into();
+        gc_object(original.uid(), meta)
+    }
+
+    fn gc_object(uid: &str, meta: Value) -> GcObject {
         GcObject {
             path: uid.to_owned(),
             meta: serde_json::from_value(meta).unwrap(),
@@ -140,39 +162,49 @@ mod tests {
         }
     }
 
+    fn describe(action: GcAction) -> String {
+        match action {
+            GcAction::Delete { path, .. } => format!("delete {path}"),
+            GcAction::Patch { path, patch } => {
+                match patch["metadata"]["ownerReferences"].as_array() {
+                    None => format!("remove the finalizers of {path}"),
+                    Some(kept) => {
+                        let uids =
+                            Vec::from_iter(kept.iter().map(|owner| owner["uid"].as_str().unwrap()));
+                        format!("set the owners of {path} to [{}]", uids.join(", "))
+                    }
+                }
+            }
+        }
+    }
+
     #[test]
     fn an_object_is_deleted_only_if_all_its_owners_are_confirmed_deleted() {
-        // Only the owner `gone` is confirmed to be deleted. The expected action `b owners a` is a
-        // patch that leaves `a` as the only owner of `b`. The action `a finalizers` removes the
-        // garbage collector's finalizers from `a`.
-        for (objects, complete, expected) in [
-            ("a b<a c<unknown", true, ""),
-            ("b<gone", true, "delete b"),
-            ("a b<a,gone", true, "b owners a"),
-            ("b<unknown,gone", true, "b owners unknown"),
-            ("a:orphan b<a", true, "b owners"),
-            ("a:orphan b", true, "a finalizers"),
-            ("a:orphan b", false, ""),
-            ("a:foregroundDeletion b<a", true, "delete b"),
-            ("a:foregroundDeletion b:other<a", true, ""),
-            ("a:foregroundDeletion", true, "a finalizers"),
-            ("a:other b<a", true, ""),
-        ] {
-            let all: Vec<GcObject> = objects.split(' ').map(parse_object).collect();
-            let lines = plan(&all, &["gone".to_owned()].into(), complete)
-                .into_iter()
-                .map(|action| match action {
-                    GcAction::Delete { path, .. } => format!("delete {path}"),
-                    GcAction::Patch { path, patch } => match patch["metadata"]["ownerReferences"]
-                        .as_array()
-                    {
-                        None => format!("{path} finalizers"),
-                        Some(kept) => kept.iter().fold(format!("{path} owners"), |line, owner| {
-                            line + " " + owner["uid"].as_str().unwrap()
-                        }),
-                    },
-                });
-            assert_eq!(lines.collect::<Vec<_>>().join("; "), expected, "{objects}");
+        // Only the owner `gone` is confirmed to be deleted.
+        let deleted_uids = BTreeSet::from(["gone".to_owned()]);
+        let a = || live("a", &[]);
+        let b_owned_by = |owners: &[&str]| live("b", owners);
+        let (all_listed, partly_listed) = (true, false);
+        #[rustfmt::skip] // a table
+        let cases = [
+            (vec![a(), b_owned_by(&["a"]), live("c", &["unknown"])], all_listed, ""),
+            (vec![b_owned_by(&["gone"])], all_listed, "delete b"),
+            (vec![a(), b_owned_by(&["a", "gone"])], all_listed, "set the owners of b to [a]"),
+            (vec![b_owned_by(&["unknown", "gone"])], all_listed, "set the owners of b to [unknown]"),
+            (vec![terminating(ORPHAN, a()), b_owned_by(&["a"])], all_listed, "set the owners of b to []"),
+            (vec![terminating(ORPHAN, a()), b_owned_by(&[])], all_listed, "remove the finalizers of a"),
+            // The server that was not listed may have further dependents.
+            (vec![terminating(ORPHAN, a()), b_owned_by(&[])], partly_listed, ""),
+            (vec![terminating(FOREGROUND, a()), b_owned_by(&["a"])], all_listed, "delete b"),
+            // `b` is already terminating, and still blocks `a`.
+            (vec![terminating(FOREGROUND, a()), terminating("other", b_owned_by(&["a"]))], all_listed, ""),
+            (vec![terminating(FOREGROUND, a())], all_listed, "remove the finalizers of a"),
+            (vec![terminating("other", a()), b_owned_by(&["a"])], all_listed, ""),
+        ];
+        for (row, (objects, knows_all_dependents, expected)) in cases.into_iter().enumerate() {
+            let actions = plan(&objects, &deleted_uids, knows_all_dependents);
+            let lines = Vec::from_iter(actions.into_iter().map(describe));
+            assert_eq!(lines.join("; "), expected, "row {row}");
         }
     }
 }

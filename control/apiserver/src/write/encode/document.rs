@@ -6,7 +6,12 @@
 //!
 //! Kubernetes' Go types write some keys even when they are unset, such as
 //! `"creationTimestamp":null`. A document that has all those keys is *complete*, and can be served
-//! unchanged (`docs/adr/037-*`).
+//! unchanged (`docs/adr/037-*`). The first key shows which form a stored document has:
+//!
+//! ```text
+//! complete     {"kind":"Role","apiVersion":"...","metadata":{...},"rules":null}
+//! incomplete   {"apiVersion":"...","kind":"Role","metadata":{...}}
+//! ```
 
 use caravel_api::{Encoded, Meta};
 use caravel_codec::tape::{Node, begin_member};
@@ -117,12 +122,13 @@ impl<'a> Document<'a> {
         json
     }
 
+    /// Allocates the text for the whole document, and writes the opening brace and `first`.
     fn begin(&self, first: &[Node<'_>]) -> Json {
         let size: usize = self.members.iter().map(|member| member.text().len()).sum();
         let replaced = self
             .metadata
             .get("managedFields")
-            .map_or(0, |list| list.text().len());
+            .map_or(0, |old| old.text().len());
         let added = self.managed_fields.map_or(0, str::len);
         let mut text = String::with_capacity(size - replaced + added + SPARE_BYTES);
         text.push('{');
@@ -132,14 +138,21 @@ impl<'a> Document<'a> {
         Json { text, slot: 0..0 }
     }
 
-    /// Writes `metadata`, and returns the slot. Members are sorted, except that the resourceVersion
-    /// comes first if the object had none.
+    /// Writes `metadata`, and returns the slot. The members are copied in their sorted order, and
+    /// managedFields and the resourceVersion are inserted at their places in that order. The
+    /// exception is an object without a resourceVersion, which gets an empty one at the start:
+    ///
+    /// ```text
+    /// with a version   labels, managedFields, name, resourceVersion, uid
+    /// without          resourceVersion, labels, managedFields, name, uid
+    /// ```
     fn write_metadata(&self, out: &mut String) -> Range<usize> {
         let mut members = self
             .metadata
             .children()
             .filter(|member| !is_bookkeeping(member.key()))
             .peekable();
+        // Copies the remaining members that sort before `key`.
         let mut copy_until = |key: &str, out: &mut String| {
             while let Some(member) = members.next_if(|member| member.key() < key) {
                 member.copy_member(out);
@@ -152,10 +165,10 @@ impl<'a> Document<'a> {
         if version.is_none() {
             slot = write_version("", out);
         }
-        if let Some(list) = self.managed_fields {
+        if let Some(managed_fields) = self.managed_fields {
             copy_until("managedFields", out);
             begin_member(out, "managedFields");
-            out.push_str(list);
+            out.push_str(managed_fields);
         }
         if let Some(version) = version {
             copy_until("resourceVersion", out);
@@ -167,6 +180,7 @@ impl<'a> Document<'a> {
     }
 }
 
+/// Writes the resourceVersion, and returns the range of its value without the quotes.
 fn write_version(version: &str, out: &mut String) -> Range<usize> {
     begin_member(out, "resourceVersion");
     let start = out.len() + 1;

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use caravel_api::{Encoded, KINDS, ResourceType, Revision};
 use caravel_codec::tape::Tape;
 use caravel_registry::Object;
+use caravel_schema::TypeRef;
 use caravel_schema::managed::{self, Lists, Scope};
 use caravel_store::{Change, Expect, Store, Txn};
 use generator::{Generator, WORDS};
@@ -36,48 +37,108 @@ fn managed_fields_after(
         stored: &old.map_or(EMPTY_MANAGED_FIELDS, Stored::managed_fields),
         sent: None,
     };
-    let (old, new) = for_comparison(new, old);
-    let old = old.as_deref().map(|old| Tape::new(old).unwrap());
-    let (new, ty) = (
-        Tape::new(&new).unwrap(),
-        caravel_registry::types(&target.resource_type),
-    );
-    managed::track_update(old.as_ref().map(Tape::root), new.root(), lists, ty, &writer).into()
+    let (old_json, new_json) = for_comparison(new, old);
+    let old_tape = old_json.as_deref().map(|json| Tape::new(json).unwrap());
+    let new_tape = Tape::new(&new_json).unwrap();
+    let ty = caravel_registry::types(&target.resource_type);
+    let old_root = old_tape.as_ref().map(Tape::root);
+    managed::track_update(old_root, new_tape.root(), lists, ty, &writer).into()
 }
 
 /// Compares two documents, and shows only the text around their first difference.
-fn assert_same(name: &str, actual: &[u8], expected: &[u8]) {
-    let common = actual
+fn assert_same(case: &str, actual: &[u8], expected: &[u8]) {
+    const CONTEXT_BYTES: usize = 120;
+    let first_difference = actual
         .iter()
         .zip(expected)
         .take_while(|(a, b)| a == b)
         .count();
-    let [actual, expected] = [actual, expected].map(|json| {
-        let around = &json[common.saturating_sub(120)..json.len().min(common + 120)];
-        String::from_utf8_lossy(around).into_owned()
-    });
-    assert_eq!(actual, expected, "{name}");
+    let excerpt = |json: &[u8]| {
+        let start = first_difference.saturating_sub(CONTEXT_BYTES);
+        let end = json.len().min(first_difference + CONTEXT_BYTES);
+        String::from_utf8_lossy(&json[start..end]).into_owned()
+    };
+    assert_eq!(excerpt(actual), excerpt(expected), "{case}");
 }
 
-/// Stores an object, and loads it twice: through the store's cache, which enables the fast paths,
-/// and by decoding it in full.
-async fn store_and_load(store: &Store, target: &Target, object: Encoded) -> [Stored; 2] {
-    let (key, expect) = (target.key(), Expect::Any);
-    store
-        .commit(Txn::new().with(Change::Put {
-            key,
-            expect,
-            object,
-        }))
-        .await
-        .unwrap();
+/// A stored object that was loaded in two ways.
+struct Loaded {
+    /// Loaded through the store's cache, which enables the fast paths.
+    cached: Stored,
+    /// Decoded in full.
+    decoded: Stored,
+}
+
+async fn store_and_load(store: &Store, target: &Target, object: Encoded) -> Loaded {
+    let put = Change::Put {
+        key: target.key(),
+        expect: Expect::Any,
+        object,
+    };
+    store.commit(Txn::new().with(put)).await.unwrap();
     let entry = store.snapshot().entry(&target.key()).unwrap();
-    let whole = || {
+    let decode = || {
         let object = target.resource().decode_stored(&entry.json).unwrap();
         Stored::whole(entry.clone(), entry.json.clone(), object)
     };
-    let cached = is_cacheable(target).then(|| Stored::cached(target.resource(), entry.clone()));
-    [cached.map_or_else(whole, Result::unwrap), whole()]
+    let cached = if is_cacheable(target) {
+        Stored::cached(target.resource(), entry.clone()).unwrap()
+    } else {
+        decode()
+    };
+    Loaded {
+        cached,
+        decoded: decode(),
+    }
+}
+
+/// The fast paths rely on the Rust types writing their keys in sorted order, as a `Value` does.
+fn assert_spec_is_sorted(case: &str, object: &dyn Object) {
+    let json = object.to_vec();
+    let spec = caravel_codec::splice::find(&json, &["spec"]).map(<[u8]>::to_vec);
+    let sorted = serde_json::from_slice::<Value>(&json).unwrap();
+    let sorted_spec = sorted.get("spec").map(|spec| spec.to_string().into_bytes());
+    assert_eq!(spec, sorted_spec, "{case}");
+}
+
+/// Checks that the fast paths give the same managedFields and the same bytes as the reference, when
+/// `manager` replaces `old` by `new`. Returns the encoded object.
+fn check_write(
+    case: &str,
+    target: &Target,
+    manager: &str,
+    new: &dyn Object,
+    old: Option<&Loaded>,
+) -> Encoded {
+    let old_cached = old.map(|old| &old.cached);
+    let old_decoded = old.map(|old| &old.decoded);
+
+    let managed_fields = managed_fields_after(target, manager, new, old_decoded);
+    let fast_managed_fields = managed_fields_after(target, manager, new, old_cached);
+    assert_same(case, &fast_managed_fields, &managed_fields);
+
+    let expected = plain(target, new, &managed_fields).unwrap();
+    let actual = for_storage(target, new, &managed_fields, old_cached).unwrap();
+    // `at` returns the JSON with a resourceVersion filled in. Any revision will do.
+    assert_same(case, &actual.at(Revision(7)), &expected.at(Revision(7)));
+    assert_eq!(
+        format!("{:?}", actual.meta),
+        format!("{:?}", expected.meta),
+        "{case}"
+    );
+    expected
+}
+
+/// Edits an object at random. Half of the edits change only the status, so that the other members
+/// can be copied from the stored bytes.
+fn edit_at_random(generator: &mut Generator, object: &mut Value, ty: TypeRef<'_>) {
+    if let Some(status_type) = ty.child("status")
+        && generator.rng.random_bool(0.5)
+    {
+        generator.edit(&mut object["status"], status_type);
+    } else {
+        generator.edit(object, ty);
+    }
 }
 
 /// Checks one history, and returns its number of writes. Seed 0 only creates an object, with every
@@ -90,65 +151,39 @@ async fn check_history(store: &Store, resource_type: &'static ResourceType, seed
         density: if seed == 0 { 1.0 } else { 0.2 },
         open: Vec::new(),
     };
-    let target = Target::new(&resource_type.into(), "", "name", "");
+    let (namespace, subresource) = ("", "");
+    let target = Target::new(&resource_type.into(), namespace, "name", subresource);
     let ty = caravel_registry::types(resource_type.storage_type());
-    let (mut value, mut old) = (generator.value(ty), None::<[Stored; 2]>);
+    // Some of these names need escaping in JSON.
+    let managers = &WORDS[..4];
+    let mut body = generator.value(ty);
+    let mut old: Option<Loaded> = None;
     let writes = if seed == 0 { 1 } else { 8 };
     for write in 0..writes {
-        let name = format!("{}, seed {seed}, write {write}", resource_type.definition);
-        let mut new = match target
-            .resource()
-            .decode_stored(value.to_string().as_bytes())
-        {
+        let case = format!("{}, seed {seed}, write {write}", resource_type.definition);
+        let mut new = match target.resource().decode_stored(body.to_string().as_bytes()) {
             // A random edit may remove a required field.
             Err(error) if write > 0 && error.to_string().contains("missing field") => return write,
-            new => new.unwrap(),
+            result => result.unwrap(),
         };
-        // The previous version, in the two forms that `store_and_load` returns.
-        let [from_cache, decoded] = [0, 1].map(|index| old.as_ref().map(|old| &old[index]));
         new.meta_mut().managed_fields = None;
-        new.meta_mut().resource_version =
-            decoded.and_then(|old| old.object.meta().resource_version.clone());
+        new.meta_mut().resource_version = old
+            .as_ref()
+            .and_then(|old| old.decoded.object.meta().resource_version.clone());
 
-        // The fast paths rely on the Rust types writing their keys in sorted order.
-        let sorted = serde_json::from_slice::<Value>(&new.to_vec()).unwrap();
-        let spec = caravel_codec::splice::find(&new.to_vec(), &["spec"]).map(<[u8]>::to_vec);
-        assert_eq!(
-            spec,
-            sorted.get("spec").map(|spec| spec.to_string().into_bytes()),
-            "{name}"
-        );
-
-        // The words include characters that need escaping in JSON.
-        let manager = generator.pick(&WORDS[..4]);
-        let list = managed_fields_after(&target, manager, &*new, decoded);
-        assert_same(
-            &name,
-            &managed_fields_after(&target, manager, &*new, from_cache),
-            &list,
-        );
-        let expected = plain(&target, &*new, &list).unwrap();
-        let actual = for_storage(&target, &*new, &list, from_cache).unwrap();
-        // `at` returns the JSON with a resourceVersion filled in.
-        assert_same(&name, &actual.at(Revision(7)), &expected.at(Revision(7)));
-        assert_eq!(
-            format!("{:?}", actual.meta),
-            format!("{:?}", expected.meta),
-            "{name}"
-        );
+        assert_spec_is_sorted(&case, &*new);
+        let manager = generator.pick(managers);
+        let encoded = check_write(&case, &target, manager, &*new, old.as_ref());
+        // Without this check, `check_write` would also pass if `for_storage` always used `plain`.
+        // The fast path needs a protobuf descriptor, which PodPreset lacks.
         let has_fast_path = text::object(&target, &*new, None).is_some();
-        assert!(has_fast_path || resource_type.kind == "PodPreset", "{name}");
+        assert!(has_fast_path || resource_type.kind == "PodPreset", "{case}");
 
-        let loaded = store_and_load(store, &target, expected).await;
-        let json = target.resource().encode_stored(&*loaded[1].object);
-        value = serde_json::from_slice::<Value>(&json).unwrap();
-        match ty
-            .child("status")
-            .filter(|_| generator.rng.random_bool(0.5))
-        {
-            Some(status) => generator.edit(&mut value["status"], status),
-            None => generator.edit(&mut value, ty),
-        }
+        // The next write is an edit of the stored object.
+        let loaded = store_and_load(store, &target, encoded).await;
+        let json = target.resource().encode_stored(&*loaded.decoded.object);
+        body = serde_json::from_slice::<Value>(&json).unwrap();
+        edit_at_random(&mut generator, &mut body, ty);
         old = Some(loaded);
     }
     writes
@@ -168,5 +203,6 @@ async fn fast_paths_give_the_same_managed_fields_and_bytes_for_every_kind() {
             writes += check_history(&store, resource_type, seed).await;
         }
     }
+    // A history stops early if an edit removes a required field. That must not happen too often.
     assert!(writes > 3 * histories, "{writes} writes");
 }

@@ -57,8 +57,13 @@ impl Write<'_> {
             })))
         };
         let encoded = match (encoded, &self.stored) {
-            (None, Some(old)) => return done(old.json.clone(), old.entry.revision, false),
+            // An update that changes nothing returns the stored object, without a commit.
+            (None, Some(old)) => {
+                let is_deleted = false;
+                return done(old.json.clone(), old.entry.revision, is_deleted);
+            }
             (Some(encoded), _) if !self.is_create_with_version => encoded,
+            // Only a create with a resourceVersion gets here. Kubernetes also refuses it this late.
             _ => {
                 let why = "resourceVersion should not be set on objects to be created";
                 return Err(ApiError::new(500, "", why));
@@ -68,23 +73,29 @@ impl Write<'_> {
         let change = self.change(transaction, &*new, &encoded, results).await?;
         let is_deleted = matches!(change, Change::Delete { .. });
         // The decoded object either moves into the store's cache, or is kept for another attempt.
-        let (cached, kept) = if stored::is_cacheable(target) && !is_deleted {
+        let (for_cache, for_retry) = if stored::is_cacheable(target) && !is_deleted {
             (Some(new), None)
         } else {
             (None, Some(new))
         };
-        match transaction.commit(change, cached).await? {
+        match transaction.commit(change, for_cache).await? {
             Commit::At(revision) => done(self.as_returned(encoded, revision), revision, is_deleted),
+            // An update has lost against a concurrent write. The caller starts a new attempt.
             Commit::ObjectChanged(revision) if self.stored.is_some() => {
                 Ok(Step::Done(Outcome::ObjectChanged(revision)))
             }
+            // A create has found its name taken.
             Commit::ObjectChanged(_) => Err(ApiError::already_exists(
                 &target.resource_type,
                 &target.name,
             )),
-            Commit::DependencyChanged => kept
-                .map_or_else(|| self.decode(&encoded), Ok)
-                .map(Step::DependencyChanged),
+            Commit::DependencyChanged => {
+                let new = match for_retry {
+                    Some(new) => new,
+                    None => self.decode(&encoded)?,
+                };
+                Ok(Step::DependencyChanged(new))
+            }
         }
     }
 
@@ -97,46 +108,66 @@ impl Write<'_> {
         encoded: &Encoded,
         results: &mut WebhookResults,
     ) -> Result<Change, ApiError> {
-        let (key, meta) = (self.target.key(), new.meta());
+        let key = self.target.key();
         let expect = match &self.stored {
             Some(old) => Expect::At(old.entry.revision),
             None if self.writer.options.ignores_existing => Expect::Any,
             None => Expect::Absent,
         };
-        // `held` says whether anything, such as a finalizer, still delays the object's removal.
         if let Some(old) = self.old()
-            && meta.deletion_timestamp.is_some()
-            && meta.deletion_grace_period_seconds.unwrap_or(0) == 0
-            && !self.target.resource().held(new)
+            && self.is_ready_for_removal(new)
         {
             // Release the addresses and ports that were allocated to the object.
             allocate::release(&mut transaction.admission, old);
             return Ok(Change::Delete { key, expect });
         }
-        let resource_type = &self.target.resource_type;
-        let object = match &results.converted {
-            _ if !conversion::has_webhook(resource_type) || self.keeps_stored_version() => {
-                encoded.clone()
-            }
-            Some((json, converted)) if *json == encoded.json => converted.clone(),
-            _ => {
-                // Other writers in the namespace must not wait for the conversion webhook.
-                transaction.unlock_namespace();
-                let converted = conversion::for_storage(
-                    &self.writer.pipeline.converter,
-                    resource_type,
-                    encoded.clone(),
-                );
-                let converted = Box::pin(converted).await?;
-                results.converted = Some((encoded.json.clone(), converted.clone()));
-                converted
-            }
+        let needs_conversion =
+            conversion::has_webhook(&self.target.resource_type) && !self.keeps_stored_version();
+        let object = if needs_conversion {
+            self.convert_for_storage(transaction, encoded, results)
+                .await?
+        } else {
+            encoded.clone()
         };
         Ok(Change::Put {
             key,
             expect,
             object,
         })
+    }
+
+    /// Whether the object is terminating, and neither a grace period nor anything else, such as a
+    /// finalizer, delays its removal.
+    fn is_ready_for_removal(&self, new: &dyn Object) -> bool {
+        let meta = new.meta();
+        meta.deletion_timestamp.is_some()
+            && meta.deletion_grace_period_seconds.unwrap_or(0) == 0
+            && !self.target.resource().held(new)
+    }
+
+    /// Converts a custom resource to its storage version. The conversion webhook is not called if
+    /// an earlier attempt has already converted the same JSON.
+    async fn convert_for_storage(
+        &self,
+        transaction: &mut Transaction<'_>,
+        encoded: &Encoded,
+        results: &mut WebhookResults,
+    ) -> Result<Encoded, ApiError> {
+        if let Some((json, converted)) = &results.converted
+            && *json == encoded.json
+        {
+            return Ok(converted.clone());
+        }
+        // Other writers in the namespace must not wait for the conversion webhook.
+        transaction.unlock_namespace();
+        let webhook_call = conversion::for_storage(
+            &self.writer.pipeline.converter,
+            &self.target.resource_type,
+            encoded.clone(),
+        );
+        let converted = Box::pin(webhook_call).await?;
+        results.converted = Some((encoded.json.clone(), converted.clone()));
+        Ok(converted)
     }
 
     /// The JSON for the response. It has `revision` as its resourceVersion, except in a dry run.
@@ -155,8 +186,11 @@ impl Write<'_> {
         let new = self.target.resource().decode_stored(&encoded.json);
         let mut new = new.map_err(ApiError::internal)?;
         let meta = new.meta_mut();
+        // Undo the encoder's additions: managedFields, and a create's empty resourceVersion.
         meta.managed_fields = None;
-        meta.resource_version.take_if(|_| self.stored.is_none());
+        if self.stored.is_none() {
+            meta.resource_version = None;
+        }
         Ok(new)
     }
 }

@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use caravel_api::ApiError;
 use caravel_store::Snapshot;
+use serde_json::Value;
 
 use super::Write;
 use crate::admission::Operation;
@@ -16,13 +17,16 @@ use crate::write::Writer;
 use crate::write::request::{Origin, Request, Verb};
 use crate::write::stored::{self, Stored};
 
+/// An operation, with the webhooks and policies (the [`Review`]) that match it, if any do.
+type CachedReview<'w> = (Operation, Option<Box<Review<'w>>>);
+
 impl<'a> Write<'a> {
-    /// Starts one attempt to write an object. A [`Review`] holds the webhooks and policies that
-    /// match the write. `review` caches it for later attempts, together with its operation.
+    /// Starts one attempt to write an object. `review_cache` is `None` at the first attempt, and
+    /// saves later attempts the search for webhooks and policies.
     pub(super) async fn load<'w: 'a>(
         writer: &'a Writer<'w>,
         request: Request<'a>,
-        review: &'a mut Option<(Operation, Option<Box<Review<'w>>>)>,
+        review_cache: &'a mut Option<CachedReview<'w>>,
         snapshot: &Snapshot,
     ) -> Result<Self, ApiError> {
         let target = request.target;
@@ -34,40 +38,45 @@ impl<'a> Write<'a> {
             (Some(_), _) => Operation::Update,
             (None, Verb::Create) => Operation::Create,
             // An update that turns into a create needs the permission to create.
-            (None, Verb::UpdateOrCreate(authorize)) => authorize().map(|()| Operation::Create)?,
+            (None, Verb::UpdateOrCreate(authorize_create)) => {
+                authorize_create()?;
+                Operation::Create
+            }
             (None, Verb::Update) => {
                 return Err(ApiError::not_found(&target.resource_type, &target.name));
             }
         };
-        if review.as_ref().is_none_or(|(known, _)| *known != operation) {
-            // The last argument supplies the DeleteOptions, which only a deletion has.
-            *review = Some((
-                operation,
-                writer.review(target, operation, &Default::default)?,
-            ));
+        // The operation changes if the object was created or deleted since the last attempt.
+        let is_cached = matches!(&*review_cache, Some((cached, _)) if *cached == operation);
+        if !is_cached {
+            let no_delete_options = || Value::Null;
+            let found = writer.review(target, operation, &no_delete_options)?;
+            *review_cache = Some((operation, found));
         }
-        let review = review.as_ref().and_then(|(_, review)| review.as_deref());
+        let review = review_cache
+            .as_ref()
+            .and_then(|(_, found)| found.as_deref());
 
+        // Webhooks and policies see managedFields, which the store's cache of decoded objects
+        // omits.
+        let needs_managed_fields = request.reads_managed_fields || review.is_some();
         let mut stored = None;
         if let Some(entry) = entry {
             // Decoding a large object takes long, so such a request is moved off the async workers.
             offload::reserve(entry.json.len()).await;
-            // Webhooks and policies see managedFields, which the store's cache of decoded objects
-            // omits.
-            let needs_managed_fields = request.reads_managed_fields || review.is_some();
-            stored = Some(if needs_managed_fields || !stored::is_cacheable(target) {
+            stored = if needs_managed_fields || !stored::is_cacheable(target) {
+                let converter = &writer.pipeline.converter;
                 let json = entry.json.clone();
-                let json = conversion::from_storage(
-                    &writer.pipeline.converter,
-                    &target.resource_type,
-                    json,
-                )
-                .await?;
+                let json = conversion::from_storage(converter, &target.resource_type, json).await?;
                 let object = target.resource().decode_stored(&json);
-                Stored::whole(entry, json, object.map_err(ApiError::internal)?)
+                Some(Stored::whole(
+                    entry,
+                    json,
+                    object.map_err(ApiError::internal)?,
+                ))
             } else {
-                Stored::cached(target.resource(), entry)?
-            });
+                Some(Stored::cached(target.resource(), entry)?)
+            };
         }
         Ok(Self {
             writer,

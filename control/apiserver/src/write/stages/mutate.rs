@@ -1,5 +1,5 @@
 //! Runs mutating admission: first the built-in plugins, and then the policies and webhooks. If a
-//! policy or webhook changes the object, a second *round* of both follows.
+//! policy or webhook changes the object, both run again (see `mutate_in_rounds`).
 //!
 //! This stage runs before the kind's strategy resets the fields that clients may not set, such as
 //! the status of a new object. So a mutation cannot set those fields either.
@@ -39,6 +39,7 @@ impl Write<'_> {
         }
     }
 
+    /// Runs the built-in mutating plugins once.
     async fn run_plugins(&mut self, new: &mut dyn Object) -> Result<(), ApiError> {
         let mut admission = self.admission();
         lists::mutate(&mut admission, Some(&mut *new), self.old()).await?;
@@ -59,6 +60,14 @@ impl Write<'_> {
         Ok(())
     }
 
+    /// Alternates between the built-in plugins and the policies and webhooks, so that the plugins
+    /// see every change that a webhook makes. `Rounds::COUNT` is 2, so the longest sequence is:
+    ///
+    /// ```text
+    /// round 0   plugins, then all policies and webhooks
+    /// round 1   plugins, then the policies and webhooks that are due for reinvocation
+    /// round 2   plugins only
+    /// ```
     async fn mutate_in_rounds(
         &mut self,
         review: &Review<'_>,
@@ -66,16 +75,18 @@ impl Write<'_> {
     ) -> Result<(), ApiError> {
         let old = self.stored.as_ref().map(|stored| stored.object.clone());
         let mut rounds = Rounds::default();
+        // The write keeps managedFields apart from the object. Webhooks can see and change them, so
+        // they are put into the object here, and are taken out again after the loop.
         set_managed_fields(&mut **new, &self.managed_fields)?;
-        // The built-in plugins run before each round of webhooks and once after the last one, so
-        // that they see every change that a webhook makes.
         for round in 0..=Rounds::COUNT {
             let before = new.clone_object();
             self.run_plugins(&mut **new).await?;
-            let resource = self.target.resource();
-            if round == Rounds::COUNT {
+            let is_plugins_only_round = round == Rounds::COUNT;
+            if is_plugins_only_round {
                 break;
-            } else if !resource.same(&*before, &**new) {
+            }
+            let resource = self.target.resource();
+            if !resource.same(&*before, &**new) {
                 // Record the plugins' change, so that webhooks that ask for reinvocation run again.
                 rounds.changed();
             }
@@ -94,8 +105,8 @@ impl Write<'_> {
             *new = mutated;
         }
         // Decoding turns an empty managedFields list into `[{}]`, so `[{}]` means no entries.
-        let list = take_managed_fields(&mut **new)?.filter(|list| **list != *b"[{}]");
-        self.managed_fields = list.unwrap_or(EMPTY_MANAGED_FIELDS);
+        let entries = take_managed_fields(&mut **new)?.filter(|list| **list != *b"[{}]");
+        self.managed_fields = entries.unwrap_or(EMPTY_MANAGED_FIELDS);
         self.apply_defaults(&mut **new);
         // Check an update's preconditions again. For a create, this instead clears the metadata
         // that only the server may set.

@@ -18,18 +18,24 @@ use crate::write::request::{Edit, Origin, Verb};
 use crate::write::stored::Stored;
 
 impl Write<'_> {
+    /// Calls `edit`, and returns the new object. There are three cases: a create, an update of an
+    /// existing object, and an update or patch that creates a missing object.
     pub(super) fn patch(
         &mut self,
         verb: Verb<'_>,
         edit: &mut Edit<'_>,
     ) -> Result<Box<dyn Object>, ApiError> {
-        let (mut new, origin) = edit(self.stored.as_mut().map(Stored::current).as_ref())?;
+        let (mut new, origin) = {
+            let current = self.stored.as_mut().map(Stored::current);
+            edit(current.as_ref())?
+        };
         self.origin = origin;
         let meta = new.meta_mut();
         if matches!(verb, Verb::Create) {
             // A create with a resourceVersion is refused, but only after admission.
             self.is_create_with_version = non_empty(&meta.resource_version).is_some();
         } else if self.stored.is_none() {
+            // An update or a patch creates the object, under the name in the URL.
             ensure_name(meta, &self.target)?;
             // A PUT of a stale copy, which still has its UID, must not recreate a deleted object
             // that grants access, such as a Role.
@@ -38,11 +44,12 @@ impl Write<'_> {
                 check_uid(&self.target, meta.uid.as_deref(), "")?;
             }
         }
-        // Warn about *tolerated* fields, which Kubernetes refuses but Caravel accepts.
-        if !matches!(verb, Verb::Create) && origin != Origin::Server {
-            self.warnings = self.tolerated(meta);
-        }
+        // Warn about *tolerated* fields, which Kubernetes refuses but Caravel accepts: first in an
+        // update's metadata, and then in the fields of the object's kind.
         if origin != Origin::Server {
+            if !matches!(verb, Verb::Create) {
+                self.warnings = self.metadata_warnings(meta);
+            }
             let warnings = tolerated::warnings(&*new, self.old(), self.target.subresource);
             self.warnings.extend(warnings);
         }
@@ -56,11 +63,12 @@ impl Write<'_> {
     }
 
     /// Warns of metadata that earlier releases accepted in an update, although Kubernetes does not.
-    fn tolerated(&self, meta: &ObjectMeta) -> Vec<String> {
+    fn metadata_warnings(&self, meta: &ObjectMeta) -> Vec<String> {
         let old = self.old().map(Object::meta);
         let is_live = old.is_some_and(|old| old.deletion_timestamp.is_none());
         let needs_version =
             self.origin == Origin::Patch && !self.target.resource().allow_unconditional_update();
+        // Each row has a condition, and the warning for it.
         #[rustfmt::skip]
         let cases = [
             (old.is_none() && non_empty(&meta.uid).is_some(), "uid: ignored, because no object has it"),
@@ -86,6 +94,8 @@ impl Write<'_> {
     pub(super) fn check_identity(&self, meta: &mut ObjectMeta) -> Result<(), ApiError> {
         if let Some(stored) = &self.stored {
             ensure_name(meta, &self.target)?;
+            // The UID of a whole object is a precondition. If a patch changes the UID, validation
+            // refuses that later, as a change of an immutable field.
             if matches!(self.origin, Origin::Client | Origin::Server) {
                 check_uid(&self.target, meta.uid.as_deref(), &stored.entry.meta.uid)?;
             }
@@ -140,21 +150,23 @@ pub(crate) fn check_uid(
     wanted: Option<&str>,
     actual: &str,
 ) -> Result<(), ApiError> {
-    let Some(wanted) = wanted.filter(|uid| !uid.is_empty() && *uid != actual) else {
+    let wanted = wanted.unwrap_or_default();
+    if wanted.is_empty() || wanted == actual {
         return Ok(());
-    };
+    }
     let why =
         format!("Precondition failed: UID in precondition: {wanted}, UID in object meta: {actual}");
     Err(ApiError::conflict(&target.resource_type, &target.name, why))
 }
 
+/// Checks the resourceVersion as a precondition. A missing version, or 0, always passes.
 fn check_version(meta: &ObjectMeta, entry: &Entry, target: &Target) -> Result<(), ApiError> {
     let (resource_type, name) = (&target.resource_type, &target.name);
     let Some(version) = non_empty(&meta.resource_version) else {
         return Ok(());
     };
     match version.parse().map(Revision) {
-        Ok(revision) if [Revision(0), entry.revision].contains(&revision) => Ok(()),
+        Ok(revision) if revision == Revision(0) || revision == entry.revision => Ok(()),
         Ok(_) => Err(ApiError::stale(resource_type, name)),
         Err(_) => {
             let path = Path::new("metadata").child("resourceVersion");

@@ -2,7 +2,8 @@
 //! change, and the server fills in the fields whose values it assigns, such as the UID or a cluster
 //! IP. A [`Write`] is one attempt to create or update an object.
 //!
-//! Upstream: `PrepareForCreate` and `PrepareForUpdate`, with `BeginCreate` and `BeginUpdate` for allocations.
+//! Upstream: `PrepareForCreate` and `PrepareForUpdate`, with `BeginCreate` and `BeginUpdate` for
+//! allocations.
 
 use caravel_api::{ApiError, ObjectMetaExt, generate, time};
 use caravel_registry::Object;
@@ -20,21 +21,34 @@ use crate::write::transaction::Transaction;
 #[derive(Default)]
 pub(super) struct Identity {
     uid_and_time: Option<(String, Time)>,
-    /// A `generateName`, and the name that was generated from it.
-    generated: Option<(String, String)>,
+    generated: Option<GeneratedName>,
+}
+
+struct GeneratedName {
+    /// The `generateName` from which the name was generated.
+    prefix: String,
+    name: String,
 }
 
 impl Identity {
     /// The object's name. If it has only a `generateName`, a name is generated and remembered.
     pub(super) fn name(&mut self, meta: &ObjectMeta) -> String {
         let prefix = meta.generate_name.as_deref().unwrap_or_default();
-        self.generated
-            .take_if(|(known, _)| known != prefix || !meta.name().is_empty());
         if prefix.is_empty() || !meta.name().is_empty() {
+            self.generated = None;
             return meta.name().to_owned();
         }
-        let generate = || (prefix.to_owned(), generate::name(prefix));
-        self.generated.get_or_insert_with(generate).1.clone()
+        if let Some(generated) = &self.generated
+            && generated.prefix == prefix
+        {
+            return generated.name.clone();
+        }
+        let name = generate::name(prefix);
+        self.generated = Some(GeneratedName {
+            prefix: prefix.to_owned(),
+            name: name.clone(),
+        });
+        name
     }
 
     /// Makes the next attempt generate another name. Returns whether a name had been generated.
@@ -45,8 +59,10 @@ impl Identity {
     fn fill(&mut self, meta: &mut ObjectMeta) {
         let choose = || (generate::uid().to_string(), time::time(time::now()));
         let (uid, created) = self.uid_and_time.get_or_insert_with(choose).clone();
-        (meta.uid, meta.creation_timestamp) = (Some(uid), Some(created));
-        meta.name = Some(self.name(meta)).filter(|name| !name.is_empty());
+        meta.uid = Some(uid);
+        meta.creation_timestamp = Some(created);
+        let name = self.name(meta);
+        meta.name = if name.is_empty() { None } else { Some(name) };
     }
 }
 
@@ -54,12 +70,15 @@ impl Write<'_> {
     pub(super) fn prepare(&mut self, new: &mut dyn Object, identity: &mut Identity) {
         self.warnings.extend(dedup_owners(new.meta_mut()));
         let Some(old) = self.old() else {
+            // This is a create. The request's target takes the object's name, which may be new.
             identity.fill(new.meta_mut());
-            new.meta().name().clone_into(&mut self.target.to_mut().name);
-            return self.target.resource().prepare_create(new);
+            let target = self.target.to_mut();
+            new.meta().name().clone_into(&mut target.name);
+            self.target.resource().prepare_create(new);
+            return;
         };
-        // `Origin::Server` marks the server's own change of fields that no client may change, so
-        // its fields are not reset.
+        // With `Origin::Server`, the server changes fields that no client may change, so nothing is
+        // reset.
         if self.origin != Origin::Server {
             // Remove the autoscaler's scaled-to-zero annotation if the workload has replicas again.
             autoscaled::expire(&self.target, new, old);

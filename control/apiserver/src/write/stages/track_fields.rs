@@ -40,10 +40,16 @@ impl Writer<'_> {
 }
 
 impl Write<'_> {
+    /// Takes managedFields out of `new`, and computes `self.managed_fields`, in these steps:
+    ///
+    /// 1. `compare` encodes both objects once, to compute managedFields and to find respellings.
+    /// 2. If there are respellings, `respell` gives each such value one spelling in both objects.
+    /// 3. That can change `new`, so managedFields are then computed a second time.
     pub(super) fn track_fields(&mut self, new: &mut Box<dyn Object>) -> Result<(), ApiError> {
         let stored = self.stored.as_ref();
         let stored_managed_fields = stored.map_or(EMPTY_MANAGED_FIELDS, Stored::managed_fields);
         let sent_managed_fields = take_managed_fields(&mut **new)?;
+        // The server's own changes give no manager any fields.
         if self.origin == Origin::Server {
             self.managed_fields = sent_managed_fields.unwrap_or(stored_managed_fields);
             return Ok(());
@@ -57,14 +63,19 @@ impl Write<'_> {
             stored: &stored_managed_fields,
             sent: sent_managed_fields.as_deref(),
         };
+        // Returns the new managedFields, given the JSON of the old and the new object.
         let track = |old: Option<Node<'_>>, new: Node<'_>| match self.origin {
             Origin::Tracked => sent_managed_fields.clone().unwrap_or(EMPTY_MANAGED_FIELDS),
             _ => managed::track_update(old, new, lists, ty, &manager).into(),
         };
         let (mut managed_fields, mut respellings) = compare(stored, &**new, |old, new| {
             let is_built_in = resource_type.custom.is_none();
-            let respellings = is_built_in.then(|| equality::respellings(old, new, ty));
-            (track(old, new), respellings.unwrap_or_default())
+            let respellings = if is_built_in {
+                equality::respellings(old, new, ty)
+            } else {
+                Vec::new()
+            };
+            (track(old, new), respellings)
         })?;
         // Keep only the respellings in the part of the object that this write can own.
         respellings.retain(|respelling| manager.scope.contains(respelling.keys()));
@@ -100,16 +111,18 @@ fn respell(
     old: Option<&dyn Object>,
     new: &mut Box<dyn Object>,
 ) -> Result<Option<Box<dyn Object>>, ApiError> {
-    let old = old.filter(|_| respellings.iter().any(Respelling::changes_old));
-    let (mut old_value, mut value) = (
-        old.map(Object::to_value).unwrap_or_default(),
-        new.to_value(),
-    );
+    let mut old_value = match old {
+        Some(old) if respellings.iter().any(Respelling::changes_old) => Some(old.to_value()),
+        _ => None,
+    };
+    let mut new_value = new.to_value();
+    // This value stands in for an old object that needs no change.
+    let mut null = serde_json::Value::Null;
     for respelling in respellings {
-        respelling.resolve(&mut old_value, &mut value);
+        respelling.resolve(old_value.as_mut().unwrap_or(&mut null), &mut new_value);
     }
-    *new = resource.from_value(value).map_err(ApiError::internal)?;
-    Ok(old.and_then(|_| resource.from_value(old_value).ok()))
+    *new = resource.from_value(new_value).map_err(ApiError::internal)?;
+    Ok(old_value.and_then(|value| resource.from_value(value).ok()))
 }
 
 /// Builds a `Tape`, which is an index for walking JSON without decoding it.

@@ -34,9 +34,9 @@ impl Write<'_> {
         // `review` runs the webhooks and policies that match this write. In a retry, they run again
         // only if the object differs from the object that they accepted, for example in its cluster
         // IP.
-        let is_unchanged = |accepted: &dyn Object| resource.same(accepted, new);
+        let equals_new = |accepted: &dyn Object| resource.same(accepted, new);
         if let Some(review) = self.review
-            && !results.validated.as_deref().is_some_and(is_unchanged)
+            && !results.validated.as_deref().is_some_and(equals_new)
         {
             let mut with_managed_fields = new.clone_object();
             set_managed_fields(&mut *with_managed_fields, &self.managed_fields)?;

@@ -129,15 +129,15 @@ async fn every_request_leaves_a_record() {
         "ResponseStarted watch /api/v1/namespaces?watch=1&resourceVersion=0 admin - 200 allow",
     ];
     let all = lines(&path, want.len()).await;
-    for (got, want) in all.iter().zip(want) {
+    for (got, expected) in all.iter().zip(want) {
         // The result for `/readyz` is not checked. It depends on the default RBAC roles, which this
         // server lacks.
-        if !want.contains("/readyz") {
-            assert_eq!(got, want);
+        if !expected.contains("/readyz") {
+            assert_eq!(got, expected);
         }
     }
     drop(watch);
-    let end = lines(&path, 7).await.pop().unwrap();
+    let end = lines(&path, want.len() + 1).await.pop().unwrap();
     assert_eq!(
         end,
         "ResponseComplete watch /api/v1/namespaces?watch=1&resourceVersion=0 admin - 200 allow"
@@ -146,7 +146,7 @@ async fn every_request_leaves_a_record() {
     let body = http_body_util::StreamBody::new(futures::stream::pending()).boxed_unsync();
     let abandoned = request("POST", namespaces, admin(), generated_name).map(|_| body);
     assert!(api.handle(abandoned).now_or_never().is_none());
-    let end = lines(&path, 8).await.pop().unwrap();
+    let end = lines(&path, want.len() + 2).await.pop().unwrap();
     assert_eq!(
         end,
         "ResponseComplete create /api/v1/namespaces admin - - allow"

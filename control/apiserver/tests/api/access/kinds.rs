@@ -72,7 +72,9 @@ async fn approving_and_signing_are_separate_rights_on_the_signer() {
     let (authority, csrs) = (authority(), "/apis/certificates.k8s.io/v1/certificatesigningrequests");
     let api = &server(authority.clone(), None).await;
     grant(api, "*", "certificatesigningrequests certificatesigningrequests/approval certificatesigningrequests/status clustertrustbundles", "").await;
-    let request = |name: &str, signer: &str| json!({"metadata": {"name": "r"}, "spec": {"request": ByteString(signing_request(name).unwrap().1.into()),
+    let csr_pem = |name: &str| { let (_key, csr) = signing_request(name).unwrap(); ByteString(csr.into()) };
+    // The request claims to come from `root`. The server must replace that with jane's identity.
+    let request = |name: &str, signer: &str| json!({"metadata": {"name": "r"}, "spec": {"request": csr_pem(name),
         "signerName": signer, "usages": ["client auth"], "username": "root", "groups": ["system:masters"]}});
     assert_as_jane(api, "POST", csrs, &request("caravel:server:1", "kubernetes.io/kube-apiserver-client"), 403, "reserved for servers").await;
     assert_as_jane(api, "POST", csrs, &request("a", "e.com/s"), 201, r#""groups":["system:authenticated"]"#).await;
@@ -80,8 +82,10 @@ async fn approving_and_signing_are_separate_rights_on_the_signer() {
     let (approval, status) = (&format!("{csrs}/r/approval"), &format!("{csrs}/r/status"));
     let approved = json!({"status": {"conditions": [{"type": "Approved", "status": "True"}]}});
     let signed = json!({"status": {"certificate": ByteString(authority.ca_pem().into())}});
+    // Permissions on the subresources are not enough. Each action needs its verb on the signer.
     assert_as_jane(api, "PATCH", approval, &approved, 403, "not permitted to approve").await;
     assert_as_jane(api, "PATCH", status, &signed, 403, "not permitted to sign").await;
+    // The permission to sign does not let jane approve through the `status` subresource.
     grant(api, "sign", "signers", "e.com/s").await;
     assert_as_jane(api, "PATCH", status, &approved, 422, "may not add a condition").await;
     grant(api, "approve", "signers", "e.com/*").await;
@@ -92,6 +96,7 @@ async fn approving_and_signing_are_separate_rights_on_the_signer() {
     // A change of the spec is ignored.
     assert_as_jane(api, "PATCH", &format!("{csrs}/r"), &json!({"spec": {"username": "root"}}), 200, r#""username":"jane""#).await;
 
+    // A ClusterTrustBundle for a signer needs a third verb, `attest`.
     let bundles = "/apis/certificates.k8s.io/v1/clustertrustbundles";
     let bundle = json!({"metadata": {"name": "e.com:s:a"}, "spec": {"signerName": "e.com/s", "trustBundle": authority.ca_pem()}});
     assert_as_jane(api, "POST", bundles, &bundle, 403, "not permitted to attest").await;
@@ -105,12 +110,16 @@ async fn admin_access_allocation_and_device_state_need_their_own_rights() {
     let (api, claims) = (&with_default_namespace(server(authority(), None).await).await, "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims");
     grant(api, "*", "resourceclaims resourceclaims/status", "").await;
     let claim = json!({"metadata": {"name": "c"}, "spec": {"devices": {"requests": [{"name": "r", "exactly": {"deviceClassName": "gpu", "adminAccess": true}}]}}});
+    // Admin access is allowed only in a namespace that has the label for it.
     assert_as_jane(api, "POST", claims, &claim, 422, "admin access to devices requires").await;
     as_admin(api, "PATCH", "merge:/api/v1/namespaces/default", r#"{"metadata": {"labels": {"resource.kubernetes.io/admin-access": "true"}}}"#).await;
+    // The created claim has the default `allocationMode`.
     assert_as_jane(api, "POST", claims, &claim, 201, "ExactCount").await;
 
     let (status, device) = (&format!("{claims}/c/status"), json!({"request": "r", "driver": "d", "pool": "p", "device": "x"}));
     let (allocated, reported) = (json!({"status": {"allocation": {"devices": {"results": [device]}}}}), json!({"status": {"devices": [device]}}));
+    // Writing the allocation needs a permission on `binding`, and reporting a device's state needs
+    // one on `driver`.
     assert_as_jane(api, "PATCH", status, &allocated, 422, "resourceclaims/binding").await;
     grant(api, "patch", "resourceclaims/binding", "").await;
     assert_as_jane(api, "PATCH", status, &allocated, 200, "").await;
@@ -130,7 +139,7 @@ async fn a_quota_counts_the_devices_that_claims_request() {
     post(api, quotas, json!({"metadata": {"name": "q"}, "spec": {"hard": {name: "4"}}})).await;
     as_admin(api, "PATCH", &format!("merge:{quotas}/q/status"), &json!({"status": {"used": {name: "0"}}}).to_string()).await;
     // The quota allows 4 devices. `All` exceeds that, and `firstAvailable` counts as its largest
-    // choice, 3.
+    // choice, 3. The third claim takes the last device, so the fourth is refused.
     let choice = |name: &str, count: i32| json!({"name": name, "deviceClassName": "gpu", "count": count});
     for (request, code) in [
         (json!({"name": "r", "exactly": {"deviceClassName": "gpu", "allocationMode": "All"}}), 403),
@@ -153,11 +162,13 @@ async fn flow_control_objects_apply_to_the_next_request() {
     let schema = post(api, &format!("{FLOW}/flowschemas"), json!({"metadata": {"name": "s"}, "spec": {"priorityLevelConfiguration": {"name": "l"}, "rules": [rule]}})).await;
     // A FlowSchema is ignored while its priority level does not exist.
     assert_as_jane(api, "GET", "/api/v1/pods", none, 200, "").await;
+    // A level without seats rejects jane's pod lists. Her node lists do not match the FlowSchema.
     let reject_all = json!({"nominalConcurrencyShares": 0, "borrowingLimitPercent": 0, "limitResponse": {"type": "Reject"}});
     post(api, &format!("{FLOW}/prioritylevelconfigurations"), json!({"metadata": {"name": "l"}, "spec": {"type": "Limited", "limited": reject_all}})).await;
     let headers = assert_as_jane(api, "GET", "/api/v1/pods", none, 429, "TooManyRequests").await;
     assert_eq!(schema["metadata"]["uid"], headers["x-kubernetes-pf-flowschema-uid"].to_str().unwrap());
     assert_as_jane(api, "GET", "/api/v1/nodes", none, 200, "").await;
+    // Giving the level a share, and deleting the FlowSchema, must each take effect at once.
     as_admin(api, "PATCH", &format!("merge:{FLOW}/prioritylevelconfigurations/l"), r#"{"spec": {"limited": {"nominalConcurrencyShares": 1}}}"#).await;
     assert_as_jane(api, "GET", "/api/v1/pods", none, 200, "").await;
     as_admin(api, "DELETE", &format!("{FLOW}/flowschemas/s"), "").await;
@@ -167,6 +178,7 @@ async fn flow_control_objects_apply_to_the_next_request() {
 #[tokio::test]
 async fn component_statuses_and_the_timeout_parameter() {
     let api = server(authority(), None).await;
+    // The last two columns are a JSON pointer into the response, and the value expected there.
     #[rustfmt::skip]
     let cases = [
         ("GET", "componentstatuses", 200, "/items/2/metadata/name", "scheduler"),

@@ -20,6 +20,8 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::runtime::Handle;
 
+/// The UID of a machine whose node has never been revoked.
+const FIRST_UID: &str = "";
 const WATCH: &str = "/api/v1/services?watch=true";
 const WEBSOCKET: &str = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n";
 
@@ -130,16 +132,17 @@ async fn get(
     let mut stream = server.connect_as(certificate, b"http/1.1").await;
     let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n{bearer}{headers}\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut line = [0; 12];
+    let mut line = [0; "HTTP/1.1 200".len()];
     stream.read_exact(&mut line).await.unwrap();
-    (String::from_utf8_lossy(&line[9..]).into_owned(), stream)
+    let code = &line["HTTP/1.1 ".len()..];
+    (String::from_utf8_lossy(code).into_owned(), stream)
 }
 
 #[tokio::test]
 async fn only_credentials_issued_since_the_last_revocation_are_valid() {
     let server = start().await;
-    let other = credentials(&server, "b", "").await;
-    let first = credentials(&server, "a", "").await;
+    let other = credentials(&server, "b", FIRST_UID).await;
+    let first = credentials(&server, "a", FIRST_UID).await;
     revoke(&server, "second").await;
     let second = credentials(&server, "a", "second").await;
     revoke(&server, "third").await;
@@ -166,7 +169,7 @@ async fn only_credentials_issued_since_the_last_revocation_are_valid() {
 async fn a_revocation_aborts_open_requests() {
     let server = start().await;
     let mut open = Vec::new();
-    for credential in credentials(&server, "a", "").await {
+    for credential in credentials(&server, "a", FIRST_UID).await {
         for (path, headers, expected) in [
             (WATCH, "", "200"),
             (WATCH, WEBSOCKET, "101"),

@@ -22,7 +22,7 @@ use crate::server as test_server;
 const ELSEWHERE: &str = "said-only-elsewhere";
 /// The key prefix of IPAddresses. These are cluster-scoped, but the server rightly creates one when
 /// the owner creates a Service.
-const ALLOCATED: &str = "/registry/networking.k8s.io/ipaddresses/";
+const IP_ADDRESSES: &str = "/registry/networking.k8s.io/ipaddresses/";
 
 /// Writes an object directly to the store, without authorization or validation.
 async fn put(
@@ -99,12 +99,12 @@ async fn bind(api: &ApiServer, role: &str) {
 }
 
 /// The revision of every object outside the namespace `mine`.
-fn outside(api: &ApiServer) -> BTreeMap<Key, Revision> {
+fn revisions_outside(api: &ApiServer) -> BTreeMap<Key, Revision> {
     let snapshot = api.store().snapshot();
     let entries = snapshot.list(&KeyRange::prefix("/registry/"));
     entries
         .filter(|entry| {
-            entry.meta.namespace != "mine" && !entry.key.as_str().starts_with(ALLOCATED)
+            entry.meta.namespace != "mine" && !entry.key.as_str().starts_with(IP_ADDRESSES)
         })
         .map(|entry| (entry.key.clone(), entry.revision))
         .collect()
@@ -186,7 +186,7 @@ async fn send_as_owner(
 async fn try_everything(role: &str) -> usize {
     let api = cluster().await;
     bind(&api, role).await;
-    let before = outside(&api);
+    let before = revisions_outside(&api);
     let mut revision = api.store().snapshot().revision();
     let mut allowed = 0;
     for resource_type in KINDS.iter().copied() {
@@ -221,7 +221,7 @@ async fn try_everything(role: &str) -> usize {
                     continue;
                 }
                 assert_eq!(
-                    outside(&api),
+                    revisions_outside(&api),
                     before,
                     "{role} wrote outside its namespace with {method} {path}: {status} {response_body}"
                 );

@@ -38,15 +38,16 @@ impl ResolvesClientCert for FrontProxy {
 /// number. The status is 401 if the connection's client certificate is no longer trusted.
 async fn backend(authority: Arc<Authority>) -> u16 {
     let issued = authority.issue_server(&[], &[]).unwrap();
-    let config = tls::server_config(&issued.cert_pem, &issued.key_pem).unwrap();
-    let acceptor = tokio_rustls::TlsAcceptor::from(config);
+    let tls_config = tls::server_config(&issued.cert_pem, &issued.key_pem).unwrap();
+    let acceptor = tokio_rustls::TlsAcceptor::from(tls_config);
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     caravel_host::spawn(async move {
         for number in 1..=i32::MAX {
             let (stream, _) = listener.accept().await.unwrap();
             let stream = acceptor.accept(stream).await.unwrap();
-            let chain = stream.get_ref().1.peer_certificates().unwrap().to_vec();
+            let (_, tls_session) = stream.get_ref();
+            let chain = tls_session.peer_certificates().unwrap().to_vec();
             let authority = authority.clone();
             let service = hyper::service::service_fn(move |_| {
                 let is_trusted = authority.cas().front_proxy.accepts(&chain);
@@ -66,15 +67,15 @@ async fn backend(authority: Arc<Authority>) -> u16 {
 #[tokio::test]
 async fn a_connection_is_not_reused_after_its_ca_is_rotated() {
     let authority = authority();
-    let mut config = config(Store::memory().await.unwrap(), authority.clone(), None);
+    let mut api_config = config(Store::memory().await.unwrap(), authority.clone(), None);
     // The proxy also uses this TLS configuration for aggregated API servers.
-    config.leader.tls = ClientConfig::builder_with_provider(tls::provider())
+    api_config.leader.tls = ClientConfig::builder_with_provider(tls::provider())
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_root_certificates(RootCertStore::empty())
         .with_client_cert_resolver(Arc::new(FrontProxy(authority.clone())))
         .into();
-    let api = with_default_namespace(ApiServer::new(config).unwrap()).await;
+    let api = with_default_namespace(ApiServer::new(api_config).unwrap()).await;
     let port = backend(authority.clone()).await;
     for (path, name, spec) in [
         (
@@ -94,14 +95,15 @@ async fn a_connection_is_not_reused_after_its_ca_is_rotated() {
         assert_eq!(code, 201, "{body}");
     }
     let get = || as_admin(&api, "GET", "/apis/toys.example/v1/toys", "");
-    assert_eq!(get().await, (200, json!(1)));
-    assert_eq!(get().await, (200, json!(1)), "the connection is pooled");
+    let ok_on_connection = |number: i32| (200, json!(number));
+    assert_eq!(get().await, ok_on_connection(1));
+    assert_eq!(get().await, ok_on_connection(1), "the connection is pooled");
 
     // A rotation first adds new CAs, and later (`finished`) stops trusting the old ones. Each step
     // must lead to a new connection.
     let rotated = authority.rotated().unwrap();
     authority.replace(&rotated).unwrap();
-    assert_eq!(get().await, (200, json!(2)));
+    assert_eq!(get().await, ok_on_connection(2));
     authority.replace(&rotated.finished()).unwrap();
-    assert_eq!(get().await, (200, json!(3)));
+    assert_eq!(get().await, ok_on_connection(3));
 }

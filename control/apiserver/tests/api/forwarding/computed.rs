@@ -28,9 +28,12 @@ use tokio_util::sync::CancellationToken;
 )]
 use crate::server as test_server;
 
-/// A computed group whose kind `Toy` has two objects in every namespace. The string names the
-/// server. It appears in each toy's field `where`, and as a subresource in discovery.
-struct Toys(&'static str);
+/// A computed group whose kind `Toy` has two objects in every namespace.
+struct Toys {
+    /// Shows which server has answered. It appears in each toy's field `where`, and as a
+    /// subresource in discovery.
+    server_name: &'static str,
+}
 
 const COLUMN: Column = Column {
     name: "Name",
@@ -52,7 +55,7 @@ impl ComputedApi for Toys {
 
     fn resources(&self, _: &str) -> Vec<ApiResource> {
         vec![ApiResource {
-            name: format!("toys/{}", self.0).into(),
+            name: format!("toys/{}", self.server_name).into(),
             singular_name: "",
             namespaced: true,
             kind: "Toy",
@@ -66,10 +69,11 @@ impl ComputedApi for Toys {
 
     async fn answer(&self, request: &ComputedRequest<'_>) -> Result<ComputedResponse, ApiError> {
         let toy = |name: &str| {
-            let object = json!({"metadata": {"name": name, "namespace": request.namespace}, "where": self.0, "sub": request.subresource});
+            let object = json!({"metadata": {"name": name, "namespace": request.namespace}, "where": self.server_name, "sub": request.subresource});
             Item::new(&object, vec![name.into()])
         };
         match request.name {
+            // A request without a name is a list. `fields` refuses selectors on any other field.
             "" => {
                 request.fields(&["metadata.name"])?;
                 Ok(
@@ -106,7 +110,7 @@ fn server(
     leader_location: LeaderLocation,
 ) -> Arc<ApiServer> {
     let mut config = test_server::config(store.clone(), authority.clone(), None);
-    config.computed = vec![Arc::new(Toys(name))];
+    config.computed = vec![Arc::new(Toys { server_name: name })];
     config.leader = Leader {
         locate: Arc::new(move || leader_location),
         address: Arc::new(|_| None),
@@ -130,8 +134,10 @@ fn proxy_tls(authority: &Authority) -> Arc<rustls::ClientConfig> {
     Arc::new(config.unwrap())
 }
 
-/// Sends a request as `user`, or anonymously if that is empty. Returns the body of a successful
-/// response, and `[status code, message]` for an error.
+const ANONYMOUS: &str = "";
+
+/// Sends a request as `user`. Returns the body of a successful response, and the JSON array
+/// `[status code, message]` for an error.
 async fn send_as(
     api: &Arc<ApiServer>,
     user: &str,
@@ -141,7 +147,7 @@ async fn send_as(
 ) -> Value {
     let user = match user {
         "admin" => UserInfo::new(user, &["system:masters", "system:authenticated"]),
-        "" => UserInfo::anonymous(),
+        ANONYMOUS => UserInfo::anonymous(),
         user => UserInfo::new(user, &["system:authenticated"]),
     };
     let request = Request::builder().method(method).uri(path);
@@ -162,10 +168,17 @@ const AGGREGATED_DISCOVERY: &str =
     "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 const ROOT: &str = "/apis/toys.example/v1";
 
+/// The entry of `toys.example/v1` in aggregated discovery, in which that group comes last.
+async fn discovered_toys_version(api: &Arc<ApiServer>) -> Value {
+    let groups = send_as(api, "admin", "GET", "/apis", AGGREGATED_DISCOVERY).await;
+    let toys_group = groups["items"].as_array().unwrap().last().unwrap();
+    toys_group["versions"][0].clone()
+}
+
 #[tokio::test]
 async fn a_follower_gives_the_same_responses_as_the_leader() {
     let stop = CancellationToken::new();
-    let _end = stop.clone().drop_guard();
+    let _stop_on_drop = stop.clone().drop_guard();
     for api in leader_and_follower(&stop).await {
         let get = async |user, path: &str, accept| {
             send_as(&api, user, "GET", &format!("{ROOT}{path}"), accept).await
@@ -227,7 +240,7 @@ async fn a_follower_gives_the_same_responses_as_the_leader() {
                 ]),
             ),
             (
-                "",
+                ANONYMOUS,
                 "GET",
                 "/toys",
                 json!([
@@ -239,21 +252,14 @@ async fn a_follower_gives_the_same_responses_as_the_leader() {
             let got = send_as(&api, user, method, &format!("{ROOT}{path}"), JSON).await;
             assert_eq!(got, expected, "{user} {method} {path}");
         }
-        let found = get("admin", "", JSON).await;
-        assert_eq!(found["resources"][0]["name"], "toys/leader");
-        let groups = send_as(&api, "admin", "GET", "/apis", JSON).await;
-        let named = |group: &&Value| group["name"] == "toys.example";
-        assert!(
-            groups["groups"]
-                .as_array()
-                .unwrap()
-                .iter()
-                .any(|g| named(&g))
-        );
-        let groups = send_as(&api, "admin", "GET", "/apis", AGGREGATED_DISCOVERY).await;
-        let last = groups["items"].as_array().unwrap().last().unwrap();
-        assert_eq!(last["versions"][0]["freshness"], "Current");
-        let toys = &last["versions"][0]["resources"][0];
+        let discovery = get("admin", "", JSON).await;
+        assert_eq!(discovery["resources"][0]["name"], "toys/leader");
+        let group_list = send_as(&api, "admin", "GET", "/apis", JSON).await;
+        let groups = group_list["groups"].as_array().unwrap();
+        assert!(groups.iter().any(|group| group["name"] == "toys.example"));
+        let version = discovered_toys_version(&api).await;
+        assert_eq!(version["freshness"], "Current");
+        let toys = &version["resources"][0];
         assert_eq!(toys["subresources"][0]["subresource"], "leader");
     }
 }
@@ -269,16 +275,14 @@ async fn requests_get_503_without_a_reachable_leader() {
         let api = server(&store, &authority, "other", leader_location);
         let got = send_as(&api, "admin", "GET", &format!("{ROOT}/toys"), JSON).await;
         assert_eq!(got[0], 503, "{leader_location:?} {got}");
-        let groups = send_as(&api, "admin", "GET", "/apis", AGGREGATED_DISCOVERY).await;
-        let last = groups["items"].as_array().unwrap().last().unwrap();
-        assert_eq!(last["versions"][0]["freshness"], "Stale");
+        assert_eq!(discovered_toys_version(&api).await["freshness"], "Stale");
     }
 }
 
 #[tokio::test]
 async fn a_request_is_not_forwarded_twice() {
     let stop = CancellationToken::new();
-    let _end = stop.clone().drop_guard();
+    let _stop_on_drop = stop.clone().drop_guard();
     let [_leader, follower] = leader_and_follower(&stop).await;
     for (is_forwarded, expected) in [(false, 200), (true, 503)] {
         let admin = UserInfo::new("admin", &["system:masters", "system:authenticated"]);
@@ -310,12 +314,8 @@ async fn an_add_on_inherits_nothing_from_the_built_in_api_service() {
         let api = test_server::server(test_server::authority(), None).await;
         let built_in = object(caravel_registry::aggregation::MANAGED, 100, Value::Null);
         let path = format!("{ALL}?fieldManager=kube-apiserver");
-        assert_eq!(
-            crate::support::ask::as_admin(&api, "POST", &path, &built_in)
-                .await
-                .0,
-            201
-        );
+        let (code, _) = crate::support::ask::as_admin(&api, "POST", &path, &built_in).await;
+        assert_eq!(code, 201);
         for (patch_type, priority) in patches {
             let add_on = object("app", *priority, json!({"namespace": "a", "name": "b"}));
             let path = format!("{patch_type}:{ALL}/v1.toys.example?fieldManager=add-on");
@@ -325,10 +325,9 @@ async fn an_add_on_inherits_nothing_from_the_built_in_api_service() {
                 json!({"app": "true"}),
                 "{stored}"
             );
-            assert!(
-                *patch_type == "merge" || !stored.to_string().contains("kube-apiserver"),
-                "{stored}"
-            );
+            if *patch_type == "apply" {
+                assert!(!stored.to_string().contains("kube-apiserver"), "{stored}");
+            }
         }
     }
 }

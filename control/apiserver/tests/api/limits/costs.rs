@@ -33,6 +33,8 @@ const COLUMNS: [&str; 7] = [
     "allocations",
     "KiB",
 ];
+/// The number of leading columns that count passes.
+const PASS_COLUMNS: usize = 5;
 type Cost = [usize; COLUMNS.len()];
 
 /// The expected cost of each operation, in the order of `COLUMNS`. The numbers of passes must match
@@ -114,7 +116,8 @@ fn agrees(measured: Cost, expected: Cost) -> bool {
     let is_near = |column: usize| {
         measured[column].abs_diff(expected[column]) <= expected[column].div_ceil(10)
     };
-    measured[..5] == expected[..5] && is_near(5) && is_near(6)
+    measured[..PASS_COLUMNS] == expected[..PASS_COLUMNS]
+        && (PASS_COLUMNS..COLUMNS.len()).all(is_near)
 }
 
 fn admin() -> UserInfo {
@@ -217,6 +220,7 @@ async fn renewal(api: &Arc<ApiServer>, costs: &mut Costs, round: usize) {
     costs.measure("renew a Lease", send(api, patch)).await;
 }
 
+/// Gets one pod, and lists the 27 pods that the rounds of `writes` have created.
 async fn reads(api: &Arc<ApiServer>, costs: &mut Costs) {
     let one = format!("{PODS}/json-0");
     for (operation, path, format) in [

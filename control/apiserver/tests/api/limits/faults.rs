@@ -107,17 +107,22 @@ fn post(body: Body) -> Request<Body> {
         .unwrap()
 }
 
-/// A body of these chunks, where `Err` is a read error. If `endless`, the body stalls after the
-/// last chunk instead of ending.
-fn pieces(pieces: Vec<Result<&'static str, &'static str>>, endless: bool) -> Body {
+/// The behaviour of a body after its last piece.
+#[derive(Clone, Copy)]
+enum Then {
+    Stalls,
+    Ends,
+}
+
+/// A body of these pieces, where `Err` is a read error.
+fn body_of(pieces: Vec<Result<&'static str, &'static str>>, then: Then) -> Body {
     let pieces = stream::iter(pieces).map(|piece| match piece {
         Ok(text) => Ok(Frame::data(Bytes::from_static(text.as_bytes()))),
         Err(why) => Err(BoxError::from(why)),
     });
-    if endless {
-        StreamBody::new(pieces.chain(stream::pending())).boxed_unsync()
-    } else {
-        StreamBody::new(pieces).boxed_unsync()
+    match then {
+        Then::Stalls => StreamBody::new(pieces.chain(stream::pending())).boxed_unsync(),
+        Then::Ends => StreamBody::new(pieces).boxed_unsync(),
     }
 }
 
@@ -136,20 +141,20 @@ const NAMESPACE: &str = r#"{"apiVersion":"v1","kind":"Namespace","metadata":{"na
 async fn unfinished_bodies_are_refused_and_create_nothing() {
     let api = test_server::server(test_server::authority(), None).await;
     for (what, body, want) in [
-        ("never arrives", pieces(vec![], true), 408),
+        ("never arrives", body_of(vec![], Then::Stalls), 408),
         (
             "stops halfway",
-            pieces(vec![Ok(&NAMESPACE[..20])], true),
+            body_of(vec![Ok(&NAMESPACE[..20])], Then::Stalls),
             408,
         ),
         (
             "has a complete object, but does not end",
-            pieces(vec![Ok(NAMESPACE)], true),
+            body_of(vec![Ok(NAMESPACE)], Then::Stalls),
             408,
         ),
         (
             "is cut off",
-            pieces(vec![Ok(NAMESPACE), Err("reset")], false),
+            body_of(vec![Ok(NAMESPACE), Err("reset")], Then::Ends),
             400,
         ),
     ] {
@@ -220,6 +225,7 @@ async fn deep_nesting_and_yaml_bombs_are_refused() {
             r#"{{"apiVersion":"v1","kind":"Namespace","metadata":{{"name":"half"}},"x":{member}}}"#
         )
     };
+    // For example, `deep("[", "]", 3)` is `[[[]]]`.
     let deep = |open: &str, close: &str, depth: usize| {
         format!("{}{}", open.repeat(depth), close.repeat(depth))
     };
@@ -238,6 +244,8 @@ async fn deep_nesting_and_yaml_bombs_are_refused() {
     let created = status(&api, post(full_body(NAMESPACE))).await;
     assert_eq!(created.0, 201, "{}", created.1);
     let patched = "/api/v1/namespaces/half?fieldManager=me";
+    // The bodies go to every parser that a request can reach. Each must refuse its body, instead of
+    // overflowing the stack or exhausting the memory.
     for (method, kind, uri, body) in [
         (
             "POST",
@@ -374,6 +382,8 @@ async fn clients_that_stop_reading_hold_little_memory_and_are_disconnected() {
     write_large_map(&served.api, "a", 0).await;
     write_large_map(&served.api, "b", 0).await;
     let mut stuck = Vec::new();
+    // Keep replacing the two ConfigMaps. In every eighth round, another client starts a watch or a
+    // list, and never reads the response.
     for round in 1..80 {
         if round % 8 == 0 {
             let query = ["?watch=1", "", "?watch=1&resourceVersion=0"][round / 8 % 3];
@@ -394,6 +404,7 @@ async fn clients_that_stop_reading_hold_little_memory_and_are_disconnected() {
         "{superseded_mb} MB of old objects are kept for {} clients",
         stuck.len()
     );
+    // After 90 seconds, the server must have closed every stalled connection.
     tokio::time::sleep(Duration::from_secs(90)).await;
     tokio::time::resume();
     for mut stream in stuck {
@@ -423,6 +434,8 @@ async fn an_unread_http2_stream_is_reset_without_closing_its_connection() {
         let request = Request::get(uri).body(http_body_util::Empty::<Bytes>::new());
         sender.send_request(request.unwrap()).await.unwrap()
     };
+    // The watch's first event is larger than the stream's window of 64 KiB, and is never read.
+    // Other requests on the same connection must keep working while the server resets the watch.
     let stuck = get(&format!("{CONFIG_MAPS}?watch=1")).await;
     for _ in 0..90 {
         tokio::time::sleep(Duration::from_secs(1)).await;

@@ -46,6 +46,8 @@ fn call(method: &str, peer: Peer, body: Body) -> Request<Body> {
     request.extension(peer).body(body).unwrap()
 }
 
+const PREFIX_BYTES: usize = 5;
+
 /// The prefix of an uncompressed gRPC message of this length.
 fn prefix(length: usize) -> Vec<u8> {
     [&[0][..], &u32::try_from(length).unwrap().to_be_bytes()].concat()
@@ -54,16 +56,35 @@ fn prefix(length: usize) -> Vec<u8> {
 /// An anonymous gRPC call is refused if its message is too large, or does not arrive in time.
 #[tokio::test(start_paused = true)]
 async fn anonymous_grpc_messages_have_a_size_limit_and_a_deadline() {
+    const DEADLINE_EXCEEDED: &str = "4";
+    const PERMISSION_DENIED: &str = "7";
+    const RESOURCE_EXHAUSTED: &str = "8";
+    const UNAUTHENTICATED: &str = "16";
     let (api, _) = server().await;
-    // Each call announces a message of `length` bytes, and never sends it. The gRPC statuses are 4
-    // (DEADLINE_EXCEEDED), 7 (PERMISSION_DENIED), 8 (RESOURCE_EXHAUSTED) and 16 (UNAUTHENTICATED).
+    // Each call announces a message of `length` bytes, and never sends it.
     for (method, length, status) in [
-        ("/caravel.cluster.v1.Objects/ApplyObject", 100_000, "16"),
-        ("/caravel.cluster.v1.Objects/ApplyObject", 100, "4"),
-        ("/caravel.cluster.v1.Join/SignNode", 100_000, "8"),
-        ("/caravel.cluster.v1.Cluster/Members", 100, "7"),
-        ("/grpc.health.v1.Health/Watch", 100_000, "8"),
-        ("/grpc.health.v1.Health/Check", 100, "4"),
+        (
+            "/caravel.cluster.v1.Objects/ApplyObject",
+            100_000,
+            UNAUTHENTICATED,
+        ),
+        (
+            "/caravel.cluster.v1.Objects/ApplyObject",
+            100,
+            DEADLINE_EXCEEDED,
+        ),
+        (
+            "/caravel.cluster.v1.Join/SignNode",
+            100_000,
+            RESOURCE_EXHAUSTED,
+        ),
+        (
+            "/caravel.cluster.v1.Cluster/Members",
+            100,
+            PERMISSION_DENIED,
+        ),
+        ("/grpc.health.v1.Health/Watch", 100_000, RESOURCE_EXHAUSTED),
+        ("/grpc.health.v1.Health/Check", 100, DEADLINE_EXCEEDED),
     ] {
         let response = api
             .handle(call(method, anonymous(), unfinished(prefix(length))))
@@ -118,8 +139,8 @@ async fn a_large_grpc_list_is_sent_in_several_frames() {
     let pieces = Vec::from_iter(frames.iter().filter_map(Frame::data_ref).cloned());
     assert!(pieces.iter().all(|piece| piece.len() < 100_000));
     let sent = pieces.concat();
-    assert_eq!(sent[..5], prefix(sent.len() - 5));
-    let list = ListObjectsResponse::decode(&sent[5..]).unwrap();
+    assert_eq!(sent[..PREFIX_BYTES], prefix(sent.len() - PREFIX_BYTES));
+    let list = ListObjectsResponse::decode(&sent[PREFIX_BYTES..]).unwrap();
     assert_eq!(
         (&*list.api_version, &*list.kind, list.objects.len()),
         ("v1", "ConfigMapList", 10)

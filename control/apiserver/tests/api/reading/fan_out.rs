@@ -19,7 +19,8 @@ const ROUNDS: usize = 40;
 
 #[tokio::test(start_paused = true)]
 async fn a_burst_is_coalesced_and_its_first_event_does_not_wait() {
-    let (created, watchers) = fan_out(3).await;
+    let clients = 3;
+    let (created, watchers) = fan_out(clients).await;
     for arrivals in watchers {
         assert_eq!(arrivals[0], created[0]);
         assert!(arrivals.len() < ROUNDS / 3, "{}", arrivals.len());
@@ -28,7 +29,8 @@ async fn a_burst_is_coalesced_and_its_first_event_does_not_wait() {
 
 #[tokio::test(start_paused = true)]
 async fn events_that_are_committed_one_at_a_time_wait_for_no_batch() {
-    let (created, watchers) = fan_out(1).await;
+    let clients = 1;
+    let (created, watchers) = fan_out(clients).await;
     for arrivals in watchers {
         for at in &created {
             let delivered = arrivals.iter().find(|arrival| *arrival >= at).unwrap();

@@ -86,6 +86,8 @@ async fn lines(body: &mut Body) -> Vec<Value> {
     values.map(Result::unwrap).collect()
 }
 
+/// A request for pods. `path` builds its URL for the server. `matches` and `filter` are the plain
+/// filter, which evaluates the same request without an index.
 #[derive(Debug)]
 struct Query {
     namespace: &'static str,
@@ -166,7 +168,8 @@ fn random_pod(random: &mut StdRng) -> Value {
         pick(&["a", "b", "c"]),
         pick(&["Pending", "Running", "Failed"]),
     );
-    if let tier @ ("x" | "y") = pick(&["", "x", "y"]) {
+    let tier = pick(&["", "x", "y"]);
+    if !tier.is_empty() {
         pod["metadata"]["labels"]["tier"] = tier.into();
     }
     pod
@@ -213,11 +216,20 @@ fn deletion(pod: &Value) -> Change {
     }
 }
 
+struct Watch {
+    query: Query,
+    body: Body,
+    /// The type and the pod's name of each event that `body` must deliver.
+    expected: Vec<(&'static str, String)>,
+}
+
 #[tokio::test(start_paused = true)]
 async fn lists_and_watches_agree_with_the_plain_filter() {
     for seed in 0..4 {
         let random = &mut StdRng::seed_from_u64(seed);
         let api = start().await;
+        // `pods` is the test's own copy of the stored pods. There are so many that the server
+        // uses its indexes instead of scanning.
         let first = (0..350).map(|_| random_pod(random));
         let mut pods: BTreeMap<_, _> = first.map(|pod| (name_of(&pod), pod)).collect();
         commit(&api, pods.values().map(|pod| put(PODS, pod)).collect()).await;
@@ -226,14 +238,22 @@ async fn lists_and_watches_agree_with_the_plain_filter() {
             labels: String::new(),
             fields: String::new(),
         };
+        // Open a watch for each query.
         let mut watches = Vec::new();
         for query in (0..25).map(|_| Query::random(random)).chain([everything]) {
             let body = get(&api, &admin(), &format!("{}&watch=1", query.path()))
                 .await
                 .into_body();
             let initial = query.filter(&pods).into_iter().map(|name| ("ADDED", name));
-            watches.push((body, Vec::from_iter(initial), query));
+            let expected = Vec::from_iter(initial);
+            watches.push(Watch {
+                query,
+                body,
+                expected,
+            });
         }
+        // Make random changes. A watch's expected event depends on whether the pod matched its
+        // query before and after the change.
         for _ in 0..60 {
             let pod = random_pod(random);
             let name = name_of(&pod);
@@ -243,9 +263,12 @@ async fn lists_and_watches_agree_with_the_plain_filter() {
                 (put(PODS, &pod), pods.insert(name.clone(), pod))
             };
             commit(&api, vec![change]).await;
-            for (_, expected, query) in &mut watches {
-                let [before, after] = [old.as_ref(), pods.get(&name)]
-                    .map(|pod| pod.is_some_and(|pod| query.matches(pod)));
+            for Watch {
+                query, expected, ..
+            } in &mut watches
+            {
+                let before = old.as_ref().is_some_and(|pod| query.matches(pod));
+                let after = pods.get(&name).is_some_and(|pod| query.matches(pod));
                 match (before, after) {
                     (false, false) => {}
                     (false, true) => expected.push(("ADDED", name.clone())),
@@ -254,16 +277,23 @@ async fn lists_and_watches_agree_with_the_plain_filter() {
                 }
             }
         }
-        for (body, expected, query) in &mut watches {
+        // Each watch must have delivered exactly its expected events, in order.
+        for Watch {
+            query,
+            body,
+            expected,
+        } in &mut watches
+        {
             let events = lines(body).await;
             let seen = events
                 .iter()
                 .map(|event| (event["type"].as_str().unwrap(), name_of(&event["object"])));
             assert_eq!(Vec::from_iter(seen), *expected, "seed {seed}: {query:?}");
         }
-        // This pod is created during each paged list, and would sort into its last page.
+        // Finally, list each query in pages. The pod `late` is created during each list, and would
+        // sort into its last page.
         let late = pod("one-more", "zz", "n1", "a", "Running");
-        for (_, _, query) in &watches {
+        for Watch { query, .. } in &watches {
             let names = paged(&api, query, random.random_range(5..60), &[put(PODS, &late)]).await;
             assert_eq!(names, query.filter(&pods), "seed {seed}: {query:?}");
             commit(&api, vec![deletion(&late)]).await;
@@ -271,6 +301,7 @@ async fn lists_and_watches_agree_with_the_plain_filter() {
     }
 }
 
+/// Binds `subject` to the role `reader`, in `namespace` or else in the whole cluster.
 fn binding(namespace: Option<&str>, name: &str, subject: Value) -> Change {
     let (kind, plural) = match namespace {
         Some(_) => ("RoleBinding", "rolebindings"),
@@ -292,6 +323,10 @@ async fn visited(unrelated: usize) -> BTreeMap<String, u64> {
     let api = start().await;
     let role = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole", "metadata": {"name": "reader"},
         "rules": [{"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]}]});
+    // The requests concern only these objects. The group `team` and the service account `robot` may
+    // get pods. The node `mine` runs two pods, and each pod uses a Secret of its own name.
+    let my_pod = |name: &str| pod("default", name, "mine", "mine", "Failed");
+    let unscheduled_pod = pod("other", "z", "", "other", "Pending");
     let mut changes = vec![
         put("rbac.authorization.k8s.io/clusterroles", &role),
         binding(None, "z", json!({"kind": "Group", "name": "team"})),
@@ -300,9 +335,9 @@ async fn visited(unrelated: usize) -> BTreeMap<String, u64> {
             "z",
             json!({"kind": "ServiceAccount", "name": "robot"}),
         ),
-        put(PODS, &pod("default", "a", "mine", "mine", "Failed")),
-        put(PODS, &pod("default", "z", "mine", "mine", "Failed")),
-        put(PODS, &pod("other", "z", "", "other", "Pending")),
+        put(PODS, &my_pod("a")),
+        put(PODS, &my_pod("z")),
+        put(PODS, &unscheduled_pod),
     ];
     for number in 0..unrelated {
         let name = format!("p{number}");
@@ -337,6 +372,7 @@ async fn visited(unrelated: usize) -> BTreeMap<String, u64> {
             "/api/v1/namespaces/default/pods/z".to_owned(),
             200,
         ),
+        // A user named `team` must not be found under the group of that name.
         (
             UserInfo::new("team", &["ann"]),
             "/api/v1/namespaces/default/pods/p1".to_owned(),
@@ -390,10 +426,10 @@ async fn the_policy_feed_sends_only_changes_that_can_affect_network_policies() {
     let api =
         with_default_namespace(server_with_feeds(authority(), Selector::default()).await).await;
     // A running pod on the node of the same name. The feed is that of the node `mine`.
-    let running = |name: &str, app: &str, note: &str| {
+    let running = |name: &str, app: &str, status_message: &str| {
         let mut pod = pod("default", name, name, app, "Running");
         pod["status"]["podIP"] = "10.42.0.2".into();
-        pod["status"]["message"] = note.into();
+        pod["status"]["message"] = status_message.into();
         put(PODS, &pod)
     };
     let user = UserInfo::new("system:node:mine", &["system:nodes", "system:masters"]);
@@ -403,7 +439,7 @@ async fn the_policy_feed_sends_only_changes_that_can_affect_network_policies() {
             .into_body()
     };
     // Returns the type of each pending update. `synced` ends a batch of updates.
-    let kinds = async |feed: &mut Body| {
+    let update_types = async |feed: &mut Body| {
         let lines = lines(feed).await;
         let names = lines
             .iter()
@@ -412,11 +448,11 @@ async fn the_policy_feed_sends_only_changes_that_can_affect_network_policies() {
     };
     // Without any policy, the feed has no pods. A pod on the feed's own node causes only `synced`.
     let mut feed = open().await;
-    assert_eq!(kinds(&mut feed).await, "synced");
+    assert_eq!(update_types(&mut feed).await, "synced");
     commit(&api, vec![running("other", "a", "")]).await;
-    assert_eq!(kinds(&mut feed).await, "");
+    assert_eq!(update_types(&mut feed).await, "");
     commit(&api, vec![running("mine", "a", "")]).await;
-    assert_eq!(kinds(&mut feed).await, "synced");
+    assert_eq!(update_types(&mut feed).await, "synced");
 
     let policy = json!({"metadata": {"namespace": "default", "name": "deny"}, "spec": {}});
     commit(
@@ -427,15 +463,20 @@ async fn the_policy_feed_sends_only_changes_that_can_affect_network_policies() {
     // The first NetworkPolicy ends the stream, and a new stream starts with the full state.
     assert!(feed.frame().await.is_none());
     let mut feed = open().await;
-    assert_eq!(kinds(&mut feed).await, "policy namespace pod pod synced");
+    assert_eq!(
+        update_types(&mut feed).await,
+        "policy namespace pod pod synced"
+    );
+    // A pod's status message cannot affect a policy, so it is not sent.
     commit(&api, vec![running("other", "a", "invisible")]).await;
-    assert_eq!(kinds(&mut feed).await, "");
+    assert_eq!(update_types(&mut feed).await, "");
+    // A changed label and a deletion can affect a policy.
     for change in [
         running("other", "b", ""),
         deletion(&pod("default", "other", "", "", "")),
     ] {
         commit(&api, vec![change]).await;
-        assert_eq!(kinds(&mut feed).await, "pod synced");
+        assert_eq!(update_types(&mut feed).await, "pod synced");
     }
 }
 
@@ -477,10 +518,13 @@ async fn only_ingress_nodes_get_tls_keys_and_relabelling_ends_their_stream() {
             );
             get(&api, &user, caravel_ingress_rules::feed::PATH).await
         };
+        // Only the node `a` has the label `edge`, so only that node gets the key.
         assert_eq!(open("b").await.status(), 403);
         assert_eq!(open("unregistered").await.status(), 403);
         let mut feed = open("a").await.into_body();
         assert_eq!(lines(&mut feed).await[0]["secret"]["key"], "old");
+        // One transaction removes the node's label and changes the key. The stream must end without
+        // sending the new key.
         commit(&api, vec![labelled("a", "other"), secret("bmV3")]).await;
         assert!(feed.frame().await.is_none());
         assert_eq!(open("a").await.status(), 403);

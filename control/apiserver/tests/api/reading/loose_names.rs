@@ -21,7 +21,7 @@ fn escaped(text: &str) -> String {
 
 /// A name of the greatest length that `kind` allows, with unusual characters if it allows them.
 /// `digit` makes the name unique, and is as near to the name's end as the format permits.
-fn name(kind: &str, digit: char) -> String {
+fn longest_name(kind: &str, digit: char) -> String {
     let label = |length: usize| format!("{}{digit}", "a".repeat(length - 1));
     let subdomain = |length: usize| format!("0.1-{}", label(length - 4));
     match kind {
@@ -46,7 +46,7 @@ fn name(kind: &str, digit: char) -> String {
 }
 
 /// Renames a sample object, and changes the fields that must match the name or be unique.
-fn named(kind: &str, mut object: Value, namespace: &str, name: &str) -> Value {
+fn renamed(kind: &str, mut object: Value, namespace: &str, name: &str) -> Value {
     object["metadata"] = json!({"name": name});
     let (first, rest) = name.split_once('.').unwrap_or_default();
     match kind {
@@ -120,15 +120,16 @@ async fn exercise(
         path += &format!("/namespaces/{namespace}");
     }
     path += &format!("/{}", resource_type.plural);
-    let names = ['1', '2'].map(|digit| name(kind, digit));
+    let names = ['1', '2'].map(|digit| longest_name(kind, digit));
     for name in &names {
-        let object = named(kind, sample.clone(), namespace, name);
+        let object = renamed(kind, sample.clone(), namespace, name);
         succeed(api, "POST", &path, &object.to_string()).await;
         let found = succeed(api, "GET", &format!("{path}/{}", escaped(name)), "").await;
         assert!(found["metadata"]["name"] == *name, "{kind}");
     }
     assert!(paged(api, &path).await.starts_with(&names), "{kind}");
 
+    // Escape the characters that are special in a field selector.
     let value = names[1]
         .replace('\\', r"\\")
         .replace(',', r"\,")
@@ -152,8 +153,9 @@ async fn exercise(
         text.extend_from_slice(frame.unwrap().data_ref().unwrap());
     }
     let mut lines = text.split(|byte| *byte == b'\n');
-    let [added, deleted] =
-        [(); 2].map(|()| parse_body(&Bytes::copy_from_slice(lines.next().unwrap())));
+    let mut next_event = || parse_body(&Bytes::copy_from_slice(lines.next().unwrap()));
+    let added = next_event();
+    let deleted = next_event();
     let metadata = &deleted["object"]["metadata"];
     assert!(
         added["type"] == "ADDED" && added["object"]["metadata"]["name"] == names[1],
@@ -192,7 +194,10 @@ async fn every_kind_works_with_its_longest_and_oddest_name() {
             )
             .await;
         });
-        failed.extend(outcome.await.err().map(|_| kind));
+        // A failed assertion ends only this task, so that all failing kinds are reported.
+        if outcome.await.is_err() {
+            failed.push(kind);
+        }
     }
     assert!(failed.is_empty(), "{failed:?}");
 }

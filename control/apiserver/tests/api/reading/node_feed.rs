@@ -48,9 +48,17 @@ async fn the_feed_needs_the_permissions_of_the_watches_that_it_replaces() {
         ("all", rule(&both, &all), 200),
         ("no-watch", rule(&["list"], &all), 403),
         ("no-list", rule(&["watch"], &all), 403),
-        ("no-nodes", rule(&both, &all[1..]), 403),
-        ("no-slices", rule(&both, &all[..2]), 403),
-        ("no-services", rule(&both, &[all[0], all[2]]), 403),
+        (
+            "no-nodes",
+            rule(&both, &["services", "endpointslices"]),
+            403,
+        ),
+        ("no-slices", rule(&both, &["nodes", "services"]), 403),
+        (
+            "no-services",
+            rule(&both, &["nodes", "endpointslices"]),
+            403,
+        ),
         (
             "urls",
             json!({"verbs": ["*"], "nonResourceURLs": ["*"]}),

@@ -52,6 +52,7 @@ pub async fn listen(
     let address = listener.local_addr().unwrap();
     let stop = CancellationToken::new();
     let (serving, ending) = (api.clone(), stop.clone());
+    // Move the listener from this runtime to that of `workers`.
     let listener = listener.into_std().unwrap();
     workers.spawn(api.clone().run_housekeeping());
     workers.spawn(api.clone().check_api_services());

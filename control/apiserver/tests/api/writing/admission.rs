@@ -20,13 +20,15 @@ const ADMISSION_API: &str = "/apis/admissionregistration.k8s.io/v1";
 
 /// Starts an API server in this process.
 async fn api() -> Arc<ApiServer> {
-    with_default_namespace(server(authority(), None).await).await
+    let audit_log = None;
+    with_default_namespace(server(authority(), audit_log).await).await
 }
 
 async fn post(api: &Arc<ApiServer>, path: &str, object: Value) -> (u16, Value) {
     as_admin(api, "POST", path, &object.to_string()).await
 }
 
+/// Creates an object, and asserts that this succeeds.
 async fn create(api: &Arc<ApiServer>, path: &str, object: Value) -> Value {
     let (code, created) = post(api, path, object).await;
     assert_eq!(code, 201, "{created}");
@@ -89,17 +91,19 @@ async fn an_undecodable_class_does_not_block_objects_that_need_a_default_class()
         ("storage.k8s.io/v1", "StorageClass", "parameters", "/api/v1/namespaces/default/persistentvolumeclaims", claim),
         ("networking.k8s.io/v1", "IngressClass", "spec", "/apis/networking.k8s.io/v1/namespaces/default/ingresses", ingress),
     ];
-    for (version, kind, field, path, spec) in cases {
+    for (api_version, kind, field, path, spec) in cases {
         let mut class =
-            json!({"apiVersion": version, "kind": kind, "metadata": {"name": "broken"}});
+            json!({"apiVersion": api_version, "kind": kind, "metadata": {"name": "broken"}});
         class[field] = "undecodable".into();
-        let resource_type = caravel_api::kinds::by_api_version(version, kind).unwrap();
+        let resource_type = caravel_api::kinds::by_api_version(api_version, kind).unwrap();
+        // The API would refuse this class, so it is written directly to the store.
         let put = Change::Put {
             key: resource_type.key("", "broken"),
             expect: Expect::Any,
             object: caravel_api::Encoded::new(class.to_string()).unwrap(),
         };
         api.store().commit(Txn::new().with(put)).await.unwrap();
+        // This is the check: `create` asserts that the object is admitted.
         create(&api, path, json!({"metadata": {"name": "o"}, "spec": spec})).await;
     }
 }

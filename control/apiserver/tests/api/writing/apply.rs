@@ -56,6 +56,7 @@ async fn an_apply_that_changes_nothing_still_checks_its_preconditions() {
         ("uid", json!("another"), 422),
         ("resourceVersion", version.clone(), 200),
         ("uid", created["metadata"]["uid"].clone(), 200),
+        // The generation is not a precondition, so a wrong one is ignored.
         ("generation", json!(7), 200),
     ] {
         let mut object = deployment(["a", "b"]);
@@ -85,14 +86,8 @@ async fn a_struct_that_another_manager_owns_remains_when_its_last_field_is_remov
         ("/status?fieldManager=a", json!({})),
     ] {
         let object = json!({"apiVersion": "storage.k8s.io/v1", "kind": "VolumeAttachment", "spec": spec, "status": status});
-        stored = as_admin(
-            &api,
-            "PATCH",
-            &format!("{path}{query}"),
-            &object.to_string(),
-        )
-        .await
-        .1;
+        let url = format!("{path}{query}");
+        (_, stored) = as_admin(&api, "PATCH", &url, &object.to_string()).await;
     }
     let error = &stored["status"]["attachError"];
     assert!(error.is_object() && error["message"].is_null(), "{stored}");

@@ -27,6 +27,7 @@ const TIME: &str = "2020-01-02T03:04:05Z";
 /// A timestamp with fractional seconds.
 const FRACTIONAL_TIME: &str = "2020-01-02T03:04:06.123456789Z";
 
+/// A kind of object to test, with the object to start from.
 struct Case {
     resource_type: &'static ResourceType,
     collection: &'static str,
@@ -100,6 +101,7 @@ fn cases() -> [Case; 4] {
     ]
 }
 
+/// Patches for every kind, some of them invalid. `meta` is the metadata of the object to patch.
 fn common_patches(meta: &Value) -> Value {
     let ready =
         json!({"type": "Ready", "status": "True", "lastTransitionTime": TIME, "reason": null});
@@ -150,6 +152,14 @@ enum Verb {
     Delete,
 }
 
+/// Which of the two servers gets a write.
+#[derive(Clone, Copy, PartialEq)]
+enum Role {
+    Tested,
+    Reference,
+}
+
+/// One random write.
 #[derive(Debug)]
 struct Step {
     verb: Verb,
@@ -160,6 +170,7 @@ struct Step {
 
 impl Step {
     fn random(case: &Case, old: &Value, rng: &mut StdRng) -> Self {
+        // Each verb has a weight, which sets how often it is chosen.
         let verbs = [
             (Verb::Strategic, 8),
             (Verb::Merge, 4),
@@ -190,37 +201,31 @@ impl Step {
     }
 
     /// Performs the write, and returns its status, warnings and body as one string.
-    async fn run(
-        &self,
-        api: &Arc<ApiServer>,
-        case: &Case,
-        old: &Value,
-        is_reference: bool,
-    ) -> String {
+    async fn run(&self, api: &Arc<ApiServer>, case: &Case, old: &Value, role: Role) -> String {
         let user = UserInfo::new("admin", &["system:masters"]);
         let client = api.internal(user.clone(), None);
         let name = old["metadata"]["name"].as_str().unwrap();
         let whole = merge::apply(old, &self.patch).to_string();
-        let (method, form, subresource, body) = match self.verb {
+        let (method, content_type, subresource, body) = match self.verb {
             Verb::Strategic => (
                 "PATCH",
-                "strategic-merge-patch+",
+                "application/strategic-merge-patch+json",
                 self.subresource,
                 self.patch.to_string(),
             ),
             Verb::Merge => (
                 "PATCH",
-                "merge-patch+",
+                "application/merge-patch+json",
                 self.subresource,
                 self.patch.to_string(),
             ),
-            Verb::Put => ("PUT", "", self.subresource, whole),
-            Verb::Delete => ("DELETE", "", "", String::new()),
+            Verb::Put => ("PUT", "application/json", self.subresource, whole),
+            Verb::Delete => ("DELETE", "application/json", "", String::new()),
             Verb::Bind => return format!("{:?}", client.bind("default", name, None, "n").await),
             Verb::InProcess => {
                 let resource = caravel_registry::resource(case.resource_type);
                 let input: Input = match resource.cached_or_decoded(None, whole.as_bytes()) {
-                    Ok(object) if is_reference => object.to_value().into(),
+                    Ok(object) if role == Role::Reference => object.to_value().into(),
                     Ok(object) => object.clone_object().into(),
                     Err(error) => return error.to_string(),
                 };
@@ -237,7 +242,7 @@ impl Step {
                 "{}/{name}{subresource}?{}",
                 case.collection, self.query
             ))
-            .header("content-type", format!("application/{form}json"))
+            .header("content-type", content_type)
             .extension(user);
         let (head, body) = api
             .handle(request.body(full_body(body)).unwrap())
@@ -253,7 +258,8 @@ impl Step {
     }
 }
 
-/// Stores the same new object on both servers.
+/// Stores the same new object on both servers. A dry run fills in the object, which is then written
+/// directly to both stores, so that even its UID and timestamps are equal.
 async fn seed_object(
     servers: [&Arc<ApiServer>; 2],
     case: &Case,
@@ -284,7 +290,7 @@ async fn seed_object(
 /// The expected result of binding `pod`, with the resourceVersion and the time taken from `result`.
 /// The reference server cannot provide this expectation: admission policies do not see the update
 /// that a binding makes, so that server takes the fast path too.
-fn bound(mut pod: Value, result: &Value) -> Value {
+fn expected_after_binding(mut pod: Value, result: &Value) -> Value {
     pod["spec"]["nodeName"] = "n".into();
     pod["metadata"]["resourceVersion"] = result["metadata"]["resourceVersion"].clone();
     let mut conditions = pod["status"]["conditions"]
@@ -297,6 +303,11 @@ fn bound(mut pod: Value, result: &Value) -> Value {
     pod
 }
 
+/// Each of 80 objects gets up to 12 random writes. After each write, the test checks that:
+///
+/// 1. Both servers have given the same response, and store the same bytes.
+/// 2. The store's cache matches the stored bytes, if the write changed the object.
+/// 3. A successful binding has produced the pod from [`expected_after_binding`].
 #[tokio::test]
 async fn writes_from_the_cache_equal_writes_of_the_whole_object() {
     // No test case writes Secrets, so this server keeps its fast paths.
@@ -307,19 +318,22 @@ async fn writes_from_the_cache_equal_writes_of_the_whole_object() {
     for (seed, case) in (0..80).zip(cases().iter().cycle()) {
         let rng = &mut StdRng::seed_from_u64(seed);
         let resource = caravel_registry::resource(case.resource_type);
-        let key = seed_object([&api, &reference], case, &format!("o{seed}"), seed % 5 == 4).await;
+        // Every fifth object looks as if an earlier release had stored it.
+        let is_legacy = seed % 5 == 4;
+        let key = seed_object([&api, &reference], case, &format!("o{seed}"), is_legacy).await;
         let stored = |api: &ApiServer| api.store().snapshot().entry(&key);
         let text = |api: &ApiServer| {
             stored(api).map(|entry| String::from_utf8_lossy(&entry.json).into_owned())
         };
         for _ in 0..12 {
+            // Stop once a step has deleted the object.
             let Some(before) = stored(&api) else { break };
             let old = serde_json::from_slice(&before.json).unwrap();
             let step = Step::random(case, &old, rng);
             let started = time::now();
-            let found = (step.run(&api, case, &old, false).await, text(&api));
+            let found = (step.run(&api, case, &old, Role::Tested).await, text(&api));
             let expected = (
-                step.run(&reference, case, &old, true).await,
+                step.run(&reference, case, &old, Role::Reference).await,
                 text(&reference),
             );
             if found != expected {
@@ -343,7 +357,7 @@ async fn writes_from_the_cache_equal_writes_of_the_whole_object() {
             );
             cached_writes += usize::from(entry.decoded().is_some());
             if step.verb == Verb::Bind {
-                let pod = bound(old, &decoded.to_value()).to_string();
+                let pod = expected_after_binding(old, &decoded.to_value()).to_string();
                 let pod = resource.decode_stored(pod.as_bytes()).unwrap();
                 assert_eq!(
                     entry.json,
@@ -354,5 +368,6 @@ async fn writes_from_the_cache_equal_writes_of_the_whole_object() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n\n"));
+    // The comparison proves nothing unless many writes have left a decoded object in the cache.
     assert!(cached_writes > 100, "{cached_writes}");
 }

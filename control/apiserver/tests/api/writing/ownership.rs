@@ -15,6 +15,12 @@ use crate::support::ask::{as_admin, with_default_namespace};
 const CORE: &str = "/api/v1/namespaces/default";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 
+async fn start_server() -> Arc<ApiServer> {
+    let audit_log = None;
+    with_default_namespace(server(authority(), audit_log).await).await
+}
+
+/// Sends a request as an administrator, asserts that it succeeds, and returns the object.
 async fn send(api: &Arc<ApiServer>, method: &str, path: &str, body: &Value) -> Value {
     let (status, object) = as_admin(api, method, path, &body.to_string()).await;
     assert!(status < 300, "{method} {path}: {object}");
@@ -79,49 +85,51 @@ fn completed_by_the_server() -> [(String, &'static str, Value); 5] {
     ]
 }
 
+/// Creates a default StorageClass and a default IngressClass, whose names the server then adds to
+/// new claims and Ingresses.
+async fn create_default_classes(api: &Arc<ApiServer>) {
+    let class = json!({"metadata": {"name": "c", "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}}, "provisioner": "p"});
+    send(
+        api,
+        "POST",
+        "/apis/storage.k8s.io/v1/storageclasses",
+        &class,
+    )
+    .await;
+    let class = json!({"metadata": {"name": "caravel", "annotations": {"ingressclass.kubernetes.io/is-default-class": "true"}},
+        "spec": {"controller": "caravel.io/ingress"}});
+    send(
+        api,
+        "POST",
+        "/apis/networking.k8s.io/v1/ingressclasses",
+        &class,
+    )
+    .await;
+}
+
 /// A client migrates to server-side apply by changing the `operation` of its managedFields entry to
 /// `Apply`. Its next apply must not remove the fields that the server added. With
 /// `owns_everything`, the creator's entry includes those fields, as it did in releases up to 0.5.0.
 #[tokio::test]
 async fn a_creator_can_move_to_apply_with_an_unchanged_manifest() {
     for owns_everything in [false, true] {
-        let api = with_default_namespace(server(authority(), None).await).await;
-        let class = json!({"metadata": {"name": "c", "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}}, "provisioner": "p"});
-        send(
-            &api,
-            "POST",
-            "/apis/storage.k8s.io/v1/storageclasses",
-            &class,
-        )
-        .await;
-        let class = json!({"metadata": {"name": "caravel", "annotations": {"ingressclass.kubernetes.io/is-default-class": "true"}},
-            "spec": {"controller": "caravel.io/ingress"}});
-        send(
-            &api,
-            "POST",
-            "/apis/networking.k8s.io/v1/ingressclasses",
-            &class,
-        )
-        .await;
-        for (collection, definition, manifest) in completed_by_the_server() {
-            let mut created = send(
-                &api,
-                "POST",
-                &format!("{collection}?fieldManager=m"),
-                &manifest,
-            )
-            .await;
+        let api = start_server().await;
+        create_default_classes(&api).await;
+        for (collection, definition, sent) in completed_by_the_server() {
+            let mut created =
+                send(&api, "POST", &format!("{collection}?fieldManager=m"), &sent).await;
             if owns_everything {
                 let writer = managed::Writer {
                     manager: "m",
-                    api_version: manifest["apiVersion"].as_str().unwrap(),
+                    api_version: sent["apiVersion"].as_str().unwrap(),
                     subresource: "",
                     scope: managed::Scope::Except(&["status"]),
                     now: Default::default(),
                 };
                 let ty = Schema::get().of(&format!("io.k8s.api.{definition}"));
                 // Recompute managedFields as if `m` had sent the whole stored object.
-                managed::track_values(None, &mut created, ty, &writer);
+                let old_object = None;
+                managed::track_values(old_object, &mut created, ty, &writer);
             }
             let mut entry = created["metadata"]["managedFields"][0].clone();
             entry["operation"] = "Apply".into();
@@ -136,29 +144,30 @@ async fn a_creator_can_move_to_apply_with_an_unchanged_manifest() {
             .await;
 
             let path = format!("apply:{collection}/one?fieldManager=m");
-            let applied = send(&api, "PATCH", &path, &manifest).await;
+            let applied = send(&api, "PATCH", &path, &sent).await;
             assert_eq!(applied["spec"], created["spec"], "{definition}");
             assert_eq!(
                 applied["metadata"]["finalizers"],
                 created["metadata"]["finalizers"]
             );
-            assert_eq!(send(&api, "PATCH", &path, &manifest).await, applied);
+            // A second apply changes nothing.
+            assert_eq!(send(&api, "PATCH", &path, &sent).await, applied);
         }
     }
 }
 
 #[tokio::test]
 async fn an_equal_quantity_in_another_unit_is_stored_but_keeps_the_generation() {
-    let api = with_default_namespace(server(authority(), None).await).await;
+    let api = start_server().await;
     let pod = |memory| manifest("v1", "Pod", pod_spec(memory));
     let manifests: [(String, &dyn Fn(&'static str) -> Value); 2] = [
         (DEPLOYMENTS.into(), &deployment),
         (format!("{CORE}/pods"), &pod),
     ];
-    for (collection, manifest) in manifests {
+    for (collection, with_memory) in manifests {
         let path = format!("apply:{collection}/one?fieldManager=m");
-        send(&api, "PATCH", &path, &manifest("1Gi")).await;
-        let respelled = send(&api, "PATCH", &path, &manifest("1073741824")).await;
+        send(&api, "PATCH", &path, &with_memory("1Gi")).await;
+        let respelled = send(&api, "PATCH", &path, &with_memory("1073741824")).await;
         assert_eq!(respelled["metadata"]["generation"], 1);
         assert!(respelled["spec"].to_string().contains("1073741824"));
     }
@@ -166,7 +175,7 @@ async fn an_equal_quantity_in_another_unit_is_stored_but_keeps_the_generation() 
 
 #[tokio::test]
 async fn omitting_an_empty_spec_that_upstream_always_serializes_is_a_no_op() {
-    let api = with_default_namespace(server(authority(), None).await).await;
+    let api = start_server().await;
     let leases = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
     let created = send(
         &api,
@@ -184,7 +193,7 @@ async fn omitting_an_empty_spec_that_upstream_always_serializes_is_a_no_op() {
 
 #[tokio::test]
 async fn an_empty_managed_fields_list_resets_the_ownership() {
-    let api = with_default_namespace(server(authority(), None).await).await;
+    let api = start_server().await;
     let mut object = send(&api, "POST", DEPLOYMENTS, &deployment("1Gi")).await;
     object["metadata"]["managedFields"] = json!([]);
     let reset = send(&api, "PUT", &format!("{DEPLOYMENTS}/one"), &object).await;
@@ -193,7 +202,7 @@ async fn an_empty_managed_fields_list_resets_the_ownership() {
 
 #[tokio::test]
 async fn replicas_have_no_owner_after_a_put_of_zero() {
-    let api = with_default_namespace(server(authority(), None).await).await;
+    let api = start_server().await;
     let count_replicas_owners = |object: Value| {
         object["metadata"]["managedFields"]
             .to_string()
@@ -210,25 +219,19 @@ async fn replicas_have_no_owner_after_a_put_of_zero() {
     );
     let zero = manifest("autoscaling/v1", "Scale", json!({"replicas": 0}));
     send(&api, "PUT", &scale, &zero).await;
-    assert_eq!(
-        count_replicas_owners(as_admin(&api, "GET", &object_path, "").await.1),
-        0
-    );
+    let (_, scaled) = as_admin(&api, "GET", &object_path, "").await;
+    assert_eq!(count_replicas_owners(scaled), 0);
 
     // An apply of zero does take ownership, so a second manager gets a conflict.
     let apply = |manager| format!("apply:{scale}?fieldManager={manager}");
     send(&api, "PATCH", &apply("a"), &zero).await;
-    assert_eq!(
-        as_admin(&api, "PATCH", &apply("b"), &zero.to_string())
-            .await
-            .0,
-        409
-    );
+    let (code, _) = as_admin(&api, "PATCH", &apply("b"), &zero.to_string()).await;
+    assert_eq!(code, 409);
 }
 
 #[tokio::test]
 async fn a_node_gets_no_validation_error_that_quotes_another_nodes_pod() {
-    let api = with_default_namespace(server(authority(), None).await).await;
+    let api = start_server().await;
     let mut pod = manifest("v1", "Pod", pod_spec("1Gi"));
     pod["spec"]["nodeName"] = "other".into();
     send(&api, "POST", &format!("{CORE}/pods"), &pod).await;
@@ -237,5 +240,6 @@ async fn a_node_gets_no_validation_error_that_quotes_another_nodes_pod() {
     let pods = <k8s_openapi::api::core::v1::Pod as caravel_api::Kind>::resource_type();
     let patch = json!({"status": {"podIPs": [{"ip": "invalid"}]}});
     let refused = node.merge(pods, "default", "one", "status", &patch).await;
+    // The patch is invalid too, but the node must get 403 and not the validation error, 422.
     assert_eq!(refused.unwrap_err().code, 403);
 }

@@ -11,6 +11,7 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
+/// The path of the namespace `default`, below which its objects of the core API group are.
 const CORE: &str = "/api/v1/namespaces/default";
 
 /// Two API servers that share one store. They share no locks, so their writes can conflict.
@@ -73,6 +74,7 @@ async fn charging_a_quota_keeps_its_managed_fields() {
 async fn concurrent_writers_fill_a_quota_exactly() {
     let apis = servers().await;
     limit_pods(&apis[0], "20").await;
+    // A dry run must not use any of the quota.
     assert_eq!(
         post(&apis[0], format!("{CORE}/pods?dryRun=All"), pod(99))
             .await
@@ -86,6 +88,7 @@ async fn concurrent_writers_fill_a_quota_exactly() {
         post(&apis[0], format!("{CORE}/pods"), pod(99)).await.1["message"],
         "pods \"p99\" is forbidden: exceeded quota: q, requested: pods=1, used: pods=20, limited: pods=20"
     );
+    // An invalid pod gets its validation error, even though the quota is full.
     let invalid = json!({"metadata": {"name": "invalid"}, "spec": {"containers": []}});
     assert_eq!(post(&apis[0], format!("{CORE}/pods"), invalid).await.0, 422);
 }
@@ -119,6 +122,7 @@ async fn concurrent_creates_share_their_quota_updates() {
     let responses =
         join_all((0..200).map(|n| post(&api, format!("{CORE}/pods"), pod(n / 2)))).await;
     assert_eq!([count(&responses, 201), count(&responses, 409)], [100, 100]);
+    // Each stored object takes one revision. All but the 100 of the pods are updates of the quota.
     let quota_updates = api.store().snapshot().revision().0 - before - 100;
     assert!(quota_updates < 50, "{quota_updates}");
     let stored = assert_pods_are_charged(&api).await;
@@ -133,6 +137,7 @@ async fn a_cancelled_create_does_not_fail_the_others_in_its_batch() {
     let api = server_with_pod_quota().await;
     let mut creates =
         Vec::from_iter((0..6).map(|n| Box::pin(post(&api, format!("{CORE}/pods"), pod(n)))));
+    // Poll each create once, so that all six have started and are waiting to be committed.
     for create in &mut creates {
         assert!(futures::FutureExt::now_or_never(create).is_none());
     }
@@ -149,6 +154,7 @@ async fn a_waiting_create_is_checked_again_after_its_namespace_or_quota_changes(
     // While five creates wait to be committed, the namespace or its quota is patched. `created` is
     // the number that must succeed.
     for (path, patch, created) in [
+        // The empty path is the namespace itself.
         ("", json!({"metadata": {"labels": {"a": "b"}}}), 5),
         (
             "/resourcequotas/q",
@@ -211,6 +217,7 @@ async fn fields_that_admission_adds_to_a_pod_are_defaulted() {
             json!({"metadata": {"name": "p"}, "spec": spec}),
         )
         .await;
+        // If admission has left no default unset, applying the defaults again changes nothing.
         let mut pod = resource.from_value(created).unwrap();
         let stored = pod.to_value();
         resource.apply_defaults(&mut *pod);
@@ -267,6 +274,7 @@ async fn a_budget_that_failed_to_sync_refuses_evictions_until_the_pod_is_termina
         refusal.contains("because it failed sync: no scale"),
         "{refusal}"
     );
+    // A terminating pod may be evicted whatever its budget says, and keeps its grace period.
     as_admin(&api, "DELETE", &path, r#"{"gracePeriodSeconds": 900}"#).await;
     assert_eq!(evict().await.0, 201);
     let (_, pod) = as_admin(&api, "GET", &path, "").await;
@@ -286,6 +294,7 @@ async fn a_terminating_namespace_has_no_grace_period() {
         json!({"metadata": {"name": "old"}}),
     )
     .await;
+    // The second deletion finds the namespace already terminating.
     for _ in 0..2 {
         as_admin(&api, "DELETE", "/api/v1/namespaces/old", "").await;
         let (_, namespace) = as_admin(&api, "GET", "/api/v1/namespaces/old", "").await;
@@ -409,6 +418,7 @@ async fn a_pod_may_not_set_its_overhead_or_use_secrets_that_its_account_does_not
         json!([{"name": "e", "image": "a", "envFrom": [{"secretRef": {"name": "other"}}]}]);
     let variable =
         json!([{"name": "A", "valueFrom": {"secretKeyRef": {"name": "other", "key": "k"}}}]);
+    // Only the last case is admitted. It creates the pod `p0`, which the second table patches.
     for (extra_spec, code) in [
         (json!({"overhead": {"cpu": "1"}}), 403),
         (
@@ -421,6 +431,7 @@ async fn a_pod_may_not_set_its_overhead_or_use_secrets_that_its_account_does_not
             json!({"containers": [{"name": "c", "image": "a", "env": variable}]}),
             403,
         ),
+        // The account lists this Secret in `secrets`, but not in `imagePullSecrets`.
         (json!({"imagePullSecrets": [{"name": "listed"}]}), 403),
         (volume("listed"), 201),
     ] {
@@ -433,6 +444,7 @@ async fn a_pod_may_not_set_its_overhead_or_use_secrets_that_its_account_does_not
         let (got, response) = post(&api, format!("{CORE}/pods"), pod).await;
         assert_eq!(got, code, "{extra_spec}: {response}");
     }
+    // A subresource must not let an unlisted Secret or a protected annotation into the pod.
     let annotate = |key: &str| json!({"metadata": {"annotations": {key: "unconfined"}}});
     for (subresource, patch, code) in [
         (
@@ -460,16 +472,20 @@ async fn request_bodies_are_parsed_as_in_kubernetes_and_their_decoded_size_is_li
     let [api, _] = servers().await;
     let path = format!("yaml:{CORE}/pods?dryRun=All");
     let pod = "\u{feff}metadata: {name: p}\nspec:\n  enableServiceLinks: no\n  containers: [{name: c, image: a, args: [no]}]\n  volumes: [{name: v, secret: {secretName: s, defaultMode: 0400}}]\n";
+    // The byte order mark is skipped. `no` is false in a boolean field and text in a string field,
+    // and `0400` is octal.
     let spec = as_admin(&api, "POST", &path, pod).await.1["spec"].take();
     assert_eq!(spec["enableServiceLinks"], false);
     assert_eq!(spec["containers"][0]["args"], json!(["no"]));
     assert_eq!(spec["volumes"][0]["secret"]["defaultMode"], 256);
+    // These aliases would expand to 10 MB.
     let aliases = format!(
         "{pod}a: &a {}\nb: [{}]",
         "x".repeat(10_000),
         "*a,".repeat(1000)
     );
     assert_eq!(as_admin(&api, "POST", &path, &aliases).await.0, 400);
+    // Many tiny objects or lists are short as text, but large once decoded.
     let objects = json!({"a": vec![json!({"b": 1}); 100_001]});
     assert_eq!(post(&api, format!("{CORE}/pods"), objects).await.0, 413);
     let lists = json!({"a": vec![json!([[[[1]]]]); 100_001]});

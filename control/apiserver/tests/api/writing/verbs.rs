@@ -76,6 +76,7 @@ async fn a_wrong_uid_is_a_conflict_in_a_put_and_a_validation_error_in_a_patch() 
         ("PATCH", "merge:", "", 422),
         ("PATCH", "strategic:", "/status", 422),
         ("PATCH", "apply:", "", 422),
+        // The scale subresource treats the UID as a precondition, even in a patch.
         ("PATCH", "merge:", "/scale", 409),
     ] {
         let path = format!("{patch_prefix}{REPLICA_SETS}/one{subresource}?fieldManager=m");
@@ -213,6 +214,7 @@ async fn a_misspelt_field_is_reported_and_never_scales_to_zero() {
     let misspelt = scale(json!({"replica": 5}));
     for (method, patch_prefix, validation, body) in [
         ("PATCH", "apply:", "Ignore", &misspelt),
+        // The body is a ReplicaSet instead of a Scale.
         ("PATCH", "apply:", "Ignore", &replica_set()),
         ("PATCH", "apply:", "Strict", &partly_misspelt),
         ("PUT", "", "Strict", &misspelt),

@@ -29,170 +29,173 @@ fn text_at(response: &Value, pointer: &str) -> String {
     }
 }
 
+/// Returns the JSON of an object with this kind and name, and with the members of `extra`.
+fn object(kind: &str, name: &str, extra: Value) -> String {
+    let mut object = extra;
+    object["kind"] = kind.into();
+    object["metadata"]["name"] = name.into();
+    object.to_string()
+}
+
+/// A request, and the response that it must get.
+struct Row {
+    method: &'static str,
+    path: String,
+    body: String,
+    status: u16,
+    /// A JSON pointer into the response, at which [`text_at`] must find `expected`.
+    pointer: &'static str,
+    expected: &'static str,
+}
+
 #[tokio::test]
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
 async fn creates_and_updates_handle_omitted_or_superfluous_metadata() {
     let api = server().await;
-    let object = |kind: &str, name: &str, more: Value| {
-        let mut object = json!({"kind": kind, "metadata": {"name": name}});
-        for (member, value) in more.as_object().into_iter().flatten() {
-            match (member.as_str(), value) {
-                ("metadata", Value::Object(more)) => {
-                    for (member, value) in more {
-                        object["metadata"][member] = value.clone();
-                    }
-                }
-                _ => object[member] = value.clone(),
-            }
-        }
-        object.to_string()
-    };
-    let none = json!({});
     let role = json!({"rules": []});
     let elsewhere = json!({"metadata": {"namespace": "elsewhere"}});
-    // The rows run in order, so later ones see the effects of earlier ones. The columns are the
-    // method, path and body, the expected status, and a JSON pointer into the response with its
-    // expected value.
+    // The rows run in order, so later ones see the effects of earlier ones.
     let rows = [
         // An omitted namespace is taken from the URL.
-        (
-            "POST",
-            format!("{CORE}/secrets"),
-            object("Secret", "a", none.clone()),
-            201,
-            "/metadata/namespace",
-            "default",
-        ),
-        (
-            "PUT",
-            format!("{CORE}/secrets/a"),
-            object("Secret", "a", json!({"data": {"x": "eQ=="}})),
-            200,
-            "/metadata/namespace",
-            "default",
-        ),
-        (
-            "PUT",
-            format!("{CORE}/secrets/a"),
-            object("Secret", "a", elsewhere.clone()),
-            400,
-            "/message",
-            "the namespace of the provided object does not match the namespace sent on the request",
-        ),
-        (
-            "PUT",
-            format!("{CORE}/secrets/a"),
-            r#"{"metadata":{}}"#.to_owned(),
-            400,
-            "/message",
-            "the name of the object (a based on URL) was undeterminable: name must be provided",
-        ),
+        Row {
+            method: "POST",
+            path: format!("{CORE}/secrets"),
+            body: object("Secret", "a", json!({})),
+            status: 201,
+            pointer: "/metadata/namespace",
+            expected: "default",
+        },
+        Row {
+            method: "PUT",
+            path: format!("{CORE}/secrets/a"),
+            body: object("Secret", "a", json!({"data": {"x": "eQ=="}})),
+            status: 200,
+            pointer: "/metadata/namespace",
+            expected: "default",
+        },
+        Row {
+            method: "PUT",
+            path: format!("{CORE}/secrets/a"),
+            body: object("Secret", "a", elsewhere.clone()),
+            status: 400,
+            pointer: "/message",
+            expected: "the namespace of the provided object does not match the namespace sent on the request",
+        },
+        Row {
+            method: "PUT",
+            path: format!("{CORE}/secrets/a"),
+            body: r#"{"metadata":{}}"#.to_owned(),
+            status: 400,
+            pointer: "/message",
+            expected: "the name of the object (a based on URL) was undeterminable: name must be provided",
+        },
         // Helm charts often set a namespace on cluster-scoped objects. It is dropped.
-        (
-            "POST",
-            format!("{RBAC}/clusterroles"),
-            object("ClusterRole", "r", elsewhere.clone()),
-            201,
-            "/metadata/namespace",
-            "",
-        ),
-        (
-            "PUT",
-            format!("{RBAC}/clusterroles/r"),
-            object("ClusterRole", "r", elsewhere),
-            200,
-            "/metadata/namespace",
-            "",
-        ),
+        Row {
+            method: "POST",
+            path: format!("{RBAC}/clusterroles"),
+            body: object("ClusterRole", "r", elsewhere.clone()),
+            status: 201,
+            pointer: "/metadata/namespace",
+            expected: "",
+        },
+        Row {
+            method: "PUT",
+            path: format!("{RBAC}/clusterroles/r"),
+            body: object("ClusterRole", "r", elsewhere),
+            status: 200,
+            pointer: "/metadata/namespace",
+            expected: "",
+        },
         // A PUT of a missing object creates it for some kinds, but not for Secrets.
-        (
-            "PUT",
-            format!("{CORE}/secrets/new"),
-            object("Secret", "new", none.clone()),
-            404,
-            "/reason",
-            "NotFound",
-        ),
-        (
-            "PUT",
-            format!("{CORE}/services/new"),
-            object("Service", "new", json!({"spec": {"ports": [{"port": 80}]}})),
-            201,
-            "/metadata/name",
-            "new",
-        ),
-        (
-            "PUT",
-            format!("{CORE}/endpoints/new"),
-            object("Endpoints", "new", none.clone()),
-            201,
-            "/metadata/name",
-            "new",
-        ),
-        (
-            "PUT",
-            format!("{RBAC}/clusterroles/new"),
-            object("ClusterRole", "new", role.clone()),
-            201,
-            "/metadata/name",
-            "new",
-        ),
-        (
-            "PUT",
-            format!("{RBAC}/clusterroles/new"),
-            object("ClusterRole", "new", role),
-            200,
-            "/metadata/name",
-            "new",
-        ),
-        (
-            "PUT",
-            format!("{LEASES}/new"),
-            object(
+        Row {
+            method: "PUT",
+            path: format!("{CORE}/secrets/new"),
+            body: object("Secret", "new", json!({})),
+            status: 404,
+            pointer: "/reason",
+            expected: "NotFound",
+        },
+        Row {
+            method: "PUT",
+            path: format!("{CORE}/services/new"),
+            body: object("Service", "new", json!({"spec": {"ports": [{"port": 80}]}})),
+            status: 201,
+            pointer: "/metadata/name",
+            expected: "new",
+        },
+        Row {
+            method: "PUT",
+            path: format!("{CORE}/endpoints/new"),
+            body: object("Endpoints", "new", json!({})),
+            status: 201,
+            pointer: "/metadata/name",
+            expected: "new",
+        },
+        Row {
+            method: "PUT",
+            path: format!("{RBAC}/clusterroles/new"),
+            body: object("ClusterRole", "new", role.clone()),
+            status: 201,
+            pointer: "/metadata/name",
+            expected: "new",
+        },
+        Row {
+            method: "PUT",
+            path: format!("{RBAC}/clusterroles/new"),
+            body: object("ClusterRole", "new", role),
+            status: 200,
+            pointer: "/metadata/name",
+            expected: "new",
+        },
+        Row {
+            method: "PUT",
+            path: format!("{LEASES}/new"),
+            body: object(
                 "Lease",
                 "new",
                 json!({"metadata": {"resourceVersion": "7"}}),
             ),
-            201,
-            "/metadata/name",
-            "new",
-        ),
+            status: 201,
+            pointer: "/metadata/name",
+            expected: "new",
+        },
         // An update of a Lease must have a resourceVersion.
-        (
-            "PUT",
-            format!("{LEASES}/new"),
-            object("Lease", "new", none),
-            422,
-            "/message",
-            "leases.coordination.k8s.io \"new\" is invalid: metadata.resourceVersion: Invalid value: 0: must be specified for an update",
-        ),
+        Row {
+            method: "PUT",
+            path: format!("{LEASES}/new"),
+            body: object("Lease", "new", json!({})),
+            status: 422,
+            pointer: "/message",
+            expected: "leases.coordination.k8s.io \"new\" is invalid: metadata.resourceVersion: Invalid value: 0: must be specified for an update",
+        },
         // A Helm template renders an unset value as null. In a map of strings, that becomes "".
-        (
-            "POST",
-            format!("{CORE}/configmaps"),
-            object(
+        Row {
+            method: "POST",
+            path: format!("{CORE}/configmaps"),
+            body: object(
                 "ConfigMap",
                 "n",
                 json!({"data": {"k": null}, "metadata": {"labels": {"l": null}}}),
             ),
-            201,
-            "/data/k",
-            "",
-        ),
-        (
-            "GET",
-            format!("{CORE}/configmaps?labelSelector=l="),
-            String::new(),
-            200,
-            "/items/0/metadata/name",
-            "n",
-        ),
+            status: 201,
+            pointer: "/data/k",
+            expected: "",
+        },
+        Row {
+            method: "GET",
+            path: format!("{CORE}/configmaps?labelSelector=l="),
+            body: String::new(),
+            status: 200,
+            pointer: "/items/0/metadata/name",
+            expected: "n",
+        },
     ];
-    for (method, path, body, status, pointer, want) in rows {
-        let (got, response) = as_admin(&api, method, &path, &body).await;
+    for row in rows {
+        let Row { method, path, .. } = &row;
+        let (status, response) = as_admin(&api, method, path, &row.body).await;
         assert_eq!(
-            (got, text_at(&response, pointer).as_str()),
-            (status, want),
+            (status, text_at(&response, row.pointer).as_str()),
+            (row.status, row.expected),
             "{method} {path}: {response}"
         );
     }
@@ -207,14 +210,9 @@ async fn a_put_or_an_apply_that_creates_needs_the_create_permission() {
         "metadata": {"name": "b"}, "subjects": [{"kind": "User", "name": "jane"}],
         "roleRef": {"kind": "ClusterRole", "name": "r"},
     });
-    for (plural, object) in [("clusterroles", role), ("clusterrolebindings", binding)] {
-        let (status, response) = as_admin(
-            &api,
-            "POST",
-            &format!("{RBAC}/{plural}"),
-            &object.to_string(),
-        )
-        .await;
+    for (plural, body) in [("clusterroles", role), ("clusterrolebindings", binding)] {
+        let (status, response) =
+            as_admin(&api, "POST", &format!("{RBAC}/{plural}"), &body.to_string()).await;
         assert_eq!(status, 201, "{response}");
     }
     let endpoints = r#"{"apiVersion":"v1","kind":"Endpoints","metadata":{"name":"e"}}"#;
@@ -223,14 +221,14 @@ async fn a_put_or_an_apply_that_creates_needs_the_create_permission() {
             let (status, _) = as_admin(&api, "POST", &format!("{CORE}/endpoints"), endpoints).await;
             assert_eq!(status, 201);
         }
-        for (method, kind) in [
+        for (method, content_type) in [
             ("PUT", "application/json"),
             ("PATCH", "application/apply-patch+yaml"),
         ] {
             let request = Request::builder()
                 .method(method)
                 .uri(format!("{CORE}/endpoints/e?fieldManager=me"))
-                .header("content-type", kind)
+                .header("content-type", content_type)
                 .extension(UserInfo::new("jane", &["system:authenticated"]))
                 .body(full_body(endpoints))
                 .unwrap();
@@ -306,7 +304,7 @@ async fn a_pod_waits_for_the_default_service_account() {
     );
     let pod = r#"{"metadata":{"name":"p"},"spec":{"containers":[{"name":"c","image":"i"}]}}"#;
     let account = r#"{"metadata":{"name":"default"}}"#;
-    let ((pod, response), (account, _)) = tokio::join!(
+    let ((pod_status, response), (account_status, _)) = tokio::join!(
         as_admin(&api, "POST", "/api/v1/namespaces/new/pods", pod),
         as_admin(
             &api,
@@ -315,7 +313,7 @@ async fn a_pod_waits_for_the_default_service_account() {
             account
         ),
     );
-    assert_eq!((pod, account), (201, 201), "{response}");
+    assert_eq!((pod_status, account_status), (201, 201), "{response}");
 }
 
 #[tokio::test]
@@ -338,19 +336,11 @@ async fn a_review_cannot_be_returned_as_a_table() {
 
 #[tokio::test]
 async fn strict_validation_names_duplicate_yaml_keys_and_undeclared_applied_fields() {
-    let api = crate::support::ask::with_default_namespace(
-        crate::server::server(crate::server::authority(), None).await,
-    )
-    .await;
-    let (maps, head) = (
-        "/api/v1/namespaces/default/configmaps",
-        "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\n",
-    );
-    let (post, apply) = (
-        format!("yaml:{maps}?dryRun=All"),
-        format!("apply:{maps}/a?dryRun=All&fieldManager=m"),
-    );
-    for (method, path, rest, expected) in [
+    let api = server().await;
+    let valid_lines = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\n";
+    let post = format!("yaml:{CORE}/configmaps?dryRun=All");
+    let apply = format!("apply:{CORE}/configmaps/a?dryRun=All&fieldManager=m");
+    for (method, path, faulty_lines, expected) in [
         (
             "POST",
             &post,
@@ -370,8 +360,8 @@ async fn strict_validation_names_duplicate_yaml_keys_and_undeclared_applied_fiel
             ".colour: field not declared in schema",
         ),
     ] {
-        let body = format!("{head}{rest}");
-        let (code, status) = as_admin(
+        let body = format!("{valid_lines}{faulty_lines}");
+        let (status, response) = as_admin(
             &api,
             method,
             &format!("{path}&fieldValidation=Strict"),
@@ -379,19 +369,17 @@ async fn strict_validation_names_duplicate_yaml_keys_and_undeclared_applied_fiel
         )
         .await;
         assert!(
-            code == 400 && status["message"].as_str().unwrap().contains(expected),
-            "{status}"
+            status == 400 && response["message"].as_str().unwrap().contains(expected),
+            "{response}"
         );
+        // Without strict validation, the same request succeeds.
         assert_eq!(as_admin(&api, method, path, &body).await.0, 201);
     }
 }
 
 #[tokio::test]
 async fn an_update_gets_the_default_tolerations_back() {
-    let api = crate::support::ask::with_default_namespace(
-        crate::server::server(crate::server::authority(), None).await,
-    )
-    .await;
+    let api = server().await;
     let pods = "/api/v1/namespaces/default/pods";
     as_admin(
         &api,

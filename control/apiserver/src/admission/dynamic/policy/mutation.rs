@@ -26,6 +26,8 @@ pub(in crate::admission::dynamic) async fn mutate(
     let Some(original) = objects_if_matched(request, policy, binding, objects).await? else {
         return Ok(None);
     };
+    // With `failurePolicy: Ignore`, a failure skips only the step that failed. Otherwise the
+    // failure denies the request.
     let apply_failure_policy = |why: String| match policy.ignores_failures {
         true => Ok(()),
         false => Err(request.forbidden(
@@ -36,21 +38,33 @@ pub(in crate::admission::dynamic) async fn mutate(
             ),
         )),
     };
-    let params = params(request, policy, binding)
-        .await
-        .or_else(|why| apply_failure_policy(why).map(|()| Vec::new()))?;
-    let (mut current, mut invoked) = (original.clone(), false);
-    for param in &params {
-        let conditions_hold =
-            || Scope::new(request, &current, param, None).all_conditions_hold(&policy.conditions);
-        if !policy.conditions.is_empty()
-            && !cel::run(conditions_hold)
-                .await
-                .or_else(|why| apply_failure_policy(why).map(|()| false))?
-        {
-            continue;
+    let param_objects = match params(request, policy, binding).await {
+        Ok(param_objects) => param_objects,
+        Err(why) => {
+            apply_failure_policy(why)?;
+            return Ok(None);
         }
-        invoked = true;
+    };
+    // The mutations run once for each parameter object for which the `matchConditions` hold.
+    let mut current = original.clone();
+    let mut has_matched = false;
+    for param in &param_objects {
+        if !policy.conditions.is_empty() {
+            let conditions_hold = || {
+                let no_variables = None;
+                Scope::new(request, &current, param, no_variables)
+                    .all_conditions_hold(&policy.conditions)
+            };
+            match cel::run(conditions_hold).await {
+                Ok(true) => {}
+                Ok(false) => continue,
+                Err(why) => {
+                    apply_failure_policy(why)?;
+                    continue;
+                }
+            }
+        }
+        has_matched = true;
         for (purpose, expression) in &policy.mutations {
             let apply = || {
                 let scope = Scope::new(request, &current, param, Some(&policy.variables));
@@ -72,8 +86,11 @@ pub(in crate::admission::dynamic) async fn mutate(
             }
         }
     }
-    let changed = current.new != original.new;
-    Ok(invoked.then_some((current, changed)))
+    if !has_matched {
+        return Ok(None);
+    }
+    let has_changed = current.new != original.new;
+    Ok(Some((current, has_changed)))
 }
 
 /// Evaluates one mutation's expression, and applies the result to `object`, whose schema is `ty`.
@@ -133,32 +150,38 @@ fn merge(object: &Value, patch: &Value, ty: TypeRef<'_>) -> Result<Value, String
 /// Rejects unknown fields and atomic values. An atomic list, map or struct is replaced as a whole,
 /// so applying one would drop the parts that the policy does not mention.
 fn check_apply_configuration(patch: &Value, ty: TypeRef<'_>, path: &str) -> Result<(), String> {
-    match (patch, ty.shape()) {
-        (
-            Value::Object(_),
-            Shape::Struct { atomic: true, .. } | Shape::Map { atomic: true, .. },
-        )
-        | (
-            Value::Array(_),
-            Shape::List {
-                kind: ListKind::Atomic,
-                ..
-            },
-        ) => Err(format!(
+    let is_atomic = match ty.shape() {
+        Shape::Struct { atomic: true, .. } | Shape::Map { atomic: true, .. } => patch.is_object(),
+        Shape::List {
+            kind: ListKind::Atomic,
+            ..
+        } => patch.is_array(),
+        _ => false,
+    };
+    if is_atomic {
+        return Err(format!(
             "may not mutate atomic arrays, maps or structs: {path}"
-        )),
-        (Value::Array(items), Shape::List { .. }) => {
-            items.iter().enumerate().try_for_each(|(at, item)| {
-                check_apply_configuration(item, ty.item(), &format!("{path}[{at}]"))
-            })
-        }
-        (Value::Object(members), Shape::Struct { .. } | Shape::Map { .. }) => members
-            .iter()
-            .try_for_each(|(key, value)| match ty.child(key) {
-                Some(child) => check_apply_configuration(value, child, &format!("{path}.{key}")),
-                None if matches!(ty.shape(), Shape::Struct { open: true, .. }) => Ok(()),
-                None => Err(format!("{path}.{key}: field not declared in schema")),
-            }),
-        _ => Ok(()),
+        ));
     }
+    match (patch, ty.shape()) {
+        (Value::Array(items), Shape::List { .. }) => {
+            for (index, item) in items.iter().enumerate() {
+                check_apply_configuration(item, ty.item(), &format!("{path}[{index}]"))?;
+            }
+        }
+        (Value::Object(members), Shape::Struct { .. } | Shape::Map { .. }) => {
+            let accepts_unknown_fields = matches!(ty.shape(), Shape::Struct { open: true, .. });
+            for (key, value) in members {
+                match ty.child(key) {
+                    Some(child) => {
+                        check_apply_configuration(value, child, &format!("{path}.{key}"))?
+                    }
+                    None if accepts_unknown_fields => {}
+                    None => return Err(format!("{path}.{key}: field not declared in schema")),
+                }
+            }
+        }
+        _ => {}
+    }
+    Ok(())
 }

@@ -1,4 +1,5 @@
-//! Evaluates ValidatingAdmissionPolicies and carries out their bindings' actions: Deny, Warn and Audit.
+//! Evaluates ValidatingAdmissionPolicies and carries out their bindings' actions: Deny, Warn and
+//! Audit.
 
 use super::{objects_if_matched, params};
 use crate::admission::dynamic::cel::{self, Scope};
@@ -16,10 +17,12 @@ use std::sync::Arc;
 const MAX_MESSAGE: usize = 5 * 1024;
 /// The maximum number of failures that one audit event records.
 const MAX_AUDITED: usize = 50;
+/// An audit annotation's value is truncated to this length.
+const MAX_ANNOTATION_CHARS: usize = 10 * 1024;
 
 /// A validation that is false or cannot be evaluated.
 struct Violation {
-    /// The position of the expression in the policy's list.
+    /// The position of the expression in the policy's list, or 0 for an error outside that list.
     index: usize,
     message: String,
     reason: Option<String>,
@@ -44,12 +47,23 @@ struct Evaluation {
     annotations: Vec<(String, String)>,
 }
 
+/// Runs all policies on `objects`, the request's new and old object. For each policy and binding
+/// that match the request, it takes these steps:
+///
+/// 1. `params` loads the binding's parameter objects.
+/// 2. `evaluate` runs the policy once for each of them.
+/// 3. Each violation triggers the binding's actions.
+///
+/// A denial does not stop the evaluation, so the later policies still warn and audit. The first
+/// denial is returned at the end.
 pub(in crate::admission::dynamic) async fn validate(
     request: &Request<'_>,
     policies: &[(Arc<Policy>, Arc<Binding>)],
     objects: &Arc<Objects>,
 ) -> Result<(), ApiError> {
     let (mut denial, mut audited) = (None, Vec::new());
+    // Several bindings or parameters can give one audit annotation different values. These are
+    // joined.
     let mut annotations = BTreeMap::<String, BTreeSet<String>>::new();
     for (policy, binding) in policies {
         let Some(objects) = objects_if_matched(request, policy, binding, objects).await? else {
@@ -59,17 +73,18 @@ pub(in crate::admission::dynamic) async fn validate(
             "ValidatingAdmissionPolicy '{}' with binding '{}'",
             policy.name, binding.name
         );
-        let params = params(request, policy, binding)
-            .await
-            .unwrap_or_else(|why| {
-                if !policy.ignores_failures {
-                    denial.get_or_insert_with(|| {
-                        deny(request, &objects, &source, &Violation::error(0, why))
-                    });
+        // If the parameters cannot be loaded, the `failurePolicy` decides, whatever the actions
+        // are.
+        let parameters = match params(request, policy, binding).await {
+            Ok(parameters) => parameters,
+            Err(why) => {
+                if !policy.ignores_failures && denial.is_none() {
+                    denial = Some(deny(request, &objects, &source, &Violation::error(0, why)));
                 }
-                Vec::new()
-            });
-        for param in &params {
+                continue;
+            }
+        };
+        for param in &parameters {
             let evaluation = cel::run(|| {
                 evaluate(
                     &Scope::new(request, &objects, param, Some(&policy.variables)),
@@ -92,11 +107,12 @@ pub(in crate::admission::dynamic) async fn validate(
                     errored,
                     ..
                 } = &violation;
-                for action in if *errored && policy.ignores_failures {
+                let actions = if *errored && policy.ignores_failures {
                     &allow[..]
                 } else {
                     &binding.actions[..]
-                } {
+                };
+                for action in actions {
                     request.caller.dynamic.metrics.policy(
                         &policy.name,
                         &binding.name,
@@ -148,6 +164,8 @@ fn deny(request: &Request<'_>, objects: &Objects, source: &str, violation: &Viol
     error
 }
 
+/// Evaluates a policy's validations and audit annotations for one parameter object. Each of the two
+/// lists has its own CEL cost budget.
 fn evaluate(scope: &Scope<'_>, policy: &Policy) -> Evaluation {
     let mut evaluation = Evaluation::default();
     // The policy applies only if all its `matchConditions` are true.
@@ -167,7 +185,7 @@ fn evaluate(scope: &Scope<'_>, policy: &Policy) -> Evaluation {
             Ok(true) => {}
             Ok(false) => evaluation.violations.push(Violation {
                 index,
-                message: message(scope, validation, message_expression.as_ref(), budget),
+                message: failure_message(scope, validation, message_expression.as_ref(), budget),
                 reason: validation.reason.clone(),
                 errored: false,
             }),
@@ -178,9 +196,10 @@ fn evaluate(scope: &Scope<'_>, policy: &Policy) -> Evaluation {
     for (index, (key, expression)) in policy.annotations.iter().enumerate() {
         match scope.evaluate(expression, budget) {
             Ok(Value::Text(text)) if !text.trim().is_empty() => {
-                evaluation
-                    .annotations
-                    .push((key.clone(), text.trim().chars().take(10 * 1024).collect()));
+                evaluation.annotations.push((
+                    key.clone(),
+                    text.trim().chars().take(MAX_ANNOTATION_CHARS).collect(),
+                ));
             }
             Ok(Value::Text(_) | Value::Null) => {}
             Ok(other) => {
@@ -197,18 +216,21 @@ fn evaluate(scope: &Scope<'_>, policy: &Policy) -> Evaluation {
     evaluation
 }
 
-fn message(
+/// The message of a failed validation. It is the result of `messageExpression` if that is one line
+/// of acceptable length, or else `message`, or else a text that quotes the expression.
+fn failure_message(
     scope: &Scope<'_>,
     validation: &Validation,
     expression: Option<&Expression>,
     budget: &mut Budget,
 ) -> String {
-    if let Some(Ok(Value::Text(text))) =
-        expression.map(|expression| scope.evaluate(expression, budget))
-        && (1..=MAX_MESSAGE).contains(&text.trim().len())
-        && !text.trim().contains('\n')
+    if let Some(expression) = expression
+        && let Ok(Value::Text(text)) = scope.evaluate(expression, budget)
     {
-        return text.trim().to_owned();
+        let text = text.trim();
+        if (1..=MAX_MESSAGE).contains(&text.len()) && !text.contains('\n') {
+            return text.to_owned();
+        }
     }
     match &validation.message {
         Some(message) => message.trim().to_owned(),

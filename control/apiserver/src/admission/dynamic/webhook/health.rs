@@ -21,7 +21,8 @@ const MAX_CONCURRENT_CALLS: usize = 64;
 const MAX_ERROR_AGE: Duration = Duration::from_secs(300);
 
 pub(crate) async fn report(dynamic: &Dynamic) -> Result<Value, ApiError> {
-    let (snapshot, mut probes) = (dynamic.store.snapshot(), Vec::new());
+    let snapshot = dynamic.store.snapshot();
+    let mut probes = Vec::new();
     let configuration = dynamic
         .configuration
         .current(&snapshot)?

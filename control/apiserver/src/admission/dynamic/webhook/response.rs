@@ -166,11 +166,9 @@ impl Response {
     pub(super) fn denial(self, webhook: &str) -> ApiError {
         let status = self.status.unwrap_or_default();
         let denied = format!("admission webhook {webhook:?} denied the request");
-        let message = match [&status.message, &status.reason]
-            .into_iter()
-            .flatten()
-            .find(|text| !text.is_empty())
-        {
+        let texts = [&status.message, &status.reason];
+        let explanation = texts.into_iter().flatten().find(|text| !text.is_empty());
+        let message = match explanation {
             Some(why) => format!(
                 "{denied}: {}",
                 why.chars().take(MAX_MESSAGE).collect::<String>()
@@ -186,14 +184,10 @@ impl Response {
             .find(|known| status.reason.as_deref() == Some(**known));
         let mut error = ApiError::new(code.unwrap_or(400), reason.unwrap_or(&""), message);
         error.details = status.details.map(|details| {
-            let cause = |Cause {
-                             field,
-                             message,
-                             reason,
-                         }| StatusCause {
-                field,
-                message,
-                reason,
+            let cause = |cause: Cause| StatusCause {
+                field: cause.field,
+                message: cause.message,
+                reason: cause.reason,
             };
             Box::new(StatusDetails {
                 causes: details

@@ -25,6 +25,8 @@ pub(super) fn held_by(service: &Service) -> BTreeSet<IpAddr> {
     written.filter_map(|ip| ip.parse().ok()).collect()
 }
 
+/// Completes the Service's IP families and cluster IPs. Then frees the addresses that only `old`
+/// has, and reserves those that only `service` has.
 pub(super) fn allocate(
     write: &mut Admission<'_>,
     service: &mut Service,
@@ -41,18 +43,16 @@ pub(super) fn allocate(
         let service_cidrs = write.inputs.services;
         let completed =
             families::default_and_check(spec, old, &Vec::from_iter(service_cidrs.families()));
-        errors.extend(
-            completed
-                .and_then(|()| assign_ips(write, spec, old, &held))
-                .err(),
-        );
+        if let Err(error) = completed.and_then(|()| assign_ips(write, spec, old, &held)) {
+            errors.push(error);
+        }
     }
-    let kept = held_by(service);
-    for address in held.difference(&kept) {
+    let held_now = held_by(service);
+    for address in held.difference(&held_now) {
         let (key, expect) = (ip_key(*address), Expect::Any);
         write.changes.push(Change::Delete { key, expect });
     }
-    for address in kept.difference(&held) {
+    for address in held_now.difference(&held) {
         if let Ok(object) = encoded(&write.target.namespace, &write.target.name, *address) {
             write.changes.push(Change::Put {
                 key: ip_key(*address),
@@ -85,10 +85,13 @@ fn assign_ips(
         }
     }
     let families_changed = old.is_none_or(|old| old.ip_families != spec.ip_families);
-    if ips
+    // A Service without an IP gets its IPs now. One that has an IP can only gain a second IP, when
+    // it is created or its families change. A headless Service ("None") gets no IP.
+    let may_need_ips = ips
         .first()
-        .is_none_or(|first| first != "None" && families_changed)
-    {
+        .is_none_or(|first| first != "None" && families_changed);
+    if may_need_ips {
+        // The IPs are in the order of the families, so skip the families that have their IP.
         let families = spec.ip_families.iter().flatten().take(2).skip(ips.len());
         for family in families.filter_map(|name| Family::named(name)) {
             ips.push(pick_free_ip(write, family)?.to_string());

@@ -19,78 +19,119 @@ pub(super) fn default_and_check(
     old: Option<&ServiceSpec>,
     cluster: &[Family],
 ) -> Result<(), FieldError> {
-    let same = |old: &ServiceSpec| {
-        (&old.cluster_ips, &old.ip_families) == (&spec.cluster_ips, &spec.ip_families)
-            && old.ip_family_policy == spec.ip_family_policy
-    };
     // An update that leaves these fields alone is not checked again. An existing Service therefore
     // stays single-stack when the cluster becomes dual-stack, and a Service that an earlier release
     // accepted can still be updated.
-    if spec.ip_families.is_some() && old.is_some_and(same) {
+    if spec.ip_families.is_some() && old.is_some_and(|old| has_same_ip_fields(old, spec)) {
         return Ok(());
     }
-    let at = Path::new("spec");
     // A headless Service without a selector gets no IP and selects no pod, so any family is valid.
-    let is_headless_without_selector =
-        spec.cluster_ip.as_deref() == Some("None") && spec.selector.is_none();
-    let default = if is_headless_without_selector {
-        REQUIRE
-    } else {
-        SINGLE
-    };
-    let policy = (spec.ip_family_policy).get_or_insert_with(|| default.to_owned());
-    let bad_policy = |why: &str| FieldError::invalid(&at.child("ipFamilyPolicy"), &**policy, why);
+    let allows_any_family = spec.cluster_ip.as_deref() == Some("None") && spec.selector.is_none();
+    let default_policy = if allows_any_family { REQUIRE } else { SINGLE };
+    let policy: &str = spec
+        .ip_family_policy
+        .get_or_insert_with(|| default_policy.to_owned());
     let ips = spec.cluster_ips.as_deref().unwrap_or_default();
     let families = spec.ip_families.get_or_insert_default();
-    for (count, what) in [(ips.len(), "cluster IPs"), (families.len(), "IP families")] {
-        if policy == SINGLE && count == 2 && !is_headless_without_selector {
-            return Err(bad_policy(&format!(
-                "must be 'RequireDualStack' or 'PreferDualStack' when multiple {what} are specified"
-            )));
-        }
+
+    if policy == SINGLE && !allows_any_family {
+        check_single_stack(ips, families)?;
     }
-    // Add the family of each cluster IP that `ipFamilies` does not list yet.
-    let parsed = ips.iter().map_while(|ip| ip.parse::<IpAddr>().ok());
-    for (index, family) in parsed.map(Family::of).enumerate().skip(families.len()) {
-        if !cluster.contains(&family) {
-            let why = format!("{family} is not configured on this cluster");
-            let at = at.child("clusterIPs").index(index);
-            return Err(FieldError::invalid(&at, json!(ips), why));
-        }
-        families.push(family.to_string());
+    add_families_of_ips(families, ips, cluster)?;
+    if !allows_any_family {
+        check_cluster_support(policy, families, cluster)?;
     }
-    if !is_headless_without_selector {
-        if policy == REQUIRE && cluster.len() < 2 {
-            return Err(bad_policy(
-                "this cluster is not configured for dual-stack services",
-            ));
-        }
-        let is_absent =
-            |name: &String| Family::named(name).is_some_and(|family| !cluster.contains(&family));
-        if let Some(index) = families.iter().position(is_absent) {
-            let (at, why) = (at.child("ipFamilies"), "not configured on this cluster");
-            return Err(FieldError::invalid(
-                &at.index(index),
-                &*families[index],
-                why,
-            ));
-        }
-    }
-    if families.is_empty() {
-        families.extend(cluster.first().map(Family::to_string));
+    if families.is_empty()
+        && let Some(primary) = cluster.first()
+    {
+        families.push(primary.to_string());
     }
     // A dual-stack policy adds the second family. The exception is an update that has just removed
     // that family. Such an update must also change the policy, and validation checks that later.
-    let had_two = old.and_then(|old| old.ip_families.as_ref().map(Vec::len)) == Some(2);
-    if let [only] = &families[..]
-        && policy != SINGLE
-        && !had_two
-        && (is_headless_without_selector || cluster.len() == 2)
-    {
-        let other = Family::named(only).map(|family| family.other().to_string());
-        families.extend(other);
+    let old_families = old.and_then(|old| old.ip_families.as_ref());
+    let was_dual_stack = old_families.is_some_and(|names| names.len() == 2);
+    let can_be_dual_stack = allows_any_family || cluster.len() == 2;
+    if policy != SINGLE && can_be_dual_stack && !was_dual_stack {
+        add_second_family(families);
     }
     Ok(())
+}
+
+fn has_same_ip_fields(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+    old.cluster_ips == new.cluster_ips
+        && old.ip_families == new.ip_families
+        && old.ip_family_policy == new.ip_family_policy
+}
+
+fn invalid_policy(policy: &str, why: &str) -> FieldError {
+    FieldError::invalid(&Path::new("spec").child("ipFamilyPolicy"), policy, why)
+}
+
+/// Checks that a single-stack Service has neither two cluster IPs nor two families.
+fn check_single_stack(ips: &[String], families: &[String]) -> Result<(), FieldError> {
+    for (count, what) in [(ips.len(), "cluster IPs"), (families.len(), "IP families")] {
+        if count == 2 {
+            let why = format!(
+                "must be 'RequireDualStack' or 'PreferDualStack' when multiple {what} are specified"
+            );
+            return Err(invalid_policy(SINGLE, &why));
+        }
+    }
+    Ok(())
+}
+
+/// Adds the family of each cluster IP that has no entry at the same index of `families`.
+fn add_families_of_ips(
+    families: &mut Vec<String>,
+    ips: &[String],
+    cluster: &[Family],
+) -> Result<(), FieldError> {
+    for (index, text) in ips.iter().enumerate() {
+        // The text is "None" for a headless Service, or it may be malformed.
+        let Ok(ip) = text.parse::<IpAddr>() else {
+            break;
+        };
+        if index < families.len() {
+            continue;
+        }
+        let family = Family::of(ip);
+        if !cluster.contains(&family) {
+            let path = Path::new("spec").child("clusterIPs").index(index);
+            let why = format!("{family} is not configured on this cluster");
+            return Err(FieldError::invalid(&path, json!(ips), why));
+        }
+        families.push(family.to_string());
+    }
+    Ok(())
+}
+
+/// Checks that the cluster has the families that the policy and `families` demand.
+fn check_cluster_support(
+    policy: &str,
+    families: &[String],
+    cluster: &[Family],
+) -> Result<(), FieldError> {
+    if policy == REQUIRE && cluster.len() < 2 {
+        let why = "this cluster is not configured for dual-stack services";
+        return Err(invalid_policy(policy, why));
+    }
+    for (index, name) in families.iter().enumerate() {
+        if Family::named(name).is_some_and(|family| !cluster.contains(&family)) {
+            let path = Path::new("spec").child("ipFamilies").index(index);
+            let why = "not configured on this cluster";
+            return Err(FieldError::invalid(&path, name.as_str(), why));
+        }
+    }
+    Ok(())
+}
+
+/// If `families` has exactly one valid name, adds the other family.
+fn add_second_family(families: &mut Vec<String>) {
+    if let [only] = families.as_slice()
+        && let Some(family) = Family::named(only)
+    {
+        families.push(family.other().to_string());
+    }
 }
 
 #[cfg(test)]

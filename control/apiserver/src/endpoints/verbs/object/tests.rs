@@ -28,11 +28,17 @@ const ODD: &[&str] = &[
     "[",
 ];
 
+const KEYS_PER_STRUCT: usize = 4;
+const KEYS_PER_MAP: usize = 1;
+/// A null struct field is not a flaw: Go clients send them.
+const NULL_FIELD_PROBABILITY: f64 = 0.05;
+
+/// Generates random JSON bodies from the schema of a kind.
 struct Generator {
     random: StdRng,
     /// The probability of each kind of flaw: an odd value, a null in a map, a duplicate key or an
     /// unknown field.
-    flaws: f64,
+    flaw_probability: f64,
 }
 
 impl Generator {
@@ -41,8 +47,8 @@ impl Generator {
     }
 
     fn value(&mut self, ty: TypeRef<'_>, depth: usize) -> String {
-        let is = |name| std::ptr::eq(ty.shape(), Schema::get().of(name).shape());
-        if self.random.random_bool(self.flaws) {
+        let is_type = |name| std::ptr::eq(ty.shape(), Schema::get().of(name).shape());
+        if self.random.random_bool(self.flaw_probability) {
             return self.pick(ODD);
         }
         match ty.shape() {
@@ -54,8 +60,8 @@ impl Generator {
                     (0..self.random.random_range(0..3)).map(|_| self.value(ty.item(), depth + 1));
                 format!("[{}]", Vec::from_iter(items).join(", "))
             }
-            _ if is("io.k8s.apimachinery.pkg.apis.meta.v1.Time")
-                || is("io.k8s.apimachinery.pkg.apis.meta.v1.MicroTime") =>
+            _ if is_type("io.k8s.apimachinery.pkg.apis.meta.v1.Time")
+                || is_type("io.k8s.apimachinery.pkg.apis.meta.v1.MicroTime") =>
             {
                 self.pick(&[
                     r#""2026-01-02T03:04:05Z""#,
@@ -77,11 +83,13 @@ impl Generator {
         // `names` are the possible keys, of which about `keys_to_set` get a value.
         let (names, keys_to_set, null_probability) = match ty.shape() {
             Shape::Struct { fields, .. } => {
-                (fields.iter().map(|field| &*field.name).collect(), 4, 0.05)
+                let names = fields.iter().map(|field| &*field.name).collect();
+                (names, KEYS_PER_STRUCT, NULL_FIELD_PROBABILITY)
             }
-            _ => (vec!["b", "a", "c"], 1, self.flaws),
+            _ => (vec!["b", "a", "c"], KEYS_PER_MAP, self.flaw_probability),
         };
         let mut members = Vec::new();
+        // At the top level, `body` adds `apiVersion` and `kind`.
         for name in names
             .iter()
             .filter(|name| depth > 0 || !matches!(**name, "apiVersion" | "kind"))
@@ -96,10 +104,10 @@ impl Generator {
                 let at = self.random.random_range(0..=members.len());
                 members.insert(at, format!("\"{name}\":{value}"));
                 // Another iteration adds a duplicate of the key.
-                is_set = self.random.random_bool(self.flaws);
+                is_set = self.random.random_bool(self.flaw_probability);
             }
         }
-        if self.random.random_bool(self.flaws) {
+        if self.random.random_bool(self.flaw_probability) {
             members.push(format!("\"unknown\":{}", self.pick(ODD)));
         }
         members
@@ -148,17 +156,22 @@ fn difference(kind: &ResourceType, bytes: &[u8], decoders: [Decoder; 2]) -> Opti
     })
 }
 
-/// Whether the single-pass decoder accepts the object as JSON, and as protobuf.
-fn takes_one_pass(kind: &ResourceType, json: &str) -> [bool; 2] {
+/// Whether the single-pass decoder accepts an object in each format.
+struct OnePass {
+    json: bool,
+    protobuf: bool,
+}
+
+fn takes_one_pass(kind: &ResourceType, json: &str) -> OnePass {
     let of_protobuf =
         |bytes: Vec<u8>| decode_single_pass(kind, &mut caravel_protobuf::tokens(&bytes).unwrap());
-    [
-        decode_single_pass(kind, &mut JsonSource::new(json.as_bytes())).is_some(),
-        caravel_protobuf::from_json(json.as_bytes())
+    OnePass {
+        json: decode_single_pass(kind, &mut JsonSource::new(json.as_bytes())).is_some(),
+        protobuf: caravel_protobuf::from_json(json.as_bytes())
             .ok()
             .and_then(of_protobuf)
             .is_some(),
-    ]
+    }
 }
 
 #[test]
@@ -168,10 +181,10 @@ fn every_kind_decodes_as_with_the_general_decoder() {
     let mut took_one_pass = Vec::new();
     for (index, kind) in (0..).zip(KINDS.iter().filter(|kind| kind.is_stored())) {
         for seed in 0..seeds {
-            let flaws = if seed % 2 == 0 { 0.0 } else { 0.02 };
+            let flaw_probability = if seed % 2 == 0 { 0.0 } else { 0.02 };
             let mut generator = Generator {
                 random: StdRng::seed_from_u64(1000 * seed + index),
-                flaws,
+                flaw_probability,
             };
             let json = generator.body(kind);
             took_one_pass.push(takes_one_pass(kind, &json));
@@ -190,10 +203,10 @@ fn every_kind_decodes_as_with_the_general_decoder() {
     differences.sort_by_key(String::len);
     differences.truncate(20);
     assert!(differences.is_empty(), "{}", differences.join("\n"));
-    // The comparison means little unless the fast decoders accept a good part of the bodies, in
-    // both JSON (0) and protobuf (1).
-    for format in 0..2 {
-        let single = took_one_pass.iter().filter(|both| both[format]).count();
+    // The comparison means little unless the fast decoders accept over a quarter of the bodies.
+    let as_json = took_one_pass.iter().filter(|body| body.json).count();
+    let as_protobuf = took_one_pass.iter().filter(|body| body.protobuf).count();
+    for single in [as_json, as_protobuf] {
         assert!(
             4 * single > took_one_pass.len(),
             "{single} of {} in one pass",
@@ -208,23 +221,26 @@ fn a_pod_from_a_go_client_takes_one_pass() {
         "metadata":{"name":"p","creationTimestamp":null,"labels":{},"managedFields":[{"fieldsV1":{"f:spec":{".":{}}}}]},
         "spec":{"containers":[{"name":"c","args":[],"resources":{},"livenessProbe":{"tcpSocket":{"port":80}}}],
         "volumes":[{"name":"v","emptyDir":{}}]},"status":{}}"#;
-    assert_eq!(takes_one_pass(Pod::resource_type(), json), [true; 2]);
+    let one_pass = takes_one_pass(Pod::resource_type(), json);
+    assert!(one_pass.json);
+    assert!(one_pass.protobuf);
 }
 
 #[test]
 fn a_body_that_is_too_deep_or_has_too_many_items_is_rejected() {
-    let raw =
+    let in_fields_v1 =
         |json: String| format!(r#"{{"metadata":{{"managedFields":[{{"fieldsV1":{json}}}]}}}}"#);
     let objects = Vec::from_iter(
         (0..=crate::connection::body::MAX_OBJECTS).map(|key| format!(r#""{key}":{{"a":1}}"#)),
     );
     for (json, message) in [
         (
-            raw("[".repeat(118) + &"]".repeat(118)),
+            // The pod adds four levels, so the total exceeds the limit of 120.
+            in_fields_v1("[".repeat(118) + &"]".repeat(118)),
             "exceeded max depth",
         ),
         (
-            raw(format!("{{{}}}", objects.join(","))),
+            in_fields_v1(format!("{{{}}}", objects.join(","))),
             "too many JSON objects",
         ),
         (

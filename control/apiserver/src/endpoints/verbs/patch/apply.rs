@@ -56,7 +56,8 @@ pub(super) async fn apply(
             object.map_err(|error| invalid_patch(applied.to_string(), error.to_string()))?
         } else {
             let json = merged(writer, target, None, applied)?.to_string();
-            decode(resource_type, json.as_bytes(), Validation::Ignore)?.0
+            let (object, _warnings) = decode(resource_type, json.as_bytes(), Validation::Ignore)?;
+            object
         };
         // `Tracked` tells the writer that the object's managedFields are already updated.
         Ok((object, Origin::Tracked))

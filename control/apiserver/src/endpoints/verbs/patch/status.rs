@@ -3,6 +3,10 @@
 //!
 //! The fast path never returns an error or a warning. In any unusual case it returns `None`. The
 //! caller then patches the whole object, and reports any errors and warnings.
+//!
+//! For example, a patch of a Node has only `status.conditions`. `patched_status` then merges the
+//! conditions, and copies the stored text of other fields, such as `images`. `apply_to_status`
+//! decodes that new status alone, and moves it into a copy of the current object.
 
 use std::collections::BTreeMap;
 
@@ -54,6 +58,7 @@ impl Patch {
         }
         let ty = caravel_registry::types(&target.version).child("status")?;
         let status = self.patched_status(splice::find(current.json, &["status"])?, ty)?;
+        // Decode `{"status":...}` as an object that has nothing but its status.
         let mut json = Vec::with_capacity(current.json.len());
         json.extend(br#"{"status":"#);
         serde_json::to_writer(&mut json, &status).ok()?;
@@ -64,6 +69,7 @@ impl Patch {
         }
         let mut object = current.copy();
         members::move_status(&mut *decoded, &mut *object);
+        // Copy the patch's preconditions into the object, where the write checks them.
         let meta = object.meta_mut();
         for (name, field) in [
             ("uid", &mut meta.uid),
@@ -76,6 +82,7 @@ impl Patch {
         Some(object)
     }
 
+    /// Applies the patch to `stored`, which is the JSON of the current status.
     fn patched_status<'a>(&self, stored: &'a [u8], ty: TypeRef<'_>) -> Option<Patched<'a>> {
         let patch = &self.value["status"];
         let mut kept: BTreeMap<&str, &RawValue> = serde_json::from_slice(stored).ok()?;
@@ -84,15 +91,16 @@ impl Patch {
         let mut to_merge = Map::new();
         // Keys are sorted, so a `$setElementOrder/` directive comes before the list that it orders.
         for (key, value) in patch.as_object()? {
-            let ordered = key.strip_prefix(ORDER_DIRECTIVE);
-            let name = ordered.unwrap_or(key);
+            let ordered_list = key.strip_prefix(ORDER_DIRECTIVE);
+            let name = ordered_list.unwrap_or(key);
             // Any other directive, such as `$patch`, is not a field, so the lookup fails and the
             // fast path is abandoned. Such a directive can affect fields that the patch does not
             // name.
             let field = ty.field(name)?;
-            if let Some(old) = kept.remove(name)
-                && (field.merge || ordered.is_some() || value.is_object())
-            {
+            // The patch merges into a list with a merge strategy or an order, and into an object.
+            let is_merged = field.merge || ordered_list.is_some() || value.is_object();
+            let old = kept.remove(name);
+            if is_merged && let Some(old) = old {
                 to_merge.insert(name.to_owned(), serde_json::from_str(old.get()).ok()?);
             }
         }

@@ -19,12 +19,10 @@ impl Stream {
     /// Converts and queues the next batch of the objects that existed when the watch began. Returns
     /// whether there were any to convert.
     pub(super) async fn convert_initial(&mut self) -> bool {
-        let Some(converter) = self
-            .converter
-            .as_ref()
-            .filter(|_| !self.initial.is_empty())
-            .cloned()
-        else {
+        if self.initial.is_empty() {
+            return false;
+        }
+        let Some(converter) = self.converter.clone() else {
             return false;
         };
         let (mut revisions, mut stored, mut bytes) = (Vec::new(), Vec::new(), 0);
@@ -60,12 +58,15 @@ impl Stream {
             event.entry.json.len(),
             self.converted_frame(&converter, event),
         );
-        if let Some(frame) = convert.await.transpose() {
-            self.push_or_fail(frame);
+        match convert.await {
+            Ok(Some(frame)) => self.push_or_fail(Ok(frame)),
+            Ok(None) => {}
+            Err(error) => self.push_or_fail(Err(error)),
         }
     }
 
-    /// Converts an event and encodes its frame. An object that enters or leaves the selection gets an ADDED or a DELETED event.
+    /// Converts an event and encodes its frame. An object that enters or leaves the selection gets
+    /// an ADDED or a DELETED event. Returns `None` if it is selected neither before nor after.
     async fn converted_frame(
         &mut self,
         converter: &Converter,
@@ -77,22 +78,33 @@ impl Stream {
             EventKind::Modified => (event.previous.as_ref(), Some(&event.entry)),
             EventKind::Deleted => (Some(&event.entry), None),
         };
-        // `matches` tests the stored object, and `matches_converted` the selected fields that exist
-        // only after the conversion.
+        // `before` and `after` are the object's JSON before and after the change. Each is `None` if
+        // the object did not exist or was not selected at that time.
+        //
+        // Selection has two stages. `matches` tests the stored object, and `matches_converted`
+        // tests the selected fields that exist only after the conversion.
         let mut after = None;
-        if let Some(entry) = current.filter(|entry| selection.matches(entry)) {
-            after =
-                Some(conversion::from_storage(converter, resource_type, entry.json.clone()).await?)
-                    .filter(|json| selection.matches_converted(json));
+        if let Some(entry) = current
+            && selection.matches(entry)
+        {
+            let stored = entry.json.clone();
+            let converted = conversion::from_storage(converter, resource_type, stored).await?;
+            after = selection.matches_converted(&converted).then_some(converted);
         }
-        let mut before = previous
-            .filter(|entry| selection.matches(entry))
-            .map(|entry| entry.encoded().at(event.revision));
-        // The previous object is converted only if a DELETED event will carry it, or if the
-        // selector needs its converted fields.
-        if let Some(json) = before.take_if(|_| after.is_none() || selection.needs_conversion()) {
-            before = Some(conversion::from_storage(converter, resource_type, json).await?)
-                .filter(|json| selection.matches_converted(json));
+        let mut before = None;
+        if let Some(entry) = previous
+            && selection.matches(entry)
+        {
+            // `at` gives the previous object the resourceVersion of this change.
+            let stored = entry.encoded().at(event.revision);
+            // The conversion is needed only if a DELETED event will carry the previous object, or
+            // if the selector tests its converted fields.
+            if after.is_none() || selection.needs_conversion() {
+                let converted = conversion::from_storage(converter, resource_type, stored).await?;
+                before = selection.matches_converted(&converted).then_some(converted);
+            } else {
+                before = Some(stored);
+            }
         }
         let (kind, json) = match (before, after) {
             (None, None) => return Ok(None),

@@ -79,13 +79,14 @@ impl EventEncoder {
         let shown = match self.shape {
             Shape::Table => {
                 let revision = shape::revision_of(&json);
-                let columns = !std::mem::replace(&mut self.columns_sent, true);
+                let with_columns = !self.columns_sent;
+                self.columns_sent = true;
                 shape::table(
                     &self.resource_type,
                     &[json],
                     json!({ "resourceVersion": revision }),
                     self.include,
-                    columns,
+                    with_columns,
                 )?
             }
             Shape::Metadata | Shape::MetadataList => shape::metadata(&json)?,

@@ -40,13 +40,21 @@ static SMALL: &[Level] = &[
 const A: usize = 0;
 const B: usize = 1;
 const C: usize = 2;
+const SEATS: usize = 20;
+/// Two flows. Their numbers are arbitrary.
+const FLOW: u64 = 1;
+const OTHER_FLOW: u64 = 2;
+/// A flow that sends more requests than its level can run.
+const FLOOD: u64 = 7;
+/// The values for the last argument of `arrive`.
+const NEW_REQUEST: bool = false;
+const FURTHER_PAGE: bool = true;
 
-/// Sends `count` requests of a flow, and returns the results as `runs/waits/refused`. The last
-/// argument of `arrive` says whether a request is for a further page of a list.
+/// Sends `count` requests of a flow, and returns the results as `runs/waits/refused`.
 fn send(pool: &mut SeatPool<u64>, level: usize, flow: u64, count: usize) -> String {
     let (mut runs, mut waits, mut refused) = (0, 0, 0);
     for _ in 0..count {
-        match pool.arrive(level, flow, false) {
+        match pool.arrive(level, flow, NEW_REQUEST) {
             Arrival::Runs(_) => runs += 1,
             Arrival::Waits(ticket) => {
                 pool.wait(ticket, flow);
@@ -67,83 +75,87 @@ fn a_level_borrows_what_others_lend_and_nothing_else() {
         // Level `b` gets its own 8 seats and the 5 that `a` lends. Its one queue holds two
         // requests.
         (B, "13/2/5"),
+        // Level `c` gets its own 2 seats and the 5 that `a` lends.
         (C, "7/0/13"),
     ] {
-        let mut pool = SeatPool::new(SMALL, 20);
-        assert_eq!(send(&mut pool, level, 7, 20), want, "level {level}");
+        let mut pool = SeatPool::new(SMALL, SEATS);
+        assert_eq!(send(&mut pool, level, FLOOD, 20), want, "level {level}");
     }
 }
 
 #[test]
 fn reserved_seats_are_available_under_any_load() {
-    let mut pool = SeatPool::new(SMALL, 20);
-    assert_eq!(send(&mut pool, B, 1, 20), "13/2/5");
+    let mut pool = SeatPool::new(SMALL, SEATS);
+    assert_eq!(send(&mut pool, B, FLOW, 20), "13/2/5");
     assert_eq!(
-        send(&mut pool, A, 1, 6),
+        send(&mut pool, A, FLOW, 6),
         "5/1/0",
         "5 seats are reserved for level a"
     );
-    assert_eq!(send(&mut pool, C, 1, 3), "2/0/1");
-    assert_eq!(pool.running, 20, "the total is never exceeded");
+    assert_eq!(send(&mut pool, C, FLOW, 3), "2/0/1");
+    assert_eq!(pool.running, SEATS, "the total is never exceeded");
 }
 
 #[test]
 fn the_level_that_uses_the_least_of_its_share_is_next() {
-    let mut pool = SeatPool::new(SMALL, 20);
-    assert_eq!(send(&mut pool, B, 1, 20), "13/2/5");
-    assert_eq!(send(&mut pool, A, 2, 8), "5/3/0");
+    let mut pool = SeatPool::new(SMALL, SEATS);
+    assert_eq!(send(&mut pool, B, FLOW, 20), "13/2/5");
+    assert_eq!(send(&mut pool, A, OTHER_FLOW, 8), "5/3/0");
     // Level `b` uses 13 seats of a nominal 8, and `a` uses 5 of 10. So `a` gets the seat that `b`
     // frees.
     pool.leave(Ticket { level: B, queue: 0 });
     let (ticket, flow) = pool.next().unwrap();
-    assert_eq!((ticket.level, flow), (A, 2));
+    assert_eq!((ticket.level, flow), (A, OTHER_FLOW));
     assert_eq!(pool.next(), None);
 }
 
 #[test]
 fn a_flood_does_not_starve_other_flows_of_its_level() {
-    let mut pool = SeatPool::new(SMALL, 20);
-    assert_eq!(send(&mut pool, A, 7, 1000), "10/6/984");
-    // Find a flow whose hand (2 of the 8 queues) shares no queue with the hand of flow 7.
+    let mut pool = SeatPool::new(SMALL, SEATS);
+    assert_eq!(send(&mut pool, A, FLOOD, 1000), "10/6/984");
+    // Find a flow that shares no queue with the flood.
+    let (queues, hand_size) = (8, 2);
+    let hand_of = |flow: u64| hand(flow, queues, hand_size);
     let quiet = (0..200)
-        .find(|flow| hand(*flow, 8, 2).all(|queue| !hand(7, 8, 2).any(|other| other == queue)))
+        .find(|flow| hand_of(*flow).all(|queue| !hand_of(FLOOD).any(|other| other == queue)))
         .unwrap();
     assert_eq!(send(&mut pool, A, quiet, 1), "0/1/0");
     // When a seat is freed, the quiet flow runs before all the queued requests of the flood.
     pool.leave(Ticket {
         level: A,
-        queue: hand(7, 8, 2).next().unwrap(),
+        queue: hand_of(FLOOD).next().unwrap(),
     });
     assert_eq!(pool.next().map(|(_, flow)| flow), Some(quiet));
 }
 
 #[test]
 fn a_cancelled_request_is_not_dispatched() {
-    let mut pool = SeatPool::new(SMALL, 20);
-    send(&mut pool, B, 1, 13);
-    let Arrival::Waits(ticket) = pool.arrive(B, 1, false) else {
+    let mut pool = SeatPool::new(SMALL, SEATS);
+    send(&mut pool, B, FLOW, 13);
+    let Arrival::Waits(ticket) = pool.arrive(B, FLOW, NEW_REQUEST) else {
         panic!("no seat is free");
     };
-    pool.wait(ticket, 42);
-    assert!(!pool.give_up(ticket, |request| *request == 41));
-    assert!(pool.give_up(ticket, |request| *request == 42));
+    let (queued, never_queued) = (42, 41);
+    pool.wait(ticket, queued);
+    assert!(!pool.give_up(ticket, |request| *request == never_queued));
+    assert!(pool.give_up(ticket, |request| *request == queued));
     pool.leave(ticket);
     assert_eq!(pool.next(), None);
-    assert_eq!(send(&mut pool, B, 1, 1), "1/0/0");
+    assert_eq!(send(&mut pool, B, FLOW, 1), "1/0/0");
 }
 
 #[test]
 fn further_pages_of_a_list_are_queued_when_new_requests_are_refused() {
-    let mut pool = SeatPool::new(SMALL, 20);
-    assert_eq!(send(&mut pool, B, 1, 20), "13/2/5");
+    let mut pool = SeatPool::new(SMALL, SEATS);
+    assert_eq!(send(&mut pool, B, FLOW, 20), "13/2/5");
     for _ in 0..2 {
-        let Arrival::Waits(ticket) = pool.arrive(B, 1, true) else {
+        let Arrival::Waits(ticket) = pool.arrive(B, FLOW, FURTHER_PAGE) else {
             panic!("a further page was not queued");
         };
-        pool.wait(ticket, 1);
+        pool.wait(ticket, FLOW);
     }
     let refused = Arrival::Refused(Refused::QueueFull);
-    assert_eq!(pool.arrive(B, 1, true), refused);
+    assert_eq!(pool.arrive(B, FLOW, FURTHER_PAGE), refused);
 }
 
 #[test]
@@ -171,6 +183,7 @@ fn random_requests_never_exceed_the_seats() {
         random ^= random >> 7;
         random ^= random << 17;
         let level = usize::try_from(random % levels as u64).unwrap();
+        // Arrivals are a little more likely than departures, so the pool fills up.
         if random % 100 < 55 {
             match pool.arrive(level, random >> 32, random.is_multiple_of(7)) {
                 Arrival::Runs(ticket) => running_tickets.push(ticket),
@@ -192,14 +205,18 @@ fn random_requests_never_exceed_the_seats() {
 #[test]
 fn a_level_borrows_no_more_than_its_limit() {
     let mut levels = SMALL.to_vec();
+    // Level `b` may borrow 2 seats, a quarter of its own 8.
     levels[B].borrowing_percent = Some(25);
-    assert_eq!(send(&mut SeatPool::new(&levels, 20), B, 7, 20), "10/2/8");
+    assert_eq!(
+        send(&mut SeatPool::new(&levels, SEATS), B, FLOOD, 20),
+        "10/2/8"
+    );
 }
 
 #[test]
 fn a_removed_level_drains_and_then_its_index_is_reused() {
-    let mut pool = SeatPool::new(SMALL, 20);
-    assert_eq!(send(&mut pool, B, 7, 15), "13/2/0");
+    let mut pool = SeatPool::new(SMALL, SEATS);
+    assert_eq!(send(&mut pool, B, FLOOD, 15), "13/2/0");
     let with_b_replaced_by = |name: &'static str| {
         [
             SMALL[A].clone(),
@@ -211,6 +228,7 @@ fn a_removed_level_drains_and_then_its_index_is_reused() {
         ]
     };
     pool.configure(&with_b_replaced_by("d"));
+    // Level `b` still has requests, so it keeps its index, and `d` is appended.
     assert_eq!((pool.position("b"), pool.position("d")), (Some(B), Some(3)));
     let mut admitted = 0;
     for _ in 0..15 {

@@ -40,10 +40,10 @@ fn group_entry(api: &dyn ComputedApi) -> Value {
 
 /// The APIResourceList at `/apis/<group>/<version>`.
 pub(crate) async fn resource_list(groups: &Groups, group: &str, version: &str) -> Option<Value> {
-    let group = groups.find(group)?;
-    let version = group.versions().iter().find(|known| **known == version)?;
-    let (resources, _) = resources(groups, group, version).await;
-    let name = format!("{}/{version}", group.group());
+    let api = groups.find(group)?;
+    let version = api.versions().iter().find(|known| **known == version)?;
+    let (resources, _) = discover(groups, api, version).await;
+    let name = format!("{}/{version}", api.group());
     Some(
         json!({"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": name, "resources": resources}),
     )
@@ -52,56 +52,71 @@ pub(crate) async fn resource_list(groups: &Groups, group: &str, version: &str) -
 /// The entries of the computed groups in `/apis`, in the aggregated format.
 pub(crate) async fn aggregated(groups: &Groups) -> Vec<Value> {
     let mut requests = Vec::new();
-    for group in groups.iter() {
-        for version in group.versions() {
+    for api in groups.iter() {
+        for version in api.versions() {
             requests.push(async move {
-                let (resources, fresh) = resources(groups, group, version).await;
-                let resources = to_aggregated_format(group.group(), version, &resources);
-                let freshness = if fresh { "Current" } else { "Stale" };
+                let (resources, freshness) = discover(groups, api, version).await;
+                let resources = to_aggregated_format(api.group(), version, &resources);
+                let freshness = match freshness {
+                    Freshness::Current => "Current",
+                    Freshness::Stale => "Stale",
+                };
                 let item =
                     json!({"version": version, "resources": resources, "freshness": freshness});
-                (group.group(), item)
+                (api.group(), item)
             });
         }
     }
     // The requests run concurrently, so an unresponsive leader costs the client one timeout in
     // total.
     let discovered = join_all(requests).await;
-    let items = groups.iter().map(|group| {
-        let of_group = discovered.iter().filter(|(name, _)| *name == group.group());
+    let items = groups.iter().map(|api| {
+        let of_group = discovered.iter().filter(|(name, _)| *name == api.group());
         let versions: Vec<&Value> = of_group.map(|(_, version)| version).collect();
-        let metadata = json!({"name": group.group(), "creationTimestamp": null});
+        let metadata = json!({"name": api.group(), "creationTimestamp": null});
         json!({"metadata": metadata, "versions": versions})
     });
     items.collect()
 }
 
-/// The resources of a version in the legacy format, and whether the list is current. It is stale if
-/// the leader could not be reached.
-async fn resources(groups: &Groups, group: &dyn ComputedApi, version: &str) -> (Vec<Value>, bool) {
+enum Freshness {
+    Current,
+    /// The leader could not be reached.
+    Stale,
+}
+
+/// Returns the resources of a version, in the legacy format.
+///
+/// The list is computed locally if it is fixed or this server is the leader. A follower uses its
+/// cached copy for 10 s, and then fetches the list again. If that fails, it serves the old copy.
+async fn discover(
+    groups: &Groups,
+    api: &dyn ComputedApi,
+    version: &str,
+) -> (Vec<Value>, Freshness) {
     let local_resources = || {
-        let offered = group.resources(version);
+        let offered = api.resources(version);
         offered.iter().map(|resource| json!(resource)).collect()
     };
-    if group.resources_are_fixed() {
-        return (local_resources(), true);
+    if api.resources_are_fixed() {
+        return (local_resources(), Freshness::Current);
     }
-    let path = format!("/apis/{}/{version}", group.group());
+    let path = format!("/apis/{}/{version}", api.group());
     let cached = groups.cache.lock().get(&path).cloned();
     let leader = match (groups.leader.locate)() {
-        LeaderLocation::Here => return (local_resources(), true),
+        LeaderLocation::Here => return (local_resources(), Freshness::Current),
         LeaderLocation::At(leader) => leader,
         LeaderLocation::Nobody => {
             return (
                 cached.map(|(_, resources)| resources).unwrap_or_default(),
-                false,
+                Freshness::Stale,
             );
         }
     };
     if let Some((at, resources)) = &cached
         && at.elapsed() < CACHE_TTL
     {
-        return (resources.clone(), true);
+        return (resources.clone(), Freshness::Current);
     }
     let headers = forward::of_user(&UserInfo::apiserver()).unwrap_or_default();
     let exchange = async {
@@ -118,7 +133,7 @@ async fn resources(groups: &Groups, group: &dyn ComputedApi, version: &str) -> (
         Ok(Ok(resources)) => {
             let cache_entry = (Instant::now(), resources.clone());
             groups.cache.lock().insert(path, cache_entry);
-            (resources, true)
+            (resources, Freshness::Current)
         }
         failed => {
             tracing::debug!(
@@ -128,7 +143,7 @@ async fn resources(groups: &Groups, group: &dyn ComputedApi, version: &str) -> (
             );
             (
                 cached.map(|(_, resources)| resources).unwrap_or_default(),
-                false,
+                Freshness::Stale,
             )
         }
     }
@@ -136,6 +151,11 @@ async fn resources(groups: &Groups, group: &dyn ComputedApi, version: &str) -> (
 
 /// Converts resources to the aggregated format, where `pods/http_requests` is a subresource of
 /// `pods`. A parent that is not served itself gets a placeholder entry.
+///
+/// ```text
+/// input:  pods/a, nodes, pods/b, nodes/c
+/// output: nodes with the subresource c, and a placeholder for pods with the subresources a and b
+/// ```
 pub(crate) fn to_aggregated_format(group: &str, version: &str, resources: &[Value]) -> Vec<Value> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let kind = |resource: &Value| {
@@ -145,48 +165,48 @@ pub(crate) fn to_aggregated_format(group: &str, version: &str, resources: &[Valu
     };
     let mut order = Vec::new();
     let mut found: BTreeMap<String, Value> = BTreeMap::new();
-    // Add the resources in a first pass, and their subresources in a second.
-    for top_level in [true, false] {
-        for resource in resources {
-            let name = text(&resource["name"]);
-            let (parent, sub) = match name.split_once('/') {
-                Some((parent, sub)) => (parent.to_owned(), Some(sub.to_owned())),
-                None => (name, None),
-            };
-            if sub.is_none() != top_level {
-                continue;
+    let is_subresource = |resource: &&Value| text(&resource["name"]).contains('/');
+    let (subresources, top_level): (Vec<&Value>, Vec<&Value>) =
+        resources.iter().partition(is_subresource);
+    for resource in top_level.into_iter().chain(subresources) {
+        let name = text(&resource["name"]);
+        let (parent, subresource) = match name.split_once('/') {
+            Some((parent, subresource)) => (parent, Some(subresource)),
+            None => (name.as_str(), None),
+        };
+        // Every entry starts as a placeholder, which the resource itself fills in below.
+        let entry = found.entry(parent.to_owned()).or_insert_with(|| {
+            order.push(parent.to_owned());
+            placeholder(parent, resource["namespaced"] == true)
+        });
+        if let Some(subresource) = subresource {
+            let item = json!({"subresource": subresource, "responseKind": kind(resource), "verbs": resource["verbs"]});
+            match &mut entry["subresources"] {
+                Value::Array(items) => items.push(item),
+                absent => *absent = json!([item]),
             }
-            let scope = if resource["namespaced"] == true {
-                "Namespaced"
-            } else {
-                "Cluster"
-            };
-            let entry = found.entry(parent.clone()).or_insert_with(|| {
-                order.push(parent.clone());
-                json!({"resource": parent, "responseKind": {"group": "", "version": "", "kind": ""}, "scope": scope, "singularResource": "", "verbs": []})
-            });
-            match sub {
-                None => {
-                    entry["responseKind"] = kind(resource);
-                    entry["singularResource"] = resource["singularName"].clone();
-                    for list in ["shortNames", "categories"] {
-                        if let Some(words) = resource.get(list) {
-                            entry[list] = words.clone();
-                        }
-                    }
-                    entry["verbs"] = resource["verbs"].clone();
-                }
-                Some(sub) => {
-                    let sub = json!({"subresource": sub, "responseKind": kind(resource), "verbs": resource["verbs"]});
-                    match &mut entry["subresources"] {
-                        Value::Array(subs) => subs.push(sub),
-                        none => *none = json!([sub]),
-                    }
-                }
+            continue;
+        }
+        entry["responseKind"] = kind(resource);
+        entry["singularResource"] = resource["singularName"].clone();
+        for list in ["shortNames", "categories"] {
+            if let Some(words) = resource.get(list) {
+                entry[list] = words.clone();
             }
         }
+        entry["verbs"] = resource["verbs"].clone();
     }
     order.iter().filter_map(|name| found.remove(name)).collect()
+}
+
+/// An entry in the aggregated format that has no kind and no verbs.
+fn placeholder(name: &str, is_namespaced: bool) -> Value {
+    let scope = if is_namespaced {
+        "Namespaced"
+    } else {
+        "Cluster"
+    };
+    json!({"resource": name, "responseKind": {"group": "", "version": "", "kind": ""}, "scope": scope, "singularResource": "", "verbs": []})
 }
 
 #[cfg(test)]

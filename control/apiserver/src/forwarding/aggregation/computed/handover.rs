@@ -21,14 +21,20 @@ use std::sync::Arc;
 
 /// The APIService of this name, if it is a built-in entry.
 fn built_in(aggregator: &Aggregator, name: &str) -> Option<Arc<APIService>> {
-    let found = aggregator
+    let Ok(Some(found)) = aggregator
         .store
         .snapshot()
         .get::<APIService>(&ObjectName::cluster(name))
-        .ok()??;
+    else {
+        return None;
+    };
+    if !is_managed(&found) {
+        return None;
+    }
+    let (group, _) = group_version(&found);
     // `computed` lists the metrics APIs that this server implements itself.
-    (is_managed(&found) && aggregator.computed.find(group_version(&found).0).is_some())
-        .then_some(found)
+    let is_built_in = aggregator.computed.find(group).is_some();
+    is_built_in.then_some(found)
 }
 
 /// Gives Helm 404 for a GET of a built-in entry, and deletes the entry before Helm's server-side
@@ -43,7 +49,10 @@ pub(crate) async fn hide_from_helm(
     let is_helm = context
         .user_agent()
         .is_some_and(|agent| agent.to_ascii_lowercase().contains("helm"));
-    let Some(entry) = built_in(aggregator, &context.info.name).filter(|_| is_helm) else {
+    if !is_helm {
+        return Ok(());
+    }
+    let Some(entry) = built_in(aggregator, &context.info.name) else {
         return Ok(());
     };
     match context.info.verb.as_str() {
@@ -65,7 +74,10 @@ pub(crate) async fn remove_conflicting_entry(
     context: &RequestContext,
     error: &ApiError,
 ) -> Result<bool, ApiError> {
-    let details = error.details.as_ref().filter(|_| error.is_already_exists());
+    if !error.is_already_exists() {
+        return Ok(false);
+    }
+    let details = error.details.as_ref();
     match details.and_then(|details| built_in(aggregator, details.name.as_deref()?)) {
         Some(entry) => remove(pipeline, context, &entry).await,
         None => Ok(false),
@@ -82,22 +94,23 @@ async fn remove(
     entry: &APIService,
 ) -> Result<bool, ApiError> {
     if context.query.text("dryRun").is_some() {
-        return Ok(context.would_replace_built_in.set(()).is_ok());
+        let is_first_attempt = context.would_replace_built_in.set(()).is_ok();
+        return Ok(is_first_attempt);
     }
     let options = DeleteOptions {
         revision: entry.metadata.resource_version.clone(),
         ..DeleteOptions::default()
     };
     let user = UserInfo::apiserver();
-    // The empty strings are the namespace and the subresource.
-    let entry = target(
+    let (namespace, subresource) = ("", "");
+    let entry_target = target(
         APIService::resource_type().into(),
-        "",
+        namespace,
         entry.metadata.name(),
-        "",
+        subresource,
     );
     match InProcess::new(pipeline, &user, None)
-        .delete(entry, &options)
+        .delete(entry_target, &options)
         .await
     {
         Err(error) if !error.is_not_found() && !error.is_conflict() => Err(error),

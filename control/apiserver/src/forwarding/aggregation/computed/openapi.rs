@@ -40,15 +40,14 @@ fn of_version(group: &dyn ComputedApi, version: &str, core_schemas: &Value) -> O
         return None;
     }
     let mut wanted = Vec::new();
-    schemas
-        .values()
-        .for_each(|schema| references(schema, &mut wanted));
+    for schema in schemas.values() {
+        collect_references(schema, &mut wanted);
+    }
     while let Some(name) = wanted.pop() {
-        if let Some(schema) = core_schemas
-            .get(&name)
-            .filter(|_| !schemas.contains_key(&name))
+        if !schemas.contains_key(&name)
+            && let Some(schema) = core_schemas.get(&name)
         {
-            references(schema, &mut wanted);
+            collect_references(schema, &mut wanted);
             schemas.insert(name, schema.clone());
         }
     }
@@ -75,7 +74,7 @@ fn of_version(group: &dyn ComputedApi, version: &str, core_schemas: &Value) -> O
 }
 
 /// Appends the names of the schemas that `schema` refers to.
-fn references(schema: &Value, found: &mut Vec<String>) {
+fn collect_references(schema: &Value, found: &mut Vec<String>) {
     let mut targets = Vec::new();
     openapi::references(schema, &mut targets);
     let names = targets

@@ -2,7 +2,7 @@
 //! Table, or metadata only.
 //!
 //! A `ComputedResponse` holds the API's result. Its flag `list` tells a list from a single object.
-//! The `json!({})` arguments are the empty metadata of a list.
+//! Each item has an object's JSON, without `kind` and `apiVersion`, and the cells of its Table row.
 
 use super::ComputedResponse;
 use crate::connection::body::Body;
@@ -21,15 +21,18 @@ pub(super) fn as_table(context: &RequestContext) -> bool {
     context.accepted.shape == Shape::Table
 }
 
-/// Encodes the response in the form that the request's `Accept` header selected.
+/// Encodes the response in the form that the request's `Accept` header selected. If the response
+/// is not available in that form, the whole objects are sent.
 pub(super) fn show(
     context: &RequestContext,
     response: ComputedResponse,
 ) -> Result<Response<Body>, ApiError> {
     let api_version = format!("{}/{}", context.info.group, context.info.version);
     let ok = |json: Bytes| Ok(respond::document(StatusCode::OK, json, context.accepted));
+    let list_metadata = json!({});
     match context.accepted.shape {
-        // An empty list gives a Table without columns, as metrics-server does.
+        // A Table needs columns. The exception is an empty list, which gives a Table without
+        // columns, as metrics-server does.
         Shape::Table if !response.columns.is_empty() || response.items.is_empty() => {
             let include = Include::parse(context.query.get("includeObject"))?;
             return ok(table(response, &api_version, include)?);
@@ -42,10 +45,11 @@ pub(super) fn show(
                 .items
                 .into_iter()
                 .map(|item| Bytes::from(item.object).into());
-            return List::metadata(json!({}), objects.collect()).respond(context);
+            return List::metadata(list_metadata, objects.collect()).respond(context);
         }
         _ => {}
     }
+    // The remaining cases send whole objects: either a single one, or a list.
     if !response.list {
         let kind = response.kind;
         return ok(with_type_meta(
@@ -58,12 +62,13 @@ pub(super) fn show(
         .items
         .into_iter()
         .map(|item| Bytes::from(item.object).into());
+    let built_in_item_kind = None;
     List::objects(
         &api_version,
         response.kind,
-        json!({}),
+        list_metadata,
         objects.collect(),
-        None,
+        built_in_item_kind,
     )
     .respond(context)
 }
@@ -74,9 +79,11 @@ fn single_object(response: ComputedResponse) -> Result<Vec<u8>, ApiError> {
         .ok_or_else(|| ApiError::internal("the response has no object"))
 }
 
-/// Inserts `kind` and `apiVersion` at the start of an object's JSON.
+/// Inserts `kind` and `apiVersion` at the start of an object's JSON, so that `{"a":1}` becomes
+/// `{"kind":"K","apiVersion":"g/v1","a":1}`.
 fn with_type_meta(object: &[u8], kind: &str, api_version: &str) -> Bytes {
     let mut out = format!("{{\"kind\":\"{kind}\",\"apiVersion\":\"{api_version}\"").into_bytes();
+    // Skip the object's opening brace, and keep its closing brace.
     let members = object.get(1..).unwrap_or(b"}");
     if members != b"}" {
         out.push(b',');
@@ -85,6 +92,7 @@ fn with_type_meta(object: &[u8], kind: &str, api_version: &str) -> Bytes {
     out.into()
 }
 
+/// Builds a Table with one row for each item. `include` says how much of its object a row carries.
 fn table(
     response: ComputedResponse,
     api_version: &str,

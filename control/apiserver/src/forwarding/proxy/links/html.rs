@@ -1,4 +1,15 @@
 //! Finds the URLs in a stream of HTML and replaces them. Every other byte is passed on unchanged.
+//!
+//! The input arrives in pieces, which may end inside a tag. [`Scanner`] holds such a tag back until
+//! it is complete. In this example, `/root` is put before each URL:
+//!
+//! ```text
+//! input            output                    held back
+//! Hi <a hr         Hi                        <a hr
+//! ef="/x">there    <a href="/root/x">there
+//! ```
+//!
+//! Comments and the content of elements such as `<script>` are passed on without being searched.
 
 use std::ops::Range;
 
@@ -6,7 +17,7 @@ use std::ops::Range;
 const TAG_MAX: usize = 8 * 1024;
 
 /// Attributes that hold one URL.
-const URLS: &[&str] = &[
+const URL_ATTRIBUTES: &[&str] = &[
     "action",
     "background",
     "cite",
@@ -24,17 +35,17 @@ const URLS: &[&str] = &[
     "usemap",
 ];
 /// The end tags of elements whose content is not markup.
-const RAW_TEXT: &[&str] = &["</script", "</style", "</textarea", "</title"];
+const RAW_TEXT_END_TAGS: &[&str] = &["</script", "</style", "</textarea", "</title"];
 
 /// Returns the replacement for a URL, or `None` to keep it.
 type Replace<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 #[derive(Default)]
 pub(super) struct Scanner {
-    /// Input that is held back, because it may be the start of a tag or of `until`.
+    /// Input that is held back, because it may be the start of a tag or of `terminator`.
     pending: Vec<u8>,
     /// Inside a comment or a raw text element, the text that ends it.
-    until: Option<&'static str>,
+    terminator: Option<&'static str>,
 }
 
 impl Scanner {
@@ -43,13 +54,18 @@ impl Scanner {
         let mut pending = std::mem::take(&mut self.pending);
         pending.extend_from_slice(input);
         let (mut rest, mut out) = (&pending[..], Vec::with_capacity(pending.len()));
-        while let used @ 1.. = self.step(rest, replace, &mut out) {
-            rest = &rest[used..];
+        loop {
+            let consumed = self.step(rest, replace, &mut out);
+            if consumed == 0 {
+                break;
+            }
+            rest = &rest[consumed..];
         }
         self.pending = rest.to_vec();
         out
     }
 
+    /// Returns the input that is still held back at the end of the stream.
     pub(super) fn finish(self) -> Vec<u8> {
         self.pending
     }
@@ -57,40 +73,43 @@ impl Scanner {
     /// Processes the next part of `rest`, and writes the result to `out`. Returns the number of
     /// input bytes that it consumed, which is 0 if more input is needed.
     fn step(&mut self, rest: &[u8], replace: Replace<'_>, out: &mut Vec<u8>) -> usize {
-        let unchanged = match (self.until, rest) {
-            (Some(end), _) => match rest
-                .windows(end.len())
-                .position(|window| window.eq_ignore_ascii_case(end.as_bytes()))
-            {
+        // Each arm yields the number of bytes to pass on unchanged. Only a complete start tag is
+        // rewritten, and returns early.
+        let unchanged = match (self.terminator, rest) {
+            // Inside a comment or a raw text element, search for its end.
+            (Some(end), _) => match find_ignoring_case(rest, end) {
                 Some(at) => {
-                    self.until = None;
+                    self.terminator = None;
                     at + end.len()
                 }
+                // Hold back the last bytes, because they may be the beginning of `end`.
                 None => rest.len().saturating_sub(end.len()),
             },
             (_, [b'<', b'!', b'-', b'-', ..]) => {
-                self.until = Some("-->");
+                self.terminator = Some("-->");
                 // Only `<!` is consumed, so that the opening dashes can be part of `-->`. `<!-->`
                 // is a complete comment.
                 2
             }
+            // A start tag begins here.
             (_, [b'<', first, ..]) if first.is_ascii_alphabetic() => {
                 match Tag::parse(&rest[..rest.len().min(TAG_MAX)]) {
                     Some(tag) => {
-                        let name = &rest[1..tag.name_end];
-                        self.until = RAW_TEXT
-                            .iter()
-                            .copied()
-                            .find(|end| name.eq_ignore_ascii_case(&end.as_bytes()[2..]));
+                        self.terminator = raw_text_end_tag(&rest[1..tag.name_end]);
                         tag.write(rest, replace, out);
                         return tag.length;
                     }
+                    // The tag is too long to rewrite.
                     None if rest.len() >= TAG_MAX => TAG_MAX,
+                    // The tag is still incomplete.
                     None => 0,
                 }
             }
-            // Wait for more input if this may be the start of `<!--`. Otherwise pass the `<` on.
-            (_, [b'<', ..]) => usize::from(!b"<!--".starts_with(rest)),
+            // This may be the start of a tag or of a comment, so more input is needed.
+            (_, [b'<'] | [b'<', b'!'] | [b'<', b'!', b'-']) => 0,
+            // Any other `<` is passed on.
+            (_, [b'<', ..]) => 1,
+            // Ordinary text is passed on up to the next `<`.
             _ => rest.iter().take_while(|byte| **byte != b'<').count(),
         };
         out.extend_from_slice(&rest[..unchanged]);
@@ -98,7 +117,21 @@ impl Scanner {
     }
 }
 
-/// A start tag, as offsets into its text.
+fn find_ignoring_case(text: &[u8], needle: &str) -> Option<usize> {
+    text.windows(needle.len())
+        .position(|window| window.eq_ignore_ascii_case(needle.as_bytes()))
+}
+
+/// Returns the end tag of the element `name`, if its content is raw text.
+fn raw_text_end_tag(name: &[u8]) -> Option<&'static str> {
+    RAW_TEXT_END_TAGS
+        .iter()
+        .copied()
+        .find(|end_tag| name.eq_ignore_ascii_case(end_tag.trim_start_matches("</").as_bytes()))
+}
+
+/// A start tag, as offsets into its text. For `<a href="/x">`, `name_end` is 2, `urls` is
+/// `[9..11]`, and `length` is 13.
 struct Tag {
     name_end: usize,
     urls: Vec<Range<usize>>,
@@ -108,6 +141,8 @@ struct Tag {
 impl Tag {
     /// Parses the start tag at the beginning of `text`. Returns `None` if the tag is incomplete.
     fn parse(text: &[u8]) -> Option<Self> {
+        // Returns the offset of the first byte, at or after `from`, for which `stop` is true. Each
+        // `?` on its result means that the text ends inside the tag.
         let find = |from: usize, stop: &dyn Fn(u8) -> bool| {
             Some(from + text.get(from..)?.iter().position(|byte| stop(*byte))?)
         };
@@ -115,6 +150,7 @@ impl Tag {
         let is_visible = |byte: u8| !byte.is_ascii_whitespace();
         let name_end = find(1, &ends_name)?;
         let (mut at, mut urls) = (name_end, Vec::new());
+        // Each iteration reads one attribute: `name`, `name=value` or `name="value"`.
         loop {
             let start = find(at, &|byte| is_visible(byte) && byte != b'/')?;
             if text[start] == b'>' {
@@ -125,26 +161,36 @@ impl Tag {
                 });
             }
             let end = find(start + 1, &ends_name)?;
+            let attribute = &text[start..end];
             at = find(end, &is_visible)?;
             if text[at] != b'=' {
+                // The attribute has no value.
                 continue;
             }
             at = find(at + 1, &is_visible)?;
-            let quoted = matches!(text[at], b'"' | b'\'');
             let value = match text[at] {
-                quote if quoted => at + 1..find(at + 1, &|byte| byte == quote)?,
-                _ => at..find(at, &|byte| !is_visible(byte) || byte == b'>')?,
+                quote @ (b'"' | b'\'') => {
+                    let value_start = at + 1;
+                    let closing_quote = find(value_start, &|byte| byte == quote)?;
+                    at = closing_quote + 1;
+                    value_start..closing_quote
+                }
+                _ => {
+                    let value_start = at;
+                    at = find(value_start, &|byte| !is_visible(byte) || byte == b'>')?;
+                    value_start..at
+                }
             };
-            at = value.end + usize::from(quoted);
-            if URLS
+            if URL_ATTRIBUTES
                 .iter()
-                .any(|name| text[start..end].eq_ignore_ascii_case(name.as_bytes()))
+                .any(|name| attribute.eq_ignore_ascii_case(name.as_bytes()))
             {
                 urls.push(value);
             }
         }
     }
 
+    /// Copies the tag from the beginning of `text` to `out`, with its URLs replaced.
     fn write(&self, text: &[u8], replace: Replace<'_>, out: &mut Vec<u8>) {
         let mut done = 0;
         for url in &self.urls {

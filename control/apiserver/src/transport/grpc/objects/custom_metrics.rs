@@ -52,14 +52,17 @@ pub(super) async fn custom(
         ("", _) => return Err(invalid("resource", "required")),
         ("namespaces", "") => return Err(invalid("name", "required for a namespace's metric")),
         // A namespace's own metric is at `namespaces/NAME/metrics/METRIC`.
-        ("namespaces", name) => Url::collection(Some(&custom_metrics_resource("metrics")), name)?,
+        ("namespaces", namespace) => {
+            Url::collection(Some(&custom_metrics_resource("metrics")), namespace)?
+        }
         (plural, name) => {
             let name = if name.is_empty() { "*" } else { name };
+            let no_subresource = "";
             Url::object(
                 Some(&custom_metrics_resource(plural)),
                 &request.namespace,
                 name,
-                "",
+                no_subresource,
             )?
         }
     };
@@ -68,7 +71,7 @@ pub(super) async fn custom(
         ("labelSelector", &request.label_selector),
         ("metricLabelSelector", &request.metric_label_selector),
     ])?;
-    values(call, url, &request.metric).await
+    get_values(call, url, &request.metric).await
 }
 
 pub(super) async fn external(
@@ -79,10 +82,14 @@ pub(super) async fn external(
         .segment("namespace", &request.namespace)?
         .segment("metric", &request.metric)?
         .query(&[("labelSelector", &request.label_selector)])?;
-    values(call, url, &request.metric).await
+    get_values(call, url, &request.metric).await
 }
 
-async fn values(call: &Call, url: Url, metric: &str) -> Result<ListMetricValuesResponse, Status> {
+async fn get_values(
+    call: &Call,
+    url: Url,
+    metric: &str,
+) -> Result<ListMetricValuesResponse, Status> {
     let json = call.get(url).await?;
     // If the response is large, move its decoding off the async workers.
     offload::reserve(json.len()).await;

@@ -52,7 +52,8 @@ pub(super) async fn exec(
     mut requests: Streaming<ExecRequest>,
 ) -> Result<BoxStream<'static, Result<ExecResponse, Status>>, Status> {
     let first = timeout(START_DEADLINE, requests.message()).await;
-    let first = first.map_err(|_| Status::deadline_exceeded("start: not received in time"))??;
+    let first = first.map_err(|_| Status::deadline_exceeded("start: not received in time"))?;
+    let first = first?;
     let Some(Input::Start(start)) = first.and_then(|request| request.input) else {
         return Err(invalid("start", "required in the first request"));
     };
@@ -179,7 +180,9 @@ impl InputRelay {
     }
 
     async fn close_stdin(&mut self) {
-        if std::mem::take(&mut self.has_stdin) && self.can_close {
+        let was_open = self.has_stdin;
+        self.has_stdin = false;
+        if was_open && self.can_close {
             self.send(CLOSE, &[STDIN]).await;
         }
     }

@@ -52,7 +52,7 @@ impl Quantities {
 }
 
 /// Gets the metrics of the named object, or lists them if `name` is empty.
-async fn samples(
+async fn fetch_samples(
     call: &Call,
     (plural, namespace, name): (&str, &str, &str),
     selector: &str,
@@ -97,8 +97,8 @@ pub(super) async fn pods(
             .map(container)
             .collect(),
     };
-    let pods = ("pods", &*request.namespace, &*request.name);
-    let samples = samples(call, pods, &request.label_selector).await?;
+    let target = ("pods", &*request.namespace, &*request.name);
+    let samples = fetch_samples(call, target, &request.label_selector).await?;
     let pods = samples.into_iter().map(pod).collect();
     Ok(ListPodMetricsResponse { pods })
 }
@@ -112,7 +112,8 @@ pub(super) async fn nodes(
         name: node.metadata.name,
         timestamp: node.timestamp.unwrap_or_default(),
     };
-    let samples = samples(call, ("nodes", "", &request.name), &request.label_selector).await?;
+    let samples =
+        fetch_samples(call, ("nodes", "", &request.name), &request.label_selector).await?;
     let nodes = samples.into_iter().map(node).collect();
     Ok(ListNodeMetricsResponse { nodes })
 }

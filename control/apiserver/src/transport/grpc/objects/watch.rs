@@ -46,8 +46,10 @@ pub(super) async fn watch(
     let body = call.open(url).await?.into_body();
     // With an empty or zero resourceVersion, the watch also begins with initial events.
     let is_version_zero = request.resource_version.bytes().all(|digit| digit == b'0');
-    let events = relay(body, !request.send_initial_events && !is_version_zero);
+    let is_resumable = !request.send_initial_events && !is_version_zero;
+    let events = relay(body, is_resumable);
     let stack = call.stack.clone();
+    // This stream of at most one error is evaluated only after the events have ended.
     let end = stream::iter([()]).filter_map(move |()| {
         std::future::ready(interruption(&stack).map(|error| Err(status::of(&error))))
     });
@@ -121,9 +123,9 @@ impl Relay {
     }
 
     fn event(&mut self, line: &[u8]) -> Event {
-        let (kind, object) = splice::find(line, &["type"])
-            .zip(splice::find(line, &["object"]))
-            .ok_or_else(|| Status::internal("an event has no type or no object"))?;
+        let incomplete = || Status::internal("an event has no type or no object");
+        let kind = splice::find(line, &["type"]).ok_or_else(incomplete)?;
+        let object = splice::find(line, &["object"]).ok_or_else(incomplete)?;
         let kind: String = decode(kind)?;
         if kind == "ERROR" {
             return Err(Failure::of_event(decode(object)?).into_status());

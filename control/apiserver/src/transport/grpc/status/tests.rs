@@ -17,8 +17,9 @@ fn detail<T: Message + Default>(status: &Status, name: &str) -> T {
 /// The metadata's size as Python's gRPC client counts it, plus 256 bytes for the content type and
 /// the date.
 fn size(metadata: &HeaderMap) -> usize {
+    const OVERHEAD_PER_ENTRY: usize = 32;
     let entries = metadata.iter();
-    let sizes = entries.map(|(name, value)| name.as_str().len() + value.len() + 32);
+    let sizes = entries.map(|(name, value)| name.as_str().len() + value.len() + OVERHEAD_PER_ENTRY);
     256 + sizes.sum::<usize>()
 }
 

@@ -64,6 +64,9 @@ impl Generator {
         }
     }
 
+    /// Changes `value` at random. An object has some members edited or removed, and may gain one. A
+    /// list is reversed, shortened or extended, or has its items edited. Any other value may be
+    /// replaced.
     pub(super) fn edit(&mut self, value: &mut Value, ty: TypeRef<'_>) {
         match value {
             Value::Object(members) if !matches!(ty.shape(), Shape::Untyped { .. }) => {

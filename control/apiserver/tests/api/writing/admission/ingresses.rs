@@ -1,45 +1,50 @@
 //! Tests of the annotations that admission writes on Ingresses of the built-in class.
-//!
-//! Only one namespace may serve a host, and the earliest *claim* to it wins. The annotation
-//! `ANNOTATION` records when each of an Ingress's claims was made: `r7x1` is one claim from
-//! revision 7, `newx1` is one from the latest write, and `t0x1` is one from the Unix time 0.
-//!
-//! Each namespace also has a *budget* for the size of its rules. If an Ingress exceeds the budget,
-//! `served::ANNOTATION` records how many of that Ingress's rules are served.
 
 use super::*;
-use caravel_ingress_rules::claims::ANNOTATION;
-use caravel_ingress_rules::served;
+use caravel_ingress_rules::claims::ANNOTATION as CLAIMS;
+use caravel_ingress_rules::served::{self, ANNOTATION as SERVED_RULES};
 
 const INGRESSES: &str = "/apis/networking.k8s.io/v1/namespaces/default/ingresses";
 
-/// An Ingress with a forged annotation, which admission must overwrite.
+// The annotation `CLAIMS` lists when the Ingress claimed its hosts, as items of the form
+// `WHENxCOUNT`. `WHEN` is `new` for the latest write, `r` and a revision, or `t` and a Unix time.
+const ONE_NEW_CLAIM: &str = "newx1";
+const ONE_CLAIM_FROM_1970: &str = "t0x1";
+
+/// An Ingress with a forged claim, which admission must overwrite.
 fn ingress(name: &str, hosts: impl IntoIterator<Item = impl Into<Value>>) -> Value {
     let rules = Vec::from_iter(hosts.into_iter().map(|host| json!({"host": host.into()})));
-    json!({"metadata": {"name": name, "annotations": {ANNOTATION: "t0x1"}}, "spec": {"ingressClassName": "caravel", "rules": rules}})
+    json!({"metadata": {"name": name, "annotations": {CLAIMS: ONE_CLAIM_FROM_1970}}, "spec": {"ingressClassName": "caravel", "rules": rules}})
 }
 
+/// Only one namespace may serve a host, and the earliest claim to the host wins.
 #[tokio::test]
 async fn a_client_cannot_change_the_recorded_revision_of_a_claim() {
     let api = api().await;
-    let record = |object: &Value| object["metadata"]["annotations"][ANNOTATION].clone();
+    let claims_of = |object: &Value| object["metadata"]["annotations"][CLAIMS].clone();
     let created = create(&api, INGRESSES, ingress("a", ["b.test"])).await;
-    assert_eq!(record(&created), "newx1");
+    assert_eq!(claims_of(&created), ONE_NEW_CLAIM);
+    // Any later write replaces `new` with the revision of the create.
     let revision = created["metadata"]["resourceVersion"].as_str().unwrap();
-    let (kept, extended) = (format!("r{revision}x1"), format!("newx1,r{revision}x1"));
+    let first_claim = format!("r{revision}x1");
+    let both_claims = format!("{ONE_NEW_CLAIM},{first_claim}");
     for (subresource, patch, expected) in [
-        ("/status", json!({}), &kept),
-        ("", json!({"metadata": {"annotations": null}}), &kept),
-        ("", ingress("a", ["b.test", "a.test"]), &extended),
+        // Neither a status write nor removing the annotation changes the claim.
+        ("/status", json!({}), &first_claim),
+        ("", json!({"metadata": {"annotations": null}}), &first_claim),
+        // An added host gets a new claim. The claims are sorted by host.
+        ("", ingress("a", ["b.test", "a.test"]), &both_claims),
     ] {
+        // The prefix `merge:` makes `as_admin` send a JSON merge patch.
         let path = format!("merge:{INGRESSES}/a{subresource}");
         let (_, patched) = as_admin(&api, "PATCH", &path, &patch.to_string()).await;
-        assert_eq!(record(&patched), *expected, "{patch}");
+        assert_eq!(claims_of(&patched), *expected, "{patch}");
     }
     // Another Ingress of the same namespace inherits the existing claim to the host.
     let sibling = create(&api, INGRESSES, ingress("b", ["b.test"])).await;
-    assert_eq!(record(&sibling), kept);
+    assert_eq!(claims_of(&sibling), first_claim);
 
+    // Another namespace loses the host, although its forged claim is older.
     let namespace = json!({"metadata": {"name": "other"}});
     create(&api, "/api/v1/namespaces", namespace).await;
     let path = INGRESSES.replace("default", "other");
@@ -48,8 +53,12 @@ async fn a_client_cannot_change_the_recorded_revision_of_a_claim() {
     assert!(warnings.contains("b.test is not served"), "{warnings}");
 }
 
+/// Each namespace has a budget for the size of its rules. If an Ingress exceeds the budget, the
+/// annotation `SERVED_RULES` limits how many of its rules are served.
 #[tokio::test]
 async fn ingress_rules_over_the_namespace_budget_are_accepted_with_a_warning() {
+    const RULES: usize = 600;
+    const FORGED_LIMIT: &str = "1";
     let api = api().await;
     // Each path segment counts against the budget, so long paths exhaust the budget even though the
     // objects are small.
@@ -58,8 +67,8 @@ async fn ingress_rules_over_the_namespace_budget_are_accepted_with_a_warning() {
     let costly = |name: &str| {
         let rule = |host| json!({"host": format!("{name}{host}"), "http": {"paths": [path]}});
         let spec =
-            json!({"ingressClassName": "caravel", "rules": Vec::from_iter((0..600).map(rule))});
-        json!({"metadata": {"name": name, "annotations": {served::ANNOTATION: "1"}}, "spec": spec})
+            json!({"ingressClassName": "caravel", "rules": Vec::from_iter((0..RULES).map(rule))});
+        json!({"metadata": {"name": name, "annotations": {SERVED_RULES: FORGED_LIMIT}}, "spec": spec})
     };
     // Patches the Ingress, and returns how many of its rules are then served. `None` means all.
     let limit_after_write = async |name: &str| {
@@ -68,8 +77,10 @@ async fn ingress_rules_over_the_namespace_budget_are_accepted_with_a_warning() {
             as_admin(&api, "PATCH", &format!("merge:{INGRESSES}/{name}"), &patch).await;
         served::limit(&serde_json::from_value(patched).unwrap())
     };
+    // The first Ingress fits the budget, so admission removes its forged limit. The second Ingress
+    // fits only in part.
     let first = create(&api, INGRESSES, costly("a")).await;
-    assert!(first["metadata"]["annotations"][served::ANNOTATION].is_null());
+    assert!(first["metadata"]["annotations"][SERVED_RULES].is_null());
     let (code, warnings) = post_as(&api, admin(), INGRESSES, costly("b")).await;
     assert_eq!(code, 201);
     assert!(
@@ -77,14 +88,16 @@ async fn ingress_rules_over_the_namespace_budget_are_accepted_with_a_warning() {
         "{warnings}"
     );
     assert_eq!(limit_after_write("a").await, None);
-    assert!(matches!(limit_after_write("b").await, Some(1..600)));
+    assert!(matches!(limit_after_write("b").await, Some(1..RULES)));
 
+    // Another namespace has a budget of its own.
     let namespace = json!({"metadata": {"name": "other"}});
     create(&api, "/api/v1/namespaces", namespace).await;
     let other = INGRESSES.replace("default", "other");
     let own_budget = create(&api, &other, costly("c")).await;
-    assert!(own_budget["metadata"]["annotations"][served::ANNOTATION].is_null());
+    assert!(own_budget["metadata"]["annotations"][SERVED_RULES].is_null());
 
+    // Deleting `a` frees the budget, so the next write of `b` lifts its limit.
     as_admin(&api, "DELETE", &format!("{INGRESSES}/a"), "").await;
     assert_eq!(limit_after_write("b").await, None);
 }

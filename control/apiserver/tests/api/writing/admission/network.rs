@@ -80,6 +80,7 @@ async fn a_reserved_external_ip_is_accepted_with_a_warning() {
     // Each case has an external IP, a port, and a part of the expected warning.
     for (ip, port, expected) in [
         ("10.43.0.77", 8080, Some("range of pods or Services")),
+        // A node's address is reserved only on the node's own ports, such as the kubelet's.
         ("192.0.2.1", 10250, Some("belongs to node n")),
         ("192.0.2.1", 8080, None),
         ("192.0.2.2", 10250, None),

@@ -58,18 +58,18 @@ async fn validations() {
         json!({"variables": [{"name": "a", "expression": "false"}, {"name": "a", "expression": last}],
         "validations": [{"expression": "variables.a"}]})
     };
-    let none = || json!({});
+    let plain_binding = || json!({});
     // `code` and `text` are the expected status and a part of the expected message.
     for (policy, binding, code, text) in [
         (
             validation("namespaceObject.metadata.name == 'default'"),
-            none(),
+            plain_binding(),
             201,
             "",
         ),
         (
             validation("false"),
-            none(),
+            plain_binding(),
             422,
             "configmaps \"a\" is forbidden: ValidatingAdmissionPolicy 'p' with binding 'b' denied request: failed expression: false",
         ),
@@ -81,13 +81,13 @@ async fn validations() {
         ),
         (
             validation("object.nothing"),
-            none(),
+            plain_binding(),
             422,
             "resulted in error: no such key: nothing",
         ),
         (
             validation("object.data"),
-            none(),
+            plain_binding(),
             422,
             "must evaluate to bool but got map",
         ),
@@ -96,7 +96,7 @@ async fn validations() {
                 &validation("object.nothing"),
                 &json!({"failurePolicy": "Ignore"}),
             ),
-            none(),
+            plain_binding(),
             201,
             "",
         ),
@@ -105,14 +105,19 @@ async fn validations() {
                 &validation("false"),
                 &json!({"matchConditions": [{"name": "a", "expression": "false"}]}),
             ),
-            none(),
+            plain_binding(),
             201,
             "",
         ),
-        (variables, none(), 403, "denied request: got 2"),
-        (repeated("true"), none(), 201, ""),
-        (repeated("!variables.a"), none(), 422, "refers to itself"),
-        (costly, none(), 422, "cost limit exceeded"),
+        (variables, plain_binding(), 403, "denied request: got 2"),
+        (repeated("true"), plain_binding(), 201, ""),
+        (
+            repeated("!variables.a"),
+            plain_binding(),
+            422,
+            "refers to itself",
+        ),
+        (costly, plain_binding(), 422, "cost limit exceeded"),
         (
             with_params.clone(),
             param("limit", "Deny"),
@@ -146,7 +151,7 @@ async fn validations() {
         ("false", 422, "denied request"),
         ("true", 500, "resourceVersion should not be set"),
     ] {
-        configure(&api, "validating", &validation(source), &none()).await;
+        configure(&api, "validating", &validation(source), &plain_binding()).await;
         assert_response(
             &post(&api, CONFIG_MAPS, versioned.clone()).await,
             code,
@@ -203,6 +208,7 @@ async fn mutations() {
             Ok(("/metadata/labels/a.b~1c", json!("a"))),
         ),
         (
+            // A failed `test` operation skips the whole patch, so the label stays.
             patch(
                 "[JSONPatch{op: 'test', path: '/metadata/name', value: 'b'}, JSONPatch{op: 'remove', path: '/metadata/labels'}]",
             ),
@@ -347,5 +353,6 @@ async fn a_computed_regex_counts_against_the_cost_limit_only_once() {
     let api = api().await;
     let many = "lists.range(2000).all(n, object.metadata.name.matches('^[a-z]{1,20}$|^registry/team/' + object.data.a))";
     configure(&api, "validating", &validation(many), &json!({})).await;
+    // `create` fails the test if the policy denies the request.
     create(&api, CONFIG_MAPS, config_map("a")).await;
 }

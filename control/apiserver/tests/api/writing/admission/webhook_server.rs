@@ -96,7 +96,7 @@ impl WebhookServer {
         if self.slow.load(Ordering::SeqCst) {
             tokio::time::sleep(Duration::from_millis(1100)).await;
         }
-        let patch = |patch: Value| json!({"allowed": true, "patchType": "JSONPatch", "patch": STANDARD.encode(patch.to_string())});
+        let patch = |operations: Value| json!({"allowed": true, "patchType": "JSONPatch", "patch": STANDARD.encode(operations.to_string())});
         let add =
             |path: &str, value: Value| patch(json!([{"op": "add", "path": path, "value": value}]));
         let mut response = match path.as_str() {

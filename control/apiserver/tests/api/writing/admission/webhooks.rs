@@ -23,10 +23,8 @@ pub async fn configure(
         merge::apply(&hook, fields)
     });
     let path = format!("{ADMISSION_API}/{phase}webhookconfigurations");
-    assert!(matches!(
-        as_admin(api, "DELETE", &format!("{path}/a"), "").await.0,
-        200 | 404
-    ));
+    let (code, _) = as_admin(api, "DELETE", &format!("{path}/a"), "").await;
+    assert!(matches!(code, 200 | 404));
     create(
         api,
         &path,
@@ -76,8 +74,9 @@ async fn mutating_webhooks_are_reinvoked_before_validation_and_add_no_managed_fi
         json!(names),
         json!([null, null, null, created["metadata"]["name"]])
     );
-    assert_eq!(requests[3]["object"]["data"], created["data"]);
-    assert_eq!(requests[3]["userInfo"]["username"], "admin");
+    let validating_request = &requests[3];
+    assert_eq!(validating_request["object"]["data"], created["data"]);
+    assert_eq!(validating_request["userInfo"]["username"], "admin");
     for name in 0..20 {
         create(&api, CONFIG_MAPS, config_map(&format!("m{name}"))).await;
     }
@@ -112,6 +111,19 @@ async fn built_in_plugins_and_strategies_run_after_a_mutation() {
     assert_eq!(created["status"]["phase"], "Pending");
 }
 
+/// A webhook that makes a request fail.
+struct BadWebhook {
+    path: &'static str,
+    /// The fields that override the defaults of [`configure`].
+    fields: Value,
+    /// The status code that the client gets.
+    code: u16,
+    /// A part of the error message.
+    message: &'static str,
+    /// Whether `failurePolicy: Ignore` lets the request pass.
+    is_ignorable: bool,
+}
+
 #[tokio::test]
 async fn a_bad_webhook_gives_a_precise_error_and_is_ignored_only_if_the_call_failed() {
     let (api, server, other) = (
@@ -120,84 +132,43 @@ async fn a_bad_webhook_gives_a_precise_error_and_is_ignored_only_if_the_call_fai
         WebhookServer::start().await,
     );
     let wrong_ca = json!({"clientConfig": {"caBundle": other.client_config("")["caBundle"]}});
-    // The columns are the webhook's path and fields, the expected status and message, and whether
-    // `failurePolicy: Ignore` lets the request pass.
-    for (path, mut fields, code, text, ignorable) in [
-        (
-            "hang",
-            json!({"timeoutSeconds": 1}),
-            500,
-            "/hang?timeout=1s\": context deadline exceeded",
-            true,
-        ),
-        ("garbage", json!({}), 500, "not an AdmissionReview", true),
-        ("huge", json!({}), 500, "larger than 4194304 bytes", true),
-        ("wrong-uid", json!({}), 500, "expected response.uid=", true),
-        ("not-a-patch", json!({}), 500, "undecodable patch", true),
-        (
-            "allow",
-            wrong_ca,
-            500,
-            "tls: invalid peer certificate",
-            true,
-        ),
-        (
-            "allow",
-            json!({"clientConfig": {"url": null, "service": {"namespace": "a", "name": "b"}}}),
-            500,
-            "service/b in \"a\" is not present",
-            true,
-        ),
-        (
-            "allow",
-            json!({"matchConditions": [{"name": "a", "expression": "object.nothing == 1"}]}),
-            403,
-            "no such key: nothing",
-            true,
-        ),
-        (
-            "missing-path",
-            json!({}),
-            500,
-            "patch that cannot be applied",
-            false,
-        ),
-        (
-            "wrong-type",
-            json!({}),
-            500,
-            "patch that cannot be applied",
-            false,
-        ),
-        (
-            "move",
-            json!({}),
-            400,
-            "does not match the namespace",
-            false,
-        ),
-        (
-            "deny",
-            json!({}),
-            403,
-            "admission webhook \"deny.example.com\" denied the request: no",
-            false,
-        ),
-    ] {
-        let dry = format!("{CONFIG_MAPS}?dryRun=All");
-        configure(&api, &server, "mutating", &[(path, fields.clone())]).await;
-        assert_response(&post(&api, &dry, config_map("a")).await, code, text);
-        if ignorable && code == 500 {
-            let report = as_admin(&api, "GET", "/debug/webhooks", "").await.1;
+    let missing_service =
+        json!({"clientConfig": {"url": null, "service": {"namespace": "a", "name": "b"}}});
+    let failing_condition =
+        json!({"matchConditions": [{"name": "a", "expression": "object.nothing == 1"}]});
+    #[rustfmt::skip] // a table
+    let cases = [
+        // The call fails, or is never made.
+        BadWebhook { path: "hang", fields: json!({"timeoutSeconds": 1}), code: 500, message: "/hang?timeout=1s\": context deadline exceeded", is_ignorable: true },
+        BadWebhook { path: "garbage", fields: json!({}), code: 500, message: "not an AdmissionReview", is_ignorable: true },
+        BadWebhook { path: "huge", fields: json!({}), code: 500, message: "larger than 4194304 bytes", is_ignorable: true },
+        BadWebhook { path: "wrong-uid", fields: json!({}), code: 500, message: "expected response.uid=", is_ignorable: true },
+        BadWebhook { path: "not-a-patch", fields: json!({}), code: 500, message: "undecodable patch", is_ignorable: true },
+        BadWebhook { path: "allow", fields: wrong_ca, code: 500, message: "tls: invalid peer certificate", is_ignorable: true },
+        BadWebhook { path: "allow", fields: missing_service, code: 500, message: "service/b in \"a\" is not present", is_ignorable: true },
+        BadWebhook { path: "allow", fields: failing_condition, code: 403, message: "no such key: nothing", is_ignorable: true },
+        // The call succeeds, but its patch is unusable, or it denies the request.
+        BadWebhook { path: "missing-path", fields: json!({}), code: 500, message: "patch that cannot be applied", is_ignorable: false },
+        BadWebhook { path: "wrong-type", fields: json!({}), code: 500, message: "patch that cannot be applied", is_ignorable: false },
+        BadWebhook { path: "move", fields: json!({}), code: 400, message: "does not match the namespace", is_ignorable: false },
+        BadWebhook { path: "deny", fields: json!({}), code: 403, message: "admission webhook \"deny.example.com\" denied the request: no", is_ignorable: false },
+    ];
+    let dry_run = format!("{CONFIG_MAPS}?dryRun=All");
+    for mut case in cases {
+        let path = case.path;
+        configure(&api, &server, "mutating", &[(path, case.fields.clone())]).await;
+        let response = post(&api, &dry_run, config_map("a")).await;
+        assert_response(&response, case.code, case.message);
+        let has_call_failed = case.is_ignorable && case.code == 500;
+        if has_call_failed {
+            let (_, report) = as_admin(&api, "GET", "/debug/webhooks", "").await;
             assert!(report["items"][0]["error"].is_string(), "{path}: {report}");
         }
-        fields["failurePolicy"] = "Ignore".into();
-        configure(&api, &server, "mutating", &[(path, fields)]).await;
-        assert_eq!(
-            post(&api, &dry, config_map("a")).await.0,
-            if ignorable { 201 } else { code },
-            "{path}"
-        );
+        case.fields["failurePolicy"] = "Ignore".into();
+        configure(&api, &server, "mutating", &[(path, case.fields)]).await;
+        let (code, _) = post(&api, &dry_run, config_map("a")).await;
+        let expected = if case.is_ignorable { 201 } else { case.code };
+        assert_eq!(code, expected, "{path}");
     }
 }
 
@@ -217,15 +188,13 @@ async fn node_leases_and_the_servers_own_writes_bypass_webhooks() {
         (403, "299 - \"careful\"".to_owned())
     );
     assert_eq!(server.take_requests().len(), 1);
-    let (leases, lease) = (
-        "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases",
-        json!({"metadata": {"name": "n"}}),
-    );
-    assert_eq!(post_as(&api, admin(), leases, lease.clone()).await.0, 403);
-    assert_eq!(
-        post_as(&api, UserInfo::node("n"), leases, lease).await.0,
-        201
-    );
+    let leases = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+    let lease = json!({"metadata": {"name": "n"}});
+    let (admin_code, _) = post_as(&api, admin(), leases, lease.clone()).await;
+    assert_eq!(admin_code, 403);
+    let (node_code, _) = post_as(&api, UserInfo::node("n"), leases, lease).await;
+    assert_eq!(node_code, 201);
+    // `internal` writes from within the server's process.
     for (user, admitted) in [
         (UserInfo::controller("job-controller"), false),
         (UserInfo::apiserver(), true),
@@ -236,11 +205,9 @@ async fn node_leases_and_the_servers_own_writes_bypass_webhooks() {
             .await;
         assert_eq!(written.is_ok(), admitted, "{written:?}");
     }
+    let (code, _) = post_as(&api, UserInfo::apiserver(), CONFIG_MAPS, config_map("b")).await;
     assert_eq!(
-        post_as(&api, UserInfo::apiserver(), CONFIG_MAPS, config_map("b"))
-            .await
-            .0,
-        403,
+        code, 403,
         "the server's user bypasses webhooks only for writes from within the process"
     );
 }
@@ -251,51 +218,61 @@ async fn selectors_and_conditions_skip_a_webhook() {
     let selector = |key: &str, value: &str| json!({"matchLabels": {key: value}});
     let condition =
         |source: &str| json!({"matchConditions": [{"name": "a", "expression": source}]});
-    // The webhook denies every request, so 403 means that it was called, and 201 that it was
-    // skipped.
-    for (fields, code) in [
+    // The webhook denies every request, so the status code shows whether it was called.
+    const CALLED: u16 = 403;
+    const SKIPPED: u16 = 201;
+    for (fields, expected_code) in [
         (
             json!({"namespaceSelector": selector("kubernetes.io/metadata.name", "default")}),
-            403,
+            CALLED,
         ),
-        (json!({"namespaceSelector": selector("a", "b")}), 201),
-        (json!({"objectSelector": selector("a", "b")}), 403),
-        (json!({"objectSelector": selector("a", "c")}), 201),
-        (json!({"rules": null}), 201),
+        (json!({"namespaceSelector": selector("a", "b")}), SKIPPED),
+        (json!({"objectSelector": selector("a", "b")}), CALLED),
+        (json!({"objectSelector": selector("a", "c")}), SKIPPED),
+        (json!({"rules": null}), SKIPPED),
         (
             condition("request.dryRun && oldObject == null && request.namespace == 'default'"),
-            403,
+            CALLED,
         ),
         (
             condition("!authorizer.requestResource.check('create').allowed()"),
-            201,
+            SKIPPED,
         ),
         (
             condition(
                 "!authorizer.serviceAccount('a', 'b').group('').resource('pods').check('get').allowed()",
             ),
-            403,
+            CALLED,
         ),
     ] {
         configure(&api, &server, "validating", &[("deny", fields.clone())]).await;
         let object = json!({"metadata": {"name": "a", "labels": {"a": "b"}}});
-        let (got, body) = post(&api, &format!("{CONFIG_MAPS}?dryRun=All"), object).await;
-        assert_eq!(
-            (got, server.take_requests().len()),
-            (code, usize::from(code == 403)),
-            "{fields}: {body}"
-        );
+        let (code, body) = post(&api, &format!("{CONFIG_MAPS}?dryRun=All"), object).await;
+        assert_eq!(code, expected_code, "{fields}: {body}");
+        let calls = server.take_requests().len();
+        match expected_code {
+            CALLED => assert_eq!(calls, 1, "{fields}"),
+            _ => assert_eq!(calls, 0, "{fields}"),
+        }
     }
 }
 
+/// A request for a subresource, and the AdmissionRequest that a webhook must receive for it.
+struct SubresourceCase {
+    method: &'static str,
+    path: &'static str,
+    body: &'static str,
+    operation: &'static str,
+    kind: &'static str,
+    /// A JSON pointer into the AdmissionRequest, and the value there.
+    field: (&'static str, Value),
+}
+
 #[tokio::test]
-#[expect(clippy::too_many_lines, reason = "a table of cases")]
 async fn subresources_are_reviewed_with_their_own_kind() {
     let (api, server) = (api().await, WebhookServer::start().await);
-    let (core, spec) = (
-        "/api/v1/namespaces/default",
-        json!({"containers": [{"name": "c", "image": "a"}]}),
-    );
+    let core = "/api/v1/namespaces/default";
+    let spec = json!({"containers": [{"name": "c", "image": "a"}]});
     create(
         &api,
         &format!("{core}/pods"),
@@ -310,110 +287,34 @@ async fn subresources_are_reviewed_with_their_own_kind() {
     )
     .await;
     configure(&api, &server, "validating", &[("deny", json!({}))]).await;
-    let (scale, binding) = (
-        r#"{"spec":{"replicas":2}}"#,
-        r#"{"metadata":{"name":"a"},"target":{"name":"n"}}"#,
-    );
-    // Each row has a request's method, path and body. The other columns are what the webhook must
-    // receive: the operation, the kind, a JSON pointer into the AdmissionRequest, and its value.
-    for (method, path, body, operation, kind, pointer, expected) in [
-        (
-            "PUT",
-            "replicationcontrollers/a/scale",
-            scale,
-            "UPDATE",
-            "Scale",
-            "/oldObject/spec/replicas",
-            json!(1),
-        ),
-        (
-            "POST",
-            "pods/a/binding",
-            binding,
-            "CREATE",
-            "Binding",
-            "/object/target/name",
-            json!("n"),
-        ),
-        (
-            "POST",
-            "bindings",
-            binding,
-            "CREATE",
-            "Binding",
-            "/resource/resource",
-            json!("bindings"),
-        ),
-        (
-            "POST",
-            "pods/a/eviction",
-            "{}",
-            "CREATE",
-            "Eviction",
-            "/name",
-            json!("a"),
-        ),
-        (
-            "POST",
-            "serviceaccounts/default/token",
-            "{}",
-            "CREATE",
-            "TokenRequest",
-            "/subResource",
-            json!("token"),
-        ),
-        (
-            "POST",
-            "pods/a/exec?command=ls&stdout=1",
-            "",
-            "CONNECT",
-            "PodExecOptions",
-            "/object/command",
-            json!(["ls"]),
-        ),
-        (
-            "GET",
-            "pods/a:80/proxy/x/y",
-            "",
-            "CONNECT",
-            "PodProxyOptions",
-            "/object/path",
-            json!("/x/y"),
-        ),
-        (
-            "DELETE",
-            "pods/a?gracePeriodSeconds=3",
-            "",
-            "DELETE",
-            "Pod",
-            "/options/gracePeriodSeconds",
-            json!(3),
-        ),
-    ] {
-        assert_response(
-            &as_admin(&api, method, &format!("{core}/{path}"), body).await,
-            403,
-            "denied the request",
-        );
+    let scale = r#"{"spec":{"replicas":2}}"#;
+    let binding = r#"{"metadata":{"name":"a"},"target":{"name":"n"}}"#;
+    #[rustfmt::skip] // a table
+    let cases = [
+        SubresourceCase { method: "PUT", path: "replicationcontrollers/a/scale", body: scale, operation: "UPDATE", kind: "Scale", field: ("/oldObject/spec/replicas", json!(1)) },
+        SubresourceCase { method: "POST", path: "pods/a/binding", body: binding, operation: "CREATE", kind: "Binding", field: ("/object/target/name", json!("n")) },
+        SubresourceCase { method: "POST", path: "bindings", body: binding, operation: "CREATE", kind: "Binding", field: ("/resource/resource", json!("bindings")) },
+        SubresourceCase { method: "POST", path: "pods/a/eviction", body: "{}", operation: "CREATE", kind: "Eviction", field: ("/name", json!("a")) },
+        SubresourceCase { method: "POST", path: "serviceaccounts/default/token", body: "{}", operation: "CREATE", kind: "TokenRequest", field: ("/subResource", json!("token")) },
+        SubresourceCase { method: "POST", path: "pods/a/exec?command=ls&stdout=1", body: "", operation: "CONNECT", kind: "PodExecOptions", field: ("/object/command", json!(["ls"])) },
+        SubresourceCase { method: "GET", path: "pods/a:80/proxy/x/y", body: "", operation: "CONNECT", kind: "PodProxyOptions", field: ("/object/path", json!("/x/y")) },
+        SubresourceCase { method: "DELETE", path: "pods/a?gracePeriodSeconds=3", body: "", operation: "DELETE", kind: "Pod", field: ("/options/gracePeriodSeconds", json!(3)) },
+    ];
+    for case in cases {
+        let path = format!("{core}/{}", case.path);
+        let response = as_admin(&api, case.method, &path, case.body).await;
+        assert_response(&response, 403, "denied the request");
         let request = server.take_requests().remove(0);
-        let seen = json!([
-            request["operation"],
-            request["kind"]["kind"],
-            request.pointer(pointer)
-        ]);
-        assert_eq!(seen, json!([operation, kind, expected]), "{path}");
+        assert_eq!(request["operation"], case.operation, "{path}");
+        assert_eq!(request["kind"]["kind"], case.kind, "{path}");
+        let (pointer, expected) = case.field;
+        assert_eq!(request.pointer(pointer), Some(&expected), "{path}");
     }
     configure(&api, &server, "validating", &[]).await;
     // The webhook `replicas` sets `spec.replicas` to 7.
     configure(&api, &server, "mutating", &[("replicas", json!({}))]).await;
-    let scaled = as_admin(
-        &api,
-        "PUT",
-        &format!("{core}/replicationcontrollers/a/scale"),
-        scale,
-    )
-    .await
-    .1;
+    let scale_path = format!("{core}/replicationcontrollers/a/scale");
+    let (_, scaled) = as_admin(&api, "PUT", &scale_path, scale).await;
     assert_eq!(scaled["spec"]["replicas"], 7, "{scaled}");
 }
 
@@ -433,7 +334,7 @@ async fn calls_show_in_the_audit_log_and_the_metrics() {
     ];
     configure(&api, &*WebhookServer::start().await, "mutating", &hooks).await;
     create(&api, CONFIG_MAPS, config_map("a")).await;
-    let metrics = as_admin(&api, "GET", "/metrics", "").await.1;
+    let (_, metrics) = as_admin(&api, "GET", "/metrics", "").await;
     let series = "apiserver_admission_webhook_fail_open_total{name=\"garbage.example.com\",type=\"admit\"} 1";
     assert!(metrics.as_str().unwrap().contains(series), "{metrics}");
     let expected = [
