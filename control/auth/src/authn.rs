@@ -110,30 +110,32 @@ impl Authenticator {
     /// is empty if the peer sent no certificate. The result is `None` if the request has neither a
     /// certificate nor a token. The caller then continues as [`UserInfo::anonymous`], or refuses
     /// the request.
+    ///
+    /// The first of these that succeeds gives the identity:
+    ///
+    /// 1. The `X-Remote-*` headers, if the front proxy CA has signed the peer's certificate.
+    /// 2. The certificate's subject, if the cluster CA has signed it, or the CA of the cluster that
+    ///    this one was migrated from.
+    /// 3. The bearer token. An invalid certificate is an error only if there is no token.
     pub fn authenticate(
         &self,
         headers: &HeaderMap,
         peer: &[CertificateDer<'_>],
         view: &dyn IdentityView,
     ) -> Result<Option<Authenticated>, AuthnError> {
-        let mut refused = None;
+        let mut certificate_error = None;
         if let Some((leaf, chain)) = peer.split_first() {
-            if self
+            let is_front_proxy = self
                 .verify(&*self.authority.front_proxy_verifier(), leaf, chain)
-                .is_ok()
-                && let Some(user) = front_proxy_user(headers)
-            {
+                .is_ok();
+            if is_front_proxy && let Some(user) = front_proxy_user(headers) {
                 return Ok(Some(Authenticated {
                     user,
                     method: Method::FrontProxy,
                     audiences: vec![],
                 }));
             }
-            match self
-                .verify(&*self.authority.client_verifier(), leaf, chain)
-                .and_then(|()| certificate_user(leaf))
-                .or_else(|error| self.inherited_user(leaf, chain).ok_or(error))
-            {
+            match self.client_certificate_user(leaf, chain) {
                 Ok(user) => {
                     return Ok(Some(Authenticated {
                         user,
@@ -141,13 +143,30 @@ impl Authenticator {
                         audiences: vec![],
                     }));
                 }
-                Err(error) => refused = Some(error),
+                Err(error) => certificate_error = Some(error),
             }
         }
         if let Some(token) = bearer(headers)? {
             return self.authenticate_token(&token, &[], view).map(Some);
         }
-        refused.map_or(Ok(None), Err)
+        match certificate_error {
+            Some(error) => Err(error),
+            None => Ok(None),
+        }
+    }
+
+    /// Verifies a client certificate against the cluster CA, or else against the CA of the cluster
+    /// that this one was migrated from. If both fail, the error is that of the first attempt.
+    fn client_certificate_user(
+        &self,
+        leaf: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+    ) -> Result<UserInfo, AuthnError> {
+        let verified = self.verify(&*self.authority.client_verifier(), leaf, chain);
+        match verified.and_then(|()| certificate_user(leaf)) {
+            Ok(user) => Ok(user),
+            Err(error) => self.inherited_user(leaf, chain).ok_or(error),
+        }
     }
 
     /// Authenticates a token for the given audiences, as a TokenReview does. An empty list stands
@@ -173,6 +192,7 @@ impl Authenticator {
                 audiences: api_audiences,
             });
         }
+        // Any other token must be a service account token with one of the wanted audiences.
         let claims = tokens.verify(token, self.now())?;
         let wanted = if audiences.is_empty() {
             tokens.api_audiences(&claims)
@@ -195,6 +215,8 @@ impl Authenticator {
         })
     }
 
+    /// Checks that the token's service account, and the pod, Secret or node that the token is bound
+    /// to, still exist with the UIDs in the claims.
     fn check_bound_objects(
         &self,
         claims: &Claims,
@@ -222,33 +244,45 @@ impl Authenticator {
                 )));
             }
         }
-        let check = |kind: &str,
-                     claimed: &crate::authn::token::ObjectRef,
-                     live: Option<BoundObject>| match live {
-            None => Err(AuthnError::Gone(format!(
-                "service account token has been invalidated: {kind} {:?} not found",
-                claimed.name
-            ))),
-            Some(live) if live.uid != claimed.uid => Err(AuthnError::Gone(format!(
-                "the {kind}'s UID does not match claim"
-            ))),
-            // As upstream, a token stays valid for a minute after its object's deletion timestamp, to allow
-            // cleanup.
-            Some(live) if live.deleted.is_some_and(|at| at + 60 < self.now()) => Err(
-                AuthnError::Gone(format!("the token's {kind} has been deleted")),
-            ),
-            Some(_) => Ok(()),
-        };
+        // A pod's token also names the pod's node, but is bound only to the pod.
         if let Some(pod) = &private_claims.pod {
-            return check("pod", pod, view.pod(ns, &pod.name));
+            return self.check_bound_object("pod", pod, view.pod(ns, &pod.name));
         }
         if let Some(secret) = &private_claims.secret {
-            return check("secret", secret, view.secret(ns, &secret.name));
+            return self.check_bound_object("secret", secret, view.secret(ns, &secret.name));
         }
         match &private_claims.node {
-            Some(node) => check("node", node, view.node(&node.name)),
+            Some(node) => self.check_bound_object("node", node, view.node(&node.name)),
             None => Ok(()),
         }
+    }
+
+    /// Compares the object that a token names, `claimed`, with its current state, `live`.
+    fn check_bound_object(
+        &self,
+        kind: &str,
+        claimed: &token::ObjectRef,
+        live: Option<BoundObject>,
+    ) -> Result<(), AuthnError> {
+        let Some(live) = live else {
+            return Err(AuthnError::Gone(format!(
+                "service account token has been invalidated: {kind} {:?} not found",
+                claimed.name
+            )));
+        };
+        if live.uid != claimed.uid {
+            return Err(AuthnError::Gone(format!(
+                "the {kind}'s UID does not match claim"
+            )));
+        }
+        // As upstream, a token stays valid for a minute after its object's deletion timestamp, to
+        // allow cleanup.
+        if live.deleted.is_some_and(|at| at + 60 < self.now()) {
+            return Err(AuthnError::Gone(format!(
+                "the token's {kind} has been deleted"
+            )));
+        }
+        Ok(())
     }
 
     /// If this cluster was migrated from another, returns the user of a certificate that the old
@@ -298,6 +332,11 @@ pub fn bearer(headers: &HeaderMap) -> Result<Option<String>, AuthnError> {
     {
         return Ok(Some(token.trim().to_owned()));
     }
+    subprotocol_token(headers).map_err(AuthnError::Subprotocol)
+}
+
+/// Decodes the token in the offered WebSocket subprotocols. At most one of them may hold a token.
+fn subprotocol_token(headers: &HeaderMap) -> Result<Option<String>, &'static str> {
     let offered = headers
         .get_all(http::header::SEC_WEBSOCKET_PROTOCOL)
         .iter()
@@ -305,16 +344,20 @@ pub fn bearer(headers: &HeaderMap) -> Result<Option<String>, AuthnError> {
     let mut tokens = offered
         .flat_map(|v| v.split(','))
         .filter_map(|p| p.trim().strip_prefix(TOKEN_PROTOCOL));
-    let why = match (tokens.next(), tokens.next()) {
-        (None, _) => return Ok(None),
-        (_, Some(_)) => "multiple base64.bearer.authorization tokens specified",
-        (Some(token), None) => match URL_SAFE_NO_PAD.decode(token).map(String::from_utf8) {
-            Ok(Ok(token)) => return Ok(Some(token).filter(|token| !token.is_empty())),
-            Ok(Err(_)) => "invalid base64.bearer.authorization token",
-            Err(_) => "invalid base64.bearer.authorization token encoding",
-        },
+    let Some(encoded) = tokens.next() else {
+        return Ok(None);
     };
-    Err(AuthnError::Subprotocol(why))
+    if tokens.next().is_some() {
+        return Err("multiple base64.bearer.authorization tokens specified");
+    }
+    let Ok(bytes) = URL_SAFE_NO_PAD.decode(encoded) else {
+        return Err("invalid base64.bearer.authorization token encoding");
+    };
+    match String::from_utf8(bytes) {
+        Ok(token) if token.is_empty() => Ok(None),
+        Ok(token) => Ok(Some(token)),
+        Err(_) => Err("invalid base64.bearer.authorization token"),
+    }
 }
 
 /// The user that a certificate names: CN is the name, and each O a group. The caller has verified the chain.
@@ -342,7 +385,9 @@ pub fn certificate_user(leaf: &CertificateDer<'_>) -> Result<UserInfo, AuthnErro
             let arcs = attribute.attr_type().iter();
             arcs.is_some_and(|arcs| arcs.eq(UID_ATTRIBUTE))
         });
-        user.uid.extend(uid.and_then(|uid| uid.as_str().ok()));
+        if let Some(text) = uid.and_then(|uid| uid.as_str().ok()) {
+            user.uid.push_str(text);
+        }
     }
     Ok(user)
 }

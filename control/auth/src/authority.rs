@@ -5,13 +5,13 @@
 //! ([`AuthorityPem`]), encrypted at rest. The two CAs are separate because a certificate from the
 //! front proxy CA may act as any user, and an ordinary client certificate must not.
 //!
-//! A *rotation* replaces both CAs. The previous CAs stay trusted until the rotation is finished.
-//! A rotation happens while the server runs, so callers must keep the [`Authority`] itself, and
-//! never cache what it returns.
+//! The keys can change while the server runs, so callers must keep the [`Authority`] itself, and
+//! never cache what it returns. For example, a *rotation* replaces both CAs:
 //!
-//! A [`Lineage`] is a CA together with the certificates of the CAs that it has replaced. Each CA is
-//! cross-signed by its predecessor, and these cross-certificates are appended to every new
-//! certificate.
+//! 1. [`Authority::rotated`] returns a record with new CAs, which the old CAs have cross-signed.
+//! 2. The caller stores that record, and [`Authority::replace`] puts it into use. New certificates
+//!    now carry the cross-certificates, and the old CAs are still trusted.
+//! 3. [`AuthorityPem::finished`] returns the record in which the old CAs are no longer trusted.
 
 mod lineage;
 
@@ -153,7 +153,7 @@ pub fn peer_name(server: u64) -> String {
     format!("server-{server}.{PEER_DOMAIN}")
 }
 
-fn peer(server: u64) -> Profile {
+fn peer_profile(server: u64) -> Profile {
     Profile::Peer {
         name: format!("{PEER_PREFIX}{server}"),
         group: Some(PEER_GROUP.into()),
@@ -165,13 +165,13 @@ fn peer(server: u64) -> Profile {
 impl Authority {
     pub fn create(issuer: &str) -> Result<Self, AuthorityError> {
         let now = signing_time::now();
-        let first = |name| -> Result<_, AuthorityError> {
+        let new_lineage = |name| -> Result<_, AuthorityError> {
             let ca = Ca::create(name, now)?;
             Ok(Lineage::new(ca.into(), Predecessors::default())?)
         };
         let cas = Cas {
-            cluster: first(CLUSTER_CA)?,
-            front_proxy: first(FRONT_PROXY_CA)?,
+            cluster: new_lineage(CLUSTER_CA)?,
+            front_proxy: new_lineage(FRONT_PROXY_CA)?,
             tokens: Tokens::create(issuer)?.into(),
             inherited_clients: None,
         };
@@ -188,6 +188,7 @@ impl Authority {
         old_key: &str,
         inherited: Inherited,
     ) -> Result<Self, AuthorityError> {
+        // Convert the key to PKCS #8 if it has another format.
         let old_key =
             crate::certificate::encoding::pkcs8(old_key).unwrap_or_else(|| old_key.to_owned());
         let old = Ca::load(old_cert, &old_key)?;
@@ -203,6 +204,7 @@ impl Authority {
             ..Self::create(DEFAULT_ISSUER)?.to_pem()
         };
         let authority = Self::load(&pem, DEFAULT_ISSUER)?;
+        // Check that a client that trusts only the old CA accepts a certificate of the new one.
         let old_trust = tls::chain_verifier(&parse_pem(old_cert))?;
         if !is_valid(&*old_trust, &parse_pem(&authority.issue_admin()?.cert_pem)) {
             return Err(AuthorityError::CrossSigning);
@@ -235,13 +237,14 @@ impl Authority {
     /// certificates, and the current CAs stay trusted.
     pub fn rotated(&self) -> Result<AuthorityPem, CertificateError> {
         let (cas, now) = (self.cas(), signing_time::now());
-        let (cluster, cluster_predecessors) = cas.cluster.successor(CLUSTER_CA, now)?;
-        let (proxy, front_proxy_predecessors) = cas.front_proxy.successor(FRONT_PROXY_CA, now)?;
+        let (cluster_ca, cluster_predecessors) = cas.cluster.successor(CLUSTER_CA, now)?;
+        let (proxy_ca, front_proxy_predecessors) =
+            cas.front_proxy.successor(FRONT_PROXY_CA, now)?;
         Ok(AuthorityPem {
-            cluster_cert: cluster.cert_pem().to_owned(),
-            cluster_key: cluster.key_pem().to_owned(),
-            front_proxy_cert: proxy.cert_pem().to_owned(),
-            front_proxy_key: proxy.key_pem().to_owned(),
+            cluster_cert: cluster_ca.cert_pem().to_owned(),
+            cluster_key: cluster_ca.key_pem().to_owned(),
+            front_proxy_cert: proxy_ca.cert_pem().to_owned(),
+            front_proxy_key: proxy_ca.key_pem().to_owned(),
             token_key: cas.tokens.key_pem().to_owned(),
             token_rotation: cas.tokens.rotation.clone(),
             cluster_predecessors,
@@ -313,11 +316,11 @@ impl Authority {
         let mut before = changes.borrow_and_update().clone();
         async move {
             while !chain.is_empty() && changes.changed().await.is_ok() {
-                let now = changes.borrow_and_update().clone();
-                if !now.accepts(&chain) && before.accepts(&chain) {
+                let after = changes.borrow_and_update().clone();
+                if !after.accepts(&chain) && before.accepts(&chain) {
                     return;
                 }
-                before = now;
+                before = after;
             }
             std::future::pending().await
         }
@@ -352,6 +355,7 @@ impl Authority {
         self.cas().cluster.bundle()
     }
 
+    /// Generates a key and its certificate. The `issue_*` functions all return a new key.
     fn issue(&self, profile: &Profile) -> Result<Issued, CertificateError> {
         let cluster = &self.cas().cluster;
         let issued = cluster
@@ -360,14 +364,20 @@ impl Authority {
         Ok(cluster.with_cross_certificates(issued))
     }
 
+    /// Certifies the key of a CSR. The `sign_*` functions all leave the private key with its owner.
+    /// With [`NotBefore::Epoch`], the certificate is valid from 1970, so that even a machine whose
+    /// clock is far behind accepts it.
     fn sign(
         &self,
         csr_pem: &str,
         profile: &Profile,
         start: NotBefore,
     ) -> Result<String, CertificateError> {
-        let (cluster, now) = (&self.cas().cluster, signing_time::now());
-        let leaf = (cluster.ca).sign_request(csr_pem, profile, start, now, LEAF_VALIDITY)?;
+        let cluster = &self.cas().cluster;
+        let now = signing_time::now();
+        let leaf = cluster
+            .ca
+            .sign_request(csr_pem, profile, start, now, LEAF_VALIDITY)?;
         Ok(cluster.append_cross_certificates(leaf))
     }
 
@@ -444,12 +454,12 @@ impl Authority {
     /// Signs a server's peer certificate, which is both its TLS client certificate and its serving
     /// certificate on the Raft port.
     pub fn sign_peer(&self, server: u64, csr_pem: &str) -> Result<String, CertificateError> {
-        self.sign(csr_pem, &peer(server), NotBefore::Epoch)
+        self.sign(csr_pem, &peer_profile(server), NotBefore::Epoch)
     }
 
     /// Issues a server's peer certificate for the Raft port, with a new key.
     pub fn issue_peer(&self, server: u64) -> Result<Issued, CertificateError> {
-        self.issue(&peer(server))
+        self.issue(&peer_profile(server))
     }
 
     /// Signs a node's client certificate, for the user `system:node:<name>`. `machine` is the

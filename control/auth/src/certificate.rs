@@ -182,7 +182,7 @@ impl Ca {
     ) -> Result<Issued, CertificateError> {
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
             .map_err(failed_to("generate a key"))?;
-        let cert = params(profile, NotBefore::Epoch, now, ttl)?
+        let cert = leaf_params(profile, NotBefore::Epoch, now, ttl)?
             .signed_by(&key, &self.issuer)
             .map_err(failed_to("sign a certificate"))?;
         // A client's key is encoded as client-go does it, because some clients assume that every
@@ -211,7 +211,7 @@ impl Ca {
     ) -> Result<String, CertificateError> {
         let mut request = CertificateSigningRequestParams::from_pem(csr_pem)
             .map_err(|e| CertificateError::Request(e.to_string()))?;
-        request.params = params(profile, start, now, ttl)?;
+        request.params = leaf_params(profile, start, now, ttl)?;
         Ok(request
             .signed_by(&self.issuer)
             .map_err(failed_to("sign a request"))?
@@ -257,17 +257,17 @@ fn ca_params(name: &str, now: SystemTime) -> CertificateParams {
     params
 }
 
-fn params(
+fn leaf_params(
     profile: &Profile,
     start: NotBefore,
     now: SystemTime,
     ttl: Duration,
 ) -> Result<CertificateParams, CertificateError> {
     use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
-    let none: (&[String], &[IpAddr]) = (&[], &[]);
-    let (name, group, (dns, ips), uses) = match profile {
+    let no_alt_names: (&[String], &[IpAddr]) = (&[], &[]);
+    let (name, group, (dns_names, ips), uses) = match profile {
         Profile::Client { name, group } | Profile::Machine { name, group, .. } => {
-            (name, group, none, vec![ClientAuth])
+            (name, group, no_alt_names, vec![ClientAuth])
         }
         Profile::Server {
             name,
@@ -300,7 +300,7 @@ fn params(
         let attribute = DnType::CustomDnType(UID_ATTRIBUTE.into());
         params.distinguished_name.push(attribute, uid.as_str());
     }
-    for dns in dns {
+    for dns in dns_names {
         let invalid = |_| CertificateError::DnsName(dns.clone());
         let dns = dns.clone().try_into().map_err(invalid)?;
         params.subject_alt_names.push(SanType::DnsName(dns));

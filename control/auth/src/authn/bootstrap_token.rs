@@ -152,12 +152,15 @@ impl BootstrapToken {
     /// one of its extra groups is not under `system:bootstrappers:`.
     pub fn user(&self, now: Timestamp) -> Option<UserInfo> {
         let is_allowed = |group: &String| {
-            let rest = group.strip_prefix("system:bootstrappers:");
-            let rest = rest.unwrap_or_default().as_bytes();
-            let is_letter = |byte: &u8| ALPHABET.contains(byte);
-            rest.len() <= 256
-                && rest.last().is_some_and(is_letter)
-                && (rest.iter()).all(|byte| is_letter(byte) || b":-".contains(byte))
+            let Some(suffix) = group.strip_prefix("system:bootstrappers:") else {
+                return false;
+            };
+            let is_alphanumeric = |byte: u8| ALPHABET.contains(&byte);
+            suffix.len() <= 256
+                && suffix.bytes().next_back().is_some_and(is_alphanumeric)
+                && suffix
+                    .bytes()
+                    .all(|byte| is_alphanumeric(byte) || b":-".contains(&byte))
         };
         if !(self.is_valid(now) && self.authenticates && self.extra_groups.iter().all(is_allowed)) {
             return None;

@@ -102,7 +102,9 @@ pub fn impersonate<V: RbacView + NodeView + ?Sized>(
             check(&request_for(AUTHN, "userextras", "").sub(key).named(value))?;
         }
     }
-    if let (Some((namespace, _)), true) = (wanted.as_service_account(), wanted.groups.is_empty()) {
+    if wanted.groups.is_empty()
+        && let Some((namespace, _)) = wanted.as_service_account()
+    {
         let namespace_group = format!("{SERVICE_ACCOUNTS}:{namespace}");
         wanted
             .groups

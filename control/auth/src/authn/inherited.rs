@@ -201,9 +201,10 @@ mod tests {
     #[test]
     fn old_tokens_work_until_they_expire_or_a_rotation_is_finished() {
         let (stages, samples) = (stages().1, samples());
-        let mut parts = Vec::from_iter(samples.bound.split('.'));
-        parts[2] = samples.secret.rsplit('.').next().unwrap();
-        let forged = parts.join(".");
+        // The forged token is the bound token with the signature of the other token.
+        let (message, _) = samples.bound.rsplit_once('.').unwrap();
+        let (_, other_signature) = samples.secret.rsplit_once('.').unwrap();
+        let forged = format!("{message}.{other_signature}");
         for (pem, is_valid) in stages.iter().zip([true, true, false]) {
             let authenticator = authenticator(pem);
             let tokens = authenticator.authority().tokens();

@@ -164,11 +164,10 @@ impl StoredToken {
 
     /// `None` if the Secret holds no token, or if its name does not match the token's ID.
     pub fn from_secret(secret: &Secret) -> Option<Self> {
-        let bytes = secret
-            .data
-            .as_ref()?
-            .get(SECRET_KEY)
-            .filter(|_| secret.type_.as_deref() == Some(SECRET_TYPE))?;
+        if secret.type_.as_deref() != Some(SECRET_TYPE) {
+            return None;
+        }
+        let bytes = secret.data.as_ref()?.get(SECRET_KEY)?;
         let token: Self = serde_json::from_slice(&bytes.0).ok()?;
         (secret.metadata.name.as_deref() == Some(&secret_name(&token.id))).then_some(token)
     }
@@ -176,13 +175,11 @@ impl StoredToken {
     /// Whether `secret` is correct and the token has not expired. The comparison takes constant time.
     pub fn admits(&self, secret: &str, now: u64) -> bool {
         let hash = digest(&self.salt, secret);
-        let differs = hash
-            .bytes()
-            .zip(self.hash.bytes())
-            .fold(hash.len() ^ self.hash.len(), |d, (a, b)| {
-                d | usize::from(a ^ b)
-            });
-        differs == 0 && self.expires.is_none_or(|end| now < end)
+        let mut differing_bits = hash.len() ^ self.hash.len();
+        for (actual, expected) in hash.bytes().zip(self.hash.bytes()) {
+            differing_bits |= usize::from(actual ^ expected);
+        }
+        differing_bits == 0 && self.expires.is_none_or(|end| now < end)
     }
 }
 

@@ -2,18 +2,37 @@
 
 use super::*;
 use crate::authn::token::{Bound, TokenSpec};
+use crate::certificate::parse_pem;
 
-/// A cluster with the service account `sa` and one pod. The fields are the pod's UID and its
-/// deletion timestamp. An empty UID means that the pod does not exist.
-struct View(&'static str, Option<u64>);
+const ACCOUNT: &str = "sa";
+const ACCOUNT_UID: &str = "su";
+const POD_UID: &str = "pu";
+
+/// A cluster with the service account `ACCOUNT`, and at most one pod.
+#[derive(Debug)]
+struct View {
+    pod_uid: Option<&'static str>,
+    /// The pod's deletion timestamp, in Unix time.
+    pod_deleted_at: Option<u64>,
+}
+
+const WITHOUT_POD: View = View {
+    pod_uid: None,
+    pod_deleted_at: None,
+};
+const WITH_POD: View = View {
+    pod_uid: Some(POD_UID),
+    pod_deleted_at: None,
+};
+
 impl IdentityView for View {
     fn service_account_uid(&self, _: &str, name: &str) -> Option<String> {
-        (name == "sa").then(|| "su".into())
+        (name == ACCOUNT).then(|| ACCOUNT_UID.into())
     }
     fn pod(&self, _: &str, _: &str) -> Option<BoundObject> {
-        (!self.0.is_empty()).then(|| BoundObject {
-            uid: self.0.into(),
-            deleted: self.1,
+        self.pod_uid.map(|uid| BoundObject {
+            uid: uid.into(),
+            deleted: self.pod_deleted_at,
         })
     }
     fn secret(&self, _: &str, _: &str) -> Option<BoundObject> {
@@ -37,66 +56,51 @@ fn now() -> u64 {
 #[test]
 fn a_client_certificate_identifies_a_user_unless_another_ca_signed_it() {
     let authority = Arc::new(Authority::create(crate::authority::DEFAULT_ISSUER).unwrap());
-    let other = Authority::create(crate::authority::DEFAULT_ISSUER).unwrap();
+    let other_authority = Authority::create(crate::authority::DEFAULT_ISSUER).unwrap();
     let authenticator = Authenticator::new(authority.clone()).unwrap();
-    let view = View("", None);
-    let admin = crate::certificate::parse_pem(&authority.issue_admin().unwrap().cert_pem);
-    let found = authenticator
-        .authenticate(&HeaderMap::new(), &admin, &view)
-        .unwrap()
-        .unwrap();
-    assert_eq!(found.user.name, "kubernetes-admin");
+    let authenticate = |headers: &HeaderMap, chain: &[CertificateDer<'static>]| {
+        authenticator.authenticate(headers, chain, &WITHOUT_POD)
+    };
+    let identify = |headers: &HeaderMap, chain: &[CertificateDer<'static>]| {
+        let identity = authenticate(headers, chain).expect("the credentials are valid");
+        identity.expect("the request has credentials")
+    };
+    let no_headers = HeaderMap::new();
+
+    let admin_chain = parse_pem(&authority.issue_admin().unwrap().cert_pem);
+    let admin = identify(&no_headers, &admin_chain);
+    assert_eq!(admin.user.name, "kubernetes-admin");
     assert_eq!(
-        found.user.groups,
+        admin.user.groups,
         ["system:masters", "system:authenticated"]
     );
-    let credential = &found.user.extra[CREDENTIAL][0];
+    let credential = &admin.user.extra[CREDENTIAL][0];
     assert_eq!(credential.len(), "X509SHA256=".len() + 64, "{credential}");
-    let foreign = crate::certificate::parse_pem(&other.issue_admin().unwrap().cert_pem);
-    assert!(
-        authenticator
-            .authenticate(&HeaderMap::new(), &foreign, &view)
-            .is_err()
-    );
-    assert!(
-        authenticator
-            .authenticate(&HeaderMap::new(), &[], &view)
-            .unwrap()
-            .is_none()
-    );
-    // A front proxy's certificate is not a user itself, and no other certificate may set the `X-Remote-*` headers.
-    let proxy =
-        crate::certificate::parse_pem(&authority.issue_front_proxy_client().unwrap().cert_pem);
-    assert!(
-        authenticator
-            .authenticate(&HeaderMap::new(), &proxy, &view)
-            .is_err()
-    );
-    let mut headers = HeaderMap::new();
-    headers.insert("x-remote-user", "jane".parse().unwrap());
-    let jane = authenticator
-        .authenticate(&headers, &proxy, &view)
-        .unwrap()
-        .unwrap();
-    assert_eq!(
-        (jane.user.name.as_str(), jane.method),
-        ("jane", Method::FrontProxy)
-    );
+
+    let foreign_chain = parse_pem(&other_authority.issue_admin().unwrap().cert_pem);
+    assert!(authenticate(&no_headers, &foreign_chain).is_err());
+    // A request without credentials is no error, but has no user.
+    assert!(authenticate(&no_headers, &[]).unwrap().is_none());
+
+    // A front proxy is not a user itself. It names the user in the `X-Remote-*` headers.
+    let proxy_chain = parse_pem(&authority.issue_front_proxy_client().unwrap().cert_pem);
+    assert!(authenticate(&no_headers, &proxy_chain).is_err());
+    let mut jane_headers = HeaderMap::new();
+    jane_headers.insert("x-remote-user", "jane".parse().unwrap());
+    let jane = identify(&jane_headers, &proxy_chain);
+    assert_eq!(jane.user.name, "jane");
+    assert_eq!(jane.method, Method::FrontProxy);
     assert!(jane.user.in_group(AUTHENTICATED));
-    let mut anonymous = HeaderMap::new();
-    anonymous.insert("x-remote-user", "system:anonymous".parse().unwrap());
-    anonymous.insert("x-remote-group", UNAUTHENTICATED.parse().unwrap());
-    let anonymous = authenticator.authenticate(&anonymous, &proxy, &view);
-    assert_eq!(anonymous.unwrap().unwrap().user, UserInfo::anonymous());
-    assert_eq!(
-        authenticator
-            .authenticate(&headers, &admin, &view)
-            .unwrap()
-            .unwrap()
-            .user
-            .name,
-        "kubernetes-admin"
-    );
+
+    let mut anonymous_headers = HeaderMap::new();
+    anonymous_headers.insert("x-remote-user", "system:anonymous".parse().unwrap());
+    anonymous_headers.insert("x-remote-group", UNAUTHENTICATED.parse().unwrap());
+    let anonymous = identify(&anonymous_headers, &proxy_chain);
+    assert_eq!(anonymous.user, UserInfo::anonymous());
+
+    // With any other certificate, those headers are ignored.
+    let impostor = identify(&jane_headers, &admin_chain);
+    assert_eq!(impostor.user.name, "kubernetes-admin");
 }
 
 #[test]
@@ -105,63 +109,63 @@ fn tokens_are_invalid_once_their_bound_object_is_deleted() {
     let authenticator = Authenticator::new(authority.clone()).unwrap();
     let spec = TokenSpec {
         namespace: "ns".into(),
-        service_account: "sa".into(),
-        uid: "su".into(),
+        service_account: ACCOUNT.into(),
+        uid: ACCOUNT_UID.into(),
         audiences: vec![],
         ttl: 600,
         bound: Some(Bound::Pod {
             name: "p".into(),
-            uid: "pu".into(),
+            uid: POD_UID.into(),
             node: None,
         }),
     };
     let token = authority.tokens().issue(&spec, now()).unwrap().token;
     let mut headers = HeaderMap::new();
     headers.insert("authorization", format!("Bearer {token}").parse().unwrap());
-    // A token stays valid for 60 s after its pod's deletion timestamp.
-    let cases = [
-        (View("pu", None), true),
-        (View("pu", Some(now() - 10)), true),
-        (View("pu", Some(now() - 100)), false),
-        (View("other", None), false),
-        (View("", None), false),
-    ];
-    for (view, is_valid) in cases {
-        assert_eq!(
-            authenticator.authenticate(&headers, &[], &view).is_ok(),
-            is_valid,
-            "{:?} {:?}",
-            view.0,
-            view.1
-        );
+    let deleted_ago = |seconds: u64| View {
+        pod_deleted_at: Some(now() - seconds),
+        ..WITH_POD
+    };
+    let recreated = View {
+        pod_uid: Some("other"),
+        ..WITH_POD
+    };
+    for (view, is_valid) in [
+        (WITH_POD, true),
+        // A token stays valid for 60 s after its pod's deletion timestamp.
+        (deleted_ago(10), true),
+        (deleted_ago(100), false),
+        (recreated, false),
+        (WITHOUT_POD, false),
+    ] {
+        let result = authenticator.authenticate(&headers, &[], &view);
+        assert_eq!(result.is_ok(), is_valid, "{view:?}");
     }
-    assert!(
-        authenticator
-            .authenticate_token(&token, &["vault".into()], &View("pu", None))
-            .is_err()
-    );
-    let (wrong_uid, unknown_account) = (
-        TokenSpec {
-            uid: "old".into(),
-            ..spec.clone()
-        },
-        TokenSpec {
-            service_account: "nobody".into(),
-            ..spec
-        },
-    );
-    for bad in [wrong_uid, unknown_account] {
-        let token = authority.tokens().issue(&bad, now()).unwrap().token;
+
+    let for_other_audience = authenticator.authenticate_token(&token, &["vault".into()], &WITH_POD);
+    assert!(for_other_audience.is_err());
+
+    let wrong_account_uid = TokenSpec {
+        uid: "old".into(),
+        ..spec.clone()
+    };
+    let unknown_account = TokenSpec {
+        service_account: "nobody".into(),
+        ..spec
+    };
+    for bad_spec in [wrong_account_uid, unknown_account] {
+        let token = authority.tokens().issue(&bad_spec, now()).unwrap().token;
         assert!(
             authenticator
-                .authenticate_token(&token, &[], &View("pu", None))
+                .authenticate_token(&token, &[], &WITH_POD)
                 .is_err()
         );
     }
+
     headers.insert("authorization", "Bearer nonsense".parse().unwrap());
     assert!(
         authenticator
-            .authenticate(&headers, &[], &View("pu", None))
+            .authenticate(&headers, &[], &WITH_POD)
             .is_err()
     );
 }
@@ -180,38 +184,93 @@ fn tokens_stay_valid_when_the_issuer_changes() {
         // Reloading the keys must keep the issuer settings.
         authority.replace(&authority.to_pem()).unwrap();
     };
-    // A token is requested for `audiences` while the configured issuers are `before`, and is used
-    // once they are `after`. `issuer` is the token's expected `iss` claim. `accepted` lists the
-    // audiences for which the API server accepts the token. Lists are separated by spaces.
-    for (before, audiences, after, issuer, accepted) in [
-        ("", "", "a", "default", Some("default")),
-        ("a", "", "b", "a", Some("a")),
-        ("a", "", "", "a", Some("a")),
-        ("b a", "", "b a", "b", Some("b a")),
-        ("a", "default", "a", "a", Some("default")),
-        ("b", "a", "b", "b", None),
-        ("a", "cloud", "a", "a", None),
+    /// Each list is separated by spaces. Without any issuers, the issuer is `default`.
+    struct Case {
+        issuers_at_issue: &'static str,
+        requested_audiences: &'static str,
+        issuers_at_use: &'static str,
+        expected_iss: &'static str,
+        /// The audiences for which the API server accepts the token, or `None` if it refuses it.
+        accepted: Option<&'static str>,
+    }
+    for case in [
+        // The issuer is set, changed or removed after the token was issued.
+        Case {
+            issuers_at_issue: "",
+            requested_audiences: "",
+            issuers_at_use: "a",
+            expected_iss: "default",
+            accepted: Some("default"),
+        },
+        Case {
+            issuers_at_issue: "a",
+            requested_audiences: "",
+            issuers_at_use: "b",
+            expected_iss: "a",
+            accepted: Some("a"),
+        },
+        Case {
+            issuers_at_issue: "a",
+            requested_audiences: "",
+            issuers_at_use: "",
+            expected_iss: "a",
+            accepted: Some("a"),
+        },
+        // The first issuer becomes `iss`, and all become audiences.
+        Case {
+            issuers_at_issue: "b a",
+            requested_audiences: "",
+            issuers_at_use: "b a",
+            expected_iss: "b",
+            accepted: Some("b a"),
+        },
+        // The default issuer always stands for the API server.
+        Case {
+            issuers_at_issue: "a",
+            requested_audiences: "default",
+            issuers_at_use: "a",
+            expected_iss: "a",
+            accepted: Some("default"),
+        },
+        // A former issuer does not, unless it issued the token.
+        Case {
+            issuers_at_issue: "b",
+            requested_audiences: "a",
+            issuers_at_use: "b",
+            expected_iss: "b",
+            accepted: None,
+        },
+        // This token is meant for another service.
+        Case {
+            issuers_at_issue: "a",
+            requested_audiences: "cloud",
+            issuers_at_use: "a",
+            expected_iss: "a",
+            accepted: None,
+        },
     ] {
-        configure(before);
+        configure(case.issuers_at_issue);
         let spec = TokenSpec {
             namespace: "ns".into(),
-            service_account: "sa".into(),
-            uid: "su".into(),
-            audiences: list(audiences),
+            service_account: ACCOUNT.into(),
+            uid: ACCOUNT_UID.into(),
+            audiences: list(case.requested_audiences),
             ttl: 600,
             bound: None,
         };
         let token = authority.tokens().issue(&spec, now()).unwrap().token;
-        configure(after);
+        configure(case.issuers_at_use);
         assert_eq!(
             authority.tokens().verify(&token, now()).unwrap().iss,
-            issuer
+            case.expected_iss
         );
-        let found = authenticator.authenticate_token(&token, &[], &View("", None));
+        let found = authenticator.authenticate_token(&token, &[], &WITHOUT_POD);
         assert_eq!(
             found.ok().map(|value| value.audiences),
-            accepted.map(list),
-            "{before} to {after}"
+            case.accepted.map(list),
+            "{} to {}",
+            case.issuers_at_issue,
+            case.issuers_at_use
         );
     }
 }

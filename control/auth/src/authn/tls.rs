@@ -34,8 +34,8 @@ pub fn provider() -> Arc<CryptoProvider> {
 /// The time at which a server verifies certificates. If the machine's own clock is wrong, this is
 /// the time that the cluster's servers agree on.
 pub fn now() -> UnixTime {
-    let since = caravel_api::clock::system().duration_since(std::time::UNIX_EPOCH);
-    UnixTime::since_unix_epoch(since.unwrap_or_default())
+    let since_epoch = caravel_api::clock::system().duration_since(std::time::UNIX_EPOCH);
+    UnixTime::since_unix_epoch(since_epoch.unwrap_or_default())
 }
 
 /// Gives [`now`] to rustls.
@@ -58,8 +58,8 @@ pub fn server_config(cert_pem: &str, key_pem: &str) -> Result<Arc<ServerConfig>,
     }
     let key = PrivateKeyDer::from_pem_slice(key_pem.as_bytes())
         .map_err(|_| TlsError::NoPem("the server's key", "private key"))?;
-    let key = CertifiedKey::from_der(chain, key, &provider())?;
-    resolving_server_config(Arc::new(SingleCertAndKey::from(key)))
+    let certified_key = CertifiedKey::from_der(chain, key, &provider())?;
+    resolving_server_config(Arc::new(SingleCertAndKey::from(certified_key)))
 }
 
 /// As [`server_config`], for a certificate that may change.
@@ -68,7 +68,9 @@ pub fn resolving_server_config(
 ) -> Result<Arc<ServerConfig>, TlsError> {
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()?
-        .with_client_cert_verifier(Arc::new(AnyClient(provider())))
+        .with_client_cert_verifier(Arc::new(AcceptAnyCertificate {
+            provider: provider(),
+        }))
         .with_cert_resolver(certificate);
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(Arc::new(config))
@@ -88,10 +90,13 @@ pub fn chain_verifier(
     )
 }
 
+/// Accepts any client certificate, or none. It checks only that the client has the private key.
 #[derive(Debug)]
-struct AnyClient(Arc<CryptoProvider>);
+struct AcceptAnyCertificate {
+    provider: Arc<CryptoProvider>,
+}
 
-impl ClientCertVerifier for AnyClient {
+impl ClientCertVerifier for AcceptAnyCertificate {
     fn client_auth_mandatory(&self) -> bool {
         false
     }
@@ -119,7 +124,7 @@ impl ClientCertVerifier for AnyClient {
             message,
             cert,
             dss,
-            &self.0.signature_verification_algorithms,
+            &self.provider.signature_verification_algorithms,
         )
     }
 
@@ -133,11 +138,13 @@ impl ClientCertVerifier for AnyClient {
             message,
             cert,
             dss,
-            &self.0.signature_verification_algorithms,
+            &self.provider.signature_verification_algorithms,
         )
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
+        self.provider
+            .signature_verification_algorithms
+            .supported_schemes()
     }
 }

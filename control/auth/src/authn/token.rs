@@ -312,29 +312,18 @@ impl Tokens {
     ///
     /// The issuer is not checked either. Only this cluster has the key, so a validly signed token
     /// always names a current or former issuer of this cluster.
+    ///
+    /// The signature may be from a key of the cluster that this one was migrated from, from the
+    /// previous key during a rotation, or from the current key.
     pub fn verify(&self, token: &str, now: u64) -> Result<Claims, TokenError> {
         // Use the previous key if the token's header names it, and otherwise the current key.
         let is_named = |key: &&PublicKey| key_id_of(token.as_bytes()).as_ref() == Some(&key.kid);
         let previous = self.previous().filter(is_named);
         let key_id = &previous.unwrap_or(&self.public).kid;
-        let claims = self.verified.get(key_id, token, || {
-            let old = self.inherited.as_ref();
-            if let Some(claims) =
-                old.and_then(|old| inherited::claims(old, token, self.default_audiences()))
-            {
-                return Ok(claims);
-            }
-            let mut rules = Validation::new(Algorithm::ES256);
-            rules.validate_exp = false;
-            rules.validate_aud = false;
-            rules.set_required_spec_claims(&["exp", "iss", "sub"]);
-            let previous = previous.map(PublicKey::decoding).transpose()?;
-            let key = previous.as_ref().unwrap_or(&self.decoding);
-            let decoded = jsonwebtoken::decode::<Claims>(token, key, &rules);
-            decoded
-                .map(|token| token.claims)
-                .map_err(TokenError::Invalid)
-        })?;
+        // The signature is verified only if the token is not in the cache.
+        let claims = self
+            .verified
+            .get(key_id, token, || self.verify_signature(token, previous))?;
         if now >= claims.exp {
             return Err(TokenError::Expired);
         }
@@ -344,10 +333,35 @@ impl Tokens {
         }
         Ok(claims)
     }
+
+    /// Tries the inherited keys, and then `previous` if it is given, or else the current key.
+    fn verify_signature(
+        &self,
+        token: &str,
+        previous: Option<&PublicKey>,
+    ) -> Result<Claims, TokenError> {
+        if let Some(keys) = &self.inherited
+            && let Some(claims) = inherited::claims(keys, token, self.default_audiences())
+        {
+            return Ok(claims);
+        }
+        // The result is cached, so `verify` checks the expiry instead, on every call.
+        let mut rules = Validation::new(Algorithm::ES256);
+        rules.validate_exp = false;
+        rules.validate_aud = false;
+        rules.set_required_spec_claims(&["exp", "iss", "sub"]);
+        let previous_key = previous.map(PublicKey::decoding).transpose()?;
+        let key = previous_key.as_ref().unwrap_or(&self.decoding);
+        let decoded = jsonwebtoken::decode::<Claims>(token, key, &rules);
+        decoded
+            .map(|token| token.claims)
+            .map_err(TokenError::Invalid)
+    }
 }
 
 fn random_uuid() -> String {
     let mut b: [u8; 16] = caravel_host::random::value();
+    // Set the version and variant bits of a random UUID (version 4).
     b[6] = (b[6] & 0x0f) | 0x40;
     b[8] = (b[8] & 0x3f) | 0x80;
     let h = hex::encode(b);

@@ -133,8 +133,9 @@ mod tests {
         let before = Authority::create(DEFAULT_ISSUER).unwrap();
         let during = load(before.rotated().unwrap());
         let after = load(during.to_pem().finished());
-        let later = load(load(after.rotated().unwrap()).to_pem().finished());
-        let stages = [&before, &during, &after, &later];
+        let during_second = load(after.rotated().unwrap());
+        let after_second = load(during_second.to_pem().finished());
+        let stages = [&before, &during, &after, &after_second];
         // Whether the verifier at one stage (the row) accepts a certificate that was issued at
         // another (the column).
         let expected = [

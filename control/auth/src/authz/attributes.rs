@@ -100,17 +100,17 @@ impl<'a> Attributes<'a> {
         let user = &self.user.name;
         let verb = self.verb;
         let mut message = if self.is_resource() {
-            let mut m = format!(
+            let mut text = format!(
                 "User {user:?} cannot {verb} resource {:?} in API group {:?}",
                 self.resource_and_sub(),
                 self.group
             );
             if self.namespace.is_empty() {
-                m.push_str(" at the cluster scope");
+                text.push_str(" at the cluster scope");
             } else {
-                m.push_str(&format!(" in the namespace {:?}", self.namespace));
+                text.push_str(&format!(" in the namespace {:?}", self.namespace));
             }
-            m
+            text
         } else {
             format!("User {user:?} cannot {verb} path {:?}", self.path)
         };

@@ -98,7 +98,7 @@ fn confirm_no_escalation<V: RbacView + ?Sized>(
     view: &V,
 ) -> Result<(), Escalation> {
     let (held, errors) = rbac::rules_for(user, namespace, view);
-    let lacking = lacking(&held, wanted);
+    let lacking = uncovered_atoms(&held, wanted);
     if lacking.is_empty() {
         return Ok(());
     }
@@ -119,7 +119,7 @@ fn confirm_no_escalation<V: RbacView + ?Sized>(
 
 /// Splits `wanted` into *atoms*, which are rules with one verb and one resource or URL. Returns the
 /// atoms that `held` does not cover.
-fn lacking(held: &[PolicyRule], wanted: &[PolicyRule]) -> Vec<PolicyRule> {
+fn uncovered_atoms(held: &[PolicyRule], wanted: &[PolicyRule]) -> Vec<PolicyRule> {
     wanted
         .iter()
         .flat_map(atoms)
@@ -178,14 +178,26 @@ fn covers(held: &PolicyRule, atom: &PolicyRule) -> bool {
     else {
         return false;
     };
-    // A rule such as `*/scale` covers that subresource of every resource.
-    let resource_held = held.resources.iter().flatten().any(|rule| {
-        rule == "*" || *rule == resource || matches!((rule.strip_prefix("*/"), resource.split_once('/')), (Some(a), Some((_, b))) if a == b)
-    });
+    let resource_held = held
+        .resources
+        .iter()
+        .flatten()
+        .any(|pattern| resource_covers(pattern, &resource));
     let names = held.resource_names.as_deref().unwrap_or_default();
     let name_held = names.is_empty()
         || only_item(&atom.resource_names).is_some_and(|name| names.contains(&name));
     has(held.api_groups.as_deref().unwrap_or_default(), &group) && resource_held && name_held
+}
+
+/// A pattern such as `*/scale` covers that subresource of every resource.
+fn resource_covers(pattern: &str, resource: &str) -> bool {
+    if pattern == "*" || pattern == resource {
+        return true;
+    }
+    let Some((_, subresource)) = resource.split_once('/') else {
+        return false;
+    };
+    pattern.strip_prefix("*/") == Some(subresource)
 }
 
 /// Merges atoms that differ only in their verb, to shorten the message.
@@ -286,7 +298,7 @@ mod tests {
             ),
         ];
         for (wanted, expected) in cases {
-            let found: Vec<String> = compact(lacking(&held, &[wanted]))
+            let found: Vec<String> = compact(uncovered_atoms(&held, &[wanted]))
                 .iter()
                 .map(describe)
                 .collect();

@@ -14,7 +14,7 @@ use crate::authz::attributes::Attributes;
 use crate::authz::{policy, rbac};
 use caravel_api::ObjectMetaExt;
 use caravel_api::storage::claims_of;
-use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod, PodSpec};
+use k8s_openapi::api::core::v1::{EnvFromSource, EnvVar, Pod, PodSpec, Volume, VolumeProjection};
 use std::sync::OnceLock;
 
 pub(crate) const MIRROR: &str = "kubernetes.io/config.mirror";
@@ -26,6 +26,9 @@ pub fn is_mirror(pod: &Pod) -> bool {
 
 const NODE_LEASE_NAMESPACE: &str = "kube-node-lease";
 
+/// Decides by resource. An object that pods use, such as a Secret, is allowed if one of the node's
+/// pods references it. An object that belongs to a node, such as its Lease, is allowed to that
+/// node. All other resources fall to the fixed rules that apply to every node.
 pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> Decision {
     let Some(node) = request.user.as_node() else {
         return Decision::NoOpinion(String::new());
@@ -35,6 +38,7 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
     let used_anywhere = |uses: &dyn Fn(&Pod) -> bool| {
         view.any_pod_on(node, None, &|pod| !is_mirror(pod) && uses(pod))
     };
+    // This is `used_anywhere`, but only for the pods in the request's namespace.
     let used_in_namespace = |uses: &dyn Fn(&Pod) -> bool| {
         view.any_pod_on(node, Some(request.namespace), &|pod| {
             let namespace = pod.metadata.namespace();
@@ -66,11 +70,11 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
             } else {
                 Reference::ConfigMap
             };
-            allow_if(
-                used_in_namespace(&|pod| refers(pod, kind, request.name))
-                    || resource == "secrets"
-                        && used_anywhere(&|pod| csi::needs_secret(pod, request, view)),
-            )
+            // The Secret of a CSI volume may be in another namespace than the pod.
+            let is_csi_secret = || {
+                resource == "secrets" && used_anywhere(&|pod| csi::needs_secret(pod, request, view))
+            };
+            allow_if(used_in_namespace(&|pod| refers(pod, kind, request.name)) || is_csi_secret())
         }
         ("", "persistentvolumeclaims") => match (request.verb, request.subresource) {
             ("get", "") | ("update" | "patch", "status") => allow_if(used_in_namespace(&|pod| {
@@ -89,21 +93,18 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
             ("get", _) => no_opinion("cannot get subresource"),
             _ => no_opinion("can only get individual resources of this type"),
         },
-        // The node passes the ServiceAccount's annotations to credential provider plugins.
-        ("", "serviceaccounts") if request.verb == "get" && request.subresource.is_empty() => {
-            allow_if(used_in_namespace(&|pod| {
-                service_account(pod) == request.name
-            }))
+        ("", "serviceaccounts") => {
+            let is_used = || used_in_namespace(&|pod| service_account(pod) == request.name);
+            match (request.verb, request.subresource) {
+                // The node passes the ServiceAccount's annotations to credential provider plugins.
+                ("get", "") => allow_if(is_used()),
+                ("create", "token") if !request.name.is_empty() => allow_if(is_used()),
+                ("create", _) if !request.name.is_empty() => {
+                    no_opinion("can only create token subresource of serviceaccount")
+                }
+                _ => no_opinion("can only create tokens for individual service accounts"),
+            }
         }
-        ("", "serviceaccounts") if request.verb != "create" || request.name.is_empty() => {
-            no_opinion("can only create tokens for individual service accounts")
-        }
-        ("", "serviceaccounts") if request.subresource != "token" => {
-            no_opinion("can only create token subresource of serviceaccount")
-        }
-        ("", "serviceaccounts") => allow_if(used_in_namespace(&|pod| {
-            service_account(pod) == request.name
-        })),
         ("coordination.k8s.io", "leases") => authorize_lease(request, node),
         ("storage.k8s.io", "csinodes") => authorize_csi_node(request, node),
         ("storage.k8s.io", "volumeattachments") => allow_if_assigned(&["get"]),
@@ -146,6 +147,7 @@ fn authorize_lease(request: &Attributes<'_>, node: &str) -> Decision {
                 "can only access leases in the {NODE_LEASE_NAMESPACE:?} system namespace"
             ))
         }
+        // The name of a create is not known yet. The NodeRestriction admission plugin checks it.
         "create" => Decision::Allow(String::new()),
         "get" | "update" | "patch" | "delete" if request.name == node => {
             Decision::Allow(String::new())
@@ -243,125 +245,83 @@ fn refers(pod: &Pod, kind: Reference, name: &str) -> bool {
     let Some(spec) = &pod.spec else { return false };
     match kind {
         Reference::Claim => claims_of(pod).any(|claim| claim == name),
-        Reference::Secret | Reference::ConfigMap => {
-            referenced_names(spec, kind).into_iter().any(|n| n == name)
-        }
+        Reference::Secret => secret_names(spec).contains(&name),
+        Reference::ConfigMap => config_map_names(spec).contains(&name),
     }
 }
 
 /// The names of all Secrets in a pod's spec: in pull secrets, the environment and volumes.
 pub fn secret_names(spec: &PodSpec) -> Vec<&str> {
-    referenced_names(spec, Reference::Secret)
-}
-
-pub(crate) fn config_map_names(spec: &PodSpec) -> Vec<&str> {
-    referenced_names(spec, Reference::ConfigMap)
-}
-
-fn referenced_names(spec: &PodSpec, kind: Reference) -> Vec<&str> {
-    let secrets = matches!(kind, Reference::Secret);
-    let mut names: Vec<&str> = Vec::new();
-    if secrets {
-        names.extend(
-            spec.image_pull_secrets
-                .iter()
-                .flatten()
-                .map(|r| r.name.as_str()),
-        );
-    }
-    let all = spec
-        .init_containers
-        .iter()
-        .flatten()
-        .chain(&spec.containers);
-    for Container { env, env_from, .. } in all {
-        add_env_references(env.as_deref(), env_from.as_deref(), secrets, &mut names);
-    }
-    for EphemeralContainer { env, env_from, .. } in spec.ephemeral_containers.iter().flatten() {
-        add_env_references(env.as_deref(), env_from.as_deref(), secrets, &mut names);
+    let pull_secrets = spec.image_pull_secrets.iter().flatten();
+    let mut names = Vec::from_iter(pull_secrets.map(|secret| secret.name.as_str()));
+    for (env, env_from) in environments(spec) {
+        let keys = env
+            .iter()
+            .filter_map(|var| var.value_from.as_ref()?.secret_key_ref.as_ref());
+        names.extend(keys.map(|key| key.name.as_str()));
+        let secrets = env_from
+            .iter()
+            .filter_map(|source| source.secret_ref.as_ref());
+        names.extend(secrets.map(|secret| secret.name.as_str()));
     }
     for volume in spec.volumes.iter().flatten() {
-        let projected = volume
-            .projected
-            .iter()
-            .flat_map(|p| p.sources.iter().flatten());
-        if secrets {
-            names.extend(
-                volume
-                    .secret
-                    .iter()
-                    .filter_map(|s| s.secret_name.as_deref()),
-            );
-            names.extend(
-                projected
-                    .filter_map(|s| s.secret.as_ref())
-                    .map(|s| s.name.as_str()),
-            );
-            names.extend(
-                volume
-                    .csi
-                    .iter()
-                    .filter_map(|c| c.node_publish_secret_ref.as_ref())
-                    .map(|r| r.name.as_str()),
-            );
-            names.extend(
-                volume
-                    .cephfs
-                    .iter()
-                    .filter_map(|c| c.secret_ref.as_ref())
-                    .map(|r| r.name.as_str()),
-            );
-            names.extend(
-                volume
-                    .iscsi
-                    .iter()
-                    .filter_map(|c| c.secret_ref.as_ref())
-                    .map(|r| r.name.as_str()),
-            );
-            names.extend(
-                volume
-                    .rbd
-                    .iter()
-                    .filter_map(|c| c.secret_ref.as_ref())
-                    .map(|r| r.name.as_str()),
-            );
-        } else {
-            names.extend(volume.config_map.iter().map(|c| c.name.as_str()));
-            names.extend(
-                projected
-                    .filter_map(|s| s.config_map.as_ref())
-                    .map(|c| c.name.as_str()),
-            );
+        let mounted = volume.secret.as_ref();
+        names.extend(mounted.and_then(|secret| secret.secret_name.as_deref()));
+        let projected = projections(volume).filter_map(|source| source.secret.as_ref());
+        names.extend(projected.map(|secret| secret.name.as_str()));
+        let credentials = [
+            volume.csi.as_ref().map(|csi| &csi.node_publish_secret_ref),
+            volume.cephfs.as_ref().map(|cephfs| &cephfs.secret_ref),
+            volume.iscsi.as_ref().map(|iscsi| &iscsi.secret_ref),
+            volume.rbd.as_ref().map(|rbd| &rbd.secret_ref),
+        ];
+        for reference in credentials.into_iter().flatten() {
+            names.extend(reference.as_ref().map(|secret| secret.name.as_str()));
         }
     }
     names
 }
 
-/// Adds to `names` the Secrets (or, unless `secrets`, the ConfigMaps) in a container's environment.
-fn add_env_references<'a>(
-    env: Option<&'a [k8s_openapi::api::core::v1::EnvVar]>,
-    from: Option<&'a [k8s_openapi::api::core::v1::EnvFromSource]>,
-    secrets: bool,
-    names: &mut Vec<&'a str>,
-) {
-    for source in env
-        .into_iter()
-        .flatten()
-        .filter_map(|e| e.value_from.as_ref())
-    {
-        match (secrets, &source.secret_key_ref, &source.config_map_key_ref) {
-            (true, Some(r), _) => names.push(&r.name),
-            (false, _, Some(r)) => names.push(&r.name),
-            _ => {}
-        }
+/// The names of all ConfigMaps in a pod's spec: in the environment and volumes.
+pub(crate) fn config_map_names(spec: &PodSpec) -> Vec<&str> {
+    let mut names = Vec::new();
+    for (env, env_from) in environments(spec) {
+        let keys = env
+            .iter()
+            .filter_map(|var| var.value_from.as_ref()?.config_map_key_ref.as_ref());
+        names.extend(keys.map(|key| key.name.as_str()));
+        let maps = env_from
+            .iter()
+            .filter_map(|source| source.config_map_ref.as_ref());
+        names.extend(maps.map(|map| map.name.as_str()));
     }
-    for source in from.into_iter().flatten() {
-        match (secrets, &source.secret_ref, &source.config_map_ref) {
-            (true, Some(r), _) => names.push(&r.name),
-            (false, _, Some(r)) => names.push(&r.name),
-            _ => {}
-        }
+    for volume in spec.volumes.iter().flatten() {
+        names.extend(volume.config_map.as_ref().map(|map| map.name.as_str()));
+        let projected = projections(volume).filter_map(|source| source.config_map.as_ref());
+        names.extend(projected.map(|map| map.name.as_str()));
     }
+    names
+}
+
+/// The `env` and `envFrom` of each init, regular and ephemeral container.
+fn environments(spec: &PodSpec) -> impl Iterator<Item = (&[EnvVar], &[EnvFromSource])> {
+    let init = spec.init_containers.iter().flatten();
+    let declared = init
+        .chain(&spec.containers)
+        .map(|container| (&container.env, &container.env_from));
+    let ephemeral = spec.ephemeral_containers.iter().flatten();
+    let ephemeral = ephemeral.map(|container| (&container.env, &container.env_from));
+    declared.chain(ephemeral).map(|(env, env_from)| {
+        (
+            env.as_deref().unwrap_or_default(),
+            env_from.as_deref().unwrap_or_default(),
+        )
+    })
+}
+
+fn projections(volume: &Volume) -> impl Iterator<Item = &VolumeProjection> {
+    let projected = volume.projected.iter();
+    projected.flat_map(|projected| projected.sources.iter().flatten())
 }
 
 #[cfg(test)]
@@ -442,6 +402,7 @@ mod tests {
             "status": {"resourceClaimStatuses": [{"resourceClaimName": "generated"}], "extendedResourceClaimStatus": {"resourceClaimName": "extended"}}});
         let view = View(vec![serde_json::from_value(pod).unwrap()]);
         let node = UserInfo::node("n1");
+        // Columns: verb, group, resource, name, field selector, and whether it is allowed.
         #[rustfmt::skip]
         let cases = [
             ("get", "storage.k8s.io", "volumeattachments", "on-n1", "", true),

@@ -46,11 +46,10 @@ pub struct Denied(String);
 
 pub fn admit<V: NodeView + RbacView>(change: &Change<'_>, view: &V) -> Result<(), Denied> {
     let user = change.user;
-    let Some(node) = user
-        .name
-        .strip_prefix(NODE_PREFIX)
-        .filter(|_| user.in_group(NODES))
-    else {
+    if !user.in_group(NODES) {
+        return Ok(());
+    }
+    let Some(node) = user.name.strip_prefix(NODE_PREFIX) else {
         return Ok(());
     };
     if node.is_empty() {
@@ -120,7 +119,8 @@ fn signing_request(request: &Request<'_>) -> Result<(), String> {
         .map_err(|error| format!("unable to parse csr: {error}"))?;
     let names = csr.certification_request_info.subject.iter_common_name();
     let own = request.change.user.name.as_str();
-    if names.map(|name| name.as_str().ok()).eq([Some(own)]) {
+    let has_only_own_name = names.map(|name| name.as_str().ok()).eq([Some(own)]);
+    if has_only_own_name {
         return Ok(());
     }
     Err(format!("can only create a node CSR with CN={own}"))

@@ -35,12 +35,14 @@ pub fn bootstrap() -> Bootstrap {
     all.cluster_role_bindings.extend(bindings);
     // Aggregation nests (view into edit, edit into admin), so repeat until nothing changes.
     loop {
-        let changed: Vec<(usize, Vec<PolicyRule>)> = (all.cluster_roles.iter().enumerate())
-            .filter_map(|(i, role)| {
-                aggregate(role, all.cluster_roles.iter()).map(|rules| (i, rules))
-            })
-            .filter(|(i, rules)| all.cluster_roles[*i].rules.as_ref() != Some(rules))
-            .collect();
+        let mut changed: Vec<(usize, Vec<PolicyRule>)> = Vec::new();
+        for (i, role) in all.cluster_roles.iter().enumerate() {
+            if let Some(rules) = aggregate(role, all.cluster_roles.iter())
+                && role.rules.as_ref() != Some(&rules)
+            {
+                changed.push((i, rules));
+            }
+        }
         if changed.is_empty() {
             break;
         }

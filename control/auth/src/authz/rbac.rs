@@ -1,4 +1,5 @@
-//! The RBAC authorizer: finds the rules that apply to a user, and checks whether one of them allows the request.
+//! The RBAC authorizer: finds the rules that apply to a user, and checks whether one of them allows
+//! the request.
 //!
 //! Reads roles and bindings through [`RbacView`] at every request, so a change applies at once.
 //! Follows upstream's `plugin/pkg/auth/authorizer/rbac` and `pkg/registry/rbac/validation/rule.go`,
@@ -15,6 +16,8 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 pub const GROUP: &str = "rbac.authorization.k8s.io";
+/// The namespace of a ClusterRoleBinding.
+const NO_NAMESPACE: &str = "";
 
 /// The current roles and bindings. Aggregated ClusterRoles must have their rules filled in, by the
 /// aggregation controller or by [`crate::authz::policy::aggregate`].
@@ -35,8 +38,8 @@ pub fn subject_terms(subjects: &[Subject], namespace: &str) -> Vec<String> {
         "User" => Some(format!("user {}", subject.name)),
         "Group" => Some(format!("group {}", subject.name)),
         "ServiceAccount" => {
-            let own = subject.namespace.as_deref().filter(|own| !own.is_empty());
-            let name = service_account_name(own.unwrap_or(namespace), &subject.name);
+            let account_namespace = service_account_namespace(subject, namespace);
+            let name = service_account_name(account_namespace, &subject.name);
             Some(format!("user {name}"))
         }
         _ => None,
@@ -107,6 +110,8 @@ pub fn rules_for<V: RbacView + ?Sized>(
     (rules, missing)
 }
 
+/// Calls `visit` with each rule that is bound to `user`, until `visit` breaks. It goes through the
+/// ClusterRoleBindings first, and then through the RoleBindings of `namespace`.
 pub fn visit_rules<V: RbacView + ?Sized>(
     user: &UserInfo,
     namespace: &str,
@@ -114,12 +119,8 @@ pub fn visit_rules<V: RbacView + ?Sized>(
     visit: &mut dyn FnMut(VisitedRule<'_>) -> ControlFlow<()>,
 ) {
     for binding in view.cluster_role_bindings(user) {
-        let Some(subject) = binding
-            .subjects
-            .iter()
-            .flatten()
-            .find(|s| subject_is(s, user, ""))
-        else {
+        let subjects = binding.subjects.as_deref().unwrap_or_default();
+        let Some(subject) = find_subject(subjects, user, NO_NAMESPACE) else {
             continue;
         };
         let source = || {
@@ -128,10 +129,10 @@ pub fn visit_rules<V: RbacView + ?Sized>(
                 "ClusterRoleBinding {name:?} of {} {:?} to {}",
                 binding.role_ref.kind,
                 binding.role_ref.name,
-                describe(subject, "")
+                describe(subject, NO_NAMESPACE)
             )
         };
-        if visit_role(&binding.role_ref, "", view, &source, visit).is_break() {
+        if visit_role(&binding.role_ref, NO_NAMESPACE, view, &source, visit).is_break() {
             return;
         }
     }
@@ -139,12 +140,8 @@ pub fn visit_rules<V: RbacView + ?Sized>(
         return;
     }
     for binding in view.role_bindings(namespace, user) {
-        let Some(subject) = binding
-            .subjects
-            .iter()
-            .flatten()
-            .find(|s| subject_is(s, user, namespace))
-        else {
+        let subjects = binding.subjects.as_deref().unwrap_or_default();
+        let Some(subject) = find_subject(subjects, user, namespace) else {
             continue;
         };
         let source = || {
@@ -162,7 +159,8 @@ pub fn visit_rules<V: RbacView + ?Sized>(
     }
 }
 
-/// The rules of the role that a binding in `namespace` names, or an error message if the role is missing.
+/// The rules of the role that a binding in `namespace` names, or an error message if the role is
+/// missing.
 pub(crate) fn role_rules<V: RbacView + ?Sized>(
     role: &RoleRef,
     namespace: &str,
@@ -170,16 +168,23 @@ pub(crate) fn role_rules<V: RbacView + ?Sized>(
 ) -> Result<Vec<PolicyRule>, String> {
     let mut rules = Vec::new();
     let mut missing = None;
-    let _ = visit_role(role, namespace, view, &String::new, &mut |found| {
+    // The visitor never breaks, and never asks for a description of the binding.
+    let empty_source = String::new;
+    let _ = visit_role(role, namespace, view, &empty_source, &mut |found| {
         match found {
             VisitedRule::Rule { rule, .. } => rules.push(rule.clone()),
             VisitedRule::Missing(error) => missing = Some(error),
         }
         ControlFlow::Continue(())
     });
-    missing.map_or(Ok(rules), Err)
+    match missing {
+        Some(error) => Err(error),
+        None => Ok(rules),
+    }
 }
 
+/// Calls `visit` with each rule of one binding's role. `source` describes the binding, and is a
+/// closure because only the rule that allows a request needs the text.
 fn visit_role<V: RbacView + ?Sized>(
     role: &RoleRef,
     namespace: &str,
@@ -213,85 +218,84 @@ fn visit_role<V: RbacView + ?Sized>(
     }
 }
 
-fn subject_is(subject: &Subject, user: &UserInfo, namespace: &str) -> bool {
-    match subject.kind.as_str() {
+/// Finds `user` among the subjects of a binding in `binding_namespace`.
+fn find_subject<'a>(
+    subjects: &'a [Subject],
+    user: &UserInfo,
+    binding_namespace: &str,
+) -> Option<&'a Subject> {
+    subjects.iter().find(|subject| match subject.kind.as_str() {
         "User" => user.name == subject.name,
         "Group" => user.in_group(&subject.name),
         "ServiceAccount" => {
-            let namespace = subject
-                .namespace
-                .as_deref()
-                .filter(|n| !n.is_empty())
-                .unwrap_or(namespace);
+            let namespace = service_account_namespace(subject, binding_namespace);
             !namespace.is_empty()
                 && user.as_service_account() == Some((namespace, subject.name.as_str()))
                 && user.name == service_account_name(namespace, &subject.name)
         }
         _ => false,
+    })
+}
+
+/// A ServiceAccount subject without a namespace is in the namespace of its binding.
+fn service_account_namespace<'a>(subject: &'a Subject, binding_namespace: &'a str) -> &'a str {
+    match subject.namespace.as_deref() {
+        None | Some("") => binding_namespace,
+        Some(namespace) => namespace,
     }
 }
 
-fn describe(subject: &Subject, namespace: &str) -> String {
+fn describe(subject: &Subject, binding_namespace: &str) -> String {
     match subject.kind.as_str() {
         "ServiceAccount" => {
-            let namespace = subject
-                .namespace
-                .as_deref()
-                .filter(|n| !n.is_empty())
-                .unwrap_or(namespace);
-            format!(
-                "ServiceAccount {:?}",
-                format!("{}/{namespace}", subject.name)
-            )
+            let namespace = service_account_namespace(subject, binding_namespace);
+            let name = format!("{}/{namespace}", subject.name);
+            format!("ServiceAccount {name:?}")
         }
         kind => format!("{kind} {:?}", subject.name),
     }
 }
 
 pub fn rule_allows(request: &Attributes<'_>, rule: &PolicyRule) -> bool {
-    if !matches(&rule.verbs, request.verb) {
+    if !has_value_or_wildcard(&rule.verbs, request.verb) {
         return false;
     }
     if !request.is_resource() {
-        return rule
-            .non_resource_urls
-            .iter()
-            .flatten()
-            .any(|url| url_covers(url, request.path));
+        let urls = rule.non_resource_urls.as_deref().unwrap_or_default();
+        return urls.iter().any(|url| url_covers(url, request.path));
     }
+    let groups = rule.api_groups.as_deref().unwrap_or_default();
+    let resources = rule.resources.as_deref().unwrap_or_default();
     let names = rule.resource_names.as_deref().unwrap_or_default();
-    matches(
-        rule.api_groups.as_deref().unwrap_or_default(),
-        request.group,
-    ) && rule
-        .resources
-        .iter()
-        .flatten()
-        .any(|r| resource_matches(r, request.resource, request.subresource))
-        && (names.is_empty() || names.iter().any(|n| n == request.name))
+    let covers_resource =
+        |pattern: &String| resource_matches(pattern, request.resource, request.subresource);
+    has_value_or_wildcard(groups, request.group)
+        && resources.iter().any(covers_resource)
+        && (names.is_empty() || names.iter().any(|name| name == request.name))
 }
 
-fn matches(list: &[String], value: &str) -> bool {
+fn has_value_or_wildcard(list: &[String], value: &str) -> bool {
     list.iter().any(|item| item == "*" || item == value)
 }
 
-fn resource_matches(rule: &str, resource: &str, subresource: &str) -> bool {
-    // An access review may name `pods/status` as its resource.
-    if subresource.is_empty() && rule == resource {
+/// `pattern` is an item of a rule's `resources`, such as `pods`, `pods/log`, `*/scale` or `*`.
+fn resource_matches(pattern: &str, resource: &str, subresource: &str) -> bool {
+    // This also covers an access review that names `pods/status` as its resource.
+    if subresource.is_empty() && pattern == resource {
         return true;
     }
-    match rule.split_once('/') {
-        None => rule == "*",
+    match pattern.split_once('/') {
+        None => pattern == "*",
         Some(("*", sub)) => !subresource.is_empty() && sub == subresource,
         Some((main, sub)) => main == resource && sub == subresource,
     }
 }
 
 /// Whether a rule's non-resource URL matches `path`. A trailing `*` matches any suffix.
-pub(crate) fn url_covers(rule: &str, path: &str) -> bool {
-    rule == "*"
-        || rule == path
-        || rule
+pub(crate) fn url_covers(pattern: &str, path: &str) -> bool {
+    pattern == "*"
+        || pattern == path
+        || pattern
             .strip_suffix('*')
             .is_some_and(|prefix| path.starts_with(prefix.trim_end_matches('*')))
 }
@@ -306,13 +310,17 @@ pub(crate) mod tests {
         names: &[&str],
         verbs: &[&str],
     ) -> PolicyRule {
-        let own = |l: &[&str]| l.iter().map(|s| (*s).to_owned()).collect::<Vec<_>>();
-        let some = |l: &[&str]| (!l.is_empty()).then(|| own(l));
+        let strings = |list: &[&str]| {
+            list.iter()
+                .map(|item| (*item).to_owned())
+                .collect::<Vec<_>>()
+        };
+        let unless_empty = |list: &[&str]| (!list.is_empty()).then(|| strings(list));
         PolicyRule {
-            api_groups: some(groups),
-            resources: some(resources),
-            resource_names: some(names),
-            verbs: own(verbs),
+            api_groups: unless_empty(groups),
+            resources: unless_empty(resources),
+            resource_names: unless_empty(names),
+            verbs: strings(verbs),
             non_resource_urls: None,
         }
     }
@@ -325,44 +333,21 @@ pub(crate) mod tests {
                 .named("a")
                 .sub(sub)
         };
+        // Every request gets the object `a` in the core group. The columns are the rule (API
+        // groups, resources, names, verbs), the request (resource, subresource), and the result.
+        #[rustfmt::skip] // a table
         let cases = [
             (rule(&[""], &["pods"], &[], &["get"]), get("pods", ""), true),
-            (
-                rule(&[""], &["pods"], &[], &["get"]),
-                get("pods", "log"),
-                false,
-            ),
-            (
-                rule(&[""], &["pods/log"], &[], &["*"]),
-                get("pods", "log"),
-                true,
-            ),
+            // A resource does not include its subresources, but `*` does.
+            (rule(&[""], &["pods"], &[], &["get"]), get("pods", "log"), false),
+            (rule(&[""], &["pods/log"], &[], &["*"]), get("pods", "log"), true),
             (rule(&[""], &["*"], &[], &["get"]), get("pods", "log"), true),
-            (
-                rule(&["*"], &["*/scale"], &[], &["get"]),
-                get("deployments", "scale"),
-                true,
-            ),
-            (
-                rule(&["apps"], &["pods"], &[], &["get"]),
-                get("pods", ""),
-                false,
-            ),
-            (
-                rule(&[""], &["pods"], &["b"], &["get"]),
-                get("pods", ""),
-                false,
-            ),
-            (
-                rule(&[""], &["pods"], &["b", "a"], &["get"]),
-                get("pods", ""),
-                true,
-            ),
-            (
-                rule(&[""], &["pods"], &[], &["list"]),
-                get("pods", ""),
-                false,
-            ),
+            (rule(&["*"], &["*/scale"], &[], &["get"]), get("deployments", "scale"), true),
+            // The group, the name and the verb must match too.
+            (rule(&["apps"], &["pods"], &[], &["get"]), get("pods", ""), false),
+            (rule(&[""], &["pods"], &["b"], &["get"]), get("pods", ""), false),
+            (rule(&[""], &["pods"], &["b", "a"], &["get"]), get("pods", ""), true),
+            (rule(&[""], &["pods"], &[], &["list"]), get("pods", ""), false),
         ];
         for (rule, request, allowed) in cases {
             assert_eq!(
@@ -372,19 +357,19 @@ pub(crate) mod tests {
                 request.resource_and_sub()
             );
         }
-        for (rule, path, covers) in [
+        for (pattern, path, covers) in [
             ("*", "/x", true),
             ("/api/*", "/api/v1", true),
             ("/api", "/api/v1", false),
             ("/livez", "/livez", true),
         ] {
-            assert_eq!(url_covers(rule, path), covers, "{rule} {path}");
+            assert_eq!(url_covers(pattern, path), covers, "{pattern} {path}");
         }
     }
 
     #[test]
     fn a_subresource_may_be_part_of_the_resource() {
-        for (rule, resource, subresource, expected) in [
+        for (pattern, resource, subresource, expected) in [
             ("a/status", "a/status", "", true),
             ("a/status", "a", "status", true),
             ("a/status", "a", "", false),
@@ -393,9 +378,9 @@ pub(crate) mod tests {
             ("*/status", "a/status", "", false),
         ] {
             assert_eq!(
-                resource_matches(rule, resource, subresource),
+                resource_matches(pattern, resource, subresource),
                 expected,
-                "{rule} {resource} {subresource}"
+                "{pattern} {resource} {subresource}"
             );
         }
     }

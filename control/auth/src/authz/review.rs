@@ -29,17 +29,14 @@ pub fn access<V: RbacView + NodeView + ?Sized>(
         .and_then(|selector| selector.requirements.as_ref())
         .into_iter()
         .flatten()
-        .filter(|requirement| {
-            requirement.operator == "In"
-                && requirement
-                    .values
-                    .as_ref()
-                    .is_some_and(|values| values.len() == 1)
-        })
-        .map(|requirement| FieldRequirement {
-            path: requirement.key.clone(),
-            equal: true,
-            value: requirement.values.iter().flatten().cloned().collect(),
+        .filter(|requirement| requirement.operator == "In")
+        .filter_map(|requirement| match requirement.values.as_deref() {
+            Some([value]) => Some(FieldRequirement {
+                path: requirement.key.clone(),
+                equal: true,
+                value: value.clone(),
+            }),
+            _ => None,
         })
         .collect();
     let request = match (resource, path) {

@@ -1,4 +1,5 @@
-//! Signs a certificate for an approved CertificateSigningRequest. The caller has checked subject, names and usages.
+//! Signs a certificate for an approved CertificateSigningRequest. The caller has checked the
+//! subject, the names and the usages.
 //!
 //! rcgen keeps only one value per subject attribute, but a user in several groups needs several `O`
 //! values. So rcgen builds a draft with a placeholder subject. The request's subject is then put in
@@ -14,10 +15,14 @@ use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 use x509_parser::asn1_rs::{Any, FromDer as _};
 
+// These are DER tags.
 const SEQUENCE: u8 = 0x30;
 const BIT_STRING: u8 = 0x03;
-/// The index of the subject in a TBSCertificate: after version, serial number, algorithm, issuer and validity.
+/// The index of the subject in a certificate's body. It follows the version, the serial number, the
+/// algorithm, the issuer and the validity.
 const SUBJECT_INDEX: usize = 5;
+/// In Base64, this many bytes fill one PEM line of 64 characters.
+const BYTES_PER_PEM_LINE: usize = 48;
 
 /// The contents of a leaf certificate.
 pub struct Approved<'a> {
@@ -43,9 +48,7 @@ impl Ca {
         now: SystemTime,
         ttl: Duration,
     ) -> Result<String, CertificateError> {
-        let malformed =
-            || CertificateError::Request("its certificate cannot be encoded".to_owned());
-        let mut params = params(approved).map_err(failed_to("copy the requested names"))?;
+        let mut params = draft_params(approved).map_err(failed_to("copy the requested names"))?;
         set_validity_and_serial(&mut params, NotBefore::Recent, now, ttl);
         let (_, ca) = x509_parser::parse_x509_certificate(&self.der).map_err(|_| malformed())?;
         params.not_after = params.not_after.min(ca.validity().not_after.to_datetime());
@@ -54,12 +57,25 @@ impl Ca {
         let draft = params
             .signed_by(&key, &self.issuer)
             .map_err(failed_to("sign a request"))?;
+        let der = self.sign_with_subject(draft.der(), approved.subject)?;
+        Ok(pem(&der))
+    }
 
-        let Some(&[body, algorithm, _]) = elements(draft.der()).as_deref() else {
+    /// Replaces the subject of the certificate `draft`, and signs it again. All values are in DER.
+    fn sign_with_subject(
+        &self,
+        draft: &[u8],
+        new_subject: &[u8],
+    ) -> Result<Vec<u8>, CertificateError> {
+        // A certificate is a sequence of its body (the TBSCertificate), the signature algorithm and
+        // the signature.
+        let parts = elements(draft).ok_or_else(malformed)?;
+        let [draft_body, algorithm, _draft_signature] = parts[..] else {
             return Err(malformed());
         };
-        let mut fields = elements(body).ok_or_else(malformed)?;
-        *fields.get_mut(SUBJECT_INDEX).ok_or_else(malformed)? = approved.subject;
+        let mut fields = elements(draft_body).ok_or_else(malformed)?;
+        let subject_field = fields.get_mut(SUBJECT_INDEX).ok_or_else(malformed)?;
+        *subject_field = new_subject;
         let body = encoded(SEQUENCE, &fields);
         let signature = self
             .issuer
@@ -67,22 +83,24 @@ impl Ca {
             .sign(&body)
             .map_err(failed_to("sign a request"))?;
         // A bit string's first byte is its number of unused bits.
-        let signature = encoded(BIT_STRING, &[&[0], &signature]);
-        Ok(pem(&encoded(SEQUENCE, &[&body, algorithm, &signature])))
+        let bit_string = encoded(BIT_STRING, &[&[0], &signature]);
+        Ok(encoded(SEQUENCE, &[&body, algorithm, &bit_string]))
     }
 }
 
-fn params(approved: &Approved<'_>) -> Result<CertificateParams, rcgen::Error> {
+fn malformed() -> CertificateError {
+    CertificateError::Request("its certificate cannot be encoded".to_owned())
+}
+
+fn draft_params(approved: &Approved<'_>) -> Result<CertificateParams, rcgen::Error> {
     let mut params = CertificateParams::default();
     params.distinguished_name = subject("placeholder", None);
     params.is_ca = IsCa::ExplicitNoCa;
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    params.key_usages.extend(
-        approved
-            .key_encipherment
-            .then_some(KeyUsagePurpose::KeyEncipherment),
-    );
+    if approved.key_encipherment {
+        params.key_usages.push(KeyUsagePurpose::KeyEncipherment);
+    }
     params.extended_key_usages = vec![if approved.serves {
         ExtendedKeyUsagePurpose::ServerAuth
     } else {
@@ -104,20 +122,26 @@ fn params(approved: &Approved<'_>) -> Result<CertificateParams, rcgen::Error> {
 
 /// The encoded elements of a DER sequence.
 fn elements(sequence: &[u8]) -> Option<Vec<&[u8]>> {
-    let (mut rest, mut elements) = (Any::from_der(sequence).ok()?.1.data, Vec::new());
+    let (_, parsed) = Any::from_der(sequence).ok()?;
+    let mut rest = parsed.data;
+    let mut found = Vec::new();
     while !rest.is_empty() {
-        let (after, _) = Any::from_der(rest).ok()?;
-        elements.push(&rest[..rest.len() - after.len()]);
-        rest = after;
+        let (after_element, _) = Any::from_der(rest).ok()?;
+        let element_length = rest.len() - after_element.len();
+        found.push(&rest[..element_length]);
+        rest = after_element;
     }
-    Some(elements)
+    Some(found)
 }
 
 /// Encodes a DER element whose content is the concatenation of `parts`.
 fn encoded(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let content = parts.concat();
-    let length = content.len().to_be_bytes();
-    let length = &length[length.iter().take_while(|byte| **byte == 0).count()..];
+    // DER writes a length without leading zeros. A length of 128 or more is preceded by its number
+    // of bytes plus 0x80. For example, 5 is `05`, and 300 is `82 01 2c`.
+    let padded_length = content.len().to_be_bytes();
+    let leading_zeros = padded_length.iter().take_while(|byte| **byte == 0).count();
+    let length = &padded_length[leading_zeros..];
     match length {
         [short] if *short < 0x80 => [&[tag], length, &content].concat(),
         _ => [&[tag, 0x80 | length.len() as u8], length, &content].concat(),
@@ -126,7 +150,7 @@ fn encoded(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
 
 fn pem(der: &[u8]) -> String {
     let lines = der
-        .chunks(48)
+        .chunks(BYTES_PER_PEM_LINE)
         .map(|line| base64::engine::general_purpose::STANDARD.encode(line) + "\n");
     format!(
         "-----BEGIN CERTIFICATE-----\n{}-----END CERTIFICATE-----\n",
@@ -140,22 +164,28 @@ mod tests {
     use crate::certificate::{CA_VALIDITY, parse_pem};
     use rcgen::PublicKeyData as _;
 
+    const OBJECT_IDENTIFIER: u8 = 0x06;
+    const UTF8_STRING: u8 = 0x0c;
+    const SET: u8 = 0x31;
+    /// The OID 2.5.4.10, without its tag and length.
+    const ORGANIZATION: &[u8] = &[0x55, 4, 10];
+    /// The OID 2.5.4.3.
+    const COMMON_NAME: &[u8] = &[0x55, 4, 3];
+
+    /// Encodes one attribute of a subject.
+    fn attribute(oid: &[u8], text: &str) -> Vec<u8> {
+        let name = encoded(OBJECT_IDENTIFIER, &[oid]);
+        let value = encoded(UTF8_STRING, &[text.as_bytes()]);
+        encoded(SET, &[&encoded(SEQUENCE, &[&name, &value])])
+    }
+
     #[test]
     fn the_certificate_has_every_group_and_does_not_outlive_the_ca() {
-        // Encodes one attribute of a subject. `oid` is the last number of its OID: 2.5.4.10 is O,
-        // and 2.5.4.3 is CN. The tag 0x0c is UTF8String, and 0x31 is SET.
-        let attribute = |oid: u8, text: &str| {
-            let pair = encoded(
-                SEQUENCE,
-                &[&[6, 3, 0x55, 4, oid], &encoded(0x0c, &[text.as_bytes()])],
-            );
-            encoded(0x31, &[&pair])
-        };
         let names = [
-            attribute(10, "a"),
-            attribute(10, "b"),
-            attribute(10, "c"),
-            attribute(3, "jane"),
+            attribute(ORGANIZATION, "a"),
+            attribute(ORGANIZATION, "b"),
+            attribute(ORGANIZATION, "c"),
+            attribute(COMMON_NAME, "jane"),
         ];
         let approved = Approved {
             subject: &encoded(SEQUENCE, &[&names.concat()]),
@@ -171,15 +201,16 @@ mod tests {
         };
         let now = caravel_host::clock::machine();
         let ca = Ca::create("ca", now).unwrap();
-        let leaf = parse_pem(&ca.sign_approved(&approved, now, 2 * CA_VALIDITY).unwrap()).remove(0);
+        let leaf_pem = ca.sign_approved(&approved, now, 2 * CA_VALIDITY).unwrap();
+        let leaf_der = parse_pem(&leaf_pem).remove(0);
         let verifier = crate::authn::tls::chain_verifier(&[ca.der().clone()]).unwrap();
         verifier
-            .verify_client_cert(&leaf, &[], rustls::pki_types::UnixTime::now())
+            .verify_client_cert(&leaf_der, &[], rustls::pki_types::UnixTime::now())
             .unwrap();
-        let [leaf, ca] =
-            [&leaf, ca.der()].map(|der| x509_parser::parse_x509_certificate(der).unwrap().1);
+        let (_, leaf) = x509_parser::parse_x509_certificate(&leaf_der).unwrap();
+        let (_, issuer) = x509_parser::parse_x509_certificate(ca.der()).unwrap();
         assert_eq!(leaf.subject().to_string(), "O=a, O=b, O=c, CN=jane");
-        assert_eq!(leaf.validity().not_after, ca.validity().not_after);
+        assert_eq!(leaf.validity().not_after, issuer.validity().not_after);
         assert!(!leaf.is_ca());
     }
 }

@@ -18,6 +18,7 @@ pub(crate) fn der(tag: Tag, parts: &[&[u8]]) -> Result<Vec<u8>, SerializeError> 
 
 pub(crate) fn pem(label: &str, der: &[u8]) -> String {
     let line = |bytes| base64::engine::general_purpose::STANDARD.encode(bytes) + "\n";
+    // 48 bytes make a line of 64 characters.
     let lines: String = der.chunks(48).map(line).collect();
     format!("-----BEGIN {label}-----\n{lines}-----END {label}-----\n")
 }
@@ -71,11 +72,14 @@ pub(crate) fn pkcs8(key_pem: &str) -> Option<String> {
 
 /// The content of one member of a DER sequence.
 fn member(sequence: &[u8], index: usize) -> Option<&[u8]> {
-    let mut rest = Any::from_der(sequence).ok()?.1.data;
+    let (_, outer) = Any::from_der(sequence).ok()?;
+    let mut rest = outer.data;
     for _ in 0..index {
-        rest = Any::from_der(rest).ok()?.0;
+        let (after, _skipped) = Any::from_der(rest).ok()?;
+        rest = after;
     }
-    Some(Any::from_der(rest).ok()?.1.data)
+    let (_, wanted) = Any::from_der(rest).ok()?;
+    Some(wanted.data)
 }
 
 #[cfg(test)]

@@ -1,7 +1,14 @@
 //! The *signing time*, from which a server computes the expiry of the cluster's own certificates
 //! (docs/adr/048). It is the wall clock's time, unless that clock went backwards. In that case the
 //! signing time continues from the latest trusted time, so that new certificates do not expire too
-//! early.
+//! early:
+//!
+//! ```text
+//! real time       wall clock     signing time
+//! 1 May, 12:00    1 May, 12:00   1 May, 12:00
+//! 1 May, 13:00    1 March        1 May, 13:00   the clock was set back, and is not trusted
+//! 2 May, 13:00    2 March        2 March        after a day, the clock is trusted again
+//! ```
 //!
 //! Never use the signing time to verify a certificate. If the clock was once wrongly ahead, valid
 //! certificates would seem to have expired, and users would be locked out.
@@ -14,7 +21,8 @@ use std::time::{Duration, Instant, SystemTime};
 const DAY: Duration = Duration::from_secs(86_400);
 /// 1 January 2025, before the first release.
 const EARLIEST: Duration = Duration::from_secs(1_735_689_600);
-/// A clock that went backwards is trusted again after this long, because the later time may have been the wrong one.
+/// A clock that went backwards is trusted again after this long, because the later time may have
+/// been the wrong one.
 const TRUST_AGAIN_AFTER: Duration = DAY;
 
 /// The latest trusted time, and when it was seen.
@@ -29,9 +37,10 @@ pub fn now() -> SystemTime {
 /// returns the signing time.
 pub fn observe(time: SystemTime) -> SystemTime {
     let mut latest = LATEST.lock().unwrap_or_else(PoisonError::into_inner);
-    let age = latest.1.elapsed();
-    if !is_trusted(time, latest.0, age) {
-        return latest.0 + age;
+    let (trusted_time, seen_at) = *latest;
+    let age = seen_at.elapsed();
+    if !is_trusted(time, trusted_time, age) {
+        return trusted_time + age;
     }
     *latest = (time, Instant::now());
     time
@@ -99,9 +108,11 @@ mod tests {
     fn a_certificate_is_due_at_half_its_life_or_if_it_is_from_the_future() {
         // The certificate was issued on day 1000, and is valid for a year.
         for (now, due) in [
+            // It was issued more than a day in the future.
             (998, true),
             (999, false),
             (1182, false),
+            // Half of the year has passed.
             (1183, true),
             (9000, true),
         ] {

@@ -59,8 +59,9 @@ impl Validity {
     pub fn is_due(&self, now: SystemTime) -> bool {
         let life = self.not_after.duration_since(self.issued());
         let tenth = life.unwrap_or_default() / 10;
-        let due = self.issued() + tenth * 7 + tenth * 2 * u32::from(self.jitter) / 255;
-        !(self.not_before..due).contains(&now)
+        let spread = tenth * 2 * u32::from(self.jitter) / u32::from(u8::MAX);
+        let due = self.issued() + tenth * 7 + spread;
+        now < self.not_before || now >= due
     }
 }
 

@@ -22,7 +22,8 @@ pub(super) fn admit(request: &Request<'_>) -> Result<(), String> {
     };
     let new: &Node = request.object()?;
     let config_source = |of: &Node| of.spec.as_ref()?.config_source.clone();
-    if config_source(new).is_some_and(|source| Some(source) != old.and_then(config_source)) {
+    let new_source = config_source(new);
+    if new_source.is_some() && new_source != old.and_then(config_source) {
         return Err(format!(
             "node {node:?} is not allowed to set a new non-nil configSource"
         ));

@@ -118,15 +118,17 @@ fn create(request: &Request<'_>, pod: &Pod) -> Result<(), String> {
 fn api_reference(spec: &PodSpec) -> Option<&'static str> {
     let account = spec.service_account_name.as_deref().unwrap_or_default();
     let claims = spec.resource_claims.as_deref().unwrap_or_default();
-    let direct = [
-        (account.is_empty(), "serviceaccounts"),
-        (secret_names(spec).is_empty(), "secrets"),
-        (config_map_names(spec).is_empty(), "configmaps"),
-        (claims.is_empty(), "resourceclaims"),
-    ];
-    let direct = direct.into_iter().find(|(is_unused, _)| !is_unused);
-    let by_volume = || spec.volumes.iter().flatten().find_map(volume_reference);
-    direct.map(|(_, what)| what).or_else(by_volume)
+    if !account.is_empty() {
+        Some("serviceaccounts")
+    } else if !secret_names(spec).is_empty() {
+        Some("secrets")
+    } else if !config_map_names(spec).is_empty() {
+        Some("configmaps")
+    } else if !claims.is_empty() {
+        Some("resourceclaims")
+    } else {
+        spec.volumes.iter().flatten().find_map(volume_reference)
+    }
 }
 
 fn volume_reference(volume: &Volume) -> Option<&'static str> {
@@ -149,10 +151,10 @@ fn volume_reference(volume: &Volume) -> Option<&'static str> {
             "ephemeral" => Some("persistentvolumeclaims (via ephemeral volumes)"),
             "projected" => {
                 let projections = value["sources"].as_array().into_iter().flatten();
-                let mut sources = projections
+                let mut kinds = projections
                     .filter_map(Value::as_object)
                     .flat_map(|one| one.keys());
-                sources.find_map(|source| match source.as_str() {
+                kinds.find_map(|kind| match kind.as_str() {
                     "downwardAPI" => None,
                     "serviceAccountToken" => Some("serviceaccounts (via projected volumes)"),
                     "clusterTrustBundle" => Some("clustertrustbundles"),

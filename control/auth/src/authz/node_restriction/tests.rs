@@ -15,8 +15,17 @@ use std::sync::Arc;
 /// `vault`.
 struct View(Arc<Pod>);
 
-fn object<T: serde::de::DeserializeOwned>(value: serde_json::Value) -> T {
+fn decode<T: serde::de::DeserializeOwned>(value: serde_json::Value) -> T {
     serde_json::from_value(value).unwrap()
+}
+
+/// Whether `error` contains `refusal`. An empty `refusal` requires that there is no error.
+fn is_expected(error: &str, refusal: &str) -> bool {
+    if refusal.is_empty() {
+        error.is_empty()
+    } else {
+        error.contains(refusal)
+    }
 }
 
 impl NodeView for View {
@@ -46,14 +55,14 @@ impl NodeView for View {
 
 impl RbacView for View {
     fn cluster_role(&self, _: &str) -> Option<Arc<ClusterRole>> {
-        Some(object(json!({"metadata": {"name": "vault"}, "rules": [
+        Some(decode(json!({"metadata": {"name": "vault"}, "rules": [
                 {"apiGroups": [""], "resources": ["vault"], "verbs": ["request-serviceaccounts-token-audience"]}]})))
     }
     fn role(&self, _: &str, _: &str) -> Option<Arc<Role>> {
         None
     }
     fn cluster_role_bindings(&self, _: &crate::UserInfo) -> Vec<Arc<ClusterRoleBinding>> {
-        vec![object(json!({"metadata": {"name": "vault"},
+        vec![decode(json!({"metadata": {"name": "vault"},
                 "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "vault"},
                 "subjects": [{"kind": "Group", "name": "system:nodes"}]}))]
     }
@@ -64,15 +73,18 @@ impl RbacView for View {
 
 #[test]
 fn tokens_a_node_may_request() {
-    let view = View(object(json!({
+    let view = View(decode(json!({
         "metadata": {"name": "p", "namespace": "ns", "uid": "u"},
         "spec": {"nodeName": "n1", "containers": [], "volumes": [{"name": "v", "projected": {"sources": [
             {"serviceAccountToken": {"path": "token"}}, {"serviceAccountToken": {"path": "b", "audience": "bank"}}]}}]}
     })));
     let wrong_audience = "is not authorized to request tokens for audience \"shop\"";
+    // The pod runs on `n1`, and has the UID `u`.
     for (node, pod_uid, audiences, refusal) in [
         ("n1", "u", json!([]), None),
+        // The pod mounts a token for this audience.
         ("n1", "u", json!(["bank"]), None),
+        // The role allows this audience.
         ("n1", "u", json!(["vault"]), None),
         ("n1", "u", json!(["shop"]), Some(wrong_audience)),
         (
@@ -83,7 +95,7 @@ fn tokens_a_node_may_request() {
         ),
         (
             "n1",
-            "w",
+            "other-uid",
             json!([]),
             Some("does not match the UID in record"),
         ),
@@ -95,7 +107,7 @@ fn tokens_a_node_may_request() {
         ),
     ] {
         let user = UserInfo::node(node);
-        let request: TokenRequest = object(json!({"spec": {"audiences": audiences,
+        let request: TokenRequest = decode(json!({"spec": {"audiences": audiences,
                 "boundObjectRef": {"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": pod_uid}}}));
         let change = Change {
             user: &user,
@@ -118,7 +130,7 @@ fn tokens_a_node_may_request() {
 
 #[test]
 fn certificates_a_node_may_request_for_a_pod() {
-    let view = View(object(json!({
+    let view = View(decode(json!({
         "metadata": {"name": "p", "namespace": "ns", "uid": "u"},
         "spec": {"serviceAccountName": "s", "volumes": [{"projected": {"sources": [{"podCertificate": {"signerName": "e.com/s"}}]}}]}
     })));
@@ -135,7 +147,7 @@ fn certificates_a_node_may_request_for_a_pod() {
         let mut spec = json!({"nodeName": "n1", "nodeUID": "uid-n1", "podName": "p", "podUID": "u", "serviceAccountName": "s", "serviceAccountUID": "uid-s", "signerName": "e.com/s"});
         spec[field] = value.into();
         let request: k8s_openapi::api::certificates::v1::PodCertificateRequest =
-            object(json!({"spec": spec}));
+            decode(json!({"spec": spec}));
         let change = Change {
             user: &UserInfo::node("n1"),
             operation: Operation::Create,
@@ -150,10 +162,7 @@ fn certificates_a_node_may_request_for_a_pod() {
         let why = admit(&change, &view)
             .err()
             .map_or_default(|denied| denied.0);
-        assert!(
-            why.contains(refusal) && why.is_empty() == refusal.is_empty(),
-            "{field}: {why}"
-        );
+        assert!(is_expected(&why, refusal), "{field}: {why}");
     }
 }
 
@@ -187,11 +196,11 @@ fn sample(resource: &str, edits: &Value) -> Box<dyn Any> {
         value.pointer_mut(parent).unwrap()[name] = new.clone();
     }
     match resource {
-        "pods" => Box::new(object::<Pod>(value)),
-        "nodes" => Box::new(object::<Node>(value)),
-        "persistentvolumeclaims" => Box::new(object::<PersistentVolumeClaim>(value)),
-        "resourceslices" => Box::new(object::<ResourceSlice>(value)),
-        "certificatesigningrequests" => Box::new(object::<CertificateSigningRequest>(value)),
+        "pods" => Box::new(decode::<Pod>(value)),
+        "nodes" => Box::new(decode::<Node>(value)),
+        "persistentvolumeclaims" => Box::new(decode::<PersistentVolumeClaim>(value)),
+        "resourceslices" => Box::new(decode::<ResourceSlice>(value)),
+        "certificatesigningrequests" => Box::new(decode::<CertificateSigningRequest>(value)),
         _ => Box::new(()),
     }
 }
@@ -217,14 +226,14 @@ fn each_rule_admits_valid_writes_and_refuses_the_others() {
         |source: Value| volume(json!({"projected": {"sources": [{"downwardAPI": {}}, source]}}));
     let owner =
         |field: &str, value: Value| json!({format!("/metadata/ownerReferences/0/{field}"): value});
-    let (same, foreign) = (json!({}), json!({"/spec/nodeName": "n2"}));
+    let (unedited, foreign) = (json!({}), json!({"/spec/nodeName": "n2"}));
     let serving = "kubernetes.io/kubelet-serving";
     // The columns: the operation, `NAMESPACE/RESOURCE/NAME[/SUBRESOURCE]`, the edits to the new
-    // object, and a part of the expected error, which is empty if the write is admitted. `same`
-    // edits nothing. `foreign` assigns both the new and the old object to another node.
+    // object, and a part of the expected error, which is empty if the write is admitted. `foreign`
+    // assigns both the new and the old object to another node.
     #[rustfmt::skip]
     let cases = [
-        (Create, "ns/pods/p", same.clone(), ""),
+        (Create, "ns/pods/p", unedited.clone(), ""),
         (Create, "ns/pods/p", json!({"/metadata/annotations": {}}), "can only create mirror pods"),
         (Create, "ns/pods/p", foreign.clone(), "spec.nodeName set to itself"),
         (Create, "ns/pods/p", json!({"/metadata/ownerReferences": []}), "with an owner reference"),
@@ -251,19 +260,19 @@ fn each_rule_admits_valid_writes_and_refuses_the_others() {
         (Create, "ns/pods/p", projected(json!({"serviceAccountToken": {}})), "serviceaccounts"),
         (Create, "ns/pods/p", projected(json!({"clusterTrustBundle": {}})), "clustertrustbundles"),
         (Create, "ns/pods/p", projected(json!({"podCertificate": {}})), "podcertificates"),
-        (Update, "ns/pods/p", same.clone(), "unexpected operation \"UPDATE\""),
-        (Delete, "ns/pods/p", same.clone(), ""),
+        (Update, "ns/pods/p", unedited.clone(), "unexpected operation \"UPDATE\""),
+        (Delete, "ns/pods/p", unedited.clone(), ""),
         (Delete, "ns/pods/p", foreign.clone(), "can only delete"),
-        (Create, "ns/pods/p/eviction", same.clone(), ""),
+        (Create, "ns/pods/p/eviction", unedited.clone(), ""),
         (Create, "ns/pods/p/eviction", foreign.clone(), "can only evict"),
-        (Update, "ns/pods/p/binding", same.clone(), "unexpected pod subresource"),
+        (Update, "ns/pods/p/binding", unedited.clone(), "unexpected pod subresource"),
         (Update, "ns/pods/p/status", json!({"/status/conditions": [{"type": "DisruptionTarget"}]}), ""),
         (Update, "ns/pods/p/status", foreign.clone(), "can only update pod status"),
         (Update, "ns/pods/p/status", json!({"/metadata/labels": {"a": "b"}}), "labels"),
         (Update, "ns/pods/p/status", json!({"/status/resourceClaimStatuses": [{"name": "a"}]}), "resource claim statuses"),
         (Update, "ns/pods/p/status", json!({"/status/extendedResourceClaimStatus": {}}), "extended resource claim"),
         (Create, "/nodes/n1", json!({"/spec/taints": [{"key": "a"}], "/metadata/labels": {"disk": "ssd"}}), ""),
-        (Create, "/nodes/n2", same.clone(), "not allowed to modify node"),
+        (Create, "/nodes/n2", unedited.clone(), "not allowed to modify node"),
         (Create, "/nodes/n1", json!({"/spec/configSource": {}}), "configSource"),
         (Create, "/nodes/n1", json!({"/metadata/labels": {"node-role.kubernetes.io/a": ""}}), "following labels"),
         (Update, "/nodes/n1/status", json!({"/status/addresses": [{"address": "10.0.0.1"}]}), ""),
@@ -271,46 +280,57 @@ fn each_rule_admits_valid_writes_and_refuses_the_others() {
         (Update, "/nodes/n1", json!({"/spec/configSource": {}}), "configSource"),
         (Update, "/nodes/n1", json!({"/spec/taints": [{"key": "a"}]}), "taints"),
         (Update, "/nodes/n1", json!({"/metadata/ownerReferences": [{}]}), "ownerReferences"),
-        (Delete, "/nodes/n2", same.clone(), "not allowed to modify node"),
+        (Delete, "/nodes/n2", unedited.clone(), "not allowed to modify node"),
         (Update, "ns/persistentvolumeclaims/c/status", json!({"/status/capacity": {"storage": "1"}, "/status/conditions": [{}], "/status/allocatedResources": {}, "/status/allocatedResourceStatuses": {}}), ""),
         (Update, "ns/persistentvolumeclaims/c/status", json!({"/status/phase": "Lost"}), "fields other than"),
         (Update, "ns/persistentvolumeclaims/c/status", json!({"/metadata/finalizers": ["a"]}), "fields other than"),
         (Update, "ns/persistentvolumeclaims/c/status", json!({"/metadata/ownerReferences": [{}]}), "fields other than"),
         (Update, "ns/persistentvolumeclaims/c/status", json!({"/metadata/annotations": {"a": "b"}}), "fields other than"),
-        (Delete, "ns/persistentvolumeclaims/c", same.clone(), "only update PVC status"),
-        (Update, "ns/serviceaccounts/a", same.clone(), ""),
-        (Create, "ns/serviceaccounts/a/token", same.clone(), "unexpected type"),
-        (Create, "kube-node-lease/leases/n1", same.clone(), ""),
-        (Update, "kube-node-lease/leases/n2", same.clone(), "same name"),
-        (Create, "kube-system/leases/n1", same.clone(), "system namespace"),
-        (Create, "/csinodes/n1", same.clone(), ""),
-        (Delete, "/csinodes/n2", same.clone(), "same name"),
-        (Create, "/resourceslices/s", same.clone(), ""),
+        (Delete, "ns/persistentvolumeclaims/c", unedited.clone(), "only update PVC status"),
+        (Update, "ns/serviceaccounts/a", unedited.clone(), ""),
+        (Create, "ns/serviceaccounts/a/token", unedited.clone(), "unexpected type"),
+        (Create, "kube-node-lease/leases/n1", unedited.clone(), ""),
+        (Update, "kube-node-lease/leases/n2", unedited.clone(), "same name"),
+        (Create, "kube-system/leases/n1", unedited.clone(), "system namespace"),
+        (Create, "/csinodes/n1", unedited.clone(), ""),
+        (Delete, "/csinodes/n2", unedited.clone(), "same name"),
+        (Create, "/resourceslices/s", unedited.clone(), ""),
         (Create, "/resourceslices/s", foreign.clone(), "same NodeName"),
         (Delete, "/resourceslices/s", foreign.clone(), "same NodeName"),
         (Create, "/certificatesigningrequests/r", csr(serving, "system:node:n1"), ""),
         (Create, "/certificatesigningrequests/r", csr(serving, "system:node:n2"), "CN=system:node:n1"),
         (Create, "/certificatesigningrequests/r", csr("example.com/other", "anybody"), ""),
         (Create, "/certificatesigningrequests/r", json!({"/spec/signerName": serving}), "unable to parse"),
-        (Create, "ns/podcertificaterequests/r", same.clone(), "unexpected type"),
+        (Create, "ns/podcertificaterequests/r", unedited.clone(), "unexpected type"),
     ];
     let view = View(Arc::default());
     let mut resources_with_refusal = std::collections::BTreeSet::new();
     for (operation, path, edits, refusal) in cases {
         let parts: Vec<&str> = path.split('/').collect();
-        let resource = parts[1];
+        let (namespace, resource, name) = (parts[0], parts[1], parts[2]);
+        let subresource = parts.get(3).copied().unwrap_or_default();
+        let &(group, ..) = RULES
+            .iter()
+            .find(|(_, ruled, _)| *ruled == resource)
+            .unwrap();
         let new = sample(resource, &edits);
-        let old = sample(resource, if edits == foreign { &foreign } else { &same });
+        let old = sample(
+            resource,
+            if edits == foreign {
+                &foreign
+            } else {
+                &unedited
+            },
+        );
         let error_for = |user: &UserInfo| {
             let change = Change {
                 user,
                 operation,
-                // Each entry of `RULES` starts with a group and a resource.
-                group: RULES.iter().find(|rule| rule.1 == resource).unwrap().0,
+                group,
                 resource,
-                subresource: parts.get(3).unwrap_or(&""),
-                namespace: parts[0],
-                name: parts[2],
+                subresource,
+                namespace,
+                name,
                 object: (operation != Delete).then_some(&*new),
                 old: Some(&*old),
             };
@@ -320,12 +340,15 @@ fn each_rule_admits_valid_writes_and_refuses_the_others() {
         };
         let why = error_for(&UserInfo::node("n1"));
         assert!(
-            why.contains(refusal) && why.is_empty() == refusal.is_empty(),
+            is_expected(&why, refusal),
             "{operation:?} {path} {edits}: {why:?}"
         );
+        // A user who is not a node is never restricted, and a node without a name always is.
         assert_eq!(error_for(&UserInfo::new("jane", &[])), "");
         assert!(error_for(&UserInfo::node("")).contains("could not determine node"));
-        resources_with_refusal.extend((!why.is_empty()).then_some(resource));
+        if !why.is_empty() {
+            resources_with_refusal.insert(resource);
+        }
     }
     assert_eq!(
         resources_with_refusal.len(),

@@ -13,8 +13,8 @@ pub(super) fn admit(request: &Request<'_>) -> Result<(), String> {
     if (change.operation, change.subresource) != (Operation::Create, "token") {
         return Ok(());
     }
-    let request: &TokenRequest = request.object()?;
-    let bound = request
+    let token_request: &TokenRequest = request.object()?;
+    let bound = token_request
         .spec
         .as_ref()
         .and_then(|s| s.bound_object_ref.as_ref());
@@ -35,7 +35,7 @@ pub(super) fn admit(request: &Request<'_>) -> Result<(), String> {
             "the UID in the bound object reference ({}) does not match the UID in record",
             bound.uid.as_deref().unwrap_or_default()
         )),
-        Some(pod) => admit_audience(change, request, pod, view),
+        Some(pod) => admit_audience(change, token_request, pod, view),
     }
 }
 
@@ -43,11 +43,14 @@ pub(super) fn admit(request: &Request<'_>) -> Result<(), String> {
 /// node. This keeps a compromised node from impersonating its pods to other services.
 fn admit_audience(
     change: &Change<'_>,
-    request: &TokenRequest,
+    token_request: &TokenRequest,
     pod: &Pod,
     view: &dyn View,
 ) -> Result<(), String> {
-    let audiences = request.spec.as_ref().and_then(|s| s.audiences.as_deref());
+    let audiences = token_request
+        .spec
+        .as_ref()
+        .and_then(|s| s.audiences.as_deref());
     let audience = match audiences.unwrap_or_default() {
         [] => "",
         [one] => one.as_str(),

@@ -204,28 +204,29 @@ pub fn node_rules() -> Vec<PolicyRule> {
     rules(NODE)
 }
 
+/// Builds a ClusterRole that gets its rules from the roles that have one of `part_labels`.
+fn aggregated_role(name: &str, labels: Labels, part_labels: Labels) -> ClusterRole {
+    let selectors = part_labels.iter().map(|&(key, value)| LabelSelector {
+        match_labels: Some([(key.to_owned(), value.to_owned())].into()),
+        match_expressions: None,
+    });
+    ClusterRole {
+        metadata: meta(None, name, labels),
+        rules: Some(vec![]),
+        aggregation_rule: Some(AggregationRule {
+            cluster_role_selectors: Some(selectors.collect()),
+        }),
+    }
+}
+
 pub(super) fn bootstrap() -> Bootstrap {
     let mut cluster_roles: Vec<ClusterRole> = ROLES
         .iter()
         .map(|(name, labels, rows)| cluster_role(name, labels, rows))
         .collect();
-    cluster_roles.extend(AGGREGATED.iter().map(|(name, labels, selectors)| {
-        ClusterRole {
-            metadata: meta(None, name, labels),
-            rules: Some(vec![]),
-            aggregation_rule: Some(AggregationRule {
-                cluster_role_selectors: Some(
-                    selectors
-                        .iter()
-                        .map(|(k, v)| LabelSelector {
-                            match_labels: Some([((*k).to_owned(), (*v).to_owned())].into()),
-                            match_expressions: None,
-                        })
-                        .collect(),
-                ),
-            }),
-        }
-    }));
+    for (name, labels, part_labels) in AGGREGATED {
+        cluster_roles.push(aggregated_role(name, labels, part_labels));
+    }
     Bootstrap {
         cluster_roles,
         cluster_role_bindings: BINDINGS

@@ -24,17 +24,12 @@ pub(crate) const EVENTS: RuleSpec = ("create patch update", "core events.k8s.io"
 pub(crate) fn rule(&(verbs, groups, resources): &RuleSpec) -> PolicyRule {
     let verbs = verbs
         .split(' ')
-        .flat_map(|verb| {
-            match verb {
-                "R" => &["get", "list", "watch"][..],
-                "W" => &["create", "delete", "deletecollection", "patch", "update"][..],
-                "*" => &["*"][..],
-                _ => &[][..],
-            }
-            .iter()
-            .map(|v| (*v).to_owned())
-            .chain((!matches!(verb, "R" | "W" | "*")).then(|| verb.to_owned()))
+        .flat_map(|verb| match verb {
+            "R" => vec!["get", "list", "watch"],
+            "W" => vec!["create", "delete", "deletecollection", "patch", "update"],
+            other => vec![other],
         })
+        .map(str::to_owned)
         .collect();
     if groups == "url" {
         return PolicyRule {
