@@ -1,7 +1,7 @@
-//! The controllers of CustomResourceDefinitions: one accepts a CRD's names, and the other deletes
-//! the custom resources of a CRD that is being deleted.
+//! The controllers of API extensions. [`names`] accepts a CRD's names, [`cleanup`] deletes the
+//! custom resources of a CRD that is being deleted, and [`api_service`] registers APIServices.
 //!
-//! Both edit the CRD as JSON, because a CRD can be large and they need none of its schemas.
+//! The first two edit a CRD as JSON, because it can be large and they need none of its schemas.
 
 use caravel_api::definition::Definition;
 use caravel_api::{Kind, ObjectName, time};

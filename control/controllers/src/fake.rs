@@ -23,6 +23,13 @@ pub struct FakeExecutor {
     pub refuse: Mutex<Option<(String, ApiError)>>,
 }
 
+/// The part of an object that an update writes.
+#[derive(Clone, Copy, PartialEq)]
+enum Part {
+    Main,
+    Status,
+}
+
 impl FakeExecutor {
     pub fn new(store: Store) -> Self {
         FakeExecutor {
@@ -92,7 +99,7 @@ impl FakeExecutor {
         resource_type: &ResourceType,
         name: &ObjectName,
         mut object: Value,
-        status_only: bool,
+        part: Part,
     ) -> Result<Applied, ApiError> {
         let key = resource_type.key(&name.namespace, &name.name);
         let entry = self.entry(&key, resource_type, &name.name)?;
@@ -104,7 +111,7 @@ impl FakeExecutor {
             Some(Ok(revision)) => Expect::At(revision),
             _ => Expect::At(entry.revision),
         };
-        if status_only {
+        if part == Part::Status {
             // As in the API server, a status update also writes annotations.
             let (status, annotations) = (
                 object["status"].take(),
@@ -274,7 +281,7 @@ impl Executor for FakeExecutor {
                 name,
                 object,
             } => {
-                self.replace(&resource_type, &name, object.to_value(), false)
+                self.replace(&resource_type, &name, object.to_value(), Part::Main)
                     .await
             }
             Action::UpdateStatus {
@@ -282,7 +289,7 @@ impl Executor for FakeExecutor {
                 name,
                 object,
             } => {
-                self.replace(&resource_type, &name, object.to_value(), true)
+                self.replace(&resource_type, &name, object.to_value(), Part::Status)
                     .await
             }
             Action::Approve { name, object } => {
@@ -292,7 +299,8 @@ impl Executor for FakeExecutor {
                     "CertificateSigningRequest",
                 )
                 .ok_or_else(ApiError::no_such_resource)?;
-                self.replace(resource_type, &name, object, true).await
+                self.replace(resource_type, &name, object, Part::Status)
+                    .await
             }
             Action::Rewrite { .. } => Err(ApiError::not_implemented(
                 "the fake store has no storage versions",
@@ -304,7 +312,7 @@ impl Executor for FakeExecutor {
                     resource_type,
                     &ObjectName::cluster(namespace),
                     object,
-                    false,
+                    Part::Main,
                 )
                 .await
             }
@@ -327,7 +335,7 @@ impl Executor for FakeExecutor {
                         .json,
                 )?;
                 object["spec"]["nodeName"] = node.as_str().into();
-                self.replace(resource_type, &pod, object, false).await
+                self.replace(resource_type, &pod, object, Part::Main).await
             }
             // The real executor has a node create the directory. The fake only makes up its path.
             Action::Provision { mut volume, .. } => {

@@ -27,9 +27,8 @@ pub async fn cluster(objects: &[impl AsRef<str>]) -> (Store, Arc<FakeExecutor>) 
     let store = Store::memory().await.expect("memory opens");
     let executor = Arc::new(FakeExecutor::new(store.clone()));
     for text in objects {
-        for json in
-            caravel_yaml::documents_to_json(text.as_ref().as_bytes(), &|_| true).expect("YAML")
-        {
+        let documents = caravel_yaml::documents_to_json(text.as_ref().as_bytes(), &|_field| true);
+        for json in documents.expect("YAML") {
             executor
                 .put(&serde_json::from_slice::<Value>(&json).expect("JSON"))
                 .await

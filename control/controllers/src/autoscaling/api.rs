@@ -65,7 +65,7 @@ async fn discover(
         .find(|resource_type| resource_type.group == group && resource_type.kind == kind);
     if let Some(resource_type) = known {
         return Ok((
-            root(group, &resource_type.version),
+            group_version_path(group, &resource_type.version),
             resource_type.plural.to_owned(),
         ));
     }
@@ -78,7 +78,7 @@ async fn discover(
     let served = found["versions"].as_array().into_iter().flatten();
     versions.extend(served.filter_map(|entry| Some(entry["version"].as_str()?.to_owned())));
     for version in versions.iter().filter(|version| !version.is_empty()) {
-        let root = root(group, version);
+        let root = group_version_path(group, version);
         let Ok(list) = api.get(&root).await else {
             continue;
         };
@@ -94,7 +94,7 @@ async fn discover(
     Err(unknown())
 }
 
-fn root(group: &str, version: &str) -> String {
+fn group_version_path(group: &str, version: &str) -> String {
     match group {
         "" => format!("/api/{version}"),
         group => format!("/apis/{group}/{version}"),
@@ -163,7 +163,7 @@ pub async fn read(
     }
     if let Some(source) = &spec.pods {
         let metric = &source.metric;
-        let labels = labels(metric.selector.as_ref())?;
+        let labels = encode_selector(metric.selector.as_ref())?;
         let path = format!(
             "/namespaces/{namespace}/pods/*/{}?labelSelector={pod_selector}&metricLabelSelector={labels}",
             percent::encode(&metric.name)
@@ -194,7 +194,7 @@ pub async fn read(
         return Err("the metric has no source".to_owned());
     };
     let metric = &source.metric;
-    let labels = labels(metric.selector.as_ref())?;
+    let labels = encode_selector(metric.selector.as_ref())?;
     let path = format!(
         "{EXTERNAL}/namespaces/{namespace}/{}?labelSelector={labels}",
         percent::encode(&metric.name)
@@ -287,7 +287,7 @@ async fn object(
 ) -> Result<Reading, String> {
     let (group, version) =
         kinds::split_api_version(described.api_version.as_deref().unwrap_or_default());
-    let (labels, metric) = (labels(selector)?, percent::encode(metric));
+    let (labels, metric) = (encode_selector(selector)?, percent::encode(metric));
     let path = if (group, described.kind.as_str()) == ("", "Namespace") {
         // An autoscaler may read only the metrics of its own namespace, so the name of the
         // described Namespace is ignored.
@@ -386,7 +386,7 @@ fn timestamp(item: &Value) -> Result<Timestamp, String> {
 }
 
 /// Encodes a metric's selector as the value of a query parameter.
-fn labels(selector: Option<&LabelSelector>) -> Result<String, String> {
+fn encode_selector(selector: Option<&LabelSelector>) -> Result<String, String> {
     let Some(selector) = selector else {
         return Ok(String::new());
     };

@@ -1,5 +1,5 @@
 //! Decides on one HorizontalPodAutoscaler from what was observed: its target's new size (replica
-//! count) if any, its status, and its Events. This module is pure.
+//! count) if any, its status, and its Events. This module does no I/O.
 //!
 //! The largest size that any metric proposes wins. While any metric is unavailable, the target is
 //! not scaled in. Follows `reconcileAutoscaler` of `pkg/controller/podautoscaler/horizontal.go`.
@@ -61,7 +61,8 @@ pub struct Observed {
     pub services: Vec<String>,
     /// Whether one of those Services has requests.
     pub is_in_use: bool,
-    /// The number of active pods on unreachable nodes. It is counted only if the target may scale to zero.
+    /// The number of active pods on unreachable nodes. It is counted only if the target may scale
+    /// to zero.
     pub pods_on_lost_nodes: i32,
 }
 
@@ -136,6 +137,7 @@ pub fn precheck(seen: &Observed, scale: &Scale) -> Precheck {
         replicas if seen.is_in_use && (replicas == 0 || Sleep::of(hpa).is_asleep) => {
             Precheck::Bound(replicas.max(1), "A request is waiting for a pod")
         }
+        // There are requests, but no reachable pod can serve them.
         replicas if seen.is_in_use && replicas == seen.pods_on_lost_nodes && replicas < max => {
             Precheck::Bound(replicas + 1, "All pods are on unreachable nodes")
         }
@@ -143,9 +145,15 @@ pub fn precheck(seen: &Observed, scale: &Scale) -> Precheck {
     }
 }
 
-/// Makes the decision. `memory` holds the autoscaler's recent recommendations and rescales. `at` is
-/// the monotonic time that `memory` uses, and `now` is the wall-clock time for the status and the
-/// age of pods.
+/// Makes the decision, in these steps:
+///
+/// 1. [`precheck`] handles the cases that need no metrics. Steps 2 and 3 are then skipped.
+/// 2. [`Decision::measure`] computes the size that the metrics propose.
+/// 3. [`Decision::limit`] applies the stabilization windows, policies and bounds to that size.
+/// 4. If requests can wake the target, a scale-down to zero is postponed until the drain is over.
+///
+/// `memory` holds the autoscaler's recent recommendations and rescales. `at` is the monotonic time
+/// that `memory` uses, and `now` is the wall-clock time for the status and the age of pods.
 pub fn decide(
     seen: &Observed,
     memory: &mut Memory,
@@ -162,54 +170,47 @@ pub fn decide(
         draft: Draft::of(&seen.hpa, now),
         metrics: Vec::new(),
     };
-    let (draining, was_asleep) = (memory.draining.take(), Sleep::of(&seen.hpa).is_asleep);
-    let sleep = |is_asleep| Sleep::new(seen.services.clone(), is_asleep);
-    let target = seen.scale.as_ref().ok();
-    if is_scaled_to_zero(&seen.hpa) || target.is_some_and(|scale| scale.is_autoscaled_to_zero) {
-        decision
-            .draft
-            .scaled_to_zero(target.is_none_or(|scale| scale.spec_replicas == 0));
-    }
+    // A running drain is cancelled, unless step 4 puts its start back into `memory`.
+    let drain_start = memory.draining.take();
+    let was_asleep = Sleep::of(&seen.hpa).is_asleep;
+    let annotation = |is_asleep| Sleep::new(seen.services.clone(), is_asleep);
+    decision.update_scaled_to_zero(seen);
     let scale = match &seen.scale {
         Ok(scale) => scale,
         Err(error) => {
-            decision.sleep = sleep(was_asleep);
-            let why =
-                format!("the HPA controller was unable to get the target's current scale: {error}");
-            decision
-                .draft
-                .condition("AbleToScale", false, "FailedGetScale", &why);
-            decision.notes.push(warning("FailedGetScale", error));
+            decision.sleep = annotation(was_asleep);
+            decision.record_unreadable_scale(error);
             return decision;
         }
     };
-    let found = "the HPA controller was able to get the target's current scale";
+    let message = "the HPA controller was able to get the target's current scale";
     decision
         .draft
-        .condition("AbleToScale", true, "SucceededGetScale", found);
-    decision.sleep = sleep(scale.spec_replicas == 0);
+        .condition("AbleToScale", true, "SucceededGetScale", message);
+    decision.sleep = annotation(scale.spec_replicas == 0);
     let mut pods = seen.pods.iter().flatten();
     decision.has_doomed_pod = scale.spec_replicas == 0 && pods.any(|pod| is_active(pod));
     // If another autoscaler selects the same pods, not even `minReplicas` and `maxReplicas` are
     // enforced: two autoscalers with different bounds would undo each other's changes forever.
     // Measuring fails in that case, and reports the conflict.
-    let precheck = match &seen.pods {
-        Err(why) if why.reason == AMBIGUOUS => Precheck::Measure,
+    let prechecked = match &seen.pods {
+        Err(error) if error.reason == AMBIGUOUS => Precheck::Measure,
         _ => precheck(seen, scale),
     };
-    let (mut to, why) = match precheck {
+    let (mut to, why) = match prechecked {
         Precheck::Bound(to, why) => {
             if scale.spec_replicas == 0 {
+                // This makes the scale-down stabilization window keep a woken target running.
                 memory.recommend(at, to);
             }
             (to, why.to_owned())
         }
         Precheck::Disabled => {
             decision.sleep = Sleep::default();
-            let why = "scaling is disabled since the replica count of the target is zero";
+            let message = "scaling is disabled since the replica count of the target is zero";
             decision
                 .draft
-                .condition("ScalingActive", false, "ScalingDisabled", why);
+                .condition("ScalingActive", false, "ScalingDisabled", message);
             (0, String::new())
         }
         Precheck::Measure => match decision.measure(seen, scale, tuning, now) {
@@ -223,10 +224,10 @@ pub fn decide(
                 };
                 decision.limit(&seen.hpa, scale, (wanted, metric), memory, tuning, at)
             }
-            Err(why) => {
+            Err(error) => {
                 decision
                     .notes
-                    .push(warning("FailedComputeMetricsReplicas", why));
+                    .push(warning("FailedComputeMetricsReplicas", error));
                 let metrics = std::mem::take(&mut decision.metrics);
                 decision
                     .draft
@@ -236,12 +237,16 @@ pub fn decide(
         },
     };
     if to == 0 && scale.spec_replicas > 0 && !seen.services.is_empty() {
-        // The proxies hold requests only once the autoscaler's annotation says that the target is
-        // asleep. Until the annotation is stored, each evaluation restarts the drain.
-        let since = draining.filter(|_| was_asleep).unwrap_or(at);
-        decision.sleep = sleep(true);
+        // Step 4. The proxies hold requests only once the autoscaler's annotation says that the
+        // target is asleep. Until the annotation is stored, each evaluation restarts the drain.
+        let since = match drain_start {
+            Some(start) if was_asleep => start,
+            _ => at,
+        };
+        decision.sleep = annotation(true);
         if at < since + DRAIN {
-            (to, memory.draining) = (scale.spec_replicas, Some(since));
+            to = scale.spec_replicas;
+            memory.draining = Some(since);
         }
     }
     if to == scale.spec_replicas {
@@ -251,6 +256,7 @@ pub fn decide(
         let from = scale.spec_replicas;
         decision.rescale = Some(Rescale { from, to, why });
         if to == 0 {
+            // The caller stores this condition before it scales the target to zero.
             decision.draft.scaled_to_zero(true);
         }
     }
@@ -276,7 +282,10 @@ impl Decision {
                 self.draft
                     .condition("AbleToScale", true, "SucceededRescale", &done);
                 self.draft.scaled_to_zero(to == 0);
-                self.sleep.is_asleep &= to == 0 || self.has_doomed_pod;
+                // A target that was scaled up is awake, unless an old pod has yet to be deleted.
+                if to != 0 && !self.has_doomed_pod {
+                    self.sleep.is_asleep = false;
+                }
                 self.draft.set_observed(from, Some(to), metrics);
                 self.notes.push(HpaEvent {
                     warning: false,
@@ -289,12 +298,33 @@ impl Decision {
                     format!("the HPA controller was unable to update the target scale: {error}");
                 self.draft
                     .condition("AbleToScale", false, "FailedUpdateScale", &failed);
-                self.sleep.is_asleep &= from == 0;
+                // The target keeps its old size, so it stays asleep only if that size is zero.
+                if from != 0 {
+                    self.sleep.is_asleep = false;
+                }
                 self.draft.set_observed(from, None, metrics);
                 let message = format!("New size: {to}; reason: {why}; error: {error}");
                 self.notes.push(warning("FailedRescale", message));
             }
         }
+    }
+
+    /// Updates the condition `ScaledToZero` if an autoscaler has scaled the target to zero. The
+    /// condition is true unless the target is known to have replicas again.
+    fn update_scaled_to_zero(&mut self, seen: &Observed) {
+        let scale = seen.scale.as_ref().ok();
+        if is_scaled_to_zero(&seen.hpa) || scale.is_some_and(|scale| scale.is_autoscaled_to_zero) {
+            let has_replicas = scale.is_some_and(|scale| scale.spec_replicas != 0);
+            self.draft.scaled_to_zero(!has_replicas);
+        }
+    }
+
+    fn record_unreadable_scale(&mut self, error: &str) {
+        let message =
+            format!("the HPA controller was unable to get the target's current scale: {error}");
+        self.draft
+            .condition("AbleToScale", false, "FailedGetScale", &message);
+        self.notes.push(warning("FailedGetScale", error));
     }
 
     /// Returns the largest size that any metric proposes, and that metric's name. It also records
@@ -306,12 +336,15 @@ impl Decision {
         tuning: &Tuning,
         now: Timestamp,
     ) -> Result<(i32, String), String> {
-        let pods = seen.pods.as_ref().map_err(|why| {
-            self.draft
-                .condition("ScalingActive", false, why.reason, &why.condition);
-            self.notes.push(warning(why.event, &why.message));
-            why.message.clone()
-        })?;
+        let pods = match &seen.pods {
+            Ok(pods) => pods,
+            Err(error) => {
+                self.draft
+                    .condition("ScalingActive", false, error.reason, &error.condition);
+                self.notes.push(warning(error.event, &error.message));
+                return Err(error.message.clone());
+            }
+        };
         let calculator = ReplicaCalculator {
             pods,
             spec_replicas: scale.spec_replicas,
@@ -322,26 +355,27 @@ impl Decision {
         };
         let specs = seen.hpa.spec.metrics.as_deref().unwrap_or_default();
         let unread = Err("the metric was not read".to_owned());
-        let (mut largest, mut failed) = (None::<(i32, String)>, Vec::new());
+        let mut largest: Option<(i32, String)> = None;
+        let mut failed = Vec::new();
         // Scaling to zero is prevented by a nonzero `minReplicas`, by a metric that has reached its
         // target value, or by a metric that proposes more pods than it would for an idle workload.
         let mut needs_pod = seen.hpa.spec.min_replicas != Some(0);
         for (index, spec) in specs.iter().enumerate() {
-            match measure(
-                spec,
-                seen.readings.get(index).unwrap_or(&unread),
-                &calculator,
-            ) {
-                Ok(found) => {
-                    self.metrics.push(found.status);
-                    self.loaded.extend(found.loaded);
-                    needs_pod |= found.ratio >= 1.0
-                        || found.replicas > i32::from(measures_idle_pods(spec, seen));
-                    if largest
-                        .as_ref()
-                        .is_none_or(|(replicas, _)| *replicas == 0 || found.replicas > *replicas)
-                    {
-                        largest = Some((found.replicas, found.name));
+            let reading = seen.readings.get(index).unwrap_or(&unread);
+            match measure(spec, reading, &calculator) {
+                Ok(proposal) => {
+                    self.metrics.push(proposal.status);
+                    self.loaded.extend(proposal.loaded);
+                    let replicas_when_idle = i32::from(measures_idle_pods(spec, seen));
+                    if proposal.ratio >= 1.0 || proposal.replicas > replicas_when_idle {
+                        needs_pod = true;
+                    }
+                    let is_largest = match largest {
+                        None | Some((0, _)) => true,
+                        Some((replicas, _)) => proposal.replicas > replicas,
+                    };
+                    if is_largest {
+                        largest = Some((proposal.replicas, proposal.name));
                     }
                 }
                 Err(why) => {
@@ -356,13 +390,13 @@ impl Decision {
             largest.filter(|(replicas, _)| failed.is_empty() || *replicas >= scale.spec_replicas);
         match (largest, failed.first()) {
             (Some((replicas, name)), _) => {
-                let found = format!(
+                let message = format!(
                     "the HPA was able to successfully calculate a replica count from {name}"
                 );
                 self.draft
-                    .condition("ScalingActive", true, "ValidMetricFound", &found);
-                let may_sleep = !needs_pod && failed.is_empty();
-                Ok((if may_sleep { 0 } else { replicas }, name))
+                    .condition("ScalingActive", true, "ValidMetricFound", &message);
+                let may_scale_to_zero = !needs_pod && failed.is_empty();
+                Ok((if may_scale_to_zero { 0 } else { replicas }, name))
             }
             (None, Some(why)) => {
                 let message = format!(
@@ -392,10 +426,10 @@ impl Decision {
         tuning: &Tuning,
         at: Moment,
     ) -> (i32, String) {
-        let why = match wanted > scale.spec_replicas {
-            true => format!("{metric} above target"),
-            false if wanted < scale.spec_replicas => "All metrics below target".to_owned(),
-            false => String::new(),
+        let why = match wanted.cmp(&scale.spec_replicas) {
+            std::cmp::Ordering::Greater => format!("{metric} above target"),
+            std::cmp::Ordering::Less => "All metrics below target".to_owned(),
+            std::cmp::Ordering::Equal => String::new(),
         };
         let bounds = Bounds {
             min: hpa.spec.min_replicas.unwrap_or(1),
@@ -438,15 +472,15 @@ fn measures_idle_pods(spec: &MetricSpec, seen: &Observed) -> bool {
 
 /// Returns the tolerances from the autoscaler's `spec.behavior`, or the cluster's default.
 fn tolerance(hpa: &HorizontalPodAutoscaler, tuning: &Tuning) -> Tolerance {
-    let specified = |rules: Option<&HPAScalingRules>| {
-        let specified = rules.and_then(|rules| rules.tolerance.as_ref());
-        let specified = specified.and_then(|specified| Quantity::parse(&specified.0).ok());
-        specified.map_or(tuning.tolerance, |specified| specified.nanos() as f64 / 1e9)
+    let tolerance_of = |rules: Option<&HPAScalingRules>| {
+        let text = rules.and_then(|rules| rules.tolerance.as_ref());
+        let quantity = text.and_then(|text| Quantity::parse(&text.0).ok());
+        quantity.map_or(tuning.tolerance, |quantity| quantity.nanos() as f64 / 1e9)
     };
     let behavior = hpa.spec.behavior.as_ref();
     Tolerance {
-        down: specified(behavior.and_then(|behavior| behavior.scale_down.as_ref())),
-        up: specified(behavior.and_then(|behavior| behavior.scale_up.as_ref())),
+        down: tolerance_of(behavior.and_then(|behavior| behavior.scale_down.as_ref())),
+        up: tolerance_of(behavior.and_then(|behavior| behavior.scale_up.as_ref())),
     }
 }
 

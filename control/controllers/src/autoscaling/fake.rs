@@ -99,6 +99,7 @@ impl Api for FakeApi {
             return std::future::pending().await;
         }
         let responses = self.responses.lock();
+        // The map is sorted, so of all the prefixes of `path`, the longest comes last.
         let found = responses
             .iter()
             .rev()
@@ -112,9 +113,9 @@ impl Api for FakeApi {
         let mut object = self.object(path)?;
         object["spec"]["replicas"] = scale["spec"]["replicas"].clone();
         object["metadata"]["annotations"] = scale["metadata"]["annotations"].clone();
-        self.written_replicas
-            .lock()
-            .extend(scale["spec"]["replicas"].as_i64());
+        if let Some(replicas) = scale["spec"]["replicas"].as_i64() {
+            self.written_replicas.lock().push(replicas);
+        }
         self.executor.put(&object).await.map(|_| ())
     }
 }

@@ -2,12 +2,15 @@
 //! metric's value and target, and a one-sentence reason for the current size.
 
 use caravel_api::quantity::Quantity;
-use k8s_openapi::api::autoscaling::v2::{HorizontalPodAutoscalerStatus, MetricSpec, MetricStatus};
+use k8s_openapi::api::autoscaling::v2::{
+    HorizontalPodAutoscalerStatus, MetricSpec, MetricStatus, MetricTarget, MetricValueStatus,
+};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as QuantityText;
 
 use super::limits::STABILIZED;
 
 const MAX_NAME_CHARS: usize = 120;
+const NO_UNIT: &str = "";
 
 /// One metric's current value and its target, in the same unit.
 #[derive(Debug, PartialEq)]
@@ -20,93 +23,130 @@ pub(super) struct Plotted {
     pub target: f32,
 }
 
+/// The parts of a metric's spec that every type of metric has.
+struct Definition<'a> {
+    name: String,
+    /// The unit of absolute values.
+    unit: &'static str,
+    target: &'a MetricTarget,
+}
+
+/// Pairs a metric's target with the current value of the same type: an average, a utilization or a
+/// total. Returns `None` if the spec has no valid target.
 pub(super) fn metric(spec: &MetricSpec, status: Option<&MetricStatus>) -> Option<Plotted> {
-    // `name` is the label of the plot. `resource` is empty unless this is a resource metric.
-    let (name, resource, target) = if let Some(source) = &spec.resource {
-        (source.name.clone(), &*source.name, &source.target)
+    let Definition { name, unit, target } = definition(spec)?;
+    let name = name.chars().take(MAX_NAME_CHARS).collect();
+    let current = status.and_then(current_values);
+    let plotted = if let Some(average) = &target.average_value {
+        Plotted {
+            name,
+            unit,
+            value: current.and_then(|current| number(current.average_value.as_ref()?)),
+            target: number(average)?,
+        }
+    } else if let Some(target_percent) = target.average_utilization {
+        let current_percent = current.and_then(|current| current.average_utilization);
+        Plotted {
+            name,
+            unit: "percent",
+            value: current_percent.map(|percent| percent as f32),
+            target: target_percent as f32,
+        }
+    } else {
+        let total = target.value.as_ref()?;
+        Plotted {
+            name,
+            unit,
+            value: current.and_then(|current| number(current.value.as_ref()?)),
+            target: number(total)?,
+        }
+    };
+    Some(plotted)
+}
+
+fn definition(spec: &MetricSpec) -> Option<Definition<'_>> {
+    let (name, unit, target) = if let Some(source) = &spec.resource {
+        (source.name.clone(), unit_of(&source.name), &source.target)
     } else if let Some(source) = &spec.container_resource {
-        (
-            format!("{} of container {}", source.name, source.container),
-            &*source.name,
-            &source.target,
-        )
+        let name = format!("{} of container {}", source.name, source.container);
+        (name, unit_of(&source.name), &source.target)
     } else if let Some(source) = &spec.pods {
-        (source.metric.name.clone(), "", &source.target)
+        (source.metric.name.clone(), NO_UNIT, &source.target)
     } else if let Some(source) = &spec.object {
-        let (metric, of) = (&source.metric.name, &source.described_object);
-        (
-            format!("{metric} of {}/{}", of.kind, of.name),
-            "",
-            &source.target,
-        )
+        let object = &source.described_object;
+        let name = format!("{} of {}/{}", source.metric.name, object.kind, object.name);
+        (name, NO_UNIT, &source.target)
     } else {
         let source = spec.external.as_ref()?;
-        (source.metric.name.clone(), "", &source.target)
+        (source.metric.name.clone(), NO_UNIT, &source.target)
     };
-    let current = status.and_then(|status| {
-        (status.resource.as_ref().map(|status| &status.current))
-            .or(status
-                .container_resource
-                .as_ref()
-                .map(|status| &status.current))
-            .or(status.pods.as_ref().map(|status| &status.current))
-            .or(status.object.as_ref().map(|status| &status.current))
-            .or(status.external.as_ref().map(|status| &status.current))
-    });
-    let unit = match resource {
+    Some(Definition { name, unit, target })
+}
+
+fn unit_of(resource: &str) -> &'static str {
+    match resource {
         "cpu" => "cores",
         "memory" => "bytes",
-        _ => "",
-    };
-    let (unit, value, target) = match (&target.average_value, target.average_utilization) {
-        (Some(average), _) => (
-            unit,
-            current.and_then(|current| number(current.average_value.as_ref()?)),
-            number(average)?,
-        ),
-        (None, Some(percent)) => (
-            "percent",
-            current.and_then(|current| Some(current.average_utilization? as f32)),
-            percent as f32,
-        ),
-        (None, None) => (
-            unit,
-            current.and_then(|current| number(current.value.as_ref()?)),
-            number(target.value.as_ref()?)?,
-        ),
-    };
-    let name = name.chars().take(MAX_NAME_CHARS).collect();
-    Some(Plotted {
-        name,
-        unit,
-        value,
-        target,
-    })
+        _ => NO_UNIT,
+    }
+}
+
+fn current_values(status: &MetricStatus) -> Option<&MetricValueStatus> {
+    if let Some(source) = &status.resource {
+        Some(&source.current)
+    } else if let Some(source) = &status.container_resource {
+        Some(&source.current)
+    } else if let Some(source) = &status.pods {
+        Some(&source.current)
+    } else if let Some(source) = &status.object {
+        Some(&source.current)
+    } else {
+        status.external.as_ref().map(|source| &source.current)
+    }
 }
 
 fn number(text: &QuantityText) -> Option<f32> {
-    Some((Quantity::parse(&text.0).ok()?.nanos() as f64 / 1e9) as f32)
+    let quantity = Quantity::parse(&text.0).ok()?;
+    Some((quantity.nanos() as f64 / 1e9) as f32)
 }
 
-/// Returns a sentence that explains a decision. `why` is the reason for the rescale, if there was
-/// one. If `why` is `None`, the sentence says why the size did not change.
-pub(super) fn reason(status: &HorizontalPodAutoscalerStatus, why: Option<&str>) -> String {
-    // Returns the message of the condition `kind`, if its status and reason satisfy `holds`.
-    let message = |kind: &str, holds: &dyn Fn(&str, &str) -> bool| {
+/// Returns a sentence that explains a rescale, given its `rescale_cause`. If there was no rescale,
+/// the sentence says why the size did not change.
+pub(super) fn reason(
+    status: &HorizontalPodAutoscalerStatus,
+    rescale_cause: Option<&str>,
+) -> String {
+    let condition = |type_: &str| {
         let mut conditions = status.conditions.iter().flatten();
-        let found = conditions.find(|condition| condition.type_ == kind)?;
-        holds(&found.status, found.reason.as_deref()?).then_some(found.message.as_deref()?)
+        conditions.find(|found| found.type_ == type_)
     };
-    let failed = message("AbleToScale", &|status, _| status == "False");
-    let inactive = message("ScalingActive", &|status, _| status == "False");
-    let stabilized = message("AbleToScale", &|_, reason| STABILIZED.contains(&reason));
-    let limited = message("ScalingLimited", &|status, _| status == "True");
-    match (why, limited) {
-        (Some(why), Some(limited)) => format!("{why}; {limited}"),
-        (Some(why), None) => why.to_owned(),
-        (None, _) => (failed.or(inactive).or(limited).or(stabilized))
-            .unwrap_or("the metrics recommend the current number of replicas")
-            .to_owned(),
+    let message_if = |type_: &str, wanted_status: &str| {
+        let found = condition(type_)?;
+        if found.status != wanted_status || found.reason.is_none() {
+            return None;
+        }
+        found.message.as_deref()
+    };
+    let failed = message_if("AbleToScale", "False");
+    let inactive = message_if("ScalingActive", "False");
+    let limited = message_if("ScalingLimited", "True");
+    let stabilized = condition("AbleToScale")
+        .filter(|found| {
+            found
+                .reason
+                .as_deref()
+                .is_some_and(|reason| STABILIZED.contains(&reason))
+        })
+        .and_then(|found| found.message.as_deref());
+    match (rescale_cause, limited) {
+        (Some(cause), Some(limited)) => format!("{cause}; {limited}"),
+        (Some(cause), None) => cause.to_owned(),
+        (None, _) => {
+            let obstacle = failed.or(inactive).or(limited).or(stabilized);
+            obstacle
+                .unwrap_or("the metrics recommend the current number of replicas")
+                .to_owned()
+        }
     }
 }
 
@@ -173,7 +213,7 @@ mod tests {
         let limited = ("ScalingLimited", "True", "TooManyReplicas");
         let stabilized = ("AbleToScale", "True", "ScaleDownStabilized");
         let inactive = ("ScalingActive", "False", "FailedGetResourceMetric");
-        for (conditions, why, expected) in [
+        for (conditions, rescale_cause, expected) in [
             (
                 vec![limited],
                 Some("cpu above target"),
@@ -194,11 +234,14 @@ mod tests {
         ] {
             let conditions = conditions
                 .iter()
-                .map(|condition| json!({"type": condition.0, "status": condition.1, "reason": condition.2, "message": condition.2}));
+                .map(|(type_, status, reason)| json!({"type": type_, "status": status, "reason": reason, "message": reason}));
             let status =
                 json!({"desiredReplicas": 1, "conditions": conditions.collect::<Vec<_>>()});
             assert_eq!(
-                reason(&autoscaler(json!([]), status).status.unwrap(), why),
+                reason(
+                    &autoscaler(json!([]), status).status.unwrap(),
+                    rescale_cause
+                ),
                 expected
             );
         }

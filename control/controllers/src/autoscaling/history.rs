@@ -35,8 +35,9 @@ impl History {
     pub fn add(&mut self, now: Timestamp, by: i32) {
         self.0
             .retain(|(at, _)| time::after(*at, LONGEST_SECONDS) > now);
-        self.0
-            .drain(..(self.0.len() + 1).saturating_sub(MAX_ENTRIES));
+        // Drop the oldest entries, so that the new one fits.
+        let excess = (self.0.len() + 1).saturating_sub(MAX_ENTRIES);
+        self.0.drain(..excess);
         self.0.push((now, by));
     }
 
@@ -74,7 +75,8 @@ mod tests {
         history.add(time::after(now(), -1800), 9);
         history.add(time::after(now(), -60), 2);
         history.add(now(), -1);
-        assert!(history.store(&mut hpa) && !history.store(&mut hpa));
+        assert!(history.store(&mut hpa));
+        assert!(!history.store(&mut hpa), "the second write changes nothing");
         assert_eq!(
             annotation(&hpa),
             Some("2026-01-01T00:00:00Z=+2,2026-01-01T00:01:00Z=-1")

@@ -1,6 +1,15 @@
 //! Limits the size (replica count) that an autoscaler's metrics recommend. It applies the
 //! stabilization windows, then the scaling policies, `minReplicas` and `maxReplicas`.
 //!
+//! For example, a target with 9 replicas is scaled down like this:
+//!
+//! ```text
+//! the metrics recommend                                             2
+//! the highest recommendation within the stabilization window was    6
+//! a policy allows the removal of only 2 pods a minute               7
+//! minReplicas is 1, so the result stays at                          7
+//! ```
+//!
 //! Follows `normalizeDesiredReplicas` (without `spec.behavior`) and
 //! `normalizeDesiredReplicasWithBehaviors` of `pkg/controller/podautoscaler/horizontal.go`.
 
@@ -58,8 +67,8 @@ const TOO_FAST_DOWN: (&str, &str) = (
 );
 
 /// Limits the recommendation `wanted`, and records it in `memory`, which holds the recent
-/// recommendations and rescales. `at` is the current time, and `window` is the default
-/// stabilization window for scaling in.
+/// recommendations and rescales. `at` is the current time, and `default_down_window` is the
+/// default stabilization window for scaling down.
 pub fn limit(
     behavior: Option<&HorizontalPodAutoscalerBehavior>,
     bounds: &Bounds,
@@ -67,38 +76,44 @@ pub fn limit(
     wanted: i32,
     memory: &mut Memory,
     at: Moment,
-    window: Duration,
+    default_down_window: Duration,
 ) -> Limited {
-    let none = HPAScalingRules::default();
-    let up = behavior
+    let no_rules = HPAScalingRules::default();
+    let up_rules = behavior
         .and_then(|behavior| behavior.scale_up.as_ref())
-        .unwrap_or(&none);
-    let down = behavior
+        .unwrap_or(&no_rules);
+    let down_rules = behavior
         .and_then(|behavior| behavior.scale_down.as_ref())
-        .unwrap_or(&none);
-    let highest = highest(memory, at, wanted, down_window(down, window));
+        .unwrap_or(&no_rules);
+    // First, stabilize the recommendation.
+    let down_window = down_rules
+        .stabilization_window_seconds
+        .map_or(default_down_window, seconds);
+    let highest = memory.recommended(at, down_window).fold(wanted, i32::max);
     let stabilized = match behavior {
         None => highest,
         Some(_) => {
-            let window = seconds(up.stabilization_window_seconds.unwrap_or(0));
-            let lowest = memory.recommended(at, window).fold(wanted, i32::min);
+            let up_window = seconds(up_rules.stabilization_window_seconds.unwrap_or(0));
+            let lowest = memory.recommended(at, up_window).fold(wanted, i32::min);
+            // Scale up only to the lowest recent recommendation, and down only to the highest.
             current.max(lowest).min(highest)
         }
     };
     memory.recommend(at, wanted);
-    let able = match (
-        stabilized == wanted,
-        behavior.is_some() && wanted >= current,
-    ) {
-        (true, _) => READY,
-        (false, true) => SCALE_UP_STABILIZED,
-        (false, false) => SCALE_DOWN_STABILIZED,
+    let able = if stabilized == wanted {
+        READY
+    } else if behavior.is_some() && wanted >= current {
+        SCALE_UP_STABILIZED
+    } else {
+        // Without `spec.behavior`, there is only the window for scaling down.
+        SCALE_DOWN_STABILIZED
     };
-    let (replicas, why) = match behavior {
+    // Second, apply the policies or the bound, whichever is stricter in the direction of scaling.
+    let (replicas, (reason, message)) = match behavior {
         None => default_limits(bounds, current, stabilized),
         Some(_) if stabilized > current => {
-            let most = rate_limit(up, current, true, memory, at).max(current);
-            let (most, why) = lesser((bounds.max, TOO_MANY), (most, TOO_FAST_UP));
+            let most = rate_limit(up_rules, current, Direction::Up, memory, at).max(current);
+            let (most, why) = upper_limit(bounds, most);
             if stabilized > most {
                 (most, why)
             } else {
@@ -106,7 +121,7 @@ pub fn limit(
             }
         }
         Some(_) if stabilized < current => {
-            let least = rate_limit(down, current, false, memory, at).min(current);
+            let least = rate_limit(down_rules, current, Direction::Down, memory, at).min(current);
             let (least, why) = if bounds.min < least {
                 (least, TOO_FAST_DOWN)
             } else {
@@ -123,19 +138,15 @@ pub fn limit(
     Limited {
         replicas,
         able,
-        limited: (replicas != stabilized, why.0, why.1),
+        limited: (replicas != stabilized, reason, message),
     }
 }
 
 /// Without `spec.behavior`, one step may raise the size to at most twice the current size, or to
 /// four replicas if that is more.
-fn default_limits(
-    bounds: &Bounds,
-    current: i32,
-    wanted: i32,
-) -> (i32, (&'static str, &'static str)) {
-    let fast = current.saturating_mul(2).max(4);
-    let (most, why) = lesser((bounds.max, TOO_MANY), (fast, TOO_FAST_UP));
+fn default_limits(bounds: &Bounds, current: i32, wanted: i32) -> Limit {
+    let most_by_rate = current.saturating_mul(2).max(4);
+    let (most, why) = upper_limit(bounds, most_by_rate);
     if wanted < bounds.min {
         (bounds.min, TOO_FEW)
     } else if wanted > most {
@@ -148,54 +159,72 @@ fn default_limits(
 /// A replica count, with the reason and message to report if it is the one that applies.
 type Limit = (i32, (&'static str, &'static str));
 
-fn lesser(bound: Limit, rate: Limit) -> Limit {
-    if bound.0 > rate.0 { rate } else { bound }
+/// The lower of `maxReplicas` and the size that the rate of scaling allows.
+fn upper_limit(bounds: &Bounds, most_by_rate: i32) -> Limit {
+    if bounds.max > most_by_rate {
+        (most_by_rate, TOO_FAST_UP)
+    } else {
+        (bounds.max, TOO_MANY)
+    }
 }
 
-fn highest(memory: &Memory, at: Moment, wanted: i32, window: Duration) -> i32 {
-    memory.recommended(at, window).fold(wanted, i32::max)
-}
-
-fn down_window(rules: &HPAScalingRules, default: Duration) -> Duration {
-    rules.stabilization_window_seconds.map_or(default, seconds)
+#[derive(Clone, Copy)]
+enum Direction {
+    Up,
+    Down,
 }
 
 fn seconds(seconds: i32) -> Duration {
     Duration::from_secs(u64::try_from(seconds).unwrap_or(0))
 }
 
-/// The highest size that the policies allow now if `up`, and otherwise the lowest. Each policy
-/// counts from the size at the start of its period.
-fn rate_limit(rules: &HPAScalingRules, current: i32, up: bool, memory: &Memory, at: Moment) -> i32 {
+/// The highest size that the policies allow now when scaling up, or the lowest when scaling down.
+/// Each policy counts from the size at the start of its period.
+///
+/// For example, a policy allows 4 more pods a minute. The target has 103 replicas, of which 3 were
+/// added in the last minute. The period then started with 100 replicas, and the limit is 104.
+fn rate_limit(
+    rules: &HPAScalingRules,
+    current: i32,
+    direction: Direction,
+    memory: &Memory,
+    at: Moment,
+) -> i32 {
     let choice = rules.select_policy.as_deref().unwrap_or("Max");
     if choice == "Disabled" {
         return current;
     }
     let allowed = rules.policies.iter().flatten().map(|policy| {
         let before = current.saturating_sub(memory.change(at, seconds(policy.period_seconds)));
-        // Use integers: with floating-point error, ten percent of 100 would round up to 11. The
-        // result is in hundredths of a replica.
-        let percent = |percent: i64| i64::from(before) * percent;
-        match (policy.type_.as_str(), up) {
+        // Use integers: with floating-point error, ten percent of 100 would round up to 11.
+        let hundredths_at = |percent: i64| i64::from(before) * percent;
+        match (policy.type_.as_str(), direction) {
             // Round away from the previous size, so that some change is always allowed.
-            ("Percent", true) => {
-                saturating_i32((percent(100 + i64::from(policy.value)) + 99).div_euclid(100))
+            ("Percent", Direction::Up) => {
+                let hundredths = hundredths_at(100 + i64::from(policy.value));
+                saturating_i32((hundredths + 99).div_euclid(100))
             }
-            ("Percent", false) => {
-                saturating_i32(percent(100 - i64::from(policy.value)).div_euclid(100))
+            ("Percent", Direction::Down) => {
+                let hundredths = hundredths_at(100 - i64::from(policy.value));
+                saturating_i32(hundredths.div_euclid(100))
             }
-            (_, true) => before.saturating_add(policy.value),
-            (_, false) => before.saturating_sub(policy.value),
+            (_, Direction::Up) => before.saturating_add(policy.value),
+            (_, Direction::Down) => before.saturating_sub(policy.value),
         }
     });
-    // `Max` selects the largest change, which is the highest size when scaling out and the lowest when scaling in.
-    let found = if (choice == "Min") == up {
-        allowed.min()
-    } else {
-        allowed.max()
+    // `Min` selects the smallest change, and `Max` the largest.
+    let selected = match (direction, choice) {
+        (Direction::Up, "Min") => allowed.min(),
+        (Direction::Up, _) => allowed.max(),
+        (Direction::Down, "Min") => allowed.max(),
+        (Direction::Down, _) => allowed.min(),
     };
-    // When scaling out, always allow one pod. Any percentage of zero replicas would be zero.
-    found.unwrap_or(current).max(i32::from(up))
+    let size = selected.unwrap_or(current);
+    match direction {
+        // Always allow one pod, because any percentage of zero replicas would be zero.
+        Direction::Up => size.max(1),
+        Direction::Down => size.max(0),
+    }
 }
 
 fn saturating_i32(replicas: i64) -> i32 {

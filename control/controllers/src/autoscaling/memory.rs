@@ -53,13 +53,13 @@ impl Memory {
         memory.recommend(at, current);
         // Right after a rescale, the status has the old size as `currentReplicas` and the new one
         // as `desiredReplicas`, so the rescale can be inferred from it.
-        let changed = status.and_then(|status| {
+        let last_rescale = status.and_then(|status| {
             let since = now.duration_since(status.last_scale_time.as_ref()?.0);
             let since = Duration::try_from(since).unwrap_or_default();
             let by = status.desired_replicas - status.current_replicas.unwrap_or(0);
             (by != 0).then_some((at.checked_sub(since)?, by))
         });
-        memory.changes.extend(changed);
+        memory.changes.extend(last_rescale);
         memory
     }
 
@@ -105,15 +105,15 @@ impl Memory {
     }
 }
 
-fn push_bounded(list: &mut VecDeque<(Moment, i32)>, new: (Moment, i32)) {
+fn push_bounded(list: &mut VecDeque<(Moment, i32)>, (at, value): (Moment, i32)) {
     while list.len() >= MAX_ENTRIES
         || list
             .front()
-            .is_some_and(|(at, _)| new.0.saturating_sub(*at) > LONGEST_WINDOW)
+            .is_some_and(|(then, _)| at.saturating_sub(*then) > LONGEST_WINDOW)
     {
         list.pop_front();
     }
-    list.push_back(new);
+    list.push_back((at, value));
 }
 
 fn within(

@@ -1,6 +1,10 @@
 //! Computes the size (replica count) that an autoscaler's metric proposes: `ceil(pods * usage /
 //! target)`, unless the usage is within the tolerance.
 //!
+//! [`ReplicaCalculator`] has one method for each type of target. `by_utilization` and `by_average`
+//! take a sample for each pod, and share `by_pod_samples`. `by_value` and `by_share` take a single
+//! value. A *ratio* is the usage divided by the target.
+//!
 //! Pods without metrics are assumed to be on target when scaling in, and idle when scaling out.
 //! Unready pods are assumed to be idle when scaling out. Follows
 //! `pkg/controller/podautoscaler/replica_calculator.go`.
@@ -37,6 +41,7 @@ impl Tolerance {
 
 /// The inputs of a replica calculation other than the metric values.
 pub struct ReplicaCalculator<'a> {
+    /// The pods of the autoscaler's workload, without their large fields.
     pub pods: &'a [Outline<Pod>],
     pub spec_replicas: i32,
     pub status_replicas: i32,
@@ -75,16 +80,17 @@ impl ReplicaCalculator<'_> {
         percent: i32,
     ) -> Result<Proposal, String> {
         let requests = pods::requests(self.pods, container, resource);
-        let usage = |samples: &Samples| {
+        let measure = |samples: &Samples| {
             let requests = requests.as_ref().map_err(Clone::clone)?;
             utilization(samples, requests, percent)
         };
-        let on_target = |pod: &str| {
+        // Assume that a pod without a sample uses its whole request, or the target if that is more.
+        let assumed_value = |pod: &str| {
             let request = requests.as_ref().ok().and_then(|all| all.get(pod));
             let request = i128::from(request.copied().unwrap_or(0));
             saturated(request * i128::from(percent.max(100)) / 100)
         };
-        self.by_pod_samples(samples, resource, usage, on_target)
+        self.by_pod_samples(samples, resource, measure, assumed_value)
     }
 
     /// Calculates for an `AverageValue` target of a per-pod metric. `resource` is empty for a custom metric.
@@ -94,7 +100,7 @@ impl ReplicaCalculator<'_> {
         resource: &str,
         target: i64,
     ) -> Result<Proposal, String> {
-        let usage = |samples: &Samples| {
+        let measure = |samples: &Samples| {
             let average = sum(samples.values()) / samples.len().max(1) as i128;
             Ok(Usage {
                 ratio: average as f64 / target as f64,
@@ -102,17 +108,25 @@ impl ReplicaCalculator<'_> {
                 utilization: None,
             })
         };
-        self.by_pod_samples(samples, resource, usage, |_| target)
+        self.by_pod_samples(samples, resource, measure, |_| target)
     }
 
-    /// The calculation for a per-pod metric. `on_target` gives the value that is assumed for a pod without a sample
-    /// when scaling in.
+    /// The calculation for a per-pod metric. `measure` computes the ratio of a set of samples.
+    /// `assumed_value` gives the value for a pod without a sample when scaling in.
+    ///
+    /// The ratio of the ready pods decides the direction. If other pods need an assumed value, the
+    /// ratio is computed again with those values, which dampens the change. With a target of 100:
+    ///
+    /// ```text
+    /// samples:   300  300  missing    ratio 3, so scale out
+    /// adjusted:  300  300  0          ratio 2, so the size is 2 * 3 pods = 6
+    /// ```
     fn by_pod_samples(
         &self,
         mut samples: Samples,
         resource: &str,
-        usage: impl Fn(&Samples) -> Result<Usage, String>,
-        on_target: impl Fn(&str) -> i64,
+        measure: impl Fn(&Samples) -> Result<Usage, String>,
+        assumed_value: impl Fn(&str) -> i64,
     ) -> Result<Proposal, String> {
         if self.pods.is_empty() {
             return Err(NO_PODS.to_owned());
@@ -121,7 +135,7 @@ impl ReplicaCalculator<'_> {
         let loaded = if resource == "memory" {
             Vec::new()
         } else {
-            loaded_pods(&samples, &usage)
+            loaded_pods(&samples, &measure)
         };
         // Classify the pods as ready, unready, without a sample (`missing`), or terminating or
         // terminated (`ignored`).
@@ -140,64 +154,78 @@ impl ReplicaCalculator<'_> {
                 "did not receive metrics for targeted pods (pods might be unready)".to_owned(),
             );
         }
-        let measured = usage(&samples)?;
+        let measured = measure(&samples)?;
         let ratio = measured.ratio;
-        let propose = |replicas| Proposal {
+        // When scaling out, the unready pods are assumed to be idle.
+        let needs_assumptions =
+            !groups.missing.is_empty() || (ratio > 1.0 && !groups.unready.is_empty());
+        let replicas = if needs_assumptions {
+            self.add_assumed_samples(&mut samples, &groups, ratio, assumed_value);
+            self.dampened_size(ratio, measure(&samples)?.ratio, samples.len())
+        } else if self.is_on_target(ratio, groups.ready as f64) {
+            self.spec_replicas
+        } else {
+            self.in_direction(ratio, round_up(ratio * groups.ready as f64))
+        };
+        Ok(Proposal {
             replicas,
             usage: measured.average,
             utilization: measured.utilization,
             ratio,
             loaded,
-        };
-        // When scaling out, the unready pods are assumed to be idle.
-        let idle = (ratio > 1.0).then_some(&groups.unready);
-        let idle = idle.filter(|unready| !unready.is_empty());
-        if idle.is_none() && groups.missing.is_empty() {
-            return Ok(propose(if self.is_on_target(ratio, groups.ready as f64) {
-                self.spec_replicas
-            } else {
-                self.in_direction(ratio, round_up(ratio * groups.ready as f64))
-            }));
-        }
+        })
+    }
+
+    /// Adds samples for the pods that were not measured. `ratio` is that of the measured pods.
+    fn add_assumed_samples(
+        &self,
+        samples: &mut Samples,
+        groups: &pods::Groups,
+        ratio: f64,
+        assumed_value: impl Fn(&str) -> i64,
+    ) {
         let mut assume = |pod: &String, value| {
             let (at, window) = (self.now, self.tuning.period);
             samples.insert(pod.clone(), Sample { value, at, window });
         };
-        for pod in &groups.missing {
-            if ratio < 1.0 {
-                assume(pod, on_target(pod));
-            } else if ratio > 1.0 {
+        if ratio < 1.0 {
+            for pod in &groups.missing {
+                assume(pod, assumed_value(pod));
+            }
+        } else if ratio > 1.0 {
+            for pod in groups.missing.iter().chain(&groups.unready) {
                 assume(pod, 0);
             }
         }
-        idle.into_iter().flatten().for_each(|pod| assume(pod, 0));
-        let adjusted_ratio = usage(&samples)?.ratio;
+    }
+
+    /// The size for `adjusted_ratio`, which covers `pod_count` pods, including those with assumed
+    /// values. `ratio` covers only the measured pods.
+    fn dampened_size(&self, ratio: f64, adjusted_ratio: f64, pod_count: usize) -> i32 {
+        // The assumed values may dampen a change, but must not cause one in the other direction.
         let is_reversed =
             (ratio < 1.0 && adjusted_ratio > 1.0) || (ratio > 1.0 && adjusted_ratio < 1.0);
-        let replicas = round_up(adjusted_ratio * samples.len() as f64);
+        let replicas = round_up(adjusted_ratio * pod_count as f64);
         // The number of measured pods may differ from `spec.replicas`. That must not reverse the direction of scaling.
         let is_against_metric = (adjusted_ratio < 1.0 && replicas > self.spec_replicas)
             || (adjusted_ratio > 1.0 && replicas < self.spec_replicas);
-        Ok(propose(
-            if self.is_on_target(adjusted_ratio, samples.len() as f64)
-                || is_reversed
-                || is_against_metric
-            {
-                self.spec_replicas
-            } else {
-                replicas
-            },
-        ))
+        let keeps_size =
+            self.is_on_target(adjusted_ratio, pod_count as f64) || is_reversed || is_against_metric;
+        if keeps_size {
+            self.spec_replicas
+        } else {
+            replicas
+        }
     }
 
     /// Whether the ratio is within the tolerance, either as it is or if the same total load were
-    /// spread over `spec.replicas` pods instead of the `measured` ones. During a rollout, more or
+    /// spread over `spec.replicas` pods instead of `pod_count`. During a rollout, more or
     /// fewer pods share an unchanged load, and that must not cause a rescale.
-    fn is_on_target(&self, ratio: f64, measured: f64) -> bool {
+    fn is_on_target(&self, ratio: f64, pod_count: f64) -> bool {
         self.tolerance.contains(ratio)
             || self
                 .tolerance
-                .contains(ratio * measured / f64::from(self.spec_replicas))
+                .contains(ratio * pod_count / f64::from(self.spec_replicas))
     }
 
     /// Clamps `replicas`, so that a metric below its target never scales up, and a metric above its
@@ -215,6 +243,7 @@ impl ReplicaCalculator<'_> {
     pub fn by_value(&self, usage: i64, target: i64) -> Result<Proposal, String> {
         let ratio = usage as f64 / target as f64;
         let replicas = if self.spec_replicas == 0 {
+            // There are no pods to multiply by, so compute as for one pod.
             round_up(ratio)
         } else if self.tolerance.contains(ratio) {
             self.spec_replicas
@@ -243,7 +272,7 @@ impl ReplicaCalculator<'_> {
     }
 
     /// Calculates for an `AverageValue` target of an object or external metric. The metric's value
-    /// is divided among the pods.
+    /// is divided among the pods. For example, a queue of 25 with a target of 10 needs 3 pods.
     pub fn by_share(&self, usage: i64, target: i64) -> Proposal {
         let ratio = usage as f64 / (target as f64 * f64::from(self.status_replicas));
         // The tolerance is applied to `spec.replicas`, because `status.replicas` fluctuates during
@@ -281,11 +310,11 @@ impl ReplicaCalculator<'_> {
 /// over nodes.
 fn loaded_pods(
     samples: &Samples,
-    usage: &impl Fn(&Samples) -> Result<Usage, String>,
+    measure: &impl Fn(&Samples) -> Result<Usage, String>,
 ) -> Vec<String> {
     let mut ratios: Vec<(String, f64)> = Vec::new();
     for (pod, sample) in samples {
-        if let Ok(alone) = usage(&Samples::from([(pod.clone(), sample.clone())])) {
+        if let Ok(alone) = measure(&Samples::from([(pod.clone(), sample.clone())])) {
             ratios.push((pod.clone(), alone.ratio));
         }
     }

@@ -2,12 +2,8 @@
 //! whenever newer metrics can be available. That is normally every 15 seconds, and at once when a
 //! node reports a change of load.
 //!
-//! An *evaluation* is one reconcile of one autoscaler. An autoscaler's `Memory` holds its recent
-//! recommendations and rescales between evaluations.
-//!
-//! With `minReplicas: 0`, the target can be *asleep*, which means scaled to zero. The Ingress
-//! proxies then hold its requests, and the first request *wakes* the target by scaling it to one
-//! replica. The *drain* is a short wait before the last pod is stopped.
+//! An *evaluation* is one reconcile of one autoscaler. `control` schedules the evaluations, and
+//! `evaluate` performs one.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -16,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::{ApiError, Kind, ObjectName, clock, time};
-use caravel_store::{Epoch, Event, EventKind, Store, WatchItem};
+use caravel_store::{Epoch, Event, EventKind, Snapshot, Store, WatchItem};
 use caravel_supervisor::{Busy, TaskEnded, Tasks, busy};
 use futures::FutureExt;
 use jiff::Timestamp;
@@ -27,7 +23,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::api::{self, Api};
-use super::decide::{Decision, Observed, decide};
+use super::decide::{Decision, Observed, Rescale, decide};
 use super::history::History;
 use super::inputs::measure::Reading;
 use super::inputs::observe::observe;
@@ -65,6 +61,7 @@ struct Shared {
     timelines: Arc<Timelines>,
     signals: Arc<Signals>,
     epoch: Epoch,
+    /// When this server became the leader.
     began: Instant,
     selectors: Mutex<Selectors>,
     events: mpsc::Sender<EventRecord>,
@@ -124,12 +121,16 @@ impl Autoscaler {
     }
 }
 
+/// Runs the work queue. The outer loop starts a watch and queues every existing autoscaler. It
+/// repeats only if the watch fails. The inner loop starts a worker for each autoscaler that is due,
+/// and then waits for a watch event, a node's report, a finished worker or the next due time.
 async fn control(shared: Arc<Shared>) -> Result<Infallible, JoinError> {
     let mut queue = Queue::default();
+    // A worker takes its autoscaler's memory out of this map, and returns it when it finishes.
     let mut memories: BTreeMap<ObjectName, Memory> = BTreeMap::new();
     let mut workers: JoinSet<(ObjectName, Option<Evaluated>)> = JoinSet::new();
     // For each autoscaler, the time of the last or next evaluation that a node's report triggered.
-    let mut signalled: BTreeMap<ObjectName, Instant> = BTreeMap::new();
+    let mut triggered_at: BTreeMap<ObjectName, Instant> = BTreeMap::new();
     let range = HorizontalPodAutoscaler::resource_type().prefix(None);
     loop {
         let snapshot = shared.store.snapshot();
@@ -137,17 +138,7 @@ async fn control(shared: Arc<Shared>) -> Result<Infallible, JoinError> {
             sleep(WATCH_AGAIN).await;
             continue;
         };
-        // The first evaluations of existing autoscalers are spread over at most one period.
-        let count = u32::try_from(snapshot.count(&range)).unwrap_or(u32::MAX);
-        let period = shared.tuning.period;
-        let (warm_up, spread) = (WARM_UP.min(period), (SPREAD_EACH * count).min(period));
-        for entry in snapshot.list(&range) {
-            let name = ObjectName::new(entry.meta.namespace.clone(), entry.meta.name.clone());
-            queue.later(
-                &name,
-                Instant::now() + warm_up + spread.mul_f64(caravel_host::random::value()),
-            );
-        }
+        queue_existing(&mut queue, &snapshot, shared.tuning.period);
         drop(snapshot);
         loop {
             // Move the delayed keys that are due into the queue.
@@ -172,29 +163,57 @@ async fn control(shared: Arc<Shared>) -> Result<Infallible, JoinError> {
                     Err(_) => break,
                 },
                 names = shared.signals.next() => {
-                    // Evaluate now, or `SIGNAL_GAP` after the last evaluation that a report
-                    // triggered.
-                    let now = Instant::now();
-                    signalled.retain(|_, at| *at + SIGNAL_GAP > now);
-                    for name in names {
-                        let at = signalled.entry(name.clone());
-                        let at = at.and_modify(|at| if *at <= now { *at += SIGNAL_GAP });
-                        queue.later(&name, *at.or_insert(now));
-                    }
+                    queue_reported(&mut queue, &mut triggered_at, names);
                 }
                 Some(ended) = workers.join_next(), if !workers.is_empty() => match ended {
                     Ok((name, Some(evaluated))) => {
                         let next = Instant::now() + evaluated.next;
                         // `true` means success, so the queue adds no back-off.
                         queue.done(&name, true, Some(next), Instant::now());
-                        memories.extend(evaluated.memory.map(|memory| (name, memory)));
+                        if let Some(memory) = evaluated.memory {
+                            memories.insert(name, memory);
+                        }
                     }
+                    // The autoscaler was deleted, so it is not queued again.
                     Ok((name, None)) => queue.done(&name, true, None, Instant::now()),
                     Err(error) => return Err(error),
                 },
                 () = sleep_until(due) => {}
             }
         }
+    }
+}
+
+/// Queues the first evaluations of the existing autoscalers, spread over at most one `period`.
+fn queue_existing(queue: &mut Queue, snapshot: &Snapshot, period: Duration) {
+    let range = HorizontalPodAutoscaler::resource_type().prefix(None);
+    let count = u32::try_from(snapshot.count(&range)).unwrap_or(u32::MAX);
+    let warm_up = WARM_UP.min(period);
+    let spread = (SPREAD_EACH * count).min(period);
+    for entry in snapshot.list(&range) {
+        let name = ObjectName::new(entry.meta.namespace.clone(), entry.meta.name.clone());
+        let due = Instant::now() + warm_up + spread.mul_f64(caravel_host::random::value());
+        queue.later(&name, due);
+    }
+}
+
+/// Queues the autoscalers whose load a node has reported, each at most once per [`SIGNAL_GAP`]. A
+/// report at 0 s triggers an evaluation at once. Reports at 0.3 s and 0.6 s then share one at 1 s.
+fn queue_reported(
+    queue: &mut Queue,
+    triggered_at: &mut BTreeMap<ObjectName, Instant>,
+    names: impl IntoIterator<Item = ObjectName>,
+) {
+    let now = Instant::now();
+    triggered_at.retain(|_, at| *at + SIGNAL_GAP > now);
+    for name in names {
+        let due = match triggered_at.get(&name) {
+            None => now,
+            Some(&last) if last <= now => last + SIGNAL_GAP,
+            Some(&scheduled) => scheduled,
+        };
+        queue.later(&name, due);
+        triggered_at.insert(name, due);
     }
 }
 
@@ -213,6 +232,7 @@ fn needs_evaluation(event: &Event) -> bool {
 
 /// The state to keep after an evaluation, and the delay until the next one.
 struct Evaluated {
+    /// The autoscaler's recent recommendations and rescales.
     memory: Option<Memory>,
     next: Duration,
 }
@@ -236,6 +256,13 @@ async fn evaluate_guarded(
     (name, Some(Evaluated { memory: None, next }))
 }
 
+/// Evaluates one autoscaler, in these steps:
+///
+/// 1. `observe` reads the target's scale, its pods and the metrics.
+/// 2. `decide` computes the new size, the status and the Events.
+/// 3. If the size changes, the target is rescaled.
+/// 4. [`report`] writes the status and emits the Events.
+/// 5. The delay until the next evaluation is chosen.
 async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) -> Option<Evaluated> {
     let snapshot = crate::Cluster::from(shared.store.snapshot());
     let hpa = match snapshot.get::<HorizontalPodAutoscaler>(name) {
@@ -252,8 +279,7 @@ async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) ->
             return Some(Evaluated { memory, next });
         }
     };
-    // `path` is the URL path of the target's `scale` subresource.
-    let (path, seen) = observe(
+    let (scale_path, observed) = observe(
         &*shared.api,
         &snapshot,
         name,
@@ -263,78 +289,135 @@ async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) ->
     )
     .await;
     drop(snapshot);
-    // `at` is the monotonic time. It starts at the longest stabilization window instead of at zero,
-    // so that the rescales of earlier leaders do not get negative times.
-    let (at, now) = (LONGEST_WINDOW + shared.began.elapsed(), time::now());
-    let mut memory = memory.or_else(|| {
-        let spec_replicas = seen.scale.as_ref().ok()?.spec_replicas;
-        let memory = Memory::begin(hpa.status.as_ref(), spec_replicas, at, now);
-        Some(memory.with_history(History::of(&hpa), at, now))
+    // The monotonic time starts at the longest stabilization window instead of at zero, so that the
+    // rescales of earlier leaders do not get negative times.
+    let monotonic = LONGEST_WINDOW + shared.began.elapsed();
+    let now = time::now();
+    // The first evaluation rebuilds the memory from the autoscaler's status and annotation.
+    let mut lasting_memory = memory.or_else(|| {
+        let spec_replicas = observed.scale.as_ref().ok()?.spec_replicas;
+        let memory = Memory::begin(hpa.status.as_ref(), spec_replicas, monotonic, now);
+        Some(memory.with_history(History::of(&hpa), monotonic, now))
     });
     // A memory cannot be created until the scale has been read. Use a temporary one until then.
-    let mut unused = Memory::default();
-    let kept = memory.as_mut().unwrap_or(&mut unused);
-    let mut decision = decide(&seen, kept, &shared.tuning, at, now);
-    let target = (
-        name.namespace.as_str(),
-        hpa.spec.scale_target_ref.name.as_str(),
-    );
-    if let (Some(path), Some(rescale)) = (&path, decision.rescale.clone()) {
-        if let Ok(pods) = &seen.pods
-            && rescale.to < rescale.from
-        {
-            // Record which pods have load, so that the scale-down deletes idle pods first.
-            shared.signals.busy_pods.record_load(pods, &decision.loaded);
-        }
-        // Before scaling to zero, write the `ScaledToZero` condition. In the opposite order, if the
-        // leader failed between the two writes, the next leader could assume that a user had scaled
-        // the target to zero, and would never wake the target. `rescale` also annotates the target,
-        // but some kinds of target do not store that annotation.
-        let result = match rescale.to {
-            0 => write_status(shared, &hpa, &decision, &kept.history).await,
-            _ => Ok(()),
+    let mut temporary_memory = Memory::default();
+    let memory = lasting_memory.as_mut().unwrap_or(&mut temporary_memory);
+    let mut decision = decide(&observed, memory, &shared.tuning, monotonic, now);
+    if let Some(path) = &scale_path {
+        let target = Target {
+            scale_path: path,
+            namespace: &name.namespace,
+            name: &hpa.spec.scale_target_ref.name,
         };
-        let result = match result {
-            Ok(()) => {
-                api::rescale(&*shared.api, shared.epoch, path, target, rescale.to, None).await
+        if let Some(rescale) = decision.rescale.clone() {
+            let history = &memory.history;
+            let result =
+                apply_rescale(shared, &target, &observed, &decision, &rescale, history).await;
+            if result.is_ok() {
+                tracing::info!(autoscaler = %name, from = rescale.from, to = rescale.to, why = rescale.why, "rescaled");
+                memory.changed(monotonic, rescale.to - rescale.from);
+                memory.history.add(now, rescale.to - rescale.from);
             }
-            failed => failed,
-        };
-        if result.is_ok() {
-            tracing::info!(autoscaler = %name, from = rescale.from, to = rescale.to, why = rescale.why, "rescaled");
-            kept.changed(at, rescale.to - rescale.from);
-            kept.history.add(now, rescale.to - rescale.from);
-        }
-        decision.record_rescale(result.map_err(|error| error.to_string()));
-    } else if let (Some(path), Ok(scale)) = (&path, &seen.scale) {
-        // Restore the target's `caravel.io/autoscaled-to-zero` annotation if it is missing. Release
-        // 0.4 did not write it, and `kubectl replace` removes it. `has_annotated` limits this to
-        // one successful write, because some targets drop the annotation.
-        let lacks_annotation = scale.spec_replicas == 0
-            && !scale.is_autoscaled_to_zero
-            && status::is_scaled_to_zero(&hpa);
-        kept.has_annotated &= lacks_annotation;
-        if lacks_annotation && !kept.has_annotated {
-            let version = scale.resource_version.as_deref();
-            let written = api::rescale(&*shared.api, shared.epoch, path, target, 0, version).await;
-            kept.has_annotated = written.is_ok();
+            decision.record_rescale(result.map_err(|error| error.to_string()));
+        } else {
+            restore_annotation(shared, &target, &observed, memory).await;
         }
     }
     shared.timelines.record(&hpa, &decision, now.as_second());
-    report(shared, &hpa, &decision, &kept.history).await;
-    let is_growing = decision
-        .rescale
-        .as_ref()
-        .is_some_and(|rescale| rescale.to > 0);
-    // A sleeping target that has requests waiting, or is being scaled up, is checked again soon.
-    let next = if kept.draining.is_some() {
+    report(shared, &hpa, &decision, &memory.history).await;
+    let rescale = decision.rescale.as_ref();
+    let wants_replicas = rescale.is_some_and(|rescale| rescale.to > 0);
+    let next = if memory.draining.is_some() {
+        // The last pod is stopped only after a short wait. Scale to zero as soon as that is over.
         DRAIN
-    } else if decision.sleep.is_asleep && (shared.signals.is_in_use(name) || is_growing) {
+    } else if decision.sleep.is_asleep && (shared.signals.is_in_use(name) || wants_replicas) {
+        // The target is being woken from zero replicas, so check again soon.
         SIGNAL_GAP
     } else {
-        next_delay(&seen, shared.tuning.period, clock::now())
+        next_delay(&observed, shared.tuning.period, clock::now())
     };
-    Some(Evaluated { memory, next })
+    Some(Evaluated {
+        memory: lasting_memory,
+        next,
+    })
+}
+
+/// The workload that an autoscaler scales.
+struct Target<'a> {
+    /// The URL path of its `scale` subresource.
+    scale_path: &'a str,
+    namespace: &'a str,
+    name: &'a str,
+}
+
+impl Target<'_> {
+    /// Sets the number of replicas. A scale of 0 also gets the annotation
+    /// `caravel.io/autoscaled-to-zero`.
+    async fn scale_to(
+        &self,
+        shared: &Shared,
+        replicas: i32,
+        resource_version: Option<&str>,
+    ) -> Result<(), ApiError> {
+        let name = (self.namespace, self.name);
+        api::rescale(
+            &*shared.api,
+            shared.epoch,
+            self.scale_path,
+            name,
+            replicas,
+            resource_version,
+        )
+        .await
+    }
+}
+
+async fn apply_rescale(
+    shared: &Shared,
+    target: &Target<'_>,
+    observed: &Observed,
+    decision: &Decision,
+    rescale: &Rescale,
+    history: &History,
+) -> Result<(), ApiError> {
+    if let Ok(pods) = &observed.pods
+        && rescale.to < rescale.from
+    {
+        // Record which pods have load, so that the scale-down deletes idle pods first.
+        shared.signals.busy_pods.record_load(pods, &decision.loaded);
+    }
+    if rescale.to == 0 {
+        // Write the `ScaledToZero` condition first. In the opposite order, if the leader failed
+        // between the two writes, the next leader could assume that a user had scaled the target
+        // to zero, and would never wake it. The target's annotation is not enough, because some
+        // kinds of target do not store it.
+        write_status(shared, &observed.hpa, decision, history).await?;
+    }
+    target.scale_to(shared, rescale.to, None).await
+}
+
+/// Restores the target's `caravel.io/autoscaled-to-zero` annotation if it is missing. Release 0.4
+/// did not write it, and `kubectl replace` removes it. Some targets drop the annotation, so one
+/// successful write is not repeated.
+async fn restore_annotation(
+    shared: &Shared,
+    target: &Target<'_>,
+    observed: &Observed,
+    memory: &mut Memory,
+) {
+    let Ok(scale) = &observed.scale else {
+        return;
+    };
+    let lacks_annotation = scale.spec_replicas == 0
+        && !scale.is_autoscaled_to_zero
+        && status::is_scaled_to_zero(&observed.hpa);
+    if !lacks_annotation {
+        // Allow another write if the annotation is lost later.
+        memory.has_annotated = false;
+    } else if !memory.has_annotated {
+        let version = scale.resource_version.as_deref();
+        memory.has_annotated = target.scale_to(shared, 0, version).await.is_ok();
+    }
 }
 
 /// Emits the decision's Events, and writes the status if it has changed.
@@ -383,8 +466,9 @@ async fn write_status(
     };
     let mut new = (*newest).clone();
     // Each `store` writes one annotation, and returns whether that changed it.
-    let annotations_changed = history.store(&mut new) | decision.sleep.store(&mut new);
-    if !annotations_changed && status::has_status(&newest, decision.status()) {
+    let history_changed = history.store(&mut new);
+    let sleep_changed = decision.sleep.store(&mut new);
+    if !history_changed && !sleep_changed && status::has_status(&newest, decision.status()) {
         return Ok(());
     }
     new.status = Some(decision.status().clone());
@@ -401,11 +485,17 @@ async fn write_status(
 /// sample is renewed, so that a new sample is used at once and not up to a period later. Nodes
 /// measure at different times, so the delay is at least a third of a period. Without pod samples it
 /// is one period. Jitter keeps the autoscalers from being evaluated all at once.
-fn next_delay(seen: &Observed, period: Duration, now: Timestamp) -> Duration {
-    let samples = seen.readings.iter().filter_map(|reading| match reading {
-        Ok(Reading::Pods(samples)) => Some(samples.values()),
-        _ => None,
-    });
+///
+/// With a period of 15 s, an oldest sample of 4 s gives 11 s, and one of 13 s gives the minimum of
+/// 5 s. The jitter adds 0.3 to 1.2 s.
+fn next_delay(observed: &Observed, period: Duration, now: Timestamp) -> Duration {
+    let samples = observed
+        .readings
+        .iter()
+        .filter_map(|reading| match reading {
+            Ok(Reading::Pods(samples)) => Some(samples.values()),
+            _ => None,
+        });
     let ages = samples
         .flatten()
         .filter_map(|sample| Duration::try_from(now.duration_since(sample.at)).ok());

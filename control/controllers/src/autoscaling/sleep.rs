@@ -37,6 +37,7 @@ use crate::workload::pods::is_active;
 pub const DRAIN: Duration = Duration::from_secs(2);
 const MAX_SERVICES: usize = 100;
 
+/// Indexes autoscalers by the names of the Services in their annotation.
 pub(super) static BY_SERVICE: Index<HorizontalPodAutoscaler> =
     Index::new(|hpa| Sleep::of(hpa).services);
 
@@ -86,11 +87,10 @@ impl Sleep {
 /// list the Service, the Service is asleep only if all of those autoscalers say so.
 pub fn state_of(cluster: &Cluster, service: &ObjectName) -> Option<&'static str> {
     let autoscalers = cluster.lookup(&BY_SERVICE, Some(&service.namespace), &service.name);
-    let states =
-        decoded::<HorizontalPodAutoscaler, _>(autoscalers).map(|hpa| Sleep::of(&hpa).is_asleep);
-    states
-        .min()
-        .map(|is_asleep| if is_asleep { ASLEEP } else { AWAKE })
+    let all_asleep = decoded::<HorizontalPodAutoscaler, _>(autoscalers)
+        .map(|hpa| Sleep::of(&hpa).is_asleep)
+        .reduce(|so_far, is_asleep| so_far && is_asleep)?;
+    Some(if all_asleep { ASLEEP } else { AWAKE })
 }
 
 /// Returns the Services whose [`state_of`] may differ after this change to an autoscaler.
@@ -114,42 +114,46 @@ pub(super) fn services(
     hpa: &HorizontalPodAutoscaler,
     selector: Option<&Selector>,
 ) -> Vec<String> {
-    let up = hpa
+    let scale_up = hpa
         .spec
         .behavior
         .as_ref()
         .and_then(|behavior| behavior.scale_up.as_ref());
-    let never_grows = up.is_some_and(|up| up.select_policy.as_deref() == Some("Disabled"));
+    let never_grows =
+        scale_up.is_some_and(|rules| rules.select_policy.as_deref() == Some("Disabled"));
     if hpa.spec.min_replicas != Some(0) || never_grows {
         return Vec::new();
     }
     let namespace = hpa.metadata.namespace.clone().unwrap_or_default();
-    let target = target(cluster, &namespace, hpa);
+    let target = read_target(cluster, &namespace, hpa);
     let Some(selector) = selector else {
-        // Keep the stored Services, so that a transient failure does not make the proxies reject held requests.
-        return target.map(|_| Sleep::of(hpa).services).unwrap_or_default();
+        if target.is_none() {
+            return Vec::new();
+        }
+        // Keep the stored Services, so that a transient failure does not make the proxies reject
+        // held requests.
+        return Sleep::of(hpa).services;
     };
-    let template = target.and_then(|target| {
-        serde_json::from_value(target.pointer("/spec/template/metadata/labels")?.clone()).ok()
+    let template_labels = target.and_then(|target| {
+        let labels = target.pointer("/spec/template/metadata/labels")?;
+        serde_json::from_value(labels.clone()).ok()
     });
     // The metadata that a pod of the target would have. The target may have no pod right now.
     let pod = Meta {
-        labels: template.unwrap_or_else(|| required_labels(selector)).into(),
+        labels: template_labels
+            .unwrap_or_else(|| required_labels(selector))
+            .into(),
         namespace,
         ..Meta::default()
     };
     let has_no_other_pods = |name: &ObjectName| {
-        cluster
-            .get::<Service>(name)
-            .ok()
-            .flatten()
-            .is_some_and(|service| {
-                let of_service = service.selector();
-                let others = cluster.select::<Pod>(&pod.namespace, &of_service);
-                let others = others.filter(|other| !selector.matches(&other.meta.labels));
-                !decoded::<Pod, _>(others)
-                    .any(|other| is_active(&other) && offers_port(&other, &service))
-            })
+        let Ok(Some(service)) = cluster.get::<Service>(name) else {
+            return false;
+        };
+        let service_selector = service.selector();
+        let selected = cluster.select::<Pod>(&pod.namespace, &service_selector);
+        let others = selected.filter(|other| !selector.matches(&other.meta.labels));
+        !decoded::<Pod, _>(others).any(|other| is_active(&other) && offers_port(&other, &service))
     };
     let names = selecting::<Service>(cluster, &pod)
         .into_iter()
@@ -161,13 +165,15 @@ pub(super) fn services(
 }
 
 /// Reads the autoscaler's target from the store, as JSON.
-fn target(cluster: &Cluster, namespace: &str, hpa: &HorizontalPodAutoscaler) -> Option<Value> {
-    let (target, catalog) = (&hpa.spec.scale_target_ref, cluster.catalog());
-    let (group, _) = caravel_api::kinds::split_api_version(target.api_version.as_deref()?);
-    let kind = catalog
+fn read_target(cluster: &Cluster, namespace: &str, hpa: &HorizontalPodAutoscaler) -> Option<Value> {
+    let reference = &hpa.spec.scale_target_ref;
+    let catalog = cluster.catalog();
+    let (group, _) = caravel_api::kinds::split_api_version(reference.api_version.as_deref()?);
+    let resource_type = catalog
         .stored()
-        .find(|kind| kind.group == group && kind.kind == target.kind)?;
-    serde_json::from_slice(&cluster.entry(&kind.key(namespace, &target.name))?.json).ok()
+        .find(|stored| stored.group == group && stored.kind == reference.kind)?;
+    let key = resource_type.key(namespace, &reference.name);
+    serde_json::from_slice(&cluster.entry(&key)?.json).ok()
 }
 
 /// The labels that a selector requires. They stand in for the template's labels if a custom resource has no pod
@@ -196,7 +202,8 @@ mod tests {
         let sleep = Sleep::new(vec!["api".into(), "web".into()], true);
         assert_eq!(Sleep::of(&stored), sleep);
         let mut hpa = HorizontalPodAutoscaler::default();
-        assert!(sleep.store(&mut hpa) && !sleep.store(&mut hpa));
+        assert!(sleep.store(&mut hpa));
+        assert!(!sleep.store(&mut hpa), "storing it again changes nothing");
         assert_eq!(hpa.metadata.annotations, stored.metadata.annotations);
         assert!(Sleep::default().store(&mut hpa));
         assert_eq!(annotation(&hpa.metadata, SCALE_TO_ZERO), None);

@@ -89,15 +89,15 @@ impl Draft {
         self.condition(SCALED_TO_ZERO, is_true, reason, message);
     }
 
-    /// Records the current replica count and metrics. `to` is the desired replica count, or `None`
-    /// if no count was decided and applied.
-    pub fn set_observed(&mut self, current: i32, to: Option<i32>, metrics: Vec<MetricStatus>) {
+    /// Records the current replica count and metrics. `desired` is `None` if no replica count was
+    /// decided and applied.
+    pub fn set_observed(&mut self, current: i32, desired: Option<i32>, metrics: Vec<MetricStatus>) {
         self.status.current_replicas = (current != 0).then_some(current);
         self.status.current_metrics = (!metrics.is_empty()).then_some(metrics);
         self.status.observed_generation = self.generation;
-        if let Some(to) = to {
-            self.status.desired_replicas = to;
-            if to != current {
+        if let Some(desired) = desired {
+            self.status.desired_replicas = desired;
+            if desired != current {
                 self.status.last_scale_time = Some(time::time(self.now));
             }
         }

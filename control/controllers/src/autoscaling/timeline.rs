@@ -64,7 +64,7 @@ impl Points {
         while self
             .0
             .back()
-            .is_some_and(|last| last.0 / STEP_SECONDS >= at / STEP_SECONDS)
+            .is_some_and(|(last_at, ..)| last_at / STEP_SECONDS >= at / STEP_SECONDS)
         {
             self.0.pop_back();
         }
@@ -129,9 +129,12 @@ impl Timeline {
     ) {
         let current = status.current_replicas.unwrap_or(0);
         // `desiredReplicas` is zero until a metric could be read.
-        let desired = Some(status.desired_replicas).filter(|desired| *desired > 0);
-        self.replicas
-            .push(at, current as f32, desired.unwrap_or(current) as f32);
+        let desired = if status.desired_replicas > 0 {
+            status.desired_replicas
+        } else {
+            current
+        };
+        self.replicas.push(at, current as f32, desired as f32);
         let mut previous_metrics = std::mem::take(&mut self.metrics);
         let specs = hpa.spec.metrics.iter().flatten().take(MAX_METRICS);
         for (index, spec) in specs.enumerate() {

@@ -4,15 +4,16 @@
 //! cannot start the same run a second time. After missed runs, only the latest is started, and only
 //! within `startingDeadlineSeconds`.
 //!
-//! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order. An
-//! `Outline` is a copy of an object without its large fields.
+//! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order. A
+//! [`Planner`] builds it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use caravel_api::cron::{self, Schedule};
 use caravel_api::{Kind, ObjectMetaExt, ObjectName, Uid, time};
 use caravel_store::{Entry, Undecodable};
 use jiff::Timestamp;
+use jiff::tz::TimeZone;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, Job};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
@@ -53,10 +54,13 @@ const TOO_MANY_MISSED_RUNS: i64 = 100;
 /// time is ignored: either the clock that wrote it or this server's clock is wrong. Upstream would
 /// start no Job until that time.
 const MAX_FUTURE_SECONDS: i64 = 86_400;
+/// If the time of the last run is ignored, only the runs within this many seconds are started.
+const CATCH_UP_SECONDS: i64 = 59;
 
 /// A CronJob, its Jobs, and the status and plan that this reconcile builds.
-struct Cron<'a> {
-    object: &'a CronJob,
+struct Planner<'a> {
+    cron_job: &'a CronJob,
+    /// The Jobs without their large fields, by start time. Those that have not started come last.
     jobs: Vec<Outline<Job>>,
     status: CronJobStatus,
     now: Timestamp,
@@ -68,17 +72,44 @@ fn reconcile(
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
-    let Some(object) = cluster.get::<CronJob>(key)? else {
+    let Some(cron_job) = cluster.get::<CronJob>(key)? else {
         return Ok(Plan::nothing());
     };
-    let mut cron = Cron {
-        jobs: jobs_of(cluster, &object),
-        status: object.status.clone().unwrap_or_default(),
-        object: &object,
+    let mut planner = Planner {
+        jobs: jobs_of(cluster, &cron_job),
+        status: cron_job.status.clone().unwrap_or_default(),
+        cron_job: &cron_job,
         now: context.now,
         plan: Plan::nothing(),
     };
-    cron.jobs.sort_by_cached_key(|job| {
+    planner.sync_status();
+    planner.trim_history();
+    let is_deleting =
+        cron_job.metadata.deletion_timestamp.is_some() || !is_active(cluster, &key.namespace);
+    if !is_deleting && cron_job.spec.suspend != Some(true) {
+        planner.follow_schedule(cluster);
+    }
+    Ok(planner.into_plan())
+}
+
+/// The Jobs that the CronJob controls, including those that it did not create, by start time.
+fn jobs_of(cluster: &Cluster, cron_job: &CronJob) -> Vec<Outline<Job>> {
+    let cron_job_uid = cron_job.metadata.uid();
+    let mut jobs: Vec<Outline<Job>> = OwnerId::from(&cron_job.metadata)
+        .entries::<Job>(cluster)
+        .filter(|entry| {
+            entry
+                .meta
+                .controller()
+                .is_some_and(|owner| owner.uid == cron_job_uid)
+        })
+        .filter_map(|entry| {
+            Outline::of(entry)
+                .ok()
+                .or_else(|| stand_in_if_active(cron_job, entry))
+        })
+        .collect();
+    jobs.sort_by_cached_key(|job| {
         let started = job
             .status
             .as_ref()
@@ -88,43 +119,17 @@ fn reconcile(
             job.metadata.name.clone(),
         )
     });
-    cron.sync_status();
-    cron.clean_up();
-    let is_deleting =
-        object.metadata.deletion_timestamp.is_some() || !is_active(cluster, &key.namespace);
-    if !is_deleting && object.spec.suspend != Some(true) {
-        cron.start(cluster);
-    }
-    Ok(cron.finish())
-}
-
-/// The Jobs that the CronJob controls, including those that it did not create.
-fn jobs_of(cluster: &Cluster, cron: &CronJob) -> Vec<Outline<Job>> {
-    let uid = cron.metadata.uid();
-    OwnerId::from(&cron.metadata)
-        .entries::<Job>(cluster)
-        .filter(|entry| {
-            entry
-                .meta
-                .controller()
-                .is_some_and(|owner| owner.uid == uid)
-        })
-        .filter_map(|entry| {
-            Outline::of(entry)
-                .ok()
-                .or_else(|| stand_in_if_active(cron, entry))
-        })
-        .collect()
+    jobs
 }
 
 /// Returns a stand-in for a Job that cannot be decoded, if `status.active` lists the Job. The
 /// stand-in counts as running, so that the concurrency policy still holds.
-fn stand_in_if_active(cron: &CronJob, entry: &Entry) -> Option<Outline<Job>> {
-    let mut active = cron.status.as_ref()?.active.iter().flatten();
+fn stand_in_if_active(cron_job: &CronJob, entry: &Entry) -> Option<Outline<Job>> {
+    let mut active = cron_job.status.as_ref()?.active.iter().flatten();
     let listed = active.find(|listed| listed.uid.as_deref() == Some(entry.meta.uid.as_str()))?;
     let metadata = ObjectMeta {
         name: Some(entry.meta.name.clone()),
-        namespace: cron.metadata.namespace.clone(),
+        namespace: cron_job.metadata.namespace.clone(),
         uid: listed.uid.clone(),
         ..ObjectMeta::default()
     };
@@ -149,19 +154,27 @@ fn scheduled_time(job: &Job) -> Option<Timestamp> {
         .ok()
 }
 
-impl Cron<'_> {
-    /// Adds an Event about the CronJob to the plan.
-    fn emit(&mut self, warning: bool, reason: &str, message: String) {
-        let about = reference(self.object);
-        self.plan.push(Action::Emit(EventRecord {
-            warning,
-            ..EventRecord::normal(about, IDENTITY, reason, message)
-        }));
+impl Planner<'_> {
+    /// Adds a Normal Event about the CronJob to the plan.
+    fn inform(&mut self, reason: &str, message: String) {
+        let event = EventRecord::normal(reference(self.cron_job), IDENTITY, reason, message);
+        self.plan.push(Action::Emit(event));
+    }
+
+    /// Adds a Warning Event about the CronJob to the plan.
+    fn warn(&mut self, reason: &str, message: String) {
+        let event = EventRecord::warning(reference(self.cron_job), IDENTITY, reason, message);
+        self.plan.push(Action::Emit(event));
+    }
+
+    /// Whether a stored time is not so far in the future that it must be ignored.
+    fn is_plausible(&self, stored: Timestamp) -> bool {
+        stored <= time::after(self.now, MAX_FUTURE_SECONDS)
     }
 
     /// The time of the last run, or else of the CronJob's creation.
     fn last_run_or_creation(&self) -> Timestamp {
-        let created = self.object.metadata.creation_timestamp.as_ref();
+        let created = self.cron_job.metadata.creation_timestamp.as_ref();
         let last = self.status.last_schedule_time.as_ref().or(created);
         last.map_or(self.now, |time| time.0)
     }
@@ -169,9 +182,12 @@ impl Cron<'_> {
     /// The time after which scheduled runs have yet to be started. That is normally the time of the
     /// last run. If that time is far in the future, only the runs of the last minute are started.
     fn due_after(&self) -> Timestamp {
-        let stored = Some(self.last_run_or_creation())
-            .filter(|stored| *stored <= time::after(self.now, MAX_FUTURE_SECONDS));
-        stored.unwrap_or_else(|| time::after(self.now, -59))
+        let stored = self.last_run_or_creation();
+        if self.is_plausible(stored) {
+            stored
+        } else {
+            time::after(self.now, -CATCH_UP_SECONDS)
+        }
     }
 
     /// The UIDs in `status.active`.
@@ -182,105 +198,113 @@ impl Cron<'_> {
 
     /// Updates the status from the Jobs that exist.
     fn sync_status(&mut self) {
-        let (active, mut finished_uids) = (self.active_uids(), BTreeSet::new());
-        let latest_plausible = time::after(self.now, MAX_FUTURE_SECONDS);
         // An `@every` schedule counts from the last run, so it would never fire while
         // `lastScheduleTime` is far in the future. Reset that time. Other schedules leave it as it
         // is, in case this server's clock is the wrong one.
-        if self.object.spec.schedule.contains("@every")
-            && self.last_run_or_creation() > latest_plausible
+        if self.cron_job.spec.schedule.contains("@every")
+            && !self.is_plausible(self.last_run_or_creation())
         {
             self.status.last_schedule_time = Some(time::time(self.now));
         }
+        let listed_uids = self.active_uids();
         let jobs = self.jobs.clone();
         for job in &jobs {
-            let name = job.metadata.name().to_owned();
-            let due = scheduled_time(job).filter(|due| *due <= latest_plausible);
-            // `lastScheduleTime` is derived from the existing Jobs. If it were written right after
-            // a Job's creation, a change of leader between the two writes would lose it.
-            if let Some(due) = due
-                && self
-                    .status
-                    .last_schedule_time
-                    .as_ref()
-                    .is_none_or(|last| last.0 < due || last.0 > latest_plausible)
-            {
-                self.status.last_schedule_time = Some(time::time(due));
+            let scheduled_at = scheduled_time(job).filter(|at| self.is_plausible(*at));
+            if let Some(scheduled_at) = scheduled_at {
+                self.advance_last_schedule_time(scheduled_at);
             }
-            let listed = active.contains(uid(job));
-            match conditions::finished(job) {
-                Some(condition) if listed => {
-                    finished_uids.insert(uid(job));
+            self.advance_last_successful_time(job);
+            let is_listed = listed_uids.contains(uid(job));
+            if let Some(condition) = conditions::finished(job) {
+                if is_listed {
+                    let name = job.metadata.name();
                     let message = format!("Saw completed job: {name}, status: {}", condition.type_);
-                    self.emit(false, "SawCompletedJob", message);
+                    self.inform("SawCompletedJob", message);
                 }
-                None if listed || job.metadata.deletion_timestamp.is_some() => {}
-                None if due.is_some() => {
-                    let active = self.status.active.get_or_insert_default();
-                    active.push(reference(&**job));
-                }
-                None => {
-                    let message =
-                        format!("Saw a job that the controller did not create or forgot: {name}");
-                    self.emit(true, "UnexpectedJob", message);
-                }
-                _ => {}
-            }
-            let completed = job
-                .status
-                .as_ref()
-                .and_then(|status| status.completion_time.clone());
-            let last = &mut self.status.last_successful_time;
-            if let Some(completed) = completed
-                && last.as_ref().is_none_or(|last| last.0 < completed.0)
-            {
-                *last = Some(completed);
+            } else if !is_listed && job.metadata.deletion_timestamp.is_none() {
+                self.handle_unlisted(job, scheduled_at);
             }
         }
-        let existing: BTreeSet<&str> = jobs.iter().map(|job| uid(job)).collect();
+        self.prune_active(&jobs);
+    }
+
+    /// `lastScheduleTime` is derived from the existing Jobs. If it were written right after a Job's
+    /// creation, a change of leader between the two writes would lose it.
+    fn advance_last_schedule_time(&mut self, scheduled_at: Timestamp) {
+        let last = self.status.last_schedule_time.as_ref().map(|last| last.0);
+        if last.is_none_or(|last| last < scheduled_at || !self.is_plausible(last)) {
+            self.status.last_schedule_time = Some(time::time(scheduled_at));
+        }
+    }
+
+    fn advance_last_successful_time(&mut self, job: &Job) {
+        let job_status = job.status.as_ref();
+        let Some(completed) = job_status.and_then(|status| status.completion_time.as_ref()) else {
+            return;
+        };
+        let last = &mut self.status.last_successful_time;
+        if last.as_ref().is_none_or(|last| last.0 < completed.0) {
+            *last = Some(completed.clone());
+        }
+    }
+
+    /// Handles an unfinished Job that `status.active` does not list. If this controller created the
+    /// Job, it is added. A Job without a scheduled time, as from a user, only causes a warning.
+    fn handle_unlisted(&mut self, job: &Job, scheduled_at: Option<Timestamp>) {
+        if scheduled_at.is_some() {
+            let active = self.status.active.get_or_insert_default();
+            active.push(reference(job));
+        } else {
+            let name = job.metadata.name();
+            let message = format!("Saw a job that the controller did not create or forgot: {name}");
+            self.warn("UnexpectedJob", message);
+        }
+    }
+
+    /// Removes the Jobs that have finished or no longer exist from `status.active`.
+    fn prune_active(&mut self, jobs: &[Outline<Job>]) {
+        let existing: BTreeMap<&str, &Outline<Job>> =
+            jobs.iter().map(|job| (uid(job), job)).collect();
         for listed in self.status.active.take().into_iter().flatten() {
             let listed_uid = listed.uid.as_deref().unwrap_or_default();
-            if finished_uids.contains(listed_uid) {
+            let Some(job) = existing.get(listed_uid) else {
+                let name = listed.name.unwrap_or_default();
+                self.inform("MissingJob", format!("Active job went missing: {name}"));
                 continue;
-            }
-            if existing.contains(listed_uid) {
+            };
+            if !conditions::is_finished(job) {
                 self.status.active.get_or_insert_default().push(listed);
-            } else {
-                let message = format!(
-                    "Active job went missing: {}",
-                    listed.name.unwrap_or_default()
-                );
-                self.emit(false, "MissingJob", message);
             }
         }
     }
 
     /// Deletes the oldest finished Jobs beyond the history limits.
-    fn clean_up(&mut self) {
-        let spec = &self.object.spec;
+    fn trim_history(&mut self) {
+        let spec = &self.cron_job.spec;
         for (condition_type, limit) in [
             (conditions::COMPLETE, spec.successful_jobs_history_limit),
             (conditions::FAILED, spec.failed_jobs_history_limit),
         ] {
             let Some(limit) = limit else { continue };
-            let ended = |job: &&Outline<Job>| {
-                conditions::finished(job).is_some_and(|ended| ended.type_ == condition_type)
+            let has_this_result = |job: &&Outline<Job>| {
+                conditions::finished(job).is_some_and(|condition| condition.type_ == condition_type)
             };
-            let jobs: Vec<Outline<Job>> = self.jobs.iter().filter(ended).cloned().collect();
+            let jobs: Vec<Outline<Job>> =
+                self.jobs.iter().filter(has_this_result).cloned().collect();
             let surplus = jobs
                 .len()
                 .saturating_sub(usize::try_from(limit).unwrap_or(0));
-            let deletes = jobs[..surplus]
+            let deletes: Vec<Action> = jobs[..surplus]
                 .iter()
                 .filter(|job| job.metadata.deletion_timestamp.is_none())
-                .map(|job| self.delete(job));
-            let deletes: Vec<Action> = deletes.collect();
+                .map(|job| self.deletion_of(job))
+                .collect();
             // A refused deletion must not stop the later actions of the plan.
             self.plan.isolate(deletes);
         }
     }
 
-    fn delete(&self, job: &Job) -> Action {
+    fn deletion_of(&self, job: &Job) -> Action {
         let delete = Action::Delete {
             resource_type: Job::resource_type().into(),
             name: name_of(job),
@@ -292,7 +316,7 @@ impl Cron<'_> {
             note: None,
         };
         delete.with_events(WriteEvents {
-            about: reference(self.object),
+            about: reference(self.cron_job),
             // `{name}` and `{error}` are filled in later.
             on_success: ("SuccessfulDelete", "Deleted job {name}".to_owned()),
             on_failure: ("FailedDelete", "Deleted job: {error}".to_owned()),
@@ -300,66 +324,78 @@ impl Cron<'_> {
     }
 
     /// Starts the Job that is due, if any, and requeues at the next scheduled time.
-    fn start(&mut self, cluster: &Cluster) {
-        let spec = &self.object.spec;
+    fn follow_schedule(&mut self, cluster: &Cluster) {
+        let Some(timetable) = self.timetable_or_warn() else {
+            return;
+        };
+        // The next run follows the latest run that is due now, or else the last run that was
+        // started. `@every` counts from that time, not from this reconcile.
+        let since = self.due_after();
+        let last = timetable
+            .latest(since, self.now)
+            .unwrap_or(since.min(self.now));
+        let Some(next) = timetable.next(last) else {
+            let schedule = &self.cron_job.spec.schedule;
+            let message = format!("invalid schedule: {schedule} : it never fires");
+            self.warn("InvalidSchedule", message);
+            return;
+        };
+        // Reconcile again at the next run.
+        self.plan.again(next);
+        if let Some(due) = self.latest_due_run(&timetable) {
+            self.start_job(cluster, due);
+        }
+    }
+
+    /// The CronJob's schedule in its time zone. If either is invalid, this emits a warning.
+    fn timetable_or_warn(&mut self) -> Option<Timetable> {
+        let spec = &self.cron_job.spec;
         let schedule = match Schedule::parse(&spec.schedule) {
             Ok(schedule) => schedule,
             Err(error) => {
                 let message = format!("unparseable schedule: {:?} : {error}", spec.schedule);
-                return self.emit(true, "UnparseableSchedule", message);
+                self.warn("UnparseableSchedule", message);
+                return None;
             }
         };
-        let schedule = match spec
-            .time_zone
-            .as_deref()
-            .map(|name| (name, cron::zone(name)))
-        {
-            None => Timetable::new(&spec.schedule, schedule, jiff::tz::TimeZone::UTC),
-            Some((_, Some(zone))) => Timetable::new(&spec.schedule, schedule, zone),
-            Some((name, None)) => {
-                let message = format!("invalid timeZone: {name:?}: unknown time zone {name}");
-                return self.emit(true, "UnknownTimeZone", message);
-            }
+        let Some(name) = spec.time_zone.as_deref() else {
+            return Some(Timetable::new(&spec.schedule, schedule, TimeZone::UTC));
         };
-        // `@every` counts from the last scheduled time, not from this reconcile.
-        let last = self.due_after();
-        let last = schedule
-            .latest(last, self.now)
-            .unwrap_or(last.min(self.now));
-        let Some(next) = schedule.next(last) else {
-            let message = format!("invalid schedule: {} : it never fires", spec.schedule);
-            return self.emit(true, "InvalidSchedule", message);
+        let Some(zone) = cron::zone(name) else {
+            let message = format!("invalid timeZone: {name:?}: unknown time zone {name}");
+            self.warn("UnknownTimeZone", message);
+            return None;
         };
-        // Reconcile again at the next run.
-        self.plan.again(next);
-        if let Some(due) = self.latest_due_run(&schedule) {
-            self.start_due(cluster, due);
-        }
+        Some(Timetable::new(&spec.schedule, schedule, zone))
     }
 
-    /// The latest scheduled time for which no Job was started, unless its starting deadline has passed.
-    fn latest_due_run(&mut self, schedule: &Timetable) -> Option<Timestamp> {
+    /// The latest scheduled time for which no Job was started, unless its starting deadline has
+    /// passed. It also warns of missed runs.
+    fn latest_due_run(&mut self, timetable: &Timetable) -> Option<Timestamp> {
         let since = self.due_after();
-        let due = schedule.latest(since, self.now)?;
-        let deadline = self.object.spec.starting_deadline_seconds;
+        let due = timetable.latest(since, self.now)?;
+        let deadline = self.cron_job.spec.starting_deadline_seconds;
         if deadline.is_some_and(|seconds| time::after(due, seconds) < self.now) {
-            let due = due.strftime("%a, %d %b %Y %H:%M:%S %z");
-            let message = format!("Missed scheduled time to start a job: {due}");
-            self.emit(true, "MissSchedule", message);
+            let date = due.strftime("%a, %d %b %Y %H:%M:%S %z");
+            let message = format!("Missed scheduled time to start a job: {date}");
+            self.warn("MissSchedule", message);
             return None;
         }
         // Estimate the number of missed runs from the length of the first interval.
-        let first = schedule.next(since)?;
-        let interval = schedule.next(first)?.as_second() - first.as_second();
-        if (due.as_second() - first.as_second()) / interval.max(1) >= TOO_MANY_MISSED_RUNS {
+        let first = timetable.next(since)?;
+        let interval = timetable.next(first)?.as_second() - first.as_second();
+        let missed_runs = (due.as_second() - first.as_second()) / interval.max(1);
+        if missed_runs >= TOO_MANY_MISSED_RUNS {
             let message = "too many missed start times. Set or decrease .spec.startingDeadlineSeconds or check clock skew";
-            self.emit(true, "TooManyMissedTimes", message.to_owned());
+            self.warn("TooManyMissedTimes", message.to_owned());
         }
         Some(due)
     }
 
-    fn start_due(&mut self, cluster: &Cluster, due: Timestamp) {
-        let job = self.job(due);
+    /// Creates the Job for the scheduled time `due`, as the concurrency policy allows. The status
+    /// lists that Job only after the next reconcile has seen it.
+    fn start_job(&mut self, cluster: &Cluster, due: Timestamp) {
+        let job = self.build_job(due);
         let name = name_of(&job);
         if cluster
             .entry(&Job::resource_type().key(&name.namespace, &name.name))
@@ -370,18 +406,16 @@ impl Cron<'_> {
             return;
         }
         let active = self.status.active.clone().unwrap_or_default();
-        match self.object.spec.concurrency_policy.as_deref() {
+        match self.cron_job.spec.concurrency_policy.as_deref() {
             Some("Forbid") if !active.is_empty() => {
                 let message = "Not starting job because prior execution is running and concurrency policy is Forbid";
-                return self.emit(false, "JobAlreadyActive", message.to_owned());
+                self.inform("JobAlreadyActive", message.to_owned());
+                return;
             }
             Some("Replace") => {
                 let listed = self.active_uids();
-                let running = |job: &&Outline<Job>| listed.contains(uid(job));
-                let running: Vec<Outline<Job>> =
-                    self.jobs.iter().filter(running).cloned().collect();
-                for job in running {
-                    let delete = self.delete(&job);
+                for running in self.jobs.iter().filter(|job| listed.contains(uid(job))) {
+                    let delete = self.deletion_of(running);
                     self.plan.push(delete);
                 }
                 self.status.active = None;
@@ -390,19 +424,19 @@ impl Cron<'_> {
         }
         self.plan
             .push(Action::create(&job).with_events(WriteEvents {
-                about: reference(self.object),
+                about: reference(self.cron_job),
                 on_success: ("SuccessfulCreate", "Created job {name}".to_owned()),
                 on_failure: ("FailedCreate", "Error creating job: {error}".to_owned()),
             }));
     }
 
     /// Builds the Job for a scheduled time. Its name contains the minute, so a CronJob starts at most one Job a minute.
-    fn job(&self, due: Timestamp) -> Job {
-        let metadata = &self.object.metadata;
-        let template = self.object.spec.job_template.clone();
+    fn build_job(&self, due: Timestamp) -> Job {
+        let metadata = &self.cron_job.metadata;
+        let template = self.cron_job.spec.job_template.clone();
         let template_metadata = template.metadata.unwrap_or_default();
-        let zone = self.object.spec.time_zone.as_deref().and_then(cron::zone);
-        let local = due.to_zoned(zone.unwrap_or(jiff::tz::TimeZone::UTC));
+        let zone = self.cron_job.spec.time_zone.as_deref().and_then(cron::zone);
+        let local = due.to_zoned(zone.unwrap_or(TimeZone::UTC));
         let scheduled_at = if local.offset().is_zero() {
             time::rfc3339(due)
         } else {
@@ -417,7 +451,7 @@ impl Cron<'_> {
                 namespace: metadata.namespace.clone(),
                 labels: template_metadata.labels,
                 annotations: Some(annotations),
-                owner_references: Some(vec![adoption::controller_reference(self.object)]),
+                owner_references: Some(vec![adoption::controller_reference(self.cron_job)]),
                 ..ObjectMeta::default()
             },
             spec: template.spec,
@@ -425,15 +459,16 @@ impl Cron<'_> {
         }
     }
 
-    fn finish(mut self) -> Plan {
+    /// Completes the plan with the status update, if the status has changed.
+    fn into_plan(mut self) -> Plan {
         let active = self.status.active.take();
         self.status.active = active.filter(|active| !active.is_empty());
-        if self.object.status.as_ref() != Some(&self.status) {
-            let mut object = self.object.clone();
-            object.status = Some(self.status);
+        if self.cron_job.status.as_ref() != Some(&self.status) {
+            let mut updated = self.cron_job.clone();
+            updated.status = Some(self.status);
             // The status is written before the plan's other writes. It describes only what has
             // already happened, so it does not depend on them.
-            self.plan.actions.insert(0, Action::update_status(&object));
+            self.plan.actions.insert(0, Action::update_status(&updated));
         }
         self.plan
     }

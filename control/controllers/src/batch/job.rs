@@ -6,8 +6,8 @@
 //! finalizer is removed. Removing the finalizer is called *releasing* the pod.
 //!
 //! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order. A
-//! write that fails stops the rest of the plan, unless it was added as *isolated*. A `Tally` counts
-//! the pods that have succeeded or failed.
+//! write that fails stops the rest of the plan, unless it was added as *isolated*. `reconcile`
+//! finds the Job's pods, and `advance` builds the plan for them.
 
 use std::collections::BTreeMap;
 
@@ -108,11 +108,12 @@ fn reconcile(
     // Adopt the matching orphans, and disown the pods that no longer match. Any such write ends
     // this reconcile.
     let candidates = adoption::candidates::<Pod, _>(cluster, &*job, &selector);
+    let is_adoptable = |_: &Pod| true;
     let claimed = adoption::claim_with_finalizer(
         candidates,
         &*job,
         &selector,
-        |_| true,
+        is_adoptable,
         Some(member::FINALIZER),
     );
     if !claimed.actions.is_empty() {
@@ -124,7 +125,12 @@ fn reconcile(
     Ok(advance(&state, context))
 }
 
-/// Plans one step of a Job: which pods to create and delete, which to count, and whether the Job has finished.
+/// Plans the writes for a Job and its pods, in these steps:
+///
+/// 1. Count the pods that have succeeded or failed (`Tally`).
+/// 2. Decide whether the Job has a result, and which pods to create or delete (`PodChanges`).
+/// 3. Compute the new status, and find the pods to release.
+/// 4. Put the writes in order: normally the pod changes, then the status, and then the releases.
 fn advance(state: &JobWithPods<'_>, context: &ReconcileContext<'_>) -> Plan {
     let mut plan = Plan::nothing();
     let tally = Tally::of(state);
@@ -132,6 +138,7 @@ fn advance(state: &JobWithPods<'_>, context: &ReconcileContext<'_>) -> Plan {
     // it.
     let mut result = completion::decided_result(state, &tally, &mut plan);
     let pod_changes = match &result {
+        // The Job needs no more pods, so delete those that are still active.
         Some(result) => PodChanges::stop(state, result.success),
         None if state.is_deleting => PodChanges::default(),
         None => manage::decide(state, &tally, &mut plan),
@@ -139,6 +146,8 @@ fn advance(state: &JobWithPods<'_>, context: &ReconcileContext<'_>) -> Plan {
     if result.is_none() && completion::is_complete(state, &tally, pod_changes.active(state)) {
         result = Some(JobResult::completed());
     }
+
+    // Add the pods that were released earlier to the counters, and list the newly terminated ones.
     let mut status = tracking::count_released_pods(state);
     let to_release = tracking::track(&mut status, state, &tally, result.as_ref(), &pod_changes);
     let last_plan_failed = !context.last.refused.is_empty();
@@ -146,6 +155,7 @@ fn advance(state: &JobWithPods<'_>, context: &ReconcileContext<'_>) -> Plan {
     let mut events = Vec::new();
     match &result {
         Some(result) => {
+            // `Complete` or `Failed` is set only once no pod is left to stop, release or count.
             let is_finished =
                 to_release.is_empty() && pod_changes.is_empty() && tracking::is_idle(&status);
             events.extend(conditions::record_result(
@@ -168,25 +178,26 @@ fn advance(state: &JobWithPods<'_>, context: &ReconcileContext<'_>) -> Plan {
     });
 
     let (deletions, creations) = pod_changes.actions(state);
-    let mut status_writes = Vec::new();
+    // The bookkeeping is the status, then the Events, and then the releases.
+    let mut bookkeeping = Vec::new();
     if state.job.status.as_ref() != Some(&status) {
-        status_writes.push(with_status(state.job, status));
+        bookkeeping.push(with_status(state.job, status));
     }
-    status_writes.extend(event_actions);
-    // Finalizers are removed after the status is written: a pod must keep its finalizer until the status lists it.
-    status_writes.extend(to_release.iter().map(member::release));
+    bookkeeping.extend(event_actions);
+    // A pod must keep its finalizer until the status lists it.
+    bookkeeping.extend(to_release.iter().map(member::release));
     if last_plan_failed {
         // A write of the previous plan failed, and may fail again. So write the status first, where
         // that failure cannot block it. This is safe, because in this case the status counts only
         // the creations and deletions that have already happened.
-        plan.isolate(status_writes);
+        plan.isolate(bookkeeping);
         for group in deletions {
             plan.isolate(group);
         }
         plan.actions.extend(creations);
     } else {
         let changes = deletions.into_iter().flatten().chain(creations);
-        plan.actions.extend(changes.chain(status_writes));
+        plan.actions.extend(changes.chain(bookkeeping));
     }
     plan
 }

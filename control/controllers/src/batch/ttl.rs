@@ -30,15 +30,16 @@ fn reconcile(
     let Some(job) = cluster.get::<Job>(key)? else {
         return Ok(plan);
     };
+    if job.metadata.deletion_timestamp.is_some() {
+        return Ok(plan);
+    }
     let seconds = job
         .spec
         .as_ref()
         .and_then(|spec| spec.ttl_seconds_after_finished);
     let finished_at =
         conditions::finished(&job).and_then(|condition| condition.last_transition_time.as_ref());
-    let (Some(seconds), Some(finished_at), None) =
-        (seconds, finished_at, &job.metadata.deletion_timestamp)
-    else {
+    let (Some(seconds), Some(finished_at)) = (seconds, finished_at) else {
         return Ok(plan);
     };
     let expires = time::after(finished_at.0, i64::from(seconds));
@@ -82,6 +83,7 @@ mod tests {
                 "Failed",
                 "again at 2026-01-01T00:01:30Z\n",
             ),
+            // A Job with this condition has not finished yet.
             ("ttlSecondsAfterFinished: 0, ", "FailureTarget", ""),
             ("", "Complete", ""),
         ] {

@@ -38,10 +38,11 @@ fn without_job(changed: &Changed<'_>) -> Vec<ObjectName> {
         return Vec::new();
     }
     let has_job = changed.meta().controller().is_some_and(|owner| {
-        let job = Job::resource_type().key(&changed.meta().namespace, &owner.name);
-        let job = changed.cluster.entry(&job);
-        job.filter(|job| job.meta.uid == owner.uid)
-            .and_then(|job| job.decode::<Job>().ok())
+        let job_key = Job::resource_type().key(&changed.meta().namespace, &owner.name);
+        let job_entry = changed.cluster.entry(&job_key);
+        job_entry
+            .filter(|entry| entry.meta.uid == owner.uid)
+            .and_then(|entry| entry.decode::<Job>().ok())
             .is_some_and(|job| job::tracks(&job, &changed.meta().labels))
     });
     if has_job { Vec::new() } else { itself(changed) }
@@ -135,12 +136,15 @@ mod tests {
                 ],
                 finalizer_removed,
             ),
+            // The owner was an earlier Job of the same name.
             (
                 vec![pod(tracking, &other_jobs_reference), job("")],
                 finalizer_removed,
             ),
             (vec![pod(tracking, "")], finalizer_removed),
+            // Other finalizers stay.
             (vec![pod("mine.example.com/x", "")], ""),
+            // The owner is a kind of another API group.
             (
                 vec![pod(
                     tracking,

@@ -27,10 +27,16 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// Events, sorted by creation time. The first argument of the `time_index` functions is a prefix
-/// for grouping, which this index leaves empty.
-static BY_CREATION: Index<Event> =
-    Index::of_meta(|meta| vec![time_index::term("", meta.created.unwrap_or(Timestamp::MIN))]);
+/// A time index can group its objects by a prefix, which this index does not need.
+const NO_GROUP: &str = "";
+
+/// Events, sorted by creation time.
+static BY_CREATION: Index<Event> = Index::of_meta(|meta| {
+    vec![time_index::term(
+        NO_GROUP,
+        meta.created.unwrap_or(Timestamp::MIN),
+    )]
+});
 
 const MAX_DELETIONS: usize = 256;
 const PERIOD_SECONDS: i64 = 60;
@@ -42,7 +48,7 @@ fn reconcile(
 ) -> Result<Plan, Undecodable> {
     let cutoff = time::after(context.now, -context.settings.event_ttl_seconds);
     let is_expired = |entry: &&Arc<Entry>| last_seen(entry).is_none_or(|seen| seen <= cutoff);
-    let created_before_cutoff = time_index::until("", cutoff);
+    let created_before_cutoff = time_index::until(NO_GROUP, cutoff);
     let expired = cluster
         .lookup_range(
             &BY_CREATION,

@@ -52,7 +52,7 @@ const MAX_CYCLE_SEARCH: usize = 1000;
 
 /// The work queue key for a UID. The key also has the object's namespace, so that the queue is fair
 /// between namespaces.
-fn key(changed: &Changed<'_>, uid: &str) -> ObjectName {
+fn queue_key(changed: &Changed<'_>, uid: &str) -> ObjectName {
     let found = changed.cluster.by_uid(uid);
     let meta = found.as_ref().map_or(changed.meta(), |entry| &entry.meta);
     ObjectName::new(meta.namespace.clone(), uid)
@@ -64,43 +64,60 @@ fn affected_keys(changed: &Changed<'_>) -> Vec<ObjectName> {
     if meta.uid.is_empty() {
         return Vec::new();
     }
-    // A dependent whose owners all exist needs no reconcile. If an owner is deleted later, the
-    // reconcile of that owner handles the dependent.
+    let mut keys = Vec::new();
+    if changed.deleted {
+        // The object's dependents may now be garbage, and its owners may have waited for it.
+        keys.push(queue_key(changed, &meta.uid));
+        keys.extend(
+            meta.owners
+                .iter()
+                .map(|owner| queue_key(changed, &owner.uid)),
+        );
+    } else if may_have_lost_an_owner(changed) || awaits_this_controller(changed.entry) {
+        keys.push(queue_key(changed, &meta.uid));
+    }
+    // The foreground deletion of an owner may finish once this object no longer blocks it.
+    if let Some(previous) = changed.previous {
+        for owner in &previous.meta.owners {
+            if owner.block_owner_deletion && !blocks(&meta.owners, &owner.uid) {
+                keys.push(queue_key(changed, &owner.uid));
+            }
+        }
+    }
+    // Changes to Events are ignored.
+    if !keys.is_empty() && is_event(changed.entry) {
+        keys.clear();
+    }
+    keys
+}
+
+/// Whether the changed object's owners need a check. A cluster-scoped dependent is always checked.
+/// If an owner is deleted later, the reconcile of that owner handles the dependent.
+fn may_have_lost_an_owner(changed: &Changed<'_>) -> bool {
+    let meta = changed.meta();
     let is_alive = |owner: &Owner| {
         let found = changed.cluster.by_uid(&owner.uid);
         found.is_some_and(|found| {
             found.meta.namespace == meta.namespace && !found.meta.is_terminating()
         })
     };
-    let has_live_owners = meta
-        .owners
+    let is_cluster_scoped = meta.namespace.is_empty();
+    meta.owners
         .iter()
-        .all(|owner| !meta.namespace.is_empty() && is_alive(owner));
-    let mut keys = Vec::new();
-    if changed.deleted {
-        keys.push(key(changed, &meta.uid));
-        keys.extend(meta.owners.iter().map(|owner| key(changed, &owner.uid)));
-    } else if !has_live_owners
-        || (meta.is_terminating()
-            && (has_finalizer(changed.entry, FOREGROUND) || has_finalizer(changed.entry, ORPHAN)))
-    {
-        keys.push(key(changed, &meta.uid));
-    }
-    // Enqueue the owners that this object no longer blocks: their foreground deletion may now
-    // finish.
-    let before = changed.previous.map(|previous| &previous.meta.owners);
-    let unblocked = before.into_iter().flatten().filter(|old| {
-        old.block_owner_deletion
-            && !meta
-                .owners
-                .iter()
-                .any(|new| new.uid == old.uid && new.block_owner_deletion)
-    });
-    keys.extend(unblocked.map(|owner| key(changed, &owner.uid)));
-    if !keys.is_empty() && is_event(changed.entry) {
-        keys.clear();
-    }
-    keys
+        .any(|owner| is_cluster_scoped || !is_alive(owner))
+}
+
+/// Whether the object's deletion waits for a finalizer that this controller removes.
+fn awaits_this_controller(entry: &Entry) -> bool {
+    entry.meta.is_terminating()
+        && (has_finalizer(entry, FOREGROUND) || has_finalizer(entry, ORPHAN))
+}
+
+/// Whether one of a dependent's owner references blocks the deletion of the owner with this UID.
+fn blocks(references: &[Owner], owner_uid: &str) -> bool {
+    references
+        .iter()
+        .any(|owner| owner.uid == owner_uid && owner.block_owner_deletion)
 }
 
 /// When a CRD changes, enqueues the objects that refer to a missing owner of the CRD's kind. These
@@ -125,7 +142,7 @@ fn dependents_of_new_kind(changed: &Changed<'_>) -> Vec<ObjectName> {
         )
         .into_iter()
         .filter(|dependent| dependent.meta.owners.iter().any(is_missing))
-        .map(|dependent| key(changed, &dependent.meta.uid))
+        .map(|dependent| queue_key(changed, &dependent.meta.uid))
         .collect()
 }
 
@@ -139,6 +156,12 @@ fn has_finalizer(entry: &Entry, finalizer: &str) -> bool {
     entry.meta.finalizers.iter().any(|name| name == finalizer)
 }
 
+/// Handles the object whose UID is `key.name`, according to its state:
+///
+/// - If it no longer exists, [`collect_all`] checks its dependents.
+/// - If it is being deleted with the `orphan` finalizer, [`orphan_dependents`] detaches them.
+/// - If it is being deleted in the foreground, [`wait_for_dependents`] deletes them first.
+/// - Otherwise, [`collect`] checks whether the object itself has lost its owners.
 fn reconcile(
     cluster: &Cluster,
     key: &ObjectName,
@@ -199,14 +222,14 @@ fn owner_state(cluster: &Cluster, dependent: &Entry, owner: &Owner) -> OwnerStat
 fn invalid_namespace_event(cluster: &Cluster, entry: &Entry, owner: &Owner) -> Option<Action> {
     let catalog = cluster.catalog();
     let resource_type = catalog.by_key(&entry.key)?;
-    let text = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
+    let non_empty = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
     let namespace = &entry.meta.namespace;
     let about = ObjectReference {
         api_version: Some(resource_type.api_version()),
-        kind: text(&resource_type.kind),
-        namespace: text(namespace),
-        name: text(&entry.meta.name),
-        uid: text(&entry.meta.uid),
+        kind: non_empty(&resource_type.kind),
+        namespace: non_empty(namespace),
+        name: non_empty(&entry.meta.name),
+        uid: non_empty(&entry.meta.uid),
         ..ObjectReference::default()
     };
     let message = format!(
@@ -223,29 +246,34 @@ fn invalid_namespace_event(cluster: &Cluster, entry: &Entry, owner: &Owner) -> O
 
 /// Runs [`collect`] on one batch of an owner's dependents. The next batch skips the dependents
 /// whose writes failed, so that they cannot block the remaining ones.
+///
+/// For example, 3 of the first 200 deletions fail. The other 197 dependents need no more writes, so
+/// the failed ones now come first, and the next batch skips 3. After the last batch, the counter is
+/// dropped, and the skipped dependents are retried after `RETRY_SKIPPED_SECONDS`.
 fn collect_all<'a>(
     cluster: &Cluster,
     dependents: impl Iterator<Item = &'a Arc<Entry>>,
     context: &ReconcileContext<'_>,
     plan: &mut Plan,
 ) {
-    // Skip as many dependents as the previous reconcile did, plus those whose writes it failed to
-    // make (`refused`).
-    let skipped = context.last.counters.get(SKIPPED).map_or(0, |before| {
-        before.times as usize + context.last.refused.len()
-    });
-    let plans = dependents.filter_map(|dependent| {
+    // Skip as many dependents as the previous reconcile did, plus those whose writes failed in it.
+    let newly_failed = context.last.refused.len();
+    let skipped = match context.last.counters.get(SKIPPED) {
+        Some(counter) => counter.times as usize + newly_failed,
+        None => 0,
+    };
+    let actions_by_dependent = dependents.filter_map(|dependent| {
         let mut own = Plan::nothing();
         collect(cluster, dependent, &mut own);
         (!own.actions.is_empty()).then_some(own.actions)
     });
-    let batch: Vec<Vec<Action>> = plans.skip(skipped).take(BATCH).collect();
+    let batch: Vec<Vec<Action>> = actions_by_dependent.skip(skipped).take(BATCH).collect();
     if batch.len() == BATCH {
-        let position = Attempts {
+        let counter = Attempts {
             times: u32::try_from(skipped).unwrap_or(u32::MAX),
             last: context.now,
         };
-        plan.counters.insert(SKIPPED.to_owned(), position);
+        plan.counters.insert(SKIPPED.to_owned(), counter);
         // Requeue for the next batch. A deleted dependent may remain in the terminating state, and
         // that change does not enqueue its owner.
         plan.again(time::after(context.now, 1));
@@ -261,11 +289,14 @@ fn collect(cluster: &Cluster, entry: &Arc<Entry>, plan: &mut Plan) {
     if entry.meta.owners.is_empty() || entry.meta.is_terminating() {
         return;
     }
-    let (mut solid, mut waiting, mut is_unresolvable, mut stale_uids) =
-        (0, 0, false, BTreeSet::new());
+    let mut has_solid_owner = false;
+    let mut has_waiting_owner = false;
+    let mut is_unresolvable = false;
+    // The owners that are no reason to keep the object.
+    let mut stale_uids = BTreeSet::new();
     for owner in &entry.meta.owners {
         match owner_state(cluster, entry, owner) {
-            OwnerState::Solid => solid += 1,
+            OwnerState::Solid => has_solid_owner = true,
             OwnerState::Absent => {
                 stale_uids.insert(owner.uid.to_string());
             }
@@ -280,7 +311,7 @@ fn collect(cluster: &Cluster, entry: &Arc<Entry>, plan: &mut Plan) {
                 is_unresolvable = true;
             }
             OwnerState::WaitsForDependents => {
-                waiting += 1;
+                has_waiting_owner = true;
                 stale_uids.insert(owner.uid.to_string());
             }
         }
@@ -288,29 +319,39 @@ fn collect(cluster: &Cluster, entry: &Arc<Entry>, plan: &mut Plan) {
     if is_unresolvable {
         return;
     }
-    let action = match (solid, stale_uids.is_empty()) {
-        (_, true) => None,
-        (0, _) => {
-            let propagation = if has_finalizer(entry, ORPHAN) {
-                Propagation::Orphan
-            } else if has_finalizer(entry, FOREGROUND)
-                || (waiting > 0
-                    && OwnerId::of(&entry.meta)
-                        .dependents(cluster)
-                        .next()
-                        .is_some())
-            {
-                Propagation::Foreground
-            } else {
-                Propagation::Background
-            };
-            delete(cluster, entry, propagation)
-        }
-        _ => edit(cluster, entry, move |metadata| {
+    if stale_uids.is_empty() {
+        return;
+    }
+    let action = if has_solid_owner {
+        edit(cluster, entry, move |metadata| {
             remove_owners(metadata, &stale_uids)
-        }),
+        })
+    } else {
+        delete(
+            cluster,
+            entry,
+            propagation_for(cluster, entry, has_waiting_owner),
+        )
     };
     plan.actions.extend(action);
+}
+
+/// Chooses how to delete an object that has no solid owner. Its finalizers decide. Without them, an
+/// owner's foreground deletion is passed on to the object's dependents.
+fn propagation_for(cluster: &Cluster, entry: &Entry, has_waiting_owner: bool) -> Propagation {
+    let has_dependents = || {
+        OwnerId::of(&entry.meta)
+            .dependents(cluster)
+            .next()
+            .is_some()
+    };
+    if has_finalizer(entry, ORPHAN) {
+        Propagation::Orphan
+    } else if has_finalizer(entry, FOREGROUND) || (has_waiting_owner && has_dependents()) {
+        Propagation::Foreground
+    } else {
+        Propagation::Background
+    }
 }
 
 /// Removes the reference to the owner from each dependent, and then the owner's `orphan` finalizer.
@@ -353,12 +394,11 @@ fn wait_for_dependents(
     plan: &mut Plan,
 ) {
     let uid = owner.meta.uid.as_str();
-    let blocks = |dependent: &Arc<Entry>| {
-        let mut owners = dependent.meta.owners.iter();
-        !is_event(dependent) && owners.any(|owner| owner.uid == uid && owner.block_owner_deletion)
-    };
+    let is_blocking =
+        |dependent: &Arc<Entry>| !is_event(dependent) && blocks(&dependent.meta.owners, uid);
     let dependents = || OwnerId::of(&owner.meta).dependents(cluster);
-    if !dependents().any(blocks) {
+    if !dependents().any(is_blocking) {
+        // Let the owner's deletion finish. Any remaining dependents are still collected below.
         plan.isolate(edit(cluster, owner, |metadata| {
             remove_finalizer(metadata, FOREGROUND)
         }));
@@ -376,11 +416,8 @@ fn waits_for_itself(cluster: &Cluster, owner: &Entry) -> bool {
     while let Some(next) = to_visit.pop() {
         for dependent in next.dependents(cluster) {
             let meta = &dependent.meta;
-            let blocks = meta
-                .owners
-                .iter()
-                .any(|owner| owner.uid == next.uid && owner.block_owner_deletion);
-            if !blocks || !meta.is_terminating() || !has_finalizer(dependent, FOREGROUND) {
+            let is_blocking = blocks(&meta.owners, next.uid);
+            if !is_blocking || !meta.is_terminating() || !has_finalizer(dependent, FOREGROUND) {
                 continue;
             }
             if meta.uid == owner.meta.uid {

@@ -66,6 +66,12 @@ fn terminating_namespace_of(changed: &Changed<'_>) -> Vec<ObjectName> {
     }
 }
 
+/// Plans the next writes for a terminating Namespace, in these steps:
+///
+/// 1. Wait until `PAUSE_SECONDS` have passed since the deletion.
+/// 2. List the remaining objects, and report them and any failed deletion in the conditions.
+/// 3. If no object remains, remove the finalizer. Otherwise delete a batch of objects. Their
+///    deletion enqueues the Namespace again.
 fn reconcile(
     cluster: &Cluster,
     key: &ObjectName,
@@ -80,10 +86,12 @@ fn reconcile(
         .iter()
         .flat_map(|spec| spec.finalizers.iter().flatten());
     let mut plan = Plan::nothing();
-    let deleted = namespace.metadata.deletion_timestamp.as_ref();
-    let Some(deleted) = deleted.filter(|_| finalizers.clone().any(is_own_finalizer)) else {
+    let Some(deleted) = &namespace.metadata.deletion_timestamp else {
         return Ok(plan);
     };
+    if !finalizers.clone().any(is_own_finalizer) {
+        return Ok(plan);
+    }
     // `deletionTimestamp` is rounded down to a second, so one second is added to the delay. If a
     // wrong clock put the timestamp far in the future, there is no delay.
     if (context.now.as_second() - deleted.0.as_second()).abs() <= PAUSE_SECONDS {
@@ -103,28 +111,29 @@ fn reconcile(
             content.push((resource_type, entries));
         }
     }
-    // `extensions` is the action that deletes the namespace's objects in extension API servers, if
-    // the cluster has such servers.
+    // This action deletes the namespace's objects in extension API servers, if there are any such
+    // servers.
     let empty = Operation::Empty {
         namespace: key.name.clone(),
     };
-    let extensions = extension_servers::operation(cluster, context, empty);
+    let empty_extensions = extension_servers::operation(cluster, context, empty);
     // The error of a deletion in the previous reconcile, if there is still something to delete.
-    let failure = context
-        .last
-        .refusal(Verb::EmptyExtensions)
-        .filter(|_| extensions.is_some())
-        .or(context
-            .last
-            .refusal(Verb::Delete)
-            .filter(|_| !content.is_empty()));
-    let conditions = conditions(&namespace, &content, failure, context);
+    let mut failure = None;
+    if empty_extensions.is_some() {
+        failure = context.last.refusal(Verb::EmptyExtensions);
+    }
+    if failure.is_none() && !content.is_empty() {
+        failure = context.last.refusal(Verb::Delete);
+    }
+    let conditions = new_conditions(&namespace, &content, failure, context);
     let old_conditions = namespace
         .status
         .as_ref()
         .and_then(|status| status.conditions.as_ref());
-    let mut others = namespace.metadata.finalizers.iter().flatten();
-    let has_other_finalizers = others.next().is_some() || !finalizers.clone().all(is_own_finalizer);
+    // A Namespace can have finalizers both in its metadata and in its spec.
+    let mut metadata_finalizers = namespace.metadata.finalizers.iter().flatten();
+    let has_other_finalizers =
+        metadata_finalizers.next().is_some() || !finalizers.clone().all(is_own_finalizer);
     // Conditions are written only if the Namespace will still exist after this reconcile.
     let will_remain = !content.is_empty() || failure.is_some() || has_other_finalizers;
     // The error message of a failed write may differ each time. Writing each message to the status
@@ -137,28 +146,35 @@ fn reconcile(
         plan.isolate([Action::update_status(&object)]);
     }
     if content.is_empty() {
-        plan.actions.extend(extensions);
+        // `empty_extensions` fails while such a server has objects left. That stops the plan, so
+        // the finalizer stays.
+        plan.actions.extend(empty_extensions);
         plan.actions.extend(finalize(&namespace, &key.name));
         return Ok(plan);
     }
-    // Pods are deleted first, because they may still need their ConfigMaps and Secrets while they terminate.
+    plan_deletions(&mut plan, &content);
+    // The objects in extension API servers are deleted in the same reconcile, and not afterwards,
+    // because the finalizer of an ordinary object may be waiting for their deletion.
+    plan.actions.extend(empty_extensions);
+    Ok(plan)
+}
+
+/// Deletes a batch of each kind. While there are pods, only they are deleted, because they may
+/// still need their ConfigMaps and Secrets while they terminate.
+fn plan_deletions(plan: &mut Plan, content: &Content<'_>) {
     let is_pod = |resource_type: &ResourceTypeRef| **resource_type == *Pod::resource_type();
-    if content
+    let has_pods = content
         .iter()
-        .any(|(resource_type, _)| is_pod(resource_type))
-    {
-        content.retain(|(resource_type, _)| is_pod(resource_type));
-    }
-    plan.isolate_each(content.iter().flat_map(|(resource_type, entries)| {
+        .any(|(resource_type, _)| is_pod(resource_type));
+    let due = content
+        .iter()
+        .filter(|(resource_type, _)| !has_pods || is_pod(resource_type));
+    plan.isolate_each(due.flat_map(|(resource_type, entries)| {
         let not_terminating = entries.iter().filter(|entry| !entry.meta.is_terminating());
         not_terminating
             .take(BATCH)
             .map(|entry| delete(resource_type, entry))
     }));
-    // The objects in extension API servers are deleted in the same reconcile, and not afterwards,
-    // because the finalizer of an ordinary object may be waiting for their deletion.
-    plan.actions.extend(extensions);
-    Ok(plan)
 }
 
 /// Whether the conditions report a failed deletion, and the Namespace was last written less than
@@ -308,24 +324,24 @@ fn own_conditions(
     ]
 }
 
-fn conditions(
+/// The Namespace's new conditions: those of this controller, followed by any that others have set.
+/// A condition keeps its `lastTransitionTime` unless its status changes.
+fn new_conditions(
     namespace: &Namespace,
     content: &Content<'_>,
     failure: Option<&ApiError>,
     context: &ReconcileContext<'_>,
 ) -> Vec<NamespaceCondition> {
-    let own_conditions = own_conditions(content, failure);
+    let own = own_conditions(content, failure);
     let old = || {
         namespace
             .status
             .iter()
             .flat_map(|status| status.conditions.iter().flatten())
     };
-    let is_foreign =
-        |old: &&NamespaceCondition| own_conditions.iter().all(|own| own.0 != old.type_);
+    let is_foreign = |old: &&NamespaceCondition| own.iter().all(|(kind, ..)| *kind != old.type_);
     let foreign = Vec::from_iter(old().filter(is_foreign).cloned());
-    own_conditions
-        .into_iter()
+    own.into_iter()
         .map(|(kind, holds, reason, message)| {
             let status = if holds { "True" } else { "False" };
             let since = old()
@@ -378,6 +394,7 @@ mod tests {
             panic!("{plan}")
         };
         let conditions = &object.to_value()["status"]["conditions"];
+        // The third of this controller's five conditions reports failures. Foreign ones follow.
         assert_eq!(conditions[2]["reason"], "ContentDeletionFailed");
         assert_eq!(conditions[5]["type"], "Foreign");
 

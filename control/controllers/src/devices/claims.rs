@@ -6,7 +6,6 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectMetaExt, ObjectName};
-use caravel_store::Entry;
 use k8s_openapi::api::core::v1::{Pod, PodResourceClaim};
 use k8s_openapi::api::resource::v1::{
     AllocationResult, DeviceRequestAllocationResult, ResourceClaim, ResourceClaimConsumerReference,
@@ -89,9 +88,12 @@ pub(super) fn has_claims(pod: &Pod) -> bool {
 }
 
 /// Decodes a stored pod. Returns `None` without decoding if a text search of the JSON shows that
-/// the pod has no claim. (`Entry` is an object in the store, not one of the pod's entries.)
-pub(super) fn claiming_pod(entry: &Arc<Entry>) -> Option<Arc<Pod>> {
-    mentions::resource_claim(entry).then(|| entry.decode().ok())?
+/// the pod has no claim.
+pub(super) fn claiming_pod(stored: &Arc<caravel_store::Entry>) -> Option<Arc<Pod>> {
+    if !mentions::resource_claim(stored) {
+        return None;
+    }
+    stored.decode().ok()
 }
 
 /// An event handler that enqueues the claims that a changed pod uses or owns.
@@ -99,11 +101,11 @@ pub(super) fn of_changed_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
     let Some(pod) = claiming_pod(changed.entry).filter(|pod| has_claims(pod)) else {
         return Vec::new();
     };
-    let claims = ResourceClaim::resource_type().prefix(None);
-    let owned = changed.cluster.owned_by(&changed.meta().uid);
-    let owned = owned
-        .filter(|entry| claims.contains(&entry.key))
-        .map(|entry| entry.key.object());
+    let claim_keys = ResourceClaim::resource_type().prefix(None);
+    let dependents = changed.cluster.owned_by(&changed.meta().uid);
+    let owned = dependents
+        .filter(|dependent| claim_keys.contains(&dependent.key))
+        .map(|claim| claim.key.object());
     let used = names(&pod).into_iter().chain(extended_name(&pod));
     used.map(|name| ObjectName::new(changed.meta().namespace.clone(), name))
         .chain(owned)
@@ -197,10 +199,10 @@ mod tests {
 
     #[test]
     fn a_claim_has_a_valid_prefix_for_names_of_any_length() {
-        // Each case has the lengths of the pod's name and of the purpose.
-        for (pod, purpose) in [(1, 63), (253, 1), (253, 63)] {
-            let pod = serde_json::json!({"metadata": {"name": "p".repeat(pod)}});
-            let metadata = generated(&serde_json::from_value(pod).unwrap(), &"c".repeat(purpose));
+        for (name_length, purpose_length) in [(1, 63), (253, 1), (253, 63)] {
+            let pod = serde_json::json!({"metadata": {"name": "p".repeat(name_length)}});
+            let purpose = "c".repeat(purpose_length);
+            let metadata = generated(&serde_json::from_value(pod).unwrap(), &purpose);
             let name = metadata.generate_name.unwrap() + "x";
             assert!(
                 caravel_api::names::dns_subdomain(&name).is_empty(),

@@ -1,6 +1,11 @@
 //! Deletes the pods of a ResourceClaim whose device has a NoExecute taint, once the claim's
 //! tolerations expire.
 //!
+//! A taint comes from the device's ResourceSlice or from a DeviceTaintRule. The controller
+//! reconciles claims. The functions `of_new_pod`, `of_slice` and `of_rule` find the claims that a
+//! changed object affects. `reconcile` then computes a claim's `eviction_time`, and either evicts
+//! the claim's pods or requeues the claim for that time.
+//!
 //! Follows `pkg/controller/devicetainteviction`: `tolerationSeconds` count from the taint's `timeAdded`.
 
 use std::sync::Arc;
@@ -11,8 +16,8 @@ use caravel_store::{Index, Undecodable};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{
-    AllocationResult, DeviceRequestAllocationResult, DeviceTaint, DeviceTaintRule, ResourceClaim,
-    ResourceSlice,
+    AllocationResult, Device, DeviceRequestAllocationResult, DeviceTaint, DeviceTaintRule,
+    ResourceClaim, ResourceSlice,
 };
 
 use super::{claims, taints};
@@ -81,13 +86,13 @@ fn is_tainted(cluster: &Cluster, pool: &str) -> bool {
 
 /// Enqueues the claims of a pod that has just been bound to a node.
 fn of_new_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
-    match changed.meta().node.is_some()
-        && changed
-            .previous
-            .is_none_or(|previous| previous.meta.node.is_none())
-    {
-        true => claims::of_changed_pod(changed),
-        false => Vec::new(),
+    let was_bound = changed
+        .previous
+        .is_some_and(|previous| previous.meta.node.is_some());
+    if changed.meta().node.is_some() && !was_bound {
+        claims::of_changed_pod(changed)
+    } else {
+        Vec::new()
     }
 }
 
@@ -120,6 +125,7 @@ fn of_rule(changed: &Changed<'_>) -> Vec<ObjectName> {
         let Some(selector) = selector.filter(|_| rule.spec.taint.effect == "NoExecute") else {
             continue;
         };
+        // Look up candidates by one field of the selector, and check the whole selector on each.
         let term = match (&selector.pool, &selector.device, &selector.driver) {
             (Some(pool), ..) => format!("pool {pool}"),
             (_, Some(device), _) => format!("device {device}"),
@@ -127,7 +133,7 @@ fn of_rule(changed: &Changed<'_>) -> Vec<ObjectName> {
             _ => String::new(),
         };
         names.extend(claims_with_device(changed.cluster, &term, |result| {
-            taints::selects(&rule, name(result))
+            taints::selects(&rule, device_name(result))
         }));
     }
     names
@@ -150,7 +156,7 @@ fn claims_with_device(
         .collect()
 }
 
-fn name(result: &DeviceRequestAllocationResult) -> taints::DeviceName<'_> {
+fn device_name(result: &DeviceRequestAllocationResult) -> taints::DeviceName<'_> {
     (&result.driver, &result.pool, &result.device)
 }
 
@@ -167,6 +173,7 @@ fn reconcile(
     let Some(claim) = cluster.get::<ResourceClaim>(key)? else {
         return Ok(plan);
     };
+    // The pods that have reserved the claim, are bound to a node, and can still be evicted.
     let mut running = Vec::new();
     for consumer in claims::consumers(&claim)
         .iter()
@@ -188,17 +195,18 @@ fn reconcile(
         .and_then(|spec| spec.node_name.as_deref());
     match eviction_time(cluster, allocation, node, context.now) {
         Some(at) if at > context.now => plan.again(at),
-        Some(_) => running
-            .iter()
-            .for_each(|pod| evict(pod, context.now, &mut plan)),
+        Some(_) => {
+            for pod in &running {
+                evict(pod, context.now, &mut plan);
+            }
+        }
         None => {}
     }
     Ok(plan)
 }
 
 /// The earliest time at which a taint of an allocated device requires eviction. `node` is the node
-/// of one of the claim's pods. Slices of other nodes are skipped, since they cannot contain the
-/// claim's devices.
+/// of one of the claim's pods.
 fn eviction_time(
     cluster: &Cluster,
     allocation: &AllocationResult,
@@ -208,26 +216,49 @@ fn eviction_time(
     // `small` lists all objects of a kind that has only a few.
     let rules: Vec<_> = cluster.small::<DeviceTaintRule>(None).collect();
     let times = claims::results(allocation).iter().filter_map(|result| {
-        let term = pool_term(&result.driver, &result.pool);
-        let slices =
-            is_tainted(cluster, &term).then(|| cluster.lookup(&SLICES_BY_POOL, None, &term));
-        let slices = slices.into_iter().flatten();
-        let on_this_or_no_node =
-            slices.filter(|slice| slice.meta.node.is_none() || slice.meta.node.as_deref() == node);
-        let slices: Vec<Arc<ResourceSlice>> = decoded(on_this_or_no_node).collect();
-        let pool = slices.iter();
-        let newest = pool.clone().map(|slice| slice.spec.pool.generation).max();
-        let current = pool.filter(|slice| Some(slice.spec.pool.generation) == newest);
-        let device = current
-            .flat_map(|slice| &slice.spec.devices)
-            .flatten()
-            .find(|device| device.name == result.device);
-        let all = taints::of_device(name(result), device, &rules);
-        all.filter(|taint| taint.effect == "NoExecute")
+        let slices = slices_if_tainted(cluster, result, node);
+        let device = find_in_newest_generation(&slices, &result.device);
+        // Combine the device's own taints with those of the rules that select it.
+        let device_taints = taints::of_device(device_name(result), device, &rules);
+        device_taints
+            .filter(|taint| taint.effect == "NoExecute")
             .filter_map(|taint| tolerated_until(taint, result, now))
             .min()
     });
     times.min()
+}
+
+/// The slices of the allocated device's pool that belong to `node` or to no node. Slices are read
+/// only for their taints, so the result is empty for a pool without a NoExecute taint.
+fn slices_if_tainted(
+    cluster: &Cluster,
+    result: &DeviceRequestAllocationResult,
+    node: Option<&str>,
+) -> Vec<Arc<ResourceSlice>> {
+    let term = pool_term(&result.driver, &result.pool);
+    if !is_tainted(cluster, &term) {
+        return Vec::new();
+    }
+    let slices = cluster.lookup(&SLICES_BY_POOL, None, &term);
+    let on_this_or_no_node =
+        slices.filter(|slice| slice.meta.node.is_none() || slice.meta.node.as_deref() == node);
+    decoded(on_this_or_no_node).collect()
+}
+
+fn find_in_newest_generation<'a>(
+    slices: &'a [Arc<ResourceSlice>],
+    name: &str,
+) -> Option<&'a Device> {
+    let newest = slices
+        .iter()
+        .map(|slice| slice.spec.pool.generation)
+        .max()?;
+    slices
+        .iter()
+        .filter(|slice| slice.spec.pool.generation == newest)
+        .flat_map(|slice| &slice.spec.devices)
+        .flatten()
+        .find(|device| device.name == name)
 }
 
 /// When the claim's tolerations of the taint expire, or `None` if they never do.
@@ -241,16 +272,19 @@ fn tolerated_until(
         .iter()
         .flatten()
         .filter(|toleration| taints::tolerates(toleration, taint));
-    // `None` sorts first, so a toleration without a limit wins. If no toleration matches, the taint
-    // is tolerated for zero seconds.
-    let seconds = matching
+    // `None` sorts first, so a toleration without a limit wins.
+    let limit = matching
         .map(|toleration| toleration.toleration_seconds)
-        .min()
-        .unwrap_or(Some(0))?;
-    Some(time::after(
-        taint.time_added.as_ref().map_or(now, |added| added.0),
-        seconds.max(0),
-    ))
+        .min();
+    let seconds = match limit {
+        // No toleration matches.
+        None => 0,
+        // A toleration has no limit.
+        Some(None) => return None,
+        Some(Some(seconds)) => seconds.max(0),
+    };
+    let tainted_at = taint.time_added.as_ref().map_or(now, |added| added.0);
+    Some(time::after(tainted_at, seconds))
 }
 
 fn evict(pod: &Pod, now: Timestamp, plan: &mut Plan) {

@@ -1,16 +1,14 @@
-//! Creates a pod's ResourceClaims from their templates, and reserves allocated claims for a pod that bypassed the scheduler.
+//! Creates a pod's ResourceClaims from their templates, and reserves allocated claims for a pod
+//! that bypassed the scheduler. Follows `pkg/controller/resourceclaim`.
 //!
-//! Follows `pkg/controller/resourceclaim`.
-//!
-//! In this file, a *claim* is a ResourceClaim, and an *entry* of a pod is an item of its
-//! `spec.resourceClaims`. (`caravel_store::Entry` is unrelated: it is an object as the store holds
-//! it.) A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order.
+//! An *entry* of a pod is an item of its `spec.resourceClaims`, which names either a claim or a
+//! template. A reconcile writes nothing itself: it returns a `Plan` of the API writes to make.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectMetaExt, ObjectName};
-use caravel_store::{Index, Undecodable};
+use caravel_store::{Entry as StoredObject, Index, Undecodable};
 use k8s_openapi::api::core::v1::{Pod, PodResourceClaimStatus};
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
 
@@ -44,11 +42,12 @@ const MAX_CREATES: usize = 8;
 
 /// The pods that are bound to a node, by the names of their claims.
 static BOUND_BY_CLAIM: Index<Pod> = Index::of_entry(|stored| {
-    let pod = stored
-        .meta
-        .node
-        .as_ref()
-        .and_then(|_| claims::claiming_pod(stored));
+    let is_bound = stored.meta.node.is_some();
+    let pod = if is_bound {
+        claims::claiming_pod(stored)
+    } else {
+        None
+    };
     let names = pod.iter().flat_map(|pod| claims::names(pod));
     names.map(str::to_owned).collect()
 });
@@ -86,12 +85,14 @@ fn pods_of_template(changed: &Changed<'_>) -> Vec<ObjectName> {
 /// reservation, also enqueues the bound pods that name it.
 fn pods_of_claim(changed: &Changed<'_>) -> Vec<ObjectName> {
     let owners = its_controller::<Pod>(changed);
-    let can_be_reserved = |stored: &Arc<caravel_store::Entry>| {
+    let can_be_reserved = |stored: &Arc<StoredObject>| {
         stored.decode::<ResourceClaim>().is_ok_and(|claim| {
             claims::allocation(&claim).is_some() && claims::consumers(&claim).len() < MAX_CONSUMERS
         })
     };
-    if !can_be_reserved(changed.entry) || changed.previous.is_some_and(can_be_reserved) {
+    let has_become_reservable =
+        can_be_reserved(changed.entry) && !changed.previous.is_some_and(can_be_reserved);
+    if !has_become_reservable {
         return owners;
     }
     // The scheduler allocates a claim and reserves it in one write. If such a reserved claim is
@@ -104,7 +105,7 @@ fn pods_of_claim(changed: &Changed<'_>) -> Vec<ObjectName> {
     [owners, pods_in(&BOUND_BY_CLAIM, changed)].concat()
 }
 
-/// The pods that name the changed object.
+/// The pods that `index` lists under the changed object's name.
 fn pods_in(index: &'static Index<Pod>, changed: &Changed<'_>) -> Vec<ObjectName> {
     let meta = changed.meta();
     let pods = changed
@@ -118,135 +119,156 @@ fn reconcile(
     key: &ObjectName,
     _: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
-    let pod = cluster.get::<Pod>(key)?;
-    let Some(pod) =
-        pod.filter(|pod| pod.metadata.deletion_timestamp.is_none() && !claims::is_done(pod))
-    else {
+    let Some(pod) = cluster.get::<Pod>(key)? else {
         return Ok(Plan::nothing());
     };
+    if pod.metadata.deletion_timestamp.is_some() || claims::is_done(&pod) {
+        return Ok(Plan::nothing());
+    }
     let mut plan = Plan::nothing();
     // The failure of an isolated group of writes does not stop the rest of the plan.
-    plan.isolate(generate(cluster, &pod)?.actions);
+    plan.isolate(plan_generated_claims(cluster, &pod)?.actions);
     if !claims::is_bound(&pod) {
         return Ok(plan);
     }
-    let uid = pod.metadata.uid();
+    // The scheduler reserves the claims of the pods that it binds. A pod that got its node in
+    // another way has no reservations, so add them here.
     for name in claims::names(&pod) {
-        if let Some(claim) =
-            cluster.get::<ResourceClaim>(&ObjectName::new(key.namespace.clone(), name))?
-            && claims::allocation(&claim).is_some()
-            && claim.metadata.deletion_timestamp.is_none()
-            && claims::consumers(&claim).len() < MAX_CONSUMERS
-            && !claims::is_reserved_for(&claim, uid)
-        {
+        let claim_name = ObjectName::new(key.namespace.clone(), name);
+        let Some(claim) = cluster.get::<ResourceClaim>(&claim_name)? else {
+            continue;
+        };
+        if should_reserve(&claim, &pod) {
             plan.isolate([Action::update_status(&claims::reserved_for(&claim, &pod))]);
         }
     }
     Ok(plan)
 }
 
-/// Creates the missing claims. When none is missing, records their names in the pod's status.
-fn generate(cluster: &Cluster, pod: &Pod) -> Result<Plan, Undecodable> {
+/// Whether the claim lacks a reservation for the pod, and can take one.
+fn should_reserve(claim: &ResourceClaim, pod: &Pod) -> bool {
+    claims::allocation(claim).is_some()
+        && claim.metadata.deletion_timestamp.is_none()
+        && claims::consumers(claim).len() < MAX_CONSUMERS
+        && !claims::is_reserved_for(claim, pod.metadata.uid())
+}
+
+/// Plans the claims for a pod's templates. That takes at least two reconciles:
+///
+/// 1. The first creates the missing claims, each with `ENTRY_ANNOTATION` and the pod as its owner.
+/// 2. Their creation enqueues the pod again. Once no claim is missing, the generated names are
+///    recorded in the pod's `status.resourceClaimStatuses`.
+fn plan_generated_claims(cluster: &Cluster, pod: &Pod) -> Result<Plan, Undecodable> {
     let namespace = name_of(pod).namespace;
     let in_namespace = |name: &str| ObjectName::new(namespace.clone(), name);
-    let (recorded, owned) = (claims::generated_names(pod), owned(cluster, pod));
-    // `found` will hold the claims that already exist but that the status does not record yet.
-    let (mut plan, mut found) = (Plan::nothing(), HashMap::new());
-    let failed = |message| {
-        let event =
-            EventRecord::warning(reference(pod), "resource-claim-controller", FAILED, message);
-        Ok(Plan::of(vec![Action::Emit(event)]))
-    };
-    let entries = claims::entries(pod).iter();
-    if entries
+    // These three maps go from an entry's name to its claim's name.
+    let in_status = claims::generated_names(pod);
+    let existing = existing_generated_claims(cluster, pod);
+    let mut missing_from_status = HashMap::new();
+
+    let template_count = claims::entries(pod)
+        .iter()
         .filter(|entry| entry.resource_claim_template_name.is_some())
-        .count()
-        > claims::MAX_CLAIMS
-    {
-        return failed(format!(
+        .count();
+    if template_count > claims::MAX_CLAIMS {
+        let message = format!(
             "pod has more than {} claims from templates",
             claims::MAX_CLAIMS
-        ));
+        );
+        return Ok(report_failure(pod, message));
     }
+    let mut plan = Plan::nothing();
     for entry in claims::entries(pod) {
-        let Some(template) = &entry.resource_claim_template_name else {
+        let Some(template_name) = &entry.resource_claim_template_name else {
             continue;
         };
-        let needs_no_new_claim = match recorded.get(entry.name.as_str()) {
-            Some(Some(name)) => (cluster.get(&in_namespace(name))?)
-                .is_some_and(|claim| claims::is_owned_by(&claim, pod)),
+        let is_settled = match in_status.get(entry.name.as_str()) {
+            // The status names a claim. It is generated again if it is gone or is not this pod's.
+            Some(Some(claim_name)) => {
+                let claim = cluster.get::<ResourceClaim>(&in_namespace(claim_name))?;
+                claim.is_some_and(|claim| claims::is_owned_by(&claim, pod))
+            }
             // The status says that this entry needs no claim.
             Some(None) => true,
+            // The status does not mention this entry yet.
             None => false,
         };
-        if needs_no_new_claim || plan.actions.len() == MAX_CREATES {
+        if is_settled || plan.actions.len() == MAX_CREATES {
             continue;
         }
-        if let Some(name) = owned.get(&entry.name) {
-            found.insert(entry.name.as_str(), name.as_str());
-        } else if let Some(template) = cluster.get(&in_namespace(template))? {
-            plan.push(create(pod, &entry.name, &template));
-        } else {
+        if let Some(claim_name) = existing.get(&entry.name) {
+            missing_from_status.insert(entry.name.as_str(), claim_name.as_str());
+            continue;
+        }
+        let Some(template) = cluster.get::<ResourceClaimTemplate>(&in_namespace(template_name))?
+        else {
             let message = format!(
-                "PodResourceClaim {}: resource claim template {template:?}: resourceclaimtemplate.resource.k8s.io {template:?} not found",
+                "PodResourceClaim {}: resource claim template {template_name:?}: resourceclaimtemplate.resource.k8s.io {template_name:?} not found",
                 entry.name
             );
-            return failed(message);
-        }
+            return Ok(report_failure(pod, message));
+        };
+        plan.push(create_claim(pod, &entry.name, &template));
     }
-    if plan.actions.is_empty() && !found.is_empty() {
-        let mut changed = pod.clone();
-        let statuses = &mut changed
-            .status
-            .get_or_insert_default()
-            .resource_claim_statuses;
-        let statuses = statuses.get_or_insert_default();
-        statuses.retain(|status| !found.contains_key(status.name.as_str()));
-        statuses.extend(claims::entries(pod).iter().filter_map(|entry| {
-            Some(PodResourceClaimStatus {
-                resource_claim_name: Some((*found.get(entry.name.as_str())?).to_owned()),
-                name: entry.name.clone(),
-            })
-        }));
-        plan.push(Action::update_status(&changed));
+    if plan.actions.is_empty() && !missing_from_status.is_empty() {
+        plan.push(record_in_status(pod, &missing_from_status));
     }
     Ok(plan)
 }
 
-/// The names of the pod's generated claims, by entry.
-fn owned(cluster: &Cluster, pod: &Pod) -> HashMap<String, String> {
-    let range = ResourceClaim::resource_type().prefix(pod.metadata.namespace.as_deref());
-    let dependents = cluster.owned_by(pod.metadata.uid());
-    let mut all = HashMap::new();
-    for claim in
-        decoded::<ResourceClaim, _>(dependents.filter(|stored| range.contains(&stored.key)))
-    {
-        let entry = claim
-            .metadata
-            .annotations
-            .as_ref()
-            .and_then(|annotations| annotations.get(ENTRY_ANNOTATION));
-        if let Some(entry) = entry.filter(|_| claims::is_owned_by(&claim, pod)) {
-            all.insert(entry.clone(), name_of(&*claim).name);
-        }
-    }
-    all
+/// A plan that only emits a warning Event about the pod.
+fn report_failure(pod: &Pod, message: String) -> Plan {
+    let event = EventRecord::warning(reference(pod), "resource-claim-controller", FAILED, message);
+    Plan::of(vec![Action::Emit(event)])
 }
 
-fn create(pod: &Pod, entry: &str, template: &ResourceClaimTemplate) -> Action {
-    let template = template.spec.clone().unwrap_or_default();
-    let (template_metadata, mut metadata) = (
-        template.metadata.unwrap_or_default(),
-        claims::generated(pod, entry),
-    );
+/// Writes `claim_names`, which are keyed by entry name, to the pod's status.
+fn record_in_status(pod: &Pod, claim_names: &HashMap<&str, &str>) -> Action {
+    let mut updated = pod.clone();
+    let pod_status = updated.status.get_or_insert_default();
+    let statuses = pod_status.resource_claim_statuses.get_or_insert_default();
+    statuses.retain(|status| !claim_names.contains_key(status.name.as_str()));
+    for entry in claims::entries(pod) {
+        if let Some(&claim_name) = claim_names.get(entry.name.as_str()) {
+            statuses.push(PodResourceClaimStatus {
+                name: entry.name.clone(),
+                resource_claim_name: Some(claim_name.to_owned()),
+            });
+        }
+    }
+    Action::update_status(&updated)
+}
+
+/// The names of the claims that were generated for the pod, by entry name.
+fn existing_generated_claims(cluster: &Cluster, pod: &Pod) -> HashMap<String, String> {
+    let claim_keys = ResourceClaim::resource_type().prefix(pod.metadata.namespace.as_deref());
+    let stored_claims = cluster
+        .owned_by(pod.metadata.uid())
+        .filter(|stored| claim_keys.contains(&stored.key));
+    let mut claim_names = HashMap::new();
+    for claim in decoded::<ResourceClaim, _>(stored_claims) {
+        let annotations = claim.metadata.annotations.as_ref();
+        let Some(entry_name) = annotations.and_then(|all| all.get(ENTRY_ANNOTATION)) else {
+            continue;
+        };
+        if claims::is_owned_by(&claim, pod) {
+            claim_names.insert(entry_name.clone(), name_of(&*claim).name);
+        }
+    }
+    claim_names
+}
+
+fn create_claim(pod: &Pod, entry_name: &str, template: &ResourceClaimTemplate) -> Action {
+    let template_spec = template.spec.clone().unwrap_or_default();
+    let template_metadata = template_spec.metadata.unwrap_or_default();
+    let mut annotations = template_metadata.annotations.unwrap_or_default();
+    annotations.insert(ENTRY_ANNOTATION.to_owned(), entry_name.to_owned());
+    let mut metadata = claims::generated(pod, entry_name);
     metadata.labels = template_metadata.labels;
-    let annotations = metadata
-        .annotations
-        .insert(template_metadata.annotations.unwrap_or_default());
-    annotations.insert(ENTRY_ANNOTATION.to_owned(), entry.to_owned());
+    metadata.annotations = Some(annotations);
     let claim = ResourceClaim {
         metadata,
-        spec: template.spec,
+        spec: template_spec.spec,
         status: None,
     };
     // Emit an Event only on failure: an empty reason emits none. `{error}` is filled in when the
@@ -256,7 +278,7 @@ fn create(pod: &Pod, entry: &str, template: &ResourceClaimTemplate) -> Action {
         on_success: ("", String::new()),
         on_failure: (
             FAILED,
-            format!("PodResourceClaim {entry}: create ResourceClaim: {{error}}"),
+            format!("PodResourceClaim {entry_name}: create ResourceClaim: {{error}}"),
         ),
     })
 }

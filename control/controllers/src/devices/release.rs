@@ -2,6 +2,12 @@
 //! then the allocation, and then the finalizer. It also deletes the claim if the claim was
 //! generated for a pod.
 //!
+//! That normally takes two reconciles:
+//!
+//! 1. The first updates the status. It removes the done pods from `reservedFor`, and also removes
+//!    the allocation if no consumer is left.
+//! 2. That update triggers the second, which removes the finalizer and deletes a generated claim.
+//!
 //! Follows `pkg/controller/resourceclaim`. The built-in scheduler adds a finalizer to each claim
 //! that it allocates. An allocation without that finalizer belongs to another controller, and is
 //! left alone.
@@ -46,48 +52,52 @@ fn reconcile(
         return Ok(Plan::nothing());
     };
     let stored = entry.decode::<ResourceClaim>()?;
+    // A pod is done if it was deleted, was replaced by one with another UID, or will not run again.
     let is_pod_done = |name: &str, uid: &str| -> Result<bool, Undecodable> {
         let pod = cluster.get::<Pod>(&ObjectName::new(key.namespace.clone(), name))?;
         Ok(pod.is_none_or(|pod| pod.metadata.uid.as_deref() != Some(uid) || claims::is_done(&pod)))
     };
+    // The consumers that keep their reservation. Consumers other than pods always do.
     let mut remaining = Vec::new();
     for consumer in claims::consumers(&stored) {
         if !claims::is_pod(consumer) || !is_pod_done(&consumer.name, &consumer.uid)? {
             remaining.push(consumer.clone());
         }
     }
-    let (has_finalizer, is_terminating) =
-        (claims::has_finalizer(&stored), entry.meta.is_terminating());
+    let has_finalizer = claims::has_finalizer(&stored);
+    let is_terminating = entry.meta.is_terminating();
     let is_allocated = claims::allocation(&stored).is_some();
     let lost_consumers = remaining.len() < claims::consumers(&stored).len();
+    // Deallocate when the last consumer leaves, or when a claim without consumers is deleted.
     let deallocates =
         has_finalizer && is_allocated && remaining.is_empty() && (lost_consumers || is_terminating);
     let (mut plan, mut claim) = (Plan::nothing(), ResourceClaim::clone(&stored));
     if deallocates {
         claim.status = Some(Default::default());
         plan.running_timers.insert(DEALLOCATED.to_owned());
-    } else if lost_consumers {
-        claim.status.get_or_insert_default().reserved_for =
-            Some(remaining).filter(|remaining| !remaining.is_empty());
-    } else if !remaining.is_empty() {
-        return Ok(plan);
-    }
-    if deallocates || lost_consumers {
         plan.push(Action::update_status(&claim));
         return Ok(plan);
     }
+    if lost_consumers {
+        claim.status.get_or_insert_default().reserved_for =
+            (!remaining.is_empty()).then_some(remaining);
+        plan.push(Action::update_status(&claim));
+        return Ok(plan);
+    }
+    if !remaining.is_empty() {
+        // The claim is still in use by all of its consumers.
+        return Ok(plan);
+    }
+    // From here on, the claim has no consumers, and its status needs no change.
     if has_finalizer && !is_allocated {
         let last_change_seen_at = (context.first_seen)(entry.revision);
         let due = time::after(last_change_seen_at, ALLOCATION_SECONDS);
-        if is_terminating
-            || context.last.timer_elapsed.contains_key(DEALLOCATED)
-            || due <= context.now
-        {
-            claim
-                .metadata
-                .finalizers
-                .iter_mut()
-                .for_each(|all| all.retain(|finalizer| finalizer != FINALIZER));
+        let was_just_deallocated = context.last.timer_elapsed.contains_key(DEALLOCATED);
+        // Unless one of these holds, the scheduler may be about to allocate the claim.
+        if is_terminating || was_just_deallocated || due <= context.now {
+            if let Some(finalizers) = &mut claim.metadata.finalizers {
+                finalizers.retain(|finalizer| finalizer != FINALIZER);
+            }
             plan.push(Action::update(&claim));
         } else {
             plan.again(due);
@@ -95,10 +105,11 @@ fn reconcile(
     }
     // A generated claim is deleted here only if its pod is done but still exists. Once the pod is
     // deleted, the garbage collector deletes the claim.
-    let owner = controller_of(&stored.metadata)
+    let owning_pod = controller_of(&stored.metadata)
         .filter(|owner| owner.api_version == "v1" && owner.kind == "Pod");
-    if let Some(owner) =
-        owner.filter(|owner| !is_terminating && cluster.by_uid(&owner.uid).is_some())
+    if !is_terminating
+        && let Some(owner) = owning_pod
+        && cluster.by_uid(&owner.uid).is_some()
         && is_pod_done(&owner.name, &owner.uid)?
     {
         plan.push(Action::delete(&*stored));

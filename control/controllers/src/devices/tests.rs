@@ -35,14 +35,20 @@ async fn claims_are_generated_recorded_and_reserved() {
     // The arguments of `pod` are extra spec fields and the status. Those of `claim` are extra
     // metadata and the status.
     for (objects, expected) in [
+        // A claim is generated from the template, unless the pod has terminated.
         (vec![pod("", ""), template.clone()], create),
         (vec![pod("", "phase: Failed"), template.clone()], ""),
+        // The generated claim is recorded in the pod's status, once.
         (vec![pod("", ""), claim(GENERATED, "")], "status pod ns/p"),
         (vec![pod("", RECORDED), claim(GENERATED, "allocation: {}")], ""),
+        // The recorded claim is not owned by the pod, so another is generated.
         (vec![pod("", RECORDED), claim("", ""), template.clone()], create),
+        // A status without a claim name means that no claim is needed.
         (vec![pod("", "resourceClaimStatuses: [{name: e}]"), template.clone()], ""),
+        // An allocated claim is reserved for a bound pod, once.
         (vec![pod("nodeName: n1", RECORDED), claim(GENERATED, "allocation: {}")], "status resourceclaim ns/c"),
         (vec![pod("nodeName: n1", RECORDED), claim(GENERATED, RESERVED)], ""),
+        // The template does not exist.
         (vec![pod("", "")], r#"event Warning FailedResourceClaimCreation: PodResourceClaim e: resource claim template "t": resourceclaimtemplate.resource.k8s.io "t" not found"#),
     ] {
         assert_eq!(plan(&pod_claims::CONTROLLER, "ns/p", &objects).await.trim(), expected, "{objects:?}");
@@ -56,16 +62,22 @@ async fn claims_are_released() {
     let (status, update) = ("status resourceclaim ns/c", "update resourceclaim ns/c");
     // The first column is the seconds since the claim was last written.
     for (seconds, objects, expected) in [
+        // A claim that is in use is left alone, even if it is being deleted.
         (0, vec![claim(WITH_FINALIZER, RESERVED), pod("", "")], ""),
         (0, vec![claim(&deleted, RESERVED), pod("", "")], ""),
+        // A claim is released once its pod has terminated or no longer exists.
         (0, vec![claim(WITH_FINALIZER, RESERVED), pod("", "phase: Succeeded")], status),
         (0, vec![claim(WITH_FINALIZER, RESERVED)], status),
+        // A consumer that is not a pod keeps its reservation.
         (0, vec![claim(WITH_FINALIZER, "allocation: {}, reservedFor: [{resource: jobs, name: j, uid: j}]")], ""),
+        // An allocation without consumers is removed only if the claim is being deleted.
         (0, vec![claim(WITH_FINALIZER, "allocation: {}")], ""),
         (0, vec![claim(&deleted, "allocation: {}")], status),
+        // An unallocated claim loses its finalizer: at once if deleted, otherwise after 30 s.
         (0, vec![claim(&deleted, "")], update),
         (0, vec![claim(WITH_FINALIZER, "")], "again at 2026-01-01T00:01:30Z"),
         (30, vec![claim(WITH_FINALIZER, "")], update),
+        // A generated claim is deleted once its pod has terminated.
         (0, vec![claim(GENERATED, ""), pod("", "")], ""),
         (0, vec![claim(GENERATED, ""), pod("", "phase: Failed")], "delete resourceclaim ns/c"),
     ] {

@@ -58,7 +58,7 @@ pub struct Wake {
     pub kind: fn() -> Option<&'static caravel_api::ResourceType>,
     pub keys: fn(&Changed<'_>) -> Vec<ObjectName>,
     /// A kind of which at least one object must exist for this wake to run. See [`Wake::if_any`].
-    needs: fn() -> Option<&'static caravel_api::ResourceType>,
+    required_kind: fn() -> Option<&'static caravel_api::ResourceType>,
 }
 
 impl Wake {
@@ -67,13 +67,13 @@ impl Wake {
     /// its creation enqueues its key anyway.
     pub const fn if_any<K: Kind>(self) -> Wake {
         Wake {
-            needs: || Some(K::resource_type()),
+            required_kind: || Some(K::resource_type()),
             ..self
         }
     }
 
     pub(crate) fn applies(&self, cluster: &Cluster) -> bool {
-        (self.needs)().is_none_or(|kind| cluster.count_of(kind, None) > 0)
+        (self.required_kind)().is_none_or(|kind| cluster.count_of(kind, None) > 0)
     }
 }
 
@@ -81,7 +81,7 @@ impl Wake {
 pub const fn on<K: Kind>(keys: fn(&Changed<'_>) -> Vec<ObjectName>) -> Wake {
     Wake {
         kind: || Some(K::resource_type()),
-        needs: || None,
+        required_kind: || None,
         keys,
     }
 }
@@ -90,7 +90,7 @@ pub const fn on<K: Kind>(keys: fn(&Changed<'_>) -> Vec<ObjectName>) -> Wake {
 pub const fn on_any(keys: fn(&Changed<'_>) -> Vec<ObjectName>) -> Wake {
     Wake {
         kind: || None,
-        needs: || None,
+        required_kind: || None,
         keys,
     }
 }

@@ -67,7 +67,7 @@ impl EventRecord {
         }
     }
 
-    fn kind(&self) -> &'static str {
+    fn event_type(&self) -> &'static str {
         if self.warning { "Warning" } else { "Normal" }
     }
 
@@ -91,7 +91,7 @@ impl EventRecord {
 
 impl fmt::Display for EventRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}: {}", self.kind(), self.reason, self.message)
+        write!(f, "{} {}: {}", self.event_type(), self.reason, self.message)
     }
 }
 
@@ -111,6 +111,20 @@ pub enum EventWrite {
 struct Bucket {
     tokens: f64,
     last_refill: Timestamp,
+}
+
+impl Bucket {
+    /// Refills the bucket for the elapsed time, and takes a token. Returns whether there was one.
+    fn try_take_token(&mut self, now: Timestamp) -> bool {
+        let elapsed = (now.as_second() - self.last_refill.as_second()).max(0);
+        self.tokens = (self.tokens + elapsed as f64 * SPAM_PER_SECOND).min(SPAM_BURST);
+        self.last_refill = now;
+        if self.tokens < 1.0 {
+            return false;
+        }
+        self.tokens -= 1.0;
+        true
+    }
 }
 
 /// An Event that was already written, and how often it has occurred.
@@ -145,21 +159,36 @@ struct Messages {
     last_second: i64,
 }
 
+/// Says which Event counts a message.
+enum Grouping {
+    /// The message has its own Event.
+    Separate,
+    /// The message is new and exceeds the limit of distinct messages. It shares one Event with the
+    /// other such messages that have the same reason.
+    Combined,
+}
+
 impl Messages {
-    /// Records a message. Returns whether it is new and exceeds the limit of distinct messages, and so must be
-    /// combined.
-    fn add(&mut self, hash: u64, now: Timestamp) -> bool {
+    /// Records a message by its hash.
+    fn add(&mut self, hash: u64, now: Timestamp) -> Grouping {
         if now.as_second() - self.last_second > AGGREGATE_SECONDS {
             self.hashes.fill(None);
         }
         self.last_second = now.as_second();
+        // Setting the lowest bit makes the hash nonzero, so that a slot takes only four bytes.
         let hash = NonZeroU32::MIN | hash as u32;
         if self.hashes.contains(&Some(hash)) {
-            return false;
+            return Grouping::Separate;
         }
-        // The oldest slot moves to the front. If it was occupied, all slots were in use.
+        // The new hash overwrites the last slot, which is first moved to the front.
+        let was_full = self.hashes.iter().all(Option::is_some);
         self.hashes.rotate_right(1);
-        self.hashes[0].replace(hash).is_some()
+        self.hashes[0] = Some(hash);
+        if was_full {
+            Grouping::Combined
+        } else {
+            Grouping::Separate
+        }
     }
 }
 
@@ -210,6 +239,7 @@ impl<V> BoundedMap<V> {
 impl Correlator {
     /// Decides what to write. `nonce` makes the name of a new Event unique (upstream: the time in nanoseconds).
     pub fn correlate(&mut self, record: &EventRecord, now: Timestamp, nonce: u64) -> EventWrite {
+        // Step 1: apply the spam filter.
         let object_key = self
             .hasher
             .hash_one((record.source_and_object(), record.warning));
@@ -217,26 +247,21 @@ impl Correlator {
             tokens: SPAM_BURST,
             last_refill: now,
         });
-        let elapsed = (now.as_second() - bucket.last_refill.as_second()).max(0);
-        bucket.tokens = (bucket.tokens + elapsed as f64 * SPAM_PER_SECOND).min(SPAM_BURST);
-        bucket.last_refill = now;
-        let is_spam = bucket.tokens < 1.0;
-        if !is_spam {
-            bucket.tokens -= 1.0;
-        }
+        let is_spam = !bucket.try_take_token(now);
 
+        // Step 2: choose the Event that counts this record.
         let similar_key = self.hasher.hash_one((object_key, &record.reason));
         let message_key = self.hasher.hash_one((similar_key, &record.message));
         let messages = self.similar.entry(similar_key, Messages::default);
-        let (key, message) = if messages.add(message_key, now) {
-            (
+        let (key, message) = match messages.add(message_key, now) {
+            Grouping::Combined => (
                 similar_key,
                 format!("(combined from similar events): {}", record.message),
-            )
-        } else {
-            (message_key, record.message.clone())
+            ),
+            Grouping::Separate => (message_key, record.message.clone()),
         };
 
+        // Step 3: count the record. Spam is counted too, so the next write of the Event shows it.
         let namespace = record
             .about
             .namespace
@@ -255,7 +280,7 @@ impl Correlator {
             return EventWrite::Spam;
         }
         let name = ObjectName::new(namespace, seen.name(object));
-        let event = Box::new(event(record, &name, seen, message, now));
+        let event = Box::new(build_event(record, &name, seen, message, now));
         if seen.count == 1 {
             EventWrite::New(event)
         } else {
@@ -264,14 +289,14 @@ impl Correlator {
     }
 }
 
-fn event(
+fn build_event(
     record: &EventRecord,
     name: &ObjectName,
     seen: &RecordedEvent,
     message: String,
     now: Timestamp,
 ) -> Event {
-    let some = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
+    let non_empty = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
     Event {
         metadata: ObjectMeta {
             name: Some(name.name.clone()),
@@ -279,19 +304,19 @@ fn event(
             ..ObjectMeta::default()
         },
         involved_object: record.about.clone(),
-        reason: some(&record.reason),
+        reason: non_empty(&record.reason),
         // Upstream cuts messages at 1024 bytes.
-        message: some(&message[..message.floor_char_boundary(1024)]),
+        message: non_empty(&message[..message.floor_char_boundary(1024)]),
         source: Some(EventSource {
-            component: some(&record.component),
-            host: some(&record.host),
+            component: non_empty(&record.component),
+            host: non_empty(&record.host),
         }),
         first_timestamp: Some(time::time(seen.first)),
         last_timestamp: Some(time::time(now)),
         count: Some(seen.count),
-        type_: Some(record.kind().to_owned()),
-        reporting_component: some(&record.component),
-        reporting_instance: some(&record.host),
+        type_: Some(record.event_type().to_owned()),
+        reporting_component: non_empty(&record.component),
+        reporting_instance: non_empty(&record.host),
         ..Event::default()
     }
 }
@@ -310,6 +335,8 @@ mod tests {
         EventRecord::normal(about, "c", "R", message)
     }
 
+    /// Correlates a record at the Unix time `second`, which is also its nonce, and describes the
+    /// write. In the description, `x2` means a count of 2.
     fn correlated(correlator: &mut Correlator, message: &str, second: i64) -> String {
         match correlator.correlate(
             &record(message),
@@ -337,6 +364,7 @@ mod tests {
                 format!("new m{at}")
             );
         }
+        // `x` is the tenth distinct message. Its nonce, 30, is `1e` in the Event's name.
         assert_eq!(
             correlated(&mut correlator, "x", 30),
             "new (combined from similar events): x"
@@ -385,6 +413,7 @@ mod tests {
         };
         let now = Timestamp::from_second(2).unwrap();
         assert_ne!(correlator.correlate(&warning, now, 2), EventWrite::Spam);
+        // Five minutes refill one token. The count of 27 includes the dropped record.
         assert_eq!(correlated(&mut correlator, "a", 302), "again n/p.1 x27 a");
     }
 }

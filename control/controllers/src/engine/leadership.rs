@@ -72,7 +72,9 @@ impl Leadership {
             self.slow_namespaces.lock().retain(|_, until| *until > now);
             let before = clock::Reading::new(clock::system());
             sleep(TICK).await;
-            if !clock::agree(before.now(), clock::system()) {
+            // This is the earlier reading plus the monotonic time that has passed since.
+            let expected = before.now();
+            if !clock::agree(expected, clock::system()) {
                 self.clock_jumped.send_replace(());
             }
         }

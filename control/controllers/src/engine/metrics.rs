@@ -46,6 +46,7 @@ impl Default for Metrics {
             "Unhealthy nodes that were tainted to evict their pods.",
             &["zone"],
         );
+        // Export the counter before the first eviction.
         evictions.with_label_values(&[""]).inc_by(0);
         Self {
             job_syncs: families.counter(
@@ -92,7 +93,7 @@ pub(crate) fn job_sync(
     key: &ObjectName,
     actions: &[Action],
 ) -> Option<[&'static str; 2]> {
-    let job = snapshot.get::<Job>(key).ok()??;
+    let job = snapshot.get::<Job>(key).ok().flatten()?;
     let action = if contains(actions, Batching::Delete) {
         "pods_deleted"
     } else if contains(actions, Batching::Create) {
@@ -100,11 +101,10 @@ pub(crate) fn job_sync(
     } else {
         "tracking"
     };
-    job.status
-        .as_ref()
-        .and_then(final_condition)
-        .is_none()
-        .then_some([completion_mode(&job), action])
+    if job.status.as_ref().and_then(final_condition).is_some() {
+        return None;
+    }
+    Some([completion_mode(&job), action])
 }
 
 /// Whether any action, including those in a nested group, is of the `wanted` type, such as a create
@@ -184,7 +184,7 @@ impl Metrics {
                 name,
                 object,
             } if resource_type.kind == "Job" => {
-                let old = store.snapshot().get::<Job>(name).ok()??;
+                let old = store.snapshot().get::<Job>(name).ok().flatten()?;
                 Some(self.job_increments(&old, object.typed::<Job>()?.status.as_ref()?))
             }
             Action::Update {
@@ -192,7 +192,7 @@ impl Metrics {
                 name,
                 object,
             } if resource_type.kind == "Node" => {
-                let old = store.snapshot().get::<Node>(name).ok()??;
+                let old = store.snapshot().get::<Node>(name).ok().flatten()?;
                 let new = object.typed::<Node>()?;
                 let starts_evicting = !is_evicting(&old) && is_evicting(new);
                 starts_evicting.then(|| vec![(self.evictions_in_zone(new), 1)])

@@ -40,14 +40,14 @@ const MAX_STALLED: usize = 512;
 #[derive(Debug, Default)]
 pub struct Queue {
     /// The waiting keys of each namespace, oldest first. No list is empty.
-    ready: BTreeMap<String, VecDeque<ObjectName>>,
-    /// The namespaces in `ready`, in the order in which they will be served.
+    by_namespace: BTreeMap<String, VecDeque<ObjectName>>,
+    /// The namespaces in `by_namespace`, in the order in which they will be served.
     round_robin: VecDeque<String>,
-    /// All keys in `ready`, for deduplication.
+    /// All keys in `by_namespace`, for deduplication.
     waiting: BTreeSet<ObjectName>,
     busy: BTreeSet<ObjectName>,
     /// When each busy key that is not stalled yet was first seen by [`Queue::mark_stalled`].
-    started: BTreeMap<ObjectName, Instant>,
+    first_seen_busy: BTreeMap<ObjectName, Instant>,
     stalled: BTreeSet<ObjectName>,
     /// The busy keys that were added again since they were taken.
     dirty: BTreeSet<ObjectName>,
@@ -75,12 +75,14 @@ impl Queue {
         if self.busy.contains(&key) {
             self.dirty.insert(key);
         } else if self.waiting.insert(key.clone()) {
-            let ready = self.ready.entry(key.namespace.clone()).or_default();
-            if ready.is_empty() {
+            let keys = self.by_namespace.entry(key.namespace.clone()).or_default();
+            if keys.is_empty() {
                 self.round_robin.push_back(key.namespace.clone());
             }
-            self.since.extend(self.now.map(|now| (key.clone(), now)));
-            ready.push_back(key);
+            if let Some(now) = self.now {
+                self.since.insert(key.clone(), now);
+            }
+            keys.push_back(key);
         }
     }
 
@@ -100,41 +102,58 @@ impl Queue {
         workers: usize,
         accepts: impl FnOnce(&str) -> bool,
     ) -> Option<ObjectName> {
-        // All cluster-scoped keys share the empty namespace, but they may belong to different
-        // tenants, as Namespaces do. A stalled cluster-scoped key therefore does not count as
-        // occupying that namespace, so that it does not block the other cluster-scoped keys.
-        let occupies_its_namespace =
-            |key: &&ObjectName| !(key.namespace.is_empty() && self.stalled.contains(*key));
-        let is_idle = |namespace: &String| {
-            self.busy
-                .iter()
-                .filter(occupies_its_namespace)
-                .all(|key| key.namespace != *namespace)
-        };
-        let position = match self.busy.len() {
-            busy if busy < workers => 0,
-            busy if workers > 1 && busy < 2 * workers + self.stalled.len().min(MAX_STALLED) => {
-                self.round_robin.iter().position(is_idle)?
-            }
-            _ => return None,
-        };
+        let position = self.next_namespace_position(workers)?;
         if !accepts(self.round_robin.get(position)?) {
             return None;
         }
         let namespace = self.round_robin.remove(position)?;
-        let ready = self.ready.get_mut(&namespace)?;
-        let key = ready.pop_front()?;
-        if ready.is_empty() {
-            self.ready.remove(&namespace);
+        let keys = self.by_namespace.get_mut(&namespace)?;
+        let key = keys.pop_front()?;
+        if keys.is_empty() {
+            self.by_namespace.remove(&namespace);
         } else {
             self.round_robin.push_back(namespace);
         }
         self.waiting.remove(&key);
         self.busy.insert(key.clone());
-        if let Some((now, since)) = self.now.zip(self.since.get_mut(&key)) {
-            self.last_wait = now - mem::replace(since, now);
+        if let Some(now) = self.now
+            && let Some(since) = self.since.get_mut(&key)
+        {
+            // The key's waiting time ends here, and its busy time starts.
+            self.last_wait = now - *since;
+            *since = now;
         }
         Some(key)
+    }
+
+    /// Returns the position in `round_robin` of the namespace that a free worker would serve.
+    fn next_namespace_position(&self, workers: usize) -> Option<usize> {
+        if self.busy.len() < workers {
+            return Some(0);
+        }
+        let spare_workers = if workers > 1 {
+            workers + self.stalled.len().min(MAX_STALLED)
+        } else {
+            0
+        };
+        if self.busy.len() >= workers + spare_workers {
+            return None;
+        }
+        self.round_robin
+            .iter()
+            .position(|namespace| !self.is_occupied(namespace))
+    }
+
+    /// Whether the namespace has a busy key.
+    ///
+    /// All cluster-scoped keys share the empty namespace, but they may belong to different tenants,
+    /// as Namespaces do. A stalled cluster-scoped key therefore does not count, so that it does not
+    /// block the other cluster-scoped keys.
+    fn is_occupied(&self, namespace: &str) -> bool {
+        self.busy.iter().any(|key| {
+            let is_exempt = key.namespace.is_empty() && self.stalled.contains(key);
+            !is_exempt && key.namespace == namespace
+        })
     }
 
     /// How long the most recently taken key had waited.
@@ -148,7 +167,7 @@ impl Queue {
         self.now = Some(now);
         self.since.remove(key);
         self.busy.remove(key);
-        self.started.remove(key);
+        self.first_seen_busy.remove(key);
         self.stalled.remove(key);
         if success {
             self.failures.remove(key);
@@ -197,25 +216,28 @@ impl Queue {
     /// Marks the keys that have been busy for too long as stalled. If keys are waiting for a worker, returns when to
     /// call this again.
     pub fn mark_stalled(&mut self, now: Instant) -> Option<Instant> {
+        // `take` is not given the time, so a key's time starts when this method first sees it busy.
         for key in self.busy.difference(&self.stalled) {
-            if !self.started.contains_key(key) {
-                self.started.insert(key.clone(), now);
+            if !self.first_seen_busy.contains_key(key) {
+                self.first_seen_busy.insert(key.clone(), now);
             }
         }
         let stalled = self
-            .started
+            .first_seen_busy
             .extract_if(.., |_, since| *since + STALLED_AFTER <= now);
         let before = self.stalled.len();
         self.stalled.extend(stalled.map(|(key, _)| key));
-        let next = match self.stalled.len() > before {
-            true => Some(now),
-            false => self
-                .started
+        let next = if self.stalled.len() > before {
+            // A newly stalled key allows one more worker, which can take a key at once.
+            Some(now)
+        } else {
+            // Otherwise nothing changes until the oldest busy key stalls.
+            self.first_seen_busy
                 .values()
                 .min()
-                .map(|since| *since + STALLED_AFTER),
+                .map(|since| *since + STALLED_AFTER)
         };
-        next.filter(|_| !self.waiting.is_empty())
+        if self.waiting.is_empty() { None } else { next }
     }
 
     /// Adds every delayed key that is due.
@@ -256,6 +278,11 @@ impl Queue {
 mod tests {
     use super::*;
 
+    /// More workers than any test keeps busy.
+    const MANY_WORKERS: usize = 9;
+    const SUCCEEDED: bool = true;
+    const FAILED: bool = false;
+
     fn key(name: &str) -> ObjectName {
         ObjectName::cluster(name)
     }
@@ -272,7 +299,7 @@ mod tests {
             (Duration::ZERO, FIRST_DELAY),
         ] {
             let mut queue = Queue::default();
-            queue.done(&key("a"), false, Some(now + timer), now);
+            queue.done(&key("a"), FAILED, Some(now + timer), now);
             assert_eq!(queue.next_due(), Some(now + due));
         }
     }
@@ -283,16 +310,25 @@ mod tests {
         queue.add(key("a"));
         queue.add(key("a"));
         queue.add(key("b"));
-        assert_eq!(queue.take(9), Some(key("a")));
+        assert_eq!(queue.take(MANY_WORKERS), Some(key("a")));
         queue.add(key("a"));
-        assert_eq!(queue.take(9), Some(key("b")));
-        assert_eq!(queue.take(9), None, "a is busy");
-        queue.done(&key("a"), true, None, now);
-        assert_eq!(queue.take(9), Some(key("a")), "a was added while busy");
-        queue.done(&key("a"), true, Some(now + Duration::from_secs(9)), now);
-        assert_eq!(queue.take(9), None);
+        assert_eq!(queue.take(MANY_WORKERS), Some(key("b")));
+        assert_eq!(queue.take(MANY_WORKERS), None, "a is busy");
+        queue.done(&key("a"), SUCCEEDED, None, now);
+        assert_eq!(
+            queue.take(MANY_WORKERS),
+            Some(key("a")),
+            "a was added while busy"
+        );
+        queue.done(
+            &key("a"),
+            SUCCEEDED,
+            Some(now + Duration::from_secs(9)),
+            now,
+        );
+        assert_eq!(queue.take(MANY_WORKERS), None);
         queue.wake(now + Duration::from_secs(9));
-        assert_eq!(queue.take(9), Some(key("a")));
+        assert_eq!(queue.take(MANY_WORKERS), Some(key("a")));
     }
 
     #[test]
@@ -300,12 +336,12 @@ mod tests {
         let (mut queue, now) = (Queue::default(), Instant::now());
         for (name, seconds) in [("a", 9), ("b", 9_000_000)] {
             queue.add(key(name));
-            queue.take(9);
+            queue.take(MANY_WORKERS);
             let again = now + Duration::from_secs(seconds);
-            queue.done(&key(name), true, Some(again), now);
+            queue.done(&key(name), SUCCEEDED, Some(again), now);
         }
         queue.wake_all();
-        let taken = [queue.take(9), queue.take(9)];
+        let taken = [queue.take(MANY_WORKERS), queue.take(MANY_WORKERS)];
         assert_eq!(taken, [Some(key("a")), Some(key("b"))]);
     }
 
@@ -315,12 +351,12 @@ mod tests {
         let mut delays = Vec::new();
         for _ in 0..20 {
             queue.add(key("a"));
-            queue.take(9);
-            queue.done(&key("a"), false, None, now);
+            queue.take(MANY_WORKERS);
+            queue.done(&key("a"), FAILED, None, now);
             let due = queue.next_due().unwrap();
             delays.push((due - now).as_millis());
             queue.wake(due);
-            queue.take(9);
+            queue.take(MANY_WORKERS);
             queue.busy.clear();
         }
         assert_eq!(delays[..4], [5, 10, 20, 40]);
@@ -332,13 +368,13 @@ mod tests {
         let (mut queue, now) = (Queue::default(), Instant::now());
         for _ in 0..20 {
             queue.add(key("a"));
-            queue.take(9);
-            queue.done(&key("a"), false, None, now);
+            queue.take(MANY_WORKERS);
+            queue.done(&key("a"), FAILED, None, now);
         }
         let retry = queue.next_due().unwrap();
         queue.wake(retry);
-        queue.take(9);
-        queue.done(&key("a"), false, None, retry);
+        queue.take(MANY_WORKERS);
+        queue.done(&key("a"), FAILED, None, retry);
         assert_eq!(queue.next_due(), Some(retry + 2 * FIRST_DELAY));
     }
 
@@ -374,7 +410,9 @@ mod tests {
             "a spare worker takes it"
         );
         assert_eq!(take(&mut queue, 2), None);
-        let rest: Vec<_> = (0..3).filter_map(|_| take(&mut queue, 9)).collect();
+        let rest: Vec<_> = (0..3)
+            .filter_map(|_| take(&mut queue, MANY_WORKERS))
+            .collect();
         assert_eq!(rest, ["busy/2", "quiet/1", "busy/3"]);
     }
 

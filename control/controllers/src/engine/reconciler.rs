@@ -1,20 +1,17 @@
-//! One controller's loop, which takes keys from its queue, reconciles them and executes their
-//! plans. A key is the namespace and name of an object, and a plan is the list of writes that a
-//! reconcile returns.
+//! One controller's loop. It takes the keys of objects from the controller's queue, reconciles each
+//! key to a plan, which is a list of writes, and executes the plan.
 //!
-//! - A *batch* reconciles keys one after another on a blocking thread. A batch that runs longer
-//!   than `BATCH_TIME` takes no further key, and another batch starts concurrently.
-//! - A key is *busy* while the queue will not hand it out again. A plan with writes is executed in
-//!   a task of its own. Its key stays busy until the writes are visible in a snapshot of the store,
-//!   so that the next reconcile does not repeat them.
-//! - A *turn* is one of a few permits to hold large objects in memory, each for a limited time. A
-//!   reconcile and its plan hold several copies of their object, so the key of a large object
-//!   leaves its batch and waits for a turn.
+//! Keys are reconciled in batches, one after another on a blocking thread. The queue does not hand
+//! out a key again until the key's writes are visible in the store, so that the next reconcile does
+//! not repeat them.
+//!
+//! A reconcile and its plan hold several copies of their object. A large object therefore first
+//! waits for a [`Turn`], which is one of a few permits to hold large objects in memory.
 //!
 //! ```text
 //! a batch takes a, b and c
 //!   a: the plan is empty     -> done at once
-//!   b: the plan has writes   -> a task applies them, waits until they are visible, and then b is done
+//!   b: the plan has writes   -> a task applies them, and b is done once they are visible
 //!   c: the object is large   -> a task waits for a turn, and reconciles c then
 //! ```
 
@@ -51,7 +48,7 @@ const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
 const REPLAN_AFTER: Duration = Duration::from_secs(1);
 /// The maximum number of keys in a batch.
 const MAX_BATCH_KEYS: usize = 256;
-/// The time after which a batch takes no further key.
+/// The time after which a batch takes no further key, and another batch may start concurrently.
 const BATCH_TIME: Duration = Duration::from_millis(10);
 /// How long a plan may hold a turn. The plan then stops, and its key is reconciled again.
 const MAX_TURN_TIME: Duration = Duration::from_secs(1);
@@ -63,7 +60,8 @@ const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 struct Carryover {
     /// The writes of the previous plan that were refused, and the plan's attempt counters.
     outcomes: Outcomes,
-    /// When each of the previous plan's `running_timers` started.
+    /// When each of the previous plan's `running_timers` started. A controller measures how long a
+    /// state has lasted by listing the same timer name in consecutive plans.
     timer_starts: BTreeMap<String, Instant>,
 }
 
@@ -72,7 +70,8 @@ impl Carryover {
         self.outcomes == Outcomes::default() && self.timer_starts.is_empty()
     }
 
-    fn outcomes(&self, now: Instant) -> Outcomes {
+    /// Returns the outcomes, together with the time that each timer has run.
+    fn outcomes_at(&self, now: Instant) -> Outcomes {
         let timers = self.timer_starts.iter();
         Outcomes {
             timer_elapsed: timers
@@ -86,7 +85,7 @@ impl Carryover {
 /// A key that was taken from the queue.
 struct TakenKey {
     key: ObjectName,
-    last: Carryover,
+    carryover: Carryover,
     began: Instant,
 }
 
@@ -106,10 +105,11 @@ struct Planned {
 #[derive(Default)]
 struct State {
     queue: Queue,
-    last: BTreeMap<ObjectName, Carryover>,
-    /// The plans for which the loop has yet to spawn a task. Their keys are busy, which bounds their number.
+    carryovers: BTreeMap<ObjectName, Carryover>,
+    /// The plans for which the loop has yet to spawn a task. The queue limits how many keys are
+    /// taken at once, which bounds this list and the next.
     planned: Vec<Planned>,
-    /// The keys of large objects for which the loop has yet to spawn a task. They are busy too.
+    /// The keys of large objects for which the loop has yet to spawn a task.
     large: Vec<TakenKey>,
 }
 
@@ -132,75 +132,100 @@ impl Reconciler {
         })
     }
 
+    /// Runs the controller's loop. `inbox` delivers the keys of changed objects. A key passes
+    /// through these methods:
+    ///
+    /// 1. `take_if` removes the key from the queue.
+    /// 2. `reconcile` computes its plan, called by `batch` or, for a large object, by
+    ///    `reconcile_in_turn`.
+    /// 3. `execute` applies the plan's writes, if there are any.
+    /// 4. `finish` stores the outcomes, and `release` tells the queue that the key is done.
+    ///
+    /// Only this loop spawns tasks. A batch leaves the work that needs a task in `State`, and the
+    /// loop collects it there.
     pub async fn run(self: Arc<Self>, inbox: Arc<Inbox>) -> Result<Infallible, JoinError> {
         let mut batches = JoinSet::new();
-        let mut writes = JoinSet::new();
+        // Each of these tasks executes one plan, or reconciles one large object.
+        let mut key_tasks = JoinSet::new();
         let mut clock_jumped = self.leader.clock_jumped.subscribe();
         // No further batch starts before this time, because until then the newest batch still takes
         // keys from the queue.
-        let mut next_batch = Instant::now();
+        let mut next_batch_at = Instant::now();
         loop {
             let now = Instant::now();
-            if now >= next_batch
-                && let Some(first) = self.take(|_| true)
+            if now >= next_batch_at
+                && let Some(first) = self.take_any()
             {
                 batches.spawn(self.clone().offload_batch(first, stall_guard()));
-                next_batch = now + BATCH_TIME;
+                next_batch_at = now + BATCH_TIME;
             }
-            let due = {
+            let wake_at = {
                 let mut state = self.state.lock();
-                for planned in state.planned.drain(..) {
-                    writes.spawn(self.clone().execute(planned));
-                }
-                for taken in state.large.drain(..) {
-                    writes.spawn(self.clone().reconcile_in_turn(taken));
-                }
+                self.spawn_key_tasks(&mut state, &mut key_tasks);
                 // Enqueue the delayed keys that are due.
                 state.queue.wake(now);
                 state.queue.publish_metrics(&self.metric);
+                let stall_check = state.queue.mark_stalled(now);
+                let delayed_key_due = state.queue.next_due();
                 // Wake up periodically while a batch runs. Even if the batch is stuck on one key,
                 // the plans and timers of its earlier keys must be handled.
-                let check = if next_batch > now {
-                    next_batch
+                let batch_check = if batches.is_empty() {
+                    None
+                } else if next_batch_at > now {
+                    Some(next_batch_at)
                 } else {
-                    now + BATCH_TIME
+                    Some(now + BATCH_TIME)
                 };
-                [
-                    state.queue.mark_stalled(now),
-                    state.queue.next_due(),
-                    (!batches.is_empty()).then_some(check),
-                    (!writes.is_empty()).then_some(now + METRICS_INTERVAL),
-                ]
-                .into_iter()
-                .flatten()
-                .min()
+                let metrics_due = (!key_tasks.is_empty()).then_some(now + METRICS_INTERVAL);
+                earliest([stall_check, delayed_key_due, batch_check, metrics_due])
             };
             tokio::select! {
                 keys = inbox.take() => {
                     let queue = &mut self.state.lock().queue;
+                    // Give the queue the current time, from which the new keys' wait is measured.
                     queue.wake(Instant::now());
                     keys.into_iter().for_each(|key| queue.add(key));
                 }
                 Some(ended) = batches.join_next() => {
                     ended?;
-                    next_batch = now;
+                    // A batch has ended, so the next one may start at once.
+                    next_batch_at = now;
                 }
-                Some(ended) = writes.join_next() => ended?,
+                Some(ended) = key_tasks.join_next() => ended?,
+                // Requeue delays were computed from the system clock, and are wrong after a jump.
                 Ok(()) = clock_jumped.changed() => self.state.lock().queue.wake_all(),
-                () = sleep_until(due.unwrap_or(now)), if due.is_some() => {}
+                () = sleep_until(wake_at.unwrap_or(now)), if wake_at.is_some() => {}
             }
         }
     }
 
+    /// Spawns a task for each plan and each large object that the batches have left in `state`.
+    fn spawn_key_tasks(self: &Arc<Self>, state: &mut State, key_tasks: &mut JoinSet<()>) {
+        for planned in state.planned.drain(..) {
+            key_tasks.spawn(self.clone().execute(planned));
+        }
+        for taken in state.large.drain(..) {
+            key_tasks.spawn(self.clone().reconcile_in_turn(taken));
+        }
+    }
+
+    fn take_any(&self) -> Option<TakenKey> {
+        self.take_if(|_namespace| true)
+    }
+
     /// Takes the next key from the queue, if `accepts` returns true for its namespace.
-    fn take(&self, accepts: impl FnOnce(&str) -> bool) -> Option<TakenKey> {
+    fn take_if(&self, accepts: impl FnOnce(&str) -> bool) -> Option<TakenKey> {
         let mut state = self.state.lock();
         let began = Instant::now();
         state.queue.wake(began);
         let key = state.queue.take_if(self.controller.workers, accepts)?;
         self.metric.waited(state.queue.last_wait());
-        let last = state.last.remove(&key).unwrap_or_default();
-        Some(TakenKey { key, last, began })
+        let carryover = state.carryovers.remove(&key).unwrap_or_default();
+        Some(TakenKey {
+            key,
+            carryover,
+            began,
+        })
     }
 
     /// Runs a batch on a blocking thread. The supervisor reports a stall if `_stall_guard` is held
@@ -213,7 +238,7 @@ impl Reconciler {
             .offload
             .run(&namespace, move || self.batch(first))
             .await;
-        // Panics in reconciles are caught. Any other panic would leave a key busy for ever, so it
+        // Panics in reconciles are caught. Any other panic would leave a key taken for ever, so it
         // is propagated, which restarts the controllers.
         assert!(ended.is_ok(), "a batch of reconciles panicked");
     }
@@ -224,17 +249,21 @@ impl Reconciler {
     /// recently.
     fn batch(&self, first: TakenKey) {
         let until = Instant::now() + BATCH_TIME;
-        let own = first.key.namespace.clone();
+        let first_namespace = first.key.namespace.clone();
+        let is_slow = |namespace: &str| self.leader.slow_namespaces.lock().contains_key(namespace);
         let may_join = |namespace: &str| {
-            Instant::now() < until
-                && (namespace == own || !self.leader.slow_namespaces.lock().contains_key(namespace))
+            Instant::now() < until && (namespace == first_namespace || !is_slow(namespace))
         };
         self.reconcile(first, None);
-        for next in std::iter::from_fn(|| self.take(may_join)).take(MAX_BATCH_KEYS - 1) {
+        for _ in 1..MAX_BATCH_KEYS {
+            let Some(next) = self.take_if(may_join) else {
+                break;
+            };
             self.reconcile(next, None);
         }
     }
 
+    /// Waits for a turn, and then reconciles the key of a large object.
     async fn reconcile_in_turn(self: Arc<Self>, taken: TakenKey) {
         let leader = self.leader.clone();
         let namespace = taken.key.namespace.clone();
@@ -245,27 +274,39 @@ impl Reconciler {
         assert!(ended.is_ok(), "a reconcile panicked outside its controller");
     }
 
-    /// Reconciles one key on the newest snapshot, and queues its plan for execution.
+    /// Reconciles one key on the newest snapshot, and queues its plan for execution. A large object
+    /// without a `turn` is put aside instead, for `reconcile_in_turn`.
     fn reconcile(&self, taken: TakenKey, turn: Option<Turn>) {
-        let TakenKey { key, last, began } = &taken;
+        let TakenKey {
+            key,
+            carryover,
+            began,
+        } = &taken;
         let cluster = Cluster::from(self.leader.store.snapshot());
         if turn.is_none() && self.controller.has_large_object(&cluster, key) {
-            return self.state.lock().large.push(taken);
+            self.state.lock().large.push(taken);
+            return;
         }
         // There is no plan if the controller's reconcile function fails or panics.
-        let Some(plan) = self
-            .leader
-            .decide(self.controller, &cluster, key, &last.outcomes(*began))
-        else {
-            return self.release(taken, false, None);
+        let Some(plan) = self.leader.decide(
+            self.controller,
+            &cluster,
+            key,
+            &carryover.outcomes_at(*began),
+        ) else {
+            self.release_failed(taken);
+            return;
         };
         let is_job = self.controller.name == crate::batch::job::CONTROLLER.name;
-        let job_sync =
-            is_job.then(|| metrics::job_sync(&self.leader.store.snapshot(), key, &plan.actions));
+        let job_sync = if is_job {
+            metrics::job_sync(&self.leader.store.snapshot(), key, &plan.actions)
+        } else {
+            None
+        };
         let planned = Planned {
-            requeue_at: plan.again_at.map(instant),
+            requeue_at: plan.again_at.map(to_monotonic),
             revision: cluster.revision(),
-            job_sync: job_sync.flatten(),
+            job_sync,
             taken,
             plan,
             turn,
@@ -281,15 +322,16 @@ impl Reconciler {
     async fn execute(self: Arc<Self>, mut planned: Planned) {
         let actions = std::mem::take(&mut planned.plan.actions);
         let writing = self.write(actions, planned.turn.take(), &planned.taken.key.namespace);
-        if let Ok(done) = AssertUnwindSafe(writing).catch_unwind().await {
-            return self.finish(planned, done);
+        if let Ok(executed) = AssertUnwindSafe(writing).catch_unwind().await {
+            self.finish(planned, executed);
+            return;
         }
         tracing::error!(controller = self.controller.name, key = %planned.taken.key, "executing a plan panicked; this is a bug");
         self.leader.settings.metrics.progress.record_panic();
         // The next reconcile must see whatever was written before the panic.
         self.leader.store.await_undecided_writes().await;
-        planned.taken.last = Carryover::default();
-        self.release(planned.taken, false, None);
+        planned.taken.carryover = Carryover::default();
+        self.release_failed(planned.taken);
     }
 
     /// Executes a plan's actions, and waits until their results are visible in this server's store.
@@ -301,30 +343,32 @@ impl Reconciler {
             identity: self.controller.identity,
             events: &leader.events,
         };
-        let done = if turn.is_none() && actions.iter().any(Action::is_large) {
-            let turn = async {
+        let executed = if turn.is_none() && actions.iter().any(Action::is_large) {
+            // The key's own object is small, but the plan writes a large one and needs a turn.
+            let wait_for_turn = async {
                 let turn = large_object_turn("controllers", namespace).await;
                 (turn, Instant::now() + MAX_TURN_TIME)
             };
-            execution.plan_in_turn(actions, turn).await
+            execution.plan_in_turn(actions, wait_for_turn).await
         } else {
+            // The plan needs no turn, or its reconcile already got one.
             let turn_ends = turn.as_ref().map(|_| Instant::now() + MAX_TURN_TIME);
             execution.plan(actions, turn_ends).await
         };
         drop(turn);
-        if done.has_timed_out {
+        if executed.has_timed_out {
             // A write that timed out may still be committed, and the next reconcile must see it.
             leader.store.await_undecided_writes().await;
         }
         let _ = leader
             .store
-            .at_least(done.revision, Instant::now() + VISIBILITY_TIMEOUT)
+            .at_least(executed.revision, Instant::now() + VISIBILITY_TIMEOUT)
             .await;
-        done
+        executed
     }
 
     /// Stores an executed plan's outcomes for the key's next reconcile, and releases the key.
-    fn finish(&self, planned: Planned, done: Executed) {
+    fn finish(&self, planned: Planned, executed: Executed) {
         let Planned {
             mut taken,
             plan,
@@ -333,7 +377,7 @@ impl Reconciler {
             job_sync,
             ..
         } = planned;
-        let refused = &done.outcomes.refused;
+        let refused = &executed.outcomes.refused;
         let success = refused.is_empty();
         if let Some(labels) = job_sync {
             self.leader
@@ -344,50 +388,62 @@ impl Reconciler {
         // If the plan wrote something and failed only with conflicts, the back-off is reset.
         // Conflicts are common for a key that owns many objects, and must not slow down its
         // progress.
-        if done.revision > revision && refused.iter().all(|(_, error)| error.is_conflict()) {
+        let wrote_something = executed.revision > revision;
+        let has_only_conflicts = refused.iter().all(|(_, error)| error.is_conflict());
+        if wrote_something && has_only_conflicts {
             self.state.lock().queue.forget(&taken.key);
         }
-        taken
-            .last
-            .timer_starts
-            .retain(|timer, _| plan.running_timers.contains(timer));
+        // Stop the timers that the plan no longer lists, and start those that are new.
+        let timer_starts = &mut taken.carryover.timer_starts;
+        timer_starts.retain(|timer, _| plan.running_timers.contains(timer));
         for timer in plan.running_timers {
-            taken.last.timer_starts.entry(timer).or_insert(taken.began);
+            timer_starts.entry(timer).or_insert(taken.began);
         }
-        taken.last.outcomes = Outcomes {
+        taken.carryover.outcomes = Outcomes {
             counters: plan.counters,
-            ..done.outcomes
+            ..executed.outcomes
         };
-        // Requeue a plan that stopped early: at once if its turn expired, and after a delay if an
-        // object to update had been deleted.
-        let replan = if done.is_interrupted {
+        // A plan that stopped early is computed again.
+        let replan_at = if executed.is_interrupted {
+            // The plan's turn has expired.
             Some(Instant::now())
+        } else if executed.was_target_deleted {
+            Some(Instant::now() + REPLAN_AFTER)
         } else {
-            done.was_target_deleted
-                .then(|| Instant::now() + REPLAN_AFTER)
+            None
         };
-        self.release(taken, success, requeue_at.into_iter().chain(replan).min());
+        self.release(taken, success, earliest([requeue_at, replan_at]));
     }
 
-    /// Reports to the queue that the key is no longer busy.
-    fn release(
-        &self,
-        TakenKey { key, last, began }: TakenKey,
-        success: bool,
-        requeue_at: Option<Instant>,
-    ) {
+    /// Releases a key whose reconcile has failed. The queue retries the key with back-off.
+    fn release_failed(&self, taken: TakenKey) {
+        let success = false;
+        self.release(taken, success, None);
+    }
+
+    /// Tells the queue that the key is done, so that it may be handed out again.
+    fn release(&self, taken: TakenKey, success: bool, requeue_at: Option<Instant>) {
+        let TakenKey {
+            key,
+            carryover,
+            began,
+        } = taken;
         self.metric.worked(began.elapsed());
         self.leader.settings.metrics.progress.record_run();
         let mut state = self.state.lock();
         state.queue.done(&key, success, requeue_at, Instant::now());
-        if !last.is_empty() {
-            state.last.insert(key, last);
+        if !carryover.is_empty() {
+            state.carryovers.insert(key, carryover);
         }
     }
 }
 
+fn earliest<const N: usize>(times: [Option<Instant>; N]) -> Option<Instant> {
+    times.into_iter().flatten().min()
+}
+
 /// Converts a wall-clock time to a monotonic one. A time in the past becomes now.
-fn instant(at: Timestamp) -> Instant {
+fn to_monotonic(at: Timestamp) -> Instant {
     let wait = at.as_millisecond() - clock::now().as_millisecond();
     Instant::now() + Duration::from_millis(u64::try_from(wait).unwrap_or_default())
 }

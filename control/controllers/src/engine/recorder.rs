@@ -37,7 +37,7 @@ pub fn start(
     executor: Arc<dyn Executor>,
     epoch: Epoch,
 ) -> mpsc::Sender<EventRecord> {
-    let (events, records) = mpsc::channel(WAITING);
+    let (sender, records) = mpsc::channel(WAITING);
     let recording = write_records(store.clone(), executor, epoch, records);
     tasks.spawn("events", async {
         recording.await;
@@ -45,7 +45,7 @@ pub fn start(
         // end is reported as the cause of the failure, so the recorder's task must not end first.
         std::future::pending::<()>().await;
     });
-    events
+    sender
 }
 
 /// Writes records until all senders are dropped. Each namespace has its own queue and writes one batch at a time, so
@@ -58,12 +58,18 @@ async fn write_records(
 ) {
     let mut batcher = Batcher::default();
     let mut writes = JoinSet::new();
+    // A namespace has a queue, possibly an empty one, exactly while it has a batch in flight.
     let mut queues = HashMap::<Option<String>, VecDeque<EventRecord>>::new();
     loop {
+        // Wait for a namespace that can start a batch: one that was idle and gets a record, or one
+        // whose previous batch has finished.
         let namespace = tokio::select! {
             Some(record) = records.recv(), if queues.len() < MAX_NAMESPACES => {
                 if let Some(queue) = queues.get_mut(&record.about.namespace) {
-                    queue.extend((queue.len() < WAITING).then_some(record));
+                    // The record waits for the batch in flight, or is dropped if the queue is full.
+                    if queue.len() < WAITING {
+                        queue.push_back(record);
+                    }
                     continue;
                 }
                 let namespace = record.about.namespace.clone();
@@ -74,6 +80,7 @@ async fn write_records(
             else => return,
         };
         let Some(queue) = queues.get_mut(&namespace).filter(|queue| !queue.is_empty()) else {
+            // No record waits, so the namespace becomes idle.
             queues.remove(&namespace);
             continue;
         };
@@ -138,9 +145,8 @@ async fn write(store: &Store, executor: &dyn Executor, epoch: Epoch, event: Even
 
 /// Returns an update if the event is a repeat of a stored Event, and otherwise a create.
 fn action(store: &Store, name: &ObjectName, event: Event) -> Action {
-    if event.count > Some(1)
-        && let Ok(Some(old)) = store.snapshot().get::<Event>(name)
-    {
+    let is_repeat = event.count.is_some_and(|count| count > 1);
+    if is_repeat && let Ok(Some(old)) = store.snapshot().get::<Event>(name) {
         return Action::update(&Event {
             count: event.count,
             message: event.message,

@@ -27,35 +27,38 @@ const RESOLUTION: Duration = Duration::from_secs(1);
 /// paused, and may have missed heartbeats. All ages are then reset.
 const MAX_GAP: Duration = Duration::from_secs(5);
 
-/// The newest revision of a short interval, and the times of the interval's first and last new revision.
+/// The newest revision of a short interval. The interval starts and ends with a new revision.
 #[derive(Clone, Copy)]
 struct Observation {
     revision: Revision,
-    first: Instant,
-    last: Instant,
+    start: Instant,
+    end: Instant,
 }
 
 /// Keeps about one observation per second, for the duration `keep`.
 pub(crate) struct RevisionClock {
     keep: Duration,
-    known: Mutex<Observations>,
+    history: Mutex<History>,
 }
 
 #[derive(Default)]
-struct Observations {
+struct History {
     observations: VecDeque<Observation>,
-    last_noted: Option<Instant>,
+    /// The time of the last call of `observe` or `reset_ages`.
+    last_call: Option<Instant>,
 }
 
-impl Observations {
+impl History {
+    /// Keeps only the newest revision, as if it was first seen at `now`.
     fn reset_ages(&mut self, now: Instant) {
-        let newest = self.observations.back().copied();
-        self.observations.clear();
-        self.observations.extend(newest.map(|newest| Observation {
-            first: now,
-            last: now,
-            ..newest
-        }));
+        if let Some(Observation { revision, .. }) = self.observations.pop_back() {
+            self.observations.clear();
+            self.observations.push_back(Observation {
+                revision,
+                start: now,
+                end: now,
+            });
+        }
     }
 }
 
@@ -64,55 +67,58 @@ impl RevisionClock {
     pub fn new(keep: Duration) -> Self {
         RevisionClock {
             keep,
-            known: Mutex::default(),
+            history: Mutex::default(),
         }
     }
 
     /// Resets all ages to zero. The caller does this while the store accepts no writes. Nodes
     /// cannot write heartbeats during that time, and must not be considered unhealthy as a result.
     pub fn reset_ages(&self, now: Instant) {
-        let mut known = self.known.lock();
-        known.last_noted = Some(now);
-        known.reset_ages(now);
+        let mut history = self.history.lock();
+        history.last_call = Some(now);
+        history.reset_ages(now);
     }
 
-    /// Records that all revisions up to `revision` have been seen by `now`. Call it at least once a second.
+    /// Records that all revisions up to `revision` have been seen by `now`. Call it at least once a
+    /// second.
     pub fn observe(&self, revision: Revision, now: Instant) {
-        let mut known = self.known.lock();
-        let last_noted = known.last_noted.replace(now);
-        if last_noted.is_some_and(|last_noted| now.duration_since(last_noted) > MAX_GAP) {
-            known.reset_ages(now);
+        let mut history = self.history.lock();
+        let previous_call = history.last_call.replace(now);
+        let was_paused = previous_call.is_some_and(|at| now.duration_since(at) > MAX_GAP);
+        if was_paused {
+            history.reset_ages(now);
         }
-        let known = &mut known.observations;
-        match known.back_mut() {
+        let observations = &mut history.observations;
+        match observations.back_mut() {
             Some(newest) if newest.revision >= revision => return,
-            Some(newest) if now.duration_since(newest.first) < RESOLUTION => {
-                (newest.revision, newest.last) = (revision, now);
+            Some(newest) if now.duration_since(newest.start) < RESOLUTION => {
+                newest.revision = revision;
+                newest.end = now;
             }
-            Some(_) | None => known.push_back(Observation {
+            Some(_) | None => observations.push_back(Observation {
                 revision,
-                first: now,
-                last: now,
+                start: now,
+                end: now,
             }),
         }
         // Retain one observation that is older than `keep`, so that the revisions before it are
         // still reported as at least that old.
-        while known
-            .get(1)
-            .is_some_and(|next| now.duration_since(next.last) > self.keep)
+        while let Some(second_oldest) = observations.get(1)
+            && now.duration_since(second_oldest.end) > self.keep
         {
-            known.pop_front();
+            observations.pop_front();
         }
     }
 
     /// How long ago `revision` was first seen, or zero if it has not been seen yet. The result is
     /// never too large.
     pub fn age(&self, revision: Revision, now: Instant) -> Duration {
-        let known = &self.known.lock().observations;
-        let first = known.partition_point(|observation| observation.revision < revision);
-        known
-            .get(first)
-            .map_or(Duration::ZERO, |seen| now.duration_since(seen.last))
+        let observations = &self.history.lock().observations;
+        let index = observations.partition_point(|observation| observation.revision < revision);
+        match observations.get(index) {
+            Some(first_to_include) => now.duration_since(first_to_include.end),
+            None => Duration::ZERO,
+        }
     }
 }
 
@@ -124,41 +130,47 @@ mod tests {
     fn an_age_counts_from_the_first_observation_and_is_capped_near_keep() {
         let begun = Instant::now();
         let at = |tenths: u64| begun + Duration::from_millis(100 * tenths);
-        let seen = RevisionClock::new(Duration::from_secs(40));
-        assert_eq!(seen.age(Revision(1), begun), Duration::ZERO);
+        let clock = RevisionClock::new(Duration::from_secs(40));
+        assert_eq!(clock.age(Revision(1), begun), Duration::ZERO);
         // The store starts at revision 100, and gains a revision every tenth of a second.
         for tenth in 0..1000 {
-            seen.observe(Revision(100 + tenth), at(tenth));
+            clock.observe(Revision(100 + tenth), at(tenth));
         }
-        seen.observe(Revision(100), at(1000));
-        for (revision, min_seconds, max_seconds) in
-            [(1, 40, 42), (100, 40, 42), (900, 19, 20), (1099, 0, 1)]
-        {
-            let age = seen.age(Revision(revision), at(1000)).as_secs_f32();
+        // An old revision adds no observation.
+        clock.observe(Revision(100), at(1000));
+        for (revision, min_seconds, max_seconds) in [
+            // These two are 100 s old, but ages are measured only up to about 40 s.
+            (1, 40, 42),
+            (100, 40, 42),
+            // These two were seen 20 s and 0.1 s ago.
+            (900, 19, 20),
+            (1099, 0, 1),
+        ] {
+            let age = clock.age(Revision(revision), at(1000)).as_secs_f32();
             assert!(
                 (min_seconds as f32..=max_seconds as f32).contains(&age),
                 "{revision}: {age}"
             );
         }
-        assert!(seen.known.lock().observations.len() <= 43);
+        assert!(clock.history.lock().observations.len() <= 43);
     }
 
     #[test]
     fn ages_are_reset_while_writes_are_impossible_and_after_a_pause() {
         let begun = Instant::now();
         let at = |second| begun + Duration::from_secs(second);
-        let seen = RevisionClock::new(Duration::from_secs(40));
-        let age = |second| seen.age(Revision(1), at(second)).as_secs();
+        let clock = RevisionClock::new(Duration::from_secs(40));
+        let age = |second| clock.age(Revision(1), at(second)).as_secs();
         for second in 0..=30 {
-            seen.observe(Revision(1 + second / 10), at(second));
+            clock.observe(Revision(1 + second / 10), at(second));
         }
         assert_eq!(age(30), 30);
-        seen.reset_ages(at(31));
+        clock.reset_ages(at(31));
         assert_eq!(age(33), 2);
-        seen.observe(Revision(4), at(35));
+        clock.observe(Revision(4), at(35));
         assert_eq!(age(35), 4);
         // The server was paused from second 35 to second 95.
-        seen.observe(Revision(4), at(95));
+        clock.observe(Revision(4), at(95));
         assert_eq!(age(96), 1);
     }
 }

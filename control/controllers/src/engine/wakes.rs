@@ -26,6 +26,10 @@ const BATCH: usize = 256;
 const INTERVAL: Duration = Duration::from_millis(10);
 /// The delay before a refused watch is retried.
 const WATCH_AGAIN: Duration = Duration::from_millis(200);
+/// `Offload` shares its threads fairly between namespaces. Dispatching belongs to none of them.
+const NO_NAMESPACE: &str = "";
+/// The key in [`Wakes`] of the wakes that handle all kinds.
+const ALL_KINDS: &str = "";
 
 /// The keys that a controller's loop has not collected yet. It is a set, so the number of objects
 /// bounds its size.
@@ -42,27 +46,36 @@ impl Inbox {
     }
 }
 
-/// The wakes of all controllers, by the prefix under which their kind is stored. Wakes that handle
-/// all kinds are under the empty prefix.
+/// A wake, and the inbox of its controller.
+struct Subscription {
+    wake: &'static Wake,
+    inbox: Arc<Inbox>,
+}
+
+/// The wakes of all controllers, by the prefix under which their kind is stored.
 #[derive(Default)]
-pub(crate) struct Wakes(HashMap<String, Vec<(&'static Wake, Arc<Inbox>)>>);
+pub(crate) struct Wakes(HashMap<String, Vec<Subscription>>);
 
 impl Wakes {
     pub fn subscribe(&mut self, controller: &'static Controller) -> Arc<Inbox> {
         let inbox = Arc::<Inbox>::default();
         for wake in controller.wakes {
-            let prefix = (wake.kind)().map(|kind| kind.prefix(None).start.as_str().to_owned());
-            self.0
-                .entry(prefix.unwrap_or_default())
-                .or_default()
-                .push((wake, inbox.clone()));
+            let prefix = match (wake.kind)() {
+                Some(kind) => kind.prefix(None).start.as_str().to_owned(),
+                None => ALL_KINDS.to_owned(),
+            };
+            self.0.entry(prefix).or_default().push(Subscription {
+                wake,
+                inbox: inbox.clone(),
+            });
         }
         inbox
     }
 
-    /// Dispatches changes for ever. At the start, and whenever the watch has fallen behind, every object counts as
-    /// changed. `seen` is called with each new revision.
-    pub async fn follow(self, store: Store, seen: impl Fn(Revision)) {
+    /// Dispatches changes for ever. At the start, and whenever the watch has fallen behind, every
+    /// object counts as changed. `on_revision` is called with the store's revision before each
+    /// batch of events.
+    pub async fn follow(self, store: Store, on_revision: impl Fn(Revision)) {
         let wakes = Arc::new(self);
         let offload = Offload::new();
         loop {
@@ -71,34 +84,44 @@ impl Wakes {
                 tokio::time::sleep(WATCH_AGAIN).await;
                 continue;
             };
-            let all = wakes.clone();
-            // `busy` lets the supervisor detect a stall. `offload.run` uses a blocking thread, and
-            // its empty argument means that the work belongs to no namespace.
-            let everything = async {
-                let _busy = caravel_supervisor::busy();
-                offload.run("", move || all.dispatch_all(&snapshot)).await
-            };
-            let changes = async {
-                let mut pacer = Pacer::new(INTERVAL);
-                while let Some(events) = next_batch(&mut watch).await {
-                    let is_behind = events.len() == BATCH;
-                    let busy = caravel_supervisor::busy();
-                    let wakes = wakes.clone();
-                    let cluster = Cluster::from(store.snapshot());
-                    seen(cluster.revision());
-                    let _ = offload
-                        .run("", move || wakes.dispatch_events(&events, &cluster))
-                        .await;
-                    drop(busy);
-                    if !is_behind {
-                        pacer.pause().await;
-                    }
-                }
-            };
+            let existing_objects = wakes.clone().dispatch_existing(snapshot, &offload);
+            let new_events = wakes.dispatch_watched(&mut watch, &store, &offload, &on_revision);
             // Run both concurrently: in a large cluster, the watch would otherwise expire during
-            // the pass over all objects. The results are ignored, because `dispatch` catches the
-            // panics of wakes.
-            let _ = tokio::join!(biased; everything, changes);
+            // the pass over all objects.
+            tokio::join!(biased; existing_objects, new_events);
+        }
+    }
+
+    /// Dispatches every object in `snapshot`, on a blocking thread.
+    async fn dispatch_existing(self: Arc<Self>, snapshot: Snapshot, offload: &Offload) {
+        // The supervisor reports a stall if this guard is held for too long.
+        let _stall_guard = caravel_supervisor::busy();
+        let work = move || self.dispatch_all(&snapshot);
+        // The only error is a panic, and the panics of wakes are already caught.
+        let _ = offload.run(NO_NAMESPACE, work).await;
+    }
+
+    /// Dispatches batches of events on a blocking thread, until the watch ends.
+    async fn dispatch_watched(
+        self: &Arc<Self>,
+        watch: &mut Watch,
+        store: &Store,
+        offload: &Offload,
+        on_revision: &impl Fn(Revision),
+    ) {
+        let mut pacer = Pacer::new(INTERVAL);
+        while let Some(events) = next_batch(watch).await {
+            let is_behind = events.len() == BATCH;
+            let stall_guard = caravel_supervisor::busy();
+            let wakes = Arc::clone(self);
+            let cluster = Cluster::from(store.snapshot());
+            on_revision(cluster.revision());
+            let work = move || wakes.dispatch_events(&events, &cluster);
+            let _ = offload.run(NO_NAMESPACE, work).await;
+            drop(stall_guard);
+            if !is_behind {
+                pacer.pause().await;
+            }
         }
     }
 
@@ -127,8 +150,7 @@ impl Wakes {
         }));
     }
 
-    /// Runs the wakes for changes that share one cluster state. The keys are collected first, so
-    /// that each wake's inbox is locked only once for all changes of a kind.
+    /// Runs the wakes for changes that share one cluster state.
     fn dispatch<'a>(&self, changes: impl Iterator<Item = Changed<'a>>) {
         let mut by_kind = BTreeMap::<&str, Vec<Changed<'a>>>::new();
         for changed in changes {
@@ -137,31 +159,46 @@ impl Wakes {
                 .or_default()
                 .push(changed);
         }
-        for (kind, changes) in by_kind {
-            let wakes = [kind, ""]
-                .into_iter()
-                .filter_map(|kind| self.0.get(kind))
-                .flatten();
+        for (kind_prefix, changes_of_kind) in by_kind {
+            self.dispatch_kind(kind_prefix, &changes_of_kind);
+        }
+    }
+
+    /// Runs the wakes for one or more changes of one kind. The keys are collected first, so that
+    /// each wake locks its inbox only once.
+    fn dispatch_kind(&self, kind_prefix: &str, changes: &[Changed<'_>]) {
+        let cluster = changes[0].cluster;
+        let for_this_kind = self.0.get(kind_prefix).into_iter().flatten();
+        let for_all_kinds = self.0.get(ALL_KINDS).into_iter().flatten();
+        let mut collected: Vec<(&Subscription, BTreeSet<ObjectName>)> = Vec::new();
+        for subscription in for_this_kind.chain(for_all_kinds) {
             // A wake can ask to be skipped while the cluster has no objects that it would enqueue.
-            let wakes = wakes.filter(|(wake, _)| wake.applies(changes[0].cluster));
-            let mut woken: Vec<_> = wakes
-                .map(|(wake, inbox)| (wake, inbox, BTreeSet::new()))
-                .collect();
-            for changed in &changes {
-                for (wake, _, keys) in &mut woken {
-                    // One controller's bug must not stop the others.
-                    match catch_unwind(AssertUnwindSafe(|| (wake.keys)(changed))) {
-                        Ok(more) => keys.extend(more),
-                        Err(_) => {
-                            tracing::error!(key = %changed.entry.key, "a controller's event handler panicked; this is a bug")
-                        }
-                    }
-                }
+            if subscription.wake.applies(cluster) {
+                collected.push((subscription, BTreeSet::new()));
             }
-            for (_, inbox, keys) in woken.into_iter().filter(|(_, _, keys)| !keys.is_empty()) {
-                inbox.keys.lock().extend(keys);
-                inbox.filled.notify_one();
+        }
+        for changed in changes {
+            for (subscription, keys) in &mut collected {
+                keys.extend(run_wake(subscription.wake, changed));
             }
+        }
+        for (subscription, keys) in collected {
+            if !keys.is_empty() {
+                subscription.inbox.keys.lock().extend(keys);
+                subscription.inbox.filled.notify_one();
+            }
+        }
+    }
+}
+
+/// Returns the keys that `wake` maps a change to. A panic is caught, because one controller's bug
+/// must not stop the others.
+fn run_wake(wake: &Wake, changed: &Changed<'_>) -> Vec<ObjectName> {
+    match catch_unwind(AssertUnwindSafe(|| (wake.keys)(changed))) {
+        Ok(keys) => keys,
+        Err(_) => {
+            tracing::error!(key = %changed.entry.key, "a controller's event handler panicked; this is a bug");
+            Vec::new()
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Maintains a Local APIService for each group version that the API server serves itself. An APIService that names a
-//! Service is left alone.
+//! Maintains a Local APIService for each group version that the API server serves itself. An
+//! APIService that names a Service is left alone.
 //!
 //! Follows kube-aggregator's autoregister controller.
 
@@ -37,6 +37,14 @@ pub const CONTROLLER: Controller = Controller {
 /// How long the controller waits before it recreates the deleted APIService of a metrics API. The
 /// delay lets an add-on, such as metrics-server, create its own APIService.
 const RECREATE_DELAY: Duration = Duration::from_secs(30);
+/// How often the controller checks whether that delay has passed.
+const TIMER_CHECK_SECONDS: i64 = 5;
+
+// The `groupPriorityMinimum` of each type of API, and the `versionPriority` of all of them.
+const BUILT_IN_PRIORITY: i32 = 17000;
+const CRD_PRIORITY: i32 = 1000;
+const METRICS_PRIORITY: i32 = 100;
+const VERSION_PRIORITY: i32 = 100;
 
 /// Returns this controller's only work queue key. One reconcile handles all APIServices.
 fn single_key(_: &Changed<'_>) -> Vec<ObjectName> {
@@ -51,97 +59,110 @@ fn reconcile(
     let catalog = cluster.catalog();
     // The group versions of the built-in metrics APIs, which have no stored objects.
     let metrics_apis = &context.settings.answered;
+    // The priority of each served group version.
+    let mut served: BTreeMap<(&str, &str), i32> = BTreeMap::new();
+    for resource_type in catalog.resource_types() {
+        let priority = if resource_type.custom.is_some() {
+            CRD_PRIORITY
+        } else {
+            BUILT_IN_PRIORITY
+        };
+        served.insert(
+            (resource_type.group.as_str(), resource_type.version.as_str()),
+            priority,
+        );
+    }
+    for metrics_api in metrics_apis {
+        served.insert(*metrics_api, METRICS_PRIORITY);
+    }
+
     let mut plan = Plan::nothing();
     // `small` lists all objects of a kind that has only a few.
     let existing: Vec<_> = cluster.small::<APIService>(None).collect();
-    // Each group version with stored objects gets a priority, which is lower for a CRD's group.
-    let stored = catalog.resource_types().map(|resource_type| {
-        (
-            (resource_type.group.as_str(), resource_type.version.as_str()),
-            if resource_type.custom.is_some() {
-                1000
-            } else {
-                17000
-            },
-        )
-    });
-    // Maps each served group version to its `groupPriorityMinimum`. The loop over `existing`
-    // removes those that already have an APIService.
-    let mut missing: BTreeMap<(&str, &str), i32> = stored.collect();
-    for served in metrics_apis {
-        missing.insert(*served, 100);
-    }
+    // Each existing APIService removes its group version from `missing`.
+    let mut missing = served;
     for api in &existing {
-        // Releases up to 0.4.0 left the "automanaged" label on an APIService after an add-on had
-        // pointed the APIService to the add-on's Service. Remove that label. `is_managed` is true
-        // only for an APIService that has the label and names no Service.
-        if metrics_apis.contains(&group_version(api)) && has_managed_label(api) && !is_managed(api)
-        {
-            let mut repaired = (**api).clone();
-            remove_managed_label(&mut repaired);
-            // `isolate` lets the rest of the plan continue if this update fails.
-            plan.isolate([Action::update(&repaired)]);
+        if metrics_apis.contains(&group_version(api)) {
+            remove_leftover_label(api, &mut plan);
         }
-        // Delete a managed APIService whose group version is no longer served.
-        if missing.remove(&group_version(api)).is_none() && is_managed(api) {
-            let revision = api
-                .metadata
-                .resource_version
-                .as_ref()
-                .and_then(|revision| revision.parse().ok());
-            plan.push(Action::Delete {
-                resource_type: APIService::resource_type().into(),
-                name: name_of(&**api),
-                how: Deletion {
-                    revision,
-                    ..Deletion::default()
-                },
-                note: None,
-            });
+        let is_served = missing.remove(&group_version(api)).is_some();
+        if !is_served && is_managed(api) {
+            plan.push(delete_if_unchanged(api));
         }
     }
+
+    let is_new_cluster = existing.is_empty();
     for ((group, version), priority) in missing {
         let name = format!("{version}.{group}");
         // An APIService that is stored but cannot be decoded is not in `existing`. Creating it
         // again would fail.
-        if cluster
+        let is_stored = cluster
             .entry(&APIService::resource_type().key("", &name))
-            .is_some()
-        {
+            .is_some();
+        if is_stored {
             continue;
         }
-        // Delay the APIService of a metrics API, except in a new cluster, which has none at all.
-        if !existing.is_empty()
-            && metrics_apis.contains(&(group, version))
-            && context
-                .last
-                .timer_elapsed
-                .get(&name)
-                .is_none_or(|waited| *waited < RECREATE_DELAY)
-        {
-            // Start or continue a timer for this APIService, and check the timer again in five
-            // seconds.
+        let needs_delay = !is_new_cluster && metrics_apis.contains(&(group, version));
+        if needs_delay && !has_delay_passed(&name, context) {
+            // Listing a timer starts it, or keeps it running.
             plan.running_timers.insert(name);
-            plan.again(time::after(context.now, 5));
-            continue;
+            plan.again(time::after(context.now, TIMER_CHECK_SECONDS));
+        } else {
+            plan.push(Action::create(&local_api_service(
+                name, group, version, priority,
+            )));
         }
-        plan.push(Action::create(&APIService {
-            metadata: ObjectMeta {
-                name: Some(name),
-                labels: Some([(MANAGED.into(), "true".into())].into()),
-                ..ObjectMeta::default()
-            },
-            spec: Some(APIServiceSpec {
-                group: Some(group.into()),
-                version: Some(version.into()),
-                group_priority_minimum: priority,
-                version_priority: 100,
-                ..APIServiceSpec::default()
-            }),
-            status: None,
-        }));
     }
     Ok(plan)
+}
+
+/// Releases up to 0.4.0 left the managed label on an APIService after an add-on had pointed the
+/// APIService to the add-on's Service. This removes that label.
+fn remove_leftover_label(api: &APIService, plan: &mut Plan) {
+    // `is_managed` is true only for an APIService that has the label and names no Service.
+    if has_managed_label(api) && !is_managed(api) {
+        let mut repaired = api.clone();
+        remove_managed_label(&mut repaired);
+        // `isolate` lets the rest of the plan continue if this update fails.
+        plan.isolate([Action::update(&repaired)]);
+    }
+}
+
+fn delete_if_unchanged(api: &APIService) -> Action {
+    let resource_version = api.metadata.resource_version.as_ref();
+    Action::Delete {
+        resource_type: APIService::resource_type().into(),
+        name: name_of(api),
+        how: Deletion {
+            revision: resource_version.and_then(|text| text.parse().ok()),
+            ..Deletion::default()
+        },
+        note: None,
+    }
+}
+
+/// Whether the timer of the APIService `name` has run for `RECREATE_DELAY`.
+fn has_delay_passed(name: &str, context: &ReconcileContext<'_>) -> bool {
+    let waited = context.last.timer_elapsed.get(name);
+    waited.is_some_and(|waited| *waited >= RECREATE_DELAY)
+}
+
+fn local_api_service(name: String, group: &str, version: &str, priority: i32) -> APIService {
+    APIService {
+        metadata: ObjectMeta {
+            name: Some(name),
+            labels: Some([(MANAGED.into(), "true".into())].into()),
+            ..ObjectMeta::default()
+        },
+        spec: Some(APIServiceSpec {
+            group: Some(group.into()),
+            version: Some(version.into()),
+            group_priority_minimum: priority,
+            version_priority: VERSION_PRIORITY,
+            ..APIServiceSpec::default()
+        }),
+        status: None,
+    }
 }
 
 #[cfg(test)]

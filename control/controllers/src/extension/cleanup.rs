@@ -67,7 +67,9 @@ fn reconcile(
     let mut plan = Plan::nothing();
     // This finds a type for the CRD's objects even if none of its versions is served.
     let resource_type = catalog.type_for_crd(&key.name);
-    if let Some(resource_type) = resource_type.filter(|_| definition.has("Established")) {
+    if let Some(resource_type) = resource_type
+        && definition.has("Established")
+    {
         let range = resource_type.prefix(None);
         if cluster.count_of(&resource_type, None) > 0 {
             let message = "CustomResource deletion is in progress";

@@ -124,7 +124,9 @@ fn accept_names(definition: &Definition, taken: &UsedNames) -> (Names, Vec<CrdCo
     // If several names conflict, the last conflict is reported.
     let mut conflict = None;
     let mut check = |reason, message: Option<String>| {
-        conflict = message.map(|message| (reason, message)).or(conflict.take());
+        if let Some(message) = message {
+            conflict = Some((reason, message));
+        }
     };
     check(
         "PluralConflict",

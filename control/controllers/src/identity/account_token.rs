@@ -94,17 +94,17 @@ fn reconcile(
     let (Some(entry), Some(signer)) = (entry, &context.settings.signer) else {
         return Ok(Plan::nothing());
     };
-    let Some(name) = &account_of(&entry) else {
+    let Some(account_name) = &account_of(&entry) else {
         return Ok(Plan::nothing());
     };
     let secret = entry.decode::<Secret>()?;
-    let account = cluster.entry(&ServiceAccount::resource_type().key(&key.namespace, name));
-    let account = account.map(|entry| entry.meta.uid.to_string());
+    let account = cluster.entry(&ServiceAccount::resource_type().key(&key.namespace, account_name));
+    let account_uid = account.map(|entry| entry.meta.uid.to_string());
     let annotations = secret.metadata.annotations.as_ref();
     let annotated_uid = annotations.and_then(|annotations| annotations.get(UID_ANNOTATION));
     // The Secret is deleted if its ServiceAccount does not exist, or was recreated with another
     // UID.
-    let Some(uid) = account.filter(|uid| {
+    let Some(uid) = account_uid.filter(|uid| {
         annotated_uid.is_none_or(|annotated_uid| annotated_uid.is_empty() || annotated_uid == uid)
     }) else {
         return Ok(Plan::of(vec![Action::delete(&*secret)]));
@@ -129,7 +129,7 @@ fn reconcile(
     {
         let spec = TokenSpec {
             namespace: key.namespace.clone(),
-            service_account: name.to_owned(),
+            service_account: account_name.to_owned(),
             uid,
             audiences: Vec::new(),
             ttl: MAX_TTL,
@@ -187,6 +187,7 @@ mod tests {
                 vec![secret(TOKEN_TYPE, &with_name_and_uid, data), account.into()],
                 "",
             ),
+            // The CA and the namespace are missing.
             (
                 vec![
                     secret(TOKEN_TYPE, &with_name_and_uid, "token: dA=="),
@@ -198,6 +199,7 @@ mod tests {
                 vec![secret(TOKEN_TYPE, &with_name_and_uid, data)],
                 "delete secret a/s\n",
             ),
+            // The ServiceAccount was recreated with another UID.
             (
                 vec![
                     secret(TOKEN_TYPE, &with_name_and_uid, data),

@@ -1,4 +1,4 @@
-//! Signs the ConfigMap `cluster-info` with each bootstrap token, and deletes the tokens that have expired.
+//! Signs the ConfigMap `cluster-info` with each bootstrap token, and deletes expired tokens.
 //!
 //! A controller's `wakes` are its event handlers, which map a changed object to the keys to
 //! reconcile. `plan.again(at)` requeues the key for that time. Follows `pkg/controller/bootstrap`.
@@ -30,22 +30,27 @@ pub const CLEANER: Controller = Controller {
     name: "token-cleaner",
     identity: "token-cleaner",
     workers: 1,
-    wakes: &[on::<Secret>(|changed| {
-        Vec::from_iter(may_be_token(changed.meta()).then(|| changed.name()))
-    })],
+    wakes: &[on::<Secret>(own_key_if_token)],
     reconcile: expire,
 };
 
-/// The Secrets that may be bootstrap tokens. All are indexed under the empty string.
-static TOKENS: Index<Secret> =
-    Index::of_meta(|meta| Vec::from_iter(may_be_token(meta).then(String::new)));
+/// The Secrets that may be bootstrap tokens. All are indexed under `ANY_TOKEN`.
+static TOKENS: Index<Secret> = Index::of_meta(|meta| {
+    if may_be_token(meta) {
+        vec![ANY_TOKEN.to_owned()]
+    } else {
+        Vec::new()
+    }
+});
+const ANY_TOKEN: &str = "";
 
 fn may_be_token(secret: &Meta) -> bool {
     secret.namespace == SECRET_NAMESPACE && secret.name.starts_with(SECRET_PREFIX)
 }
 
 pub(super) fn cluster_info() -> ObjectName {
-    ObjectName::new(CLUSTER_INFO.0, CLUSTER_INFO.1)
+    let (namespace, name) = CLUSTER_INFO;
+    ObjectName::new(namespace, name)
 }
 
 /// Returns the work queue key of `cluster-info` if `wanted`, and otherwise no key.
@@ -58,8 +63,16 @@ pub(super) fn of_token(changed: &Changed<'_>) -> Vec<ObjectName> {
     cluster_info_if(may_be_token(changed.meta()))
 }
 
+fn own_key_if_token(changed: &Changed<'_>) -> Vec<ObjectName> {
+    if may_be_token(changed.meta()) {
+        vec![changed.name()]
+    } else {
+        Vec::new()
+    }
+}
+
 pub(super) fn tokens(cluster: &Cluster) -> Vec<BootstrapToken> {
-    let entries = cluster.lookup(&TOKENS, None, "");
+    let entries = cluster.lookup(&TOKENS, None, ANY_TOKEN);
     let secrets = entries.filter_map(|entry| entry.decode::<Secret>().ok());
     Vec::from_iter(secrets.filter_map(|secret| BootstrapToken::from_secret(&secret)))
 }
@@ -99,15 +112,20 @@ fn expire(
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let mut plan = Plan::nothing();
-    if let Some(secret) = cluster.get::<Secret>(key)?
-        && secret.metadata.deletion_timestamp.is_none()
-        && let Some(at) = BootstrapToken::from_secret(&secret).and_then(|token| token.expires)
-    {
-        if at <= context.now {
+    let Some(secret) = cluster.get::<Secret>(key)? else {
+        return Ok(plan);
+    };
+    if secret.metadata.deletion_timestamp.is_some() {
+        return Ok(plan);
+    }
+    match BootstrapToken::from_secret(&secret).and_then(|token| token.expires) {
+        Some(expires) if expires <= context.now => {
             plan.push(Action::delete(&*secret));
-        } else {
-            plan.again(at);
         }
+        Some(expires) => {
+            plan.again(expires);
+        }
+        None => {}
     }
     Ok(plan)
 }

@@ -54,12 +54,12 @@ fn reconcile(
     let Some(role) = cluster.get::<ClusterRole>(key)? else {
         return Ok(Plan::nothing());
     };
-    let mut parts = BTreeMap::new();
+    let mut selected_roles = BTreeMap::new();
     for selector in selectors(&role) {
         let selected = decoded::<ClusterRole, _>(cluster.select::<ClusterRole>("", &selector));
-        parts.extend(selected.map(|part| (name_of(&*part), part)));
+        selected_roles.extend(selected.map(|part| (name_of(&*part), part)));
     }
-    let Some(rules) = aggregate(&role, parts.values().map(|part| &**part)) else {
+    let Some(rules) = aggregate(&role, selected_roles.values().map(|part| &**part)) else {
         return Ok(Plan::nothing());
     };
     if role.rules.as_deref().unwrap_or_default() == rules {
@@ -86,6 +86,7 @@ mod tests {
         for (objects, expected) in [
             (vec![view(""), part.clone()], "update clusterrole view\n"),
             (vec![view(rule), part.clone()], ""),
+            // The selected role is gone, so its rule is removed.
             (vec![view(rule)], "update clusterrole view\n"),
         ] {
             assert_eq!(plan(&super::CONTROLLER, "view", &objects).await, expected);

@@ -33,8 +33,7 @@ pub const CONTROLLER: Controller = Controller {
     // have, and no controller's service account has the permissions in kubeadm's roles.
     identity: "system:apiserver",
     workers: 1,
-    // The event handlers. They all enqueue the same work queue key, the name of `cluster-info`.
-    // `cluster_info_if` does so if its argument is true.
+    // The event handlers. They all enqueue the same key, the name of `cluster-info`.
     wakes: &[
         on::<Secret>(of_token),
         on::<Endpoints>(|changed| cluster_info_if(changed.name() == api_service())),
@@ -49,7 +48,8 @@ pub const CONTROLLER: Controller = Controller {
 
 const KUBEADM_CONFIG: &str = "kubeadm-config";
 const KUBELET_CONFIG: &str = "kubelet-config";
-const MANAGED_BY: (&str, &str) = ("app.kubernetes.io/managed-by", "caravel");
+const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
+const MANAGER: &str = "caravel";
 
 fn api_service() -> ObjectName {
     ObjectName::new("default", "kubernetes")
@@ -66,43 +66,34 @@ fn of_object(changed: &Changed<'_>) -> Vec<ObjectName> {
 
 fn reconcile(
     cluster: &Cluster,
-    key: &ObjectName,
+    info_name: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let (settings, mut plan) = (context.settings, Plan::nothing());
-    let Some(address) = address(cluster, settings)? else {
+    let Some(address) = api_address(cluster, settings)? else {
         return Ok(plan);
     };
     let has_kubeadm_token = tokens(cluster).iter().any(|token| {
         let user = token.user(context.now);
         user.is_some_and(|user| user.in_group(KUBEADM_GROUP))
     });
-    let [kubeadm, kubelet] = configurations(settings, address);
-    if has_kubeadm_token && let Some(create_kubeadm_config) = create(cluster, &kubeadm) {
-        let policy = caravel_auth::policy::kubeadm::policy();
-        let mut missing = Vec::from_iter(create(cluster, &kubelet));
-        missing.extend(create_policy(cluster, policy.cluster_roles));
-        missing.extend(create_policy(cluster, policy.cluster_role_bindings));
-        missing.extend(create_policy(cluster, policy.roles));
-        missing.extend(create_policy(cluster, policy.role_bindings));
-        if missing.is_empty() {
-            plan.push(create_kubeadm_config);
+    let [kubeadm_config, kubelet_config] = configurations(settings, address);
+    if has_kubeadm_token && let Some(step_2) = create_if_missing(cluster, &kubeadm_config) {
+        let step_1 = create_roles_and_kubelet_config(cluster, &kubelet_config);
+        if step_1.is_empty() {
+            plan.push(step_2);
         } else {
             // If one of these writes is refused, the others are still attempted.
-            plan.isolate_each(missing);
+            plan.isolate_each(step_1);
         }
         return Ok(plan);
     }
-    // During a CA rotation, `root_ca` has two certificates. Only the first CA, which signs new
-    // certificates, is published, so that a joining kubelet never trusts the old CA.
-    let mut cas = settings
-        .root_ca
-        .split_inclusive("-----END CERTIFICATE-----\n");
-    let text = discovery_kubeconfig(&address.to_string(), cas.next().unwrap_or_default());
-    let mut wanted = config_map(key, KUBECONFIG_KEY, text);
-    match cluster.get::<ConfigMap>(key)? {
+    // Step 3.
+    let text = discovery_kubeconfig(&address.to_string(), signing_ca(settings));
+    let mut wanted = config_map(info_name, KUBECONFIG_KEY, text);
+    match cluster.get::<ConfigMap>(info_name)? {
         None if has_kubeadm_token => {
-            let label = (MANAGED_BY.0.to_owned(), MANAGED_BY.1.to_owned());
+            let label = (MANAGED_BY.to_owned(), MANAGER.to_owned());
             wanted.metadata.labels = Some([label].into());
             plan.push(Action::create(&wanted));
         }
@@ -118,9 +109,29 @@ fn reconcile(
     Ok(plan)
 }
 
+/// Returns the actions that create the missing objects of step 1.
+fn create_roles_and_kubelet_config(cluster: &Cluster, kubelet_config: &ConfigMap) -> Vec<Action> {
+    let policy = caravel_auth::policy::kubeadm::policy();
+    let mut actions = Vec::from_iter(create_if_missing(cluster, kubelet_config));
+    actions.extend(create_missing_rbac(cluster, policy.cluster_roles));
+    actions.extend(create_missing_rbac(cluster, policy.cluster_role_bindings));
+    actions.extend(create_missing_rbac(cluster, policy.roles));
+    actions.extend(create_missing_rbac(cluster, policy.role_bindings));
+    actions
+}
+
+/// The CA that signs new certificates, in PEM. During a CA rotation, `root_ca` also has the old CA,
+/// which is left out so that a joining kubelet never trusts it.
+fn signing_ca(settings: &Settings) -> &str {
+    let mut cas = settings
+        .root_ca
+        .split_inclusive("-----END CERTIFICATE-----\n");
+    cas.next().unwrap_or_default()
+}
+
 /// The API address that a joined kubelet will use permanently: the setting `api-address`, or else
 /// the address of a live server.
-fn address(cluster: &Cluster, settings: &Settings) -> Result<Option<SocketAddr>, Undecodable> {
+fn api_address(cluster: &Cluster, settings: &Settings) -> Result<Option<SocketAddr>, Undecodable> {
     let endpoints = cluster.get::<Endpoints>(&api_service())?;
     Ok(endpoints.and_then(|endpoints| {
         let subset = endpoints.subsets.as_ref()?.first()?;
@@ -135,8 +146,8 @@ fn address(cluster: &Cluster, settings: &Settings) -> Result<Option<SocketAddr>,
 
 fn is_managed(info: &ConfigMap) -> bool {
     let labels = info.metadata.labels.as_ref();
-    let manager = labels.and_then(|labels| labels.get(MANAGED_BY.0));
-    manager.is_some_and(|manager| manager == MANAGED_BY.1)
+    let manager = labels.and_then(|labels| labels.get(MANAGED_BY));
+    manager.is_some_and(|manager| manager == MANAGER)
 }
 
 fn kubeconfig(info: &ConfigMap) -> Option<&String> {
@@ -156,27 +167,35 @@ fn configurations(settings: &Settings, address: SocketAddr) -> [ConfigMap; 2] {
         settings.service_cidr,
     );
     let kubelet = "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\nserverTLSBootstrap: true\n";
-    let name = |name: &str| ObjectName::new("kube-system", name);
+    let in_kube_system = |name: &str| ObjectName::new("kube-system", name);
     [
-        config_map(&name(KUBEADM_CONFIG), "ClusterConfiguration", kubeadm),
-        config_map(&name(KUBELET_CONFIG), "kubelet", kubelet.to_owned()),
+        config_map(
+            &in_kube_system(KUBEADM_CONFIG),
+            "ClusterConfiguration",
+            kubeadm,
+        ),
+        config_map(
+            &in_kube_system(KUBELET_CONFIG),
+            "kubelet",
+            kubelet.to_owned(),
+        ),
     ]
 }
 
-fn config_map(name: &ObjectName, key: &str, text: String) -> ConfigMap {
+fn config_map(name: &ObjectName, data_key: &str, text: String) -> ConfigMap {
     ConfigMap {
         metadata: ObjectMeta {
             name: Some(name.name.clone()),
             namespace: Some(name.namespace.clone()),
             ..ObjectMeta::default()
         },
-        data: Some(BTreeMap::from([(key.to_owned(), text)])),
+        data: Some(BTreeMap::from([(data_key.to_owned(), text)])),
         ..ConfigMap::default()
     }
 }
 
 /// Returns the action that creates the object, unless an object of that name exists.
-fn create<K: Kind>(cluster: &Cluster, object: &K) -> Option<Action> {
+fn create_if_missing<K: Kind>(cluster: &Cluster, object: &K) -> Option<Action> {
     let metadata = object.metadata();
     let key = K::resource_type().key(metadata.namespace(), metadata.name());
     cluster
@@ -185,13 +204,13 @@ fn create<K: Kind>(cluster: &Cluster, object: &K) -> Option<Action> {
         .then(|| Action::create(object))
 }
 
-/// As [`create`], for RBAC objects. It first removes the label and the annotation that mark an
-/// object as part of the default RBAC policy.
-fn create_policy<K: Kind>(cluster: &Cluster, objects: Vec<K>) -> Vec<Action> {
+/// As [`create_if_missing`], for RBAC objects. It first removes the label and the annotation that
+/// mark an object as part of the default RBAC policy.
+fn create_missing_rbac<K: Kind>(cluster: &Cluster, objects: Vec<K>) -> Vec<Action> {
     let create_one = |mut object: K| {
         let metadata = object.metadata_mut();
         (metadata.labels, metadata.annotations) = (None, None);
-        create(cluster, &object)
+        create_if_missing(cluster, &object)
     };
     objects.into_iter().filter_map(create_one).collect()
 }
@@ -214,18 +233,24 @@ mod tests {
                 metadata: {{namespace: kube-public, name: cluster-info, labels: {{app.kubernetes.io/managed-by: {manager}}}}}}}"
             )
         };
-        let imported = "{apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRole, metadata: {name: 'kubeadm:get-nodes'}}";
+        let existing_role = "{apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRole, metadata: {name: 'kubeadm:get-nodes'}}";
+        let no_expiration = "";
+        let valid = || token(no_expiration);
+        let expired = token("2026-01-01T00:00:00Z");
+        // This token lacks the annotation `caravel.io/bootstrap-token-enabled`.
+        let disabled = valid().replace("-enabled", "-other");
         // Each case has the existing objects, the expected number of writes, and the start of the
-        // first write. `token` takes an expiration time, or "" for none. In the second case the
-        // token has expired, and in the third case it is not enabled.
+        // first write.
         for (mut objects, writes, first) in [
             (vec![], 0, ""),
-            (vec![token("2026-01-01T00:00:00Z")], 0, ""),
-            (vec![token("").replace("-enabled", "-other")], 0, ""),
-            (vec![token("")], 12, "create configmap kube-system/kubelet"),
-            (vec![token(""), imported.to_owned()], 11, "create"),
+            (vec![expired], 0, ""),
+            (vec![disabled], 0, ""),
+            // Step 1 creates `kubelet-config` and 11 RBAC objects, unless they exist.
+            (vec![valid()], 12, "create configmap kube-system/kubelet"),
+            (vec![valid(), existing_role.to_owned()], 11, "create"),
+            // `kubeadm-config` exists, so only step 3 is left.
             (
-                vec![token(""), config.to_owned()],
+                vec![valid(), config.to_owned()],
                 1,
                 "create configmap kube-public/",
             ),

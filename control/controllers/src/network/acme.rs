@@ -62,18 +62,28 @@ pub fn ingress_owner(cluster: &Cluster, host: &str) -> Option<String> {
 /// Returns the namespaces that own a host through the Gateway API. These are the namespace of the
 /// Gateway or route that named the host first, and for a route also the namespaces of its Gateways.
 /// The list is empty if no Gateway or route names the host, or if an Ingress named it earlier.
+///
+/// ```text
+/// revision 10   a route in shop, attached to a Gateway in infra, names a.test
+/// revision 20   an Ingress in blog names a.test
+///               -> the owners are infra and shop. In the other order, there are none.
+/// ```
 pub fn gateway_owners(cluster: &Cluster, host: &str) -> Vec<String> {
     let routes = cluster.view::<IngressRoutes>();
-    let owner = routes.0.namespace_of(host);
+    let ingress_namespace = routes.0.namespace_of(host);
     // A *rank* says when a host was first named, usually as a revision. The lowest rank wins.
     // `inherited` returns the rank that the namespace's Ingresses have for the host.
-    let ingress_rank = owner.and_then(|owner| routes.0.inherited(owner, Claim::Host(host)));
-    let named = gateway::claims::first(cluster, host)
+    let ingress_rank =
+        ingress_namespace.and_then(|namespace| routes.0.inherited(namespace, Claim::Host(host)));
+    // There are two candidates, each a revision with its namespaces, and the earlier one wins. The
+    // first candidate is the object that named the host first, if it did so before the Ingresses.
+    let first_to_name = gateway::claims::first(cluster, host)
         .filter(|(revision, _)| ingress_rank.is_none_or(|rank| Rank::Revision(*revision) < rank));
-    // A Gateway also owns the host if it serves it on the ports that it shares with Ingresses.
-    let served = gateway::claims::on_shared_ports(cluster, &routes.0, host);
-    let first = named.into_iter().chain(served).min();
-    first.map(|(_, owners)| owners).unwrap_or_default()
+    // The second is the object that actually serves the host, if a Gateway uses the nodes' ports 80
+    // and 443 together with the Ingresses.
+    let serving = gateway::claims::on_shared_ports(cluster, &routes.0, host);
+    let earliest = [first_to_name, serving].into_iter().flatten().min();
+    earliest.map(|(_, owners)| owners).unwrap_or_default()
 }
 
 fn of_ingress(cluster: &Cluster, ingress: &Ingress) -> Option<Requester> {

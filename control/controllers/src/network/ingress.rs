@@ -1,21 +1,9 @@
 //! The leader's part of the built-in Ingress controller: it maintains the built-in IngressClass,
-//! and the addresses in the status of that class's Ingresses. Each reconcile handles either the
-//! class or one Ingress.
+//! and the addresses in the status of that class's Ingresses. Another IngressClass that names the
+//! built-in controller is an *alias*, and its Ingresses are served too.
 //!
-//! Whenever an Ingress or its status is written, the API server updates these annotations of the
-//! Ingress, which the nodes' proxies read:
-//!
-//! - The *claims* record when the Ingress first named each host. The namespace with the earliest
-//!   claim owns the host.
-//! - The *limit* is the number of the Ingress's rules that fit into the namespace's memory *budget*
-//!   in the proxies. Snippets and server aliases (*extras*) have a separate budget.
-//! - The *alias* records that the Ingress's class is another IngressClass that names the built-in
-//!   controller.
-//!
-//! If these annotations are outdated, this controller writes the status just to have them updated.
-//!
-//! `is_ours` tells from an Ingress alone whether it has the built-in class or a recorded alias.
-//! `is_served` tells from the current IngressClasses whether a class should be served.
+//! Whenever an Ingress or its status is written, the API server updates some annotations of the
+//! Ingress. If they are outdated, this controller writes the status just to have them updated.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -53,20 +41,13 @@ pub const CONTROLLER: Controller = Controller {
     workers: 4,
     // For each watched kind, the function that maps a change to the keys to reconcile.
     wakes: &[
-        // This namespace always exists, so it triggers the first reconcile.
-        on::<Namespace>(|changed| Vec::from_iter((changed.meta().name == "default").then(key))),
+        on::<Namespace>(of_namespace),
         on::<IngressClass>(of_class),
         on::<Ingress>(of_ingress),
         on::<Node>(of_node),
         on::<Service>(of_service),
-        on::<EndpointSlice>(|changed| {
-            let (meta, own) = (changed.meta(), ingress_address::name());
-            let is_own = meta.namespace == own.namespace && meta.name.starts_with(&own.name);
-            Vec::from_iter(is_own.then(key))
-        }),
-        on::<ConfigMap>(|changed| {
-            Vec::from_iter(gateways::is_gateway_config(changed.meta()).then(key))
-        }),
+        on::<EndpointSlice>(of_endpoint_slice),
+        on::<ConfigMap>(|changed| class_key_if(gateways::is_gateway_config(changed.meta()))),
     ],
     reconcile,
 };
@@ -77,38 +58,56 @@ const IS_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
 /// controller exists.
 const AUTOMATIC: &str = "ingress.caravel.io/default-if-only-class";
 
-/// The work queue key of the class.
-fn key() -> ObjectName {
+/// The only term of an index that merely marks some of the Ingresses.
+const MARKED: &str = "";
+
+fn mark_if(is_marked: bool) -> Vec<String> {
+    Vec::from_iter(is_marked.then(|| MARKED.to_owned()))
+}
+
+/// The work queue key of the built-in class. All other keys are those of Ingresses.
+fn class_key() -> ObjectName {
     ObjectName::cluster(CLASS)
 }
 
-/// The Ingresses of the built-in class, in key order.
+fn class_key_if(is_affected: bool) -> Vec<ObjectName> {
+    Vec::from_iter(is_affected.then(class_key))
+}
+
+/// The Ingresses that have the built-in class or are annotated with an alias, in key order.
 pub(super) fn built_in(cluster: &Cluster) -> impl Iterator<Item = &Arc<Entry>> {
-    // The index only marks a subset, so all its Ingresses are stored under the empty term.
-    static BUILT_IN: Index<Ingress> =
-        Index::new(|ingress| Vec::from_iter(is_ours(ingress).then(String::new)));
-    cluster.lookup(&BUILT_IN, None, "")
+    static BUILT_IN: Index<Ingress> = Index::new(|ingress| mark_if(is_ours(ingress)));
+    cluster.lookup(&BUILT_IN, None, MARKED)
+}
+
+/// The namespace `default` always exists, so it triggers the first reconcile.
+fn of_namespace(changed: &Changed<'_>) -> Vec<ObjectName> {
+    class_key_if(changed.meta().name == "default")
 }
 
 /// Enqueues the built-in class, and the Ingresses that a change of an IngressClass affects.
 fn of_class(changed: &Changed<'_>) -> Vec<ObjectName> {
-    static OF_OTHER_CLASS: Index<Ingress> = Index::new(|ingress| {
-        let other = class_name(ingress).filter(|name| *name != CLASS);
-        Vec::from_iter(other.map(str::to_owned))
+    static BY_OTHER_CLASS: Index<Ingress> = Index::new(|ingress| match class_name(ingress) {
+        Some(name) if name != CLASS => vec![name.to_owned()],
+        _ => Vec::new(),
     });
-    let (mut keys, name) = (vec![key()], &changed.meta().name);
+    let mut keys = vec![class_key()];
+    let mut affected_classes = Vec::new();
+    let name = &changed.meta().name;
     if name == CLASS {
-        keys.extend(outdated(changed.cluster));
+        // The class selects the nodes whose addresses the Ingresses list.
+        keys.extend(with_outdated_addresses(changed.cluster));
+        // An alias works only while the built-in class exists. The same holds for the class
+        // `traefik`, which is served while no IngressClass has that name.
+        let any_namespace = None;
+        let all_classes = changed.cluster.small::<IngressClass>(any_namespace);
+        let aliases = all_classes.filter(|class| has_our_controller(class));
+        affected_classes.extend(aliases.filter_map(|class| class.metadata.name.clone()));
+        affected_classes.push(TRAEFIK.to_owned());
     }
-    // An alias works only while the built-in class exists, so a change to that class affects the
-    // Ingresses of all aliases. The same holds for the class `traefik`, which is served while no
-    // IngressClass has that name. (`small` lists all objects of a kind that has only few.)
-    let classes = changed.cluster.small::<IngressClass>(None);
-    let aliases = classes.filter(|class| name == CLASS && has_our_controller(class));
-    let aliases = aliases.filter_map(|class| class.metadata.name.clone());
-    let undefined = (name == CLASS).then(|| TRAEFIK.to_owned());
-    for class in aliases.chain(undefined).chain([name.clone()]) {
-        let ingresses = changed.cluster.lookup(&OF_OTHER_CLASS, None, &class);
+    affected_classes.push(name.clone());
+    for class in affected_classes {
+        let ingresses = changed.cluster.lookup(&BY_OTHER_CLASS, None, &class);
         keys.extend(ingresses.map(|entry| entry.key.object()));
     }
     keys
@@ -120,46 +119,54 @@ fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
     if changed.name() != ingress_address::name() {
         return Vec::new();
     }
-    [vec![key()], outdated(changed.cluster)].concat()
+    [vec![class_key()], with_outdated_addresses(changed.cluster)].concat()
 }
 
-/// Enqueues the Ingress. If the change has freed some of the namespace's budget, also enqueues the
-/// namespace's Ingresses that did not fit into the budget.
+/// Reacts to the EndpointSlices of that Service.
+fn of_endpoint_slice(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let (slice, service) = (changed.meta(), ingress_address::name());
+    class_key_if(slice.namespace == service.namespace && slice.name.starts_with(&service.name))
+}
+
+/// Enqueues the Ingress. If the change has freed some of the namespace's memory budget, also
+/// enqueues the namespace's Ingresses that did not fit into the budget.
 fn of_ingress(changed: &Changed<'_>) -> Vec<ObjectName> {
-    static LIMITED: Index<Ingress> = Index::new(|ingress| {
-        let is_limited = served::limit(ingress).is_some() || served::extras_are_disabled(ingress);
-        Vec::from_iter(is_limited.then(String::new))
+    static OVER_BUDGET: Index<Ingress> = Index::new(|ingress| {
+        mark_if(served::limit(ingress).is_some() || served::extras_are_disabled(ingress))
     });
     let mut keys = vec![changed.name()];
     let namespace = &changed.meta().namespace;
-    let mut limited = changed
+    let mut over_budget = changed
         .cluster
-        .lookup(&LIMITED, Some(namespace), "")
+        .lookup(&OVER_BUDGET, Some(namespace), MARKED)
         .peekable();
-    if limited.peek().is_some() {
-        let [before, after] = before_and_after::<Ingress>(changed).map(|ingress| {
-            ingress.map_or((0, 0), |ingress| {
-                (budget::cost(&ingress), extras::cost(&ingress))
-            })
-        });
-        if after.0 < before.0 || after.1 < before.1 {
-            keys.extend(limited.map(|entry| entry.key.object()));
-        }
+    if over_budget.peek().is_some() && frees_budget(changed) {
+        keys.extend(over_budget.map(|entry| entry.key.object()));
     }
     keys
 }
 
+/// Each namespace has two budgets for the memory that its Ingresses take in the nodes' proxies: one
+/// for rules, and one for *extras*, which are snippets and the hosts in `server-alias`.
+fn frees_budget(changed: &Changed<'_>) -> bool {
+    let [old, new] = before_and_after::<Ingress>(changed);
+    let (old, new) = (old.as_deref(), new.as_deref());
+    new.map_or(0, budget::cost) < old.map_or(0, budget::cost)
+        || new.map_or(0, extras::cost) < old.map_or(0, extras::cost)
+}
+
+/// Enqueues the class and the outdated Ingresses, if the Node's change can affect their addresses.
 fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
     if !ProxyAddresses::has_changed(changed) {
         return Vec::new();
     }
     let nodes = changed.cluster.view::<Summaries<ProxyAddresses>>();
-    let Some(selector) = selector(changed.cluster) else {
+    let Some(proxy_nodes) = selector(changed.cluster) else {
         return Vec::new();
     };
     let selected = nodes
         .iter()
-        .filter(|(_, node)| selector.matches(&node.labels));
+        .filter(|(_, node)| proxy_nodes.matches(&node.labels));
     // A status lists only the first `MAX_NODES` nodes by name, so a change to a later node does not
     // matter. But a node behind NAT may be left out, which makes room for a later node. So the
     // change is ignored only if none of the first nodes may be behind NAT.
@@ -169,23 +176,24 @@ fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
     if last_listed.is_some_and(|(last, _)| last.name < changed.meta().name) {
         return Vec::new();
     }
-    [vec![key()], outdated(changed.cluster)].concat()
+    [vec![class_key()], with_outdated_addresses(changed.cluster)].concat()
 }
 
-/// The built-in Ingresses whose status has outdated addresses.
-fn outdated(cluster: &Cluster) -> Vec<ObjectName> {
+/// The built-in Ingresses whose status has outdated addresses. Ingresses are indexed by a digest of
+/// their addresses, so those that are up to date need not be read.
+fn with_outdated_addresses(cluster: &Cluster) -> Vec<ObjectName> {
     static BY_ADDRESSES: Index<Ingress> = Index::new(|ingress| {
         Vec::from_iter(is_ours(ingress).then(|| digest(status_addresses(ingress))))
     });
-    let Some(selector) = selector(cluster) else {
+    let Some(proxy_nodes) = selector(cluster) else {
         return Vec::new();
     };
-    let current = digest(&addresses(cluster, &selector));
-    // The two ranges cover every hexadecimal digest except `current`: `after` sorts directly after
-    // it, and "g" after all digests.
-    let after = format!("{current}0");
-    let lower = cluster.lookup_range(&BY_ADDRESSES, ""..current.as_str());
-    let higher = cluster.lookup_range(&BY_ADDRESSES, after.as_str().."g");
+    let current = digest(&current_addresses(cluster, &proxy_nodes));
+    // The two ranges cover every hexadecimal digest except `current`.
+    let (before_all, after_all) = ("", "g");
+    let after_current = format!("{current}0");
+    let lower = cluster.lookup_range(&BY_ADDRESSES, before_all..current.as_str());
+    let higher = cluster.lookup_range(&BY_ADDRESSES, after_current.as_str()..after_all);
     lower
         .chain(higher)
         .map(|entry| entry.key.object())
@@ -203,7 +211,7 @@ fn digest(addresses: &[IngressLoadBalancerIngress]) -> String {
 
 /// The selector of the nodes that serve Ingresses, or `None` without the built-in class.
 pub(super) fn selector(cluster: &Cluster) -> Option<Selector> {
-    let class = cluster.get::<IngressClass>(&key()).ok().flatten()?;
+    let class = cluster.get::<IngressClass>(&class_key()).ok().flatten()?;
     is_built_in(&class).then(|| node_selector(&class))
 }
 
@@ -214,108 +222,146 @@ fn reconcile(
 ) -> Result<Plan, Undecodable> {
     let is_enabled = context.settings.ingress;
     if key.namespace.is_empty() {
-        return reconcile_class(cluster, is_enabled, &context.settings.ingress_nodes);
+        reconcile_class(cluster, is_enabled, &context.settings.ingress_nodes)
+    } else if is_enabled {
+        reconcile_ingress(cluster, key)
+    } else {
+        Ok(Plan::nothing())
     }
-    let Some(selector) = selector(cluster).filter(|_| is_enabled) else {
+}
+
+fn reconcile_ingress(cluster: &Cluster, key: &ObjectName) -> Result<Plan, Undecodable> {
+    let Some(proxy_nodes) = selector(cluster) else {
         return Ok(Plan::nothing());
     };
     let Some(ingress) = cluster.get::<Ingress>(key)? else {
         return Ok(Plan::nothing());
     };
-    let find = |name: &str| cluster.get::<IngressClass>(&ObjectName::cluster(name));
-    if !is_served(class_name(&ingress).unwrap_or_default(), find)? {
-        // If the Ingress is still recorded as ours, its alias class has been deleted or given to
-        // another controller. Clear its addresses.
-        let update = is_ours(&ingress).then(|| with_addresses(&ingress, &[]));
-        return Ok(Plan::of(Vec::from_iter(update)));
+    let find_class = |name: &str| cluster.get::<IngressClass>(&ObjectName::cluster(name));
+    let is_class_served = is_served(class_name(&ingress).unwrap_or_default(), find_class)?;
+    // `is_ours` reads only the Ingress, so it is outdated if an alias has appeared or disappeared.
+    let is_recorded_as_ours = is_ours(&ingress);
+    let mut plan = Plan::nothing();
+    if is_class_served {
+        let addresses = current_addresses(cluster, &proxy_nodes);
+        if has_outdated_budget_annotations(cluster, key, &ingress)
+            // Only a later write can record the revision that added a new host.
+            || claims::has_new(&ingress)
+            || !is_recorded_as_ours
+            || status_addresses(&ingress) != addresses
+        {
+            plan.push(write_addresses(&ingress, &addresses));
+        }
+    } else if is_recorded_as_ours {
+        plan.push(write_addresses(&ingress, &[]));
     }
-    let addresses = addresses(cluster, &selector);
-    // The recorded limit is outdated if budget has become free since, or if concurrent writes were
-    // each granted the same free part.
-    let others = cluster.view::<IngressRoutes>().0.cost_of_others(key);
-    let other_extras = cluster.view::<IngressRoutes>().0.extras_of_others(key);
-    let is_outdated = budget::limit(&ingress, Some(&ingress), others) != served::limit(&ingress)
-        || extras::exceed_budget(&ingress, other_extras) != served::extras_are_disabled(&ingress)
-        // A claim is new until a later write has recorded its revision.
-        || claims::has_new(&ingress)
-        || !is_ours(&ingress)
-        || status_addresses(&ingress) != addresses;
-    let update = is_outdated.then(|| with_addresses(&ingress, &addresses));
-    Ok(Plan::of(Vec::from_iter(update)))
+    Ok(plan)
 }
 
+/// The annotations say how much of the Ingress fits into the budgets. They are outdated if budget
+/// has become free since, or if concurrent writes were each granted the same free part.
+fn has_outdated_budget_annotations(cluster: &Cluster, key: &ObjectName, ingress: &Ingress) -> bool {
+    let routes = cluster.view::<IngressRoutes>();
+    let rules_that_fit = budget::limit(ingress, Some(ingress), routes.0.cost_of_others(key));
+    let has_too_many_extras = extras::exceed_budget(ingress, routes.0.extras_of_others(key));
+    rules_that_fit != served::limit(ingress)
+        || has_too_many_extras != served::extras_are_disabled(ingress)
+}
+
+/// Creates the built-in class and maintains its annotations, or deletes the class if the Ingress
+/// controller is disabled. `proxy_nodes` selects the nodes that run the proxy.
 fn reconcile_class(
     cluster: &Cluster,
     is_enabled: bool,
-    nodes: &Selector,
+    proxy_nodes: &Selector,
 ) -> Result<Plan, Undecodable> {
+    let stored = cluster.get::<IngressClass>(&class_key())?;
+    let enabled_class = if is_enabled { stored.as_deref() } else { None };
+    let service_actions = reconcile_service(cluster, enabled_class, proxy_nodes)?;
     let mut plan = Plan::nothing();
-    let stored = cluster.get::<IngressClass>(&key())?;
-    let settings = stored.as_deref().filter(|_| is_enabled).map(Settings::of);
-    // The class can request a LoadBalancer Service with one address for all proxies.
-    let address = settings.and_then(|(settings, _)| settings.address);
-    let summaries = cluster.view::<Summaries<ProxyAddresses>>();
-    let proxies = summaries
-        .iter()
-        .filter(|(_, proxy)| nodes.matches(&proxy.labels));
-    let proxies = proxies.map(|(node, proxy)| (node.name.as_str(), proxy.internal.as_slice()));
-    let proxies = proxies.take(address.as_ref().map_or(0, |_| MAX_NODES));
-    let service_actions =
-        ingress_address::reconcile(cluster, address.as_deref(), proxies.collect())?;
-    let Some(class) = stored
-        .or_else(|| is_enabled.then(new_class))
-        .filter(|class| is_built_in(class))
-    else {
-        return Ok(Plan::of(service_actions));
-    };
-    if !is_enabled {
-        let ingresses = built_in(cluster).filter_map(|entry| entry.decode::<Ingress>().ok());
-        let outdated = ingresses
-            .filter(|ingress| !status_addresses(ingress).is_empty() || claims::has_new(ingress));
-        plan.actions
-            .extend(outdated.map(|ingress| with_addresses(&ingress, &[])));
-        plan.push(Action::delete(&*class));
-        plan.actions.extend(service_actions);
-        return Ok(plan);
-    }
-    let mut wanted = (*class).clone();
-    if annotation(&class.metadata, AUTOMATIC) == Some("true") {
-        let is_only = cluster.small::<IngressClass>(None).all(|class| {
-            let is_default = annotation(&class.metadata, IS_DEFAULT) == Some("true");
-            is_built_in(&class) || has_our_controller(&class) && !is_default
-        });
-        let annotations = wanted.metadata.annotations.get_or_insert_default();
-        annotations.insert(IS_DEFAULT.to_owned(), is_only.to_string());
-    }
-    let has_gateways = cluster
-        .view::<PublishedConfigs>()
-        .gateways()
-        .next()
-        .is_some();
-    for (key, value) in [
-        (
-            NODE_SELECTOR,
-            (!nodes.is_empty()).then(|| nodes.to_string()),
-        ),
-        (gateways::IN_USE, has_gateways.then(|| "true".to_owned())),
-    ] {
-        if let Some(value) = value {
-            let annotations = wanted.metadata.annotations.get_or_insert_default();
-            annotations.insert(key.to_owned(), value);
-        } else if let Some(annotations) = &mut wanted.metadata.annotations {
-            annotations.remove(key);
+    match stored.as_deref() {
+        None if is_enabled => {
+            let wanted = annotated(cluster, &new_class(), proxy_nodes);
+            plan.push(Action::create(&wanted));
         }
-    }
-    if class.metadata.resource_version.is_none() {
-        plan.push(Action::create(&wanted));
-    } else if wanted != *class {
-        plan.push(Action::update(&wanted));
+        Some(class) if is_built_in(class) && is_enabled => {
+            let wanted = annotated(cluster, class, proxy_nodes);
+            if wanted != *class {
+                plan.push(Action::update(&wanted));
+            }
+        }
+        Some(class) if is_built_in(class) => {
+            clear_all_addresses(cluster, &mut plan);
+            plan.push(Action::delete(class));
+        }
+        // The class is disabled and already deleted, or another controller's class has its name.
+        _ => {}
     }
     plan.actions.extend(service_actions);
     Ok(plan)
 }
 
-fn new_class() -> Arc<IngressClass> {
+/// Reconciles the LoadBalancer Service that `class` may request, whose endpoints are the proxies.
+fn reconcile_service(
+    cluster: &Cluster,
+    class: Option<&IngressClass>,
+    proxy_nodes: &Selector,
+) -> Result<Vec<Action>, Undecodable> {
+    let requested = class
+        .map(Settings::of)
+        .and_then(|(settings, _warnings)| settings.address);
+    let nodes = cluster.view::<Summaries<ProxyAddresses>>();
+    let mut endpoints = Vec::new();
+    if requested.is_some() {
+        let selected = nodes
+            .iter()
+            .filter(|(_, proxy)| proxy_nodes.matches(&proxy.labels));
+        for (node, proxy) in selected.take(MAX_NODES) {
+            endpoints.push((node.name.as_str(), proxy.internal.as_slice()));
+        }
+    }
+    ingress_address::reconcile(cluster, requested.as_deref(), endpoints)
+}
+
+fn clear_all_addresses(cluster: &Cluster, plan: &mut Plan) {
+    for ingress in built_in(cluster).filter_map(|entry| entry.decode::<Ingress>().ok()) {
+        if !status_addresses(&ingress).is_empty() || claims::has_new(&ingress) {
+            plan.push(write_addresses(&ingress, &[]));
+        }
+    }
+}
+
+/// Returns `class` with annotations that say whether it is the default class, which nodes run the
+/// proxy, and whether any Gateway is served.
+fn annotated(cluster: &Cluster, class: &IngressClass, proxy_nodes: &Selector) -> IngressClass {
+    let mut wanted = class.clone();
+    if annotation(&class.metadata, AUTOMATIC) == Some("true") {
+        // Aliases do not keep the class from being the default, unless one is the default itself.
+        let has_no_rival = cluster.small::<IngressClass>(None).all(|other| {
+            let is_default = annotation(&other.metadata, IS_DEFAULT) == Some("true");
+            is_built_in(&other) || (has_our_controller(&other) && !is_default)
+        });
+        set_or_remove_annotation(&mut wanted, IS_DEFAULT, Some(has_no_rival.to_string()));
+    }
+    let selector_text = (!proxy_nodes.is_empty()).then(|| proxy_nodes.to_string());
+    set_or_remove_annotation(&mut wanted, NODE_SELECTOR, selector_text);
+    let configs = cluster.view::<PublishedConfigs>();
+    let has_gateways = configs.gateways().next().is_some();
+    let in_use = has_gateways.then(|| "true".to_owned());
+    set_or_remove_annotation(&mut wanted, gateways::IN_USE, in_use);
+    wanted
+}
+
+fn set_or_remove_annotation(class: &mut IngressClass, key: &str, value: Option<String>) {
+    if let Some(value) = value {
+        let annotations = class.metadata.annotations.get_or_insert_default();
+        annotations.insert(key.to_owned(), value);
+    } else if let Some(annotations) = &mut class.metadata.annotations {
+        annotations.remove(key);
+    }
+}
+
+fn new_class() -> IngressClass {
     let mut class = IngressClass::default();
     class.metadata.name = Some(CLASS.to_owned());
     // Only a new class gets `SERVE_TRAEFIK`. An upgraded cluster keeps its old class, and so does
@@ -326,12 +372,18 @@ fn new_class() -> Arc<IngressClass> {
         controller: Some(caravel_ingress_rules::CONTROLLER.to_owned()),
         parameters: None,
     });
-    Arc::new(class)
+    class
 }
 
-fn addresses(cluster: &Cluster, selector: &Selector) -> Vec<IngressLoadBalancerIngress> {
+/// The addresses for an Ingress's status: those of the class's LoadBalancer Service if it has any,
+/// and otherwise those of the selected nodes.
+fn current_addresses(cluster: &Cluster, proxy_nodes: &Selector) -> Vec<IngressLoadBalancerIngress> {
     let nodes = cluster.view::<Summaries<ProxyAddresses>>();
-    let selected = || nodes.values().filter(|node| selector.matches(&node.labels));
+    let selected = || {
+        nodes
+            .values()
+            .filter(|node| proxy_nodes.matches(&node.labels))
+    };
     let load_balancer_ips = ingress_address::assigned(cluster);
     let ips: BTreeSet<_> = if load_balancer_ips.is_empty() {
         ingress_nodes::listed(selected)
@@ -351,7 +403,7 @@ fn status_addresses(ingress: &Ingress) -> &[IngressLoadBalancerIngress] {
     addresses.unwrap_or_default()
 }
 
-fn with_addresses(ingress: &Ingress, addresses: &[IngressLoadBalancerIngress]) -> Action {
+fn write_addresses(ingress: &Ingress, addresses: &[IngressLoadBalancerIngress]) -> Action {
     let mut ingress = ingress.clone();
     ingress.status.get_or_insert_default().load_balancer = Some(IngressLoadBalancerStatus {
         ingress: (!addresses.is_empty()).then(|| addresses.to_vec()),
@@ -388,64 +440,38 @@ mod tests {
         };
         let ours = || class("caravel", "caravel.io/ingress");
         let alias = || class("nginx", "caravel.io/ingress").replace("'true'", "'false'");
-        let recorded = || {
+        let with_recorded_alias = || {
             let record = "annotations: {caravel.io/ingress-class-alias: nginx}, namespace";
             ingress("nginx").replace("namespace", record)
         };
-        // `recorded` is an Ingress of the class `nginx` that already has the alias annotation.
-        // Columns: whether the controller is enabled, the cluster's objects, and the planned
-        // writes.
-        for (enabled, objects, expected) in [
-            (true, vec![], "create ingressclass caravel\n"),
-            (true, vec![ours()], ""),
-            (
-                true,
-                vec![ours(), class("nginx", "a/b")],
-                "update ingressclass caravel\n",
-            ),
-            (
-                true,
-                vec![ours(), node("True"), ingress("caravel"), ingress("nginx")],
-                "status ingress a/caravel\n",
-            ),
-            (
-                true,
-                vec![
-                    ours().replace(
-                        "annotations: {",
-                        "annotations: {ingress.caravel.io/node-selector: edge, ",
-                    ),
-                    node("True"),
-                    ingress("caravel"),
-                ],
-                "update ingressclass caravel\n",
-            ),
-            (true, vec![ours(), node("Unknown"), ingress("caravel")], ""),
-            (
-                true,
-                vec![ours(), alias(), ingress("nginx")],
-                "status ingress a/nginx\n",
-            ),
-            (true, vec![ours(), alias(), recorded()], ""),
-            (true, vec![ours(), recorded()], "status ingress a/nginx\n"),
-            (
-                true,
-                vec![ours().replace(
-                    "annotations: {",
-                    "annotations: {ingress.caravel.io/address: auto, ",
-                )],
-                "create service kube-system/caravel-ingress\n",
-            ),
-            (
-                true,
-                vec![class("caravel", "a/b"), node("True"), ingress("caravel")],
-                "",
-            ),
-            (false, vec![ours()], "delete ingressclass caravel\n"),
-            (false, vec![node("True"), ingress("caravel")], ""),
-        ] {
+        let ours_with = |annotation: &str| {
+            ours().replace("annotations: {", &format!("annotations: {{{annotation}, "))
+        };
+        let (enabled, disabled) = (true, false);
+        // Columns: the controller's state, the cluster's objects, and the planned writes.
+        #[rustfmt::skip] // a table
+        let cases = [
+            (enabled, vec![], "create ingressclass caravel\n"),
+            (enabled, vec![ours()], ""),
+            // Beside another controller's class, ours stops being the default.
+            (enabled, vec![ours(), class("nginx", "a/b")], "update ingressclass caravel\n"),
+            (enabled, vec![ours(), node("True"), ingress("caravel"), ingress("nginx")], "status ingress a/caravel\n"),
+            // The settings have no node selector, so this one is removed.
+            (enabled, vec![ours_with("ingress.caravel.io/node-selector: edge"), node("True"), ingress("caravel")], "update ingressclass caravel\n"),
+            (enabled, vec![ours(), node("Unknown"), ingress("caravel")], ""),
+            // An Ingress is written when its alias has appeared, or has disappeared.
+            (enabled, vec![ours(), alias(), ingress("nginx")], "status ingress a/nginx\n"),
+            (enabled, vec![ours(), alias(), with_recorded_alias()], ""),
+            (enabled, vec![ours(), with_recorded_alias()], "status ingress a/nginx\n"),
+            (enabled, vec![ours_with("ingress.caravel.io/address: auto")], "create service kube-system/caravel-ingress\n"),
+            // Another controller's class has our name.
+            (enabled, vec![class("caravel", "a/b"), node("True"), ingress("caravel")], ""),
+            (disabled, vec![ours()], "delete ingressclass caravel\n"),
+            (disabled, vec![node("True"), ingress("caravel")], ""),
+        ];
+        for (is_enabled, objects, expected) in cases {
             let settings = Settings {
-                ingress: enabled,
+                ingress: is_enabled,
                 ..Settings::default()
             };
             let snapshot = cluster(&objects).await.0.snapshot();
@@ -457,7 +483,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_class_traefik_is_served_while_nobody_defines_it() {
-        let new = serde_json::to_string(&*super::new_class()).unwrap();
+        let new = serde_json::to_string(&super::new_class()).unwrap();
         let upgraded = new.replace(super::SERVE_TRAEFIK, "other");
         let traefik = "{apiVersion: networking.k8s.io/v1, kind: IngressClass, metadata: {name: traefik}, spec: {controller: traefik.io/ingress-controller}}";
         let unserved = "{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: web, namespace: a}, spec: {ingressClassName: traefik}}";
@@ -467,6 +493,7 @@ mod tests {
             ingress: true,
             ..Settings::default()
         };
+        // The Ingress is written if its alias annotation has to be added or removed.
         for (objects, is_written) in [
             (vec![&*new, unserved], true),
             (vec![&*new, &*served], false),
@@ -495,21 +522,20 @@ mod tests {
             ingress: true,
             ..Settings::default()
         };
-        // `admitted` has recorded claims and no limit, so the whole Ingress is served.
-        let (admitted, limited) = (
-            "caravel.io/ingress-claims: r1x1",
-            "caravel.io/ingress-served-rules: '0'",
-        );
-        let disabled = "caravel.io/ingress-extras-disabled: 'true'";
+        // The API server has recorded the Ingress's host, and no limit on its rules.
+        let unlimited = "caravel.io/ingress-claims: r1x1";
+        let limited = "caravel.io/ingress-served-rules: '0'";
+        let without_extras = "caravel.io/ingress-extras-disabled: 'true'";
         let whole_budget = "/".repeat(super::budget::BUDGET / 32);
         // The columns are the path of another Ingress in the namespace, the annotation of this
         // Ingress, and the plan.
         for (other, annotation, expected) in [
-            ("/", admitted, ""),
-            ("/", disabled, "status ingress a/own\n"),
+            ("/", unlimited, ""),
+            ("/", without_extras, "status ingress a/own\n"),
             ("/", limited, "status ingress a/own\n"),
-            (whole_budget.as_str(), admitted, "status ingress a/own\n"),
+            (whole_budget.as_str(), unlimited, "status ingress a/own\n"),
             (whole_budget.as_str(), limited, ""),
+            // An Ingress from a release without budgets may keep its rules.
             (whole_budget.as_str(), "", ""),
         ] {
             let objects = [

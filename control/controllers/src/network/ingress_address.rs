@@ -30,18 +30,16 @@ pub fn is_own(service: &Service) -> bool {
         && labels.any(|(key, value)| key == MANAGED_BY && value == MANAGER)
 }
 
-fn stored(cluster: &Cluster) -> Option<Arc<Service>> {
+fn stored_service(cluster: &Cluster) -> Option<Arc<Service>> {
     cluster.get::<Service>(&name()).ok().flatten()
 }
 
 /// The Service's addresses. There are none while it is missing or pending.
 pub fn assigned(cluster: &Cluster) -> Vec<IpAddr> {
-    let service = stored(cluster).filter(|service| is_own(service));
-    Vec::from_iter(
-        service
-            .iter()
-            .flat_map(|service| balancer::addresses(service)),
-    )
+    match stored_service(cluster) {
+        Some(service) if is_own(&service) => Vec::from_iter(balancer::addresses(&service)),
+        _ => Vec::new(),
+    }
 }
 
 /// Creates or updates the Service, or deletes it if `requested` is `None`. An empty `requested`
@@ -52,22 +50,24 @@ pub fn reconcile(
     requested: Option<&[IpAddr]>,
     nodes: Vec<(&str, &[IpAddr])>,
 ) -> Result<Vec<Action>, Undecodable> {
-    Ok(match (stored(cluster), requested) {
-        (Some(service), _)
-            if !is_own(&service) || service.metadata.deletion_timestamp.is_some() =>
-        {
+    Ok(match (stored_service(cluster), requested) {
+        (Some(stored), _) if !is_own(&stored) || stored.metadata.deletion_timestamp.is_some() => {
             Vec::new()
         }
         (None, None) => Vec::new(),
         (Some(stored), None) => vec![Action::delete(&*stored)],
         (None, Some(requested)) => {
-            vec![Action::create(&with_requested_addresses(new(), requested))]
+            vec![Action::create(&with_requested_addresses(
+                new_service(),
+                requested,
+            ))]
         }
         (Some(stored), Some(requested)) => {
             // The Service has no selector. Its EndpointSlices are written here, and list the nodes.
             let proxies = Proxies {
                 manager: MANAGER,
-                port: |port| Some(port.port),
+                // The proxy listens on the Service's own ports, 80 and 443.
+                port: |service_port| Some(service_port.port),
                 nodes,
             };
             let mut actions = proxies.slices(cluster, &stored)?;
@@ -90,18 +90,19 @@ fn with_requested_addresses(mut service: Service, addresses: &[IpAddr]) -> Servi
     service
 }
 
-fn new() -> Service {
-    let (mut service, name) = (Service::default(), name());
-    service.metadata.namespace = Some(name.namespace);
-    service.metadata.name = Some(name.name);
+fn new_service() -> Service {
+    let mut service = Service::default();
+    let service_name = name();
+    service.metadata.namespace = Some(service_name.namespace);
+    service.metadata.name = Some(service_name.name);
     service.metadata.labels = Some([(MANAGED_BY.to_owned(), MANAGER.to_owned())].into());
     let spec = service.spec.get_or_insert_default();
     spec.type_ = Some("LoadBalancer".to_owned());
     spec.external_traffic_policy = Some("Local".to_owned());
     spec.allocate_load_balancer_node_ports = Some(false);
     spec.ip_family_policy = Some("PreferDualStack".to_owned());
-    let ports = [("http", 80), ("https", 443)].map(|(name, port)| ServicePort {
-        name: Some(name.to_owned()),
+    let ports = [("http", 80), ("https", 443)].map(|(port_name, port)| ServicePort {
+        name: Some(port_name.to_owned()),
         port,
         ..ServicePort::default()
     });

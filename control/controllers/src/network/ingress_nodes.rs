@@ -98,12 +98,15 @@ mod tests {
             ("192.168.1.2 10.0.0.1,+203.0.113.1", true, "203.0.113.1"),
             ("100.64.0.2,2001:db8::2 203.0.113.1", true, "203.0.113.1"),
             (many.as_str(), true, "203.0.113.1"),
+            // An external IP makes a node public, even if the address is private.
             (
                 "10.0.0.1,+10.0.0.1 203.0.113.1",
                 true,
                 "10.0.0.1 203.0.113.1",
             ),
+            // No node is public, so all are listed.
             ("10.0.0.1 10.0.0.2", true, "10.0.0.1 10.0.0.2"),
+            // A node without WireGuard is not behind NAT.
             ("10.0.0.1 203.0.113.1", false, "10.0.0.1 203.0.113.1"),
         ] {
             let all = Vec::from_iter(nodes.split(' ').map(|node| summary(node, has_wireguard)));

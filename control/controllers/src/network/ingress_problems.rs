@@ -48,15 +48,15 @@ pub const CONTROLLER: Controller = Controller {
     // For each changed object, these functions return the keys to reconcile.
     wakes: &[
         on::<Ingress>(of_ingress),
-        on::<Secret>(of_secret),
-        on::<Service>(of_service),
-        on::<IngressClass>(of_class),
+        on::<Secret>(affected_by_secret),
+        on::<Service>(affected_by_service),
+        on::<IngressClass>(affected_by_class),
     ],
     reconcile,
 };
 
-/// How often problems are checked and reported again: Events expire after an hour, and a certificate may expire at any
-/// time.
+/// How often problems are checked and reported again. Events expire after an hour, and a
+/// certificate may expire at any time.
 const REPEAT_SECONDS: i64 = 1800;
 /// The maximum number of Events for one Ingress in one reconcile.
 const MAX_EVENTS: usize = 8;
@@ -68,8 +68,8 @@ const SECRET_LIMITS: &str = "secret-limits";
 
 /// Indexes the Ingresses of the built-in class by their Secrets for TLS and basic authentication.
 static BY_SECRET: Index<Ingress> = Index::new(|ingress| {
-    let users = auth_users(ingress).map(|(_, secret)| secret.name);
-    let names = secret_names(ingress).map(str::to_owned).chain(users);
+    let auth_secret = auth_users(ingress).map(|(_, secret)| secret.name);
+    let names = secret_names(ingress).map(str::to_owned).chain(auth_secret);
     names.filter(|_| is_ours(ingress)).collect()
 });
 
@@ -85,23 +85,22 @@ static BY_SERVICE: Index<Ingress> = Index::new(|ingress| {
 static WITH_PROXY_PORT: Index<Service> =
     Index::new(|service| Vec::from_iter(proxy_port(service).map(|_| String::new())));
 
-fn names<'a>(entries: impl Iterator<Item = &'a Arc<Entry>>) -> Vec<ObjectName> {
+fn object_names<'a>(entries: impl Iterator<Item = &'a Arc<Entry>>) -> Vec<ObjectName> {
     entries.map(|entry| entry.key.object()).collect()
 }
 
 /// Returns the keys to reconcile after a change to an Ingress.
 fn of_ingress(changed: &Changed<'_>) -> Vec<ObjectName> {
-    // The Ingress's rules before and after the change.
-    let versions = before_and_after::<Ingress>(changed).map(|ingress| Rules::of(&*ingress?));
-    if versions[0] == versions[1] {
+    let [old_rules, new_rules] =
+        before_and_after::<Ingress>(changed).map(|ingress| Rules::of(&*ingress?));
+    if old_rules == new_rules {
         return Vec::new();
     }
     let table = &changed.cluster.view::<IngressRoutes>().0;
-    let affected = versions
-        .iter()
-        .flatten()
-        .flat_map(|rules| table.affected(rules));
-    let mut keys = Vec::from_iter(affected);
+    let mut keys = Vec::new();
+    for rules in old_rules.iter().chain(&new_rules) {
+        keys.extend(table.affected(rules));
+    }
     keys.push(changed.name());
     if changed.cluster.view::<NamedSecrets>().exceed_a_limit() {
         keys.push(ObjectName::cluster(SECRET_LIMITS));
@@ -115,17 +114,19 @@ fn allows_external_names(class: &IngressClass) -> bool {
 }
 
 /// Returns the keys to reconcile after a change to an IngressClass.
-fn of_class(changed: &Changed<'_>) -> Vec<ObjectName> {
+fn affected_by_class(changed: &Changed<'_>) -> Vec<ObjectName> {
     let [before, after] =
         before_and_after(changed).map(|class| class.as_deref().is_some_and(allows_external_names));
-    // If the setting has changed, reconcile all Ingresses of the built-in class.
-    names(built_in(changed.cluster).take_while(|_| before != after))
+    if before == after {
+        return Vec::new();
+    }
+    object_names(built_in(changed.cluster))
 }
 
 /// Returns the Ingresses that name a changed Secret.
-fn of_secret(changed: &Changed<'_>) -> Vec<ObjectName> {
+fn affected_by_secret(changed: &Changed<'_>) -> Vec<ObjectName> {
     let meta = changed.meta();
-    names(
+    object_names(
         changed
             .cluster
             .lookup(&BY_SECRET, Some(&meta.namespace), &meta.name),
@@ -133,10 +134,10 @@ fn of_secret(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 /// Returns the Ingresses that a change to a Service affects.
-fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
+fn affected_by_service(changed: &Changed<'_>) -> Vec<ObjectName> {
     let [before, after] = before_and_after(changed).map(|service| proxy_port(&*service?));
     if before != after {
-        return names(built_in(changed.cluster));
+        return object_names(built_in(changed.cluster));
     }
     let fields = |service: &Service| {
         let spec = service.spec.as_ref()?;
@@ -146,7 +147,7 @@ fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
         return Vec::new();
     }
     let meta = changed.meta();
-    names(
+    object_names(
         changed
             .cluster
             .lookup(&BY_SERVICE, Some(&meta.namespace), &meta.name),
@@ -160,6 +161,7 @@ fn proxy_port(service: &Service) -> Option<caravel_net::Port> {
         .find(|port| INGRESS_PORTS.contains(port))
 }
 
+/// Describes the Service, if any, that has taken one of the proxy's ports.
 fn taken_port(cluster: &Cluster) -> Option<String> {
     let service = cluster.lookup(&WITH_PROXY_PORT, None, "").next()?;
     let service = service.decode::<Service>().ok()?;
@@ -177,14 +179,12 @@ fn taken_port(cluster: &Cluster) -> Option<String> {
 /// Returns a problem for each of the Ingress's hosts that a Gateway serves instead, because the
 /// Gateway claimed the host first.
 fn lost_to_gateways(cluster: &Cluster, rules: &Rules) -> Vec<Problem> {
-    let (records, routes) = (
-        cluster.view::<SharedPortClaims>(),
-        cluster.view::<IngressRoutes>(),
-    );
-    if records.0.is_empty() {
+    let claims = &cluster.view::<SharedPortClaims>().0;
+    let table = &cluster.view::<IngressRoutes>().0;
+    if claims.is_empty() {
         return Vec::new();
     }
-    let is_lost = |host: &&str| matches!(records.0.owner(&routes.0, host), Owner::Gateway(_));
+    let is_lost = |host: &&str| matches!(claims.owner(table, host), Owner::Gateway(_));
     let problem = |host: &str| {
         let host = if host.is_empty() { "*" } else { host };
         let why =
@@ -204,7 +204,7 @@ fn reconcile(
     if !context.settings.ingress {
         return Ok(plan);
     }
-    let mut may_expire = false;
+    let mut has_certificate = false;
     // Only the key `SECRET_LIMITS` has no namespace.
     if key.namespace.is_empty() {
         for (name, problem) in beyond_secret_limits(cluster) {
@@ -216,11 +216,11 @@ fn reconcile(
         .get::<Ingress>(key)?
         .filter(|ingress| is_ours(ingress))
     {
-        let problems = problems(cluster, key, context.now)?;
-        plan.actions.extend(events(&ingress, problems));
-        may_expire = secret_names(&ingress).next().is_some();
+        let found = problems(cluster, key, context.now)?;
+        plan.actions.extend(events(&ingress, found));
+        has_certificate = secret_names(&ingress).next().is_some();
     }
-    if may_expire || !plan.actions.is_empty() {
+    if has_certificate || !plan.actions.is_empty() {
         plan.again(time::after(context.now, REPEAT_SECONDS));
     }
     Ok(plan)
@@ -306,7 +306,8 @@ pub fn beyond_secret_limits(cluster: &Cluster) -> Vec<(Arc<ObjectName>, Problem)
     if !cluster.view::<NamedSecrets>().exceed_a_limit() {
         return Vec::new();
     }
-    let (table, mut names) = (&cluster.view::<IngressRoutes>().0, SecretNames::default());
+    let table = &cluster.view::<IngressRoutes>().0;
+    let mut names = SecretNames::default();
     for rules in table.ingresses() {
         names.set(&rules.name, Some(rules));
     }
@@ -347,11 +348,12 @@ pub fn external_name_refusal(
     service: &str,
 ) -> Result<Option<String>, Undecodable> {
     let class = cluster.get::<IngressClass>(&ObjectName::cluster(CLASS))?;
-    Ok((!class.as_deref().is_some_and(allows_external_names)).then(|| {
-        format!(
-            "Service {service} is of type ExternalName, which needs ingress.caravel.io/allow-external-name=true on the IngressClass {CLASS}"
-        )
-    }))
+    if class.as_deref().is_some_and(allows_external_names) {
+        return Ok(None);
+    }
+    Ok(Some(format!(
+        "Service {service} is of type ExternalName, which needs ingress.caravel.io/allow-external-name=true on the IngressClass {CLASS}"
+    )))
 }
 
 fn backend_problem(cluster: &Cluster, backend: &Backend) -> Result<Option<String>, Undecodable> {
@@ -364,7 +366,9 @@ fn backend_problem(cluster: &Cluster, backend: &Backend) -> Result<Option<String
     if spec.type_.as_deref() == Some("ExternalName") {
         if let Some(why) = external_name_refusal(cluster, name)? {
             return Ok(Some(why));
-        } else if matches!(backend.port, Port::Number(_)) {
+        }
+        // An ExternalName Service need not list a port that the backend gives by number.
+        if matches!(backend.port, Port::Number(_)) {
             return Ok(None);
         }
     }

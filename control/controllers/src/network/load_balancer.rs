@@ -31,7 +31,7 @@ use super::discovery::service_slices;
 use super::{ingress, ingress_address};
 use crate::cluster::Cluster;
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on, on_any};
-use crate::engine::writes::action::{Attempts, Plan, name_of};
+use crate::engine::writes::action::{Action, Attempts, Plan, name_of};
 use crate::engine::writes::outcomes::Verb;
 use crate::query::summary::{Summaries, Summary, before_and_after, entries_before_and_after};
 use nodes::NodeNetwork;
@@ -114,16 +114,18 @@ fn if_first_or_last(changed: &Changed<'_>) -> Vec<ObjectName> {
     )
 }
 
+/// Serves each Service that is this controller's, and *releases* the others: they lose this
+/// controller's condition and finalizer, if they have them.
 fn reconcile(
     cluster: &Cluster,
     _: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let (settings, now) = (context.settings, context.now);
-    let crd = CustomResourceDefinition::resource_type().key("", metallb::POOL_CRD);
-    let has_crd = cluster.entry(&crd).is_some();
     let has_metallb = metallb::has_pool(cluster);
-    let (mut plan, mut writes, mut requests) = (Plan::nothing(), Vec::new(), Vec::new());
+    let mut plan = Plan::nothing();
+    let mut writes = Vec::new();
+    let mut requests = Vec::new();
     // The addresses that the pools must not hand out.
     let mut taken_addresses = Vec::new();
     for entry in cluster.lookup(&RELEVANT, None, "") {
@@ -132,95 +134,148 @@ fn reconcile(
             continue;
         };
         let class = (service.spec.as_ref()).and_then(|spec| spec.load_balancer_class.as_deref());
-        let is_ours = match class {
-            Some(class) => class == CLASS,
-            // MetalLB assigned the address, and no third controller has taken over. Adopt the
-            // Service once MetalLB has no pool.
-            None if status::is_of_metallb(&service) && !metallb::has_successor(entry) => {
-                !has_metallb
-            }
-            None if status::is_foreign(&service) => false,
-            // A Service that has a `Mode` is already served by this controller, and stays so.
-            None => !has_metallb || Mode::of(&service).is_some(),
-        };
+        let is_ours = is_ours_to_serve(entry, &service, class, has_metallb);
         let is_wanted =
             balancer::is_balanced(&service) && service.metadata.deletion_timestamp.is_none();
-        if !is_ours || !is_wanted || settings.load_balancer.is_none() {
+        let is_enabled = settings.load_balancer.is_some();
+        if is_ours && is_wanted && is_enabled {
+            requests.push(Request::new(cluster, service));
+        } else {
             taken_addresses.extend(balancer::addresses(&service));
             let mut actions = status::release(&service, has_metallb);
-            if has_metallb && class.is_none() && is_wanted && settings.load_balancer.is_some() {
+            let is_left_to_metallb = has_metallb && class.is_none() && is_wanted && is_enabled;
+            if is_left_to_metallb {
                 actions.extend(status::left_to_metallb(&service, now));
             }
             writes.push((name_of(&*service), actions));
-        } else {
-            requests.push(Request::new(cluster, service));
         }
     }
-    if let Some(config) = settings
-        .load_balancer
-        .as_ref()
-        .filter(|_| !requests.is_empty())
-    {
-        requests.sort_by_key(|request| request.service.metadata.creation_timestamp.clone());
-        let nodes = cluster.view::<Summaries<NodeNetwork>>();
-        let nodes = Vec::from_iter(nodes.values());
-        // Ports 80 and 443 are reserved if the Ingress proxy serves anything, or has its own
-        // LoadBalancer Service.
-        let has_ingress = settings.ingress && ingress::built_in(cluster).next().is_some()
-            || (requests.iter()).any(|request| ingress_address::is_own(&request.service));
-        let servers = settings.api.iter().flat_map(|api| (api.servers)());
-        taken_addresses.extend(servers.map(|server| server.address.ip()));
-        let (from_pool, others): (Vec<_>, Vec<_>) =
-            (requests.iter()).partition(|request| pool::serves(config, &nodes, request));
-        taken_addresses.extend(
-            others
-                .iter()
-                .flat_map(|request| balancer::addresses(&request.service)),
-        );
-        let assigned = pool::assign(config, &nodes, taken_addresses, &from_pool)
-            .into_iter()
-            .chain(on_nodes::assign(config, &nodes, has_ingress, &others));
-        for (request, mut outcome) in from_pool.iter().chain(&others).zip(assigned) {
-            // A port that has just become shared with the Ingress proxy has a transition period.
-            // Reconcile again when that period ends.
-            if let Some(at) = on_nodes::hand_over(request, &mut outcome, now) {
-                plan.again(at);
-            }
-            // If another controller keeps clearing the addresses, they are restored only at
-            // intervals.
-            let contested = status::contested_until(&request.service, &outcome, has_crd);
-            if let Some(at) = contested.filter(|at| *at > now) {
-                plan.again(at);
-                continue;
-            }
-            let actions = status::publish(&request.service, &outcome, now);
-            writes.push((name_of(&*request.service), actions));
-        }
+    if !requests.is_empty() {
+        writes.extend(serve(
+            cluster,
+            context,
+            requests,
+            taken_addresses,
+            &mut plan,
+        ));
     }
-    // A failed write stops all writes after it, so one Service that a webhook rejects could block
-    // the others. To prevent that, each Service's failures are counted, and the Services with the
-    // most failures are written last. `context.last` has the outcomes of the previous reconcile,
-    // and `counters` carries the counts from one reconcile to the next.
+    add_writes(&mut plan, writes, context);
+    Ok(plan)
+}
+
+/// Whether this controller is responsible for a Service whose `loadBalancerClass` is `class`.
+fn is_ours_to_serve(
+    entry: &Entry,
+    service: &Service,
+    class: Option<&str>,
+    has_metallb: bool,
+) -> bool {
+    if let Some(class) = class {
+        return class == CLASS;
+    }
+    // MetalLB assigned the address, and no third controller has taken over. Adopt the Service once
+    // MetalLB has no pool.
+    if status::is_of_metallb(service) && !metallb::has_successor(entry) {
+        return !has_metallb;
+    }
+    if status::is_foreign(service) {
+        return false;
+    }
+    // A Service that has a `Mode` is already served by this controller, and stays so.
+    !has_metallb || Mode::of(service).is_some()
+}
+
+/// Assigns addresses to the requests, the oldest Service first, and returns the writes that publish
+/// the outcomes. If a Service needs a later reconcile, that is added to `plan`.
+fn serve(
+    cluster: &Cluster,
+    context: &ReconcileContext<'_>,
+    mut requests: Vec<Request>,
+    mut taken_addresses: Vec<IpAddr>,
+    plan: &mut Plan,
+) -> Vec<(ObjectName, Vec<Action>)> {
+    let (settings, now) = (context.settings, context.now);
+    let Some(config) = settings.load_balancer.as_ref() else {
+        return Vec::new();
+    };
+    requests.sort_by_key(|request| request.service.metadata.creation_timestamp.clone());
+    let nodes = cluster.view::<Summaries<NodeNetwork>>();
+    let nodes = Vec::from_iter(nodes.values());
+    // Ports 80 and 443 are reserved if the Ingress proxy serves anything, or has its own
+    // LoadBalancer Service.
+    let serves_ingresses = settings.ingress && ingress::built_in(cluster).next().is_some();
+    let has_ingress = serves_ingresses
+        || requests
+            .iter()
+            .any(|request| ingress_address::is_own(&request.service));
+    let servers = settings.api.iter().flat_map(|api| (api.servers)());
+    taken_addresses.extend(servers.map(|server| server.address.ip()));
+    let (from_pool, from_nodes): (Vec<_>, Vec<_>) = requests
+        .iter()
+        .partition(|request| pool::serves(config, &nodes, request));
+    for request in &from_nodes {
+        taken_addresses.extend(balancer::addresses(&request.service));
+    }
+    // Each `assign` returns one outcome for each request, in order.
+    let pool_outcomes = pool::assign(config, &nodes, taken_addresses, &from_pool);
+    let node_outcomes = on_nodes::assign(config, &nodes, has_ingress, &from_nodes);
+    let outcomes = pool_outcomes.into_iter().chain(node_outcomes);
+
+    let crd = CustomResourceDefinition::resource_type().key("", metallb::POOL_CRD);
+    let has_metallb_crd = cluster.entry(&crd).is_some();
+    let mut writes = Vec::new();
+    for (request, mut outcome) in from_pool.iter().chain(&from_nodes).zip(outcomes) {
+        // A port that has just become shared with the Ingress proxy has a transition period.
+        // Reconcile again when that period ends.
+        if let Some(at) = on_nodes::hand_over(request, &mut outcome, now) {
+            plan.again(at);
+        }
+        // If another controller keeps clearing the addresses, they are restored only at intervals.
+        let contested = status::contested_until(&request.service, &outcome, has_metallb_crd);
+        if let Some(at) = contested.filter(|at| *at > now) {
+            plan.again(at);
+            continue;
+        }
+        let actions = status::publish(&request.service, &outcome, now);
+        writes.push((name_of(&*request.service), actions));
+    }
+    writes
+}
+
+/// Puts each Service's writes into the plan.
+///
+/// A failed write stops all writes after it, so one Service that a webhook rejects could block the
+/// others. To prevent that, each Service's failures are counted, and the Services with the most
+/// failures are written last. `context.last` has the outcomes of the previous reconcile, and
+/// `counters` carries the counts from one reconcile to the next.
+fn add_writes(
+    plan: &mut Plan,
+    mut writes: Vec<(ObjectName, Vec<Action>)>,
+    context: &ReconcileContext<'_>,
+) {
+    let (last, now) = (context.last, context.now);
     writes.retain(|(_, actions)| !actions.is_empty());
     for (name, _) in &writes {
-        let last = context.last;
-        let refusals = last.refused.iter();
-        let refused = refusals
-            .filter(|(attempt, _)| attempt.target::<Service>(Verb::UpdateStatus) == Some(name))
-            .count();
+        let mut refusals = last.refused.iter();
+        let has_just_failed = refusals
+            .any(|(attempt, _)| attempt.target::<Service>(Verb::UpdateStatus) == Some(name));
         let name = name.to_string();
-        let times = last
+        let earlier_failures = last
             .counters
             .get(&name)
-            .map_or(0, |attempts| attempts.times)
-            + u32::from(refused > 0);
-        (plan.counters).extend((times > 0).then_some((name, Attempts { times, last: now })));
+            .map_or(0, |attempts| attempts.times);
+        let times = earlier_failures + u32::from(has_just_failed);
+        if times > 0 {
+            plan.counters.insert(name, Attempts { times, last: now });
+        }
     }
     writes.sort_by_cached_key(|(name, _)| {
         plan.counters
             .get(&name.to_string())
             .map(|attempts| attempts.times)
     });
-    plan.actions = writes.into_iter().flat_map(|write| write.1).collect();
-    Ok(plan)
+    plan.actions = writes
+        .into_iter()
+        .flat_map(|(_, actions)| actions)
+        .collect();
 }

@@ -21,16 +21,19 @@ pub const CONTROLLER: Controller = Controller {
     name: "service-cidr",
     identity: "service-cidrs-controller",
     workers: 1,
-    wakes: &[on::<ServiceCIDR>(all), on::<IPAddress>(address_released)],
+    wakes: &[
+        on::<ServiceCIDR>(all_cidrs),
+        on::<IPAddress>(address_released),
+    ],
     reconcile,
 };
 
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
 const IN_USE: &str = "There are still IPAddresses referencing the ServiceCIDR, please remove them or create a new ServiceCIDR";
 
-/// Enqueues all ServiceCIDRs. One ServiceCIDR may cover the addresses of another. `small` lists all
+/// Enqueues all ServiceCIDRs, since one may cover the addresses of another. `small` lists all
 /// objects of a kind that has only few.
-fn all(changed: &Changed<'_>) -> Vec<ObjectName> {
+fn all_cidrs(changed: &Changed<'_>) -> Vec<ObjectName> {
     let cidrs = changed.cluster.small::<ServiceCIDR>(None);
     cidrs.map(|cidr| name_of(&*cidr)).collect()
 }
@@ -46,6 +49,7 @@ fn address_released(changed: &Changed<'_>) -> Vec<ObjectName> {
     terminating.map(|cidr| name_of(&*cidr)).collect()
 }
 
+/// Indexes IPAddresses by the `sortable` form of their name, which is their address.
 static BY_ADDRESS: Index<IPAddress> =
     Index::of_meta(|meta| Vec::from_iter(meta.name.parse().ok().map(sortable)));
 
@@ -55,11 +59,11 @@ fn sortable(address: IpAddr) -> String {
 }
 
 fn networks(cidr: &ServiceCIDR) -> impl Iterator<Item = IpNet> + '_ {
-    let cidrs = cidr
+    let texts = cidr
         .spec
         .iter()
         .flat_map(|spec| spec.cidrs.iter().flatten());
-    cidrs.filter_map(|cidr| cidr.parse().ok())
+    texts.filter_map(|text| text.parse().ok())
 }
 
 fn reconcile(
@@ -134,7 +138,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_range_is_ready_and_is_removed_once_its_addresses_are_released() {
-        // `ready` is the status of the condition `Ready`. The cases use "x" for not yet ready.
+        // `ready` is the status of the condition `Ready`. Any status but "True" is not ready.
+        let not_ready = "x";
         let cidr = |name: &str, net: &str, extra: &str, ready: &str| {
             format!(
                 "{{apiVersion: networking.k8s.io/v1, kind: ServiceCIDR, metadata: {{name: {name}, uid: {name}{extra}}}, spec: {{cidrs: [{net}]}}, status: {{conditions: [{{type: Ready, status: '{ready}', reason: '', message: '', lastTransitionTime: '2026-01-01T00:00:00Z'}}]}}}}"
@@ -147,12 +152,12 @@ mod tests {
         for (label, objects, expected) in [
             (
                 "new",
-                vec![cidr("a", "10.9.0.0/24", "", "x")],
+                vec![cidr("a", "10.9.0.0/24", "", not_ready)],
                 "update servicecidr a\n",
             ),
             (
                 "has the finalizer, but is not ready yet",
-                vec![cidr("a", "10.9.0.0/24", finalizer, "x")],
+                vec![cidr("a", "10.9.0.0/24", finalizer, not_ready)],
                 "status servicecidr a\n",
             ),
             (

@@ -30,7 +30,13 @@ pub const CONTROLLER: Controller = Controller {
 const IDENTITY: &str = "node-controller";
 
 /// Indexes the nodes that need a pod CIDR, under the empty key.
-static WAITING: Index<Node> = Index::new(|node| Vec::from_iter(is_waiting(node).then(String::new)));
+static WAITING: Index<Node> = Index::new(|node| {
+    if is_waiting(node) {
+        vec![String::new()]
+    } else {
+        Vec::new()
+    }
+});
 
 fn is_waiting(node: &Node) -> bool {
     let own = node.spec.as_ref().and_then(|spec| spec.pod_cidr.as_deref());
@@ -60,6 +66,7 @@ fn reconcile(
     let allocated = cluster.view::<Allocated>();
     let mut free = Vec::from_iter(settings.cluster_cidr.iter().map(|range| match range {
         IpNet::V4(_) => allocated.free(range, settings.node_mask),
+        // A node always gets a /64 of an IPv6 range.
         IpNet::V6(_) => allocated.free(range, 64),
     }));
     let mut plan = Plan::nothing();

@@ -95,9 +95,9 @@ fn reconcile(
     let is_silent = revocation::of_silent_node(cluster, &key.name).is_some();
     // The taint comes before the deletions: the node is still Ready, and must not get the replacements.
     if let Some(node) = cluster.get::<Node>(key)?
-        && let Some(node) = with_taint(&node, is_silent)
+        && let Some(updated) = with_taint(&node, is_silent)
     {
-        return Ok(Plan::of(vec![Action::update(&node)]));
+        return Ok(Plan::of(vec![Action::update(&updated)]));
     }
     let mut plan = Plan::nothing();
     let Some(entry) = cluster.entry(&Lease::resource_type().key(LEASES, &key.name)) else {
@@ -112,9 +112,8 @@ fn reconcile(
             coverage.seconds.into(),
         );
         if expiry <= context.now {
-            return Ok(Plan::of(vec![Action::update(&revoked(
-                cluster, &lease, coverage,
-            )?)]));
+            let revoked_lease = revoked(cluster, &lease, coverage)?;
+            return Ok(Plan::of(vec![Action::update(&revoked_lease)]));
         }
         // Requeue the node for when the coverage expires.
         plan.again(expiry);
@@ -122,44 +121,57 @@ fn reconcile(
     let Some(revocation) = Revocation::of(&lease) else {
         return Ok(plan);
     };
-    // An outline is a pod that is decoded without its large fields. `isolate` keeps a refused write
-    // for one pod from stopping the actions for the other pods.
-    for entry in pods_on(cluster, &key.name) {
-        if revocation.pods.contains(entry.meta.uid.as_str())
-            && let Some(pod) = outlines::<Pod, _>([entry]).next()
-        {
-            plan.isolate(deletion_actions(entry, &pod, &key.name, context.now));
-        }
-    }
+    delete_fenced_pods(cluster, &key.name, &revocation, context.now, &mut plan);
     // Remove the revocation once its pods are gone and the node has renewed its Lease.
     if plan.actions.is_empty() && !is_silent {
-        let mut lease = Lease::clone(&lease);
-        lease
-            .metadata
-            .annotations
-            .get_or_insert_default()
-            .remove(Revocation::KEY);
-        plan.push(Action::update(&lease));
+        plan.push(Action::update(&without_revocation(&lease)));
     }
     Ok(plan)
+}
+
+/// Adds the deletion of each pod that the revocation lists to `plan`.
+fn delete_fenced_pods(
+    cluster: &Cluster,
+    node: &str,
+    revocation: &Revocation,
+    now: Timestamp,
+    plan: &mut Plan,
+) {
+    for entry in pods_on(cluster, node) {
+        if !revocation.pods.contains(entry.meta.uid.as_str()) {
+            continue;
+        }
+        // An outline is a pod that is decoded without its large fields.
+        if let Some(pod) = outlines::<Pod, _>([entry]).next() {
+            // A refused write for one pod must not stop the actions for the other pods.
+            plan.isolate(deletion_actions(entry, &pod, node, now));
+        }
+    }
+}
+
+fn without_revocation(lease: &Lease) -> Lease {
+    let mut lease = lease.clone();
+    let annotations = lease.metadata.annotations.get_or_insert_default();
+    annotations.remove(Revocation::KEY);
+    lease
 }
 
 /// The Lease with a revocation in place of its coverage. The revocation also lists the volumes that
 /// only the stopped pods use. Those volumes can safely be attached elsewhere.
 fn revoked(cluster: &Cluster, lease: &Lease, coverage: Coverage) -> Result<Lease, Undecodable> {
     let earlier = Revocation::of(lease).unwrap_or_default();
-    let pods = &coverage.pods | &earlier.pods;
-    let (mut stopped, mut others) = (earlier.volumes, BTreeSet::new());
+    let pods = BTreeSet::from_iter(coverage.pods.union(&earlier.pods).cloned());
+    let (mut released_volumes, mut volumes_in_use) = (earlier.volumes, BTreeSet::new());
     for entry in pods_on(cluster, lease.metadata.name()) {
         let pod = entry.decode::<Pod>()?;
         if pods.contains(pod.metadata.uid()) {
-            stopped.extend(volumes(cluster, &pod)?);
+            released_volumes.extend(volumes(cluster, &pod)?);
         } else if !is_terminal(&pod) {
-            others.extend(volumes(cluster, &pod)?);
+            volumes_in_use.extend(volumes(cluster, &pod)?);
         }
     }
     let revocation = Revocation {
-        volumes: &stopped - &others,
+        volumes: &released_volumes - &volumes_in_use,
         pods,
         seconds: coverage.seconds,
     };
@@ -198,22 +210,24 @@ fn with_taint(node: &Node, is_wanted: bool) -> Option<Node> {
         .taints
         .get_or_insert_default();
     taints.retain(|taint| taint.key != TAINT);
-    taints.extend(is_wanted.then(|| Taint {
-        key: TAINT.into(),
-        effect: "NoSchedule".into(),
-        ..Taint::default()
-    }));
+    if is_wanted {
+        taints.push(Taint {
+            key: TAINT.into(),
+            effect: "NoSchedule".into(),
+            ..Taint::default()
+        });
+    }
     Some(node)
 }
 
 /// The actions that fail and delete a fenced pod. There are none for a pod that has succeeded, or
 /// for one that was already force-deleted and only waits for a finalizer.
 fn deletion_actions(entry: &Arc<Entry>, pod: &Pod, node: &str, now: Timestamp) -> Vec<Action> {
-    let needs_nothing = match pod.metadata.deletion_grace_period_seconds {
+    let is_finished = match pod.metadata.deletion_grace_period_seconds {
         None => phase(pod) == "Succeeded",
         Some(grace) => grace == 0 && is_terminal(pod),
     };
-    if needs_nothing {
+    if is_finished {
         return Vec::new();
     }
     let message =

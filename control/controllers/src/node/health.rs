@@ -36,7 +36,7 @@ pub const CONTROLLER: Controller = Controller {
 /// Conditions that the node itself reports, in upstream's order.
 const CONDITIONS: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
 /// Each taint, with the condition type and status that cause it.
-const BY_CONDITION: [(&str, &str, &str); 6] = [
+const CONDITION_TAINTS: [(&str, &str, &str); 6] = [
     (NOT_READY, "Ready", "False"),
     (UNREACHABLE, "Ready", "Unknown"),
     (
@@ -53,9 +53,9 @@ const BY_CONDITION: [(&str, &str, &str); 6] = [
     ),
 ];
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
-/// The name of the timer that measures how long this node has been queued behind other nodes for a
-/// `NoExecute` taint that the zone's rate limit would allow.
-const QUEUED: &str = "queued";
+/// The name of a timer. Nodes take turns to get the `NoExecute` taint, and the timer measures how
+/// long this node has waited for its turn.
+const QUEUE_TIMER: &str = "queued";
 
 /// Marks a node whose Ready condition is not True. `Summaries<Unready>` is an index of such nodes.
 #[derive(PartialEq)]
@@ -79,15 +79,22 @@ fn of_lease(changed: &Changed<'_>) -> Vec<ObjectName> {
     }
     let node = ObjectName::cluster(changed.meta().name.as_str());
     let is_renewal = changed.previous.is_some() && !changed.deleted;
-    let matters = !is_renewal
-        || changed
-            .cluster
-            .view::<Summaries<Unready>>()
-            .get(&node)
-            .is_some();
-    Vec::from_iter(matters.then_some(node))
+    if is_renewal {
+        let unready_nodes = changed.cluster.view::<Summaries<Unready>>();
+        if unready_nodes.get(&node).is_none() {
+            return Vec::new();
+        }
+    }
+    vec![node]
 }
 
+/// Reconciles a node in four steps. Steps 1 to 3 each write the Node, so each runs only if the
+/// earlier ones have planned nothing. A write enqueues the node again for the next step.
+///
+/// 1. If the heartbeats are overdue, set the conditions to Unknown.
+/// 2. Add and remove taints to match the conditions.
+/// 3. Update the deprecated `beta.` labels.
+/// 4. Mark the pods of a NotReady or unreachable node as not ready.
 fn reconcile(
     cluster: &Cluster,
     key: &ObjectName,
@@ -97,8 +104,10 @@ fn reconcile(
         return Ok(Plan::nothing());
     };
     let mut plan = Plan::nothing();
+    // Step 1: the heartbeats.
     let dead_at = heartbeat::deadline(cluster, &node, context, &mut plan);
-    if dead_at < context.now {
+    let is_overdue = dead_at < context.now;
+    if is_overdue {
         if let Some(unknown) = with_unknown_conditions(&node, context.now) {
             plan.push(Action::update_status(&unknown));
         }
@@ -106,47 +115,50 @@ fn reconcile(
         // Check again one second after the deadline.
         plan.again(time::after(dead_at, 1));
     }
-    // A reconcile writes the Node at most once: its status, or else its taints, or else its labels.
-    let evicts = plan.actions.is_empty() && should_evict(cluster, &node, context, &mut plan);
-    if plan.actions.is_empty()
-        && let Some(tainted) = with_required_taints(&node, evicts, context.now)
-    {
-        let has_unready_taint = |node: &Node| {
-            has_taint(node, NOT_READY, "NoSchedule") || has_taint(node, UNREACHABLE, "NoSchedule")
-        };
-        let (is_tainted, was_tainted) = (has_unready_taint(&tainted), has_unready_taint(&node));
-        let mut actions = vec![Action::update(&tainted)];
-        if is_tainted && !was_tainted && was_ready(&node) {
-            let message = format!("Node {} status is now: NodeNotReady", key.name);
-            actions.push(Action::Emit(EventRecord::normal(
-                reference(&*node),
-                IDENTITY,
-                "NodeNotReady",
-                message,
-            )));
-        }
-        plan.isolate(actions);
-    }
+    // Step 2: the taints.
     if plan.actions.is_empty() {
-        plan.isolate(with_beta_labels(&node).as_ref().map(Action::update));
+        let evicts = decide_eviction(cluster, &node, context, &mut plan);
+        if let Some(tainted) = with_required_taints(&node, evicts, context.now) {
+            plan.isolate(taint_writes(&key.name, &node, &tainted));
+        }
     }
-    // Mark the pods as not ready if the node is NotReady or still unreachable. A node that has
-    // resumed its heartbeats is skipped even while its condition is still Unknown, because it
-    // reports its pods' readiness itself. A marked pod that reports itself ready again is left
-    // alone for `grace_seconds`.
+    // Step 3: the labels.
+    if plan.actions.is_empty()
+        && let Some(labeled) = with_beta_labels(&node)
+    {
+        plan.isolate([Action::update(&labeled)]);
+    }
+    // Step 4: the pods. A node that has resumed its heartbeats is skipped even while its condition
+    // is still Unknown, because it reports its pods' readiness itself. A marked pod that is
+    // reported as ready again is left alone for `grace_seconds`.
     let grace_seconds = match condition(&node, "Ready").map(|ready| ready.status.as_str()) {
         Some("False") => context.settings.node_period_seconds,
-        Some("Unknown") if dead_at < context.now => context.settings.node_grace_seconds,
+        Some("Unknown") if is_overdue => context.settings.node_grace_seconds,
         _ => return Ok(plan),
     };
     unready_pods::reconcile(cluster, &key.name, grace_seconds, context, &mut plan);
     Ok(plan)
 }
 
-/// Whether the node should have a `NoExecute` taint, which evicts its pods. That depends on other
-/// nodes, whose changes do not enqueue this one, so a node that is not ready is requeued
-/// periodically.
-fn should_evict(
+/// The update of the node `name` from `old` to `new`, and an Event if the new taints show that the
+/// node has become not ready. A node that was never ready gets no Event.
+fn taint_writes(name: &str, old: &Node, new: &Node) -> Vec<Action> {
+    let has_unready_taint = |node: &Node| {
+        has_taint(node, NOT_READY, "NoSchedule") || has_taint(node, UNREACHABLE, "NoSchedule")
+    };
+    let mut actions = vec![Action::update(new)];
+    if has_unready_taint(new) && !has_unready_taint(old) && was_ready(old) {
+        let message = format!("Node {name} status is now: NodeNotReady");
+        let event = EventRecord::normal(reference(old), IDENTITY, "NodeNotReady", message);
+        actions.push(Action::Emit(event));
+    }
+    actions
+}
+
+/// Returns whether the node should have a `NoExecute` taint, which evicts its pods. That depends on
+/// other nodes, whose changes do not enqueue this one. So for a node that is not ready, this also
+/// adds a requeue to `plan`.
+fn decide_eviction(
     cluster: &Cluster,
     node: &Node,
     context: &ReconcileContext<'_>,
@@ -160,15 +172,18 @@ fn should_evict(
         return false;
     }
     let period = context.settings.node_period_seconds;
-    let queued = context
+    // The timer runs for as long as consecutive plans list it in `running_timers`.
+    let time_queued = context
         .last
         .timer_elapsed
-        .get(QUEUED)
+        .get(QUEUE_TIMER)
         .copied()
         .unwrap_or_default();
-    let verdict = cluster.view::<Zones>().decide(node, queued, context.now);
+    let verdict = cluster
+        .view::<Zones>()
+        .decide(node, time_queued, context.now);
     if matches!(verdict, Eviction::Queued | Eviction::Allowed) {
-        plan.running_timers.insert(QUEUED.to_owned());
+        plan.running_timers.insert(QUEUE_TIMER.to_owned());
     }
     // A node that is queued or rate limited keeps the taint if it already has it. `Suspended` means
     // that no node is ready.
@@ -182,10 +197,12 @@ fn should_evict(
     evicts
 }
 
-/// Whether the Ready condition has changed since the node's creation. If not, the node is new and has never been ready.
+/// Whether the Ready condition has changed since the node's creation. If not, the node is new and
+/// has never been ready.
 fn was_ready(node: &Node) -> bool {
     let since = condition(node, "Ready").and_then(|ready| ready.last_transition_time.as_ref());
     match (since, &node.metadata.creation_timestamp) {
+        // A transition within the first second is the registration itself.
         (Some(since), Some(created)) => since.0 > time::after(created.0, 1),
         _ => true,
     }
@@ -204,14 +221,14 @@ fn with_unknown_conditions(node: &Node, now: Timestamp) -> Option<Node> {
     for kind in CONDITIONS {
         match conditions
             .iter_mut()
-            .find(|condition| condition.type_ == kind)
+            .find(|existing| existing.type_ == kind)
         {
-            Some(condition) if condition.status == "Unknown" => {}
-            Some(condition) => {
-                condition.status = "Unknown".to_owned();
-                condition.reason = Some("NodeStatusUnknown".to_owned());
-                condition.message = Some("Kubelet stopped posting node status.".to_owned());
-                condition.last_transition_time = Some(time::time(now));
+            Some(existing) if existing.status == "Unknown" => {}
+            Some(existing) => {
+                existing.status = "Unknown".to_owned();
+                existing.reason = Some("NodeStatusUnknown".to_owned());
+                existing.message = Some("Kubelet stopped posting node status.".to_owned());
+                existing.last_transition_time = Some(time::time(now));
                 changed = true;
             }
             None => {
@@ -234,11 +251,15 @@ fn with_unknown_conditions(node: &Node, now: Timestamp) -> Option<Node> {
 /// those are up to date.
 fn with_beta_labels(node: &Node) -> Option<Node> {
     let labels = node.metadata.labels.as_ref()?;
-    let outdated: Vec<_> = ["kubernetes.io/os", "kubernetes.io/arch"]
-        .into_iter()
-        .filter_map(|key| Some((format!("beta.{key}"), labels.get(key)?.clone())))
-        .filter(|(key, value)| labels.get(key) != Some(value))
-        .collect();
+    let mut outdated = Vec::new();
+    for key in ["kubernetes.io/os", "kubernetes.io/arch"] {
+        let beta_key = format!("beta.{key}");
+        if let Some(value) = labels.get(key)
+            && labels.get(&beta_key) != Some(value)
+        {
+            outdated.push((beta_key, value.clone()));
+        }
+    }
     if outdated.is_empty() {
         return None;
     }
@@ -254,46 +275,60 @@ fn has_taint(node: &Node, key: &str, effect: &str) -> bool {
         .any(|taint| taint.key == key && taint.effect == effect)
 }
 
-/// The node with the taints that its conditions require, or `None` if it already has exactly those. `evicts` adds the
+/// The key and the effect of each taint that the node's state requires. `evicts` adds the
 /// `NoExecute` taint.
-fn with_required_taints(node: &Node, evicts: bool, now: Timestamp) -> Option<Node> {
-    let unschedulable = node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true);
-    let mut wanted: Vec<(&str, &str)> = Vec::new();
-    for (taint, kind, status) in BY_CONDITION {
-        if condition(node, kind).is_some_and(|condition| condition.status == status) {
-            wanted.push((taint, "NoSchedule"));
+fn required_taints(node: &Node, evicts: bool) -> Vec<(&'static str, &'static str)> {
+    let mut required = Vec::new();
+    for (key, kind, status) in CONDITION_TAINTS {
+        if condition(node, kind).is_some_and(|current| current.status == status) {
+            required.push((key, "NoSchedule"));
             if kind == "Ready" && evicts {
-                wanted.push((taint, "NoExecute"));
+                required.push((key, "NoExecute"));
             }
         }
     }
-    if unschedulable {
-        wanted.push((UNSCHEDULABLE, "NoSchedule"));
+    if node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true) {
+        required.push((UNSCHEDULABLE, "NoSchedule"));
     }
-    // A node that has not reported a Ready condition yet keeps the taint that it was registered with.
-    let has_no_ready_condition = condition(node, "Ready").is_none();
-    let is_managed_here = |taint: &Taint| {
-        let condition = BY_CONDITION.iter().find(|(key, ..)| *key == taint.key);
-        let is_managed = match taint.effect.as_str() {
-            "NoSchedule" => condition.is_some() || taint.key == UNSCHEDULABLE,
-            "NoExecute" => condition.is_some_and(|(_, kind, _)| *kind == "Ready"),
-            _ => false,
-        };
-        is_managed && !(has_no_ready_condition && taint.key == NOT_READY)
-    };
+    required
+}
+
+/// Whether this controller removes `taint` from the node when it is not required.
+fn is_managed_here(node: &Node, taint: &Taint) -> bool {
+    // A node that has not reported a Ready condition yet keeps the taint that it was registered
+    // with.
+    if taint.key == NOT_READY && condition(node, "Ready").is_none() {
+        return false;
+    }
+    match taint.effect.as_str() {
+        "NoSchedule" => {
+            taint.key == UNSCHEDULABLE || CONDITION_TAINTS.iter().any(|(key, ..)| *key == taint.key)
+        }
+        "NoExecute" => taint.key == NOT_READY || taint.key == UNREACHABLE,
+        _ => false,
+    }
+}
+
+/// The node with its [`required_taints`], or `None` if its taints need no change.
+fn with_required_taints(node: &Node, evicts: bool, now: Timestamp) -> Option<Node> {
+    let required = required_taints(node, evicts);
     let old = node
         .spec
         .as_ref()
         .and_then(|spec| spec.taints.clone())
         .unwrap_or_default();
+    // Keep the taints of others, and the required ones with their `timeAdded`.
     let mut new: Vec<Taint> = old
         .iter()
         .filter(|taint| {
-            !is_managed_here(taint) || wanted.contains(&(taint.key.as_str(), taint.effect.as_str()))
+            let is_required = required
+                .iter()
+                .any(|(key, effect)| taint.key == *key && taint.effect == *effect);
+            is_required || !is_managed_here(node, taint)
         })
         .cloned()
         .collect();
-    for (key, effect) in wanted {
+    for (key, effect) in required {
         if !new
             .iter()
             .any(|taint| taint.key == key && taint.effect == effect)
@@ -333,6 +368,7 @@ mod tests {
             "{{apiVersion: v1, kind: Node, metadata: {{name: n, uid: n}}, spec: {{taints: [{taints}]}}, status: {{conditions: [{{type: Ready, status: '{ready}'}}]}}}}"
         )
     }
+
     /// A Lease that was renewed on `day`. The tests pass the day before or after the current one,
     /// to show that the node's clock does not matter.
     fn lease(day: &str) -> String {
@@ -349,7 +385,7 @@ mod tests {
         let not_ready = unreachable.replace("unreachable", "not-ready");
         // The columns are a label, the seconds since the Lease was seen to change, the objects, and
         // the plan. The current time is 00:01:00.
-        for (story, silent, objects, expected) in [
+        for (label, silent, objects, expected) in [
             (
                 "a node with a recent heartbeat is only requeued",
                 10,
@@ -440,7 +476,7 @@ mod tests {
             assert_eq!(
                 plan_after(silent, &super::CONTROLLER, "n", &objects).await,
                 expected,
-                "{story}"
+                "{label}"
             );
         }
     }
@@ -451,7 +487,7 @@ mod tests {
         // previous reconcile, the seconds since the node's heartbeat, the node's Ready status, the
         // pod's Ready status, and whether this reconcile marks the pod as not ready.
         #[rustfmt::skip]
-        let story = [
+        let steps = [
             ("the heartbeats stop", 0, 51, "Unknown", "True", true),
             ("the pod's update is retried", 1, 52, "Unknown", "True", true),
             ("the pod has been marked", 1, 53, "Unknown", "False", false),
@@ -467,7 +503,7 @@ mod tests {
             ("the node stays NotReady", 5, 1, "False", "True", true),
         ];
         let mut last = Outcomes::default();
-        for (step, seconds, silent, node_ready, pod_ready, expected) in story {
+        for (label, seconds, silent, node_ready, pod_ready, expected) in steps {
             let (store, _) = cluster(&[node(node_ready, ""), pod(pod_ready)]).await;
             for waited in last.timer_elapsed.values_mut() {
                 *waited += Duration::from_secs(seconds);
@@ -476,12 +512,12 @@ mod tests {
             let plan =
                 decide_deferred(silent, &last, &super::CONTROLLER, &snapshot, "n", &settings);
             let is_marked = plan.to_string().contains("status pod a/p\nevent Warning");
-            assert_eq!(is_marked, expected, "{step}: {plan}");
+            assert_eq!(is_marked, expected, "{label}: {plan}");
             // As the controller engine does, keep only the timers that the plan lists.
             last.timer_elapsed
-                .retain(|what, _| plan.running_timers.contains(what));
-            for what in plan.running_timers {
-                last.timer_elapsed.entry(what).or_default();
+                .retain(|timer, _| plan.running_timers.contains(timer));
+            for timer in plan.running_timers {
+                last.timer_elapsed.entry(timer).or_default();
             }
         }
     }

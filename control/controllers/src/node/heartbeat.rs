@@ -3,11 +3,8 @@
 //!
 //! A heartbeat's time is the moment when the leader saw the change, because the node's clock may be
 //! wrong. Other writes to the Node are not heartbeats.
-//!
-//! Each reconcile of a node returns a plan. A *timer* runs as long as consecutive plans list its
-//! name in `running_timers`, and the next reconcile reads the time from `timer_elapsed`.
 
-use caravel_api::{Kind, ObjectMetaExt, Revision, time};
+use caravel_api::{Key, Kind, ObjectMetaExt, Revision, time};
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
@@ -18,10 +15,11 @@ use crate::engine::writes::action::Plan;
 use crate::node::fields::{LEASES, condition};
 use crate::node::revocation;
 
-/// The names of timers. The elapsed time of `HAS_LEASE` is not used: that timer only records that
-/// the Lease has existed.
+/// This timer only records that the node's Lease has existed. Its time is not used.
 const HAS_LEASE: &str = "has a Lease";
+/// This timer starts when the Lease is found to be deleted.
 const LOST_LEASE: &str = "lost its Lease";
+/// This timer starts when a leader first reconciles the node, in a large cluster.
 const RECONNECTING: &str = "reconnecting";
 /// After a restart of the servers, all nodes reconnect at once. A new leader adds this many seconds
 /// of grace for every `RECONNECTING_NODES` nodes.
@@ -30,62 +28,102 @@ const RECONNECTING_NODES: usize = 500;
 
 /// Returns the time after which the node counts as unreachable. It adds the timers that must keep
 /// running to `plan.running_timers`.
+///
+/// The deadline is one grace period after the latest of three times: the last renewal of the Lease,
+/// the last status report and, in a large cluster, the end of the extra time to reconnect. With a
+/// grace period of 50 s and 1000 nodes:
+///
+/// ```text
+///   0 s   a new leader first reconciles the node, which gets 20 s to reconnect   deadline  70 s
+///  30 s   the Lease is renewed                                                   deadline  80 s
+///  35 s   a label of the Node changes, which is not a heartbeat                  deadline  80 s
+///  60 s   lastHeartbeatTime changes                                              deadline 110 s
+/// ```
 pub(super) fn deadline(
     cluster: &Cluster,
     node: &Node,
     context: &ReconcileContext<'_>,
     plan: &mut Plan,
 ) -> Timestamp {
-    let name = node.metadata.name();
-    let seen = |key| {
-        cluster
-            .entry(&key)
-            .map(|entry| (context.first_seen)(entry.revision))
-    };
-    let waited = &context.last.timer_elapsed;
-    // Starts a timer or keeps it running, and returns when it started.
-    let mut run_timer = |timer: &str| {
-        plan.running_timers.insert(timer.to_owned());
-        let elapsed = waited.get(timer).copied().unwrap_or_default();
-        time::after(context.now, -elapsed.as_secs().cast_signed())
-    };
+    let renewed = last_renewal(cluster, node.metadata.name(), context, plan);
+    let reported = last_status_report(cluster, node, context, plan);
+    let mut grace_start = renewed.max(reported);
+    let node_count = cluster.count_of(Node::resource_type(), None);
+    let extra_seconds = RECONNECTING_SECONDS * (node_count / RECONNECTING_NODES) as i64;
+    if extra_seconds > 0 {
+        let first_reconciled = run_timer(RECONNECTING, context, plan);
+        grace_start = grace_start.max(time::after(first_reconciled, extra_seconds));
+    }
+    time::after(grace_start, context.settings.node_grace_seconds)
+}
+
+/// Returns when the node last renewed its Lease, or a substitute if it has no Lease.
+fn last_renewal(
+    cluster: &Cluster,
+    node_name: &str,
+    context: &ReconcileContext<'_>,
+    plan: &mut Plan,
+) -> Timestamp {
     // For revision 0, `first_seen` returns when the store last began to accept writes, such as
     // after an election. No node could send a heartbeat just before then.
     let writable_since = (context.first_seen)(Revision(0));
-    let renewed = match seen(Lease::resource_type().key(LEASES, name)) {
-        Some(renewed) => {
-            run_timer(HAS_LEASE);
-            // The leader itself writes to the Lease of a silent node, to record that the node's
-            // fenced pods (those that may run only while the Lease is renewed) have expired. That
-            // write is not a heartbeat. So count from the last real renewal, which was `silence`
-            // seconds earlier, but not from before `writable_since`.
-            let silence = revocation::of_silent_node(cluster, name)
-                .unwrap_or_default()
-                .seconds;
-            time::after(renewed, -i64::from(silence)).max(writable_since.min(renewed))
+    let key = Lease::resource_type().key(LEASES, node_name);
+    let Some(lease_written) = last_write(cluster, &key, context) else {
+        let timers = &context.last.timer_elapsed;
+        let had_lease = timers.contains_key(HAS_LEASE) || timers.contains_key(LOST_LEASE);
+        if !had_lease {
+            return writable_since;
         }
-        // The Lease was deleted. The node gets one grace period, since its next heartbeat creates the Lease again.
-        None if waited.contains_key(HAS_LEASE) || waited.contains_key(LOST_LEASE) => {
-            run_timer(LOST_LEASE).max(writable_since)
-        }
-        None => writable_since,
+        // The node gets one grace period, since its next heartbeat creates the Lease again.
+        let deleted = run_timer(LOST_LEASE, context, plan);
+        return deleted.max(writable_since);
     };
+    plan.running_timers.insert(HAS_LEASE.to_owned());
+    // The leader itself writes a revocation to the Lease of a silent node. That write is not a
+    // heartbeat, but it says for how many seconds the node had been silent.
+    let Some(revoked) = revocation::of_silent_node(cluster, node_name) else {
+        return lease_written;
+    };
+    let renewed = time::after(lease_written, -i64::from(revoked.seconds));
+    // The silence does not count while the store accepted no writes.
+    let earliest = writable_since.min(lease_written);
+    renewed.max(earliest)
+}
 
-    let changed = seen(Node::resource_type().key("", name)).unwrap_or(context.now);
-    let stamp = condition(node, "Ready")
+/// Returns when the leader saw the current `lastHeartbeatTime` of the node's Ready condition.
+fn last_status_report(
+    cluster: &Cluster,
+    node: &Node,
+    context: &ReconcileContext<'_>,
+    plan: &mut Plan,
+) -> Timestamp {
+    let key = Node::resource_type().key("", node.metadata.name());
+    let node_written = last_write(cluster, &key, context).unwrap_or(context.now);
+    let heartbeat_time = condition(node, "Ready")
         .and_then(|ready| ready.last_heartbeat_time.as_ref())
         .or(node.metadata.creation_timestamp.as_ref())
         .map_or(0, |stamp| stamp.0.as_second());
-    // The timer's name contains the heartbeat's timestamp, so a new heartbeat starts a new timer.
-    let reported = changed.min(run_timer(&format!("status of {stamp}")));
+    // The timer's name contains the heartbeat's time, so a new heartbeat starts a new timer.
+    let noticed = run_timer(&format!("status of {heartbeat_time}"), context, plan);
+    // The report cannot be newer than the last write to the Node.
+    noticed.min(node_written)
+}
 
-    let mut last_heartbeat = renewed.max(reported);
-    let grace_steps = cluster.count_of(Node::resource_type(), None) / RECONNECTING_NODES;
-    if grace_steps > 0 {
-        last_heartbeat = last_heartbeat.max(time::after(
-            run_timer(RECONNECTING),
-            RECONNECTING_SECONDS * grace_steps as i64,
-        ));
-    }
-    time::after(last_heartbeat, context.settings.node_grace_seconds)
+/// Returns when the leader saw the latest write to an object, or `None` if it does not exist.
+fn last_write(cluster: &Cluster, key: &Key, context: &ReconcileContext<'_>) -> Option<Timestamp> {
+    let entry = cluster.entry(key)?;
+    Some((context.first_seen)(entry.revision))
+}
+
+/// Starts a timer or keeps it running, and returns when it started. A timer runs as long as every
+/// reconcile of the node lists it in its plan.
+fn run_timer(timer: &str, context: &ReconcileContext<'_>, plan: &mut Plan) -> Timestamp {
+    plan.running_timers.insert(timer.to_owned());
+    let elapsed = context
+        .last
+        .timer_elapsed
+        .get(timer)
+        .copied()
+        .unwrap_or_default();
+    time::after(context.now, -elapsed.as_secs().cast_signed())
 }

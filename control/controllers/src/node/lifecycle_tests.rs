@@ -11,6 +11,10 @@ use crate::{Action, Controller, Outcomes, Plan, ReconcileContext, Settings};
 
 const LEASE: &str = "{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: m, namespace: kube-node-lease}}";
 
+// The seconds since the objects last changed, for `decide_deferred`.
+const JUST_CHANGED: i64 = 0;
+const LONG_UNCHANGED: i64 = 900;
+
 /// Builds a node from words: conditions like `Ready=False`, taints like `not-ready:NoExecute`,
 /// labels like `example.com/label=value`, and `cordoned`.
 fn node(name: &str, words: &str) -> String {
@@ -33,7 +37,7 @@ fn node(name: &str, words: &str) -> String {
 /// A plan is the result of one reconcile, and its `running_timers` name the timers that it keeps
 /// running. Returns the input for the next reconcile, in which each of those timers has run for
 /// `seconds`.
-fn after(seconds: u64, plan: Plan) -> Outcomes {
+fn with_timers_at(seconds: u64, plan: Plan) -> Outcomes {
     let waited = plan
         .running_timers
         .into_iter()
@@ -48,8 +52,8 @@ fn after(seconds: u64, plan: Plan) -> Outcomes {
 async fn second_plan(seconds: u64, controller: &Controller, key: &str, objects: &[String]) -> Plan {
     let snapshot = cluster(objects).await.0.snapshot();
     let settings = Settings::default();
-    let last = after(seconds, decide(controller, &snapshot, key, &settings));
-    decide_deferred(0, &last, controller, &snapshot, key, &settings)
+    let last = with_timers_at(seconds, decide(controller, &snapshot, key, &settings));
+    decide_deferred(JUST_CHANGED, &last, controller, &snapshot, key, &settings)
 }
 
 /// The object that the plan's first action writes, or null.
@@ -66,39 +70,54 @@ fn written(plan: &Plan) -> Value {
 async fn only_the_lease_and_the_ready_condition_are_heartbeats() {
     const AHEAD: &str = "2027-01-01T00:00:00Z";
     const BEHIND: &str = "2025-01-01T00:00:00Z";
-    // The columns are:
-    // 1. a label;
-    // 2. the Ready condition's `lastHeartbeatTime`;
-    // 3. the seconds since `lastHeartbeatTime` changed;
-    // 4. the seconds since the last write to the Node;
-    // 5. the seconds since the Lease changed, or `None` if there is no Lease;
-    // 6. the reason with which Ready becomes Unknown, or `None` if the node counts as alive.
+    struct Case {
+        label: &'static str,
+        /// The Ready condition's `lastHeartbeatTime`, if there is such a condition.
+        heartbeat: Option<&'static str>,
+        /// The seconds since `heartbeat` changed.
+        heartbeat_age: u64,
+        /// The seconds since the last write to the Node.
+        node_age: i64,
+        /// The seconds since the Lease changed, if there is one.
+        lease_age: Option<i64>,
+        /// The reason with which Ready becomes Unknown.
+        expected: Option<&'static str>,
+    }
+    const ALIVE: Option<&str> = None;
     #[rustfmt::skip]
     let cases = [
-        ("new", None, 5, 5, None, None),
-        ("new, with a Lease", None, 5, 5, Some(5), None),
-        ("never reported", None, 61, 61, None, Some("NodeStatusNeverUpdated")),
-        ("only renews its Lease", None, 900, 900, Some(5), None),
-        ("stopped renewing its Lease", None, 900, 900, Some(61), Some("NodeStatusNeverUpdated")),
-        ("an old status", Some(NOW), 900, 900, Some(5), None),
-        ("an expired Lease", Some(NOW), 5, 5, Some(900), None),
-        ("an expired Lease, and a slow clock", Some(BEHIND), 5, 5, Some(900), None),
-        ("both expired", Some(NOW), 51, 51, Some(51), Some("NodeStatusUnknown")),
-        ("no Lease", Some(NOW), 50, 50, None, None),
-        ("a write to the Node is not a heartbeat", Some(NOW), 51, 1, None, Some("NodeStatusUnknown")),
-        ("nor is a heartbeat time in the future", Some(AHEAD), 51, 1, Some(51), Some("NodeStatusUnknown")),
+        Case { label: "new", heartbeat: None, heartbeat_age: 5, node_age: 5, lease_age: None, expected: ALIVE },
+        Case { label: "new, with a Lease", heartbeat: None, heartbeat_age: 5, node_age: 5, lease_age: Some(5), expected: ALIVE },
+        Case { label: "never reported", heartbeat: None, heartbeat_age: 61, node_age: 61, lease_age: None, expected: Some("NodeStatusNeverUpdated") },
+        Case { label: "only renews its Lease", heartbeat: None, heartbeat_age: 900, node_age: 900, lease_age: Some(5), expected: ALIVE },
+        Case { label: "stopped renewing its Lease", heartbeat: None, heartbeat_age: 900, node_age: 900, lease_age: Some(61), expected: Some("NodeStatusNeverUpdated") },
+        Case { label: "an old status", heartbeat: Some(NOW), heartbeat_age: 900, node_age: 900, lease_age: Some(5), expected: ALIVE },
+        Case { label: "an expired Lease", heartbeat: Some(NOW), heartbeat_age: 5, node_age: 5, lease_age: Some(900), expected: ALIVE },
+        Case { label: "an expired Lease, and a slow clock", heartbeat: Some(BEHIND), heartbeat_age: 5, node_age: 5, lease_age: Some(900), expected: ALIVE },
+        Case { label: "both expired", heartbeat: Some(NOW), heartbeat_age: 51, node_age: 51, lease_age: Some(51), expected: Some("NodeStatusUnknown") },
+        Case { label: "no Lease", heartbeat: Some(NOW), heartbeat_age: 50, node_age: 50, lease_age: None, expected: ALIVE },
+        Case { label: "a write to the Node is not a heartbeat", heartbeat: Some(NOW), heartbeat_age: 51, node_age: 1, lease_age: None, expected: Some("NodeStatusUnknown") },
+        Case { label: "nor is a heartbeat time in the future", heartbeat: Some(AHEAD), heartbeat_age: 51, node_age: 1, lease_age: Some(51), expected: Some("NodeStatusUnknown") },
     ];
-    for (label, stamp, reported, changed, renewed, expected) in cases {
-        let conditions =
-            stamp.map(|at| json!([{"type": "Ready", "status": "True", "lastHeartbeatTime": at}]));
-        let lease = renewed.map(|_| LEASE);
+    for Case {
+        label,
+        heartbeat,
+        heartbeat_age,
+        node_age,
+        lease_age,
+        expected,
+    } in cases
+    {
+        let conditions = heartbeat
+            .map(|at| json!([{"type": "Ready", "status": "True", "lastHeartbeatTime": at}]));
+        let lease = lease_age.map(|_| LEASE);
         let (store, executor) = cluster(lease.as_slice()).await;
         let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "m"}, "status": {"conditions": conditions}});
         let node_revision = executor.put(&node).await.unwrap();
         let settings = &Settings::default();
         let context = ReconcileContext {
-            last: &after(
-                reported,
+            last: &with_timers_at(
+                heartbeat_age,
                 decide(&health::CONTROLLER, &store.snapshot(), "m", settings),
             ),
             now: now(),
@@ -108,9 +127,9 @@ async fn only_the_lease_and_the_ready_condition_are_heartbeats() {
             leader_since: time::after(now(), -900),
             first_seen: &|revision| {
                 let age: i64 = if revision == node_revision {
-                    changed
+                    node_age
                 } else {
-                    renewed.unwrap_or(900)
+                    lease_age.unwrap_or(900)
                 };
                 time::after(now(), -age)
             },
@@ -137,11 +156,11 @@ async fn a_node_has_the_grace_period_to_replace_a_deleted_lease() {
     .await;
     let snapshot = cluster(&[node]).await.0.snapshot();
     // The Lease is now deleted. In each step, the timers of the previous plan have run for
-    // `seconds`.
+    // `seconds`. The first step only notices the deletion, and starts the grace period of 50 s.
     for (seconds, is_alive) in [(900, true), (50, true), (51, false)] {
         plan = decide_deferred(
-            900,
-            &after(seconds, plan),
+            LONG_UNCHANGED,
+            &with_timers_at(seconds, plan),
             &health::CONTROLLER,
             &snapshot,
             "m",
@@ -158,8 +177,8 @@ async fn a_new_leader_gives_many_nodes_longer_to_reconnect() {
     let (controller, settings) = (&health::CONTROLLER, &Settings::default());
     // The grace period of 50 s grows by 10 s for every 500 nodes.
     for (seconds, is_alive) in [(60, true), (61, false)] {
-        let last = after(seconds, decide(controller, &snapshot, "n0", settings));
-        let plan = decide_deferred(900, &last, controller, &snapshot, "n0", settings);
+        let last = with_timers_at(seconds, decide(controller, &snapshot, "n0", settings));
+        let plan = decide_deferred(LONG_UNCHANGED, &last, controller, &snapshot, "n0", settings);
         assert_eq!(plan.actions.is_empty(), is_alive, "{seconds} s");
     }
 }
@@ -254,24 +273,25 @@ async fn beta_labels_follow_the_stable_ones() {
 #[tokio::test]
 async fn a_pod_is_evicted_by_the_first_taint_that_it_no_longer_tolerates() {
     const TERMINATING: &str = "deletionTimestamp: 2026-01-01T00:00:00Z";
+    const FOR_EVER: Option<i64> = None;
     type Tolerated = &'static [Option<i64>];
     // The columns are the pod's node name (only `m` exists), the pod's metadata, its
-    // `tolerationSeconds` for the taints `a` and `b` (`None` is for ever, and a missing item is no
-    // toleration), the seconds that have passed, and whether the pod is evicted.
+    // `tolerationSeconds` for the taints `a` and `b` (a missing item is no toleration), the
+    // seconds that have passed, and whether the pod is evicted.
     #[rustfmt::skip]
     let cases: [(&str, &str, Tolerated, u64, bool); _] = [
         ("null", "", &[], 0, false),
         ("deleted", "", &[], 0, false),
         ("m", "", &[], 0, true),
-        ("m", "", &[None], 0, true),
-        ("m", "", &[None, None], 900, false),
-        ("m", "", &[None, Some(0)], 0, true),
-        ("m", "", &[Some(5), None], 4, false),
-        ("m", "", &[Some(5), None], 5, true),
+        ("m", "", &[FOR_EVER], 0, true),
+        ("m", "", &[FOR_EVER, FOR_EVER], 900, false),
+        ("m", "", &[FOR_EVER, Some(0)], 0, true),
+        ("m", "", &[Some(5), FOR_EVER], 4, false),
+        ("m", "", &[Some(5), FOR_EVER], 5, true),
         ("m", "", &[Some(100), Some(5)], 5, true),
-        ("m", "", &[Some(i64::MAX), None], 900, false),
+        ("m", "", &[Some(i64::MAX), FOR_EVER], 900, false),
         ("m", TERMINATING, &[], 0, true),
-        ("m", TERMINATING, &[Some(5), None], 4, false),
+        ("m", TERMINATING, &[Some(5), FOR_EVER], 4, false),
     ];
     for (node_name, metadata, tolerated, seconds, expected) in cases {
         let toleration = |(seconds, key)| json!({"key": format!("node.kubernetes.io/{key}"), "operator": "Exists", "tolerationSeconds": seconds});

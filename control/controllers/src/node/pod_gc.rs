@@ -31,13 +31,7 @@ const QUARANTINE_SECONDS: i64 = 40;
 fn candidate(changed: &Changed<'_>) -> Vec<ObjectName> {
     let meta = changed.meta();
     let is_candidate = match &meta.node {
-        Some(node) => {
-            changed
-                .cluster
-                .entry(&Node::resource_type().key("", node))
-                .is_none()
-                || meta.is_terminating()
-        }
+        Some(node) => is_missing(changed.cluster, node) || meta.is_terminating(),
         None => meta.is_terminating(),
     };
     if is_candidate && !changed.deleted {
@@ -47,14 +41,20 @@ fn candidate(changed: &Changed<'_>) -> Vec<ObjectName> {
     }
 }
 
+fn is_missing(cluster: &Cluster, node: &str) -> bool {
+    cluster
+        .entry(&Node::resource_type().key("", node))
+        .is_none()
+}
+
 /// Enqueues the pods of a node that was deleted or is out of service.
 fn pods_of_lost_node(changed: &Changed<'_>) -> Vec<ObjectName> {
-    if !changed.deleted
-        && !changed
+    let is_lost = changed.deleted
+        || changed
             .entry
             .decode()
-            .is_ok_and(|node| is_out_of_service(&node))
-    {
+            .is_ok_and(|node| is_out_of_service(&node));
+    if !is_lost {
         return Vec::new();
     }
     let pods = super::pods_on(changed.cluster, &changed.meta().name);
@@ -80,11 +80,7 @@ fn reconcile(
         None if pod.metadata.deletion_timestamp.is_some() => {
             fail_and_delete(&entry, &pod, &mut plan)
         }
-        Some(node)
-            if cluster
-                .entry(&Node::resource_type().key("", node))
-                .is_none() =>
-        {
+        Some(node) if is_missing(cluster, node) => {
             // The node's agent may still run the pod, and be about to register again, so wait out
             // the quarantine. A timer with the node's name measures the time since the node was
             // first found missing.

@@ -1,13 +1,13 @@
-//! Deletes pods that do not tolerate their node's NoExecute taints, at once or when their `tolerationSeconds` expire.
+//! Deletes pods that do not tolerate their node's NoExecute taints, at once or when their
+//! `tolerationSeconds` expire.
 //!
 //! Follows `pkg/controller/tainteviction`. The first toleration that matches a taint applies. Its
 //! `tolerationSeconds` count from when this controller first saw the taint for this pod, not from
 //! the taint's `timeAdded`. It does not matter who set the taint.
 //!
-//! A reconcile returns a `Plan` of API writes. To run a timer, the plan lists a name in
-//! `running_timers`, and the next reconcile reads the elapsed time from
-//! `context.last.timer_elapsed`. A pod with a running timer is also *marked*: a pod condition
-//! stores the timer's start for the next leader. See [`timers`].
+//! A reconcile returns a `Plan` of API writes, and of the timers that must keep running. A pod that
+//! waits for its eviction is *marked* with a condition, from which the next leader learns when the
+//! wait began. See [`timers`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -39,9 +39,9 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// A timer that serves only as a flag. It tells the next reconcile that the pod's deletion has been
-/// planned, so that the pod's disappearance is not reported as a cancelled eviction.
-const EVICTING: &str = "evicting";
+/// The name of a timer that serves only as a flag. It tells the next reconcile that the pod's
+/// deletion has been planned, so that its disappearance is not reported as a cancelled eviction.
+const DELETION_PLANNED: &str = "evicting";
 
 /// The NoExecute taints of a node. The store keeps this summary for each node that has any.
 #[derive(PartialEq)]
@@ -78,12 +78,12 @@ fn evicting_taints(node: &Node) -> impl Iterator<Item = &Taint> {
 /// node.
 fn pods_to_recheck(changed: &Changed<'_>) -> Vec<ObjectName> {
     let is_new = changed.previous.is_none() && !changed.deleted;
-    let has_changed = Tainted::has_changed(changed);
-    if !has_changed && !is_new {
+    let have_taints_changed = Tainted::has_changed(changed);
+    if !have_taints_changed && !is_new {
         return Vec::new();
     }
     super::pods_on(changed.cluster, &changed.meta().name)
-        .filter(|pod| has_changed || timers::is_marked(pod))
+        .filter(|pod| have_taints_changed || timers::is_marked(pod))
         .map(|pod| pod.key.object())
         .collect()
 }
@@ -94,49 +94,38 @@ fn reconcile(
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let Some(pod) = cluster.get::<Pod>(key)? else {
-        return Ok(cancelled(key, context));
+        return Ok(report_cancellation(key, context));
     };
-    let Some(node) = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()) else {
+    let Some(node_name) = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()) else {
         return Ok(Plan::nothing());
     };
-    let Some(node) = cluster.get::<Node>(&ObjectName::cluster(node))? else {
+    let Some(node) = cluster.get::<Node>(&ObjectName::cluster(node_name))? else {
         return Ok(Plan::nothing());
     };
-    // A terminated pod gets no `DisruptionTarget` condition, because a Job must still count its real result.
+    // A terminated pod gets no `DisruptionTarget` condition, because a Job must still count its
+    // real result.
     let needs_condition = !pods::is_terminal(&pod)
         && pods::condition(&pod, "DisruptionTarget")
             .is_none_or(|condition| condition.status != "True");
     if pod.metadata.deletion_timestamp.is_some() && !needs_condition {
         return Ok(Plan::nothing());
     }
-    let tolerations: Vec<&Toleration> = pod
-        .spec
-        .iter()
-        .flat_map(|spec| spec.tolerations.iter().flatten())
-        .collect();
-    // How long each taint is tolerated. Taints that are tolerated for ever are left out.
-    let time_limits: BTreeMap<&str, Duration> = evicting_taints(&node)
-        .filter_map(|taint| Some((taint.key.as_str(), tolerated_for(taint, &tolerations)?)))
-        .collect();
+    let time_limits = time_limits_by_taint(&pod, &node);
     if time_limits.is_empty() {
-        let mut plan = cancelled(key, context);
+        let mut plan = report_cancellation(key, context);
         plan.actions.extend(timers::unmark(&pod));
         return Ok(plan);
     }
     let mut plan = Plan::nothing();
+    // This also adds the pod's timers to the plan.
     let time_left = timers::left(&pod, &time_limits, context, &mut plan);
     if !time_left.is_zero() {
         plan.actions.extend(timers::mark(&pod, context.now));
-        // Round up to whole seconds, so that the eviction is never early.
-        let seconds = i64::try_from(time_left.as_secs()).unwrap_or(i64::MAX);
-        // Reconcile again when the time is up.
-        plan.again(time::after(
-            context.now,
-            seconds.saturating_add(i64::from(time_left.subsec_nanos() > 0)),
-        ));
+        // Reconcile again when the time is up, and not before.
+        plan.again(time::after(context.now, seconds_rounded_up(time_left)));
         return Ok(plan);
     }
-    plan.running_timers.insert(EVICTING.to_owned());
+    plan.running_timers.insert(DELETION_PLANNED.to_owned());
     if needs_condition {
         plan.push(Action::update_status(&disrupted(
             &pod,
@@ -157,10 +146,38 @@ fn reconcile(
     Ok(plan)
 }
 
-/// Emits an Event if an eviction was pending for the pod and is now cancelled. It was pending if
-/// the previous reconcile left a timer running.
-fn cancelled(key: &ObjectName, context: &ReconcileContext<'_>) -> Plan {
-    if context.last.timer_elapsed.is_empty() || context.last.timer_elapsed.contains_key(EVICTING) {
+/// How long the pod tolerates each NoExecute taint of the node, by taint key. Taints that are
+/// tolerated for ever are left out.
+fn time_limits_by_taint<'a>(pod: &Pod, node: &'a Node) -> BTreeMap<&'a str, Duration> {
+    let tolerations: Vec<&Toleration> = pod
+        .spec
+        .iter()
+        .flat_map(|spec| spec.tolerations.iter().flatten())
+        .collect();
+    let mut time_limits = BTreeMap::new();
+    for taint in evicting_taints(node) {
+        if let Some(limit) = tolerated_for(taint, &tolerations) {
+            time_limits.insert(taint.key.as_str(), limit);
+        }
+    }
+    time_limits
+}
+
+fn seconds_rounded_up(duration: Duration) -> i64 {
+    let whole_seconds = i64::try_from(duration.as_secs()).unwrap_or(i64::MAX);
+    if duration.subsec_nanos() > 0 {
+        whole_seconds.saturating_add(1)
+    } else {
+        whole_seconds
+    }
+}
+
+/// Plans an Event that says that the pod's eviction is cancelled, if one was pending.
+fn report_cancellation(key: &ObjectName, context: &ReconcileContext<'_>) -> Plan {
+    // These are the timers that the previous reconcile left running.
+    let running = &context.last.timer_elapsed;
+    let was_pending = !running.is_empty() && !running.contains_key(DELETION_PLANNED);
+    if !was_pending {
         return Plan::nothing();
     }
     let about = ObjectReference {
@@ -184,10 +201,11 @@ fn tolerated_for(taint: &Taint, tolerations: &[&Toleration]) -> Option<Duration>
     let first = tolerations
         .iter()
         .find(|toleration| tolerates(toleration, taint));
-    let seconds = match first {
-        None => 0,
-        Some(toleration) => toleration.toleration_seconds?,
+    let Some(toleration) = first else {
+        return Some(Duration::ZERO);
     };
+    // A toleration without `tolerationSeconds` never expires, and a negative value counts as 0.
+    let seconds = toleration.toleration_seconds?;
     Some(Duration::from_secs(u64::try_from(seconds).unwrap_or(0)))
 }
 
@@ -220,7 +238,9 @@ mod tests {
             (0, "{key: k, effect: NoSchedule}", "", ""),
             (0, taint, "{operator: Exists}", ""),
             (0, taint, "{key: k, value: v, effect: NoExecute}", ""),
+            // The toleration has another value, so it does not match.
             (0, taint, "{key: k, value: w}", evicted),
+            // The status write marks the pod.
             (
                 0,
                 taint,

@@ -1,10 +1,10 @@
-//! Deletes Succeeded and Failed pods while the cluster has more of them than `--terminated-pod-gc-threshold`.
+//! Deletes Succeeded and Failed pods while the cluster has more of them than
+//! `--terminated-pod-gc-threshold`.
 //!
 //! Upstream (`pkg/controller/podgc`) deletes evicted pods first, then the oldest. This controller
 //! applies that order within the namespace that has the most terminated pods, so that one tenant's
 //! many pods do not cause the deletion of another tenant's few.
 
-use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::sync::Arc;
 
@@ -36,7 +36,8 @@ const PERIOD_SECONDS: i64 = 20;
 /// A terminated pod. Candidates sort in the order of their deletion.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Candidate {
-    evicted: Reverse<bool>,
+    /// `false` sorts first, so evicted pods are deleted first.
+    is_not_evicted: bool,
     created: Option<Timestamp>,
     key: Key,
 }
@@ -44,9 +45,15 @@ struct Candidate {
 impl Candidate {
     fn of(pod: &Entry) -> Option<Self> {
         // Search the JSON for a terminal phase first, which is much cheaper than decoding it.
-        let status = mentions::terminal_phase(pod).then(|| PodStatus::of(pod))?;
-        (status.is_terminal() && !pod.meta.is_terminating()).then(|| Candidate {
-            evicted: Reverse(status.is_evicted()),
+        if !mentions::terminal_phase(pod) {
+            return None;
+        }
+        let status = PodStatus::of(pod);
+        if !status.is_terminal() || pod.meta.is_terminating() {
+            return None;
+        }
+        Some(Candidate {
+            is_not_evicted: !status.is_evicted(),
             created: pod.meta.created,
             key: pod.key.clone(),
         })
@@ -87,17 +94,26 @@ impl Terminated {
     /// terminated pods left.
     fn excess(&self, threshold: usize) -> Vec<&Key> {
         let total: usize = self.0.values().map(OrdSet::len).sum();
-        let mut queues: Vec<_> = self.0.values().map(OrdSet::iter).collect();
-        // The heap has pairs of a queue's remaining length and its index.
-        let mut longest: BinaryHeap<_> = self.0.values().map(OrdSet::len).zip(0..).collect();
-        let next = || {
-            let (length, index): (usize, usize) = longest.pop()?;
-            longest.push((length.checked_sub(1)?, index));
-            queues[index].next().map(|pod| &pod.key)
-        };
-        std::iter::from_fn(next)
-            .take(total.saturating_sub(threshold).min(BATCH))
-            .collect()
+        let count = total.saturating_sub(threshold).min(BATCH);
+        // There is one queue of pods for each namespace.
+        let mut queues = Vec::new();
+        let mut longest_first: BinaryHeap<(usize, usize)> = BinaryHeap::new();
+        for (index, pods) in self.0.values().enumerate() {
+            queues.push(pods.iter());
+            longest_first.push((pods.len(), index));
+        }
+        let mut keys = Vec::new();
+        for _ in 0..count {
+            let Some((length, index)) = longest_first.pop() else {
+                break;
+            };
+            let Some(pod) = queues[index].next() else {
+                break;
+            };
+            keys.push(&pod.key);
+            longest_first.push((length - 1, index));
+        }
+        keys
     }
 }
 
@@ -108,7 +124,8 @@ fn reconcile(
 ) -> Result<Plan, Undecodable> {
     let threshold = context.settings.terminated_pod_threshold;
     let mut plan = Plan::nothing();
-    if threshold > 0 && cluster.count_of(Pod::resource_type(), None) > threshold {
+    let is_enabled = threshold > 0;
+    if is_enabled && cluster.count_of(Pod::resource_type(), None) > threshold {
         let terminated = cluster.view::<Terminated>();
         let excess = terminated.excess(threshold).into_iter();
         for entry in excess.filter_map(|key| cluster.entry(key)) {
@@ -124,11 +141,9 @@ fn reconcile(
             });
         }
     }
-    let more = plan.actions.len() == BATCH;
-    plan.again(time::after(
-        context.now,
-        if more { 1 } else { PERIOD_SECONDS },
-    ));
+    let is_batch_full = plan.actions.len() == BATCH;
+    let requeue_seconds = if is_batch_full { 1 } else { PERIOD_SECONDS };
+    plan.again(time::after(context.now, requeue_seconds));
     Ok(plan)
 }
 
@@ -141,6 +156,7 @@ mod tests {
     async fn the_fullest_namespace_loses_evicted_pods_first_then_the_oldest() {
         let pods = [
             ("quiet", "oldest", 0, "phase: Succeeded"),
+            // The JSON of this pod contains `Failed`, but not as its phase.
             ("busy", "running", 1, "phase: Running, reason: Failed"),
             ("busy", "old", 2, "phase: Failed"),
             ("busy", "new", 3, "phase: Succeeded"),
@@ -154,6 +170,7 @@ mod tests {
         });
         let (store, _) = cluster(&pods).await;
         for (threshold, expected) in [
+            // A threshold of 0 disables the controller.
             (0, vec![]),
             (4, vec![]),
             (3, vec!["busy/evicted"]),

@@ -6,8 +6,15 @@
 //! recovering node may report a pod as ready before renewing its Lease or its own status, and
 //! marking that pod again would make the pod's readiness flap.
 //!
-//! Two timers hold that state between reconciles. Each runs as long as every reconcile lists it in
-//! `plan.running_timers`.
+//! The controller remembers this in timers, which keep running for as long as every reconcile lists
+//! them in `plan.running_timers`. With a grace period of 50 s:
+//!
+//! ```text
+//!   0 s   the node is unreachable, and its ready pods are marked
+//!   1 s   no pod is ready: the recovery timer starts
+//! 100 s   the node reports a pod as ready: the heartbeat timer starts, and the pod is left alone
+//! 150 s   the node is still unreachable: both timers stop, and the pod is marked again
+//! ```
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +32,7 @@ use crate::node::IDENTITY;
 use crate::query::pod_summary::PodSummary;
 
 /// Runs from when none of the node's pods is ready, while the controller waits for the node to
-/// recover. It serves only to record that all pods were marked.
+/// recover. Only its existence matters: it records that all pods were marked.
 const RECOVERY_TIMER: &str = "recovery";
 /// Runs from when a marked pod is ready again, while the controller waits for the node's next
 /// heartbeat. It measures the grace period.
@@ -39,15 +46,15 @@ pub(super) fn reconcile(
     context: &ReconcileContext<'_>,
     plan: &mut Plan,
 ) {
-    let waited = &context.last.timer_elapsed;
+    let timers = &context.last.timer_elapsed;
     let grace = Duration::from_secs(grace_seconds.unsigned_abs());
+    let were_all_marked = timers.contains_key(RECOVERY_TIMER);
+    let is_within_grace = timers
+        .get(HEARTBEAT_TIMER)
+        .is_none_or(|elapsed| *elapsed < grace);
     if !super::pods_on(cluster, node).any(is_ready) {
         plan.running_timers.insert(RECOVERY_TIMER.to_owned());
-    } else if waited.contains_key(RECOVERY_TIMER)
-        && waited
-            .get(HEARTBEAT_TIMER)
-            .is_none_or(|elapsed| *elapsed < grace)
-    {
+    } else if were_all_marked && is_within_grace {
         plan.running_timers
             .extend([RECOVERY_TIMER, HEARTBEAT_TIMER].map(str::to_owned));
     } else {
@@ -64,6 +71,7 @@ fn is_ready(pod: &Arc<Entry>) -> bool {
 fn mark(cluster: &Cluster, node: &str, now: Timestamp, plan: &mut Plan) {
     let ready = super::pods_on(cluster, node).filter(|pod| is_ready(pod));
     for entry in ready {
+        // `decoded` logs and skips a pod that cannot be decoded.
         let Some(pod) = decoded::<Pod, _>([entry]).next() else {
             continue;
         };

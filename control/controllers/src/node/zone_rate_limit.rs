@@ -67,7 +67,7 @@ impl Zone {
 }
 
 /// The node's region and zone.
-fn zone(node: &Node) -> [String; 2] {
+fn zone_key(node: &Node) -> [String; 2] {
     zone_of(|key| Some(node.metadata.labels.as_ref()?.get(key)?.as_str())).map(str::to_owned)
 }
 
@@ -80,32 +80,42 @@ pub struct Zones {
     ready: usize,
 }
 
+#[derive(Clone, Copy)]
+enum Operation {
+    Add,
+    Remove,
+}
+
+fn update_set<T: Ord + Clone>(set: &mut OrdSet<T>, item: T, operation: Operation) {
+    match operation {
+        Operation::Add => set.insert(item),
+        Operation::Remove => set.remove(&item),
+    };
+}
+
 impl Zones {
     /// Adds `node` to its zone's counts and lists, or removes it from them.
-    fn count(&mut self, node: &Node, is_added: bool) {
+    fn update(&mut self, node: &Node, operation: Operation) {
         let name = node.metadata.name().to_owned();
         let labels = node.metadata.labels.as_ref();
         let is_counted = labels.is_none_or(|labels| !labels.contains_key(EXCLUDED));
-        let step = if is_added {
-            isize::from(is_counted)
-        } else {
-            -isize::from(is_counted)
+        let step = match operation {
+            _ if !is_counted => 0,
+            Operation::Add => 1,
+            Operation::Remove => -1,
         };
-        let key = zone(node);
+        let key = zone_key(node);
         let mut zone = self.zones.remove(&key).unwrap_or_default();
         if is_ready(node) {
             zone.ready = zone.ready.saturating_add_signed(step);
             self.ready = self.ready.saturating_add_signed(step);
         } else {
             zone.unready = zone.unready.saturating_add_signed(step);
-            // `evicting_since` is the time at which the node got the NoExecute taint.
-            match evicting_since(node) {
-                Some(since) if is_added => drop(zone.tainted.insert((since, name))),
-                Some(since) => drop(zone.tainted.remove(&(since, name))),
-                // A node without a Ready condition is never tainted, so it must not block the queue.
-                None if condition(node, "Ready").is_none() => {}
-                None if is_added => drop(zone.waiting.insert(name)),
-                None => drop(zone.waiting.remove(&name)),
+            if let Some(tainted_at) = evicting_since(node) {
+                update_set(&mut zone.tainted, (tainted_at, name), operation);
+            } else if condition(node, "Ready").is_some() {
+                // A node without that condition is never tainted, so it must not block the queue.
+                update_set(&mut zone.waiting, name, operation);
             }
         }
         if zone != Zone::default() {
@@ -116,7 +126,10 @@ impl Zones {
     /// Decides whether `node`, which is not ready, may be tainted. `queued` is how long this
     /// function has been returning [`Eviction::Queued`] for the node.
     pub fn decide(&self, node: &Node, queued: Duration, now: Timestamp) -> Eviction {
-        let Some(zone) = self.zones.get(&zone(node)).filter(|_| self.ready > 0) else {
+        if self.ready == 0 {
+            return Eviction::Suspended;
+        }
+        let Some(zone) = self.zones.get(&zone_key(node)) else {
             return Eviction::Suspended;
         };
         let Some(interval) = zone.interval() else {
@@ -131,11 +144,11 @@ impl Zones {
         let next_taint_at = last.map_or(now, |(last, _)| time::after(*last, interval));
         // Nodes are tainted in the order of their names. Tainting an earlier node may fail forever,
         // so one earlier node is skipped for each interval that `node` has waited.
-        let overdue = (queued.as_secs() / interval.unsigned_abs()) as usize;
-        let next = zone.waiting.iter().nth(overdue);
+        let skipped = (queued.as_secs() / interval.unsigned_abs()) as usize;
+        let first_in_line = zone.waiting.iter().nth(skipped);
         if next_taint_at > now {
             Eviction::Wait((next_taint_at.as_second() - now.as_second()).max(1))
-        } else if next.is_some_and(|next| next.as_str() < node.metadata.name()) {
+        } else if first_in_line.is_some_and(|first| first.as_str() < node.metadata.name()) {
             Eviction::Queued
         } else {
             Eviction::Allowed
@@ -149,13 +162,13 @@ impl View for Zones {
 
     fn add(&mut self, entry: &Arc<Entry>) {
         if let Ok(node) = entry.decode::<Node>() {
-            self.count(&node, true);
+            self.update(&node, Operation::Add);
         }
     }
 
     fn remove(&mut self, entry: &Arc<Entry>) {
         if let Ok(node) = entry.decode::<Node>() {
-            self.count(&node, false);
+            self.update(&node, Operation::Remove);
         }
     }
 }
@@ -192,9 +205,11 @@ mod tests {
     fn decide<'a>(all: impl Iterator<Item = &'a Node>, node: &Node, now: Timestamp) -> Eviction {
         let mut zones = Zones::default();
         let gone = nodes("a0+ a8- a9!1 c1+");
-        gone.iter().for_each(|node| zones.count(node, true));
-        all.for_each(|node| zones.count(node, true));
-        gone.iter().for_each(|node| zones.count(node, false));
+        gone.iter()
+            .for_each(|node| zones.update(node, Operation::Add));
+        all.for_each(|node| zones.update(node, Operation::Add));
+        gone.iter()
+            .for_each(|node| zones.update(node, Operation::Remove));
         zones.decide(node, Duration::ZERO, now)
     }
 
@@ -210,6 +225,7 @@ mod tests {
             ("a1- a2- a3- b1+", "a2", Eviction::Queued),
             ("a1!4 a2- a3- b1+", "a2", Eviction::Wait(6)),
             ("a1!10 a2- a3- b1+", "a2", Eviction::Allowed),
+            // A taint whose time is in the future is ignored.
             ("a1!-500 a2- b1+", "a2", Eviction::Allowed),
             ("a1!4 b1- b2+", "b1", Eviction::Allowed),
             // The zone is small and mostly unhealthy.
@@ -238,9 +254,8 @@ mod tests {
             all.extend(nodes("zz-"));
             decide(all.iter(), all.last().unwrap(), now())
         };
-        assert_eq!(
-            (large(10), large(40)),
-            (Eviction::Allowed, Eviction::Wait(50))
-        );
+        assert_eq!(large(10), Eviction::Allowed);
+        // This zone is mostly unhealthy, so its interval is 100 s.
+        assert_eq!(large(40), Eviction::Wait(50));
     }
 }

@@ -61,14 +61,16 @@ fn budgets_of_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
 /// expected number of pods may have changed.
 fn budgets_of_workload(changed: &Changed<'_>) -> Vec<ObjectName> {
     let (cluster, meta) = (changed.cluster, changed.meta());
-    let same =
+    let has_same_spec_and_owners =
         |old: &Arc<Entry>| old.meta.generation == meta.generation && old.meta.owners == meta.owners;
-    if !changed.deleted && changed.previous.is_some_and(same) {
+    if !changed.deleted && changed.previous.is_some_and(has_same_spec_and_owners) {
         return Vec::new();
     }
     let workload = OwnerId::of(meta);
-    let sets = workload.entries::<ReplicaSet>(cluster);
-    let owners = sets.map(|set| OwnerId::of(&set.meta)).chain([workload]);
+    let replica_sets = workload.entries::<ReplicaSet>(cluster);
+    let owners = replica_sets
+        .map(|set| OwnerId::of(&set.meta))
+        .chain([workload]);
     // Pods with the same namespace and labels have the same budgets, so check only one of them.
     let mut seen = BTreeSet::new();
     owners
@@ -93,24 +95,21 @@ fn reconcile(
     let mut plan = Plan::nothing();
     let mut events = Vec::new();
     match scale::expected(cluster, &spec, &pods) {
-        // There should be `expected` pods, of which `desired` must be healthy.
         Ok((expected, desired)) => {
-            let healthy = count_healthy(key, &pods, &mut status, context.now, &mut events);
-            let allowed = if expected > 0 {
-                (healthy - desired).max(0)
-            } else {
-                0
-            };
-            status.current_healthy = Some(healthy);
-            status.desired_healthy = Some(desired);
-            status.expected_pods = Some(expected);
+            let healthy = count_healthy_and_prune_disrupted(
+                key,
+                &pods,
+                &mut status,
+                context.now,
+                &mut events,
+            );
             status.observed_generation = budget.metadata.generation;
-            let reason = if allowed > 0 {
-                "SufficientPods"
-            } else {
-                "InsufficientPods"
+            let counts = PodCounts {
+                expected,
+                desired,
+                healthy,
             };
-            set_allowed(&mut status, allowed, reason, "", context.now);
+            set_counts(&mut status, counts, context.now);
             // Requeue for the time at which an entry of `disruptedPods` expires.
             for since in status.disrupted_pods.iter().flat_map(BTreeMap::values) {
                 plan.again(time::after(since.0, DELETION_TIMEOUT_SECONDS));
@@ -134,6 +133,7 @@ fn reconcile(
         status: Some(status),
         ..(*budget).clone()
     }));
+    // Events are emitted only together with a change of the status.
     if pods.is_empty() {
         let about = reference(&*budget);
         events.push(EventRecord::normal(
@@ -158,14 +158,14 @@ fn warning(about: &impl Kind, reason: &'static str, message: String) -> EventRec
 
 /// Counts the healthy pods. Also removes from `disruptedPods` each pod that has been deleted, or
 /// that still exists after `DELETION_TIMEOUT_SECONDS`.
-fn count_healthy(
+fn count_healthy_and_prune_disrupted(
     budget: &ObjectName,
     pods: &[&Arc<Entry>],
     status: &mut PodDisruptionBudgetStatus,
     now: Timestamp,
     events: &mut Vec<EventRecord>,
 ) -> i32 {
-    let mut listed = status.disrupted_pods.take().unwrap_or_default();
+    let mut previously_disrupted = status.disrupted_pods.take().unwrap_or_default();
     let mut healthy = 0;
     let remaining = pods
         .iter()
@@ -175,7 +175,8 @@ fn count_healthy(
         let Some(summary) = PodSummary::of(pod) else {
             continue;
         };
-        if let Some((name, since)) = listed.remove_entry(&pod.meta.name) {
+        if let Some((name, since)) = previously_disrupted.remove_entry(&pod.meta.name) {
+            // A pod that is about to be deleted stays listed, and does not count as healthy.
             if time::after(since.0, DELETION_TIMEOUT_SECONDS) > now {
                 status
                     .disrupted_pods
@@ -184,12 +185,42 @@ fn count_healthy(
                 continue;
             }
             let message = format!("Pod was expected by PDB {budget} to be deleted but it wasn't");
-            let pod = decoded::<Pod, _>([pod]).next();
-            events.extend(pod.map(|pod| warning(&*pod, "NotDeleted", message)));
+            let decoded_pod = decoded::<Pod, _>([pod]).next();
+            if let Some(decoded_pod) = decoded_pod {
+                events.push(warning(&*decoded_pod, "NotDeleted", message));
+            }
         }
-        healthy += i32::from(summary.is_ready && !summary.is_terminal);
+        if summary.is_ready && !summary.is_terminal {
+            healthy += 1;
+        }
     }
     healthy
+}
+
+/// There should be `expected` pods, of which `desired` must be healthy.
+#[derive(Clone, Copy)]
+struct PodCounts {
+    expected: i32,
+    desired: i32,
+    healthy: i32,
+}
+
+/// Sets the counts, and allows one disruption for each healthy pod beyond the desired number.
+fn set_counts(status: &mut PodDisruptionBudgetStatus, counts: PodCounts, now: Timestamp) {
+    status.current_healthy = Some(counts.healthy);
+    status.desired_healthy = Some(counts.desired);
+    status.expected_pods = Some(counts.expected);
+    let allowed = if counts.expected > 0 {
+        (counts.healthy - counts.desired).max(0)
+    } else {
+        0
+    };
+    let reason = if allowed > 0 {
+        "SufficientPods"
+    } else {
+        "InsufficientPods"
+    };
+    set_allowed(status, allowed, reason, "", now);
 }
 
 /// Sets the allowed disruptions and their condition.
@@ -214,7 +245,8 @@ fn set_allowed(
         .iter_mut()
         .find(|existing| existing.type_ == ALLOWED)
     else {
-        return conditions.push(condition);
+        conditions.push(condition);
+        return;
     };
     if existing.status == condition.status {
         condition.last_transition_time = existing.last_transition_time.clone();
@@ -224,6 +256,7 @@ fn set_allowed(
 
 /// A warning for the first pod that more than one budget selects.
 fn overlap_warning(cluster: &Cluster, pods: &[&Arc<Entry>]) -> Option<EventRecord> {
+    // Pods with the same labels have the same budgets, so check only one of them.
     let mut seen = BTreeSet::new();
     let pod = pods
         .iter()

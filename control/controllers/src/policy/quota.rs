@@ -89,6 +89,7 @@ fn created_or_deleted(changed: &Changed<'_>) -> Vec<ObjectName> {
     }
 }
 
+/// Adds up the namespace's usage, and writes the usage of the resources that `spec.hard` names.
 fn reconcile(
     cluster: &Cluster,
     key: &ObjectName,
@@ -100,6 +101,7 @@ fn reconcile(
     let namespace = key.namespace.as_str();
     let scopes = usage::scopes(&quota);
     let mut plan = Plan::nothing();
+    // These four kinds use resources besides their own count, such as CPU or storage.
     let mut totals_by_resource =
         pod_totals(cluster, namespace, context.now, &mut plan).of(namespace, &scopes);
     totals_by_resource.extend(cluster.view::<Totals<Service>>().of(namespace, &scopes));
@@ -114,31 +116,21 @@ fn reconcile(
             .of(namespace, &scopes),
     );
     let hard = quota.spec.as_ref().and_then(|spec| spec.hard.clone());
+    // `used` starts with zero for each limited resource, so its keys say what the quota limits.
     let mut used: ResourceList = hard
         .iter()
         .flatten()
         .map(|(name, _)| (name.clone(), Quantity::from_value(0)))
         .collect();
+    // Only a quota without scopes covers the devices of ResourceClaims and the counts of any kind.
     if scopes.is_empty() {
-        if used
-            .keys()
-            .any(|name| name.starts_with("requests.") && name.contains('/'))
-        {
-            resources::add(
-                &mut totals_by_resource,
-                &extended_resource_usage(cluster, namespace, context.now),
-            );
-        }
-        // Count the objects of each kind for which the quota limits the number.
-        for resource_type in cluster.catalog().stored().filter(|resource_type| {
-            resource_type.is_namespaced()
-                && usage::of_count(resource_type, 0)
-                    .keys()
-                    .any(|name| used.contains_key(name))
-        }) {
-            let count = cluster.count_of(resource_type, Some(namespace));
-            totals_by_resource.extend(usage::of_count(resource_type, count as i64));
-        }
+        add_unscoped_usage(
+            &mut totals_by_resource,
+            &used,
+            cluster,
+            namespace,
+            context.now,
+        );
     }
     totals_by_resource.retain(|name, _| used.contains_key(name));
     used.extend(totals_by_resource);
@@ -155,11 +147,41 @@ fn reconcile(
     Ok(plan)
 }
 
+/// Adds the usage of extended resources and the counts of objects to `totals`. Each is computed
+/// only if `limited` has one of its names as a key.
+fn add_unscoped_usage(
+    totals: &mut ResourceList,
+    limited: &ResourceList,
+    cluster: &Cluster,
+    namespace: &str,
+    now: Timestamp,
+) {
+    // An extended resource has a name like `requests.example.com/gpu`.
+    let limits_extended_resource = limited
+        .keys()
+        .any(|name| name.starts_with("requests.") && name.contains('/'));
+    if limits_extended_resource {
+        resources::add(totals, &extended_resource_usage(cluster, namespace, now));
+    }
+    for resource_type in cluster.catalog().stored() {
+        if !resource_type.is_namespaced() {
+            continue;
+        }
+        // The keys are the kind's names in a quota, such as `count/secrets`.
+        let zero_usage = usage::of_count(resource_type, 0);
+        if zero_usage.keys().any(|name| limited.contains_key(name)) {
+            let count = cluster.count_of(resource_type, Some(namespace));
+            totals.extend(usage::of_count(resource_type, count as i64));
+        }
+    }
+}
+
 /// The total usage of pods, without this namespace's terminating pods whose grace period has
 /// expired. Requeues the quota for the time at which the next grace period expires.
 fn pod_totals(cluster: &Cluster, namespace: &str, now: Timestamp, plan: &mut Plan) -> Totals<Pod> {
     let mut totals = Arc::unwrap_or_clone(cluster.view::<Totals<Pod>>());
     let terms = time_index::until(namespace, Timestamp::MAX);
+    // The pods come in the order of their expiry, so the loop stops at the first that still counts.
     for pod in cluster.lookup_range(&BY_EXPIRY, &terms.start..&terms.end) {
         if let Some(later) = expiry(pod).filter(|at| *at > now) {
             plan.again(later);
@@ -178,19 +200,24 @@ fn pod_totals(cluster: &Cluster, namespace: &str, now: Timestamp, plan: &mut Pla
 fn extended_resource_usage(cluster: &Cluster, namespace: &str, now: Timestamp) -> ResourceList {
     let (mut used, mut seen_pods) = (ResourceList::new(), HashSet::new());
     let class = |name: &str| cluster.get(&ObjectName::cluster(name)).ok().flatten();
+    let pod_by_uid = |uid: &str| {
+        let entry = cluster.by_uid(uid)?;
+        if !Pod::resource_type().prefix(None).contains(&entry.key) {
+            return None;
+        }
+        entry.decode::<Pod>().ok()
+    };
     for claim in decoded::<ResourceClaim, _>(cluster.lookup(&WITH_REQUESTS, Some(namespace), "")) {
-        let pod_uid = extended_usage::backed_pod_uid(&claim)
-            .filter(|uid| seen_pods.insert((*uid).to_owned()));
-        let pod = pod_uid.and_then(|uid| {
-            cluster
-                .by_uid(uid)
-                .filter(|entry| Pod::resource_type().prefix(None).contains(&entry.key))?
-                .decode::<Pod>()
-                .ok()
-        });
+        let mut charged_pod = None;
+        if let Some(uid) = extended_usage::backed_pod_uid(&claim) {
+            let is_first_claim_of_pod = seen_pods.insert(uid.to_owned());
+            if is_first_claim_of_pod {
+                charged_pod = pod_by_uid(uid);
+            }
+        }
         resources::add(
             &mut used,
-            &extended_usage::of_claim(&claim, class, pod.as_deref(), now),
+            &extended_usage::of_claim(&claim, class, charged_pod.as_deref(), now),
         );
     }
     used

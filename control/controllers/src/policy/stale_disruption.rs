@@ -52,9 +52,10 @@ fn reconcile(
     };
     // A kubelet terminates a pod without deleting it, so a condition that a kubelet has set is not
     // stale.
-    if !condition(&pod, TARGET).is_some_and(|target| {
+    let may_be_stale = condition(&pod, TARGET).is_some_and(|target| {
         target.status == "True" && target.reason.as_deref() != Some("TerminationByKubelet")
-    }) {
+    });
+    if !may_be_stale {
         return Ok(plan);
     }
     // A timer with the pod's UID as its name measures how long this controller has seen the

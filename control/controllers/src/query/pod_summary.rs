@@ -117,6 +117,7 @@ impl NamedPorts {
         let index = self
             .0
             .binary_search_by(|port| (&*port.0, &*port.1).cmp(&(name, protocol)));
-        Some(self.0[index.ok()?].2)
+        let (_, _, number) = &self.0[index.ok()?];
+        Some(*number)
     }
 }

@@ -98,6 +98,7 @@ impl SelectorTrie {
         }
     }
 
+    /// The objects of the namespace whose selectors match `labels`, sorted by name.
     pub fn matching(&self, namespace: &str, labels: &BTreeMap<String, String>) -> Vec<ObjectName> {
         // Return early if the namespace has no selectors.
         let first = self
@@ -110,13 +111,14 @@ impl SelectorTrie {
         let terms = labels.iter().map(|(key, value)| label_term(key, value));
         let terms: BTreeSet<String> = terms.collect();
         let mut names = BTreeSet::new();
-        let mut branches = vec![vec![namespace.to_owned()]];
-        while let Some(path) = branches.pop() {
+        let mut to_visit = vec![vec![namespace.to_owned()]];
+        while let Some(path) = to_visit.pop() {
             let start = (path.clone(), String::new());
             let here = self.0.range(start..).take_while(|((at, _), _)| *at == path);
+            // A path omits requirements such as `b!=1`, so the whole selector must be checked.
             let matches = here.filter(|(_, selector)| selector.matches(labels));
             names.extend(matches.map(|((_, name), _)| name));
-            branches.extend(self.branches(&path, &terms));
+            to_visit.extend(self.branches(&path, &terms));
         }
         let named = |name: &String| ObjectName::new(namespace, name.clone());
         names.into_iter().map(named).collect()
@@ -125,14 +127,24 @@ impl SelectorTrie {
     /// The children of `path` whose last term is in `terms`. This intersects two sorted lists: it
     /// seeks to the first child at or after a term, then to the first term at or after that child,
     /// and so on.
+    ///
+    /// ```text
+    /// terms: a b c e    children: c d
+    ///
+    /// seek a: finds child c, so term b is skipped
+    /// seek c: finds child c, which is a match
+    /// seek e: finds no child, so the search ends
+    /// ```
     fn branches(&self, path: &[String], terms: &BTreeSet<String>) -> Vec<Vec<String>> {
         let mut branches = Vec::new();
         let mut next = terms.first();
         while let Some(term) = next {
             let branch = [path, std::slice::from_ref(term)].concat();
             let found = self.0.range((branch.clone(), String::new())..).next();
+            // `child` is the term after `path` in the found key, if that key is below `path`.
             let below = found.and_then(|((at, _), _)| at.strip_prefix(path)?.first());
             let Some(child) = below else { break };
+            // Skip the terms before `child`, and always advance past `term`.
             next = terms
                 .range::<String, _>(child..)
                 .find(|later| *later > term);
@@ -147,6 +159,12 @@ impl SelectorTrie {
 /// The paths of a selector in the trie. Normally there is one path: the namespace, then the labels
 /// that must have an exact value. If there is no such label, the selector has one path for each
 /// value of its first `in` expression.
+///
+/// ```text
+/// track=canary,app=web     [shop, app=web, track=canary]
+/// app in (db,web)          [shop, app=db] and [shop, app=web]
+/// app!=web                 [shop]
+/// ```
 fn paths(namespace: &str, selector: &Selector) -> Vec<Vec<String>> {
     if *selector == Selector::nothing() {
         return Vec::new();
@@ -157,7 +175,9 @@ fn paths(namespace: &str, selector: &Selector) -> Vec<Vec<String>> {
         .into_iter()
         .partition(|terms| terms.len() == 1);
     match several.first() {
-        Some(choices) if single.is_empty() => choices.chunks(1).map(path).collect(),
+        Some(choices) if single.is_empty() => {
+            choices.iter().map(std::slice::from_ref).map(path).collect()
+        }
         _ => {
             let mut terms = single.concat();
             terms.sort();

@@ -20,7 +20,8 @@ pub trait Summary: PartialEq + Send + Sync + Sized + 'static {
     fn of(object: &Self::Kind) -> Option<Self>;
 
     fn has_changed(changed: &Changed<'_>) -> bool {
-        let [before, after] = before_and_after(changed).map(|object| Self::of(&*object?));
+        let [before, after] =
+            before_and_after(changed).map(|object| object.as_deref().and_then(Self::of));
         before != after
     }
 }

@@ -5,10 +5,8 @@
 //! worker, because concurrent reconciles of two nodes could both find a volume unattached, and both
 //! attach it.
 //!
-//! A volume's *unique name* is the one in a node's status: `kubernetes.io/csi/<driver>^<handle>`. A
-//! *shared volume* is a directory on a network file system, from Caravel's built-in `shared-fs`
-//! driver. A volume is *fenced* on a node if the node has stopped renewing its Lease and is known
-//! to have stopped the pods that use the volume. A VolumeAttachment's name is called `id` below.
+//! A *shared volume* is a directory on a network file system, from Caravel's built-in `shared-fs`
+//! driver.
 
 #[cfg(test)]
 mod tests;
@@ -56,7 +54,8 @@ static ATTACHMENTS_BY_NODE: Index<VolumeAttachment> =
 static ATTACHMENTS_BY_VOLUME: Index<VolumeAttachment> =
     Index::new(|attachment| Vec::from_iter(attachment.spec.source.persistent_volume_name.clone()));
 
-/// Several PersistentVolumes may refer to the same volume of a driver.
+/// A volume's *unique name* is the one in a node's status: `kubernetes.io/csi/<driver>^<handle>`.
+/// Several PersistentVolumes may have the same one.
 static VOLUMES_BY_UNIQUE_NAME: Index<PersistentVolume> = Index::new(|volume| {
     Vec::from_iter(source(volume).map(|csi| unique_name(&csi.driver, &csi.volume_handle)))
 });
@@ -78,7 +77,7 @@ fn source(volume: &PersistentVolume) -> Option<&CSIPersistentVolumeSource> {
     volume.spec.as_ref()?.csi.as_ref()
 }
 
-struct DesiredAttachment {
+struct WantedAttachment {
     volume: Arc<PersistentVolume>,
     source: CSIPersistentVolumeSource,
     pods: Vec<ObjectReference>,
@@ -89,10 +88,10 @@ struct NodeState<'a> {
     name: &'a str,
     /// This is `None` if the Node was deleted.
     node: Option<&'a Node>,
-    /// The node's VolumeAttachments, by name.
+    /// The node's VolumeAttachments, by their names, which are called `id`.
     attachments: BTreeMap<String, Arc<VolumeAttachment>>,
     /// The node's stored `status.volumesAttached`.
-    listed: Vec<AttachedVolume>,
+    old_attached: Vec<AttachedVolume>,
 }
 
 /// The changes that a reconcile has decided on so far.
@@ -100,19 +99,26 @@ struct Changes {
     /// `Plan::again` requeues the node at the given time.
     plan: Plan,
     /// The node's new `status.volumesAttached`.
-    listed: Vec<AttachedVolume>,
+    new_attached: Vec<AttachedVolume>,
     writes: Vec<Action>,
     events: Vec<Action>,
 }
 
 impl Changes {
     /// Lists a volume in the node's status as attached.
-    fn list(&mut self, name: String) {
+    fn report_attached(&mut self, name: String) {
         let device_path = String::new();
-        self.listed.push(AttachedVolume { name, device_path });
+        self.new_attached.push(AttachedVolume { name, device_path });
     }
 }
 
+/// Reconciles a node in four steps:
+///
+/// 1. [`add_wanted`] collects the attachments that the node's pods need.
+/// 2. [`detach_unwanted`] deletes the other VolumeAttachments, as far as that is safe.
+/// 3. [`attach_wanted`] creates the missing ones.
+/// 4. The node's `status.volumesAttached` is written. Steps 2 and 3 rebuild its CSI entries, by
+///    calling `Changes::report_attached` for each volume that stays attached.
 fn reconcile(
     cluster: &Cluster,
     key: &ObjectName,
@@ -124,6 +130,7 @@ fn reconcile(
     // If a pod or one of its storage objects cannot be decoded, the pod might need any volume on
     // the node, so none is detached.
     let mut may_detach = true;
+    // A deleted Node wants no attachments, even if pods are still bound to it.
     for pod in crate::node::pods_on(cluster, name).filter(|_| node.is_some()) {
         if let Err(error) = add_wanted(cluster, name, pod, &mut wanted) {
             tracing::warn!(node = %name, %error, "not detaching volumes");
@@ -137,20 +144,20 @@ fn reconcile(
         attachments.filter_map(|attachment| Some((attachment.metadata.name.clone()?, attachment))),
     );
     let status = node.as_ref().and_then(|node| node.status.as_ref());
-    let before = status.and_then(|status| status.volumes_attached.clone());
-    let before = before.unwrap_or_default();
-    // `listed` becomes the node's `status.volumesAttached`. Its entries for CSI volumes are rebuilt below.
-    let mut listed = before.clone();
-    listed.retain(|volume| split_unique_name(&volume.name).is_none());
+    let old_attached = status.and_then(|status| status.volumes_attached.clone());
+    let old_attached = old_attached.unwrap_or_default();
+    // The new list starts with only the entries that are not CSI volumes.
+    let mut new_attached = old_attached.clone();
+    new_attached.retain(|volume| split_unique_name(&volume.name).is_none());
     let state = NodeState {
         name,
         node: node.as_deref(),
         attachments,
-        listed: before,
+        old_attached,
     };
     let mut changes = Changes {
         plan,
-        listed,
+        new_attached,
         writes: Vec::new(),
         events: Vec::new(),
     };
@@ -158,29 +165,39 @@ fn reconcile(
     attach_wanted(cluster, context, &state, &wanted, &mut changes);
     let Changes {
         mut plan,
-        mut listed,
+        mut new_attached,
         writes,
         events,
     } = changes;
 
     // The node's status is written first. If the node has begun to use a volume since it was read,
     // this write fails with a conflict, and the deletions after it are not sent.
-    listed.sort_by(|a, b| a.name.cmp(&b.name));
-    if let Some(node) = node.as_ref().filter(|_| listed != state.listed) {
+    new_attached.sort_by(|a, b| a.name.cmp(&b.name));
+    if let Some(node) = &node
+        && new_attached != state.old_attached
+    {
         let mut node = Node::clone(node);
-        node.status.get_or_insert_default().volumes_attached = Some(listed);
+        node.status.get_or_insert_default().volumes_attached = Some(new_attached);
         plan.push(Action::update_status(&node));
     }
     plan.actions.extend(events.into_iter().chain(writes));
     Ok(plan)
 }
 
-/// Detaches the volumes that no pod needs, unless the node may still have them mounted.
+/// Detaches the volumes that no pod needs, unless the node may still have them mounted. The first
+/// matching row applies:
+///
+/// ```text
+/// the node exists, and does not use the volume          detach at once
+/// the volume is fenced, or the node is out of service   detach at once
+/// the node is Ready, or the volume is a shared one      wait
+/// the node is not Ready, or was deleted                 detach after FORCE_AFTER
+/// ```
 fn detach_unwanted(
     cluster: &Cluster,
     context: &ReconcileContext<'_>,
     state: &NodeState<'_>,
-    wanted: &BTreeMap<String, DesiredAttachment>,
+    wanted: &BTreeMap<String, WantedAttachment>,
     may_detach: bool,
     changes: &mut Changes,
 ) {
@@ -193,24 +210,29 @@ fn detach_unwanted(
         .iter()
         .flat_map(|status| &status.volumes_in_use)
         .flatten();
+    // `in_use` maps the `id` of each volume that the node reports as in use to its unique name.
     let in_use =
         BTreeMap::from_iter(in_use.filter_map(|unique| Some((attachment_of(unique)?, unique))));
-    // `fenced.volumes` has the names of the PersistentVolumes that are fenced on this node.
+    // A volume is *fenced* if the node has stopped renewing its Lease, and is known to have stopped
+    // the pods that use the volume.
     let fenced = crate::node::revocation::of_silent_node(cluster, name).unwrap_or_default();
     for (id, attachment) in attachments
         .iter()
-        .filter(|entry| !wanted.contains_key(entry.0))
+        .filter(|(id, _)| !wanted.contains_key(*id))
     {
         if attachment.metadata.deletion_timestamp.is_some() || !is_ours(id, attachment) {
             continue;
         }
         if !may_detach {
+            // An undecodable pod may need the volume, so keep its entry in the node's status.
             let known = state
-                .listed
+                .old_attached
                 .iter()
                 .find(|volume| attachment_of(&volume.name).as_ref() == Some(id));
-            if let Some(volume) = known.filter(|_| is_attached(attachment)) {
-                changes.list(volume.name.clone());
+            if let Some(volume) = known
+                && is_attached(attachment)
+            {
+                changes.report_attached(volume.name.clone());
             }
             continue;
         }
@@ -224,6 +246,7 @@ fn detach_unwanted(
         // A shared volume is never detached after a timeout. Detaching does not cut off the old
         // node's access to the file system, so two nodes could then write to the volume.
         let may_time_out = attachment.spec.attacher != shared_fs::DRIVER;
+        let mut has_timed_out = false;
         if is_held && may_time_out && !node.is_some_and(caravel_net::node::is_ready) {
             // Start or continue this attachment's timer, after which the volume is detached by
             // force.
@@ -231,15 +254,15 @@ fn detach_unwanted(
             changes
                 .plan
                 .again(time::after(context.now, RECHECK_SECONDS));
+            let waited = context.last.timer_elapsed.get(id);
+            has_timed_out = waited.is_some_and(|waited| *waited >= FORCE_AFTER);
         }
-        let waited = context.last.timer_elapsed.get(id);
-        if !is_held
-            || changes.plan.running_timers.contains(id)
-                && waited.is_some_and(|waited| *waited >= FORCE_AFTER)
-        {
+        if !is_held || has_timed_out {
             changes.writes.push(Action::delete(&**attachment));
-        } else if let Some(unique) = in_use.get(id).filter(|_| is_attached(attachment)) {
-            changes.list((*unique).clone());
+        } else if let Some(unique) = in_use.get(id)
+            && is_attached(attachment)
+        {
+            changes.report_attached((*unique).clone());
         }
     }
 }
@@ -249,70 +272,84 @@ fn attach_wanted(
     cluster: &Cluster,
     context: &ReconcileContext<'_>,
     state: &NodeState<'_>,
-    wanted: &BTreeMap<String, DesiredAttachment>,
+    wanted: &BTreeMap<String, WantedAttachment>,
     changes: &mut Changes,
 ) {
-    for (id, desired) in wanted {
-        let volume = desired.volume.metadata.name();
-        let unique = unique_name(&desired.source.driver, &desired.source.volume_handle);
-        let outcome = match state.attachments.get(id) {
-            Some(attachment) if is_attached(attachment) => {
-                let is_new = state.listed.iter().all(|volume| volume.name != unique);
-                changes.list(unique);
-                is_new.then(|| {
-                    Ok(format!(
-                        "AttachVolume.Attach succeeded for volume {volume:?} "
-                    ))
-                })
-            }
-            // A shared volume has no CSI attacher, so this controller marks it as attached. Its
-            // VolumeAttachment serves only as a lock against other nodes.
-            Some(attachment)
-                if desired.source.driver == shared_fs::DRIVER
-                    && attachment.metadata.deletion_timestamp.is_none() =>
-            {
-                let mut attached = VolumeAttachment::clone(attachment);
-                attached.status.get_or_insert_default().attached = true;
-                changes.writes.push(Action::update_status(&attached));
-                None
-            }
-            Some(attachment) => {
-                let status = attachment.status.as_ref();
-                let error =
-                    status.and_then(|status| status.attach_error.as_ref()?.message.as_ref());
-                error.map(|message| {
-                    Err(format!(
-                        "AttachVolume.Attach failed for volume {volume:?} : {message}"
-                    ))
-                })
-            }
-            None if is_taken(cluster, desired) => {
-                changes
-                    .plan
-                    .again(time::after(context.now, RECHECK_SECONDS));
-                Some(Err(format!(
-                    "Multi-Attach error for volume {volume:?} Volume is already exclusively attached to one node and can't be attached to another"
-                )))
-            }
-            None => {
-                changes
-                    .writes
-                    .push(Action::create(&attachment(id, desired, state.name)));
-                None
-            }
+    for (id, attachment) in wanted {
+        let Some(notice) = attach(cluster, context, state, id, attachment, changes) else {
+            continue;
         };
-        for (pod, outcome) in desired
-            .pods
-            .iter()
-            .filter_map(|pod| Some((pod, outcome.clone()?)))
-        {
+        for pod in &attachment.pods {
             let pod = pod.clone();
-            changes.events.push(Action::Emit(match outcome {
-                Ok(text) => EventRecord::normal(pod, IDENTITY, "SuccessfulAttachVolume", text),
-                Err(text) => EventRecord::warning(pod, IDENTITY, "FailedAttachVolume", text),
-            }));
+            let event = match notice.clone() {
+                Notice::Attached(text) => {
+                    EventRecord::normal(pod, IDENTITY, "SuccessfulAttachVolume", text)
+                }
+                Notice::Failed(text) => {
+                    EventRecord::warning(pod, IDENTITY, "FailedAttachVolume", text)
+                }
+            };
+            changes.events.push(Action::Emit(event));
         }
     }
+}
+
+/// The message of an Event for the pods that need a volume.
+#[derive(Clone)]
+enum Notice {
+    Attached(String),
+    Failed(String),
+}
+
+/// Takes the next step towards one attachment. Returns a notice if its pods should get an Event.
+fn attach(
+    cluster: &Cluster,
+    context: &ReconcileContext<'_>,
+    state: &NodeState<'_>,
+    id: &str,
+    wanted: &WantedAttachment,
+    changes: &mut Changes,
+) -> Option<Notice> {
+    let volume = wanted.volume.metadata.name();
+    let Some(existing) = state.attachments.get(id) else {
+        if is_attached_elsewhere(cluster, wanted) {
+            changes
+                .plan
+                .again(time::after(context.now, RECHECK_SECONDS));
+            return Some(Notice::Failed(format!(
+                "Multi-Attach error for volume {volume:?} Volume is already exclusively attached to one node and can't be attached to another"
+            )));
+        }
+        let attachment = new_attachment(id, wanted, state.name);
+        changes.writes.push(Action::create(&attachment));
+        return None;
+    };
+    if is_attached(existing) {
+        let unique = unique_name(&wanted.source.driver, &wanted.source.volume_handle);
+        let was_reported = state.old_attached.iter().any(|old| old.name == unique);
+        changes.report_attached(unique);
+        if was_reported {
+            return None;
+        }
+        return Some(Notice::Attached(format!(
+            "AttachVolume.Attach succeeded for volume {volume:?} "
+        )));
+    }
+    // A shared volume has no CSI attacher, so this controller marks it as attached. Its
+    // VolumeAttachment serves only as a lock against other nodes.
+    if wanted.source.driver == shared_fs::DRIVER && existing.metadata.deletion_timestamp.is_none() {
+        let mut attached = VolumeAttachment::clone(existing);
+        attached.status.get_or_insert_default().attached = true;
+        changes.writes.push(Action::update_status(&attached));
+        return None;
+    }
+    // The attacher has not finished or has failed, or the attachment is being deleted. Only a
+    // failure gets an Event.
+    let error = existing.status.as_ref()?.attach_error.as_ref()?;
+    let message = error.message.as_ref()?;
+    Some(Notice::Failed(format!(
+        "AttachVolume.Attach failed for volume {volume:?} : {message}"
+    )))
 }
 
 /// Adds the volumes that the pod in `entry` needs to `wanted`, keyed by the VolumeAttachment's
@@ -321,7 +358,7 @@ fn add_wanted(
     cluster: &Cluster,
     node: &str,
     entry: &Arc<Entry>,
-    wanted: &mut BTreeMap<String, DesiredAttachment>,
+    wanted: &mut BTreeMap<String, WantedAttachment>,
 ) -> Result<(), Undecodable> {
     let pod = entry.decode::<Pod>()?;
     for claim in claims_of(&pod).filter(|_| !caravel_pod::status::is_terminal(&pod)) {
@@ -333,6 +370,7 @@ fn add_wanted(
             continue;
         };
         let driver = cluster.get::<CSIDriver>(&ObjectName::cluster(&source.driver))?;
+        // A shared volume needs an attachment only if one node must have it exclusively.
         let is_required = if source.driver == shared_fs::DRIVER {
             volume.spec.as_ref().is_some_and(shared_fs::is_exclusive)
         } else {
@@ -341,7 +379,7 @@ fn add_wanted(
         if is_required {
             let id = attachment_name(&source.driver, &source.volume_handle, node);
             let pods = Vec::new();
-            let new = DesiredAttachment {
+            let new = WantedAttachment {
                 volume,
                 source,
                 pods,
@@ -389,7 +427,7 @@ fn is_out_of_service(node: &Node) -> bool {
 
 /// Whether the volume allows only one node, and may still be attached to another. The volume counts
 /// as attached until its VolumeAttachment is gone.
-fn is_taken(cluster: &Cluster, wanted: &DesiredAttachment) -> bool {
+fn is_attached_elsewhere(cluster: &Cluster, wanted: &WantedAttachment) -> bool {
     let mut modes = wanted
         .volume
         .spec
@@ -409,6 +447,7 @@ fn is_taken(cluster: &Cluster, wanted: &DesiredAttachment) -> bool {
     // The PersistentVolume of an attachment may have been deleted, so the nodes' statuses are
     // searched too.
     let by_status = cluster.lookup(&NODES_BY_UNIQUE_NAME, None, &unique);
+    // Both searches yield only candidate nodes. A node counts if its VolumeAttachment still exists.
     let mut nodes = by_volumes.chain(by_status.map(|node| &node.meta.name));
     nodes.any(|node| {
         let key = VolumeAttachment::resource_type().key("", &attachment_name(driver, handle, node));
@@ -416,7 +455,7 @@ fn is_taken(cluster: &Cluster, wanted: &DesiredAttachment) -> bool {
     })
 }
 
-fn attachment(name: &str, wanted: &DesiredAttachment, node: &str) -> VolumeAttachment {
+fn new_attachment(name: &str, wanted: &WantedAttachment, node: &str) -> VolumeAttachment {
     let mut attachment = VolumeAttachment::default();
     attachment.metadata.name = Some(name.to_owned());
     attachment.spec.attacher.clone_from(&wanted.source.driver);

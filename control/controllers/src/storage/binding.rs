@@ -61,7 +61,7 @@ pub fn volume_to_claim(
         return None;
     }
     let mut bound = volume.clone();
-    // If the `claimRef` did not already name this claim, record that a user did not set it.
+    // Unless the `claimRef` already named this claim, record that the controller chose the claim.
     if !matching::is_reserved(volume, claim) {
         annotate(&mut bound.metadata, BOUND_BY_CONTROLLER, "yes");
     }
@@ -98,7 +98,8 @@ pub fn unbound(volume: &PersistentVolume) -> PersistentVolume {
     free
 }
 
-/// The claim with this phase and with its volume's properties in its status, or `None` if nothing changes.
+/// The claim with this phase and with its volume's properties in its status, or `None` if nothing
+/// changes.
 pub fn claim_with_phase(
     claim: &PersistentVolumeClaim,
     phase: &str,
@@ -111,8 +112,8 @@ pub fn claim_with_phase(
     match volume.and_then(|volume| volume.spec.as_ref()) {
         Some(spec) => {
             status.access_modes.clone_from(&spec.access_modes);
-            // Capacity is copied only when the phase changes. A later difference may be intended, as when a volume is
-            // expanded before its file system.
+            // Capacity is copied only when the phase changes. A later difference may be intended,
+            // as when a volume is expanded before its file system.
             if phase_changes {
                 status.capacity.clone_from(&spec.capacity);
                 status

@@ -45,6 +45,8 @@ pub const CONTROLLER: Controller = Controller {
 
 /// The seconds after which the Event of a pending claim is repeated, so that it does not expire.
 const REPEAT_EVENT_SECONDS: i64 = 1800;
+/// The seconds after which a missing volume is looked up again, as at upstream's resync.
+const RESYNC_SECONDS: i64 = 15;
 
 /// Enqueues the claim in a volume's `claimRef`, before and after the change, and the claims whose
 /// `volumeName` is this volume.
@@ -87,6 +89,13 @@ fn of_unscheduled(changed: &Changed<'_>) -> Vec<ObjectName> {
         .collect()
 }
 
+/// Chooses the function for the claim's state:
+///
+/// - The binding was completed: [`reconcile_bound`], and then [`expand`] if the request has grown.
+/// - The claim names no volume: [`reconcile_unbound`], which may call [`provision`].
+/// - The claim names a volume, but is not bound to it yet: [`reconcile_with_volume_name`].
+///
+/// Each of the three `reconcile_` functions calls [`bind`] if the claim may have the volume.
 fn reconcile(
     cluster: &Cluster,
     key: &ObjectName,
@@ -95,38 +104,39 @@ fn reconcile(
     let Some(claim) = cluster.get::<PersistentVolumeClaim>(key)? else {
         return Ok(Plan::nothing());
     };
-    let named = match binding::volume_of(&claim) {
+    let named_volume = match binding::volume_of(&claim) {
         Some(name) => cluster.get::<PersistentVolume>(&ObjectName::cluster(name))?,
         None => None,
     };
     if annotation(&claim.metadata, BIND_COMPLETED).is_some() {
-        let plan = reconcile_bound(&claim, named.as_deref());
-        let is_bound = claim
-            .status
-            .as_ref()
-            .and_then(|status| status.phase.as_deref())
-            == Some("Bound");
-        let grows = is_bound
+        let plan = reconcile_bound(&claim, named_volume.as_deref());
+        // A volume is expanded only once its binding needs no more writes.
+        let needs_expansion = has_phase(&claim, "Bound")
             && plan.actions.is_empty()
             && matching::requested(&claim) > reported_capacity(&claim);
-        return match named.filter(|_| grows) {
-            Some(volume) => expand(cluster, &claim, &volume, context),
-            None => Ok(plan),
+        return match named_volume {
+            Some(volume) if needs_expansion => expand(cluster, &claim, &volume, context),
+            _ => Ok(plan),
         };
     }
     if claim.metadata.deletion_timestamp.is_some() {
         return Ok(Plan::nothing());
     }
-    match (binding::volume_of(&claim), named) {
+    match (binding::volume_of(&claim), named_volume) {
         (None, _) => reconcile_unbound(cluster, &claim, context),
-        // The volume that the claim names does not exist yet. Retry at upstream's resync interval.
+        // The volume that the claim names does not exist yet.
         (Some(_), None) => {
             let mut plan = set_phase(&claim, "Pending");
-            plan.again(time::after(context.now, 15));
+            plan.again(time::after(context.now, RESYNC_SECONDS));
             Ok(plan)
         }
         (Some(_), Some(volume)) => Ok(reconcile_with_volume_name(&claim, &volume, context)),
     }
+}
+
+fn has_phase(claim: &PersistentVolumeClaim, phase: &str) -> bool {
+    let status = claim.status.as_ref();
+    status.is_some_and(|status| status.phase.as_deref() == Some(phase))
 }
 
 fn set_phase(claim: &PersistentVolumeClaim, phase: &str) -> Plan {
@@ -157,11 +167,7 @@ fn bind(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Plan {
 fn reconcile_bound(claim: &PersistentVolumeClaim, volume: Option<&PersistentVolume>) -> Plan {
     let lost = |reason: &str, message: &str| {
         let mut plan = Plan::nothing();
-        if claim
-            .status
-            .as_ref()
-            .is_none_or(|status| status.phase.as_deref() != Some("Lost"))
-        {
+        if !has_phase(claim, "Lost") {
             plan = set_phase(claim, "Lost");
             plan.push(warning(claim, reason, message.to_owned()));
         }
@@ -265,11 +271,12 @@ fn reconcile_unbound(
     claim: &PersistentVolumeClaim,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
-    let name = claim_class(claim);
-    let class = cluster.get::<StorageClass>(&ObjectName::cluster(name))?;
+    let class_name = claim_class(claim);
+    let class = cluster.get::<StorageClass>(&ObjectName::cluster(class_name))?;
     let waits_for_pod = class.as_deref().is_some_and(waits_for_consumer);
-    // The candidates are the volumes that are reserved for the claim, and the class's free volumes.
-    let free = (!waits_for_pod).then(|| indexes::free_volumes(cluster, name));
+    // The candidates are the volumes whose `claimRef` names the claim, and the class's free
+    // volumes. If the class waits for a pod, the scheduler chooses among the free volumes instead.
+    let free = (!waits_for_pod).then(|| indexes::free_volumes(cluster, class_name));
     let volumes = indexes::volumes_of(cluster, &name_of(claim)).chain(free.into_iter().flatten());
     if let Some(volume) = matching::best(volumes, claim, waits_for_pod) {
         return Ok(bind(claim, &volume));
@@ -288,7 +295,7 @@ fn reconcile_unbound(
     let mut plan = if waits_for_pod && annotation(&claim.metadata, SELECTED_NODE).is_none() {
         let (reason, message) = waiting_event(cluster, claim);
         Plan::of(vec![event(claim, reason, message)])
-    } else if name.is_empty() {
+    } else if class_name.is_empty() {
         let message = "no persistent volumes available for this claim and no storage class is set";
         Plan::of(vec![event(claim, "FailedBinding", message.to_owned())])
     } else {
@@ -334,6 +341,7 @@ fn provision(
         return failed(format!("storageclass.storage.k8s.io {name:?} not found"));
     };
     let provisioner = class.provisioner.as_str();
+    // These names stand for upstream's in-tree volume plugins, none of which provisions here.
     if provisioner.starts_with("kubernetes.io/") {
         let mut why = format!("no volume plugin matched name: {provisioner}");
         if provisioner == "kubernetes.io/glusterfs" {
@@ -342,22 +350,23 @@ fn provision(
         return failed(why);
     }
     let mut plan = Plan::nothing();
-    if annotation(&claim.metadata, PROVISIONER) != Some(provisioner) {
+    // These annotations tell an external provisioner that the claim is meant for it.
+    let is_annotated = annotation(&claim.metadata, PROVISIONER) == Some(provisioner);
+    if !is_annotated {
         let mut annotated = claim.clone();
         annotate(&mut annotated.metadata, OLD_PROVISIONER, provisioner);
         annotate(&mut annotated.metadata, PROVISIONER, provisioner);
         plan.push(Action::update(&annotated));
     }
     if provisioner == LOCAL_PATH && context.settings.local_storage {
-        // If the claim is being annotated, that update enqueues it again, and the volume is
-        // provisioned then.
-        if plan.actions.is_empty() {
+        // The update that annotates a claim enqueues it again, and the volume is provisioned then.
+        if is_annotated {
             plan = local_path::provision(cluster, claim, class, context)?;
         }
         return Ok(plan);
     }
     if provisioner == SHARED_FS {
-        if plan.actions.is_empty() {
+        if is_annotated {
             plan = shared_fs::provision(cluster, claim, class, context);
         }
         return Ok(plan);

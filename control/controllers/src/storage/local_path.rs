@@ -1,14 +1,12 @@
-//! The built-in local-path provisioner. Each of its volumes is a directory on the node where the claim's first pod
-//! runs.
+//! The built-in local-path provisioner. Each of its volumes is a directory on the node where the
+//! claim's first pod runs.
 //!
 //! Follows Rancher's local-path-provisioner as k3s configures it: `local` volumes with node
 //! affinity. If the StorageClass has `Immediate` binding, no pod determines the node. The
 //! provisioner then chooses, among the nodes with enough space, the one with the fewest local-path
 //! volumes.
 //!
-//! The `Ledger` tracks how much disk space each node has left for these volumes, and a `Request` is
-//! the space that one volume needs. A reconcile writes nothing itself. It returns a *plan*: the API
-//! writes to make, in order.
+//! [`provision`] and [`expand`] write nothing themselves. They return a [`Plan`] of API writes.
 
 #[cfg(test)]
 mod disabled_tests;
@@ -44,8 +42,7 @@ use crate::storage::matching::{self, claim_spec};
 pub use ledger::{Fit, Ledger, ON_NODE, Request};
 
 const HOSTNAME: &str = "kubernetes.io/hostname";
-/// The delay before a failed expansion is retried. A failed provisioning is retried after the same
-/// delay, unless the scheduler selected the node. In that case the scheduler selects a node again.
+/// The delay before a failed provisioning or expansion is retried.
 const RETRY_SECONDS: i64 = 15;
 
 /// Whether the built-in provisioner expands and deletes this volume. While the built-in provisioner
@@ -53,24 +50,27 @@ const RETRY_SECONDS: i64 = 15;
 /// it has the annotation or the finalizer that only the built-in provisioner sets.
 pub(super) fn is_own(volume: &PersistentVolume, settings: &Settings) -> bool {
     let meta = &volume.metadata;
-    let is_marked = annotation(meta, SIZE_ENFORCED).is_some()
-        || (meta.finalizers.iter().flatten()).any(|name| name == FINALIZER);
+    let mut finalizers = meta.finalizers.iter().flatten();
+    let is_marked =
+        annotation(meta, SIZE_ENFORCED).is_some() || finalizers.any(|name| name == FINALIZER);
     annotation(meta, PROVISIONED_BY) == Some(LOCAL_PATH) && (settings.local_storage || is_marked)
 }
 
-/// Plans the provisioning of the claim's volume, or reports why it is not possible.
+/// Plans the provisioning of the claim's volume, or reports why it is not possible. It checks the
+/// claim, chooses a node, and checks that node's space. `Action::provision` then has the node
+/// create the directory, and creates the PersistentVolume.
 pub fn provision(
     cluster: &Cluster,
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
-    let name = class.metadata.name();
+    let class_name = class.metadata.name();
     let failure = |why: String| {
         warning(
             claim,
             "ProvisioningFailed",
-            format!("failed to provision volume with StorageClass {name:?}: {why}"),
+            format!("failed to provision volume with StorageClass {class_name:?}: {why}"),
         )
     };
     if let Some(why) = unsupported(claim, class) {
@@ -79,27 +79,30 @@ pub fn provision(
     let Some(request) = Request::of(claim, class) else {
         return Ok(Plan::nothing());
     };
-    let ledger = ledger(cluster, claim);
-    let selected = annotation(&claim.metadata, SELECTED_NODE);
-    let node = match selected {
-        Some(node) => cluster.get::<Node>(&ObjectName::cluster(node))?,
-        None => None,
-    };
-    let node = match (selected, node) {
-        (Some(_), Some(node)) => Ok(node),
-        (Some(node), None) => Err(format!("node {node:?} not found")),
-        (None, _) => best_node(cluster, class, &ledger, &request)?
+    let ledger = read_ledger(cluster, claim);
+    // Use the node that the scheduler has selected, if any.
+    let chosen = match annotation(&claim.metadata, SELECTED_NODE) {
+        Some(node) => cluster
+            .get::<Node>(&ObjectName::cluster(node))?
+            .ok_or_else(|| format!("node {node:?} not found")),
+        None => best_node(cluster, class, &ledger, &request)?
             .ok_or_else(|| "no node is ready to hold the volume".to_owned()),
     };
-    // This is the error if the previous reconcile failed to provision the volume.
-    let previous_error = context.last.refusal(Verb::Provision);
-    let node = match (node, previous_error) {
-        (Ok(node), None) => node,
-        (Err(why), _) => return Ok(retry_later(claim, failure(why), context)),
-        (_, Some(error)) => return Ok(retry_later(claim, failure(error.to_string()), context)),
+    let node = match chosen {
+        Ok(node) => node,
+        Err(why) => return Ok(retry_later(claim, failure(why), context)),
     };
+    // If the previous reconcile failed to provision the volume, report that before trying again.
+    if let Some(error) = context.last.refusal(Verb::Provision) {
+        return Ok(retry_later(claim, failure(error.to_string()), context));
+    }
     let node_name = node.metadata.name();
-    let mut volume = volume(claim, class, &node);
+    let overcommit_warning = match check_space(&ledger, node_name, &request) {
+        Verdict::Allowed => None,
+        Verdict::Overcommitted(why) => Some(why),
+        Verdict::Refused(why) => return Ok(retry_later(claim, failure(why), context)),
+    };
+    let mut volume = new_volume(claim, class, &node);
     if !request.node_path.is_empty() {
         annotate(&mut volume.metadata, NODE_PATH, &request.node_path);
     }
@@ -111,10 +114,8 @@ pub fn provision(
         Action::provision(node_name, &volume),
         event(claim, "ProvisioningSucceeded", message),
     ]);
-    match shortage(&ledger, node_name, &request) {
-        Ok(None) => {}
-        Ok(Some(why)) => plan.push(warning(claim, "StorageOvercommitted", why)),
-        Err(why) => return Ok(retry_later(claim, failure(why), context)),
+    if let Some(why) = overcommit_warning {
+        plan.push(warning(claim, "StorageOvercommitted", why));
     }
     Ok(plan)
 }
@@ -128,81 +129,104 @@ pub fn expand(
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let node = annotation(&volume.metadata, ON_NODE).unwrap_or_default();
-    let class = cluster.get::<StorageClass>(&ObjectName::cluster(volume_class(volume)))?;
-    let request = Request {
-        node_path: annotation(&volume.metadata, NODE_PATH)
-            .unwrap_or_default()
-            .to_owned(),
-        bytes: claim_bytes(claim).saturating_sub(volume_bytes(volume)),
-        overcommit: (class.and_then(|class| Request::of(claim, &class)))
-            .is_none_or(|request| request.overcommit),
+    let growth = growth_request(cluster, claim, volume)?;
+    let previous_error = context.last.refusal(Verb::Provision);
+    let verdict = match previous_error {
+        Some(error) => Verdict::Refused(error.to_string()),
+        None if growth.bytes == 0 => Verdict::Allowed,
+        None => check_space(&read_ledger(cluster, claim), node, &growth),
     };
-    // `refusal` is the error if the previous reconcile failed to expand the volume on its node.
-    let shortage = match context.last.refusal(Verb::Provision) {
-        Some(error) => Err(error.to_string()),
-        None if request.bytes == 0 => Ok(None),
-        None => shortage(&ledger(cluster, claim), node, &request),
-    };
-    let overcommitted = match shortage {
-        Ok(overcommitted) => overcommitted,
-        Err(why) => {
+    let overcommit_warning = match verdict {
+        Verdict::Allowed => None,
+        Verdict::Overcommitted(why) => Some(why),
+        Verdict::Refused(why) => {
             let mut plan = Plan::of(vec![warning(claim, "VolumeResizeFailed", why)]);
             plan.again(time::after(context.now, RETRY_SECONDS));
             return Ok(plan);
         }
     };
-    let mut larger = volume.clone();
-    let capacity = &mut larger.spec.get_or_insert_default().capacity;
+    let mut resized_volume = volume.clone();
+    let capacity = &mut resized_volume.spec.get_or_insert_default().capacity;
+    // The volume may already be large enough, in which case only the claim's status changes.
     if matching::capacity(volume) < matching::requested(claim) {
         let resources = claim_spec(claim).resources.as_ref();
         *capacity = resources.and_then(|resources| resources.requests.clone());
     }
-    let mut resized = claim.clone();
-    resized.status.get_or_insert_default().capacity = capacity.clone();
+    let mut resized_claim = claim.clone();
+    resized_claim.status.get_or_insert_default().capacity = capacity.clone();
+    let has_quota = annotation(&volume.metadata, SIZE_ENFORCED) == Some("true");
+    let resize = if has_quota {
+        Action::provision(node, &resized_volume)
+    } else {
+        Action::update(&resized_volume)
+    };
     let name = volume.metadata.name();
     let mut plan = Plan::of(vec![
-        match annotation(&volume.metadata, SIZE_ENFORCED) {
-            Some("true") => Action::provision(node, &larger),
-            _ => Action::update(&larger),
-        },
-        Action::update_status(&resized),
+        resize,
+        Action::update_status(&resized_claim),
         event(
             claim,
             "VolumeResizeSuccessful",
             format!("ExpandVolume succeeded for volume {name}"),
         ),
     ]);
-    if let Some(why) = overcommitted {
+    if let Some(why) = overcommit_warning {
         plan.push(warning(claim, "StorageOvercommitted", why));
     }
     Ok(plan)
 }
 
-/// Reads the ledger for a claim. Of the other claims that wait for a volume, it counts only those
-/// with a lower UID. Otherwise two claims that do not both fit would block each other.
-fn ledger(cluster: &Cluster, claim: &PersistentVolumeClaim) -> Ledger {
+/// The additional space that the volume needs to reach the claim's size.
+fn growth_request(
+    cluster: &Cluster,
+    claim: &PersistentVolumeClaim,
+    volume: &PersistentVolume,
+) -> Result<Request, Undecodable> {
+    let class = cluster.get::<StorageClass>(&ObjectName::cluster(volume_class(volume)))?;
+    let overcommit = match class.and_then(|class| Request::of(claim, &class)) {
+        Some(request) => request.overcommit,
+        // Only a valid local-path class can forbid overcommitting.
+        None => true,
+    };
+    let node_path = annotation(&volume.metadata, NODE_PATH).unwrap_or_default();
+    Ok(Request {
+        node_path: node_path.to_owned(),
+        bytes: claim_bytes(claim).saturating_sub(volume_bytes(volume)),
+        overcommit,
+    })
+}
+
+/// Reads how much disk space each node has left for the claim. Of the other claims that wait for a
+/// volume, only those with a lower UID count. Otherwise two claims that do not both fit would block
+/// each other.
+fn read_ledger(cluster: &Cluster, claim: &PersistentVolumeClaim) -> Ledger {
     Ledger::read(cluster, |other| other.metadata.uid < claim.metadata.uid)
 }
 
-/// Checks whether the request fits on the node. Returns `Ok(None)` if it does, and
-/// `Ok(Some(warning))` if space is short but the class allows overcommitting. Otherwise it returns
-/// the reason as `Err`.
-fn shortage(ledger: &Ledger, node: &str, request: &Request) -> Result<Option<String>, String> {
+/// Whether a volume may be created or expanded. Each string is the message for an event.
+enum Verdict {
+    Allowed,
+    /// Space is short, but the class allows overcommitting.
+    Overcommitted(String),
+    Refused(String),
+}
+
+fn check_space(ledger: &Ledger, node: &str, request: &Request) -> Verdict {
     let why = match ledger.fit(node, request) {
-        Fit::Fits | Fit::Unknown => return Ok(None),
+        Fit::Fits | Fit::Unknown => return Verdict::Allowed,
         // The node itself reports what is wrong with its default directory.
-        Fit::NoDirectory if request.node_path.is_empty() => return Ok(None),
+        Fit::NoDirectory if request.node_path.is_empty() => return Verdict::Allowed,
         Fit::NoDirectory => {
             let path = &request.node_path;
-            return Err(format!("node {node:?} has no writable directory {path}"));
+            return Verdict::Refused(format!("node {node:?} has no writable directory {path}"));
         }
         Fit::NotFree => format!("node {node:?} has less free space than the volume may use"),
         Fit::Overcommitted => format!("the volumes on node {node:?} add up to more than its disk"),
     };
     if request.overcommit {
-        Ok(Some(why))
+        Verdict::Overcommitted(why)
     } else {
-        Err(why)
+        Verdict::Refused(why)
     }
 }
 
@@ -237,7 +261,10 @@ fn unsupported(claim: &PersistentVolumeClaim, class: &StorageClass) -> Option<St
     {
         return Some("mount options are not supported by the provisioner".to_owned());
     }
-    Some(local_path_parameters(class).err()?.to_string())
+    match local_path_parameters(class) {
+        Ok(_) => None,
+        Err(error) => Some(error.to_string()),
+    }
 }
 
 /// Chooses among the schedulable nodes that the class allows. The node where the volume fits best
@@ -260,7 +287,10 @@ fn best_node(
                 ledger.volumes_on(&node.name),
             )
         });
-    best.map_or(Ok(None), |name| cluster.get(name))
+    match best {
+        Some(name) => cluster.get(name),
+        None => Ok(None),
+    }
 }
 
 /// The labels of a node that accepts new pods.
@@ -293,14 +323,15 @@ pub fn takes_pods(node: &Node) -> bool {
         && spec.unschedulable != Some(true)
 }
 
-/// Whether the class's `allowedTopologies` permit a node with these labels. All rules of one term must match.
+/// Whether the class's `allowedTopologies` permit a node with these labels. All rules of one term
+/// must match, and a term without rules matches no node.
 pub fn allowed(class: &StorageClass, labels: &BTreeMap<String, String>) -> bool {
     let terms = class.allowed_topologies.as_deref().unwrap_or_default();
     terms.is_empty()
         || terms.iter().any(|term| {
-            let mut rules = term.match_label_expressions.iter().flatten().peekable();
-            rules.peek().is_some()
-                && rules.all(|rule| {
+            let rules = term.match_label_expressions.as_deref().unwrap_or_default();
+            !rules.is_empty()
+                && rules.iter().all(|rule| {
                     labels
                         .get(&rule.key)
                         .is_some_and(|value| rule.values.contains(value))
@@ -308,16 +339,19 @@ pub fn allowed(class: &StorageClass, labels: &BTreeMap<String, String>) -> bool 
         })
 }
 
-fn volume(claim: &PersistentVolumeClaim, class: &StorageClass, node: &Node) -> PersistentVolume {
+fn new_volume(
+    claim: &PersistentVolumeClaim,
+    class: &StorageClass,
+    node: &Node,
+) -> PersistentVolume {
     let uid = claim.metadata.uid();
     let name = format!("pvc-{uid}");
-    let text = |value: &Option<String>| value.clone().unwrap_or_default();
-    let node_name = text(&node.metadata.name);
+    let node_name = node.metadata.name.clone().unwrap_or_default();
     let spec = claim_spec(claim);
-    let deletes = !matches!(class.reclaim_policy.as_deref(), Some("Retain" | ""));
+    let is_deleted_with_claim = !matches!(class.reclaim_policy.as_deref(), Some("Retain" | ""));
     let mut metadata = ObjectMeta {
         name: Some(name.clone()),
-        finalizers: deletes.then(|| vec![FINALIZER.to_owned()]),
+        finalizers: is_deleted_with_claim.then(|| vec![FINALIZER.to_owned()]),
         ..ObjectMeta::default()
     };
     annotate(&mut metadata, PROVISIONED_BY, LOCAL_PATH);
@@ -347,7 +381,8 @@ fn volume(claim: &PersistentVolumeClaim, class: &StorageClass, node: &Node) -> P
     }
 }
 
-/// The name of a volume's directory: `<volume>_<namespace>_<claim>`, cut to the 255 bytes that a file name may have.
+/// The name of a volume's directory: `<volume>_<namespace>_<claim>`, cut to the 255 bytes that a
+/// file name may have.
 pub fn directory(volume: &str, claim: &PersistentVolumeClaim) -> String {
     let text = |value: &Option<String>| value.clone().unwrap_or_default();
     let mut name = format!(

@@ -12,25 +12,24 @@ use caravel_api::{ObjectMetaExt, Quantity};
 use k8s_openapi::api::core::v1::{
     PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec, PersistentVolumeSpec,
 };
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as QuantityText;
 
 fn volume_spec(volume: &PersistentVolume) -> &PersistentVolumeSpec {
-    static NONE: std::sync::LazyLock<PersistentVolumeSpec> =
+    static EMPTY: std::sync::LazyLock<PersistentVolumeSpec> =
         std::sync::LazyLock::new(PersistentVolumeSpec::default);
-    volume.spec.as_ref().unwrap_or(&NONE)
+    volume.spec.as_ref().unwrap_or(&EMPTY)
 }
 
 pub fn claim_spec(claim: &PersistentVolumeClaim) -> &PersistentVolumeClaimSpec {
-    static NONE: std::sync::LazyLock<PersistentVolumeClaimSpec> =
+    static EMPTY: std::sync::LazyLock<PersistentVolumeClaimSpec> =
         std::sync::LazyLock::new(PersistentVolumeClaimSpec::default);
-    claim.spec.as_ref().unwrap_or(&NONE)
+    claim.spec.as_ref().unwrap_or(&EMPTY)
 }
 
 /// A quantity in billionths of a byte, or zero if it is missing or invalid.
-fn nanos(amount: Option<&Amount>) -> i128 {
-    amount
-        .and_then(|amount| Quantity::parse(&amount.0).ok())
-        .map_or(0, |amount| amount.nanos())
+fn nanos(text: Option<&QuantityText>) -> i128 {
+    text.and_then(|text| Quantity::parse(&text.0).ok())
+        .map_or(0, |quantity| quantity.nanos())
 }
 
 /// The volume's capacity, in billionths of a byte.
@@ -52,17 +51,17 @@ pub fn requested(claim: &PersistentVolumeClaim) -> i128 {
 /// Whether the volume is *reserved* for this claim, which means that its `claimRef` names the
 /// claim. It does not matter who set the `claimRef`.
 pub fn is_reserved(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
-    volume_spec(volume)
-        .claim_ref
-        .as_ref()
-        .is_some_and(|claim_ref| {
-            claim_ref.name == claim.metadata.name
-                && claim_ref.namespace == claim.metadata.namespace
-                && claim_ref
-                    .uid
-                    .as_deref()
-                    .is_none_or(|uid| uid.is_empty() || Some(uid) == claim.metadata.uid.as_deref())
-        })
+    let Some(claim_ref) = &volume_spec(volume).claim_ref else {
+        return false;
+    };
+    // A `claimRef` without a UID matches any claim of that name.
+    let uid_matches = match claim_ref.uid.as_deref() {
+        None | Some("") => true,
+        uid => uid == claim.metadata.uid.as_deref(),
+    };
+    claim_ref.name == claim.metadata.name
+        && claim_ref.namespace == claim.metadata.namespace
+        && uid_matches
 }
 
 fn same_mode(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
@@ -114,21 +113,21 @@ pub fn unfit(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option
 
 /// Whether the volume is unclaimed, satisfies the claim and matches the claim's selector.
 pub fn fits(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
-    let selected = || {
-        let selector = claim_spec(claim).selector.as_ref();
-        selector.is_none_or(|selector| {
-            Selector::from_label_selector(Some(selector)).is_ok_and(|selector| {
-                selector.matches(
-                    volume
-                        .metadata
-                        .labels
-                        .as_ref()
-                        .unwrap_or(&Default::default()),
-                )
-            })
-        })
+    volume_spec(volume).claim_ref.is_none()
+        && unfit(volume, claim).is_none()
+        && matches_selector(volume, claim)
+}
+
+/// A claim without a selector matches every volume, and one with an invalid selector matches none.
+fn matches_selector(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
+    let Some(label_selector) = &claim_spec(claim).selector else {
+        return true;
     };
-    volume_spec(volume).claim_ref.is_none() && unfit(volume, claim).is_none() && selected()
+    let Ok(selector) = Selector::from_label_selector(Some(label_selector)) else {
+        return false;
+    };
+    let labels = volume.metadata.labels.as_ref();
+    selector.matches(labels.unwrap_or(&Default::default()))
 }
 
 /// The volumes that the claim could be bound to, best first. If any usable volumes are reserved for
@@ -141,7 +140,7 @@ pub fn candidates(
     only_reserved: bool,
 ) -> Vec<Arc<PersistentVolume>> {
     let mut reserved = Vec::new();
-    let mut free = Vec::new();
+    let mut unclaimed = Vec::new();
     for volume in volumes {
         if is_reserved(&volume, claim) {
             let is_usable = volume.metadata.deletion_timestamp.is_none()
@@ -151,20 +150,20 @@ pub fn candidates(
                 reserved.push(volume);
             }
         } else if !only_reserved && fits(&volume, claim) {
-            free.push(volume);
+            unclaimed.push(volume);
         }
     }
     if !reserved.is_empty() {
         return reserved;
     }
-    free.sort_by_cached_key(|volume| {
+    unclaimed.sort_by_cached_key(|volume| {
         let modes = volume_spec(volume)
             .access_modes
             .as_ref()
             .map_or(0, Vec::len);
         (modes, capacity(volume), volume.metadata.name.clone())
     });
-    free
+    unclaimed
 }
 
 #[cfg(test)]
@@ -247,12 +246,14 @@ mod tests {
             ),
             (
                 claim("1Gi", json!({"accessModes": ["ReadWriteMany"]})),
+                // This volume is reserved for the claim, but lacks the access mode.
                 vec![volume("mine", "5Gi", reserved_for(""))],
                 Some("open"),
             ),
         ] {
             let volumes = all.iter().cloned().chain(extra_volumes);
-            let found = super::best(volumes, &claim, false);
+            let only_reserved = false;
+            let found = best(volumes, &claim, only_reserved);
             let name = found
                 .as_ref()
                 .and_then(|volume| volume.metadata.name.as_deref());

@@ -27,6 +27,10 @@ pub const CONTROLLER: Controller = Controller {
 
 /// The maximum number of objects that one reconcile rewrites.
 const BATCH: usize = 1000;
+/// The HTTP status codes of a rewrite that fail the migration. Other errors are retried.
+const PERMANENT_ERRORS: [u16; 4] = [400, 403, 413, 422];
+/// The only key in the index of the objects that need a rewrite.
+const NEEDS_REWRITE: &str = "";
 
 fn reconcile(
     cluster: &Cluster,
@@ -48,8 +52,11 @@ fn reconcile(
     if has_condition("Succeeded") || has_condition("Failed") {
         return Ok(Plan::nothing());
     }
-    let report =
-        |kind, message| Plan::of(vec![status(&migration, kind, message, cluster, context)]);
+    let report = |kind, message| {
+        Plan::of(vec![set_condition(
+            &migration, kind, message, cluster, context,
+        )])
+    };
     let target = migration.spec.clone().unwrap_or_default().resource;
     let catalog = cluster.catalog();
     let mut resource_types = catalog
@@ -63,16 +70,16 @@ fn reconcile(
             "resource does not exist in discovery".to_owned(),
         ));
     };
+    // A built-in kind has nothing to migrate.
     let Some(custom) = &resource_type.custom else {
         return Ok(report("Succeeded", String::new()));
     };
     if !has_condition("Running") {
         return Ok(report("Running", String::new()));
     }
-    // If a rewrite of the previous reconcile got one of these permanent errors, the migration
-    // fails. Other errors are retried.
+    // `context.last` has the results of the previous reconcile's writes.
     let refusal = context.last.refusal(Verb::Rewrite);
-    if let Some(error) = refusal.filter(|error| matches!(error.code, 400 | 403 | 413 | 422)) {
+    if let Some(error) = refusal.filter(|error| PERMANENT_ERRORS.contains(&error.code)) {
         return Ok(report(
             "Failed",
             caravel_api::field::abbreviated(&error.message).into_owned(),
@@ -84,6 +91,7 @@ fn reconcile(
         plan.again(time::after(context.now, 1));
         return Ok(plan);
     }
+    // Every object is now stored in `version`.
     if let Some(definition) = cluster
         .get::<CustomResourceDefinition>(&ObjectName::cluster(resource_type.group_resource()))?
     {
@@ -91,27 +99,30 @@ fn reconcile(
         definition.status.get_or_insert_default().stored_versions = Some(vec![version.to_owned()]);
         plan.push(Action::update_status(&definition));
     }
-    plan.actions
-        .extend(report("Succeeded", String::new()).actions);
+    plan.actions.push(set_condition(
+        &migration,
+        "Succeeded",
+        String::new(),
+        cluster,
+        context,
+    ));
     Ok(plan)
 }
 
-/// Returns the writes that rewrite one batch of the objects that are not stored in `version`. The
-/// objects are found through an index. `terms` computes an object's index keys: the empty string if
-/// the object needs a rewrite, and otherwise no key.
+/// Returns the writes that rewrite one batch of the objects that are not stored in `version`.
 fn rewrites(cluster: &Cluster, resource_type: &ResourceTypeRef, version: &str) -> Vec<Action> {
     let current = format!("{}/{version}", resource_type.group);
-    let index = format!("not stored as {current}");
-    let terms = move |entry: &Arc<Entry>| {
+    let index_name = format!("not stored as {current}");
+    let index_keys = move |entry: &Arc<Entry>| {
         let stored = caravel_registry::stored_api_version(&entry.json);
-        Vec::from_iter(
-            stored
-                .filter(|stored| *stored != current)
-                .map(|_| String::new()),
-        )
+        if stored.is_some_and(|stored| stored != current) {
+            vec![NEEDS_REWRITE.to_owned()]
+        } else {
+            Vec::new()
+        }
     };
     let old = cluster
-        .search(resource_type, &index, &terms, "")
+        .search(resource_type, &index_name, &index_keys, NEEDS_REWRITE)
         .take(BATCH);
     old.map(|entry| Action::Rewrite {
         resource_type: resource_type.clone(),
@@ -122,7 +133,7 @@ fn rewrites(cluster: &Cluster, resource_type: &ResourceTypeRef, version: &str) -
 
 /// Returns the status update that sets the condition `kind` to `True`. An earlier `Running`
 /// condition becomes `False`.
-fn status(
+fn set_condition(
     migration: &StorageVersionMigration,
     kind: &str,
     message: String,
@@ -134,16 +145,15 @@ fn status(
     status
         .resource_version
         .get_or_insert_with(|| cluster.revision().to_string());
-    let (conditions, now) = (
-        status.conditions.get_or_insert_default(),
-        time::time(context.now),
-    );
+    let conditions = status.conditions.get_or_insert_default();
+    let now = time::time(context.now);
     conditions.retain(|condition| condition.type_ != kind);
     for running in conditions
         .iter_mut()
         .filter(|condition| condition.type_ == "Running")
     {
-        (running.status, running.last_transition_time) = ("False".to_owned(), now.clone());
+        running.status = "False".to_owned();
+        running.last_transition_time = now.clone();
     }
     conditions.push(Condition {
         type_: kind.to_owned(),

@@ -53,11 +53,11 @@ fn reconcile_claim(
     let Some(claim) = cluster.get::<PersistentVolumeClaim>(key)? else {
         return Ok(Plan::nothing());
     };
-    let deleted = claim.metadata.deletion_timestamp.is_some();
+    let is_terminating = claim.metadata.deletion_timestamp.is_some();
     Ok(sync_finalizer(
         &*claim,
         CLAIM_PROTECTION,
-        deleted && !is_used(cluster, key, &claim),
+        is_terminating && !is_used(cluster, key, &claim),
     ))
 }
 
@@ -73,11 +73,11 @@ fn reconcile_volume(
         .status
         .as_ref()
         .is_some_and(|status| status.phase.as_deref() == Some("Bound"));
-    let deleted = volume.metadata.deletion_timestamp.is_some();
+    let is_terminating = volume.metadata.deletion_timestamp.is_some();
     Ok(sync_finalizer(
         &*volume,
         VOLUME_PROTECTION,
-        deleted && !bound,
+        is_terminating && !bound,
     ))
 }
 
@@ -158,10 +158,12 @@ mod tests {
             (vec![claim(finalizer)], ""),
             (vec![claim("")], "update persistentvolumeclaim a/c\n"),
             (vec![claim(&deleted), pod("nodeName: n, ")], ""),
+            // A pod that cannot be decoded counts as a user.
             (
                 vec![claim(&deleted), pod("nodeName: n, priority: undecodable, ")],
                 "",
             ),
+            // An unscheduled pod does not count.
             (
                 vec![claim(&deleted), pod("")],
                 "update persistentvolumeclaim a/c\n",
@@ -181,6 +183,7 @@ mod tests {
         for (volume, owner, grace, expected) in [
             (ephemeral, "p", 30, ""),
             (ephemeral, "p", 0, released),
+            // An ephemeral volume does not use a claim that another pod owns.
             (ephemeral, "q", 30, released),
             (named, "p", 30, ""),
             (named, "p", 0, released),

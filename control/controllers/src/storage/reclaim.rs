@@ -30,7 +30,7 @@ pub fn with_matching_finalizer(
     settings: &Settings,
 ) -> Option<PersistentVolume> {
     let (meta, spec) = (&volume.metadata, volume.spec.as_ref()?);
-    let deletes = spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete");
+    let has_delete_policy = spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete");
     let claim = spec
         .claim_ref
         .as_ref()
@@ -45,19 +45,29 @@ pub fn with_matching_finalizer(
         Some(SHARED_FS) => is_shared(spec),
         _ => false,
     };
-    let deleted = meta.deletion_timestamp.is_some();
+    let is_terminating = meta.deletion_timestamp.is_some();
     let has_finalizer = meta
         .finalizers
         .iter()
         .flatten()
         .any(|name| name == FINALIZER);
-    let should_remove = has_finalizer && (!deletes || (deleted && !(claimed && is_built_in)));
-    let should_add = !has_finalizer && deletes && is_built_in && !deleted && phase == Some("Bound");
+    // The data of a terminating volume is deleted only if the volume has a claim and a built-in
+    // provisioner.
+    let is_reclaimed_here = claimed && is_built_in;
+    let keeps_data = !has_delete_policy || (is_terminating && !is_reclaimed_here);
+    let should_remove = has_finalizer && keeps_data;
+    let should_add = !has_finalizer
+        && has_delete_policy
+        && is_built_in
+        && !is_terminating
+        && phase == Some("Bound");
     (should_remove || should_add).then(|| {
         let mut changed = volume.clone();
         let finalizers = changed.metadata.finalizers.get_or_insert_default();
         finalizers.retain(|name| name != FINALIZER);
-        finalizers.extend(should_add.then(|| FINALIZER.to_owned()));
+        if should_add {
+            finalizers.push(FINALIZER.to_owned());
+        }
         changed
     })
 }
@@ -94,6 +104,8 @@ pub fn released(
     }
 }
 
+/// Applies the policy `Delete`. A local-path volume is deleted here: first its directory, and then
+/// the PersistentVolume. For any other volume, the `match` returns early.
 fn delete(cluster: &Cluster, volume: &PersistentVolume, context: &ReconcileContext<'_>) -> Plan {
     let provisioner = annotation(&volume.metadata, PROVISIONED_BY);
     let spec = volume.spec.clone().unwrap_or_default();
@@ -102,6 +114,7 @@ fn delete(cluster: &Cluster, volume: &PersistentVolume, context: &ReconcileConte
         (Some(SHARED_FS), _) if is_shared(&spec) => {
             return shared_fs::delete(cluster, volume, context);
         }
+        // An external provisioner or a CSI driver deletes these volumes.
         (Some(foreign), _) if !foreign.starts_with("kubernetes.io/") => return Plan::nothing(),
         (None, _) if spec.csi.is_some() => return Plan::nothing(),
         _ => {

@@ -1,8 +1,8 @@
-//! Implements the reclaim policy `Recycle`: a pod deletes the volume's contents, and the volume becomes available
-//! again.
+//! Implements the reclaim policy `Recycle`: a pod deletes the volume's contents, and the volume
+//! becomes available again.
 //!
-//! Follows `pkg/volume/util/recyclerclient` and `NewPersistentVolumeRecyclerPodTemplate`. Only `hostPath` and `nfs`
-//! volumes can be recycled.
+//! Follows `pkg/volume/util/recyclerclient` and `NewPersistentVolumeRecyclerPodTemplate`. Only
+//! `hostPath` and `nfs` volumes can be recycled.
 
 use caravel_api::storage::annotation;
 use caravel_api::{ObjectMetaExt, ObjectName, time};
@@ -22,11 +22,11 @@ use crate::storage::binding;
 use crate::workload::{adoption, pods};
 
 const NAMESPACE: &str = "default";
-const PREFIX: &str = "recycler-for-";
+const POD_NAME_PREFIX: &str = "recycler-for-";
 /// The annotation on a recycler pod that holds the UID of the claim whose data it deletes.
-const CLAIM: &str = "caravel.io/recycled-claim";
+const CLAIM_ANNOTATION: &str = "caravel.io/recycled-claim";
 const IMAGE: &str = "busybox:1.36";
-const SCRUB: &str = "test -e /scrub && find /scrub -mindepth 1 -maxdepth 1 -exec rm -rf {} + && test -z \"$(ls -A /scrub)\" || exit 1";
+const SCRUB_SCRIPT: &str = "test -e /scrub && find /scrub -mindepth 1 -maxdepth 1 -exec rm -rf {} + && test -z \"$(ls -A /scrub)\" || exit 1";
 /// The `activeDeadlineSeconds` of a recycler pod.
 const DEADLINE_SECONDS: i64 = 300;
 /// The seconds from a failed pod's creation to the next attempt.
@@ -36,17 +36,22 @@ const RETRY_SECONDS: i64 = 60;
 /// volume is reconciled.
 pub fn volume_of(changed: &Changed<'_>) -> Vec<ObjectName> {
     let meta = changed.meta();
-    let named = meta.name.strip_prefix(PREFIX);
-    let Some(named) = named.filter(|_| meta.namespace == NAMESPACE) else {
+    if meta.namespace != NAMESPACE {
+        return Vec::new();
+    }
+    let Some(volume_name) = meta.name.strip_prefix(POD_NAME_PREFIX) else {
         return Vec::new();
     };
+    let mut volumes = vec![ObjectName::cluster(volume_name)];
     // The volume's name may have been shortened in the pod's name, so the pod's owner is returned
     // too.
-    let owner = meta
-        .controller()
-        .filter(|owner| owner.kind == "PersistentVolume" && owner.name != named);
-    let volumes = std::iter::once(named).chain(owner.map(|owner| owner.name.as_str()));
-    volumes.map(ObjectName::cluster).collect()
+    if let Some(owner) = meta.controller()
+        && owner.kind == "PersistentVolume"
+        && owner.name != volume_name
+    {
+        volumes.push(ObjectName::cluster(owner.name.as_str()));
+    }
+    volumes
 }
 
 /// Plans the next step of recycling: creates the pod, or acts on its result.
@@ -63,16 +68,13 @@ pub fn recycle(
     let Some(pod) = cluster.get::<Pod>(&ObjectName::new(NAMESPACE, name))? else {
         return Ok(Plan::of(vec![Action::create(&wanted)]));
     };
-    let owner = |pod: &Pod| Some(pod.metadata.owner_references.as_ref()?.first()?.uid.clone());
-    if annotation(&pod.metadata, CLAIM) != annotation(&wanted.metadata, CLAIM)
-        || owner(&pod) != owner(&wanted)
-    {
+    if !has_same_volume_and_claim(&pod, &wanted) {
         // The pod was for an earlier claim of the volume, or is not a recycler pod. Its result says
         // nothing about the volume's current data, so delete the pod.
-        let needs_deletion = pod.metadata.deletion_timestamp.is_none();
-        return Ok(Plan::of(Vec::from_iter(
-            needs_deletion.then(|| Action::delete(&*pod)),
-        )));
+        if pod.metadata.deletion_timestamp.is_some() {
+            return Ok(Plan::nothing());
+        }
+        return Ok(Plan::of(vec![Action::delete(&*pod)]));
     }
     let event = |reason: &str, message: &str| {
         Action::Emit(EventRecord::normal(
@@ -112,13 +114,19 @@ pub fn recycle(
     })
 }
 
+fn has_same_volume_and_claim(a: &Pod, b: &Pod) -> bool {
+    let owner_uid = |pod: &Pod| Some(pod.metadata.owner_references.as_ref()?.first()?.uid.clone());
+    annotation(&a.metadata, CLAIM_ANNOTATION) == annotation(&b.metadata, CLAIM_ANNOTATION)
+        && owner_uid(a) == owner_uid(b)
+}
+
 /// Builds the recycler pod for a volume, or returns `None` if its type cannot be recycled.
 fn recycler_pod(volume: &PersistentVolume) -> Option<Pod> {
     let spec = volume.spec.clone().unwrap_or_default();
     if spec.host_path.is_none() && spec.nfs.is_none() {
         return None;
     }
-    let name = "vol".to_owned();
+    let pod_volume_name = "vol".to_owned();
     let claim_uid = spec
         .claim_ref
         .and_then(|claim| claim.uid)
@@ -133,11 +141,11 @@ fn recycler_pod(volume: &PersistentVolume) -> Option<Pod> {
     Some(Pod {
         metadata: ObjectMeta {
             name: Some(names::shortened(
-                &format!("{PREFIX}{}", volume.metadata.name()),
+                &format!("{POD_NAME_PREFIX}{}", volume.metadata.name()),
                 names::MAX_NAME,
             )),
             namespace: Some(NAMESPACE.to_owned()),
-            annotations: Some([(CLAIM.to_owned(), claim_uid)].into()),
+            annotations: Some([(CLAIM_ANNOTATION.to_owned(), claim_uid)].into()),
             owner_references: Some(vec![adoption::controller_reference(volume)]),
             ..ObjectMeta::default()
         },
@@ -149,16 +157,16 @@ fn recycler_pod(volume: &PersistentVolume) -> Option<Pod> {
                 name: "pv-recycler".to_owned(),
                 image: Some(IMAGE.to_owned()),
                 command: Some(vec!["/bin/sh".to_owned()]),
-                args: Some(vec!["-c".to_owned(), SCRUB.to_owned()]),
+                args: Some(vec!["-c".to_owned(), SCRUB_SCRIPT.to_owned()]),
                 volume_mounts: Some(vec![VolumeMount {
-                    name: name.clone(),
+                    name: pod_volume_name.clone(),
                     mount_path: "/scrub".to_owned(),
                     ..VolumeMount::default()
                 }]),
                 ..Container::default()
             }],
             volumes: Some(vec![Volume {
-                name,
+                name: pod_volume_name,
                 host_path: spec.host_path,
                 nfs: spec.nfs,
                 ..Volume::default()

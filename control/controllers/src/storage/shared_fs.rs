@@ -135,6 +135,7 @@ fn on_a_node(
         .counters
         .get(STATE_KEY)
         .map_or(0, |attempts| attempts.times);
+    let waited = context.last.timer_elapsed.get(STATE_KEY);
     // `refusal` is the error of the previous request to a node. A conflict only means that the node
     // has not finished yet.
     if let Some(error) = context
@@ -144,7 +145,7 @@ fn on_a_node(
     {
         failure_count = failure_count.wrapping_add(1);
         plan.actions = failed(error.to_string());
-    } else if context.last.timer_elapsed.get(STATE_KEY) >= Some(&NODE_TIMEOUT) {
+    } else if waited.is_some_and(|waited| *waited >= NODE_TIMEOUT) {
         failure_count = failure_count.wrapping_add(1);
         plan.actions = failed("a node has not finished within ten minutes; trying the next".into());
     } else {

@@ -36,6 +36,11 @@ fn a_claim(class: &str, annotations: &str, more: &str) -> String {
     )
 }
 
+/// A pending claim without a class.
+fn plain_claim() -> String {
+    a_claim("", "", "")
+}
+
 /// A volume `v` of 2Gi. `more` is appended to its spec.
 fn a_volume(class: &str, more: &str, phase: &str) -> String {
     format!(
@@ -51,12 +56,12 @@ async fn a_claim_is_bound_provisioned_or_reported() {
     for (case, objects, expected) in [
         (
             "a matching volume is bound",
-            vec![a_claim("", "", ""), a_volume("", "", "Available")],
+            vec![plain_claim(), a_volume("", "", "Available")],
             "update persistentvolume v\nupdate persistentvolumeclaim a/c\n".to_owned(),
         ),
         (
             "no volume matches, and the claim has no class",
-            vec![a_claim("", "", ""), a_volume("t", "", "Available")],
+            vec![plain_claim(), a_volume("t", "", "Available")],
             format!("event Normal FailedBinding: no persistent volumes available for this claim and no storage class is set\n{again}"),
         ),
         (
@@ -208,7 +213,7 @@ async fn a_volume_is_bound_released_or_reclaimed() {
     let claim_ref = |uid: &str| format!(", claimRef: {{namespace: a, name: c, uid: {uid}}}");
     // A Released volume that the local-path provisioner created.
     let provisioned = |policy: &str| {
-        a_volume("", &claim_ref("gone"), "Released")
+        a_volume("", &claim_ref("deleted"), "Released")
             .replace("Retain", policy)
             .replace("hostPath", "local")
             .replace("uid: v}", "uid: v, annotations: {pv.kubernetes.io/provisioned-by: rancher.io/local-path, local.path.provisioner/selected-node: n1}}")
@@ -220,7 +225,7 @@ async fn a_volume_is_bound_released_or_reclaimed() {
     // A provisioned volume whose claim is bound to another volume.
     let spare = |annotation: &str| {
         let volume = provisioned("Delete")
-            .replace("gone", "c")
+            .replace("deleted", "c")
             .replace("Released", "Available");
         vec![
             volume.replace("annotations: {", &format!("annotations: {{{annotation}")),
@@ -231,7 +236,7 @@ async fn a_volume_is_bound_released_or_reclaimed() {
     // the pod has recycled, and of the pod's owner.
     let recycled = |claim: &str, owner: &str| {
         vec![
-            a_volume("", &claim_ref("gone"), "Released").replace("Retain", "Recycle"),
+            a_volume("", &claim_ref("deleted"), "Released").replace("Retain", "Recycle"),
             format!(
                 "{{apiVersion: v1, kind: Pod, metadata: {{name: recycler-for-v, namespace: default, uid: p, annotations: {{caravel.io/recycled-claim: {claim}}}, ownerReferences: [{{apiVersion: v1, kind: PersistentVolume, name: v, uid: {owner}}}]}}, spec: {{containers: []}}, status: {{phase: Succeeded}}}}"
             ),
@@ -245,23 +250,19 @@ async fn a_volume_is_bound_released_or_reclaimed() {
         ),
         (
             "the volume is bound to a pending claim",
-            vec![a_volume("", "", "Available"), a_claim("", "", "")],
+            vec![a_volume("", "", "Available"), plain_claim()],
             "update persistentvolume v\n",
         ),
         (
             "another volume is already reserved for the claim",
-            vec![
-                a_volume("", "", "Available"),
-                a_claim("", "", ""),
-                other("c"),
-            ],
+            vec![a_volume("", "", "Available"), plain_claim(), other("c")],
             "",
         ),
         (
             "the other volume is too small",
             vec![
                 a_volume("", "", "Available"),
-                a_claim("", "", ""),
+                plain_claim(),
                 other("c").replace("2Gi", "1Mi"),
             ],
             "update persistentvolume v\n",
@@ -270,8 +271,8 @@ async fn a_volume_is_bound_released_or_reclaimed() {
             "the other volume is reserved for a deleted claim of the same name",
             vec![
                 a_volume("", "", "Available"),
-                a_claim("", "", ""),
-                other("gone"),
+                plain_claim(),
+                other("deleted"),
             ],
             "update persistentvolume v\n",
         ),
@@ -287,15 +288,12 @@ async fn a_volume_is_bound_released_or_reclaimed() {
         ),
         (
             "a volume whose claim was deleted becomes Released",
-            vec![
-                a_volume("", &claim_ref("gone"), "Bound"),
-                a_claim("", "", ""),
-            ],
+            vec![a_volume("", &claim_ref("deleted"), "Bound"), plain_claim()],
             "status persistentvolume v\n",
         ),
         (
             "Retain keeps a released volume",
-            vec![a_volume("", &claim_ref("gone"), "Released")],
+            vec![a_volume("", &claim_ref("deleted"), "Released")],
             "",
         ),
         (
@@ -310,17 +308,17 @@ async fn a_volume_is_bound_released_or_reclaimed() {
         ),
         (
             "Delete fails for a volume without a provisioner",
-            vec![a_volume("", &claim_ref("gone"), "Released").replace("Retain", "Delete")],
+            vec![a_volume("", &claim_ref("deleted"), "Released").replace("Retain", "Delete")],
             "status persistentvolume v\nevent Warning VolumeFailedDelete: error getting deleter volume plugin for volume \"v\": no deletable volume plugin matched\n",
         ),
         (
             "Recycle creates a recycler pod",
-            vec![a_volume("", &claim_ref("gone"), "Released").replace("Retain", "Recycle")],
+            vec![a_volume("", &claim_ref("deleted"), "Released").replace("Retain", "Recycle")],
             "create pod default/recycler-for-v\n",
         ),
         (
             "a recycler pod of this claim has succeeded",
-            recycled("gone", "v"),
+            recycled("deleted", "v"),
             "update persistentvolume v\nevent Normal VolumeRecycled: Volume recycled\ndelete pod default/recycler-for-v\n",
         ),
         (
@@ -330,7 +328,7 @@ async fn a_volume_is_bound_released_or_reclaimed() {
         ),
         (
             "somebody else's pod has the recycler's name",
-            recycled("gone", "other"),
+            recycled("deleted", "other"),
             "delete pod default/recycler-for-v\n",
         ),
         (
@@ -352,9 +350,7 @@ async fn a_volume_is_bound_released_or_reclaimed() {
 
 #[test]
 fn the_deletion_finalizer_follows_the_reclaim_policy() {
-    // The columns are the reclaim policy, the phase, whether the volume is terminating, and whether
-    // it has the finalizer before and after the call.
-    for case @ (policy, phase, deleted, held, expected) in [
+    for case @ (policy, phase, is_terminating, had_finalizer, has_finalizer) in [
         ("Delete", "Bound", false, true, true),
         ("Delete", "Bound", false, false, true),
         ("Delete", "Bound", true, true, true),
@@ -369,8 +365,8 @@ fn the_deletion_finalizer_follows_the_reclaim_policy() {
         let volume: PersistentVolume = serde_json::from_value(json!({
             "metadata": {
                 "annotations": {"pv.kubernetes.io/provisioned-by": "rancher.io/local-path"},
-                "finalizers": Vec::from_iter(held.then_some(super::actions::FINALIZER)),
-                "deletionTimestamp": deleted.then_some("2026-01-01T00:00:00Z"),
+                "finalizers": Vec::from_iter(had_finalizer.then_some(super::actions::FINALIZER)),
+                "deletionTimestamp": is_terminating.then_some("2026-01-01T00:00:00Z"),
             },
             "spec": {
                 "persistentVolumeReclaimPolicy": policy,
@@ -383,7 +379,7 @@ fn the_deletion_finalizer_follows_the_reclaim_policy() {
         let changed = super::reclaim::with_matching_finalizer(&volume, &Settings::default());
         let after = changed.unwrap_or(volume);
         let finalizers = after.metadata.finalizers.unwrap_or_default();
-        assert_eq!(finalizers.len(), usize::from(expected), "{case:?}");
+        assert_eq!(finalizers.len(), usize::from(has_finalizer), "{case:?}");
     }
 }
 
@@ -502,13 +498,11 @@ impl Simulation {
             .all::<PersistentVolumeClaim>(None)
             .map(Result::unwrap)
         {
-            let phase = claim
-                .status
-                .as_ref()
-                .and_then(|status| status.phase.clone());
-            let (true, Some("Bound")) = (binding::is_bound(&claim), phase.as_deref()) else {
+            let status = claim.status.as_ref();
+            let phase = status.and_then(|status| status.phase.as_deref());
+            if !binding::is_bound(&claim) || phase != Some("Bound") {
                 continue;
-            };
+            }
             let volume = binding::volume_of(&claim).unwrap().to_owned();
             let Some(found) = snapshot
                 .get::<PersistentVolume>(&ObjectName::cluster(volume.as_str()))
@@ -516,13 +510,8 @@ impl Simulation {
             else {
                 continue;
             };
-            let claim_ref = found
-                .spec
-                .as_ref()
-                .unwrap()
-                .claim_ref
-                .clone()
-                .unwrap_or_default();
+            let spec = found.spec.as_ref().unwrap();
+            let claim_ref = spec.claim_ref.clone().unwrap_or_default();
             if claim_ref.uid == claim.metadata.uid {
                 let other = bound.insert(volume.clone(), claim.metadata.name.clone().unwrap());
                 assert_eq!(other, None, "volume {volume} has two claims");
@@ -546,6 +535,7 @@ async fn no_volume_is_bound_to_two_claims() {
             format!("v{number}")
         }
     };
+    // `Simulation::reconcile` checks after each write that no volume has two claims.
     for seed in 0..24 {
         let mut simulation = Simulation::new(seed).await;
         for _ in 0..120 {
@@ -556,7 +546,8 @@ async fn no_volume_is_bound_to_two_claims() {
             }
             let controller = STORAGE_CONTROLLERS[simulation.random.random_range(0..4)];
             let key = key(controller, simulation.random.random_range(0..4));
-            simulation.reconcile(controller, &key, 6).await;
+            let max_lag = 6;
+            simulation.reconcile(controller, &key, max_lag).await;
         }
         // Eventually, no claim is pending while a matching volume is free.
         let mut rounds = 0;
@@ -587,7 +578,8 @@ async fn no_volume_is_bound_to_two_claims() {
         {
             let waits =
                 binding::volume_of(&claim).is_none() && claim.metadata.deletion_timestamp.is_none();
-            let free = matching::candidates(volumes.iter().cloned(), &claim, false);
+            let only_reserved = false;
+            let free = matching::candidates(volumes.iter().cloned(), &claim, only_reserved);
             assert!(
                 !waits || free.is_empty(),
                 "seed {seed}: {:?} is pending although {:?} is available",

@@ -53,6 +53,16 @@ fn of_claim(changed: &Changed<'_>) -> Vec<ObjectName> {
     names
 }
 
+/// Acts on the volume's `claimRef`:
+///
+/// ```text
+/// no claimRef                         Available; then bind it to a pending claim
+/// claimRef without a UID              Available, but reserved
+/// its claim is deleted or recreated   apply the reclaim policy
+/// its claim names no volume           wait for the claim's own reconcile
+/// its claim names this volume         Bound
+/// its claim names another volume      reclaim or unbind this one
+/// ```
 fn reconcile(
     cluster: &Cluster,
     key: &ObjectName,
@@ -62,8 +72,8 @@ fn reconcile(
         return Ok(Plan::nothing());
     };
     // First add or remove the deletion finalizer, so that it matches the reclaim policy.
-    if let Some(changed) = reclaim::with_matching_finalizer(&volume, context.settings) {
-        return Ok(Plan::of(vec![Action::update(&changed)]));
+    if let Some(updated) = reclaim::with_matching_finalizer(&volume, context.settings) {
+        return Ok(Plan::of(vec![Action::update(&updated)]));
     }
     let claim_ref = volume
         .spec
@@ -71,6 +81,7 @@ fn reconcile(
         .and_then(|spec| spec.claim_ref.as_ref());
     let Some(claim_ref) = claim_ref else {
         let mut plan = set_phase(&volume, "Available");
+        // Search for a claim only once the phase is stored.
         if plan.actions.is_empty() {
             plan = find_claim(cluster, &volume)?;
         }
@@ -121,12 +132,12 @@ fn set_phase(volume: &PersistentVolume, phase: &str) -> Plan {
 /// nothing else would report. If the modes agree, there is nothing to do here: the claim's own
 /// reconcile completes the binding.
 fn report_mode_mismatch(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Plan {
-    let mode = |mode: Option<&String>| mode.map_or("Filesystem", String::as_str).to_owned();
+    let or_default = |mode: Option<&String>| mode.map_or("Filesystem", String::as_str).to_owned();
     let volume_mode = volume
         .spec
         .as_ref()
         .and_then(|spec| spec.volume_mode.as_ref());
-    if mode(volume_mode) == mode(matching::claim_spec(claim).volume_mode.as_ref()) {
+    if or_default(volume_mode) == or_default(matching::claim_spec(claim).volume_mode.as_ref()) {
         return Plan::nothing();
     }
     let name = |name: &Option<String>| name.clone().unwrap_or_default();

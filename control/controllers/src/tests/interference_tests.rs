@@ -123,10 +123,13 @@ async fn a_cron_job_runs_although_an_old_job_cannot_be_deleted() {
 async fn undeletable_dependents_do_not_block_the_collection_of_others() {
     let owner = controlled_by("v1", "Secret");
     let shared = owner.replace('[', "[{apiVersion: v1, kind: Namespace, name: a, uid: a}, ");
-    // The owner `w` does not exist. ConfigMap `b` has a second owner and must remain, and `c` must
-    // be deleted. Each case has the number of undeletable ConfigMaps, and the prefix of the writes
-    // that are refused. The undeletable ConfigMaps are named `a0`, `a1` and so on, so `b` is the
-    // last one left.
+    // All ConfigMaps have the owner `w`, which does not exist:
+    //
+    // - `a0`, `a1` and so on cannot be deleted.
+    // - `b` has a second owner, so it must be kept, and only updated.
+    // - `c` must be deleted, although the writes before it are refused.
+    //
+    // Each case has the number of undeletable ConfigMaps, and the prefix of the refused writes.
     for (protected, refused) in [
         (1, "delete configmap a/a"),
         (450, "delete configmap a/a"),
@@ -138,6 +141,7 @@ async fn undeletable_dependents_do_not_block_the_collection_of_others() {
         objects.extend([map("b", &shared), map("c", &owner)]);
         let objects =
             objects_after_reconciles(&garbage::CONTROLLER, "a/w", refused, &objects).await;
+        // The names are sorted, so `b` is the last one only if `c` was deleted.
         assert_eq!(
             names(&objects, "ConfigMap").last(),
             Some(&"b"),

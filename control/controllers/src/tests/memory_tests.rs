@@ -17,9 +17,17 @@ use crate::testing::{cluster, decide_deferred, eventually};
 use crate::workload::replica_set;
 use crate::{CONTROLLERS, Controller, Outcomes, Settings};
 
+/// The cache of decoded objects and the number of turns are derived from this memory limit.
+const MEMORY_LIMIT: usize = 512 << 20;
+/// The number of volumes that makes a pod spec large. The decoded spec then takes 2 MiB.
+const MANY_VOLUMES: usize = 500;
+const NO_VOLUMES: usize = 0;
+const DEPENDENTS: usize = 24;
+
 thread_local! {
-    /// This thread's allocated bytes, and the peak of that number.
-    static BYTES: Cell<(isize, isize)> = const { Cell::new((0, 0)) };
+    /// The bytes that this thread has allocated and not freed.
+    static LIVE_BYTES: Cell<isize> = const { Cell::new(0) };
+    static PEAK_BYTES: Cell<isize> = const { Cell::new(0) };
 }
 
 struct CountingAllocator;
@@ -28,8 +36,17 @@ struct CountingAllocator;
 static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 fn count(bytes: isize) {
-    let (now, peak) = BYTES.get();
-    BYTES.set((now + bytes, peak.max(now + bytes)));
+    let live = LIVE_BYTES.get() + bytes;
+    LIVE_BYTES.set(live);
+    PEAK_BYTES.set(PEAK_BYTES.get().max(live));
+}
+
+/// Runs `work`, and returns the most memory that it had allocated at any one time, in MiB.
+fn peak_mib_of(work: impl FnOnce()) -> isize {
+    LIVE_BYTES.set(0);
+    PEAK_BYTES.set(0);
+    work();
+    PEAK_BYTES.get() >> 20
 }
 
 // SAFETY: both methods pass their arguments on to the system's allocator, and the counter never allocates.
@@ -47,25 +64,27 @@ unsafe impl GlobalAlloc for CountingAllocator {
     }
 }
 
-/// A pod spec with this many volumes. With 500 volumes, the decoded spec takes 2 MiB.
-fn pod_spec(volumes: usize) -> Value {
-    let volumes = Vec::from_iter((0..volumes).map(|at| json!({"name": format!("v{at}")})));
+fn pod_spec(volume_count: usize) -> Value {
+    let volumes =
+        Vec::from_iter((0..volume_count).map(|number| json!({"name": format!("v{number}")})));
     json!({"containers": [{"name": "c"}], "volumes": volumes})
 }
 
-fn template(volumes: usize) -> Value {
-    json!({"metadata": {"labels": {"app": "w"}}, "spec": pod_spec(volumes)})
+fn template(volume_count: usize) -> Value {
+    json!({"metadata": {"labels": {"app": "w"}}, "spec": pod_spec(volume_count)})
 }
 
-fn object(kind: &str, name: &str, volumes: usize) -> Value {
+/// Builds an object in the namespace `a`, whose pod spec has this many volumes.
+fn object(kind: &str, name: &str, volume_count: usize) -> Value {
     let selector = json!({"matchLabels": {"app": "w"}});
-    let workload = json!({"replicas": 1, "selector": selector, "template": template(volumes)});
+    let workload = json!({"replicas": 1, "selector": selector, "template": template(volume_count)});
     let (api_version, field, body) = match kind {
-        "Pod" => ("v1", "spec", pod_spec(volumes)),
+        "Pod" => ("v1", "spec", pod_spec(volume_count)),
+        // `data` is decoded as plain JSON, which is smaller, so it needs more volumes to be large.
         "ControllerRevision" => (
             "apps/v1",
             "data",
-            json!({"spec": {"template": template(6 * volumes)}}),
+            json!({"spec": {"template": template(6 * volume_count)}}),
         ),
         "CronJob" => (
             "batch/v1",
@@ -85,64 +104,87 @@ fn with_namespace(objects: impl IntoIterator<Item = Value>) -> Vec<String> {
     all.map(|object| object.to_string()).collect()
 }
 
-/// A reconcile must not keep the decoded form of all dependents in memory at once.
+/// How the dependents relate to their owner before the reconcile.
+enum Ownership {
+    Owned,
+    /// They have no owner yet, and the reconcile must adopt them.
+    Orphaned,
+}
+
+/// Returns an owner named `w`, preceded by its large dependents.
+fn owner_with_dependents(
+    owner_kind: &str,
+    dependent_kind: &str,
+    ownership: Ownership,
+) -> Vec<Value> {
+    let owner = object(owner_kind, "w", NO_VOLUMES);
+    let references = match ownership {
+        Ownership::Owned => {
+            json!([{"apiVersion": owner["apiVersion"], "kind": owner_kind, "name": "w", "uid": "w", "controller": true}])
+        }
+        Ownership::Orphaned => json!([]),
+    };
+    let mut objects = Vec::new();
+    for number in 0..DEPENDENTS {
+        let mut dependent = object(dependent_kind, &format!("w-{number}"), MANY_VOLUMES);
+        dependent["metadata"]["ownerReferences"] = references.clone();
+        objects.push(dependent);
+    }
+    objects.push(owner);
+    objects
+}
+
 #[tokio::test]
 async fn a_reconcile_does_not_keep_all_decoded_dependents_in_memory_at_once() {
-    // The size of the cache of decoded objects is derived from this memory limit.
-    memory::set_total(512 << 20);
-    // Each case has the owner's kind, the kind of its 24 large dependents, and whether they are
-    // already owned or must be adopted.
-    for (kind, dependent, is_owned) in [
-        ("Job", "Pod", true),
-        ("Job", "Pod", false),
-        ("ReplicaSet", "Pod", true),
-        ("StatefulSet", "Pod", true),
-        ("DaemonSet", "Pod", false),
-        ("DaemonSet", "ControllerRevision", true),
-        ("Deployment", "ReplicaSet", true),
-        ("CronJob", "Job", true),
+    memory::set_total(MEMORY_LIMIT);
+    for (owner_kind, dependent_kind, ownership) in [
+        ("Job", "Pod", Ownership::Owned),
+        ("Job", "Pod", Ownership::Orphaned),
+        ("ReplicaSet", "Pod", Ownership::Owned),
+        ("StatefulSet", "Pod", Ownership::Owned),
+        ("DaemonSet", "Pod", Ownership::Orphaned),
+        ("DaemonSet", "ControllerRevision", Ownership::Owned),
+        ("Deployment", "ReplicaSet", Ownership::Owned),
+        ("CronJob", "Job", Ownership::Owned),
     ] {
-        let owner = object(kind, "w", 0);
-        let reference = json!({"apiVersion": owner["apiVersion"], "kind": kind, "name": "w", "uid": "w", "controller": true});
-        let dependents = (0..24).map(|at| {
-            let mut dependent = object(dependent, &format!("w-{at}"), 500);
-            dependent["metadata"]["ownerReferences"] =
-                json!(Vec::from_iter(is_owned.then_some(&reference)));
-            dependent
-        });
-        let (store, _) = cluster(&with_namespace(dependents.chain([owner]))).await;
-        let is_named = |controller: &&Controller| controller.name.eq_ignore_ascii_case(kind);
+        let objects = owner_with_dependents(owner_kind, dependent_kind, ownership);
+        let (store, _) = cluster(&with_namespace(objects)).await;
+        let is_named = |controller: &&Controller| controller.name.eq_ignore_ascii_case(owner_kind);
         let controller = CONTROLLERS.iter().find(is_named).unwrap();
         let last_outcomes = Outcomes::default();
         let settings = Settings::default();
-        BYTES.set((0, 0));
+        let seconds_since_first_seen = 0;
         // Reconcile the owner once, without performing the planned writes.
-        decide_deferred(
-            0,
-            &last_outcomes,
-            controller,
-            &store.snapshot(),
-            "a/w",
-            &settings,
-        );
-        // The limit includes the cache of decoded objects, which may take 20 MiB.
-        let peak = BYTES.get().1 >> 20;
-        assert!(peak < 36, "{kind} with {dependent}: {peak} MiB");
+        let peak = peak_mib_of(|| {
+            decide_deferred(
+                seconds_since_first_seen,
+                &last_outcomes,
+                controller,
+                &store.snapshot(),
+                "a/w",
+                &settings,
+            );
+        });
+        // 24 decoded pod specs would take 48 MiB. The limit is below that, and includes the cache
+        // of decoded objects, which may take 20 MiB.
+        assert!(peak < 36, "{owner_kind} with {dependent_kind}: {peak} MiB");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_reconciles_of_large_objects_wait_for_a_permit() {
     static REPLICA_SETS: &[Controller] = &[replica_set::CONTROLLER];
-    memory::set_total(512 << 20);
-    let mut objects =
-        [("small", 0), ("large", 500)].map(|(name, volumes)| object("ReplicaSet", name, volumes));
-    objects[1]["spec"]["replicas"] = 3.into();
-    let (store, executor) = cluster(&with_namespace(objects)).await;
+    memory::set_total(MEMORY_LIMIT);
+    // The small set wants one pod, and the large set three.
+    let small = object("ReplicaSet", "small", NO_VOLUMES);
+    let mut large = object("ReplicaSet", "large", MANY_VOLUMES);
+    large["spec"]["replicas"] = 3.into();
+    let (store, executor) = cluster(&with_namespace([small, large])).await;
     let epoch = store.leadership().borrow().unwrap();
     let pods = |snapshot: &Snapshot| snapshot.all::<Pod>(None).count();
     // With this memory limit there is only one turn, and the test holds it.
-    let turn = memory::large_object_turn("test", "b").await;
+    let (component, other_namespace) = ("test", "b");
+    let turn = memory::large_object_turn(component, other_namespace).await;
     let scenario = async {
         eventually(&store, "the small set has its pod", |snapshot| {
             pods(snapshot) == 1
@@ -152,7 +194,7 @@ async fn only_reconciles_of_large_objects_wait_for_a_permit() {
         assert_eq!(pods(&store.snapshot()), 1);
         drop(turn);
         eventually(&store, "the large set has its pods", |snapshot| {
-            pods(snapshot) == 4
+            pods(snapshot) == 1 + 3
         })
         .await;
     };

@@ -21,11 +21,18 @@ async fn an_object_is_collected_only_if_all_its_owners_are_known_to_be_absent() 
             let owners: Vec<(usize, bool)> = (0..random.random_range(0..3))
                 .map(|_| (random.random_range(0..2 * OBJECTS), random.random_bool(0.8)))
                 .collect();
+            // An owner of an unknown kind might exist, so it keeps the object alive.
             if !owners.is_empty() && owners.iter().all(|(uid, known)| *uid >= OBJECTS && *known) {
                 expected.push(number);
             }
-            let owners: Vec<_> = owners.iter().map(|(uid, known)| { let kind = if *known { "ConfigMap" } else { "Unknown" }; json!({"apiVersion": "v1", "kind": kind, "name": uid.to_string(), "uid": uid.to_string()}) }).collect();
-            let metadata = json!({"namespace": "a", "name": number.to_string(), "uid": number.to_string(), "ownerReferences": owners});
+            let references: Vec<_> = owners
+                .iter()
+                .map(|(uid, known)| {
+                    let kind = if *known { "ConfigMap" } else { "Unknown" };
+                    json!({"apiVersion": "v1", "kind": kind, "name": uid.to_string(), "uid": uid.to_string()})
+                })
+                .collect();
+            let metadata = json!({"namespace": "a", "name": number.to_string(), "uid": number.to_string(), "ownerReferences": references});
             objects.push(
                 json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata}).to_string(),
             );
@@ -53,6 +60,7 @@ async fn an_object_is_collected_only_if_all_its_owners_are_known_to_be_absent() 
 
 #[tokio::test]
 async fn a_pod_is_evicted_when_its_toleration_expires_regardless_of_stored_timestamps() {
+    // The stored timestamps are long ago, recent, or in the future.
     let times = [
         "2001-01-01T00:00:00Z",
         "2025-12-31T23:01:00Z",

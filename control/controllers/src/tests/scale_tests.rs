@@ -2,11 +2,11 @@
 //! grow with the number of unrelated objects, and a controller misses no change. `rule_tests` and
 //! `staleness_tests` check further rules.
 //!
+//! Work is measured in *visits*, the number of stored objects and index entries that are read.
+//!
 //! A *wake* is a controller's event handler, which maps a changed object to the keys to reconcile.
-//! A *plan* is the list of writes that a reconcile returns. To *settle* is to reconcile until no
-//! key is queued. Work is measured in *visits*, the number of stored objects and index entries that
-//! are read. `Harness::plans_without_a_wake` finds missed changes: it reconciles the keys that are
-//! not queued, and returns the plans that have writes.
+//! If reconciling a key that is not queued would write something, a wake has missed a change.
+//! `Harness::plans_without_a_wake` returns such writes.
 //!
 //! A new controller needs objects in `scale_tests/*.yaml` that give it work to do.
 //! `every_controller_is_exercised` fails until those objects are added.
@@ -59,7 +59,7 @@ fn application(number: usize) -> Vec<Value> {
     parse(&named.replace("NUM", &number.to_string()))
 }
 
-/// A settled cluster with these applications.
+/// A cluster with these applications. It has *settled*, which means that no key is queued.
 async fn cluster(numbers: impl IntoIterator<Item = usize>) -> Harness {
     let mut harness = Harness::new().await;
     for object in parse(SHARED)
@@ -72,14 +72,15 @@ async fn cluster(numbers: impl IntoIterator<Item = usize>) -> Harness {
     harness
 }
 
-/// The most visits that each controller makes in one wake or reconcile while application 50 is
+/// The most visits that each controller makes in one wake or reconcile while one application is
 /// created, changed and deleted. The cluster also has `others` applications whose names sort before
-/// application 50, and as many that sort after it.
+/// that application, and as many that sort after it.
 async fn peak_visits(others: usize) -> BTreeMap<&'static str, u64> {
-    let mut harness =
-        cluster((1..=others).flat_map(|distance| [50 - distance, 50 + distance])).await;
+    const MEASURED: usize = 50;
+    let unrelated = (1..=others).flat_map(|distance| [MEASURED - distance, MEASURED + distance]);
+    let mut harness = cluster(unrelated).await;
     harness.peak_visits.clear();
-    let objects = application(50);
+    let objects = application(MEASURED);
     for object in &objects {
         harness.put(object).await;
     }
@@ -108,13 +109,14 @@ async fn work_does_not_grow_with_unrelated_objects() {
     // A controller that lists all objects of a kind makes at least 2 * (MANY - 1) more visits in
     // the larger cluster. A smaller difference is tolerated, because generated names change the
     // order of lookups.
-    let grown: Vec<String> = many
-        .iter()
-        .filter(|(name, _)| !MAY_GROW.iter().any(|(exempt, _)| exempt == *name))
-        .map(|(name, visits)| (name, few.get(name).copied().unwrap_or(0), visits))
-        .filter(|(_, before, after)| **after >= before + MANY as u64)
-        .map(|(name, before, after)| format!("{name}: {before} -> {after}"))
-        .collect();
+    let mut grown = Vec::new();
+    for (name, after) in many {
+        let before = few.get(name).copied().unwrap_or(0);
+        let is_exempt = MAY_GROW.iter().any(|(exempt, _)| *exempt == name);
+        if !is_exempt && after >= before + MANY as u64 {
+            grown.push(format!("{name}: {before} -> {after}"));
+        }
+    }
     assert!(
         grown.is_empty(),
         "these controllers scan; give them an index:\n{}",
@@ -292,12 +294,14 @@ async fn an_object_with_a_missing_owner_is_deleted_once_the_crd_of_that_owner_ex
          {apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition, metadata: {name: xs.late.example}, \
           spec: {group: late.example, scope: Namespaced, names: {plural: xs, singular: x, kind: X, listKind: XList}, versions: [{name: v1, served: true, storage: true}]}}",
     );
-    for (object, remains) in objects.iter().zip([true, false]) {
-        harness.put(object).await;
-        harness.settle().await;
-        let dependent = harness.stored(&testing::key_of(&objects[0]));
-        assert_eq!(dependent.is_some(), remains);
-    }
+    let (dependent, crd) = (&objects[0], &objects[1]);
+    harness.put(dependent).await;
+    harness.settle().await;
+    assert!(harness.stored(&testing::key_of(dependent)).is_some());
+
+    harness.put(crd).await;
+    harness.settle().await;
+    assert!(harness.stored(&testing::key_of(dependent)).is_none());
 }
 
 /// Checks that no controller misses a random change. After the cluster has settled, reconciling a

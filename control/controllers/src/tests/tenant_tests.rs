@@ -88,7 +88,9 @@ async fn huge_counts_make_small_plans_of_deferred_creates() {
         ("daemonset", "DaemonSet", json!({})),
     ] {
         let mut objects = vec![workload(kind, "a", spec)];
-        objects.extend(nodes.iter().filter(|_| kind == "DaemonSet").cloned());
+        if kind == "DaemonSet" {
+            objects.extend(nodes.iter().cloned());
+        }
         let (store, executor) = cluster(&with_namespaces(&objects)).await;
         // Reconcile `a/w` at second 0, without outcomes of an earlier reconcile.
         let plan = || {

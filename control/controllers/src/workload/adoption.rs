@@ -127,20 +127,18 @@ pub fn claim_with_finalizer<K: Outlined, O: Kind>(
         let metadata = object.metadata();
         let matches = selector.matches(metadata.labels.as_ref().unwrap_or(&Default::default()));
         match controller_of(metadata) {
+            // The object has another controller.
             Some(controller) if controller.uid != uid => {}
+            // Keep an object that `owner` controls and still selects.
             Some(_) if matches => claimed.owned.push(object),
+            // Release an object that `owner` controls and no longer selects.
             Some(_) if owner_is_active => {
                 let uid = uid.to_owned();
                 claimed.actions.push(object.update(move |released| {
-                    let metadata = released.metadata_mut();
-                    if let Some(owners) = &mut metadata.owner_references {
-                        owners.retain(|owner| owner.uid != uid);
-                    }
-                    if let Some(finalizers) = &mut metadata.finalizers {
-                        finalizers.retain(|name| Some(name.as_str()) != finalizer);
-                    }
+                    release(released.metadata_mut(), &uid, finalizer);
                 }));
             }
+            // Adopt an orphan that `owner` selects.
             None if matches
                 && owner_is_active
                 && metadata.deletion_timestamp.is_none()
@@ -148,20 +146,34 @@ pub fn claim_with_finalizer<K: Outlined, O: Kind>(
             {
                 let reference = reference.clone();
                 claimed.actions.push(object.update(move |adopted| {
-                    let metadata = adopted.metadata_mut();
-                    let owners = metadata.owner_references.get_or_insert_default();
-                    owners.retain(|owner| owner.uid != reference.uid);
-                    owners.push(reference.clone());
-                    if let Some(finalizer) = finalizer {
-                        let finalizers = metadata.finalizers.get_or_insert_default();
-                        if !finalizers.iter().any(|name| name == finalizer) {
-                            finalizers.push(finalizer.to_owned());
-                        }
-                    }
+                    adopt(adopted.metadata_mut(), &reference, finalizer);
                 }));
             }
+            // Other orphans are ignored, and a terminating owner adopts and releases nothing.
             _ => {}
         }
     }
     claimed
+}
+
+fn release(metadata: &mut ObjectMeta, owner_uid: &str, finalizer: Option<&str>) {
+    if let Some(owners) = &mut metadata.owner_references {
+        owners.retain(|owner| owner.uid != owner_uid);
+    }
+    if let Some(finalizers) = &mut metadata.finalizers {
+        finalizers.retain(|name| Some(name.as_str()) != finalizer);
+    }
+}
+
+fn adopt(metadata: &mut ObjectMeta, reference: &OwnerReference, finalizer: Option<&str>) {
+    let owners = metadata.owner_references.get_or_insert_default();
+    // The object may already refer to the same owner, without `controller: true`.
+    owners.retain(|owner| owner.uid != reference.uid);
+    owners.push(reference.clone());
+    if let Some(finalizer) = finalizer {
+        let finalizers = metadata.finalizers.get_or_insert_default();
+        if !finalizers.iter().any(|name| name == finalizer) {
+            finalizers.push(finalizer.to_owned());
+        }
+    }
 }

@@ -1,4 +1,5 @@
-//! Limits how often a workload replaces pods that keep failing, as on a node that evicts or rejects each new one.
+//! Limits how often a workload replaces pods that keep failing, as on a node that evicts or rejects
+//! each new one.
 //!
 //! The first replacement is immediate. The delays between further replacements are 1 s, 2 s, 4 s
 //! and so on. Upstream does this only for DaemonSets (`failedPodsBackoff`).
@@ -31,7 +32,7 @@ pub const DAEMONS: Backoff = Backoff {
 };
 
 impl Backoff {
-    /// Returns the time before which replacements are forgotten.
+    /// Returns the time before which replacements no longer count: twice the longest delay ago.
     pub fn forgotten_before(self, now: Timestamp) -> Timestamp {
         time::after(now, -2 * self.longest_seconds)
     }
@@ -47,24 +48,28 @@ impl Backoff {
         counters
     }
 
-    /// Returns whether a pod may be replaced now. If so, counts the attempt under `key`. Otherwise, requeues at the end
-    /// of the back-off.
+    /// Returns whether a pod may be replaced now. If so, counts the attempt under `key`. Otherwise,
+    /// requeues at the end of the back-off.
     pub fn try_replace(self, plan: &mut Plan, key: &str, now: Timestamp) -> bool {
-        let mut times = 1;
-        if let Some(attempts) = plan.counters.get(key).copied() {
-            let longest = Duration::from_secs(self.longest_seconds.unsigned_abs());
-            let delay =
-                caravel_host::Backoff::new(Duration::from_secs(1), longest).delay(attempts.times);
-            let due = time::after(attempts.last, delay.as_secs().cast_signed());
+        let earlier = plan.counters.get(key).copied();
+        if let Some(attempts) = earlier {
+            let due = self.next_attempt_at(attempts);
             if due > now {
                 plan.again(due);
                 return false;
             }
-            times = attempts.times.saturating_add(1);
         }
+        let times = earlier.map_or(1, |attempts| attempts.times.saturating_add(1));
         plan.counters
             .insert(key.to_owned(), Attempts { times, last: now });
         true
+    }
+
+    fn next_attempt_at(self, attempts: Attempts) -> Timestamp {
+        let shortest = Duration::from_secs(1);
+        let longest = Duration::from_secs(self.longest_seconds.unsigned_abs());
+        let delay = caravel_host::Backoff::new(shortest, longest).delay(attempts.times);
+        time::after(attempts.last, delay.as_secs().cast_signed())
     }
 }
 
@@ -89,30 +94,58 @@ mod tests {
 
     #[tokio::test]
     async fn the_back_off_applies_only_if_the_last_replacement_has_failed() {
+        struct Case {
+            name: &'static str,
+            seconds_since_replacement: i64,
+            failed_pod_age: i64,
+            is_terminating: bool,
+            backs_off: bool,
+        }
         // The ReplicaSet wants two pods and has only a failed one. There have been five
-        // replacements. Each case has a description, the seconds since the last replacement, the
-        // failed pod's age in seconds, more metadata for that pod, and the expected number of new
-        // pods.
-        for (case, replaced, age, metadata, created) in [
-            ("the last replacement has failed too", 10, 10, "", 1),
-            ("the back-off has expired", 16, 16, "", 2),
-            (
-                "the failed pod is older than the last replacement",
-                10,
-                11,
-                "",
-                2,
-            ),
-            (
-                "the failed pod is terminating",
-                10,
-                10,
-                "deletionTimestamp: '2026-01-01T00:00:59Z',",
-                2,
-            ),
-            ("the clock was set back", -900, -900, "", 2),
-        ] {
-            let created_at = time::after(now(), -age);
+        // replacements, so the back-off is 16 seconds.
+        let failed_again = Case {
+            name: "the last replacement has failed too",
+            seconds_since_replacement: 10,
+            failed_pod_age: 10,
+            is_terminating: false,
+            backs_off: true,
+        };
+        let cases = [
+            Case {
+                name: "the back-off has expired",
+                seconds_since_replacement: 16,
+                failed_pod_age: 16,
+                backs_off: false,
+                ..failed_again
+            },
+            Case {
+                name: "the failed pod is older than the last replacement",
+                failed_pod_age: 11,
+                backs_off: false,
+                ..failed_again
+            },
+            Case {
+                name: "the failed pod is terminating",
+                is_terminating: true,
+                backs_off: false,
+                ..failed_again
+            },
+            Case {
+                name: "the clock was set back",
+                seconds_since_replacement: -900,
+                failed_pod_age: -900,
+                backs_off: false,
+                ..failed_again
+            },
+            failed_again,
+        ];
+        for case in cases {
+            let created_at = time::after(now(), -case.failed_pod_age);
+            let metadata = if case.is_terminating {
+                "deletionTimestamp: '2026-01-01T00:00:59Z',"
+            } else {
+                ""
+            };
             let objects = [
                 "{apiVersion: v1, kind: Namespace, metadata: {name: a}}",
                 "{apiVersion: apps/v1, kind: ReplicaSet, metadata: {name: s, namespace: a, uid: s}, spec: {replicas: 2, selector: {matchLabels: {a: b}}}}",
@@ -125,20 +158,23 @@ mod tests {
                 "pods".into(),
                 Attempts {
                     times: 5,
-                    last: time::after(now(), -replaced),
+                    last: time::after(now(), -case.seconds_since_replacement),
                 },
             );
+            let seconds_since_first_seen = 0;
             let plan = decide_deferred(
-                0,
+                seconds_since_first_seen,
                 &last,
                 &replica_set::CONTROLLER,
                 &store.snapshot(),
                 "a/s",
                 &Settings::default(),
             );
-            // One action writes the status.
-            assert_eq!(plan.actions.len(), created + 1, "{case}");
-            assert_eq!(plan.again_at.is_some(), created < 2, "{case}");
+            // The back-off delays only the failed pod's replacement, not the other missing pod.
+            let creates = if case.backs_off { 1 } else { 2 };
+            let status_writes = 1;
+            assert_eq!(plan.actions.len(), creates + status_writes, "{}", case.name);
+            assert_eq!(plan.again_at.is_some(), case.backs_off, "{}", case.name);
         }
     }
 }

@@ -6,6 +6,13 @@
 //! written as its name and some *words*. A word is a macro for a set of fields, defined by a line
 //! such as `phase := {status: {phase: $1}}` and used as `phase=Failed`. `case_tests/common.txt` has
 //! the details.
+//!
+//! This row expects a StatefulSet with ready pods 1 and 3 to create pod 0. Its last column is
+//! empty:
+//!
+//! ```text
+//! gaps are filled in order | w replicas=4; w-1,w-3 new | +w-0 |
+//! ```
 
 use std::collections::BTreeMap;
 
@@ -32,19 +39,26 @@ impl Vocabulary<'_> {
         let (words, yaml) = text.split_at(text.find('{').unwrap_or(text.len()));
         let mut fields = json!({});
         for word in words.split_whitespace() {
-            let mut parts = word.split(['=', '/']);
-            let definition = self.0.get(parts.next().unwrap());
-            // `$0` is the object's name, and `$1` and above are the word's arguments.
-            let mut definition = definition.expect(word).replace("$0", name);
-            for (number, argument) in (1..).zip(parts) {
-                definition = definition.replace(&format!("${number}"), argument);
-            }
+            let definition = self.expand(name, word);
             merge(&mut fields, self.fields(name, &definition));
         }
-        for json in caravel_yaml::documents_to_json(yaml.as_bytes(), &|_| true).expect(yaml) {
+        let documents = caravel_yaml::documents_to_json(yaml.as_bytes(), &|_| true);
+        for json in documents.expect(yaml) {
             merge(&mut fields, serde_json::from_slice(&json).unwrap());
         }
         fields
+    }
+
+    /// Returns the definition of a word such as `a=b/c`, with `$0` replaced by the object's `name`,
+    /// `$1` by `b`, and `$2` by `c`.
+    fn expand(&self, name: &str, word: &str) -> String {
+        let mut parts = word.split(['=', '/']);
+        let keyword = parts.next().unwrap();
+        let mut definition = self.0.get(keyword).expect(word).replace("$0", name);
+        for (index, argument) in parts.enumerate() {
+            definition = definition.replace(&format!("${}", index + 1), argument);
+        }
+        definition
     }
 }
 
@@ -84,20 +98,23 @@ fn clauses(column: &str) -> impl Iterator<Item = (&str, &str)> {
 }
 
 /// Replaces a random or hashed name by one that a table can predict. A pod is named after its node,
-/// its index, or its number in the count `pods`. A ReplicaSet or ControllerRevision is named
-/// `w-new`.
-fn renamed(action: Action, pods: &mut usize) -> Action {
+/// its Job index, or else the order of its creation (`w-p1`). A ReplicaSet or ControllerRevision is
+/// named `w-new`.
+fn renamed(action: Action, created_pods: &mut usize) -> Action {
     let mut action = action.built();
     match &mut action {
         Action::Isolated(group) => {
-            *group = group.drain(..).map(|one| renamed(one, pods)).collect();
+            *group = group
+                .drain(..)
+                .map(|one| renamed(one, created_pods))
+                .collect();
         }
         Action::Create { object, .. } if object.name().is_none() => {
             let pod = serde_json::from_value(object.to_value()).unwrap();
             let node = daemon_set::nodes::target(&pod).map(str::to_owned);
             let index = job::member::index(&pod).map(|index| index.to_string());
-            *pods += 1;
-            let suffix = node.or(index).unwrap_or_else(|| format!("p{pods}"));
+            *created_pods += 1;
+            let suffix = node.or(index).unwrap_or_else(|| format!("p{created_pods}"));
             object.set_name(format!("w-{suffix}"));
         }
         Action::Create { object, .. } if object.to_value()["apiVersion"] == "apps/v1" => {
@@ -111,30 +128,30 @@ fn renamed(action: Action, pods: &mut usize) -> Action {
 /// Reconciles until nothing changes. Returns the creations and deletions, and the resulting objects
 /// by name.
 ///
-/// Two names stand for pseudo-objects, which are not in the store. In the input, `admission` names
-/// the writes to refuse. In the output, `controller` holds the Events and the seconds until the
-/// requeue.
+/// Two names stand for pseudo-objects, which are not in the store. In the input, `admission` has
+/// the prefix of the writes to refuse, such as `create pod`. In the output, `controller` holds the
+/// Events and the seconds until the requeue.
 async fn settle(
     controller: &Controller,
     mut objects: BTreeMap<&str, Value>,
 ) -> (String, BTreeMap<String, Value>) {
     let admission = objects.remove("admission").unwrap_or_default();
-    let refused = admission["refuses"].as_str().unwrap_or("nothing");
+    let refused_prefix = admission["refuses"].as_str().unwrap_or("nothing");
     let (store, executor) = cluster(&Vec::from_iter(objects.values().map(Value::to_string))).await;
-    *executor.refuse.lock() = Some((refused.to_owned(), ApiError::bad_request("denied")));
-    let (events, mut records) = mpsc::channel(1000);
+    *executor.refuse.lock() = Some((refused_prefix.to_owned(), ApiError::bad_request("denied")));
+    let (event_sender, mut event_receiver) = mpsc::channel(1000);
     let execution = Execution {
         executor: &*executor,
         epoch: store.leadership().borrow().unwrap(),
         identity: "test",
-        events: &events,
+        events: &event_sender,
     };
-    let mut last = Outcomes::default();
-    let mut pods = 0;
+    let mut last_outcomes = Outcomes::default();
+    let mut created_pods = 0;
     for _ in 0..MAX_RECONCILES {
         let snapshot = store.snapshot();
         let context = ReconcileContext {
-            last: &last,
+            last: &last_outcomes,
             now: now(),
             settings: &Settings::default(),
             leader_since: now(),
@@ -142,14 +159,18 @@ async fn settle(
         };
         let plan = (controller.reconcile)(&snapshot.clone().into(), &name("a/w"), &context);
         let plan = plan.unwrap();
-        let actions = plan.actions.into_iter().map(|one| renamed(one, &mut pods));
+        let actions = plan
+            .actions
+            .into_iter()
+            .map(|one| renamed(one, &mut created_pods));
         let mut outcomes = execution.plan(actions.collect(), None).await.outcomes;
         // Pass the controller's retry counters on to the next reconcile.
         outcomes.counters = plan.counters;
-        if store.snapshot().revision() != snapshot.revision()
-            || outcomes.refused.len() != last.refused.len()
-        {
-            last = outcomes;
+        let has_written = store.snapshot().revision() != snapshot.revision();
+        // The controller may react to a refusal, so that counts as a change too.
+        let refusals_changed = outcomes.refused.len() != last_outcomes.refused.len();
+        if has_written || refusals_changed {
+            last_outcomes = outcomes;
             continue;
         }
         let mut stored = BTreeMap::new();
@@ -157,18 +178,20 @@ async fn settle(
             let object = serde_json::from_slice(&entry.json).unwrap();
             stored.insert(entry.meta.name.clone(), object);
         }
-        let events = std::iter::from_fn(|| records.try_recv().ok())
+        let events = std::iter::from_fn(|| event_receiver.try_recv().ok())
             .map(|record| json!({"reason": record.reason, "message": record.message}));
         let timer = plan.again_at.map(|at| at.as_second() - now().as_second());
         let report = json!({"timer": timer, "events": Vec::from_iter(events)});
         stored.insert("controller".to_owned(), report);
-        return (changes(&executor.log.lock(), refused), stored);
+        return (changes(&executor.log.lock(), refused_prefix), stored);
     }
     ("endless writes".to_owned(), BTreeMap::new())
 }
 
-fn changes(log: &[String], refused: &str) -> String {
-    let accepted = log.iter().filter(|line| !line.starts_with(refused));
+/// Reduces the log of writes to the accepted creations and deletions. For example, the line `create
+/// pod a/w-0` becomes `+w-0`.
+fn changes(log: &[String], refused_prefix: &str) -> String {
+    let accepted = log.iter().filter(|line| !line.starts_with(refused_prefix));
     let changes = accepted.filter_map(|line| {
         let (_, name) = line.split_once('/')?;
         match line.split_once(' ')?.0 {
@@ -180,6 +203,8 @@ fn changes(log: &[String], refused: &str) -> String {
     Vec::from_iter(changes).join(" ")
 }
 
+/// Runs each row of `table`: builds the row's objects from their words, reconciles them with
+/// [`settle`], and compares the changes and the resulting objects with the row's last two columns.
 async fn run(controller: &Controller, table: &str) {
     let mut vocabulary = Vocabulary(BTreeMap::new());
     let mut failures = Vec::new();
@@ -190,7 +215,7 @@ async fn run(controller: &Controller, table: &str) {
             continue;
         }
         let columns = Vec::from_iter(line.split('|').map(str::trim));
-        let [case, given, expected_changes, expected] = columns[..] else {
+        let [case, given, expected_changes, expected_objects] = columns[..] else {
             panic!("not four columns: {line}");
         };
         let mut objects = BTreeMap::new();
@@ -204,12 +229,14 @@ async fn run(controller: &Controller, table: &str) {
             failures.push(format!("{case}: {changes:?}, not {expected_changes:?}"));
             continue;
         }
-        for (name, words) in clauses(expected) {
+        for (name, words) in clauses(expected_objects) {
             let object = stored.get(name).expect(line);
             for word in words.split_whitespace() {
                 // With a leading `!`, the object must not have the word's fields.
                 let fields = vocabulary.fields(name, word.trim_start_matches('!'));
-                if contains(object, &fields) == word.starts_with('!') {
+                let must_have_fields = !word.starts_with('!');
+                let has_fields = contains(object, &fields);
+                if has_fields != must_have_fields {
                     failures.push(format!("{case}: {name} is not {word}: {object}"));
                 }
             }

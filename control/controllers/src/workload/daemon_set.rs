@@ -113,6 +113,13 @@ impl PodChanges<'_> {
     }
 }
 
+/// Reconciles one DaemonSet:
+///
+/// 1. Adopt and release pods, and record the template as a ControllerRevision. If either needs a
+///    write, the later steps are left to the next reconcile.
+/// 2. Decide which pods are missing, surplus or terminated (`manage::decide`).
+/// 3. If there are none, replace pods of old templates (`rollout::decide`).
+/// 4. Delete old revisions, and update the status.
 fn reconcile(
     cluster: &Cluster,
     key: &ObjectName,
@@ -129,6 +136,7 @@ fn reconcile(
     // they are the whole plan.
     let (owned_pods, others) = LazyPod::all(cluster, (&set.metadata).into(), &selector);
     let candidates = outlines::<Pod, _>(others.into_iter().map(|pod| pod.entry));
+    // A DaemonSet has no condition for its pods beyond the selector.
     let claimed = adoption::claim(candidates, &*set, &selector, |_| true);
     if !claimed.actions.is_empty() {
         return Ok(Plan::of(claimed.actions));
@@ -235,20 +243,16 @@ fn group_by_node<'a>(
 }
 
 fn add_pod_actions(state: &DaemonSetWithPods<'_>, changes: PodChanges<'_>, plan: &mut Plan) {
-    let write_events =
-        |on_success: (&'static str, &str), on_failure: (&'static str, &str)| WriteEvents {
-            about: reference(state.set),
-            on_success: (on_success.0, on_success.1.to_owned()),
-            on_failure: (on_failure.0, on_failure.1.to_owned()),
-        };
-    let created = write_events(
-        ("SuccessfulCreate", "Created pod: {name}"),
-        ("FailedCreate", "Error creating: {error}"),
-    );
-    let deleted = write_events(
-        ("SuccessfulDelete", "Deleted pod: {name}"),
-        ("FailedDelete", "Error deleting: {error}"),
-    );
+    let created = WriteEvents {
+        about: reference(state.set),
+        on_success: ("SuccessfulCreate", "Created pod: {name}".to_owned()),
+        on_failure: ("FailedCreate", "Error creating: {error}".to_owned()),
+    };
+    let deleted = WriteEvents {
+        about: reference(state.set),
+        on_success: ("SuccessfulDelete", "Deleted pod: {name}".to_owned()),
+        on_failure: ("FailedDelete", "Error deleting: {error}".to_owned()),
+    };
     let shared = Arc::new((state.set.clone(), state.hash.clone(), created));
     let create = changes.create.into_iter().take(BURST).map(|node| {
         let shared = shared.clone();

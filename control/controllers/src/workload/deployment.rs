@@ -48,6 +48,102 @@ pub const CONTROLLER: Controller = Controller {
 
 const IDENTITY: &str = "deployment-controller";
 
+/// Reconciles one Deployment. It stops at the first of these steps that has work to do:
+///
+/// 1. Adopt and release ReplicaSets.
+/// 2. For a terminating Deployment, only update the status.
+/// 3. Record a pause or a resumption in the Progressing condition.
+/// 4. Update the revision annotations (`Rollout::sync_revision`).
+/// 5. If the Deployment is paused or `spec.replicas` has changed, only scale the ReplicaSets.
+/// 6. Take one step of the rollout, which may create the new ReplicaSet (`Rollout::create_new`).
+fn reconcile(
+    cluster: &Cluster,
+    key: &ObjectName,
+    context: &ReconcileContext<'_>,
+) -> Result<Plan, Undecodable> {
+    let Some(deployment) = cluster.get::<Deployment>(key)? else {
+        return Ok(Plan::nothing());
+    };
+    let selector = deployment.selector();
+    let candidates = adoption::candidates::<ReplicaSet, _>(cluster, &*deployment, &selector);
+    let claimed = adoption::claim(candidates, &*deployment, &selector, |_| true);
+    if !claimed.actions.is_empty() {
+        return Ok(Plan::of(claimed.actions));
+    }
+    let mut rollout = Rollout::new(&deployment, &claimed.owned);
+    if deployment.metadata.deletion_timestamp.is_some() {
+        return Ok(progress::sync_status(&mut rollout, context));
+    }
+    if progress::record_pause(&mut rollout, context) {
+        return Ok(progress::write(&rollout));
+    }
+    let paused = deployment.spec.paused == Some(true);
+    if let Some(plan_before_rollout) = rollout.sync_revision() {
+        return Ok(plan_before_rollout);
+    }
+    progress::record_found_set(&mut rollout, context);
+    if paused || is_scaling(&rollout) {
+        return Ok(scale_only(rollout, paused, context));
+    }
+    Ok(step_rollout(rollout, cluster, context))
+}
+
+/// Resizes the ReplicaSets for `spec.replicas`, without advancing the rollout.
+fn scale_only(mut rollout: Rollout<'_>, paused: bool, context: &ReconcileContext<'_>) -> Plan {
+    scaling::scale(&mut rollout);
+    let mut plan = Plan::nothing();
+    if paused {
+        clean_up(&rollout, &mut plan);
+    }
+    rollout.move_changes_to(&mut plan);
+    plan.actions
+        .extend(progress::sync_status(&mut rollout, context).actions);
+    plan
+}
+
+fn step_rollout(
+    mut rollout: Rollout<'_>,
+    cluster: &Cluster,
+    context: &ReconcileContext<'_>,
+) -> Plan {
+    let deployment = rollout.deployment;
+    // Take one step of the rolling update, or else of Recreate. The `scaling` functions return
+    // whether they scaled a ReplicaSet.
+    let has_scaled_or_waits = if scaling::is_rolling(deployment) {
+        if rollout.new.is_none() {
+            return rollout.create_new(cluster, context);
+        }
+        scaling::roll(&mut rollout)
+    } else if let Some(pod) = unstoppable_pod(cluster, &rollout) {
+        // Recreate is postponed, and the old pods keep running.
+        progress::record_unreachable_node(&mut rollout, &pod.meta, context);
+        true
+    } else if scaling::stop_old(&mut rollout) || old_pods_run(cluster, &rollout) {
+        // Recreate has scaled the old ReplicaSets to zero, and waits for their pods to stop.
+        true
+    } else {
+        // No old pod is left, so Recreate starts the new ones.
+        if rollout.new.is_none() {
+            return rollout.create_new(cluster, context);
+        }
+        scaling::scale_new(&mut rollout)
+    };
+    let mut plan = Plan::nothing();
+    if !has_scaled_or_waits && progress::is_complete(deployment, &rollout.status) {
+        clean_up(&rollout, &mut plan);
+    }
+    rollout.move_changes_to(&mut plan);
+    let refusal = context.last.refusal_of::<ReplicaSet>(Verb::Update);
+    if refusal.is_some_and(|error| !error.is_conflict()) {
+        // The previous update of a ReplicaSet failed, and may fail again. The updates are isolated
+        // so that the status is still written, and can report an exceeded progress deadline.
+        let updates = std::mem::take(&mut plan.actions);
+        plan.isolate(updates);
+    }
+    progress::sync_rollout_status(&mut rollout, context, &mut plan);
+    plan
+}
+
 /// Enqueues the Deployment of a pod that terminated or was deleted, because Recreate waits for the
 /// last old pod.
 fn of_terminated_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
@@ -122,13 +218,10 @@ impl<'a> Rollout<'a> {
         // Only the ReplicaSets with the current template have a rank. If there are several, the one
         // with the lowest rank is the new ReplicaSet.
         let ranked = sets.iter().enumerate().filter_map(|(at, set)| {
-            Some((
-                history::rank(&set.whole(), deployment)?,
-                &set.metadata.name,
-                at,
-            ))
+            let rank = history::rank(&set.whole(), deployment)?;
+            Some((rank, &set.metadata.name, at))
         });
-        let new = ranked.min().map(|(_, _, at)| at);
+        let new = ranked.min().map(|(_rank, _name, at)| at);
         let set = |(at, stored): (usize, &Outline<ReplicaSet>)| Set {
             object: if new == Some(at) {
                 Arc::unwrap_or_clone(stored.whole())
@@ -180,7 +273,10 @@ impl<'a> Rollout<'a> {
 
     /// Scales the ReplicaSet at this index to `target`, and returns whether its size changed.
     pub fn scale(&mut self, at: usize, target: i32) -> bool {
-        scaling::replicas(&self.sets[at].object) != target && self.rescale(at, target)
+        if scaling::replicas(&self.sets[at].object) == target {
+            return false;
+        }
+        self.rescale(at, target)
     }
 
     /// Like [`Rollout::scale`], but updates the desired and maximum replica annotations even if the
@@ -212,14 +308,13 @@ impl<'a> Rollout<'a> {
     }
 
     /// Adds the updates of the changed ReplicaSets, and their Events, to the plan.
-    fn into_plan(mut self, plan: &mut Plan) -> Self {
+    fn move_changes_to(&mut self, plan: &mut Plan) {
         for set in &mut self.sets {
             if std::mem::take(&mut set.changed) {
                 plan.push(set.update());
             }
         }
         plan.actions.extend(self.events.drain(..).map(Action::Emit));
-        self
     }
 
     /// Updates the new ReplicaSet's annotations and `minReadySeconds`, and the Deployment's
@@ -255,7 +350,11 @@ impl<'a> Rollout<'a> {
             // ordinary update of a Deployment's annotations would increment its generation.
             plan.push(Action::update_status(&deployment));
         }
-        Some(plan).filter(|plan| !plan.actions.is_empty())
+        if plan.actions.is_empty() {
+            None
+        } else {
+            Some(plan)
+        }
     }
 
     /// Plans the creation of a ReplicaSet for the current template. Upstream: `getNewReplicaSet`.
@@ -263,7 +362,12 @@ impl<'a> Rollout<'a> {
         if !is_active(cluster, self.deployment.metadata.namespace()) {
             return Plan::nothing();
         }
-        let replicas = scaling::new_set_replicas(self.deployment, self.total_spec_replicas(), 0);
+        let current_replicas = 0;
+        let replicas = scaling::new_set_replicas(
+            self.deployment,
+            self.total_spec_replicas(),
+            current_replicas,
+        );
         let mut set = history::new_set(self.deployment, replicas);
         let wanted = scaling::wanted(self.deployment);
         let newest = self
@@ -347,78 +451,6 @@ impl<'a> Rollout<'a> {
     }
 }
 
-fn reconcile(
-    cluster: &Cluster,
-    key: &ObjectName,
-    context: &ReconcileContext<'_>,
-) -> Result<Plan, Undecodable> {
-    let Some(deployment) = cluster.get::<Deployment>(key)? else {
-        return Ok(Plan::nothing());
-    };
-    let selector = deployment.selector();
-    let candidates = adoption::candidates::<ReplicaSet, _>(cluster, &*deployment, &selector);
-    // Adopt and release ReplicaSets first.
-    let claimed = adoption::claim(candidates, &*deployment, &selector, |_| true);
-    if !claimed.actions.is_empty() {
-        return Ok(Plan::of(claimed.actions));
-    }
-    let mut rollout = Rollout::new(&deployment, &claimed.owned);
-    if deployment.metadata.deletion_timestamp.is_some() {
-        return Ok(progress::sync_status(&mut rollout, context));
-    }
-    if progress::record_pause(&mut rollout, context) {
-        return Ok(progress::write(&rollout));
-    }
-    let paused = deployment.spec.paused == Some(true);
-    if let Some(plan_before_rollout) = rollout.sync_revision() {
-        return Ok(plan_before_rollout);
-    }
-    progress::record_found_set(&mut rollout, context);
-    if paused || is_scaling(&rollout) {
-        scaling::scale(&mut rollout);
-        let mut plan = Plan::nothing();
-        if paused {
-            clean_up(&rollout, &mut plan);
-        }
-        let mut rollout = rollout.into_plan(&mut plan);
-        plan.actions
-            .extend(progress::sync_status(&mut rollout, context).actions);
-        return Ok(plan);
-    }
-    // Take one step of the rolling update, or else of Recreate. The `scaling` functions return
-    // whether they scaled a ReplicaSet.
-    let is_busy = if scaling::is_rolling(&deployment) {
-        if rollout.new.is_none() {
-            return Ok(rollout.create_new(cluster, context));
-        }
-        scaling::roll(&mut rollout)
-    } else if let Some(pod) = unstoppable_pod(cluster, &rollout) {
-        progress::record_unreachable_node(&mut rollout, &pod.meta, context);
-        true
-    } else if scaling::stop_old(&mut rollout) || old_pods_run(cluster, &rollout) {
-        true
-    } else {
-        if rollout.new.is_none() {
-            return Ok(rollout.create_new(cluster, context));
-        }
-        scaling::scale_new(&mut rollout)
-    };
-    let mut plan = Plan::nothing();
-    if !is_busy && progress::is_complete(&deployment, &rollout.status) {
-        clean_up(&rollout, &mut plan);
-    }
-    let mut rollout = rollout.into_plan(&mut plan);
-    let refusal = context.last.refusal_of::<ReplicaSet>(Verb::Update);
-    if refusal.is_some_and(|error| !error.is_conflict()) {
-        // The previous update of a ReplicaSet failed, and may fail again. The updates are isolated
-        // so that the status is still written, and can report an exceeded progress deadline.
-        let updates = std::mem::take(&mut plan.actions);
-        plan.isolate(updates);
-    }
-    progress::sync_rollout_status(&mut rollout, context, &mut plan);
-    Ok(plan)
-}
-
 /// Whether `spec.replicas` has changed since the ReplicaSets were last scaled.
 fn is_scaling(rollout: &Rollout<'_>) -> bool {
     let active = rollout
@@ -431,9 +463,11 @@ fn is_scaling(rollout: &Rollout<'_>) -> bool {
         .any(|desired| desired != scaling::wanted(rollout.deployment))
 }
 
-/// Finds an old pod on an unreachable node, while other old pods still run. Recreate starts no new
-/// pod until that pod has stopped. If the other old pods were stopped now, as upstream does, the
-/// Deployment would have no pods at all until the node returns.
+/// Returns the pod for which a Recreate rollout is postponed: an old pod on an unreachable node,
+/// while other old pods still run.
+///
+/// Recreate starts no new pod until that pod has stopped. If the other old pods were stopped now,
+/// as upstream does, the Deployment would have no pods at all until the node returns.
 fn unstoppable_pod(cluster: &Cluster, rollout: &Rollout<'_>) -> Option<Arc<Entry>> {
     let old = Vec::from_iter(
         rollout
@@ -441,6 +475,8 @@ fn unstoppable_pod(cluster: &Cluster, rollout: &Rollout<'_>) -> Option<Arc<Entry
             .into_iter()
             .map(|at| &rollout.sets[at].object),
     );
+    // There is nothing to postpone if no pods are wanted, or if the old ReplicaSets are already
+    // scaled to zero.
     if scaling::wanted(rollout.deployment) == 0 || old.iter().all(|set| scaling::replicas(set) == 0)
     {
         return None;
@@ -501,8 +537,8 @@ fn old_pods_run(cluster: &Cluster, rollout: &Rollout<'_>) -> bool {
         if !scaling::is_observed(set) {
             return true;
         }
-        let mut pods = OwnerId::from(&set.metadata).entries::<Pod>(cluster);
-        pods.any(|entry| {
+        let mut entries = OwnerId::from(&set.metadata).entries::<Pod>(cluster);
+        entries.any(|entry| {
             !entry
                 .decode::<Pod>()
                 .is_ok_and(|pod| pods::is_terminal(&pod))

@@ -93,12 +93,15 @@ pub fn rank(set: &ReplicaSet, deployment: &Deployment) -> Option<(bool, Timestam
 
 /// Hashes the template and the collision count, for the name of a new ReplicaSet.
 pub fn template_hash(template: &PodTemplateSpec, collisions: i32) -> String {
-    let bytes = caravel_codec::to_vec(template).into_iter().chain(
-        collisions
-            .to_le_bytes()
-            .into_iter()
-            .filter(|_| collisions > 0),
-    );
+    let collision_bytes = collisions.to_le_bytes();
+    let suffix: &[u8] = if collisions > 0 {
+        &collision_bytes
+    } else {
+        &[]
+    };
+    let bytes = caravel_codec::to_vec(template)
+        .into_iter()
+        .chain(suffix.iter().copied());
     // FNV-1a, 32 bits.
     let hash = bytes.fold(0x811c_9dc5_u32, |hash, byte| {
         (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)
@@ -173,13 +176,16 @@ fn append_to_history(annotations: &mut BTreeMap<String, String>, revision: Strin
     let past = annotations.get(HISTORY).cloned().unwrap_or_default();
     let mut all: Vec<&str> = past.split(',').filter(|past| !past.is_empty()).collect();
     all.push(&revision);
-    let mut length = 0;
-    let fitting = all.iter().rev().take_while(|one| {
-        length += one.len() + 1;
-        length <= MAX_HISTORY_CHARS + 1
-    });
-    let kept = fitting.count().max(1);
-    all.drain(..all.len() - kept);
+    // Count the newest revisions that fit. Each has a comma, except for one.
+    let (mut fitting, mut length_with_commas) = (0_usize, 0);
+    for entry in all.iter().rev() {
+        length_with_commas += entry.len() + 1;
+        if length_with_commas > MAX_HISTORY_CHARS + 1 {
+            break;
+        }
+        fitting += 1;
+    }
+    all.drain(..all.len() - fitting.max(1));
     annotations.insert(HISTORY.to_owned(), all.join(","));
 }
 

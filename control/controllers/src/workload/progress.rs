@@ -8,7 +8,7 @@
 
 use caravel_api::{Meta, ObjectMetaExt, time};
 use jiff::Timestamp;
-use k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, DeploymentStatus};
+use k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, DeploymentStatus, ReplicaSet};
 
 use crate::engine::controller::ReconcileContext;
 use crate::engine::writes::action::{Action, Plan};
@@ -18,6 +18,7 @@ use crate::workload::scaling;
 const TIMED_OUT: &str = "ProgressDeadlineExceeded";
 const NEW_SET_AVAILABLE: &str = "NewReplicaSetAvailable";
 
+/// Whether the Deployment has a progress deadline. As in upstream, `i32::MAX` means that it has none.
 pub fn has_deadline(deployment: &Deployment) -> bool {
     deployment
         .spec
@@ -50,6 +51,10 @@ fn find<'a>(status: &'a DeploymentStatus, kind: &str) -> Option<&'a DeploymentCo
         .find(|condition| condition.type_.as_deref() == Some(kind))
 }
 
+fn progressing_reason(status: &DeploymentStatus) -> Option<&str> {
+    find(status, "Progressing")?.reason.as_deref()
+}
+
 fn remove(status: &mut DeploymentStatus, kind: &str) {
     if let Some(conditions) = &mut status.conditions {
         conditions.retain(|condition| condition.type_.as_deref() != Some(kind));
@@ -77,15 +82,13 @@ pub fn set(status: &mut DeploymentStatus, mut condition: DeploymentCondition) {
 
 /// Records a pause or a resumption in the Progressing condition. Returns whether the condition changed.
 pub fn record_pause(rollout: &mut Rollout<'_>, context: &ReconcileContext<'_>) -> bool {
-    let reason =
-        find(&rollout.status, "Progressing").and_then(|condition| condition.reason.as_deref());
+    let reason = progressing_reason(&rollout.status);
     if !has_deadline(rollout.deployment) || reason == Some(TIMED_OUT) {
         return false;
     }
-    let (reason, message) = match (
-        rollout.deployment.spec.paused == Some(true),
-        reason == Some("DeploymentPaused"),
-    ) {
+    let is_paused = rollout.deployment.spec.paused == Some(true);
+    let is_recorded_as_paused = reason == Some("DeploymentPaused");
+    let (reason, message) = match (is_paused, is_recorded_as_paused) {
         (true, false) => ("DeploymentPaused", "Deployment is paused"),
         (false, true) => ("DeploymentResumed", "Deployment is resumed"),
         _ => return false,
@@ -104,22 +107,24 @@ fn non_zero(count: i32) -> Option<i32> {
 /// Computes the Deployment's status from the statuses of its ReplicaSets. The conditions that were
 /// set so far are kept, and the Available condition is updated.
 fn calculate(rollout: &Rollout<'_>, context: &ReconcileContext<'_>) -> DeploymentStatus {
-    let sum = |field: &dyn Fn(&k8s_openapi::api::apps::v1::ReplicaSet) -> i32| {
+    let sum = |field: &dyn Fn(&ReplicaSet) -> i32| {
         rollout
             .sets
             .iter()
-            .map(|set| field(&set.object))
+            .map(|replica_set| field(&replica_set.object))
             .fold(0, i32::saturating_add)
     };
     let available = sum(&scaling::available);
-    let ready = sum(&|set| {
-        set.status
+    let ready = sum(&|replica_set| {
+        replica_set
+            .status
             .as_ref()
             .and_then(|status| status.ready_replicas)
             .unwrap_or(0)
     });
-    let terminating = sum(&|set| {
-        set.status
+    let terminating = sum(&|replica_set| {
+        replica_set
+            .status
             .as_ref()
             .and_then(|status| status.terminating_replicas)
             .unwrap_or(0)
@@ -161,11 +166,9 @@ fn calculate(rollout: &Rollout<'_>, context: &ReconcileContext<'_>) -> Deploymen
 /// Whether the status shows that the rollout of the current generation is complete.
 pub fn is_complete(deployment: &Deployment, status: &DeploymentStatus) -> bool {
     let wanted = non_zero(scaling::wanted(deployment));
-    (
-        status.updated_replicas,
-        status.replicas,
-        status.available_replicas,
-    ) == (wanted, wanted, wanted)
+    status.updated_replicas == wanted
+        && status.replicas == wanted
+        && status.available_replicas == wanted
         && status.observed_generation >= deployment.metadata.generation
 }
 
@@ -182,10 +185,10 @@ fn has_progressed(old: &DeploymentStatus, new: &DeploymentStatus) -> bool {
 
 /// The time at which the rollout will exceed its progress deadline if it makes no further progress.
 fn deadline(deployment: &Deployment, status: &DeploymentStatus) -> Option<Timestamp> {
-    let seconds = deployment
-        .spec
-        .progress_deadline_seconds
-        .filter(|_| has_deadline(deployment))?;
+    if !has_deadline(deployment) {
+        return None;
+    }
+    let seconds = deployment.spec.progress_deadline_seconds?;
     let condition = find(status, "Progressing")
         .filter(|condition| condition.reason.as_deref() != Some(NEW_SET_AVAILABLE))?;
     let since = condition.last_update_time.as_ref()?.0;
@@ -211,23 +214,21 @@ pub fn write(rollout: &Rollout<'_>) -> Plan {
 /// Adds the Progressing condition if the new ReplicaSet exists and the Deployment lacks that
 /// condition, as after an adoption.
 pub fn record_found_set(rollout: &mut Rollout<'_>, context: &ReconcileContext<'_>) {
-    if let (Some(set_found), true, None) = (
-        rollout.new_set(),
-        has_deadline(rollout.deployment),
-        find(&rollout.status, "Progressing"),
-    ) {
-        let message = format!("Found new replica set {:?}", set_found.metadata.name());
-        set(
-            &mut rollout.status,
-            condition(
-                "Progressing",
-                "True",
-                "FoundNewReplicaSet",
-                &message,
-                context.now,
-            ),
-        );
+    let Some(new_set) = rollout.new_set() else {
+        return;
+    };
+    if !has_deadline(rollout.deployment) || find(&rollout.status, "Progressing").is_some() {
+        return;
     }
+    let message = format!("Found new replica set {:?}", new_set.metadata.name());
+    let found = condition(
+        "Progressing",
+        "True",
+        "FoundNewReplicaSet",
+        &message,
+        context.now,
+    );
+    set(&mut rollout.status, found);
 }
 
 /// Reports that a Recreate rollout waits for a pod on an unreachable node. This also starts the progress deadline.
@@ -236,8 +237,7 @@ pub fn record_unreachable_node(
     pod: &Meta,
     context: &ReconcileContext<'_>,
 ) {
-    let current = find(&rollout.status, "Progressing");
-    if current.is_some_and(|current| current.reason.as_deref() == Some(TIMED_OUT)) {
+    if progressing_reason(&rollout.status) == Some(TIMED_OUT) {
         return;
     }
     let node = pod.node.as_deref().unwrap_or_default();
@@ -264,64 +264,18 @@ pub fn sync_rollout_status(
     plan: &mut Plan,
 ) {
     let deployment = rollout.deployment;
-    let old = deployment.status.clone().unwrap_or_default();
-    let subject = match rollout.new_set() {
-        Some(set) => format!("ReplicaSet {:?}", set.metadata.name()),
-        None => format!("Deployment {:?}", deployment.metadata.name()),
-    };
     let mut status = calculate(rollout, context);
-    let current = find(&rollout.status, "Progressing").cloned();
-    if !has_deadline(deployment) {
+    if has_deadline(deployment) {
+        update_progressing(rollout, &mut status, context.now);
+    } else {
         remove(&mut status, "Progressing");
     }
-    let was_complete = status.replicas == status.updated_replicas
-        && current
-            .as_ref()
-            .is_some_and(|current| current.reason.as_deref() == Some(NEW_SET_AVAILABLE));
-    if has_deadline(deployment) && !was_complete {
-        if is_complete(deployment, &status) {
-            let message = format!("{subject} has successfully progressed.");
-            set(
-                &mut status,
-                condition(
-                    "Progressing",
-                    "True",
-                    NEW_SET_AVAILABLE,
-                    &message,
-                    context.now,
-                ),
-            );
-        } else if has_progressed(&old, &status) {
-            let message = format!("{subject} is progressing.");
-            let mut progressing = condition(
-                "Progressing",
-                "True",
-                "ReplicaSetUpdated",
-                &message,
-                context.now,
-            );
-            if let Some(current) = current {
-                if current.status.as_deref() == Some("True") {
-                    progressing.last_transition_time = current.last_transition_time;
-                }
-                remove(&mut status, "Progressing");
-            }
-            set(&mut status, progressing);
-        } else if deadline(deployment, &status).is_some_and(|at| at < context.now) {
-            let message = format!("{subject} has timed out progressing.");
-            set(
-                &mut status,
-                condition("Progressing", "False", TIMED_OUT, &message, context.now),
-            );
-        }
-    }
-    match failure(rollout) {
+    match replica_failure(rollout) {
         Some(failure) => set(&mut status, failure),
         None => remove(&mut status, "ReplicaFailure"),
     }
     if let Some(at) = deadline(deployment, &status)
-        && find(&status, "Progressing")
-            .is_some_and(|condition| condition.reason.as_deref() != Some(TIMED_OUT))
+        && progressing_reason(&status) != Some(TIMED_OUT)
     {
         // Reconcile again one second after the deadline.
         plan.again(time::after(at, 1).max(time::after(context.now, 1)));
@@ -330,14 +284,56 @@ pub fn sync_rollout_status(
     plan.actions.extend(write(rollout).actions);
 }
 
+/// Gives the Progressing condition of `status` the first of these reasons that applies, if any:
+///
+/// 1. `NewReplicaSetAvailable`, if the rollout is complete.
+/// 2. `ReplicaSetUpdated`, if it has made progress since the stored status. This restarts the
+///    progress deadline, which counts from the condition's `lastUpdateTime`.
+/// 3. `ProgressDeadlineExceeded`, if that deadline has passed.
+fn update_progressing(rollout: &Rollout<'_>, status: &mut DeploymentStatus, now: Timestamp) {
+    // A completed rollout stays complete even if pods become unavailable later.
+    let was_complete = status.replicas == status.updated_replicas
+        && progressing_reason(&rollout.status) == Some(NEW_SET_AVAILABLE);
+    if was_complete {
+        return;
+    }
+    let deployment = rollout.deployment;
+    let stored_status = deployment.status.clone().unwrap_or_default();
+    let subject = match rollout.new_set() {
+        Some(new_set) => format!("ReplicaSet {:?}", new_set.metadata.name()),
+        None => format!("Deployment {:?}", deployment.metadata.name()),
+    };
+    if is_complete(deployment, status) {
+        let message = format!("{subject} has successfully progressed.");
+        let complete = condition("Progressing", "True", NEW_SET_AVAILABLE, &message, now);
+        set(status, complete);
+    } else if has_progressed(&stored_status, status) {
+        let message = format!("{subject} is progressing.");
+        let mut progressing = condition("Progressing", "True", "ReplicaSetUpdated", &message, now);
+        if let Some(previous) = find(&rollout.status, "Progressing") {
+            if previous.status.as_deref() == Some("True") {
+                progressing.last_transition_time = previous.last_transition_time.clone();
+            }
+            // `set` would keep a condition with the same reason, and so its old update time.
+            remove(status, "Progressing");
+        }
+        set(status, progressing);
+    } else if deadline(deployment, status).is_some_and(|at| at < now) {
+        let message = format!("{subject} has timed out progressing.");
+        let timed_out = condition("Progressing", "False", TIMED_OUT, &message, now);
+        set(status, timed_out);
+    }
+}
+
 /// The ReplicaFailure condition of the new ReplicaSet, or else of any other.
-fn failure(rollout: &Rollout<'_>) -> Option<DeploymentCondition> {
+fn replica_failure(rollout: &Rollout<'_>) -> Option<DeploymentCondition> {
     let sets = rollout
         .new_set()
         .into_iter()
-        .chain(rollout.sets.iter().map(|set| &set.object));
-    let mut conditions = sets.flat_map(|set| {
-        set.status
+        .chain(rollout.sets.iter().map(|replica_set| &replica_set.object));
+    let mut conditions = sets.flat_map(|replica_set| {
+        replica_set
+            .status
             .iter()
             .flat_map(|status| status.conditions.iter().flatten())
     });

@@ -145,16 +145,29 @@ mod tests {
 
     #[test]
     fn the_least_useful_pod_is_deleted_first() {
-        // The arguments are the name, node, phase, time of readiness, deletion cost and restarts.
+        const LONG_AGO: i64 = 1000;
+        const RECENTLY: i64 = 99_000;
+        const NOT_READY: i64 = 0;
+        const NO_COST: i32 = 0;
+        const LOW_COST: i32 = -5;
+        const NO_RESTARTS: i32 = 0;
+        const MANY_RESTARTS: i32 = 9;
         let pods = [
-            pod("old", "n1", "Running", 1000, 0, 0),
-            pod("recent", "n1", "Running", 99_000, 0, 0),
-            pod("cheap", "n1", "Running", 1000, -5, 0),
-            pod("unready", "n1", "Running", 0, 0, 0),
-            pod("pending", "n1", "Pending", 0, 0, 0),
-            pod("unassigned", "", "Pending", 0, 0, 0),
-            pod("restarted", "n1", "Running", 1000, 0, 9),
-            pod("alone", "n2", "Running", 99_000, 0, 0),
+            pod("old", "n1", "Running", LONG_AGO, NO_COST, NO_RESTARTS),
+            pod("recent", "n1", "Running", RECENTLY, NO_COST, NO_RESTARTS),
+            pod("cheap", "n1", "Running", LONG_AGO, LOW_COST, NO_RESTARTS),
+            pod("unready", "n1", "Running", NOT_READY, NO_COST, NO_RESTARTS),
+            pod("pending", "n1", "Pending", NOT_READY, NO_COST, NO_RESTARTS),
+            pod("unassigned", "", "Pending", NOT_READY, NO_COST, NO_RESTARTS),
+            pod(
+                "restarted",
+                "n1",
+                "Running",
+                LONG_AGO,
+                NO_COST,
+                MANY_RESTARTS,
+            ),
+            pod("alone", "n2", "Running", RECENTLY, NO_COST, NO_RESTARTS),
         ];
         let mut sorted = pods.to_vec();
         sort(&mut sorted, &pods, Timestamp::from_second(100_000).unwrap());

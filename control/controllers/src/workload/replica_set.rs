@@ -18,7 +18,7 @@ use crate::engine::writes::action::{Action, Plan, WriteEvents, reference};
 use crate::engine::writes::deferred::BURST;
 use crate::engine::writes::outcomes::Verb;
 use crate::node::unreachable::{affected_pods, is_unreachable};
-use crate::query::namespaces::{self, is_active};
+use crate::query::namespaces;
 use crate::query::outline::{Outline, outlines};
 use crate::query::ownership::OwnerId;
 use crate::query::selectors::Selects;
@@ -72,14 +72,15 @@ fn reconcile(
     })
 }
 
-/// Reconciles the pods of `owner`. `set` is the owner itself, or the ReplicaSet that is equivalent to a
-/// ReplicationController. `write` returns the action that stores a status, or `None` if the status is unchanged.
+/// Reconciles the pods of `owner`. `set` is the owner itself, or the ReplicaSet that is equivalent
+/// to a ReplicationController. `status_action` returns the action that stores a status, or `None` if the
+/// status is unchanged.
 pub fn reconcile_pods<O: Kind>(
     cluster: &Cluster,
     owner: &O,
     set: &ReplicaSet,
     context: &ReconcileContext<'_>,
-    write: impl Fn(ReplicaSetStatus) -> Option<Action>,
+    status_action: impl Fn(ReplicaSetStatus) -> Option<Action>,
 ) -> Result<Plan, Undecodable> {
     let selector = set.selector();
     let (owned, others) = LazyPod::all(cluster, owner.metadata().into(), &selector);
@@ -96,25 +97,27 @@ pub fn reconcile_pods<O: Kind>(
     let mut plan = Plan::nothing();
     // Carry the back-off's attempt counters over from the previous plan.
     plan.counters = backoff::REPLICAS.recent_attempts(context);
-    let status = status(set, &active, &owned, context, &mut plan);
+    let status = new_status(set, &active, &owned, context, &mut plan);
     if set.metadata.deletion_timestamp.is_none() {
         scale(cluster, owner, set, &active, &owned, context, &mut plan);
     }
-    if let Some(status) = write(status) {
+    if let Some(action) = status_action(status) {
         // After a failed write, the status is written first, so that it reports the failure even
         // if that write fails again.
         let after_failure = !context.last.refused.is_empty();
-        plan.push_status(status, after_failure);
+        plan.push_status(action, after_failure);
     }
     Ok(plan)
 }
 
-fn wanted(set: &ReplicaSet) -> usize {
+fn wanted_replicas(set: &ReplicaSet) -> usize {
     set.spec
         .replicas
         .map_or(1, |replicas| usize::try_from(replicas).unwrap_or(0))
 }
 
+/// Plans the creation of missing pods, or the deletion of surplus ones. `owned` has all of the
+/// owner's pods, and `active` has those that are neither terminated nor terminating.
 fn scale<O: Kind>(
     cluster: &Cluster,
     owner: &O,
@@ -124,14 +127,16 @@ fn scale<O: Kind>(
     context: &ReconcileContext<'_>,
     plan: &mut Plan,
 ) {
-    let wanted = wanted(set);
-    let write_events = WriteEvents {
+    let wanted = wanted_replicas(set);
+    let create_events = WriteEvents {
         about: reference(owner),
         on_success: ("SuccessfulCreate", "Created pod: {name}".to_owned()),
         on_failure: ("FailedCreate", "Error creating: {error}".to_owned()),
     };
-    // A terminating namespace refuses every new pod.
-    let target = if is_active(cluster, set.metadata.namespace()) {
+    // `target` is the number of active pods to reach in this reconcile. It leaves out the pods that
+    // are `stranded` on an unreachable node, and adds at most `BURST` pods. It is zero in a
+    // terminating namespace, which refuses every new pod.
+    let target = if namespaces::is_active(cluster, set.metadata.namespace()) {
         wanted
             .saturating_sub(stranded(cluster, set, owned))
             .min(active.len() + BURST)
@@ -139,26 +144,28 @@ fn scale<O: Kind>(
         0
     };
     if active.len() < target {
-        let count = (target - active.len()).saturating_sub(backing_off(owned, context, plan));
+        // Pods that have just failed are replaced only after a back-off.
+        let delayed = apply_back_off(owned, context, plan);
+        let count = (target - active.len()).saturating_sub(delayed);
         let pod = template::pod(owner, &set.spec.template.clone().unwrap_or_default());
         let create =
-            Action::create_later(move || Action::create(&pod).with_events(write_events.clone()));
+            Action::create_later(move || Action::create(&pod).with_events(create_events.clone()));
         plan.actions.extend(std::iter::repeat_n(create, count));
     }
     if active.len() > wanted {
         let mut ranked: Vec<Outline<Pod>> = outlines(active.iter().map(|pod| pod.entry)).collect();
-        let related = related(cluster, set, &ranked);
+        let related = related_pods(cluster, set, &ranked);
         // Pods that are serving requests are deleted last.
         let busy = &context.settings.busy_pods;
         ranking::sort_idle_first(&mut ranked, &related, busy, context.now);
-        let write_events = WriteEvents {
+        let delete_events = WriteEvents {
             about: reference(owner),
             on_success: ("SuccessfulDelete", "Deleted pod: {name}".to_owned()),
             on_failure: ("FailedDelete", "Error deleting: {error}".to_owned()),
         };
         let surplus = ranked.iter().take((active.len() - wanted).min(BURST));
         plan.actions
-            .extend(surplus.map(|pod| Action::delete(&**pod).with_events(write_events.clone())));
+            .extend(surplus.map(|pod| Action::delete(&**pod).with_events(delete_events.clone())));
     }
 }
 
@@ -186,9 +193,10 @@ fn stranded(cluster: &Cluster, set: &ReplicaSet, owned: &[LazyPod<'_>]) -> usize
         .count()
 }
 
-/// Counts the pods whose replacement waits for the back-off: those that were created since the last replacement and
-/// have already terminated.
-fn backing_off(owned: &[LazyPod<'_>], context: &ReconcileContext<'_>, plan: &mut Plan) -> usize {
+/// Returns the number of pods whose replacement must wait for the back-off. These pods were created
+/// since the last replacement, and have already terminated. If the back-off has expired, it records
+/// a replacement in `plan` and returns zero.
+fn apply_back_off(owned: &[LazyPod<'_>], context: &ReconcileContext<'_>, plan: &mut Plan) -> usize {
     const KEY: &str = "pods";
     let forgotten_before = backoff::REPLICAS.forgotten_before(context.now);
     let since = plan
@@ -204,15 +212,15 @@ fn backing_off(owned: &[LazyPod<'_>], context: &ReconcileContext<'_>, plan: &mut
                 .is_some_and(|created| (since..=context.now).contains(&created))
     };
     let failed = owned.iter().filter(has_failed).count();
-    if failed == 0 || backoff::REPLICAS.try_replace(plan, KEY, context.now) {
-        0
-    } else {
-        failed
+    if failed == 0 {
+        return 0;
     }
+    let may_replace = backoff::REPLICAS.try_replace(plan, KEY, context.now);
+    if may_replace { 0 } else { failed }
 }
 
 /// The pods of all ReplicaSets that have the same Deployment as `set`.
-fn related(cluster: &Cluster, set: &ReplicaSet, own: &[Outline<Pod>]) -> Vec<Outline<Pod>> {
+fn related_pods(cluster: &Cluster, set: &ReplicaSet, own: &[Outline<Pod>]) -> Vec<Outline<Pod>> {
     let Some(owner) = adoption::controller_of(&set.metadata) else {
         return own.to_vec();
     };
@@ -227,7 +235,8 @@ fn related(cluster: &Cluster, set: &ReplicaSet, own: &[Outline<Pod>]) -> Vec<Out
     related
 }
 
-fn status(
+/// Computes the status, and schedules the next reconcile in `plan` if a pod will become available.
+fn new_status(
     set: &ReplicaSet,
     active: &[LazyPod<'_>],
     owned: &[LazyPod<'_>],
@@ -244,6 +253,7 @@ fn status(
             .and_then(|template| template.metadata.as_ref()?.labels.clone())
             .unwrap_or_default(),
     );
+    // A count of zero is omitted from the status.
     let count = |holds: &dyn Fn(&LazyPod<'_>) -> bool| {
         Some(active.iter().filter(|pod| holds(pod)).count() as i32).filter(|count| *count > 0)
     };
@@ -263,7 +273,7 @@ fn status(
                 .count() as i32,
         ),
         observed_generation: set.metadata.generation,
-        conditions: failure_conditions(&old, active.len() < wanted(set), context),
+        conditions: failure_conditions(&old, active.len() < wanted_replicas(set), context),
     };
     // Requeue for the time at which the next ready pod becomes available.
     for at in active
@@ -280,7 +290,7 @@ fn status(
 /// in the previous reconcile. The condition is left unchanged while its reason stays the same.
 fn failure_conditions(
     old: &ReplicaSetStatus,
-    creating: bool,
+    lacks_pods: bool,
     context: &ReconcileContext<'_>,
 ) -> Option<Vec<ReplicaSetCondition>> {
     let mut conditions = old.conditions.clone().unwrap_or_default();
@@ -288,15 +298,16 @@ fn failure_conditions(
         context.last.refusal_of::<Pod>(Verb::Create),
         context.last.refusal_of::<Pod>(Verb::Delete),
     ) {
-        (Some(error), _) if creating => Some(("FailedCreate", error)),
+        (Some(error), _) if lacks_pods => Some(("FailedCreate", error)),
         (_, Some(error)) => Some(("FailedDelete", error)),
         _ => None,
     };
-    let same = |condition: &ReplicaSetCondition| {
+    let has_current_reason = |condition: &ReplicaSetCondition| {
         refused.is_some_and(|(reason, _)| condition.reason.as_deref() == Some(reason))
     };
+    // Remove a ReplicaFailure whose reason no longer applies, and then add the current one.
     conditions.retain(|condition| {
-        condition.type_.as_deref() != Some("ReplicaFailure") || same(condition)
+        condition.type_.as_deref() != Some("ReplicaFailure") || has_current_reason(condition)
     });
     if let Some((reason, error)) = refused
         && !conditions

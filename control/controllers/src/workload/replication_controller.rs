@@ -50,7 +50,7 @@ fn reconcile(
     let set = as_set(&controller);
     // The closure turns the computed status into a write, unless the status is unchanged.
     replica_set::reconcile_pods(cluster, &*controller, &set, context, |status| {
-        let status = Some(from_set(status));
+        let status = Some(as_controller_status(status));
         (controller.status != status).then(|| {
             let mut controller = (*controller).clone();
             controller.status = status;
@@ -91,7 +91,7 @@ fn as_set(controller: &ReplicationController) -> ReplicaSet {
     }
 }
 
-fn from_set(status: ReplicaSetStatus) -> ReplicationControllerStatus {
+fn as_controller_status(status: ReplicaSetStatus) -> ReplicationControllerStatus {
     let conditions = status.conditions.map(|conditions| {
         let converted = conditions
             .into_iter()

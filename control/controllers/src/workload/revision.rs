@@ -68,25 +68,12 @@ pub fn sync<O: Kind>(cluster: &Cluster, owner: &O, wanted: &RevisionSpec<'_>) ->
     }
     let mut all = claimed.owned;
     all.sort_by_key(|revision| (number(revision), revision.metadata.name.clone()));
-    // If several revisions have the template, the newest is used.
-    let patch = patch(wanted.template);
-    let current = all
-        .iter()
-        .rposition(|revision| revision.whole().data.0 == patch);
-    // Another Caravel release may have encoded the same template differently, so fall back to
-    // comparing the decoded templates.
-    let is_equivalent = |revision: &Outline<ControllerRevision>| {
-        template(&revision.whole())
-            .is_some_and(|stored| history::same_template(&stored, wanted.template))
-    };
-    let current = current.or_else(|| all.iter().rposition(is_equivalent));
-    let current = current.map(|at| all.remove(at));
-    let next = all
-        .last()
-        .map_or(0, |revision| number(revision))
-        .saturating_add(1);
+    let current = position_of_template(&all, wanted.template).map(|position| all.remove(position));
+    let old = all;
+    let highest_old_number = old.last().map_or(0, |revision| number(revision));
+    let next_number = highest_old_number.saturating_add(1);
     let Some(current) = current else {
-        let new = new(owner, wanted, next);
+        let new = new_revision(owner, wanted, next_number);
         let name = new.metadata.name();
         let taken = cluster.entry(&ControllerRevision::resource_type().key(namespace, name));
         return match taken {
@@ -95,11 +82,28 @@ pub fn sync<O: Kind>(cluster: &Cluster, owner: &O, wanted: &RevisionSpec<'_>) ->
         };
     };
     // After a rollback, an old revision is current again, and gets the highest number.
-    if number(&current) < next {
-        let renumber = current.update(move |current| current.revision = Some(next));
+    if number(&current) < next_number {
+        let renumber = current.update(move |object| object.revision = Some(next_number));
         return SyncResult::WritesNeeded(vec![renumber]);
     }
-    SyncResult::Ready(Revisions { current, old: all })
+    SyncResult::Ready(Revisions { current, old })
+}
+
+/// Returns the position of the last revision that has the `wanted` template.
+fn position_of_template(
+    revisions: &[Outline<ControllerRevision>],
+    wanted: &PodTemplateSpec,
+) -> Option<usize> {
+    let wanted_patch = patch(wanted);
+    let is_identical =
+        |revision: &Outline<ControllerRevision>| revision.whole().data.0 == wanted_patch;
+    // Another Caravel release may have encoded the same template differently, so fall back to
+    // comparing the decoded templates.
+    let is_equivalent = |revision: &Outline<ControllerRevision>| {
+        template(&revision.whole()).is_some_and(|stored| history::same_template(&stored, wanted))
+    };
+    let identical = revisions.iter().rposition(is_identical);
+    identical.or_else(|| revisions.iter().rposition(is_equivalent))
 }
 
 pub fn number(revision: &ControllerRevision) -> i64 {
@@ -119,17 +123,17 @@ pub fn template(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
     caravel_codec::from_value(template).ok()
 }
 
-fn new<O: Kind>(owner: &O, wanted: &RevisionSpec<'_>, number: i64) -> ControllerRevision {
+fn new_revision<O: Kind>(owner: &O, wanted: &RevisionSpec<'_>, number: i64) -> ControllerRevision {
     let metadata = owner.metadata();
     let hash = history::template_hash(wanted.template, wanted.collisions.unwrap_or(0));
-    let template = wanted.template.metadata.as_ref();
-    let mut labels = template
+    let pod_metadata = wanted.template.metadata.as_ref();
+    let mut labels = pod_metadata
         .and_then(|meta| meta.labels.clone())
         .unwrap_or_default();
     labels.insert(wanted.label.to_owned(), hash.clone());
     ControllerRevision {
         metadata: ObjectMeta {
-            name: Some(name(metadata.name(), &hash, wanted.max_name)),
+            name: Some(revision_name(metadata.name(), &hash, wanted.max_name)),
             namespace: metadata.namespace.clone(),
             labels: Some(labels),
             annotations: metadata.annotations.clone(),
@@ -143,8 +147,9 @@ fn new<O: Kind>(owner: &O, wanted: &RevisionSpec<'_>, number: i64) -> Controller
 
 /// The name of a revision, of at most `max` bytes. As in upstream, the owner's name is cut to 223
 /// characters. It is cut further if the hash would not fit otherwise.
-fn name(owner: &str, hash: &str, max: usize) -> String {
-    let base = names::prefix(owner, (max - 1 - hash.len()).min(223));
+fn revision_name(owner: &str, hash: &str, max: usize) -> String {
+    let room_for_owner = max - "-".len() - hash.len();
+    let base = names::prefix(owner, room_for_owner.min(223));
     format!("{base}-{hash}")
 }
 
@@ -188,13 +193,17 @@ mod tests {
             ("a".repeat(52), 63, "a".repeat(52)),
             ("a".repeat(63), 63, "a".repeat(52)),
             ("a".repeat(253), 253, "a".repeat(223)),
+            // The cut would leave a dot before the dash, so the dot is dropped.
             ("a".repeat(222) + ".b", 253, "a".repeat(222)),
         ] {
-            assert_eq!(name(&owner, hash, max), format!("{expected}-{hash}"));
+            assert_eq!(
+                revision_name(&owner, hash, max),
+                format!("{expected}-{hash}")
+            );
         }
     }
 
-    fn set(image: &str) -> DaemonSet {
+    fn daemon_set(image: &str) -> DaemonSet {
         serde_json::from_value(json!({"metadata": {"name": "s", "namespace": "a", "uid": "s"},
             "spec": {"selector": {"matchLabels": {"app": "s"}}, "template": {"metadata": {"labels": {"app": "s"}}, "spec": {"containers": [{"name": "c", "image": image}]}}}}))
         .unwrap()
@@ -203,8 +212,8 @@ mod tests {
     #[tokio::test]
     async fn each_template_has_one_revision_and_the_current_one_is_the_newest() {
         let revision = |image: &str, number: i64| {
-            let set = set(image);
-            let mut revision = new(&set, &wanted(&set, &Selector::nothing()), number);
+            let set = daemon_set(image);
+            let mut revision = new_revision(&set, &wanted(&set, &Selector::nothing()), number);
             revision.metadata.uid = revision.metadata.name.clone();
             json!(revision).to_string()
         };
@@ -242,7 +251,7 @@ mod tests {
             ),
         ] {
             let (store, _) = cluster(&revisions).await;
-            let set = set(image);
+            let set = daemon_set(image);
             let selector = Selector::from_label_selector(Some(&set.spec.selector)).unwrap();
             let step = sync(&store.snapshot().into(), &set, &wanted(&set, &selector));
             let outcome = match step {

@@ -5,6 +5,12 @@
 //! `Rollout` is the Deployment with its ReplicaSets (*sets*), as one reconcile edits them. The
 //! *new* ReplicaSet has the Deployment's current template, and all others are *old*. A set is
 //! identified by its index in `Rollout::sets`.
+//!
+//! The Deployment controller has three entry points here:
+//!
+//! - [`roll`] takes one step of a rolling update.
+//! - [`stop_old`] and then [`scale_new`] are the two steps of Recreate.
+//! - [`scale`] applies a change of `spec.replicas`.
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -169,6 +175,15 @@ pub fn scale_new(rollout: &mut Rollout<'_>) -> bool {
     rollout.scale(new, target)
 }
 
+/// Scales old sets down, oldest first, as far as `maxUnavailable` allows. Returns whether any was
+/// scaled.
+///
+/// ```text
+/// 10 replicas and a maxUnavailable of 2: at least 8 pods must stay available
+/// old set: 8 replicas, 7 available       new set: 5 replicas, 2 available
+/// 1. at most 13 - 8 - 3 = 2 unavailable old replicas may be removed; there is 1:  8 -> 7
+/// 2. 7 + 2 pods are available, so 1 is spare:                                     7 -> 6
+/// ```
 fn scale_old_down(rollout: &mut Rollout<'_>) -> bool {
     let old = rollout.old_by_age();
     let old_total: i32 = old
@@ -182,13 +197,21 @@ fn scale_old_down(rollout: &mut Rollout<'_>) -> bool {
     let min_available = wanted(rollout.deployment) - max_unavailable(rollout.deployment);
     let new_set = &rollout.sets[new].object;
     let new_unavailable = replicas(new_set) - staying_available(new_set);
+    // The new set's unavailable pods may never become available, so they justify no scale-down.
     let max_scale_down = rollout.total_spec_replicas() - min_available - new_unavailable;
     if max_scale_down <= 0 {
         return false;
     }
-    // First remove unavailable replicas, which does not reduce availability.
+    let removed_unavailable = remove_unavailable(rollout, &old, max_scale_down);
+    let removed_spare = remove_spare(rollout, &old, min_available);
+    removed_unavailable || removed_spare
+}
+
+/// Removes up to `max_scale_down` unavailable replicas from the `old` sets, which does not reduce
+/// availability. Returns whether any was removed.
+fn remove_unavailable(rollout: &mut Rollout<'_>, old: &[usize], max_scale_down: i32) -> bool {
     let mut scaled_down = 0;
-    for at in &old {
+    for at in old {
         let set = &rollout.sets[*at].object;
         let (current, healthy) = (replicas(set), available(set));
         if scaled_down >= max_scale_down {
@@ -200,15 +223,20 @@ fn scale_old_down(rollout: &mut Rollout<'_>) -> bool {
             scaled_down += reduction;
         }
     }
-    // Then remove available replicas, as far as `maxUnavailable` allows.
+    scaled_down > 0
+}
+
+/// Removes replicas from the `old` sets as long as `min_available` pods stay available. Returns
+/// whether any was removed.
+fn remove_spare(rollout: &mut Rollout<'_>, old: &[usize], min_available: i32) -> bool {
     let mut spare = rollout
         .sets
         .iter()
         .map(|set| staying_available(&set.object))
         .fold(0, i32::saturating_add)
         - min_available;
-    let mut scaled = scaled_down > 0;
-    for at in &old {
+    let mut scaled = false;
+    for at in old {
         let current = replicas(&rollout.sets[*at].object);
         if spare <= 0 {
             break;
@@ -232,12 +260,22 @@ pub fn stop_old(rollout: &mut Rollout<'_>) -> bool {
     scaled
 }
 
-/// Applies a change of `spec.replicas`. A set is *active* if it has replicas. A single active set
-/// gets all replicas, and several are scaled in proportion to their sizes.
+/// Applies a change of `spec.replicas`. A set is *active* if it has replicas. There are three
+/// cases:
+///
+/// 1. A single active set gets all replicas. If none is active, the new set gets them, or else the
+///    newest old one.
+/// 2. If the new set already has all replicas available, the old sets are scaled to zero.
+/// 3. In the middle of a rolling update, the active sets are scaled in proportion to their sizes.
+///
+/// ```text
+/// 4 -> 8 replicas with a maxSurge of 1: the allowed total grows from 5 to 9
+/// a set of 3 becomes round(3 * 9/5) = 5, and a set of 2 becomes round(2 * 9/5) = 4
+/// ```
 pub fn scale(rollout: &mut Rollout<'_>) {
     let deployment = rollout.deployment;
     let wanted = wanted(deployment);
-    let mut active: Vec<usize> = (0..rollout.sets.len())
+    let active: Vec<usize> = (0..rollout.sets.len())
         .filter(|at| replicas(&rollout.sets[*at].object) > 0)
         .collect();
     let single = match active.as_slice() {
@@ -247,14 +285,14 @@ pub fn scale(rollout: &mut Rollout<'_>) {
     };
     if let Some(at) = single {
         // The annotation records the Deployment's replicas at the last scaling.
-        if active.is_empty()
-            || history::annotation_number(&rollout.sets[at].object, history::DESIRED_REPLICAS)
-                == Some(wanted)
-        {
+        let recorded =
+            history::annotation_number(&rollout.sets[at].object, history::DESIRED_REPLICAS);
+        if active.is_empty() || recorded == Some(wanted) {
+            // This changes nothing if the set already has the right size.
             rollout.scale(at, wanted);
         } else {
-            // Update the set's annotations even if its size is right. Otherwise the Deployment would count as scaling
-            // for ever.
+            // Update the set's annotations even if its size is right. Otherwise the Deployment
+            // would count as scaling for ever.
             rollout.rescale(at, wanted);
         }
         return;
@@ -266,9 +304,15 @@ pub fn scale(rollout: &mut Rollout<'_>) {
         stop_old(rollout);
         return;
     }
-    if !is_rolling(deployment) || active.is_empty() {
-        return;
+    if is_rolling(deployment) && !active.is_empty() {
+        scale_proportionally(rollout, active);
     }
+}
+
+/// Divides the Deployment's replicas, plus `maxSurge`, among the `active` sets by their sizes.
+fn scale_proportionally(rollout: &mut Rollout<'_>, mut active: Vec<usize>) {
+    let deployment = rollout.deployment;
+    let wanted = wanted(deployment);
     let total: i32 = active
         .iter()
         .map(|at| replicas(&rollout.sets[*at].object))
@@ -278,12 +322,14 @@ pub fn scale(rollout: &mut Rollout<'_>) {
     } else {
         0
     };
+    // `to_add` is negative in a scale-down.
     let to_add = allowed - total;
+    // Order the sets by size, largest first. Of equally large sets, the newest grows first and the
+    // oldest shrinks first, so they are sorted by age before the stable sort by size.
     active.sort_by_key(|at| {
         let set = &rollout.sets[*at].object;
         (history::created(set), set.metadata.name.clone())
     });
-    // Of equally large sets, the newest grows first and the oldest shrinks first.
     if to_add > 0 {
         active.reverse();
     }
@@ -295,7 +341,7 @@ pub fn scale(rollout: &mut Rollout<'_>) {
         let share = if to_add == 0 {
             0
         } else {
-            proportion(set, deployment, to_add, added)
+            limited_share(set, deployment, to_add, added)
         };
         added += share;
         sizes.push(replicas(set) + share);
@@ -319,11 +365,11 @@ fn is_saturated(deployment: &Deployment, set: &ReplicaSet) -> bool {
 }
 
 /// The set's share of `to_add`, limited to what remains after `added` (upstream's `GetReplicaSetProportion`).
-fn proportion(set: &ReplicaSet, deployment: &Deployment, to_add: i32, added: i32) -> i32 {
+fn limited_share(set: &ReplicaSet, deployment: &Deployment, to_add: i32, added: i32) -> i32 {
     if replicas(set) == 0 || to_add == added {
         return 0;
     }
-    let share = fraction(set, deployment);
+    let share = proportional_change(set, deployment);
     if to_add > 0 {
         share.min(to_add - added)
     } else {
@@ -332,12 +378,12 @@ fn proportion(set: &ReplicaSet, deployment: &Deployment, to_add: i32, added: i32
 }
 
 /// The change in the set's size that keeps its share of the Deployment's maximum size.
-fn fraction(set: &ReplicaSet, deployment: &Deployment) -> i32 {
+fn proportional_change(set: &ReplicaSet, deployment: &Deployment) -> i32 {
     let wanted = wanted(deployment);
     if wanted == 0 {
         return -replicas(set);
     }
-    let status = deployment
+    let current_total = deployment
         .status
         .as_ref()
         .and_then(|status| status.replicas)
@@ -345,7 +391,7 @@ fn fraction(set: &ReplicaSet, deployment: &Deployment) -> i32 {
     // The annotation records the replicas plus `maxSurge` at the set's last scaling.
     let before = history::annotation_number(set, history::MAX_REPLICAS)
         .filter(|max| *max > 0)
-        .unwrap_or(status);
+        .unwrap_or(current_total);
     if before <= 0 {
         return 0;
     }

@@ -147,6 +147,16 @@ fn has_revision(pod: &Pod, revision: &ControllerRevision) -> bool {
     revision.metadata.name.as_deref() == Some(revision_of(pod))
 }
 
+/// Reconciles one StatefulSet:
+///
+/// 1. Adopt and release pods, and record the template as a ControllerRevision. If either needs a
+///    write, the later steps are left to the next reconcile.
+/// 2. Release misnamed pods, and delete unused revisions (`prune_history`).
+/// 3. Create missing pods and delete surplus ones (`manage::decide`).
+/// 4. If step 3 has nothing to wait for, replace pods of old templates (`rollout::decide`).
+/// 5. Update the status.
+///
+/// Steps 2 to 4 are skipped while the set or its namespace is being deleted.
 fn reconcile(
     cluster: &Cluster,
     key: &ObjectName,
@@ -163,17 +173,18 @@ fn reconcile(
         .into_iter()
         .partition(|pod| ordinal(pod).is_some());
     // Adopt and release pods first.
-    let claimed = adoption::claim(members, &*set, &selector, |_| true);
+    let adopt_any = |_: &Pod| true;
+    let claimed = adoption::claim(members, &*set, &selector, adopt_any);
     if !claimed.actions.is_empty() {
         return Ok(Plan::of(claimed.actions));
     }
     let is_deleting =
         set.metadata.deletion_timestamp.is_some() || !is_active(cluster, &key.namespace);
-    let before = set.status.clone().unwrap_or_default();
+    let old_status = set.status.clone().unwrap_or_default();
     let wanted = RevisionSpec {
         selector: &selector,
         template: &spec.template,
-        collisions: before.collision_count,
+        collisions: old_status.collision_count,
         label: REVISION_HASH_LABEL,
         max_name: crate::names::MAX_LABEL,
     };
@@ -187,21 +198,23 @@ fn reconcile(
         // While the set or its namespace is being deleted, the revisions may be deleted before the
         // pods, and must not be created again. The status needs only their names.
         _ if is_deleting => Revisions {
-            current: placeholder(before.update_revision.clone()),
-            old: vec![placeholder(before.current_revision.clone())],
+            current: placeholder(old_status.update_revision.clone()),
+            old: vec![placeholder(old_status.current_revision.clone())],
         },
         SyncResult::WritesNeeded(actions) => return Ok(Plan::of(actions)),
         SyncResult::Collision => {
-            let collision_count = Some(before.collision_count.unwrap_or(0) + 1);
+            let collision_count = Some(old_status.collision_count.unwrap_or(0) + 1);
             let status = StatefulSetStatus {
                 collision_count,
-                ..before
+                ..old_status
             };
             return Ok(Plan::of(vec![status::write(&set, status)]));
         }
     };
+    // The status names the current revision. If no old revision has that name, no rollout is in
+    // progress, and the update revision is also the current one.
     let is_current = |revision: &&Outline<ControllerRevision>| {
-        revision.metadata.name.is_some() && revision.metadata.name == before.current_revision
+        revision.metadata.name.is_some() && revision.metadata.name == old_status.current_revision
     };
     let mut state = StatefulSetWithPods {
         cluster,
@@ -228,21 +241,21 @@ fn reconcile(
     plan.counters = backoff::REPLICAS.recent_attempts(context);
     if !is_deleting {
         // Release the owned pods whose names are not `<set>-<ordinal>`.
-        plan.isolate(adoption::claim(misnamed, &*set, &Selector::nothing(), |_| false).actions);
-        plan.isolate(history(&state, &old));
-    }
-    // `manage` creates and deletes pods, and returns whether the rolling update may proceed.
-    if !is_deleting && manage::decide(&state, &mut plan)? {
-        rollout::decide(&state, &mut plan);
+        let adopt_none = |_: &Pod| false;
+        let released = adoption::claim(misnamed, &*set, &Selector::nothing(), adopt_none);
+        plan.isolate(released.actions);
+        plan.isolate(prune_history(&state, &old));
+        let may_roll_out = manage::decide(&state, &mut plan)?;
+        if may_roll_out {
+            rollout::decide(&state, &mut plan);
+        }
     }
     let status = status::decide(&state, &mut plan);
-    if status != before {
+    if status != old_status {
         // If a write of the previous plan was refused, the status is written first, so that the
         // same failure cannot block it.
-        plan.push_status(
-            status::write(&set, status),
-            !context.last.refused.is_empty(),
-        );
+        let goes_first = !context.last.refused.is_empty();
+        plan.push_status(status::write(&set, status), goes_first);
     }
     Ok(plan)
 }
@@ -255,7 +268,10 @@ fn placeholder(name: Option<String>) -> Outline<ControllerRevision> {
 }
 
 /// Deletes the oldest revisions that neither the set nor a pod uses, beyond `revisionHistoryLimit`.
-fn history(state: &StatefulSetWithPods<'_>, old: &[Outline<ControllerRevision>]) -> Vec<Action> {
+fn prune_history(
+    state: &StatefulSetWithPods<'_>,
+    old: &[Outline<ControllerRevision>],
+) -> Vec<Action> {
     let is_live = |revision: &ControllerRevision| {
         revision.metadata.name == state.current.metadata.name
             || state.pods.values().any(|pod| has_revision(pod, revision))

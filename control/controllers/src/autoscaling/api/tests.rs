@@ -6,7 +6,7 @@ use super::*;
 use crate::autoscaling::fake::FakeApi;
 use crate::testing::cluster;
 
-const AT: &str = "2026-01-01T00:00:00Z";
+const TIMESTAMP: &str = "2026-01-01T00:00:00Z";
 
 /// Reads `metric` from a fake API that returns `response` for every path that starts with `path`.
 async fn read_one(path: &str, response: Value, metric: Value) -> Result<Reading, String> {
@@ -22,112 +22,158 @@ async fn read_one(path: &str, response: Value, metric: Value) -> Result<Reading,
     read(&*api, "n", &selector, &spec).await
 }
 
-/// Converts a result to JSON: a single value, a map from each pod to its value and its window in
-/// seconds, or the error. Values are in thousandths.
-fn values(found: Result<Reading, String>) -> Value {
-    match found {
-        Ok(Reading::Value(value)) => value.into(),
+/// Converts a result to JSON: a single value in thousandths, a sample for each pod, or the error.
+fn as_json(result: Result<Reading, String>) -> Value {
+    match result {
+        Ok(Reading::Value(milli)) => milli.into(),
         Ok(Reading::Pods(samples)) => samples
             .into_iter()
-            .map(|(name, sample)| (name, json!([sample.value, sample.window.as_secs()])))
+            .map(|(pod, sample)| {
+                let window_seconds = sample.window.as_secs();
+                (
+                    pod,
+                    json!({"milli": sample.value, "window_seconds": window_seconds}),
+                )
+            })
             .collect(),
         Err(error) => error.into(),
     }
 }
 
+struct Case {
+    /// The metric in the HorizontalPodAutoscaler's spec.
+    metric: Value,
+    /// The start of the path at which the fake API responds with `items`.
+    path: String,
+    items: Value,
+    /// The result, in the form of [`as_json`].
+    expected: Value,
+}
+
+async fn assert_readings(cases: Vec<Case>) {
+    for case in cases {
+        let result = read_one(&case.path, json!({"items": case.items}), case.metric).await;
+        assert_eq!(as_json(result), case.expected, "{}", case.path);
+    }
+}
+
 #[tokio::test]
 async fn metrics_are_requested_at_the_same_paths_as_upstream() {
-    let pods = "/apis/metrics.k8s.io/v1beta1/namespaces/n/pods?labelSelector=app%3Dweb%2Ctier%20in%20%28a%2Cb%29";
-    let usage = |cpu: Value| json!({"name": "c", "usage": {"cpu": cpu}});
-    let pod = |name: &str, containers: Value| json!({"metadata": {"name": name}, "timestamp": AT, "window": "15.5s", "containers": containers});
-    let resource = json!({"type": "Resource", "resource": {"name": "cpu", "target": {}}});
-    let container = json!({"type": "ContainerResource", "containerResource": {"name": "cpu", "container": "d", "target": {}}});
-    let custom_value = |name: &str, value: &str| json!({"describedObject": {"name": name}, "timestamp": AT, "windowSeconds": 30, "value": value});
-    let object = |kind: &str, version: &str| json!({"type": "Object", "object": {"describedObject": {"kind": kind, "name": "o", "apiVersion": version}, "metric": {"name": "m"}, "target": {}}});
-    let external = json!({"type": "External", "external": {"metric": {"name": "q", "selector": {"matchLabels": {"a": "b"}}}, "target": {}}});
-    let custom = "/apis/custom.metrics.k8s.io/v1beta2/namespaces/n/";
-    for (path, items, metric, want) in [
-        (
-            pods.to_owned(),
-            json!([
-                pod("a", json!([usage("250m".into()), usage("1".into())])),
-                pod("b", json!([usage(Value::Null)])),
+    assert_readings(resource_cases()).await;
+    assert_readings(custom_cases()).await;
+    assert_readings(external_cases()).await;
+}
+
+fn resource_cases() -> Vec<Case> {
+    let path = "/apis/metrics.k8s.io/v1beta1/namespaces/n/pods?labelSelector=app%3Dweb%2Ctier%20in%20%28a%2Cb%29";
+    let cpu_metric = json!({"type": "Resource", "resource": {"name": "cpu", "target": {}}});
+    let container = |name: &str, cpu: Option<&str>| json!({"name": name, "usage": {"cpu": cpu}});
+    let pod = |name: &str, containers: Value| json!({"metadata": {"name": name}, "timestamp": TIMESTAMP, "window": "15.5s", "containers": containers});
+    vec![
+        // The containers of a pod are summed. A pod without a usage is left out.
+        Case {
+            metric: cpu_metric.clone(),
+            path: path.to_owned(),
+            items: json!([
+                pod(
+                    "a",
+                    json!([container("c", Some("250m")), container("c", Some("1"))])
+                ),
+                pod("b", json!([container("c", None)])),
                 pod("c", json!([]))
             ]),
-            resource.clone(),
-            json!({"a": [1250, 15]}),
-        ),
-        (
-            pods.to_owned(),
-            json!([pod(
+            expected: json!({"a": {"milli": 1250, "window_seconds": 15}}),
+        },
+        // Only the container `d` counts.
+        Case {
+            metric: json!({"type": "ContainerResource", "containerResource": {"name": "cpu", "container": "d", "target": {}}}),
+            path: path.to_owned(),
+            items: json!([pod(
                 "a",
-                json!([usage("1".into()), {"name": "d", "usage": {"cpu": "3"}}])
+                json!([container("c", Some("1")), container("d", Some("3"))])
             )]),
-            container,
-            json!({"a": [3000, 15]}),
-        ),
-        (
-            pods.to_owned(),
-            json!([]),
-            resource.clone(),
-            json!(
+            expected: json!({"a": {"milli": 3000, "window_seconds": 15}}),
+        },
+        Case {
+            metric: cpu_metric.clone(),
+            path: path.to_owned(),
+            items: json!([]),
+            expected: json!(
                 "unable to get metrics for resource cpu: no metrics returned from resource metrics API"
             ),
-        ),
-        (
-            format!(
-                "{custom}pods/*/m?labelSelector=app%3Dweb%2Ctier%20in%20%28a%2Cb%29&metricLabelSelector="
-            ),
-            json!([custom_value("a", "2"), custom_value("b", "500m")]),
-            json!({"type": "Pods", "pods": {"metric": {"name": "m"}, "target": {}}}),
-            json!({"a": [2000, 30], "b": [500, 30]}),
-        ),
-        (
-            format!("{custom}services/o/m?"),
-            json!([custom_value("o", "7")]),
-            object("Service", "v1"),
-            json!(7000),
-        ),
-        (
-            format!("{custom}deployments.apps/o/m?"),
-            json!([custom_value("o", "7"), custom_value("p", "8")]),
-            object("Deployment", "apps/v1"),
-            json!(
-                "unable to get metric m on Deployment n/o: the custom metrics API server returned 2 results when we asked for exactly one"
-            ),
-        ),
-        (
-            format!("{custom}metrics/m?"),
-            json!([custom_value("n", "9")]),
-            object("Namespace", "v1"),
-            json!(9000),
-        ),
-        (
-            "/apis/external.metrics.k8s.io/v1beta1/namespaces/n/q?labelSelector=a%3Db".to_owned(),
-            json!([{"value": "1"}, {"value": "2"}]),
-            external.clone(),
-            json!(3000),
-        ),
-        (
-            "/apis/external.metrics.k8s.io/v1beta1/namespaces/n/q?labelSelector=a%3Db".to_owned(),
-            json!([{"value": "NaN"}]),
-            external.clone(),
-            json!(
-                "unable to get external metric n/q/&LabelSelector{MatchLabels:map[string]string{a: b,},MatchExpressions:[]LabelSelectorRequirement{},}: the value \"NaN\" was returned: quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'"
-            ),
-        ),
-        (
-            "/nothing".to_owned(),
-            json!([]),
-            resource,
-            json!(
+        },
+        // The fake responds only at another path, as if no metrics API were installed.
+        Case {
+            metric: cpu_metric,
+            path: "/nothing".to_owned(),
+            items: json!([]),
+            expected: json!(
                 "unable to get metrics for resource cpu: unable to fetch metrics from resource metrics API: the server could not find the requested resource (get pods.metrics.k8s.io)"
             ),
-        ),
-    ] {
-        let found = read_one(&path, json!({"items": items}), metric).await;
-        assert_eq!(values(found), want, "{path}");
-    }
+        },
+    ]
+}
+
+fn custom_cases() -> Vec<Case> {
+    let prefix = "/apis/custom.metrics.k8s.io/v1beta2/namespaces/n/";
+    let item = |name: &str, value: &str| json!({"describedObject": {"name": name}, "timestamp": TIMESTAMP, "windowSeconds": 30, "value": value});
+    let object_metric = |kind: &str, version: &str| json!({"type": "Object", "object": {"describedObject": {"kind": kind, "name": "o", "apiVersion": version}, "metric": {"name": "m"}, "target": {}}});
+    vec![
+        Case {
+            metric: json!({"type": "Pods", "pods": {"metric": {"name": "m"}, "target": {}}}),
+            path: format!(
+                "{prefix}pods/*/m?labelSelector=app%3Dweb%2Ctier%20in%20%28a%2Cb%29&metricLabelSelector="
+            ),
+            items: json!([item("a", "2"), item("b", "500m")]),
+            expected: json!({
+                "a": {"milli": 2000, "window_seconds": 30},
+                "b": {"milli": 500, "window_seconds": 30},
+            }),
+        },
+        Case {
+            metric: object_metric("Service", "v1"),
+            path: format!("{prefix}services/o/m?"),
+            items: json!([item("o", "7")]),
+            expected: json!(7000),
+        },
+        Case {
+            metric: object_metric("Deployment", "apps/v1"),
+            path: format!("{prefix}deployments.apps/o/m?"),
+            items: json!([item("o", "7"), item("p", "8")]),
+            expected: json!(
+                "unable to get metric m on Deployment n/o: the custom metrics API server returned 2 results when we asked for exactly one"
+            ),
+        },
+        // The metric is read for the autoscaler's own namespace `n`, although it names `o`.
+        Case {
+            metric: object_metric("Namespace", "v1"),
+            path: format!("{prefix}metrics/m?"),
+            items: json!([item("n", "9")]),
+            expected: json!(9000),
+        },
+    ]
+}
+
+fn external_cases() -> Vec<Case> {
+    let path = "/apis/external.metrics.k8s.io/v1beta1/namespaces/n/q?labelSelector=a%3Db";
+    let metric = json!({"type": "External", "external": {"metric": {"name": "q", "selector": {"matchLabels": {"a": "b"}}}, "target": {}}});
+    vec![
+        // The values are summed.
+        Case {
+            metric: metric.clone(),
+            path: path.to_owned(),
+            items: json!([{"value": "1"}, {"value": "2"}]),
+            expected: json!(3000),
+        },
+        Case {
+            metric,
+            path: path.to_owned(),
+            items: json!([{"value": "NaN"}]),
+            expected: json!(
+                "unable to get external metric n/q/&LabelSelector{MatchLabels:map[string]string{a: b,},MatchExpressions:[]LabelSelectorRequirement{},}: the value \"NaN\" was returned: quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'"
+            ),
+        },
+    ]
 }
 
 #[tokio::test]
@@ -177,44 +223,54 @@ async fn the_scale_path_of_a_custom_kind_is_found_through_discovery() {
 
 #[tokio::test]
 async fn empty_zero_partial_and_huge_responses() {
-    let pods = json!({"type": "Pods", "pods": {"metric": {"name": "m"}}});
-    let external = json!({"type": "External", "external": {"metric": {"name": "m"}}});
-    let container = json!({"type": "ContainerResource", "containerResource": {"name": "cpu", "container": "d"}});
-    let item =
-        |value: &str| json!({"describedObject": {"name": "a"}, "timestamp": AT, "value": value});
-    let pod = |name: &str| json!({"metadata": {"name": name}, "timestamp": AT, "containers": [{"name": name, "usage": {"cpu": "1"}}]});
-    let custom = "/apis/custom.metrics.k8s.io/v1beta2";
-    for (path, metric, items, expected) in [
-        (custom, &pods, json!([item("0")]), json!({"a": [0, 60]})),
-        (
-            custom,
-            &pods,
-            json!([]),
-            json!("unable to get metric m: no metrics returned from custom metrics API"),
-        ),
-        (EXTERNAL, &external, json!([item("0"), item("0")]), json!(0)),
-        (
-            EXTERNAL,
-            &external,
-            json!([item("5P"), item("5P")]),
-            json!(i64::MAX),
-        ),
-        (
-            EXTERNAL,
-            &external,
-            json!([]),
-            json!(
+    let pods_metric = json!({"type": "Pods", "pods": {"metric": {"name": "m"}}});
+    let external_metric = json!({"type": "External", "external": {"metric": {"name": "m"}}});
+    let item = |value: &str| json!({"describedObject": {"name": "a"}, "timestamp": TIMESTAMP, "value": value});
+    // The pod has one container, which is named like the pod.
+    let pod = |name: &str| json!({"metadata": {"name": name}, "timestamp": TIMESTAMP, "containers": [{"name": name, "usage": {"cpu": "1"}}]});
+    let custom_path = "/apis/custom.metrics.k8s.io/v1beta2";
+    let cases = vec![
+        // A custom metric without a window gets the default of 60 seconds.
+        Case {
+            metric: pods_metric.clone(),
+            path: custom_path.to_owned(),
+            items: json!([item("0")]),
+            expected: json!({"a": {"milli": 0, "window_seconds": 60}}),
+        },
+        Case {
+            metric: pods_metric,
+            path: custom_path.to_owned(),
+            items: json!([]),
+            expected: json!("unable to get metric m: no metrics returned from custom metrics API"),
+        },
+        Case {
+            metric: external_metric.clone(),
+            path: EXTERNAL.to_owned(),
+            items: json!([item("0"), item("0")]),
+            expected: json!(0),
+        },
+        // The sum saturates.
+        Case {
+            metric: external_metric.clone(),
+            path: EXTERNAL.to_owned(),
+            items: json!([item("5P"), item("5P")]),
+            expected: json!(i64::MAX),
+        },
+        Case {
+            metric: external_metric,
+            path: EXTERNAL.to_owned(),
+            items: json!([]),
+            expected: json!(
                 "unable to get external metric n/m/nil: no metrics returned from external metrics API"
             ),
-        ),
-        (
-            RESOURCE,
-            &container,
-            json!([pod("c"), pod("d"), {"containers": []}]),
-            json!({"d": [1000, 0]}),
-        ),
-    ] {
-        let found = read_one(path, json!({"items": items}), metric.clone()).await;
-        assert_eq!(values(found), expected);
-    }
+        },
+        // Pods without the container `d` are left out. A resource metric has no default window.
+        Case {
+            metric: json!({"type": "ContainerResource", "containerResource": {"name": "cpu", "container": "d"}}),
+            path: RESOURCE.to_owned(),
+            items: json!([pod("c"), pod("d"), {"containers": []}]),
+            expected: json!({"d": {"milli": 1000, "window_seconds": 0}}),
+        },
+    ];
+    assert_readings(cases).await;
 }

@@ -1,7 +1,11 @@
 //! A property test of the autoscaler: while one metric is above its target, a workload never
 //! shrinks and never stays at zero, whatever its pods, policies and other metrics are.
 //!
-//! Each random case is a row in the text notation of `decisions.txt`, and is printed on failure:
+//! Each random case is a workload, its pods and its metrics, in the notation of `decisions.txt`:
+//!
+//! ```text
+//! 2 0-8 there=3 asleep routed | RRU | cpu 50% 900 - 903; value 500 fails
+//! ```
 //!
 //! - The workload is `REPLICAS MIN-MAX`, followed by options. The option `there` sets
 //!   `status.replicas`. `asleep` and `annotated` both mean that the autoscaler scaled the workload
@@ -16,8 +20,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use super::table_tests::Scenario;
 
 /// The kinds of metric, each with a target of 500m. `value` and `share` are object or external
-/// metrics, with a `Value` and an `AverageValue` target. Only these two kinds have a value when
-/// there are no pods.
+/// metrics, with a `Value` and an `AverageValue` target.
 const METRICS: [&str; 7] = [
     "value 500",
     "share 500",
@@ -27,6 +30,11 @@ const METRICS: [&str; 7] = [
     "memory 500",
     "memory 50%",
 ];
+/// The kinds of `METRICS` that have a value when there are no pods.
+const METRICS_WITHOUT_PODS: [&str; 2] = ["value 500", "share 500"];
+/// The states from which a pod's is drawn: ready (four times as likely as each other state), never
+/// ready, young and ready, young and unready, pending, failed, and terminating.
+const POD_STATES: &[u8] = b"RRRRUYyPFT";
 /// Metric values above the target.
 const ABOVE: [i64; 6] = [501, 520, 560, 900, 5000, i64::MAX];
 /// Values for the other metrics, on either side of the target.
@@ -81,6 +89,32 @@ fn history(random: &mut StdRng, least: i32) -> String {
     Vec::from_iter([900, 290, 50, 5].into_iter().filter_map(event)).join(",")
 }
 
+/// A workload with random bounds and a random history, and usually with random scaling rules.
+fn workload(random: &mut StdRng, spec_replicas: i32, status_replicas: i32) -> String {
+    let min_replicas: i32 = pick(random, &[0, 0, 1, 2]);
+    let recommendations = history(random, 0);
+    let rescales = history(random, -8);
+    let mut words = vec![
+        format!("{spec_replicas} {min_replicas}-8 there={status_replicas}"),
+        format!("recommended={recommendations} changed={rescales}"),
+        pick(random, &["asleep", "annotated"]).to_owned(),
+        pick(random, &["routed", ""]).to_owned(),
+    ];
+    if random.random_bool(0.7) {
+        let selections = ["Disabled", "Max", "Min"];
+        // Disabling scale-up is the documented way to keep a workload at zero, so a workload at
+        // zero does not get that policy here.
+        let up_selections: &[&str] = if spec_replicas == 0 {
+            &["Max", "Min"]
+        } else {
+            &selections
+        };
+        words.push(format!("up={}", rules(random, up_selections)));
+        words.push(format!("down={}", rules(random, &selections)));
+    }
+    words.join(" ")
+}
+
 #[test]
 fn with_demand_above_the_target_a_workload_never_shrinks_or_stays_at_zero() {
     for seed in 0..3000 {
@@ -90,45 +124,23 @@ fn with_demand_above_the_target_a_workload_never_shrinks_or_stays_at_zero() {
             random,
             &[spec_replicas, spec_replicas, 0, 1, 2, spec_replicas + 2],
         );
-        let mut target = vec![
-            format!(
-                "{spec_replicas} {}-8 there={status_replicas}",
-                pick(random, &[0, 0, 1, 2])
-            ),
-            format!(
-                "recommended={} changed={}",
-                history(random, 0),
-                history(random, -8)
-            ),
-            pick(random, &["asleep", "annotated"]).to_owned(),
-            pick(random, &["routed", ""]).to_owned(),
-        ];
-        if random.random_bool(0.7) {
-            // Disabling scale-up is the documented way to keep a workload at zero, so a workload at
-            // zero does not get that policy here.
-            let selections = ["Disabled", "Max", "Min"];
-            target.push(format!(
-                "up={}",
-                rules(random, &selections[usize::from(spec_replicas == 0)..])
-            ));
-            target.push(format!("down={}", rules(random, &selections)));
-        }
-        let count = status_replicas + pick(random, &[0, 0, 1]);
+        let workload = workload(random, spec_replicas, status_replicas);
+        let pod_count = status_replicas + pick(random, &[0, 0, 1]);
+        // The number of replicas among which the total of a `share` metric is divided.
         let replicas = i64::from(if status_replicas > 0 {
             status_replicas
         } else {
             spec_replicas.max(1)
         });
-        let pods = String::from_iter((0..count).map(|_| char::from(pick(random, b"RRRRUYyPFT"))));
-        let kind = pick(
-            random,
-            if spec_replicas == 0 {
-                &METRICS[..2]
-            } else {
-                &METRICS
-            },
-        );
+        let pods = String::from_iter((0..pod_count).map(|_| char::from(pick(random, POD_STATES))));
+        // One metric is above its target. At zero replicas, that metric must not need pods.
+        let kind = if spec_replicas == 0 {
+            pick(random, &METRICS_WITHOUT_PODS)
+        } else {
+            pick(random, &METRICS)
+        };
         let mut metrics = vec![metric(random, kind, &ABOVE, pods.len(), replicas)];
+        // Up to two more metrics have any value, or cannot be read.
         for _ in 0..random.random_range(0..3) {
             let kind = pick(random, &METRICS);
             metrics.push(if random.random_bool(0.2) {
@@ -139,15 +151,17 @@ fn with_demand_above_the_target_a_workload_never_shrinks_or_stays_at_zero() {
         }
         metrics.shuffle(random);
 
-        let (target, metrics) = (target.join(" "), metrics.join("; "));
+        let metrics = metrics.join("; ");
         // This chooses between Resource and Object metrics, and ContainerResource and External
         // ones.
         let use_other_sources = random.random();
-        let mut scenario = Scenario::parse(&target, &pods, &metrics, use_other_sources);
-        let sizes = [0, LATER_SECONDS].map(|seconds| scenario.evaluate(seconds).0);
+        let mut scenario = Scenario::parse(&workload, &pods, &metrics, use_other_sources);
+        let (first_size, _) = scenario.evaluate(0);
+        let (later_size, _) = scenario.evaluate(LATER_SECONDS);
+        // A stabilization window may keep the workload at zero at first, but not later.
         assert!(
-            sizes[0] >= spec_replicas && sizes[1] >= spec_replicas.max(1),
-            "seed {seed} | {target} | {pods} | {metrics} | {sizes:?}"
+            first_size >= spec_replicas && later_size >= spec_replicas.max(1),
+            "seed {seed} | {workload} | {pods} | {metrics} | [{first_size}, {later_size}]"
         );
     }
 }

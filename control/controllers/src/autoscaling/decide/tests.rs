@@ -113,12 +113,18 @@ fn conditions_and_events(decision: &Decision) -> String {
 #[test]
 fn the_metric_that_proposes_the_most_replicas_wins_and_is_named() {
     let spec = json!({"metrics": [cpu(), queue("10")]});
-    let seen = seen(
+    let observed = seen(
         spec,
         3,
         vec![samples(&[900, 900, 900]), Ok(Reading::Value(40_000))],
     );
-    let mut decision = decide(&seen, &mut Memory::default(), &Tuning::default(), AT, now());
+    let mut decision = decide(
+        &observed,
+        &mut Memory::default(),
+        &Tuning::default(),
+        AT,
+        now(),
+    );
     let rescale = decision.rescale.clone().unwrap();
     assert_eq!((rescale.from, rescale.to), (3, 6));
     decision.record_rescale(Ok(()));
@@ -153,8 +159,14 @@ event SuccessfulRescale: New size: 6; reason: cpu resource utilization (percenta
 #[test]
 fn failures_are_reported_in_upstreams_words() {
     let error = "unable to get metrics for resource cpu: unable to fetch metrics from resource metrics API: the server could not find the requested resource (get pods.metrics.k8s.io)";
-    let seen = seen(json!({"metrics": [cpu()]}), 3, vec![Err(error.to_owned())]);
-    let decision = decide(&seen, &mut Memory::default(), &Tuning::default(), AT, now());
+    let observed = seen(json!({"metrics": [cpu()]}), 3, vec![Err(error.to_owned())]);
+    let decision = decide(
+        &observed,
+        &mut Memory::default(),
+        &Tuning::default(),
+        AT,
+        now(),
+    );
     assert_eq!(decision.rescale, None);
     assert_eq!(
         conditions_and_events(&decision),
@@ -171,8 +183,14 @@ event FailedComputeMetricsReplicas: invalid metrics (1 invalid out of 1), first 
 #[test]
 fn a_size_outside_the_bounds_is_corrected_without_metrics() {
     let rescale_and_last_line = |spec_replicas| {
-        let seen = seen(json!({"metrics": [cpu()]}), spec_replicas, Vec::new());
-        let mut decision = decide(&seen, &mut Memory::default(), &Tuning::default(), AT, now());
+        let observed = seen(json!({"metrics": [cpu()]}), spec_replicas, Vec::new());
+        let mut decision = decide(
+            &observed,
+            &mut Memory::default(),
+            &Tuning::default(),
+            AT,
+            now(),
+        );
         decision.record_rescale(Err("no".to_owned()));
         (
             decision.rescale.as_ref().map(|rescale| rescale.to),
@@ -211,8 +229,14 @@ fn an_unknown_metric_never_causes_a_scale_down() {
             });
         }
         let unknown = readings.iter().any(Result::is_err);
-        let seen = seen(json!({"metrics": metrics}), spec_replicas, readings);
-        let decision = decide(&seen, &mut Memory::default(), &Tuning::default(), AT, now());
+        let observed = seen(json!({"metrics": metrics}), spec_replicas, readings);
+        let decision = decide(
+            &observed,
+            &mut Memory::default(),
+            &Tuning::default(),
+            AT,
+            now(),
+        );
         if let Some(rescale) = &decision.rescale {
             assert!((2..=10).contains(&rescale.to), "seed {seed}: {rescale:?}");
             assert!(
@@ -229,14 +253,21 @@ fn an_unknown_metric_never_causes_a_scale_down() {
 #[test]
 fn a_wake_up_releases_requests_only_once_the_old_pods_are_deleted() {
     for (old_pods, is_asleep) in [(0, false), (1, true)] {
-        let mut seen = seen(json!({"minReplicas": 0}), 0, Vec::new());
+        let mut observed = seen(json!({"minReplicas": 0}), 0, Vec::new());
         // Give the autoscaler the status condition `ScaledToZero`.
-        let mut draft = Draft::of(&seen.hpa, now());
+        let mut draft = Draft::of(&observed.hpa, now());
         draft.scaled_to_zero(true);
-        Arc::make_mut(&mut seen.hpa).status = Some(draft.status);
+        Arc::make_mut(&mut observed.hpa).status = Some(draft.status);
         // `is_in_use` means that the Service `web` has requests.
-        (seen.pods, seen.services, seen.is_in_use) = (Ok(pods(old_pods)), vec!["web".into()], true);
-        let mut decision = decide(&seen, &mut Memory::default(), &Tuning::default(), AT, now());
+        (observed.pods, observed.services, observed.is_in_use) =
+            (Ok(pods(old_pods)), vec!["web".into()], true);
+        let mut decision = decide(
+            &observed,
+            &mut Memory::default(),
+            &Tuning::default(),
+            AT,
+            now(),
+        );
         assert_eq!(decision.rescale.as_ref().map(|rescale| rescale.to), Some(1));
         decision.record_rescale(Ok(()));
         assert_eq!(decision.sleep.is_asleep, is_asleep);
@@ -258,16 +289,24 @@ fn the_resource_usage_of_an_idle_pod_does_not_prevent_scaling_to_zero() {
         (cpu(), 100, Ok(0), true, 0),
     ] {
         let spec = json!({"minReplicas": 0, "metrics": [metric, queue("10")]});
-        let mut seen = seen(
+        let mut observed = seen(
             spec,
             1,
             vec![samples(&[usage]), queued.clone().map(Reading::Value)],
         );
-        seen.services.extend(has_service.then(|| "web".to_owned()));
-        let scale = seen.scale.clone().unwrap();
-        let mut decision = decide(&seen, &mut Memory::default(), &Tuning::default(), AT, now());
+        observed
+            .services
+            .extend(has_service.then(|| "web".to_owned()));
+        let scale = observed.scale.clone().unwrap();
+        let mut decision = decide(
+            &observed,
+            &mut Memory::default(),
+            &Tuning::default(),
+            AT,
+            now(),
+        );
         let (wanted, _) = decision
-            .measure(&seen, &scale, &Tuning::default(), now())
+            .measure(&observed, &scale, &Tuning::default(), now())
             .unwrap();
         assert_eq!(
             wanted, expected,

@@ -110,7 +110,7 @@ pub fn measure(
     reading: &Result<Reading, String>,
     calculator: &ReplicaCalculator<'_>,
 ) -> Result<Measured, MetricError> {
-    let measured = match spec.type_.as_str() {
+    let result = match spec.type_.as_str() {
         "Resource" => resource(spec, reading, calculator),
         "ContainerResource" => container_resource(spec, reading, calculator),
         "Pods" => pods(spec, reading, calculator),
@@ -118,7 +118,7 @@ pub fn measure(
         "External" => external(spec, reading, calculator),
         other => Err(format!("unknown metric source type {other:?}")),
     };
-    measured.map_err(|message| {
+    result.map_err(|message| {
         let (reason, prefix) = reason_and_prefix(spec);
         MetricError {
             reason,
@@ -187,7 +187,7 @@ fn resource(
     calculator: &ReplicaCalculator<'_>,
 ) -> Result<Measured, String> {
     let source = spec.resource.as_ref().ok_or(NO_SOURCE)?;
-    let (proposal, name) =
+    let (proposal, description) =
         propose_for_resource(&source.name, None, &source.target, reading, calculator)?;
     let status = ResourceMetricStatus {
         name: source.name.clone(),
@@ -195,7 +195,7 @@ fn resource(
     };
     Ok(measured(
         &proposal,
-        name,
+        description,
         |metric_status| metric_status.resource = Some(status),
         spec,
     ))
@@ -208,7 +208,7 @@ fn container_resource(
 ) -> Result<Measured, String> {
     let source = spec.container_resource.as_ref().ok_or(NO_SOURCE)?;
     let container = Some(source.container.as_str());
-    let (proposal, name) =
+    let (proposal, description) =
         propose_for_resource(&source.name, container, &source.target, reading, calculator)?;
     let status = ContainerResourceMetricStatus {
         container: source.container.clone(),
@@ -217,7 +217,7 @@ fn container_resource(
     };
     Ok(measured(
         &proposal,
-        name,
+        description,
         |metric_status| metric_status.container_resource = Some(status),
         spec,
     ))

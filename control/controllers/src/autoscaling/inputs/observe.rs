@@ -2,9 +2,8 @@
 //! target's pods, and its metrics.
 //!
 //! A target with `minReplicas: 0` can be *asleep*: it has no pod, and the Ingress proxies hold the
-//! requests for its Services. Once a proxy reports a request, the target is *in use*, and must be
-//! *woken* (scaled to one replica) without waiting for metrics. These reports, and those of CPU
-//! load, arrive through `Signals`.
+//! requests for its Services. Once a proxy reports a request through `Signals`, the target is *in
+//! use*, and must be scaled to one replica without waiting for metrics.
 
 use crate::cluster::Cluster;
 use std::sync::Arc;
@@ -40,7 +39,9 @@ pub async fn observe(
     selectors: &Mutex<Selectors>,
     signals: &Signals,
 ) -> (Option<String>, Observed) {
+    // The fields are filled in step by step. If a step fails, the later ones keep these values.
     let mut observed = Observed {
+        // Step 1 always overwrites this placeholder.
         scale: Err(String::new()),
         pods: Ok(Vec::new()),
         readings: Vec::new(),
@@ -50,6 +51,8 @@ pub async fn observe(
         pods_on_lost_nodes: 0,
         hpa,
     };
+    // Step 1: read the target's scale. If that fails, only the Services are filled in, from the
+    // list that an earlier evaluation stored in the autoscaler.
     let path =
         match api::scale_path(api, &name.namespace, &observed.hpa.spec.scale_target_ref).await {
             Ok(path) => path,
@@ -66,6 +69,7 @@ pub async fn observe(
         observed.services = sleep::services(cluster, &observed.hpa, None);
         return (Some(path), observed);
     };
+    // Step 2: find the target's pods, and the Services that route only to them.
     let selector = selection::parse(&scale.selector);
     observed.pods = selector
         .as_ref()
@@ -74,14 +78,14 @@ pub async fn observe(
             // `selectors` has the pod selectors of all autoscalers. `selection::pods` fails if
             // another autoscaler selects any of the same pods.
             selectors.lock().insert(name, selector);
-            let selectors = selectors.lock().trie();
+            let trie = selectors.lock().trie();
             selection::pods(
                 cluster,
                 name,
                 &observed.hpa,
                 &scale.selector,
                 selector,
-                &selectors,
+                &trie,
             )
         });
     if observed.hpa.spec.min_replicas == Some(0) {
@@ -90,18 +94,26 @@ pub async fn observe(
             caravel_host::blocking(|| active.filter(|pod| has_lost_node(cluster, pod)).count())
                 as i32;
     }
-    let usable_selector = selector.as_ref().ok().filter(|_| observed.pods.is_ok());
+    let usable_selector = match &selector {
+        Ok(selector) if observed.pods.is_ok() => Some(selector),
+        _ => None,
+    };
     signals.subscribe_to_cpu_reports(name, &observed.hpa, usable_selector);
     if usable_selector.is_some() {
         observed.services =
             caravel_host::blocking(|| sleep::services(cluster, &observed.hpa, usable_selector));
     }
     observed.is_in_use = !observed.services.is_empty() && signals.is_in_use(name);
-    // Metrics are read only if the checks that need none did not decide the size.
-    let (Some(selector), Precheck::Measure) = (usable_selector, precheck(&observed, scale)) else {
+    // Step 3: read the metrics, unless `precheck` can decide the size without them.
+    let needs_metrics = matches!(precheck(&observed, scale), Precheck::Measure);
+    let Some(selector) = usable_selector else {
         return (Some(path), observed);
     };
+    if !needs_metrics {
+        return (Some(path), observed);
+    }
     let metrics = observed.hpa.spec.metrics.iter().flatten();
+    // Each read replaces its placeholder, so the finished reads are kept if the rest are cancelled.
     let unread = Err("the metrics API did not respond in time".to_owned());
     observed.readings = vec![unread; metrics.clone().count()];
     let reads = Vec::from_iter(metrics.zip(&mut observed.readings).map(
@@ -109,17 +121,20 @@ pub async fn observe(
             *reading = api::read(api, &name.namespace, selector, metric).await;
         },
     ));
-    let reads = stream::iter(reads)
+    // `count` only drives the stream to its end.
+    let read_all = stream::iter(reads)
         .buffer_unordered(CONCURRENT_READS)
         .count();
-    let spec_replicas = scale.spec_replicas;
-    let is_asleep = spec_replicas == 0 || sleep::Sleep::of(&observed.hpa).is_asleep;
+    let is_asleep = scale.spec_replicas == 0 || sleep::Sleep::of(&observed.hpa).is_asleep;
     let can_wake = is_asleep && !observed.services.is_empty();
     tokio::select! {
-        _ = tokio::time::timeout(READ_TIMEOUT, reads) => {}
+        _ = tokio::time::timeout(READ_TIMEOUT, read_all) => {}
         // A slow metric must not delay the wake-up for a waiting request.
         () = signals.until_in_use(name), if can_wake => {}
     }
-    observed.is_in_use |= !observed.services.is_empty() && signals.is_in_use(name);
+    // A request may have arrived while the metrics were read.
+    if !observed.services.is_empty() && signals.is_in_use(name) {
+        observed.is_in_use = true;
+    }
     (Some(path), observed)
 }

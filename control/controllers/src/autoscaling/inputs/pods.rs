@@ -70,7 +70,7 @@ pub fn grouped(
 
 /// A node may report a pod's first Ready condition this long after its containers started. A later
 /// change to `False` therefore means that the pod was ready in between.
-const FIRST_STATUS: Duration = Duration::from_secs(5);
+const FIRST_STATUS_DELAY: Duration = Duration::from_secs(5);
 
 /// Whether the pod's CPU sample reflects its work and not its start-up.
 fn has_settled(pod: &Pod, sample: &Sample, tuning: &Tuning, now: Timestamp) -> bool {
@@ -91,7 +91,7 @@ fn has_settled(pod: &Pod, sample: &Sample, tuning: &Tuning, now: Timestamp) -> b
         // that changed well after the pod's start. Unlike in upstream, even a recently started pod
         // counts then, because it may be failing its probe due to overload.
         later(started.0, tuning.readiness_delay) <= changed
-            || running_since(pod).is_some_and(|since| later(since, FIRST_STATUS) <= changed)
+            || running_since(pod).is_some_and(|since| later(since, FIRST_STATUS_DELAY) <= changed)
     } else {
         // A pod that started recently counts only if its whole sample is from after it became
         // ready.
@@ -131,7 +131,7 @@ pub fn requests(
 ) -> Result<BTreeMap<String, i64>, String> {
     let name_and_request = |pod: &Outline<Pod>| {
         let name = pod.metadata.name().to_owned();
-        let request = request(&pod.whole(), &name, container, resource)?;
+        let request = pod_request(&pod.whole(), &name, container, resource)?;
         Ok((name, request))
     };
     // Finished and terminating pods are not measured, so they need no requests.
@@ -141,7 +141,12 @@ pub fn requests(
         .collect()
 }
 
-fn request(pod: &Pod, name: &str, container: Option<&str>, resource: &str) -> Result<i64, String> {
+fn pod_request(
+    pod: &Pod,
+    name: &str,
+    container: Option<&str>,
+    resource: &str,
+) -> Result<i64, String> {
     let Some(spec) = &pod.spec else { return Ok(0) };
     let pod_level = spec
         .resources
@@ -161,7 +166,7 @@ fn request(pod: &Pod, name: &str, container: Option<&str>, resource: &str) -> Re
     for candidate in spec.containers.iter().chain(sidecars) {
         if container.is_none_or(|wanted| wanted == candidate.name) {
             found = true;
-            sum = sum.saturating_add(requested(candidate, resource).ok_or_else(|| {
+            sum = sum.saturating_add(container_request(candidate, resource).ok_or_else(|| {
                 format!(
                     "missing request for {resource} in container {} of Pod {name}",
                     candidate.name
@@ -175,7 +180,7 @@ fn request(pod: &Pod, name: &str, container: Option<&str>, resource: &str) -> Re
     }
 }
 
-fn requested(container: &Container, resource: &str) -> Option<i64> {
+fn container_request(container: &Container, resource: &str) -> Option<i64> {
     let requests = container.resources.as_ref()?.requests.as_ref()?;
     Some(milli(&requests.get(resource)?.0))
 }
@@ -341,6 +346,7 @@ mod tests {
             (
                 json!({"containers": both_request, "resources": cpu("800m"), "overhead": {"cpu": "5m"}}),
                 None,
+                // The pod-level request plus the overhead.
                 Ok(805),
             ),
             (
@@ -382,6 +388,7 @@ mod tests {
             (
                 json!({"containers": both_request, "initContainers": sidecar}),
                 None,
+                // The sidecar counts, but the plain init container does not.
                 Ok(200),
             ),
         ] {

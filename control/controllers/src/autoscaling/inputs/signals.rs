@@ -69,7 +69,9 @@ static ROUTES_BY_SERVICE: Index<ConfigMap> = Index::of_entry(|entry| {
 });
 
 fn route_services(entry: &Arc<Entry>) -> Option<Vec<ObjectName>> {
-    gateways::is_config(&entry.meta).then_some(())?;
+    if !gateways::is_config(&entry.meta) {
+        return None;
+    }
     let config_map = entry.decode::<ConfigMap>().ok()?;
     match serde_json::from_str(config_map.data.as_ref()?.get(KEY)?).ok()? {
         Config::Route(route) => Some(
@@ -152,12 +154,12 @@ impl Signals {
         // `BY_SERVICE` indexes the autoscalers by their Services.
         for entry in snapshot.lookup(&BY_SERVICE, namespace, name) {
             let (autoscaler, now) = (entry.key.object(), Instant::now());
-            let before = self
+            let previous_end = self
                 .in_use_until
                 .lock()
                 .insert(autoscaler.clone(), now + IN_USE_PERIOD);
-            // Evaluate at once if requests are waiting, or if the Service was not in use until now.
-            if is_waiting || before <= Some(now) {
+            let was_in_use = previous_end.is_some_and(|end| end > now);
+            if is_waiting || !was_in_use {
                 self.came_into_use.notify_waiters();
                 self.evaluate([autoscaler]);
             }
@@ -165,7 +167,9 @@ impl Signals {
     }
 
     pub(crate) fn is_in_use(&self, autoscaler: &ObjectName) -> bool {
-        self.in_use_until.lock().get(autoscaler) > Some(&Instant::now())
+        let in_use_until = self.in_use_until.lock();
+        let end = in_use_until.get(autoscaler);
+        end.is_some_and(|end| *end > Instant::now())
     }
 
     pub(crate) async fn until_in_use(&self, autoscaler: &ObjectName) {

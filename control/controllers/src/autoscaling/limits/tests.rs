@@ -314,7 +314,7 @@ fn bounds_hold() {
         };
         let current = random.random_range(bounds.min..=bounds.max);
         let wanted = random.random_range(-5..300);
-        let mut list = |lowest: i32| -> Vec<(u64, i32)> {
+        let mut history_from = |lowest: i32| -> Vec<(u64, i32)> {
             let mut times: Vec<u64> = (0..random.random_range(0..6))
                 .map(|_| random.random_range(0..400))
                 .collect();
@@ -324,7 +324,10 @@ fn bounds_hold() {
                 .map(|ago| (ago, random.random_range(lowest..40)))
                 .collect()
         };
-        let mut memory = memory(&list(0), &list(-40));
+        let recommended = history_from(0);
+        // A change is negative if it removed replicas.
+        let changes = history_from(-40);
+        let mut memory = memory(&recommended, &changes);
         let choice = ["Max", "Min", "Disabled"][random.random_range(0..3)];
         let policy = |random: &mut StdRng| {
             let kind = ["Pods", "Percent"][random.random_range(0..2)];

@@ -1,5 +1,5 @@
 //! Tests the autoscaler's replica calculation with upstream's cases (`replica_calculator_test.go`),
-//! and with invariants for random measurements. A *level* is a metric's value in thousandths.
+//! and with invariants for random measurements. Metric values are in thousandths.
 
 use std::time::Duration;
 
@@ -14,41 +14,41 @@ use crate::testing::now;
 
 /// Builds a pod from the letter for its state: `R` is ready, `U` unready since its start, `H` hot
 /// (ready, but only just started), `P` pending, `F` failed, and `D` being deleted.
-fn pod(index: usize, kind: char, request: &str) -> Outline<Pod> {
+fn pod(index: usize, state: char, request: &str) -> Outline<Pod> {
     let ago = |seconds: i64| caravel_api::time::rfc3339(caravel_api::time::after(now(), -seconds));
-    let start = if kind == 'H' { 0 } else { 180 };
-    let ready = json!({"type": "Ready", "status": if "RH".contains(kind) { "True" } else { "False" }, "lastTransitionTime": ago(start)});
+    let age_seconds = if state == 'H' { 0 } else { 180 };
+    let ready = json!({"type": "Ready", "status": if "RH".contains(state) { "True" } else { "False" }, "lastTransitionTime": ago(age_seconds)});
     let container = |name: &str| json!({"name": name, "resources": {"requests": {"cpu": request}}});
     let mut pod = json!({
         "metadata": {"name": format!("p{index}")},
         "spec": {"containers": [container("one"), container("two")]},
-        "status": {"phase": match kind { 'P' => "Pending", 'F' => "Failed", _ => "Running" }, "startTime": ago(start), "conditions": [ready]},
+        "status": {"phase": match state { 'P' => "Pending", 'F' => "Failed", _ => "Running" }, "startTime": ago(age_seconds), "conditions": [ready]},
     });
-    if kind == 'D' {
+    if state == 'D' {
         pod["metadata"]["deletionTimestamp"] = ago(1).into();
     }
     serde_json::from_value::<Pod>(pod).unwrap().into()
 }
 
-pub(super) fn pods(kinds: &str, requests: &[&str]) -> Vec<Outline<Pod>> {
+pub(super) fn pods(states: &str, requests: &[&str]) -> Vec<Outline<Pod>> {
     let request = |index: usize| requests.get(index).or(requests.last()).unwrap();
-    kinds
+    states
         .chars()
         .enumerate()
-        .map(|(index, kind)| pod(index, kind, request(index)))
+        .map(|(index, state)| pod(index, state, request(index)))
         .collect()
 }
 
-pub(super) fn samples(levels: &[i64]) -> Samples {
+pub(super) fn samples(values: &[i64]) -> Samples {
     let sample = |value| Sample {
         value,
         at: now(),
         window: Duration::from_secs(60),
     };
-    levels
+    values
         .iter()
         .enumerate()
-        .map(|(index, level)| (format!("p{index}"), sample(*level)))
+        .map(|(index, value)| (format!("p{index}"), sample(*value)))
         .collect()
 }
 
@@ -78,304 +78,156 @@ pub(super) fn counting<'a>(
     }
 }
 
-/// The default tolerance.
-const USUAL: (f64, f64) = (0.1, 0.1);
+/// The default tolerance, as (down, up).
+const DEFAULT_TOLERANCE: (f64, f64) = (0.1, 0.1);
+/// A tolerance of only 1% upwards.
+const TIGHT_UPWARDS: (f64, f64) = (0.1, 0.01);
+
+/// A case for a target of CPU utilization.
+struct Case<'a> {
+    what: &'a str,
+    /// The workload's `spec.replicas`.
+    replicas: i32,
+    /// One letter for each pod. See [`pod`].
+    states: &'a str,
+    /// For each pod, the CPU request of each of its containers. The last one repeats.
+    requests: &'a [&'a str],
+    /// For each pod, the millicores that each of its containers uses. Further pods have no metrics.
+    usages: &'a [i64],
+    /// The target utilization in percent.
+    target: i32,
+    tolerance: Tolerance,
+    want_replicas: i32,
+    want_utilization: i32,
+}
+
+const DEFAULT_CASE: Case<'static> = Case {
+    what: "",
+    replicas: 0,
+    states: "",
+    requests: &["1"],
+    usages: &[],
+    target: 0,
+    tolerance: Tolerance { down: 0.1, up: 0.1 },
+    want_replicas: 0,
+    want_utilization: 0,
+};
 
 #[test]
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn utilization_is_computed_as_in_upstream() {
     let tuning = tuning();
     let uneven: &[&str] = &["0.9", "1", "1.1"];
-    // The columns are a label, `spec.replicas`, the pods' states, the CPU requests, the CPU usages,
-    // the target in percent, the tolerance, and the expected replicas and utilization. Requests and
-    // usages are listed by pod, and apply to each of the pod's two containers.
-    for (what, replicas, kinds, requests, levels, target, tolerance, want) in [
-        (
-            "scale up",
-            3,
-            "RRR",
-            &["1"][..],
-            &[300, 500, 700][..],
-            30,
-            USUAL,
-            (5, 50),
-        ),
-        (
-            "an unready pod dampens the scale-up",
-            3,
-            "URR",
-            &["1"],
-            &[300, 500, 700],
-            30,
-            USUAL,
-            (4, 60),
-        ),
-        (
-            "a hot pod dampens the scale-up",
-            3,
-            "HRR",
-            &["1"],
-            &[300, 500, 700],
-            30,
-            USUAL,
-            (4, 60),
-        ),
-        (
-            "unready pods are ignored",
-            3,
-            "RUU",
-            &["1"],
-            &[400, 500, 700],
-            30,
-            USUAL,
-            (3, 40),
-        ),
-        (
-            "failed pods are ignored",
-            2,
-            "RRFF",
-            &["1"],
-            &[500, 700],
-            30,
-            USUAL,
-            (4, 60),
-        ),
-        (
-            "deleted pods are ignored",
-            2,
-            "RRDD",
-            &["1"],
-            &[500, 700],
-            30,
-            USUAL,
-            (4, 60),
-        ),
-        (
-            "scale down",
-            5,
-            "RRRRR",
-            &["1"],
-            &[100, 300, 500, 250, 250],
-            50,
-            USUAL,
-            (3, 28),
-        ),
-        (
-            "scale down without unready pods",
-            5,
-            "RRRUU",
-            &["1"],
-            &[100, 300, 500, 250, 250],
-            50,
-            USUAL,
-            (2, 30),
-        ),
-        (
-            "scale down without pending pods",
-            5,
-            "RPPPP",
-            &["1"],
-            &[100],
-            50,
-            USUAL,
-            (1, 10),
-        ),
-        (
-            "scale down without hot pods",
-            5,
-            "RRRHH",
-            &["1"],
-            &[100, 300, 500, 250, 250],
-            50,
-            USUAL,
-            (2, 30),
-        ),
-        (
-            "scale down, some being deleted",
-            5,
-            "RRRRRDD",
-            &["1"],
-            &[100, 300, 500, 250, 250],
-            50,
-            USUAL,
-            (3, 28),
-        ),
-        (
-            "within tolerance",
-            3,
-            "RRR",
-            uneven,
-            &[1010, 1030, 1020],
-            100,
-            USUAL,
-            (3, 102),
-        ),
-        (
-            "zero tolerance",
-            3,
-            "RRR",
-            uneven,
-            &[909, 1010, 1111],
-            100,
-            (0.0, 0.0),
-            (4, 101),
-        ),
-        (
-            "within a large scale-up tolerance",
-            3,
-            "RRR",
-            uneven,
-            &[1890, 1910, 1900],
-            100,
-            (0.1, 2.0),
-            (3, 190),
-        ),
-        (
-            "outside a small scale-up tolerance",
-            3,
-            "RRR",
-            uneven,
-            &[1100, 1080, 1090],
-            100,
-            (2.0, 0.08),
-            (4, 109),
-        ),
-        (
-            "within the scale-down tolerance",
-            3,
-            "RRR",
-            uneven,
-            &[660, 640, 650],
-            100,
-            (0.36, 0.1),
-            (3, 65),
-        ),
-        (
-            "outside the scale-down tolerance",
-            3,
-            "RRR",
-            uneven,
-            &[660, 640, 650],
-            100,
-            (0.34, 0.1),
-            (2, 65),
-        ),
-        (
-            "metrics of more pods than exist",
-            4,
-            "RRRR",
-            &["1"],
-            &[4000, 9500, 3000, 7000, 3200, 2000],
-            100,
-            USUAL,
-            (24, 587),
-        ),
-        (
-            "some metrics missing, down",
-            4,
-            "RRRR",
-            &["1"],
-            &[400, 95],
-            100,
-            USUAL,
-            (3, 24),
-        ),
-        (
-            "one missing, on target",
-            2,
-            "RR",
-            &["1"],
-            &[1000],
-            100,
-            USUAL,
-            (2, 100),
-        ),
-        (
-            "one missing, above target",
-            2,
-            "RR",
-            &["1"],
-            &[1900],
-            100,
-            USUAL,
-            (2, 190),
-        ),
-        (
-            "one missing, below target",
-            2,
-            "RR",
-            &["1"],
-            &[600],
-            100,
-            USUAL,
-            (2, 60),
-        ),
-        (
-            "unready and missing, nothing to do",
-            3,
-            "URR",
-            &["1"],
-            &[100, 450],
-            50,
-            USUAL,
-            (3, 45),
-        ),
-        (
-            "unready and missing, up",
-            3,
-            "URR",
-            &["1"],
-            &[100, 2000],
-            50,
-            USUAL,
-            (4, 200),
-        ),
-        (
-            "unready and missing, down",
-            4,
-            "URRR",
-            &["1"],
-            &[100, 100, 100],
-            50,
-            USUAL,
-            (3, 10),
-        ),
-        (
-            "a target over 100",
-            4,
-            "URRR",
-            &["1", "1", "2", "2"],
-            &[200, 100, 100],
-            300,
-            USUAL,
-            (2, 6),
-        ),
-        (
-            "a surge pod of a rolling update",
-            2,
-            "RRR",
-            &["1"],
-            &[100, 100],
-            50,
-            USUAL,
-            (2, 10),
-        ),
-    ] {
-        let pods = pods(kinds, requests);
-        let both: Vec<i64> = levels.iter().map(|level| level * 2).collect();
-        let calculator = counting(&pods, replicas, tolerance, &tuning);
+    #[rustfmt::skip] // a table
+    let cases = [
+        Case { what: "scale up",
+            replicas: 3, states: "RRR", usages: &[300, 500, 700], target: 30,
+            want_replicas: 5, want_utilization: 50, ..DEFAULT_CASE },
+        Case { what: "an unready pod dampens the scale-up",
+            replicas: 3, states: "URR", usages: &[300, 500, 700], target: 30,
+            want_replicas: 4, want_utilization: 60, ..DEFAULT_CASE },
+        Case { what: "a hot pod dampens the scale-up",
+            replicas: 3, states: "HRR", usages: &[300, 500, 700], target: 30,
+            want_replicas: 4, want_utilization: 60, ..DEFAULT_CASE },
+        Case { what: "unready pods are ignored",
+            replicas: 3, states: "RUU", usages: &[400, 500, 700], target: 30,
+            want_replicas: 3, want_utilization: 40, ..DEFAULT_CASE },
+        Case { what: "failed pods are ignored",
+            replicas: 2, states: "RRFF", usages: &[500, 700], target: 30,
+            want_replicas: 4, want_utilization: 60, ..DEFAULT_CASE },
+        Case { what: "deleted pods are ignored",
+            replicas: 2, states: "RRDD", usages: &[500, 700], target: 30,
+            want_replicas: 4, want_utilization: 60, ..DEFAULT_CASE },
+        Case { what: "scale down",
+            replicas: 5, states: "RRRRR", usages: &[100, 300, 500, 250, 250], target: 50,
+            want_replicas: 3, want_utilization: 28, ..DEFAULT_CASE },
+        Case { what: "scale down without unready pods",
+            replicas: 5, states: "RRRUU", usages: &[100, 300, 500, 250, 250], target: 50,
+            want_replicas: 2, want_utilization: 30, ..DEFAULT_CASE },
+        Case { what: "scale down without pending pods",
+            replicas: 5, states: "RPPPP", usages: &[100], target: 50,
+            want_replicas: 1, want_utilization: 10, ..DEFAULT_CASE },
+        Case { what: "scale down without hot pods",
+            replicas: 5, states: "RRRHH", usages: &[100, 300, 500, 250, 250], target: 50,
+            want_replicas: 2, want_utilization: 30, ..DEFAULT_CASE },
+        Case { what: "scale down, some being deleted",
+            replicas: 5, states: "RRRRRDD", usages: &[100, 300, 500, 250, 250], target: 50,
+            want_replicas: 3, want_utilization: 28, ..DEFAULT_CASE },
+        Case { what: "within tolerance",
+            replicas: 3, states: "RRR", usages: &[1010, 1030, 1020], target: 100,
+            requests: uneven,
+            want_replicas: 3, want_utilization: 102, ..DEFAULT_CASE },
+        Case { what: "zero tolerance",
+            replicas: 3, states: "RRR", usages: &[909, 1010, 1111], target: 100,
+            requests: uneven, tolerance: Tolerance { down: 0.0, up: 0.0 },
+            want_replicas: 4, want_utilization: 101 },
+        Case { what: "within a large scale-up tolerance",
+            replicas: 3, states: "RRR", usages: &[1890, 1910, 1900], target: 100,
+            requests: uneven, tolerance: Tolerance { down: 0.1, up: 2.0 },
+            want_replicas: 3, want_utilization: 190 },
+        Case { what: "outside a small scale-up tolerance",
+            replicas: 3, states: "RRR", usages: &[1100, 1080, 1090], target: 100,
+            requests: uneven, tolerance: Tolerance { down: 2.0, up: 0.08 },
+            want_replicas: 4, want_utilization: 109 },
+        Case { what: "within the scale-down tolerance",
+            replicas: 3, states: "RRR", usages: &[660, 640, 650], target: 100,
+            requests: uneven, tolerance: Tolerance { down: 0.36, up: 0.1 },
+            want_replicas: 3, want_utilization: 65 },
+        Case { what: "outside the scale-down tolerance",
+            replicas: 3, states: "RRR", usages: &[660, 640, 650], target: 100,
+            requests: uneven, tolerance: Tolerance { down: 0.34, up: 0.1 },
+            want_replicas: 2, want_utilization: 65 },
+        Case { what: "metrics of more pods than exist",
+            replicas: 4, states: "RRRR", usages: &[4000, 9500, 3000, 7000, 3200, 2000], target: 100,
+            want_replicas: 24, want_utilization: 587, ..DEFAULT_CASE },
+        Case { what: "some metrics missing, down",
+            replicas: 4, states: "RRRR", usages: &[400, 95], target: 100,
+            want_replicas: 3, want_utilization: 24, ..DEFAULT_CASE },
+        Case { what: "one missing, on target",
+            replicas: 2, states: "RR", usages: &[1000], target: 100,
+            want_replicas: 2, want_utilization: 100, ..DEFAULT_CASE },
+        Case { what: "one missing, above target",
+            replicas: 2, states: "RR", usages: &[1900], target: 100,
+            want_replicas: 2, want_utilization: 190, ..DEFAULT_CASE },
+        Case { what: "one missing, below target",
+            replicas: 2, states: "RR", usages: &[600], target: 100,
+            want_replicas: 2, want_utilization: 60, ..DEFAULT_CASE },
+        Case { what: "unready and missing, nothing to do",
+            replicas: 3, states: "URR", usages: &[100, 450], target: 50,
+            want_replicas: 3, want_utilization: 45, ..DEFAULT_CASE },
+        Case { what: "unready and missing, up",
+            replicas: 3, states: "URR", usages: &[100, 2000], target: 50,
+            want_replicas: 4, want_utilization: 200, ..DEFAULT_CASE },
+        Case { what: "unready and missing, down",
+            replicas: 4, states: "URRR", usages: &[100, 100, 100], target: 50,
+            want_replicas: 3, want_utilization: 10, ..DEFAULT_CASE },
+        Case { what: "a target over 100",
+            replicas: 4, states: "URRR", usages: &[200, 100, 100], target: 300,
+            requests: &["1", "1", "2", "2"],
+            want_replicas: 2, want_utilization: 6, ..DEFAULT_CASE },
+        Case { what: "a surge pod of a rolling update",
+            replicas: 2, states: "RRR", usages: &[100, 100], target: 50,
+            want_replicas: 2, want_utilization: 10, ..DEFAULT_CASE },
+    ];
+    for case in cases {
+        let what = case.what;
+        let pods = pods(case.states, case.requests);
+        let tolerance = (case.tolerance.down, case.tolerance.up);
+        let calculator = counting(&pods, case.replicas, tolerance, &tuning);
+        // Measure the whole pod first, and then only one of its two containers.
+        let pod_usages: Vec<i64> = case.usages.iter().map(|usage| usage * 2).collect();
         let found = calculator
-            .by_utilization(samples(&both), "cpu", None, target)
+            .by_utilization(samples(&pod_usages), "cpu", None, case.target)
             .unwrap();
         assert_eq!(
             (found.replicas, found.utilization),
-            (want.0, Some(want.1)),
+            (case.want_replicas, Some(case.want_utilization)),
             "{what}"
         );
         let one = calculator
-            .by_utilization(samples(levels), "cpu", Some("two"), target)
+            .by_utilization(samples(case.usages), "cpu", Some("two"), case.target)
             .unwrap();
-        assert_eq!(one.replicas, want.0, "{what}, of one container");
+        assert_eq!(one.replicas, case.want_replicas, "{what}, of one container");
     }
 }
 
@@ -384,14 +236,14 @@ fn utilization_is_computed_as_in_upstream() {
 fn averages_and_values_are_computed_as_in_upstream() {
     let tuning = tuning();
     // A per-pod metric with an `AverageValue` target. `want` is the replicas and the average.
-    for (what, replicas, kinds, levels, target, tolerance, want) in [
+    for (what, replicas, states, values, target, tolerance, want) in [
         (
             "up",
             3,
             "RRR",
             &[20_000, 10_000, 30_000][..],
             15_000,
-            USUAL,
+            DEFAULT_TOLERANCE,
             (4, 20_000),
         ),
         (
@@ -400,17 +252,25 @@ fn averages_and_values_are_computed_as_in_upstream() {
             "RRU",
             &[50_000, 10_000, 30_000],
             15_000,
-            USUAL,
+            DEFAULT_TOLERANCE,
             (6, 30_000),
         ),
-        ("down", 5, "RRRRR", &[12_000; 5], 20_000, USUAL, (3, 12_000)),
+        (
+            "down",
+            5,
+            "RRRRR",
+            &[12_000; 5],
+            20_000,
+            DEFAULT_TOLERANCE,
+            (3, 12_000),
+        ),
         (
             "within tolerance",
             3,
             "RRR",
             &[20_000, 21_000, 21_000],
             20_000,
-            USUAL,
+            DEFAULT_TOLERANCE,
             (3, 20_666),
         ),
         (
@@ -419,7 +279,7 @@ fn averages_and_values_are_computed_as_in_upstream() {
             "RRR",
             &[20_000, 21_000, 21_000],
             20_000,
-            (0.1, 0.01),
+            TIGHT_UPWARDS,
             (4, 20_666),
         ),
         (
@@ -428,7 +288,7 @@ fn averages_and_values_are_computed_as_in_upstream() {
             "RRRRR",
             &[20_000, 19_000, 21_000],
             20_000,
-            USUAL,
+            DEFAULT_TOLERANCE,
             (5, 20_000),
         ),
         (
@@ -437,26 +297,26 @@ fn averages_and_values_are_computed_as_in_upstream() {
             "RRR",
             &[10_000, 10_000],
             17_000,
-            USUAL,
+            DEFAULT_TOLERANCE,
             (2, 10_000),
         ),
     ] {
-        let pods = pods(kinds, &["1"]);
+        let pods = pods(states, &["1"]);
         let found = counting(&pods, replicas, tolerance, &tuning)
-            .by_average(samples(levels), "", target)
+            .by_average(samples(values), "", target)
             .unwrap();
         assert_eq!((found.replicas, found.usage), want, "average: {what}");
     }
     // An object metric with a `Value` target. `want` is the replicas.
-    for (what, replicas, kinds, usage, target, tolerance, want) in [
-        ("up", 3, "RRR", 20_000, 15_000, USUAL, 4),
+    for (what, replicas, states, usage, target, tolerance, want) in [
+        ("up", 3, "RRR", 20_000, 15_000, DEFAULT_TOLERANCE, 4),
         (
             "the count saturates at i32::MAX",
             3,
             "RRR",
             i64::MAX,
             1,
-            USUAL,
+            DEFAULT_TOLERANCE,
             i32::MAX,
         ),
         (
@@ -465,18 +325,26 @@ fn averages_and_values_are_computed_as_in_upstream() {
             "URU",
             50_000,
             10_000,
-            USUAL,
+            DEFAULT_TOLERANCE,
             5,
         ),
-        ("down", 5, "RRRRR", 12_000, 20_000, USUAL, 3),
-        ("within tolerance", 3, "RRR", 20_666, 20_000, USUAL, 3),
+        ("down", 5, "RRRRR", 12_000, 20_000, DEFAULT_TOLERANCE, 3),
+        (
+            "within tolerance",
+            3,
+            "RRR",
+            20_666,
+            20_000,
+            DEFAULT_TOLERANCE,
+            3,
+        ),
         (
             "outside tolerance",
             3,
             "RRR",
             20_666,
             20_000,
-            (0.1, 0.01),
+            TIGHT_UPWARDS,
             4,
         ),
         (
@@ -485,11 +353,11 @@ fn averages_and_values_are_computed_as_in_upstream() {
             "URU",
             8600,
             4400,
-            USUAL,
+            DEFAULT_TOLERANCE,
             3,
         ),
     ] {
-        let pods = pods(kinds, &["1"]);
+        let pods = pods(states, &["1"]);
         let found = counting(&pods, replicas, tolerance, &tuning)
             .by_value(usage, target)
             .unwrap();
@@ -502,20 +370,34 @@ fn averages_and_values_are_computed_as_in_upstream() {
     // An object metric with an `AverageValue` target. `current` is the number of replicas, and
     // `want` is the new number and the value per pod.
     for (what, current, usage, target, tolerance, want) in [
-        ("up", 3, 8600, 2150, USUAL, (4, 2867)),
-        ("down", 5, 8600, 2867, USUAL, (3, 1720)),
-        ("within tolerance", 3, 8600, 2900, USUAL, (3, 2867)),
-        ("outside tolerance", 3, 8600, 2800, (0.1, 0.01), (4, 2867)),
+        ("up", 3, 8600, 2150, DEFAULT_TOLERANCE, (4, 2867)),
+        ("down", 5, 8600, 2867, DEFAULT_TOLERANCE, (3, 1720)),
+        (
+            "within tolerance",
+            3,
+            8600,
+            2900,
+            DEFAULT_TOLERANCE,
+            (3, 2867),
+        ),
+        ("outside tolerance", 3, 8600, 2800, TIGHT_UPWARDS, (4, 2867)),
         (
             "the count saturates at i32::MAX",
             1,
             i64::MAX,
             1,
-            USUAL,
+            DEFAULT_TOLERANCE,
             (i32::MAX, i64::MAX),
         ),
-        ("zero replicas", 0, 20_000, 5000, USUAL, (4, 0)),
-        ("zero replicas and no load", 0, 0, 5000, USUAL, (0, 0)),
+        ("zero replicas", 0, 20_000, 5000, DEFAULT_TOLERANCE, (4, 0)),
+        (
+            "zero replicas and no load",
+            0,
+            0,
+            5000,
+            DEFAULT_TOLERANCE,
+            (0, 0),
+        ),
     ] {
         let found = counting(&[], current, tolerance, &tuning).by_share(usage, target);
         assert_eq!((found.replicas, found.usage), want, "share: {what}");
@@ -527,7 +409,7 @@ fn a_failed_calculation_gives_its_reason() {
     let tuning = tuning();
     let (none, some) = (pods("", &["1"]), pods("RR", &["1"]));
     let error_for = |pods: &[Outline<Pod>], samples: Samples, container: Option<&str>| {
-        counting(pods, 2, USUAL, &tuning)
+        counting(pods, 2, DEFAULT_TOLERANCE, &tuning)
             .by_utilization(samples, "cpu", container, 50)
             .unwrap_err()
     };
@@ -557,13 +439,13 @@ fn nothing_is_scaled_in_because_data_is_missing() {
     for seed in 0..2000 {
         let mut random = StdRng::seed_from_u64(seed);
         let count = random.random_range(1..12);
-        let kinds: String = (0..count)
+        let states: String = (0..count)
             .map(|_| ['R', 'R', 'U', 'H', 'P'][random.random_range(0..5)])
             .collect();
-        let pods = pods(&kinds, &["500m"]);
+        let pods = pods(&states, &["500m"]);
         let (target, replicas) = (random.random_range(1..300), count);
         let all: Vec<i64> = (0..count).map(|_| random.random_range(0..4000)).collect();
-        let calculator = counting(&pods, replicas, USUAL, &tuning);
+        let calculator = counting(&pods, replicas, DEFAULT_TOLERANCE, &tuning);
         let mut known = samples(&all);
         known.retain(|_, _| random.random_bool(0.6));
         let missing = pods.iter().filter(|pod| {
@@ -574,10 +456,9 @@ fn nothing_is_scaled_in_because_data_is_missing() {
             continue;
         };
         // A scale-down keeps at least one replica for each pod without metrics.
-        assert!(
-            found.replicas >= missing * i32::from(found.replicas < replicas),
-            "seed {seed}: {found:?}"
-        );
+        let scales_down = found.replicas < replicas;
+        let least_allowed = if scales_down { missing } else { 0 };
+        assert!(found.replicas >= least_allowed, "seed {seed}: {found:?}");
         let ratio = f64::from(found.utilization.unwrap()) / f64::from(target);
         if calculator.tolerance.contains(ratio) {
             assert_eq!(
@@ -585,10 +466,9 @@ fn nothing_is_scaled_in_because_data_is_missing() {
                 "seed {seed}: still inside tolerance"
             );
         }
-        // `<=` on booleans is implication: above the target, missing metrics cause no scale-down.
-        assert!(
-            (ratio > 1.0) <= (found.replicas >= replicas || missing == 0),
-            "seed {seed}: {found:?}"
-        );
+        // Above the target, missing metrics cause no scale-down.
+        if ratio > 1.0 && missing != 0 {
+            assert!(!scales_down, "seed {seed}: {found:?}");
+        }
     }
 }

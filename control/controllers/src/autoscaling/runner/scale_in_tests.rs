@@ -21,32 +21,46 @@ spec:
   maxReplicas: 6
   metrics: [{type: Pods, pods: {metric: {name: jobs}, target: {type: AverageValue, averageValue: '1'}}}]
 ";
-/// Each pod's name, deletion cost and metric value. A pod's IP address ends in its index.
-const PODS: [(&str, i32, &str); 6] = [
-    ("serving", 0, "0"),
-    ("loaded", 0, "900m"),
-    ("finished", 0, "0"),
-    ("idle", 0, "50m"),
-    ("cheap", -1, "0"),
-    ("costly", 1, "0"),
+
+struct TestPod {
+    name: &'static str,
+    deletion_cost: i32,
+    /// The pod's value of the autoscaler's metric.
+    jobs: &'static str,
+}
+
+#[rustfmt::skip] // a table
+const PODS: [TestPod; 6] = [
+    TestPod { name: "serving", deletion_cost: 0, jobs: "0" },
+    TestPod { name: "loaded", deletion_cost: 0, jobs: "900m" },
+    TestPod { name: "finished", deletion_cost: 0, jobs: "0" },
+    TestPod { name: "idle", deletion_cost: 0, jobs: "50m" },
+    TestPod { name: "cheap", deletion_cost: -1, jobs: "0" },
+    TestPod { name: "costly", deletion_cost: 1, jobs: "0" },
 ];
+
+/// A pod's IP address ends in its index in `PODS`.
+fn ip_of(name: &str) -> [u8; 4] {
+    let index = PODS.iter().position(|pod| pod.name == name).unwrap();
+    [192, 0, 2, u8::try_from(index).unwrap()]
+}
 
 #[tokio::test(start_paused = true)]
 async fn idle_pods_are_deleted_first_unless_a_deletion_cost_says_otherwise() {
     let mut objects = vec![REPLICA_SET.to_owned(), AUTOSCALER.to_owned()];
     let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web", "uid": "r", "controller": true});
-    for (index, (name, cost, _)) in PODS.into_iter().enumerate() {
+    for (index, test_pod) in PODS.into_iter().enumerate() {
         let pod = json!({
             "apiVersion": "v1", "kind": "Pod",
-            "metadata": {"name": name, "namespace": "a", "uid": format!("p{index}"), "labels": {"app": "web"}, "ownerReferences": [owner],
-                "annotations": {"controller.kubernetes.io/pod-deletion-cost": cost.to_string()}},
+            "metadata": {"name": test_pod.name, "namespace": "a", "uid": format!("p{index}"), "labels": {"app": "web"}, "ownerReferences": [owner],
+                "annotations": {"controller.kubernetes.io/pod-deletion-cost": test_pod.deletion_cost.to_string()}},
             "spec": {"nodeName": "n1", "containers": []},
             "status": {"phase": "Running", "podIPs": [{"ip": format!("192.0.2.{index}")}]},
         });
         objects.push(pod.to_string());
     }
     let fixture = fixture(&objects).await;
-    let items = PODS.map(|(name, _, value)| json!({"describedObject": {"name": name}, "timestamp": crate::testing::NOW, "value": value}));
+    let items = PODS.map(|TestPod { name, jobs, .. }| json!({"describedObject": {"name": name}, "timestamp": crate::testing::NOW, "value": jobs}));
     fixture
         .api
         .set_response("/apis/custom.metrics.k8s.io", json!({"items": items}));
@@ -60,12 +74,12 @@ async fn idle_pods_are_deleted_first_unless_a_deletion_cost_says_otherwise() {
         busy_pods: fixture.signals.busy_pods.clone(),
         ..Settings::default()
     };
-    // Each node's Ingress proxy reports the pod to which it has open requests, by the pod's index
-    // in `PODS`. The second report of `n1` replaces its first, so the pod `finished` is idle again.
-    for (node, index) in [("n1", 2), ("n1", 0), ("n2", 4)] {
+    // Each node's Ingress proxy reports the pod to which it has open requests. The second report of
+    // `n1` replaces its first, so the pod `finished` is idle again.
+    for (node, pod_name) in [("n1", "finished"), ("n1", "serving"), ("n2", "cheap")] {
         settings
             .busy_pods
-            .report(node, [[192, 0, 2, index].into()].into());
+            .report(node, [ip_of(pod_name).into()].into());
     }
     // Returns the pods that the ReplicaSet controller would delete, in order.
     let deleted = || {
@@ -77,6 +91,8 @@ async fn idle_pods_are_deleted_first_unless_a_deletion_cost_says_otherwise() {
             _ => None,
         }))
     };
+    // The lowest deletion cost comes first, although that pod is serving. Among equal costs, idle
+    // pods come first, then those with load, and then those with open requests.
     assert_eq!(
         deleted(),
         ["cheap", "finished", "idle", "loaded", "serving"]

@@ -64,13 +64,21 @@ async fn start_workload(behavior: &str) -> Fixture {
     fixture(&objects).await
 }
 
-fn state(snapshot: &Snapshot, service: &str) -> Option<&'static str> {
+fn sleep_state(snapshot: &Snapshot, service: &str) -> Option<&'static str> {
     state_of(&snapshot.clone().into(), &ObjectName::new("a", service))
 }
 
-/// Reports a request for a Service, as a proxy would. `is_waiting` means that the proxy holds the
-/// request, because the Service has no pod.
-fn request(fixture: &Fixture, service: &str, is_waiting: bool) {
+/// Reports a request that a proxy holds, because the Service has no pod.
+fn report_waiting_request(fixture: &Fixture, service: &str) {
+    report_request(fixture, service, true);
+}
+
+/// Reports a request that a proxy has forwarded to a pod.
+fn report_forwarded_request(fixture: &Fixture, service: &str) {
+    report_request(fixture, service, false);
+}
+
+fn report_request(fixture: &Fixture, service: &str, is_waiting: bool) {
     let service = ObjectName::new("a", service);
     fixture
         .signals
@@ -83,7 +91,7 @@ async fn scale_manually(fixture: &Fixture, replicas: i32) {
     fixture.api.executor().put(&target).await.unwrap();
 }
 
-async fn asleep(behavior: &str) -> Fixture {
+async fn start_sleeping_workload(behavior: &str) -> Fixture {
     let fixture = start_workload(behavior).await;
     fixture.set_queue_length("0");
     fixture
@@ -94,48 +102,52 @@ async fn asleep(behavior: &str) -> Fixture {
 
 #[tokio::test(start_paused = true)]
 async fn a_metric_scales_to_zero_and_back() {
-    let fixture = asleep("").await;
+    let fixture = start_sleeping_workload("").await;
     let snapshot = fixture.store.snapshot();
     assert_eq!(
         condition(&snapshot, "web", "ScaledToZero"),
         "True ScaledToZero"
     );
-    let states = ["web", "internal", "named", "shared"].map(|service| state(&snapshot, service));
+    let states =
+        ["web", "internal", "named", "shared"].map(|service| sleep_state(&snapshot, service));
     assert_eq!(
         states,
         [Some("asleep"), Some("asleep"), Some("asleep"), None]
     );
     fixture.set_queue_length("25");
     fixture
-        .until("awake", |snapshot| state(snapshot, "web") == Some("awake"))
+        .until("awake", |snapshot| {
+            sleep_state(snapshot, "web") == Some("awake")
+        })
         .await;
     assert_eq!(
         condition(&fixture.store.snapshot(), "web", "ScaledToZero"),
         "False NotScaledToZero"
     );
+    // A queue of 25 needs three pods.
     assert_eq!(*fixture.api.written_replicas.lock(), [0, 3]);
     fixture.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_a_service_with_an_ingress_wakes_the_workload_even_after_failover_without_metrics() {
-    let fixture = asleep("behavior: {scaleUp: {stabilizationWindowSeconds: 600}, scaleDown: {policies: [{type: Pods, value: 9, periodSeconds: 1}]}}").await;
+    let fixture = start_sleeping_workload("behavior: {scaleUp: {stabilizationWindowSeconds: 600}, scaleDown: {policies: [{type: Pods, value: 9, periodSeconds: 1}]}}").await;
+    // NaN makes the metric unusable.
     fixture.set_queue_length("NaN");
-    request(&fixture, "internal", true);
+    report_waiting_request(&fixture, "internal");
     sleep(Duration::from_secs(60)).await;
     assert_eq!(replicas(&fixture.store.snapshot()), 0);
     let fixture = fixture.change_leader().await;
-    request(&fixture, "web", true);
-    assert!(
-        fixture
-            .until("one", |snapshot| replicas(snapshot) == 1)
-            .await
-            <= 1
-    );
+    report_waiting_request(&fixture, "web");
+    let seconds_to_wake = fixture
+        .until("one", |snapshot| replicas(snapshot) == 1)
+        .await;
+    assert!(seconds_to_wake <= 1);
     fixture.set_queue_length("0");
     let seconds_awake = fixture
         .until("zero", |snapshot| replicas(snapshot) == 0)
         .await;
+    // The default stabilization window for scaling down is 300 s.
     assert!((300..330).contains(&seconds_awake), "{seconds_awake}");
     fixture.stop().await;
 }
@@ -146,13 +158,13 @@ async fn the_last_pod_stops_only_after_a_drain_without_requests() {
     fixture.set_queue_length("0");
     fixture
         .until("draining", |snapshot| {
-            state(snapshot, "web") == Some("asleep")
+            sleep_state(snapshot, "web") == Some("asleep")
         })
         .await;
     for _ in 0..20 {
-        request(&fixture, "web", false);
+        report_forwarded_request(&fixture, "web");
         sleep(Duration::from_secs(5)).await;
-        assert_eq!(state(&fixture.store.snapshot(), "web"), Some("awake"));
+        assert_eq!(sleep_state(&fixture.store.snapshot(), "web"), Some("awake"));
     }
     assert!(fixture.api.written_replicas.lock().is_empty());
     fixture
@@ -163,23 +175,22 @@ async fn the_last_pod_stops_only_after_a_drain_without_requests() {
 
 #[tokio::test(start_paused = true)]
 async fn a_target_that_a_user_scaled_to_zero_stays_at_zero() {
-    let fixture = asleep("").await;
+    let fixture = start_sleeping_workload("").await;
     scale_manually(&fixture, 2).await;
     fixture.set_queue_length("20");
     fixture
-        .until("awake", |snapshot| state(snapshot, "web") == Some("awake"))
+        .until("awake", |snapshot| {
+            sleep_state(snapshot, "web") == Some("awake")
+        })
         .await;
     scale_manually(&fixture, 0).await;
-    request(&fixture, "web", true);
-    assert!(
-        fixture
-            .until("the Service is neither asleep nor awake", |snapshot| state(
-                snapshot, "web"
-            )
-            .is_none())
-            .await
-            <= 1
-    );
+    report_waiting_request(&fixture, "web");
+    let seconds = fixture
+        .until("the Service is neither asleep nor awake", |snapshot| {
+            sleep_state(snapshot, "web").is_none()
+        })
+        .await;
+    assert!(seconds <= 1);
     sleep(Duration::from_secs(600)).await;
     assert_eq!(
         condition(&fixture.store.snapshot(), "web", "ScalingActive"),
@@ -204,7 +215,10 @@ fn export<K: Kind>(fixture: &Fixture) -> Value {
 
 #[tokio::test(start_paused = true)]
 async fn the_objects_of_a_sleeping_workload_can_be_restored_in_any_order() {
-    let old = asleep("").await;
+    // These are indexes in `backup`.
+    const DEPLOYMENT: usize = 0;
+    const AUTOSCALER: usize = 1;
+    let old = start_sleeping_workload("").await;
     let backup = [
         export::<Deployment>(&old),
         export::<HorizontalPodAutoscaler>(&old),
@@ -214,17 +228,25 @@ async fn the_objects_of_a_sleeping_workload_can_be_restored_in_any_order() {
     let stored = include_str!("../../../../../tests/upgrade/timers/sleeping-deployment.json");
     let stored: Value = serde_json::from_str(stored).unwrap();
     assert_eq!(
-        backup[0]["metadata"]["annotations"],
+        backup[DEPLOYMENT]["metadata"]["annotations"],
         stored["metadata"]["annotations"]
     );
     // The columns are a label, the indexes in `backup` of the objects that are restored without
     // their annotations, and the replica counts that the autoscaler then writes. It writes 0 to
     // restore the Deployment's annotation, which marks the zero as the autoscaler's.
-    for (what, stripped, expected) in [
+    for (what, without_annotations, expected) in [
         ("a backup", &[][..], &[1][..]),
-        ("a backup of release 0.4", &[0], &[0, 1]),
-        ("the autoscaler is recreated from its manifest", &[1], &[1]),
-        ("a user scaled the Deployment to zero", &[0, 1], &[]),
+        ("a backup of release 0.4", &[DEPLOYMENT], &[0, 1]),
+        (
+            "the autoscaler is recreated from its manifest",
+            &[AUTOSCALER],
+            &[1],
+        ),
+        (
+            "a user scaled the Deployment to zero",
+            &[DEPLOYMENT, AUTOSCALER],
+            &[],
+        ),
     ] {
         for order in [
             [0, 1, 2],
@@ -237,14 +259,14 @@ async fn the_objects_of_a_sleeping_workload_can_be_restored_in_any_order() {
             let fixture = fixture(&[INGRESS.to_owned()]).await;
             for index in order {
                 let mut object = backup[index].clone();
-                if stripped.contains(&index) {
+                if without_annotations.contains(&index) {
                     object["metadata"]["annotations"] = json!({});
                 }
                 fixture.api.executor().put(&object).await.unwrap();
                 sleep(Duration::from_secs(20)).await;
             }
             assert_eq!(replicas(&fixture.store.snapshot()), 0, "{what} {order:?}");
-            request(&fixture, "web", true);
+            report_waiting_request(&fixture, "web");
             sleep(Duration::from_secs(1)).await;
             assert_eq!(
                 *fixture.api.written_replicas.lock(),
@@ -258,15 +280,17 @@ async fn the_objects_of_a_sleeping_workload_can_be_restored_in_any_order() {
 
 #[tokio::test(start_paused = true)]
 async fn a_target_that_keeps_losing_its_annotation_is_annotated_once_and_still_wakes() {
-    let fixture = asleep("").await;
+    let fixture = start_sleeping_workload("").await;
     // Each write removes the annotation that marks the zero as the autoscaler's. The autoscaler
     // restores it by writing 0 replicas again.
     for _ in 0..100 {
         scale_manually(&fixture, 0).await;
         sleep(Duration::from_secs(1)).await;
     }
-    request(&fixture, "web", true);
-    fixture.until("one", |cluster| replicas(cluster) == 1).await;
+    report_waiting_request(&fixture, "web");
+    fixture
+        .until("one", |snapshot| replicas(snapshot) == 1)
+        .await;
     assert_eq!(*fixture.api.written_replicas.lock(), [0, 0, 1]);
     fixture.stop().await;
 }
@@ -293,7 +317,7 @@ async fn a_pod_on_an_unreachable_node_causes_an_extra_replica() {
         }
         for _ in 0..12 {
             if is_waiting {
-                request(&fixture, "web", true);
+                report_waiting_request(&fixture, "web");
             }
             sleep(Duration::from_secs(5)).await;
         }

@@ -130,28 +130,30 @@ async fn scaling_up_is_immediate_and_scaling_down_waits_for_the_stabilization_wi
     let fixture = fixture(&[TARGET.to_owned(), autoscaler("web", "")]).await;
     fixture.set_queue_length("25");
     fixture
-        .until("three replicas for a queue of 25", |cluster| {
-            replicas(cluster) == 3
+        .until("three replicas for a queue of 25", |snapshot| {
+            replicas(snapshot) == 3
         })
         .await;
     fixture.set_queue_length("1000");
     let took = fixture
-        .until("maxReplicas", |cluster| replicas(cluster) == 4)
+        .until("maxReplicas", |snapshot| replicas(snapshot) == 4)
         .await;
+    // Autoscalers are evaluated every 15 s.
     assert!(took <= 17, "{took}");
     fixture.set_queue_length("5");
     let took = fixture
-        .until("one replica for a queue of 5", |cluster| {
-            replicas(cluster) == 1
+        .until("one replica for a queue of 5", |snapshot| {
+            replicas(snapshot) == 1
         })
         .await;
+    // The default stabilization window for scaling down is 300 s.
     assert!((280..=330).contains(&took), "{took}");
     assert_eq!(*fixture.api.written_replicas.lock(), [3, 4, 1]);
     // An unreadable metric changes nothing, and is reported.
     fixture.set_queue_length("NaN");
     fixture
-        .until("the condition reports the problem", |cluster| {
-            condition(cluster, "web", "ScalingActive") == "False FailedGetExternalMetric"
+        .until("the condition reports the problem", |snapshot| {
+            condition(snapshot, "web", "ScalingActive") == "False FailedGetExternalMetric"
         })
         .await;
     assert_eq!(*fixture.api.written_replicas.lock(), [3, 4, 1]);
@@ -166,8 +168,8 @@ async fn two_autoscalers_of_one_target_report_the_conflict_and_do_not_scale() {
     fixture.set_queue_length("1000");
     for name in ["low", "high"] {
         fixture
-            .until("the condition reports the problem", |cluster| {
-                condition(cluster, name, "ScalingActive") == "False AmbiguousSelector"
+            .until("the condition reports the problem", |snapshot| {
+                condition(snapshot, name, "ScalingActive") == "False AmbiguousSelector"
             })
             .await;
     }
@@ -180,15 +182,15 @@ async fn an_autoscaler_waits_for_its_missing_target() {
     let fixture = fixture(&[autoscaler("web", "")]).await;
     fixture.set_queue_length("20");
     fixture
-        .until("the condition reports the problem", |cluster| {
-            condition(cluster, "web", "AbleToScale") == "False FailedGetScale"
+        .until("the condition reports the problem", |snapshot| {
+            condition(snapshot, "web", "AbleToScale") == "False FailedGetScale"
         })
         .await;
     let target: serde_json::Value = caravel_yaml::from_str(TARGET).unwrap();
     fixture.api.executor().put(&target).await.unwrap();
     fixture
-        .until("two replicas for a queue of 20", |cluster| {
-            replicas(cluster) == 2
+        .until("two replicas for a queue of 20", |snapshot| {
+            replicas(snapshot) == 2
         })
         .await;
     fixture.stop().await;
@@ -222,7 +224,7 @@ async fn a_metric_that_hangs_does_not_stop_scaling_out() {
     fixture.set_queue_length("25");
     assert!(
         fixture
-            .until("three replicas", |cluster| replicas(cluster) == 3)
+            .until("three replicas", |snapshot| replicas(snapshot) == 3)
             .await
             <= 30
     );

@@ -5,11 +5,19 @@
 //! change. Other schedules run whenever the local time matches. Upstream only matches the local
 //! time, for all schedules, so there a CronJob with a fixed time runs twice or not at all on the
 //! day of a change.
+//!
+//! ```text
+//! "20 2 * * *", the clocks go from 02:00 to 03:00    runs at 03:00
+//! "20 2 * * *", the clocks go from 03:00 to 02:00    runs only at the first 02:20
+//! "20 * * * *", the clocks go from 03:00 to 02:00    runs both times that it is 02:20
+//! ```
 
 use caravel_api::cron::Schedule;
 use caravel_api::time;
 use jiff::Timestamp;
 use jiff::tz::{AmbiguousOffset, TimeZone};
+
+const FIVE_YEARS_IN_SECONDS: i64 = 5 * 366 * 86_400;
 
 /// A cron schedule in a time zone.
 pub struct Timetable {
@@ -46,7 +54,7 @@ impl Timetable {
         // A clock change before `next` may skip a run, which then happens at that change. If the
         // schedule's only time is skipped every year, `next` is `None`, and the search for such a
         // change is limited to five years.
-        let until = next.unwrap_or_else(|| time::after(after, 5 * 366 * 86_400));
+        let until = next.unwrap_or_else(|| time::after(after, FIVE_YEARS_IN_SECONDS));
         let changes = self.zone.following(after).map(|change| change.timestamp());
         let mut earlier_changes = changes.take_while(|change| *change < until);
         earlier_changes
@@ -66,7 +74,13 @@ impl Timetable {
     /// back.
     fn is_repeat(&self, at: Timestamp) -> bool {
         let local = self.zone.to_ambiguous_timestamp(self.zone.to_datetime(at));
-        matches!(local.offset(), AmbiguousOffset::Fold { after, .. } if after == self.zone.to_offset(at))
+        // A fold is a local time that occurs twice: before and after the change of the offset.
+        match local.offset() {
+            AmbiguousOffset::Fold {
+                after: new_offset, ..
+            } => new_offset == self.zone.to_offset(at),
+            _ => false,
+        }
     }
 
     /// Whether the clocks jump over a scheduled time at `change`.
@@ -74,6 +88,7 @@ impl Timetable {
         let just_before = time::after(change, -1);
         let old = self.zone.to_offset(just_before);
         let gap = i64::from(self.zone.to_offset(change).seconds() - old.seconds());
+        // A run is skipped if, without the change, it would have been due within `gap` seconds.
         let in_old_offset = self.schedule.clone().in_zone(TimeZone::fixed(old));
         gap > 0
             && in_old_offset

@@ -6,6 +6,8 @@
 use crate::testing::plan;
 
 const NAMESPACE: &str = "{apiVersion: v1, kind: Namespace, metadata: {name: a, uid: a}}";
+const UNSCHEDULED: &str = "";
+const NO_CONDITIONS: &str = "";
 
 /// A CronJob that runs every minute, unless `spec` has another schedule. The current time in these
 /// tests is one minute past midnight.
@@ -62,11 +64,11 @@ async fn jobs_are_started_on_schedule_and_cleaned_up() {
     let requeue = "again at 2026-01-01T00:02:00Z\n";
     // The name of the Job for 00:01 ends with that time in minutes since 1970.
     let create_job = "create job a/c-29453761\n";
-    let old = || job("old", "2026-01-01T00:00:00Z", "");
+    let old = || job("old", "2026-01-01T00:00:00Z", NO_CONDITIONS);
     let undecodable = || old().replace("template: {}", "template: undecodable");
     for (case, objects, expected) in [
         ("a due run is started", vec![cron("", ran_at_midnight)], format!("{create_job}{requeue}")),
-        ("a run that already has its Job is only recorded", vec![cron("", ran_at_midnight), job("c-29453761", "2026-01-01T00:01:00Z", "")], format!("status cronjob a/c\n{requeue}")),
+        ("a run that already has its Job is only recorded", vec![cron("", ran_at_midnight), job("c-29453761", "2026-01-01T00:01:00Z", NO_CONDITIONS)], format!("status cronjob a/c\n{requeue}")),
         ("only the latest missed run is started", vec![cron("schedule: '0 * * * *'", "")], "create job a/c-29453760\nagain at 2026-01-01T01:00:00Z\n".to_owned()),
         (
             "a run is skipped after its starting deadline",
@@ -114,12 +116,12 @@ async fn jobs_are_started_on_schedule_and_cleaned_up() {
         ),
         (
             "finished Jobs beyond the history limit are deleted",
-            vec![cron("suspend: true", &format!("{ran_at_midnight}, active: [{{name: bb, namespace: a, uid: bb}}]")), job("a", "", done), job("bb", "", done)],
+            vec![cron("suspend: true", &format!("{ran_at_midnight}, active: [{{name: bb, namespace: a, uid: bb}}]")), job("a", UNSCHEDULED, done), job("bb", UNSCHEDULED, done)],
             "status cronjob a/c\nevent Normal SawCompletedJob: Saw completed job: bb, status: Complete\ndelete job a/a background\n".to_owned(),
         ),
         (
             "a Job that a user created is reported",
-            vec![cron("suspend: true", ran_at_midnight), job("mine", "", "")],
+            vec![cron("suspend: true", ran_at_midnight), job("mine", UNSCHEDULED, NO_CONDITIONS)],
             "event Warning UnexpectedJob: Saw a job that the controller did not create or forgot: mine\n".to_owned(),
         ),
         (

@@ -102,12 +102,13 @@ fn by_backoff_limit(state: &JobWithPods<'_>, tally: &Tally) -> Option<JobResult>
         state
             .pods
             .iter()
-            .map(|pod| restarts(pod))
+            .map(|pod| restart_count(pod))
             .fold(0, i32::saturating_add)
     } else {
         0
     };
-    let exceeded = tally.failed > limit || restarts > 0 && restarts >= limit;
+    // With a limit of 0, the first restart fails the Job.
+    let exceeded = tally.failed > limit || (restarts > 0 && restarts >= limit);
     exceeded.then(|| {
         JobResult::failure(
             "BackoffLimitExceeded",
@@ -121,7 +122,7 @@ fn restarts_in_place(state: &JobWithPods<'_>) -> bool {
     pod.and_then(|pod| pod.restart_policy.as_deref()) == Some("OnFailure")
 }
 
-fn restarts(pod: &Pod) -> i32 {
+fn restart_count(pod: &Pod) -> i32 {
     let status = pod.status.as_ref().filter(|_| !pods::is_terminal(pod));
     let containers = status.into_iter().flat_map(|status| {
         let init = status.init_container_statuses.iter().flatten();

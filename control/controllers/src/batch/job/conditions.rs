@@ -18,6 +18,14 @@ const SUSPENDED: &str = "Suspended";
 /// An Event about a Job: whether it is a warning, its reason, and its message.
 pub type JobEvent = (bool, String, String);
 
+fn normal_event(reason: &str, message: &str) -> JobEvent {
+    (false, reason.to_owned(), message.to_owned())
+}
+
+fn warning_event(reason: &str, message: &str) -> JobEvent {
+    (true, reason.to_owned(), message.to_owned())
+}
+
 /// The condition of this type, if its status is `True`.
 pub fn find<'a>(status: &'a JobStatus, condition_type: &str) -> Option<&'a JobCondition> {
     let mut conditions = status.conditions.iter().flatten();
@@ -43,7 +51,7 @@ fn set(
     now: Timestamp,
 ) -> bool {
     let conditions = status.conditions.get_or_insert_default();
-    let existing = conditions
+    let position = conditions
         .iter()
         .position(|existing| existing.type_ == condition_type);
     let non_empty = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
@@ -55,14 +63,15 @@ fn set(
         last_probe_time: Some(time::time(now)),
         last_transition_time: Some(time::time(now)),
     };
-    let changed = match existing.map(|at| &mut conditions[at]) {
-        Some(existing) => {
-            let same = (&existing.status, &existing.reason, &existing.message)
-                == (&new.status, &new.reason, &new.message);
-            if !same {
-                *existing = new;
+    let changed = match position {
+        Some(position) => {
+            let old = &mut conditions[position];
+            let differs =
+                old.status != new.status || old.reason != new.reason || old.message != new.message;
+            if differs {
+                *old = new;
             }
-            !same
+            differs
         }
         None if is_true => {
             conditions.push(new);
@@ -84,48 +93,49 @@ pub fn record_result(
     all_counted: bool,
     state: &JobWithPods<'_>,
 ) -> Vec<JobEvent> {
+    let is_true = true;
     let why = (result.reason.as_str(), result.message.as_str());
     let (interim, final_) = if result.success {
         (SUCCESS_CRITERIA_MET, COMPLETE)
     } else {
         (FAILURE_TARGET, FAILED)
     };
-    set(status, interim, true, why, state.now);
+    set(status, interim, is_true, why, state.now);
     if !all_counted {
         return Vec::new();
     }
-    set(status, final_, true, why, state.now);
+    set(status, final_, is_true, why, state.now);
     if state.spec.completions != Some(0) {
         // Suspension clears the start time, but the API requires one of a finished Job that had work to do.
         status.start_time.get_or_insert(time::time(state.now));
     }
     if !result.success {
-        return vec![(true, result.reason.clone(), result.message.clone())];
+        return vec![warning_event(&result.reason, &result.message)];
     }
     status.completion_time = Some(time::time(state.now));
-    let mut events = vec![(false, "Completed".to_owned(), "Job completed".to_owned())];
+    let mut events = Vec::new();
     let completions = state.spec.completions;
     if completions.is_some_and(|wanted| status.succeeded.unwrap_or(0) > wanted) {
         let message = "Too many succeeded pods running after completion count reached";
-        events.insert(
-            0,
-            (true, "TooManySucceededPods".to_owned(), message.to_owned()),
-        );
+        events.push(warning_event("TooManySucceededPods", message));
     }
+    events.push(normal_event("Completed", "Job completed"));
     events
 }
 
 /// Records a suspension or a resumption. Suspension clears the start time, and resumption sets it to now.
 pub fn record_suspension(status: &mut JobStatus, state: &JobWithPods<'_>) -> Option<JobEvent> {
-    let (reason, event, message) = if state.is_suspended() {
+    let is_suspended = state.is_suspended();
+    let (condition_reason, event_reason, message) = if is_suspended {
         ("JobSuspended", "Suspended", "Job suspended")
     } else {
         ("JobResumed", "Resumed", "Job resumed")
     };
-    let is_true = state.is_suspended();
-    if !set(status, SUSPENDED, is_true, (reason, message), state.now) {
+    let why = (condition_reason, message);
+    let changed = set(status, SUSPENDED, is_suspended, why, state.now);
+    if !changed {
         return None;
     }
-    status.start_time = (!is_true).then(|| time::time(state.now));
-    Some((false, event.to_owned(), message.to_owned()))
+    status.start_time = (!is_suspended).then(|| time::time(state.now));
+    Some(normal_event(event_reason, message))
 }

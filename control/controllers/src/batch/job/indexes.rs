@@ -56,16 +56,18 @@ impl Indexes {
 
     /// The number of indexes that are in both sets.
     pub fn count_common(&self, other: &Self) -> i32 {
-        self.count() - (self.union(other).count() - other.count())
+        let only_in_self = self.union(other).count() - other.count();
+        self.count() - only_in_self
     }
 
     /// The indexes below `completions` that are not in the set, lowest first.
     pub fn missing(&self, completions: i32) -> impl Iterator<Item = i32> {
-        let starts = self.0.iter().map(|(_, last)| last.saturating_add(1));
-        let ends = self.0.iter().map(|(first, _)| *first);
-        let gaps = std::iter::once(0)
-            .chain(starts)
-            .zip(ends.chain(std::iter::once(completions)));
+        // A gap starts at 0 or after an interval, and ends at the next interval or `completions`.
+        let after_intervals = self.0.iter().map(|(_, last)| last.saturating_add(1));
+        let interval_starts = self.0.iter().map(|(first, _)| *first);
+        let gap_starts = std::iter::once(0).chain(after_intervals);
+        let gap_ends = interval_starts.chain(std::iter::once(completions));
+        let gaps = gap_starts.zip(gap_ends);
         gaps.flat_map(move |(start, end)| start..end.min(completions))
     }
 }

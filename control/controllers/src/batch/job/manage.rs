@@ -1,6 +1,8 @@
 //! Decides which pods a Job creates or deletes now. One reconcile either creates or deletes pods,
 //! and at most `BURST` (500) of them.
 //!
+//! [`decide`] chooses the changes, and [`PodChanges::actions`] turns them into writes.
+//!
 //! Follows `manageJob` of `pkg/controller/job/job_controller.go`.
 //!
 //! To *dismiss* a pod is to annotate the pod and remove its tracking finalizer before deleting it,
@@ -28,37 +30,36 @@ use crate::workload::{pods, ranking};
 /// The pods that one reconcile of a Job deletes and creates.
 #[derive(Default)]
 pub struct PodChanges {
-    /// The pods to delete.
-    stopped: Vec<Outline<Pod>>,
-    /// The names of `stopped`.
+    to_delete: Vec<Outline<Pod>>,
+    /// The names of `to_delete`.
     names: BTreeSet<Option<String>>,
-    /// Whether the pods in `stopped` are dismissed.
+    /// Whether the pods in `to_delete` are dismissed.
     dismisses: bool,
     /// One entry for each pod to create: its completion index, or `None` if the Job is not indexed.
-    started: Vec<Option<Indexed>>,
+    to_create: Vec<Option<Indexed>>,
 }
 
 impl PodChanges {
     /// Deletes all active pods of a Job that has succeeded or failed. If the Job has succeeded, the
     /// pods are dismissed. Otherwise they count as failed.
     pub fn stop(state: &JobWithPods<'_>, has_succeeded: bool) -> Self {
-        Self::stopping(active(&state.pods), has_succeeded)
+        Self::deleting(active(&state.pods), has_succeeded)
     }
 
-    fn stopping(stopped: Vec<Outline<Pod>>, dismisses: bool) -> Self {
+    fn deleting(to_delete: Vec<Outline<Pod>>, dismisses: bool) -> Self {
         PodChanges {
-            names: stopped
+            names: to_delete
                 .iter()
                 .map(|pod| pod.metadata.name.clone())
                 .collect(),
-            stopped,
+            to_delete,
             dismisses,
-            started: Vec::new(),
+            to_create: Vec::new(),
         }
     }
 
     pub fn is_empty(&self) -> bool {
-        self.stopped.is_empty() && self.started.is_empty()
+        self.to_delete.is_empty() && self.to_create.is_empty()
     }
 
     pub fn stops(&self, pod: &Outline<Pod>) -> bool {
@@ -67,7 +68,7 @@ impl PodChanges {
 
     /// The number of active pods after these changes.
     pub fn active(&self, state: &JobWithPods<'_>) -> usize {
-        active(&state.pods).len() - self.stopped.len() + self.started.len()
+        active(&state.pods).len() - self.to_delete.len() + self.to_create.len()
     }
 
     /// Sets `active`, `ready` and `terminating` to their values after these changes. If a write of
@@ -89,29 +90,29 @@ impl PodChanges {
             .filter(|pod| pods::is_active(pod) && pods::is_ready(pod) && !self.stops(pod));
         status.ready = Some(number(ready.count()));
         status.active = Some(number(self.active(state))).filter(|count| *count > 0);
-        status.terminating = Some(number(state.terminating().count() + self.stopped.len()));
+        status.terminating = Some(number(state.terminating().count() + self.to_delete.len()));
     }
 
     /// Returns the writes that delete pods, and those that create pods. The deletions are in two
     /// groups that may fail independently: plain deletions, and dismissals followed by their
     /// deletions.
     pub fn actions(self, state: &JobWithPods<'_>) -> ([Vec<Action>; 2], Vec<Action>) {
-        let (created, deleted) = pod_events(state.job);
-        let (to_dismiss, to_delete): (Vec<_>, Vec<_>) = (self.stopped.into_iter())
+        let (create_events, delete_events) = pod_events(state.job);
+        let (dismissed, not_dismissed): (Vec<_>, Vec<_>) = (self.to_delete.into_iter())
             .partition(|pod| self.dismisses && member::has_finalizer(pod));
-        let delete = |pod: &Outline<Pod>| Action::delete(&**pod).with_events(deleted.clone());
-        let dismissals = to_dismiss.iter().map(member::dismiss);
-        let stops = [
-            to_delete.iter().map(delete).collect(),
-            dismissals.chain(to_dismiss.iter().map(delete)).collect(),
+        let delete = |pod: &Outline<Pod>| Action::delete(&**pod).with_events(delete_events.clone());
+        let dismissals = dismissed.iter().map(member::dismiss);
+        let deletions = [
+            not_dismissed.iter().map(delete).collect(),
+            dismissals.chain(dismissed.iter().map(delete)).collect(),
         ];
-        if self.started.is_empty() {
-            return (stops, Vec::new());
+        if self.to_create.is_empty() {
+            return (deletions, Vec::new());
         }
         // Each pod is built only when its request is sent, from one shared template.
-        let job = state.job.metadata.name().to_owned();
-        let shared = Arc::new((member::new(state), job, created));
-        let starts = self.started.into_iter().map(|indexed| {
+        let job_name = state.job.metadata.name().to_owned();
+        let shared = Arc::new((member::new(state), job_name, create_events));
+        let creations = self.to_create.into_iter().map(|indexed| {
             let shared = shared.clone();
             Action::create_later(move || {
                 let (pod, job, write_events) = &*shared;
@@ -122,23 +123,28 @@ impl PodChanges {
                 create.with_events(write_events.clone())
             })
         });
-        (stops, starts.collect())
+        (deletions, creations.collect())
     }
 }
 
 /// Decides the changes for a Job that has neither succeeded nor failed yet. If a back-off delays
 /// new pods, `plan` is set to reconcile the Job again when the back-off ends.
 pub fn decide(state: &JobWithPods<'_>, tally: &Tally, plan: &mut Plan) -> PodChanges {
-    let active = active(&state.pods);
+    let active_pods = active(&state.pods);
     let wanted = if state.is_suspended() {
         0
     } else {
-        wanted(state, tally, active.len())
+        wanted_count(state, tally, active_pods.len())
     };
-    let mut stopped = surplus(state, &active, active.len().saturating_sub(wanted));
-    stopped.truncate(BURST);
-    if !stopped.is_empty() {
-        return PodChanges::stopping(stopped, true);
+    let mut to_delete = surplus(
+        state,
+        &active_pods,
+        active_pods.len().saturating_sub(wanted),
+    );
+    to_delete.truncate(BURST);
+    if !to_delete.is_empty() {
+        let dismisses = true;
+        return PodChanges::deleting(to_delete, dismisses);
     }
     // With `podReplacementPolicy: Failed`, a terminating pod is not replaced until it has
     // terminated.
@@ -147,30 +153,34 @@ pub fn decide(state: &JobWithPods<'_>, tally: &Tally, plan: &mut Plan) -> PodCha
     } else {
         0
     };
-    let missing = wanted.saturating_sub(active.len() + terminating).min(BURST);
-    let started = if missing == 0 {
+    let missing = wanted
+        .saturating_sub(active_pods.len() + terminating)
+        .min(BURST);
+    let to_create = if missing == 0 {
         Vec::new()
     } else if state.limit_per_index().is_some() {
+        // Each index has its own back-off, which replaces that of the whole Job.
         start_indexes(state, tally, missing, plan)
     } else if let Some(at) = backoff::of_job(state).filter(|at| *at > state.now) {
+        // Pods have failed recently, so create none until the Job's back-off ends.
         plan.again(at);
         Vec::new()
     } else if state.is_indexed() {
-        let pending = pending(state, tally).take(missing);
-        pending
+        pending_indexes(state, tally)
+            .take(missing)
             .map(|index| Some(Indexed::new(state, index, None)))
             .collect()
     } else {
         vec![None; missing]
     };
     PodChanges {
-        started,
+        to_create,
         ..PodChanges::default()
     }
 }
 
 /// The number of pods that should be active.
-fn wanted(state: &JobWithPods<'_>, tally: &Tally, active: usize) -> usize {
+fn wanted_count(state: &JobWithPods<'_>, tally: &Tally, active: usize) -> usize {
     let parallelism = state.spec.parallelism.unwrap_or(1);
     let wanted = match state.spec.completions {
         Some(completions) => parallelism.min(completions.saturating_sub(tally.succeeded)),
@@ -190,25 +200,40 @@ fn surplus(state: &JobWithPods<'_>, active: &[Outline<Pod>], at_least: usize) ->
     // Sort into the order of deletion. The empty list turns off the ranking by pods per node:
     // unlike a ReplicaSet, a Job does not discard progress to spread its pods over nodes.
     ranking::sort(&mut ranked, &[], state.now);
+    // Visit the pods in reverse, from the most useful to the least. If several pods have the same
+    // index, the most useful one therefore takes the index and is kept.
     let mut taken = BTreeSet::new();
-    let mut is_useful = |pod: &Outline<Pod>| {
-        let index = state.index(pod);
-        !member::is_dismissed(pod)
-            && (!state.is_indexed() || index.is_some_and(|index| taken.insert(index)))
-    };
-    let (mut useful, mut stopped): (Vec<_>, Vec<_>) =
-        ranked.into_iter().rev().partition(|pod| is_useful(pod));
-    while stopped.len() < at_least
+    let (mut useful, mut to_delete) = (Vec::new(), Vec::new());
+    for pod in ranked.into_iter().rev() {
+        let is_useful = if member::is_dismissed(&pod) {
+            false
+        } else if !state.is_indexed() {
+            true
+        } else if let Some(index) = state.index(&pod) {
+            // This is false if a more useful pod has taken the index.
+            taken.insert(index)
+        } else {
+            false
+        };
+        if is_useful {
+            useful.push(pod);
+        } else {
+            to_delete.push(pod);
+        }
+    }
+    // The least useful pod is now the last in `useful`.
+    while to_delete.len() < at_least
         && let Some(pod) = useful.pop()
     {
-        stopped.push(pod);
+        to_delete.push(pod);
     }
-    stopped
+    to_delete
 }
 
 /// The unfinished indexes that have no pod, lowest first.
-fn pending(state: &JobWithPods<'_>, tally: &Tally) -> impl Iterator<Item = i32> {
+fn pending_indexes(state: &JobWithPods<'_>, tally: &Tally) -> impl Iterator<Item = i32> {
     let waits = state.waits_for_termination();
+    // A terminating pod still occupies its index if the Job waits for its termination.
     let taken = state
         .pods
         .iter()
@@ -233,14 +258,14 @@ fn start_indexes(
     missing: usize,
     plan: &mut Plan,
 ) -> Vec<Option<Indexed>> {
-    let mut started = Vec::new();
-    for index in pending(state, tally).take(missing) {
+    let mut to_create = Vec::new();
+    for index in pending_indexes(state, tally).take(missing) {
         // The index's last failed pod, if it has one, determines the back-off.
         let failed = tally.replaceable.get(&index);
         match failed.and_then(|failed| backoff::of_index(failed)) {
             Some(at) if at > state.now => plan.again(at),
-            _ => started.push(Some(Indexed::new(state, index, failed))),
+            _ => to_create.push(Some(Indexed::new(state, index, failed))),
         }
     }
-    started
+    to_create
 }

@@ -71,21 +71,24 @@ pub fn failures(pod: &Pod) -> (i32, i32) {
     (counted, counted.saturating_add(ignored))
 }
 
-/// The best available estimate of when the pod terminated.
-pub fn ended_at(pod: &Pod) -> Option<Timestamp> {
+/// When the pod's last container finished. Returns `None` unless every container has a finish time.
+fn last_finish_time(pod: &Pod) -> Option<Timestamp> {
+    let status = pod.status.as_ref()?;
     // Init containers are included because sidecars are among them, and sidecars exit last.
     // Ordinary init containers exit before the main containers start, so they do not affect the
     // maximum.
-    let statuses = pod.status.iter().flat_map(|status| {
-        let init = status.init_container_statuses.iter().flatten();
-        init.chain(status.container_statuses.iter().flatten())
-    });
-    let finish_times: Option<Vec<Timestamp>> = statuses
-        .map(|status| {
-            let terminated = status.state.as_ref()?.terminated.as_ref()?;
-            terminated.finished_at.as_ref().map(|time| time.0)
-        })
-        .collect();
+    let init = status.init_container_statuses.iter().flatten();
+    let mut latest: Option<Timestamp> = None;
+    for container in init.chain(status.container_statuses.iter().flatten()) {
+        let terminated = container.state.as_ref()?.terminated.as_ref()?;
+        let finished_at = terminated.finished_at.as_ref()?.0;
+        latest = latest.max(Some(finished_at));
+    }
+    latest
+}
+
+/// The best available estimate of when the pod terminated.
+pub fn ended_at(pod: &Pod) -> Option<Timestamp> {
     let unready = || {
         let ready = pods::condition(pod, "Ready").filter(|ready| ready.status == "False")?;
         ready.last_transition_time.as_ref().map(|time| time.0)
@@ -97,8 +100,7 @@ pub fn ended_at(pod: &Pod) -> Option<Timestamp> {
         Some(time::after(at, -grace))
     };
     let created = || pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
-    finish_times
-        .and_then(|finish_times| finish_times.into_iter().max())
+    last_finish_time(pod)
         .or_else(unready)
         .or_else(deleted)
         .or_else(created)
@@ -118,8 +120,17 @@ pub fn new(state: &JobWithPods<'_>) -> Pod {
 #[derive(Clone, Copy)]
 pub struct Indexed {
     index: i32,
-    /// The index's counted and ignored failures, if the Job has `backoffLimitPerIndex`.
-    failures: Option<(i32, i32)>,
+    /// Set only if the Job has `backoffLimitPerIndex`.
+    failures: Option<IndexFailures>,
+}
+
+/// The earlier failures of one index.
+#[derive(Clone, Copy, Default)]
+struct IndexFailures {
+    /// The failures that count towards `backoffLimitPerIndex`.
+    counted: i32,
+    /// The failures that the `podFailurePolicy` ignores.
+    ignored: i32,
 }
 
 impl Indexed {
@@ -140,7 +151,7 @@ pub fn with_index(mut pod: Pod, job: &str, Indexed { index, failures }: Indexed)
     pod.metadata.generate_name = Some(format!("{}{suffix}", &job[..end.min(job.len())]));
     let annotations = pod.metadata.annotations.get_or_insert_default();
     annotations.insert(INDEX.to_owned(), index.to_string());
-    if let Some((counted, ignored)) = failures {
+    if let Some(IndexFailures { counted, ignored }) = failures {
         annotations.insert(FAILURES.to_owned(), counted.to_string());
         if ignored > 0 {
             annotations.insert(IGNORED_FAILURES.to_owned(), ignored.to_string());
@@ -157,15 +168,21 @@ pub fn with_index(mut pod: Pod, job: &str, Indexed { index, failures }: Indexed)
 }
 
 /// The index's counted and ignored failures, including the failure of `replaced` itself.
-fn inherited_failures(state: &JobWithPods<'_>, replaced: Option<&Outline<Pod>>) -> (i32, i32) {
+fn inherited_failures(state: &JobWithPods<'_>, replaced: Option<&Outline<Pod>>) -> IndexFailures {
     let Some(replaced) = replaced else {
-        return (0, 0);
+        return IndexFailures::default();
     };
     let (counted, all) = failures(replaced);
     let ignored = all - counted;
     match failure_policy::evaluate(state.spec.pod_failure_policy.as_ref(), replaced) {
-        Verdict::Ignored => (counted, ignored.saturating_add(1)),
-        _ => (counted.saturating_add(1), ignored),
+        Verdict::Ignored => IndexFailures {
+            counted,
+            ignored: ignored.saturating_add(1),
+        },
+        _ => IndexFailures {
+            counted: counted.saturating_add(1),
+            ignored,
+        },
     }
 }
 

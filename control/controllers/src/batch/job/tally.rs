@@ -1,8 +1,11 @@
 //! Computes a Job's total successes and failures. They are the sum of the counters in its status,
 //! the pods in `status.uncountedTerminatedPods`, and the pods that the status does not list yet.
 //!
-//! A pod is *unrecorded* while the Job's status does not include the pod's result. An
-//! `Outline<Pod>` is a pod without its large fields.
+//! The last of these are called *unrecorded*. For example, `status.succeeded: 3`, one UID in
+//! `uncountedTerminatedPods.succeeded` and one unrecorded pod that has succeeded give 5 successes.
+//!
+//! In an indexed Job, the successes are the completed indexes instead, so that two pods with the
+//! same index count once.
 
 use std::collections::BTreeMap;
 
@@ -30,66 +33,59 @@ pub struct Tally {
 
 impl Tally {
     pub fn of(state: &JobWithPods<'_>) -> Self {
-        let unrecorded = || state.pods.iter().filter(|pod| state.is_unrecorded(pod));
-        let succeeded = || unrecorded().filter(|pod| pods::phase(pod) == "Succeeded");
-        let failed = || unrecorded().filter(|pod| state.has_failed(pod));
+        let status = state.status;
+        let uncounted_pods = uncounted(status);
         let policy = state.spec.pod_failure_policy.as_ref();
-        let is_counted =
-            |pod: &&Outline<Pod>| failure_policy::evaluate(policy, pod) != Verdict::Ignored;
-        let uncounted_pods = uncounted(state.status);
-        let length = |uids: &Option<Vec<String>>| uids.as_ref().map_or(0, Vec::len);
-        let sum = |counted: Option<i32>, more: usize| {
-            counted
-                .unwrap_or(0)
-                .saturating_add(i32::try_from(more).unwrap_or(i32::MAX))
-        };
+        let new_successes = unrecorded_successes(state).count();
+        let new_failures = unrecorded_failures(state)
+            .filter(|pod| failure_policy::evaluate(policy, pod) != Verdict::Ignored)
+            .count();
         let mut tally = Tally {
-            succeeded: sum(
-                state.status.succeeded,
-                length(&uncounted_pods.succeeded) + succeeded().count(),
+            succeeded: total(
+                status.succeeded,
+                uncounted_pods.succeeded.as_deref(),
+                new_successes,
             ),
-            failed: sum(
-                state.status.failed,
-                length(&uncounted_pods.failed) + failed().filter(is_counted).count(),
+            failed: total(
+                status.failed,
+                uncounted_pods.failed.as_deref(),
+                new_failures,
             ),
             ..Tally::default()
         };
         if state.is_indexed() {
-            let completions = state.spec.completions.unwrap_or(0);
-            let completed_before = state
-                .status
-                .completed_indexes
-                .as_deref()
-                .unwrap_or_default();
-            let failed_before = state.status.failed_indexes.as_deref().unwrap_or_default();
-            let failed_before = Indexes::parse(failed_before, completions);
-            // An index that has already failed stays failed, even if one of its pods succeeds
-            // later. The API refuses a status that lists an index as both completed and failed.
-            let new_indexes = succeeded()
-                .filter_map(|pod| state.index(pod))
-                .filter(|index| !failed_before.contains(*index))
-                .collect();
-            tally.completed_indexes =
-                Indexes::parse(completed_before, completions).union(&new_indexes);
-            tally.succeeded = tally.completed_indexes.count();
-            if let Some(limit) = state.limit_per_index() {
-                let failed_for_good =
-                    failed().filter(|pod| match failure_policy::evaluate(policy, pod) {
-                        Verdict::FailsIndex => true,
-                        Verdict::Ignored => false,
-                        // `.0` is the number of the index's earlier failures that count towards the
-                        // limit.
-                        _ => member::failures(pod).0 >= limit,
-                    });
-                let new_indexes = failed_for_good
-                    .filter_map(|pod| state.index(pod))
-                    .filter(|index| !tally.completed_indexes.contains(*index))
-                    .collect();
-                tally.failed_indexes = Some(failed_before.union(&new_indexes));
-                tally.replaceable = replaceable(state, &tally);
-            }
+            tally.count_indexes(state);
         }
         tally
+    }
+
+    /// Fills in the fields of an indexed Job, and replaces `succeeded` with the number of completed
+    /// indexes.
+    fn count_indexes(&mut self, state: &JobWithPods<'_>) {
+        let completions = state.spec.completions.unwrap_or(0);
+        let parse = |text: Option<&str>| Indexes::parse(text.unwrap_or_default(), completions);
+        let completed_before = parse(state.status.completed_indexes.as_deref());
+        let failed_before = parse(state.status.failed_indexes.as_deref());
+
+        // An index that has already failed stays failed, even if one of its pods succeeds later.
+        // The API refuses a status that lists an index as both completed and failed.
+        let newly_completed: Indexes = unrecorded_successes(state)
+            .filter_map(|pod| state.index(pod))
+            .filter(|index| !failed_before.contains(*index))
+            .collect();
+        self.completed_indexes = completed_before.union(&newly_completed);
+        self.succeeded = self.completed_indexes.count();
+
+        let Some(limit) = state.limit_per_index() else {
+            return;
+        };
+        let newly_failed: Indexes = unrecorded_failures(state)
+            .filter(|pod| fails_its_index(state, pod, limit))
+            .filter_map(|pod| state.index(pod))
+            .filter(|index| !self.completed_indexes.contains(*index))
+            .collect();
+        self.failed_indexes = Some(failed_before.union(&newly_failed));
+        self.replaceable = replaceable(state, self);
     }
 
     /// Whether the index has succeeded or has failed permanently.
@@ -102,21 +98,54 @@ impl Tally {
     }
 }
 
+fn unrecorded_successes<'a>(state: &'a JobWithPods<'a>) -> impl Iterator<Item = &'a Outline<Pod>> {
+    let all = state.pods.iter();
+    all.filter(move |pod| state.is_unrecorded(pod) && pods::phase(pod) == "Succeeded")
+}
+
+fn unrecorded_failures<'a>(state: &'a JobWithPods<'a>) -> impl Iterator<Item = &'a Outline<Pod>> {
+    let all = state.pods.iter();
+    all.filter(move |pod| state.is_unrecorded(pod) && state.has_failed(pod))
+}
+
+/// Adds a counter of the status, its list in `uncountedTerminatedPods`, and the unrecorded pods.
+fn total(counter: Option<i32>, uncounted_uids: Option<&[String]>, unrecorded: usize) -> i32 {
+    let more = uncounted_uids.unwrap_or_default().len() + unrecorded;
+    let more = i32::try_from(more).unwrap_or(i32::MAX);
+    counter.unwrap_or(0).saturating_add(more)
+}
+
+/// Whether a failed pod makes its index fail permanently, either by a `FailIndex` rule or because
+/// the index has had `limit` retries.
+fn fails_its_index(state: &JobWithPods<'_>, pod: &Pod, limit: i32) -> bool {
+    match failure_policy::evaluate(state.spec.pod_failure_policy.as_ref(), pod) {
+        Verdict::FailsIndex => true,
+        Verdict::Ignored => false,
+        _ => {
+            let (earlier_failures_not_ignored, _) = member::failures(pod);
+            earlier_failures_not_ignored >= limit
+        }
+    }
+}
+
 /// Computes [`Tally::replaceable`].
 fn replaceable(state: &JobWithPods<'_>, tally: &Tally) -> BTreeMap<i32, Outline<Pod>> {
     let active = state.pods.iter().filter(|pod| pods::is_active(pod));
-    let replaced: Indexes = active.filter_map(|pod| state.index(pod)).collect();
+    let with_active_pod: Indexes = active.filter_map(|pod| state.index(pod)).collect();
     let mut last: BTreeMap<i32, Outline<Pod>> = BTreeMap::new();
     let with_finalizer = state.pods.iter().filter(|pod| member::has_finalizer(pod));
     for pod in with_finalizer.filter(|pod| state.has_failed(pod)) {
-        let Some(index) = state
-            .index(pod)
-            .filter(|index| !tally.is_index_finished(*index) && !replaced.contains(*index))
-        else {
+        let Some(index) = state.index(pod) else {
             continue;
         };
-        // `.1` is the number of all earlier failures of the index, including ignored ones.
-        let order = |pod: &Pod| (member::failures(pod).1, member::ended_at(pod));
+        if tally.is_index_finished(index) || with_active_pod.contains(index) {
+            continue;
+        }
+        // An index's last pod is the one with the most earlier failures, including ignored ones.
+        let order = |pod: &Pod| {
+            let (_, earlier_failures) = member::failures(pod);
+            (earlier_failures, member::ended_at(pod))
+        };
         let latest = last.entry(index).or_insert_with(|| pod.clone());
         if order(pod) > order(latest) {
             *latest = pod.clone();

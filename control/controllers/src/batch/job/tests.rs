@@ -302,12 +302,12 @@ impl Simulation {
             .into_iter()
             .filter(|action| !matches!(action, Action::Emit(_)));
         for action in writes {
-            if self.random.random_range(0..8) == 0
-                || executor
-                    .apply(epoch, "job-controller", action)
-                    .await
-                    .is_err()
-            {
+            let crashes = self.random.random_range(0..8) == 0;
+            if crashes {
+                return;
+            }
+            let result = executor.apply(epoch, "job-controller", action).await;
+            if result.is_err() {
                 return;
             }
         }
@@ -355,6 +355,7 @@ impl Simulation {
 
 #[tokio::test]
 async fn every_terminated_pod_counts_once_whatever_happens() {
+    const LOW_BACKOFF_LIMIT: i32 = 2;
     for seed in 0..60 {
         let mut simulation = Simulation {
             random: StdRng::seed_from_u64(seed),
@@ -365,7 +366,7 @@ async fn every_terminated_pod_counts_once_whatever_happens() {
         let completions = simulation.random.random_range(1..6);
         let parallelism = simulation.random.random_range(1..5);
         let mode = ["NonIndexed", "Indexed"][simulation.random.random_range(0..2)];
-        let limit = [2, 1000][simulation.random.random_range(0..2)];
+        let limit = [LOW_BACKOFF_LIMIT, 1000][simulation.random.random_range(0..2)];
         let replacement_policy =
             ["Failed", "TerminatingOrFailed"][simulation.random.random_range(0..2)];
         let spec = format!(
@@ -418,7 +419,7 @@ async fn every_terminated_pod_counts_once_whatever_happens() {
         };
         let (succeeded, failed) = (status.succeeded.unwrap_or(0), status.failed.unwrap_or(0));
         // Only a Job with the low backoff limit may fail.
-        assert!(complete || limit == 2, "seed {seed}");
+        assert!(complete || limit == LOW_BACKOFF_LIMIT, "seed {seed}");
         assert!(
             !complete || succeeded == completions,
             "seed {seed}: {succeeded} of {completions}"

@@ -3,16 +3,14 @@
 //!
 //! ```text
 //! 1. status: the pod's UID is added to uncountedTerminatedPods   (the pod is now "listed")
-//! 2. pod:    the tracking finalizer is removed
+//! 2. pod:    the tracking finalizer is removed                   (the pod is now "released")
 //! 3. status: the UID is removed, and succeeded or failed is incremented
 //! ```
 //!
-//! A succeeded pod of an indexed Job is recorded in `completedIndexes` instead.
+//! [`track`] prepares steps 1 and 2. In a later reconcile, [`count_released_pods`] prepares step 3.
+//! A succeeded pod of an indexed Job is recorded in `completedIndexes` instead of being listed.
 //!
 //! Follows `trackJobStatusAndRemoveFinalizers` of `pkg/controller/job/job_controller.go`.
-//!
-//! `Tally` holds the Job's successes and failures so far. `JobResult` is its final outcome, once
-//! that is decided. To *release* a pod is to remove its finalizer (step 2).
 
 use std::collections::BTreeSet;
 
@@ -41,7 +39,8 @@ pub fn count_released_pods(state: &JobWithPods<'_>) -> JobStatus {
         .filter(|pod| member::has_finalizer(pod))
         .filter_map(|pod| pod.metadata.uid.as_deref())
         .collect();
-    let move_to_counter = |listed: &Option<Vec<String>>, counter: &mut Option<i32>| {
+    // Adds the released pods to `counter`, and returns those that stay listed.
+    let count_released = |listed: &Option<Vec<String>>, counter: &mut Option<i32>| {
         let (still_listed, released): (Vec<String>, Vec<String>) = listed
             .iter()
             .flatten()
@@ -54,8 +53,8 @@ pub fn count_released_pods(state: &JobWithPods<'_>) -> JobStatus {
     let mut status = state.status.clone();
     let listed = uncounted(state.status);
     let still_listed = UncountedTerminatedPods {
-        succeeded: move_to_counter(&listed.succeeded, &mut status.succeeded),
-        failed: move_to_counter(&listed.failed, &mut status.failed),
+        succeeded: count_released(&listed.succeeded, &mut status.succeeded),
+        failed: count_released(&listed.failed, &mut status.failed),
     };
     status.uncounted_terminated_pods = Some(still_listed);
     if status.start_time.is_none() && !state.is_suspended() {
@@ -73,8 +72,9 @@ pub fn is_idle(status: &JobStatus) -> bool {
         && status.active.is_none()
 }
 
-/// Lists terminated pods in `status` (step 1). Returns the pods whose finalizers may be removed once that status is
-/// written.
+/// Lists terminated pods in `status` (step 1). Returns the pods to release once that status is
+/// written. `tally` holds the Job's successes and failures so far, and `result` its final outcome,
+/// if that is decided.
 pub fn track(
     status: &mut JobStatus,
     state: &JobWithPods<'_>,
@@ -83,14 +83,17 @@ pub fn track(
     pod_changes: &PodChanges,
 ) -> Vec<Outline<Pod>> {
     let mut listed = status.uncounted_terminated_pods.take().unwrap_or_default();
-    let mut completed: Vec<i32> = Vec::new();
+    let mut newly_completed: Vec<i32> = Vec::new();
     let mut released = Vec::new();
     for pod in state.pods.iter().filter(|pod| member::has_finalizer(pod)) {
+        // A pod that an earlier reconcile has listed only needs to be released.
         if !state.is_listed(pod) {
             let length = |list: &Option<Vec<String>>| list.as_ref().map_or(0, Vec::len);
-            let full =
-                completed.len() + length(&listed.succeeded) + length(&listed.failed) >= MAX_LISTED;
-            if full || !may_release(state, tally, result, pod) {
+            let is_full =
+                newly_completed.len() + length(&listed.succeeded) + length(&listed.failed)
+                    >= MAX_LISTED;
+            if is_full || !may_release(state, tally, result, pod) {
+                // The pod keeps its finalizer until a later reconcile.
                 continue;
             }
             let uid = pod.metadata.uid().to_owned();
@@ -99,7 +102,8 @@ pub fn track(
                     .index(pod)
                     .filter(|index| tally.completed_indexes.contains(*index))
                 {
-                    Some(index) => completed.push(index),
+                    Some(index) => newly_completed.push(index),
+                    // The index is invalid or has already failed, so this success does not count.
                     None if state.is_indexed() => {}
                     None => listed.succeeded.get_or_insert_default().push(uid),
                 }
@@ -115,23 +119,35 @@ pub fn track(
     }
     status.uncounted_terminated_pods = Some(listed);
     if state.is_indexed() {
-        let completions = state.spec.completions.unwrap_or(0);
-        let before = state
-            .status
-            .completed_indexes
-            .as_deref()
-            .unwrap_or_default();
-        let completed = Indexes::parse(before, completions).union(&completed.into_iter().collect());
-        status.succeeded = Some(completed.count()).filter(|count| *count > 0);
-        status.completed_indexes = Some(completed.to_string()).filter(|text| !text.is_empty());
-        status.failed_indexes = tally.failed_indexes.as_ref().map(Indexes::to_string);
+        record_indexes(status, state, tally, newly_completed);
     }
     released
 }
 
+/// Updates the completed and failed indexes in the status of an indexed Job.
+fn record_indexes(
+    status: &mut JobStatus,
+    state: &JobWithPods<'_>,
+    tally: &Tally,
+    newly_completed: Vec<i32>,
+) {
+    let completions = state.spec.completions.unwrap_or(0);
+    let before = state
+        .status
+        .completed_indexes
+        .as_deref()
+        .unwrap_or_default();
+    let completed =
+        Indexes::parse(before, completions).union(&newly_completed.into_iter().collect());
+    status.succeeded = Some(completed.count()).filter(|count| *count > 0);
+    status.completed_indexes = Some(completed.to_string()).filter(|text| !text.is_empty());
+    status.failed_indexes = tally.failed_indexes.as_ref().map(Indexes::to_string);
+}
+
 /// Whether the pod's finalizer may be removed once the pod is listed. The finalizer stays while the
 /// pod runs. With `backoffLimitPerIndex`, it also stays on a failed pod until the replacement
-/// exists, because the replacement copies the failure counts from that pod's annotations.
+/// exists, because the replacement copies the failure counts from that pod's annotations. A Job
+/// that has a result or is being deleted waits for neither.
 fn may_release(
     state: &JobWithPods<'_>,
     tally: &Tally,
@@ -142,8 +158,9 @@ fn may_release(
         return true;
     }
     // `replaceable` has the last failed pod of each index that waits for a replacement.
-    let kept = member::index(pod).and_then(|index| tally.replaceable.get(&index));
-    state.has_failed(pod) && kept.is_none_or(|kept| kept.metadata.uid != pod.metadata.uid)
+    let last_failed = member::index(pod).and_then(|index| tally.replaceable.get(&index));
+    let awaits_replacement = last_failed.is_some_and(|last| last.metadata.uid == pod.metadata.uid);
+    state.has_failed(pod) && !awaits_replacement
 }
 
 /// Whether the pod counts as a failure. When a Job fails, so do all of its running pods.

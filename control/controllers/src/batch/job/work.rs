@@ -30,7 +30,7 @@ pub struct JobWithPods<'a> {
     pub is_deleting: bool,
     pub now: Timestamp,
     /// The UIDs in `status.uncountedTerminatedPods`.
-    listed: BTreeSet<&'a str>,
+    uncounted_uids: BTreeSet<&'a str>,
 }
 
 static NO_SPEC: LazyLock<JobSpec> = LazyLock::new(JobSpec::default);
@@ -64,7 +64,7 @@ impl<'a> JobWithPods<'a> {
             pods,
             is_deleting,
             now,
-            listed: listed.flatten().map(String::as_str).collect(),
+            uncounted_uids: listed.flatten().map(String::as_str).collect(),
         }
     }
 
@@ -120,7 +120,7 @@ impl<'a> JobWithPods<'a> {
     /// Whether the pod is in `status.uncountedTerminatedPods`.
     pub fn is_listed(&self, pod: &Pod) -> bool {
         let uid = pod.metadata.uid();
-        self.listed.contains(uid)
+        self.uncounted_uids.contains(uid)
     }
 
     pub fn terminating(&self) -> impl Iterator<Item = &Outline<Pod>> {

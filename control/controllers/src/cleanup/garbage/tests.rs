@@ -3,6 +3,10 @@
 
 use crate::testing::plan;
 
+/// The values of an owner reference's `blockOwnerDeletion`.
+const BLOCKING: bool = true;
+const NOT_BLOCKING: bool = false;
+
 /// A ConfigMap whose UID is its name. Each owner is a UID and its `blockOwnerDeletion`. `extra`
 /// holds more metadata fields.
 fn config_map(name: &str, owners: &[(&str, bool)], extra: &str) -> String {
@@ -27,22 +31,22 @@ async fn objects_without_an_owner_are_deleted() {
             "d",
             vec![
                 config_map("o", &[], ""),
-                config_map("d", &[("o", false)], ""),
+                config_map("d", &[("o", NOT_BLOCKING)], ""),
             ],
             "",
         ),
         (
             "an object whose owner is absent is deleted",
             "d",
-            vec![config_map("d", &[("o", false)], "")],
+            vec![config_map("d", &[("o", NOT_BLOCKING)], "")],
             "delete configmap a/d background\n",
         ),
         (
             "the reconcile of an absent owner deletes its dependents",
             "o",
             vec![
-                config_map("d", &[("o", false)], ""),
-                config_map("e", &[("o", false)], ""),
+                config_map("d", &[("o", NOT_BLOCKING)], ""),
+                config_map("e", &[("o", NOT_BLOCKING)], ""),
             ],
             "delete configmap a/d background\ndelete configmap a/e background\n",
         ),
@@ -51,14 +55,14 @@ async fn objects_without_an_owner_are_deleted() {
             "d",
             vec![
                 config_map("o", &[], ""),
-                config_map("d", &[("o", false), ("x", false)], ""),
+                config_map("d", &[("o", NOT_BLOCKING), ("x", NOT_BLOCKING)], ""),
             ],
             "update configmap a/d\n",
         ),
         (
             "an object whose owner has an unknown kind is kept",
             "d",
-            vec![config_map("d", &[("o", false)], "").replace(
+            vec![config_map("d", &[("o", NOT_BLOCKING)], "").replace(
                 "apiVersion: v1, kind: ConfigMap, name: o",
                 "apiVersion: e.com/v1, kind: Thing, name: o",
             )],
@@ -69,7 +73,7 @@ async fn objects_without_an_owner_are_deleted() {
             "d",
             vec![
                 config_map("o", &[], "").replace("namespace: a", "namespace: b"),
-                config_map("d", &[("o", false)], ""),
+                config_map("d", &[("o", NOT_BLOCKING)], ""),
             ],
             "event Warning OwnerRefInvalidNamespace: ownerRef [v1/ConfigMap, namespace: a, name: o, uid: o] does not exist in namespace \"a\"\ndelete configmap a/d background\n",
         ),
@@ -77,7 +81,7 @@ async fn objects_without_an_owner_are_deleted() {
             "a cluster-scoped object with a namespaced owner is reported and kept",
             "d",
             vec![
-                config_map("d", &[("o", false)], "")
+                config_map("d", &[("o", NOT_BLOCKING)], "")
                     .replace("ConfigMap, metadata", "Namespace, metadata")
                     .replace("namespace: a, ", ""),
             ],
@@ -88,7 +92,7 @@ async fn objects_without_an_owner_are_deleted() {
             "o",
             vec![
                 config_map("o", &[], &terminating("orphan")),
-                config_map("d", &[("o", false)], ""),
+                config_map("d", &[("o", NOT_BLOCKING)], ""),
             ],
             "update configmap a/d\nupdate configmap a/o\n",
         ),
@@ -97,7 +101,7 @@ async fn objects_without_an_owner_are_deleted() {
             "o",
             vec![
                 config_map("o", &[], &terminating("foregroundDeletion")),
-                config_map("d", &[("o", true)], ""),
+                config_map("d", &[("o", BLOCKING)], ""),
             ],
             "delete configmap a/d background\n",
         ),
@@ -106,8 +110,8 @@ async fn objects_without_an_owner_are_deleted() {
             "d",
             vec![
                 config_map("o", &[], &terminating("foregroundDeletion")),
-                config_map("d", &[("o", true)], ""),
-                config_map("e", &[("d", true)], ""),
+                config_map("d", &[("o", BLOCKING)], ""),
+                config_map("e", &[("d", BLOCKING)], ""),
             ],
             "delete configmap a/d foreground\n",
         ),
@@ -115,9 +119,9 @@ async fn objects_without_an_owner_are_deleted() {
             "a cycle of foreground deletions is broken",
             "o",
             vec![
-                config_map("o", &[("e", true)], &terminating("foregroundDeletion")),
-                config_map("d", &[("o", true)], &terminating("foregroundDeletion")),
-                config_map("e", &[("d", true)], &terminating("foregroundDeletion")),
+                config_map("o", &[("e", BLOCKING)], &terminating("foregroundDeletion")),
+                config_map("d", &[("o", BLOCKING)], &terminating("foregroundDeletion")),
+                config_map("e", &[("d", BLOCKING)], &terminating("foregroundDeletion")),
             ],
             "update configmap a/o\n",
         ),
@@ -126,7 +130,7 @@ async fn objects_without_an_owner_are_deleted() {
             "o",
             vec![
                 config_map("o", &[], &terminating("foregroundDeletion")),
-                config_map("d", &[("o", true)], &terminating("example.com/held"))
+                config_map("d", &[("o", BLOCKING)], &terminating("example.com/held"))
                     .replace("ConfigMap, metadata", "Event, metadata"),
             ],
             "update configmap a/o\n",
@@ -149,7 +153,8 @@ async fn objects_without_an_owner_are_deleted() {
 #[tokio::test]
 async fn foreground_deletion_continues_after_a_full_batch() {
     let terminating = ", deletionTimestamp: 2026-01-01T00:00:00Z, finalizers: [foregroundDeletion]";
-    let dependents = (0..=super::BATCH).map(|at| config_map(&format!("d{at}"), &[("o", true)], ""));
+    let dependents =
+        (0..=super::BATCH).map(|at| config_map(&format!("d{at}"), &[("o", BLOCKING)], ""));
     let objects = Vec::from_iter(dependents.chain([config_map("o", &[], terminating)]));
     let plan = plan(&super::CONTROLLER, "o", &objects).await;
     assert!(plan.ends_with("again at 2026-01-01T00:01:01Z\n"), "{plan}");

@@ -14,12 +14,11 @@ use crate::testing::{cluster, eventually};
 /// Deletes the ConfigMaps whose names end in `delete`, and panics for those that end in `panic`.
 fn plan(cluster: &Cluster, key: &ObjectName) -> Result<Plan, Undecodable> {
     assert!(!key.name.ends_with("panic"), "injected");
-    let found = cluster
-        .get::<ConfigMap>(key)?
-        .filter(|_| key.name.ends_with("delete"));
-    Ok(Plan::of(Vec::from_iter(
-        found.map(|object| Action::delete(&*object)),
-    )))
+    let actions = match cluster.get::<ConfigMap>(key)? {
+        Some(object) if key.name.ends_with("delete") => vec![Action::delete(&*object)],
+        _ => Vec::new(),
+    };
+    Ok(Plan::of(actions))
 }
 
 const CONTROLLER: Controller = Controller {
@@ -32,8 +31,8 @@ const CONTROLLER: Controller = Controller {
 };
 
 /// Creates a ConfigMap for each name, and runs the controllers until only `remaining` ConfigMaps
-/// are left.
-async fn run_until(
+/// are left. Panics if that takes more than 20 s.
+async fn run_until_remaining(
     controllers: &'static [Controller],
     names: impl IntoIterator<Item = String>,
     remaining: usize,
@@ -63,26 +62,22 @@ async fn keys_that_need_no_write_are_reconciled_in_one_task_even_if_one_key_pani
     static TASKS: Mutex<Vec<tokio::task::Id>> = Mutex::new(Vec::new());
     static COUNTING: &[Controller] = &[Controller {
         reconcile: |cluster, key, _| {
-            TASKS
-                .lock()
-                .extend(key.name.starts_with('b').then(tokio::task::id));
+            if key.name.starts_with('b') {
+                TASKS.lock().push(tokio::task::id());
+            }
             plan(cluster, key)
         },
         ..CONTROLLER
     }];
-    let names = (0..100).map(|number| format!("b{number}"));
-    run_until(
-        COUNTING,
-        names.chain(["a-panic", "c-delete"].map(String::from)),
-        101,
-    )
-    .await;
+    const KEYS: usize = 100;
+    let names = (0..KEYS).map(|number| format!("b{number}"));
+    let names = names.chain(["a-panic", "c-delete"].map(String::from));
+    // Only `c-delete` is deleted, so `a-panic` remains too.
+    run_until_remaining(COUNTING, names, KEYS + 1).await;
     let tasks = TASKS.lock();
-    // Each of the 100 keys was reconciled once, and all of them in the same task.
-    assert_eq!(
-        (tasks.len(), tasks.iter().collect::<HashSet<_>>().len()),
-        (100, 1)
-    );
+    // Each key was reconciled once, and all of them in the same task.
+    assert_eq!(tasks.len(), KEYS);
+    assert_eq!(tasks.iter().collect::<HashSet<_>>().len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -98,11 +93,9 @@ async fn a_blocked_reconcile_does_not_delay_the_keys_before_or_after_it() {
         },
         ..CONTROLLER
     }];
-    run_until(
-        BLOCKING_ON_B,
-        ["a-delete", "b", "c-delete"].map(String::from),
-        1,
-    )
-    .await;
+    // This is the check: the other two ConfigMaps must be deleted while `b` still blocks.
+    let names = ["a-delete", "b", "c-delete"].map(String::from);
+    let remaining = 1;
+    run_until_remaining(BLOCKING_ON_B, names, remaining).await;
     STUCK.store(false, Ordering::Relaxed);
 }

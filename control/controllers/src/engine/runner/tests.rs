@@ -205,7 +205,7 @@ async fn a_refused_pod_is_reported_and_retried() {
         Settings::default(),
         epoch,
     ));
-    let condition = |snapshot: &Snapshot| {
+    let replica_failure = |snapshot: &Snapshot| {
         let status = deployment(snapshot).status.clone().unwrap_or_default();
         let failure = status
             .conditions
@@ -221,7 +221,8 @@ async fn a_refused_pod_is_reported_and_retried() {
         })
     };
     eventually(&store, "the failure is a condition", |snapshot| {
-        condition(snapshot).as_deref() == Some("FailedCreate pods is forbidden: exceeded quota")
+        replica_failure(snapshot).as_deref()
+            == Some("FailedCreate pods is forbidden: exceeded quota")
     })
     .await;
     eventually(&store, "the failure is an event", |snapshot| {
@@ -236,7 +237,7 @@ async fn a_refused_pod_is_reported_and_retried() {
     eventually(
         &store,
         "the pods are created and the condition is removed",
-        |snapshot| images(snapshot).len() == 3 && condition(snapshot).is_none(),
+        |snapshot| images(snapshot).len() == 3 && replica_failure(snapshot).is_none(),
     )
     .await;
     controllers.abort();
@@ -259,7 +260,8 @@ impl Executor for PanicsOnce {
     ) -> Result<Applied, ApiError> {
         if let Action::Create { resource_type, .. } = &action {
             let kind = resource_type.prefix(None).start.as_str().to_owned();
-            assert!(!self.seen.lock().insert(kind), "injected");
+            let is_first_of_kind = self.seen.lock().insert(kind);
+            assert!(!is_first_of_kind, "injected");
         }
         self.inner.apply(epoch, identity, action).await
     }

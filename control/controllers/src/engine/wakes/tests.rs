@@ -5,6 +5,9 @@ use super::*;
 use crate::CONTROLLERS;
 use crate::testing::cluster;
 
+const UPDATED: bool = true;
+const CREATED: bool = false;
+
 #[tokio::test]
 async fn frequent_changes_wake_few_controllers() {
     let node = |name: &str, ready: &str| {
@@ -37,27 +40,27 @@ async fn frequent_changes_wake_few_controllers() {
     // and the unreachable Node `down`. An update of a pod with the generation 1 stands for a change
     // of its status, and one with the generation 2 for a change of its spec.
     for (object, is_update, expected) in [
-        (under_quota(1, "Running"), true, ""),
-        (under_quota(1, "Running"), false, "resourcequota"),
-        (under_quota(2, "Running"), true, "resourcequota"),
-        (under_quota(1, "Failed"), true, "resourcequota"),
-        (pod("", ""), false, ""),
-        (pod("", ""), true, ""),
-        (pod(&owner("r"), ""), false, "replicaset"),
-        (pod(&owner("gone"), ""), true, "replicaset garbage"),
+        (under_quota(1, "Running"), UPDATED, ""),
+        (under_quota(1, "Running"), CREATED, "resourcequota"),
+        (under_quota(2, "Running"), UPDATED, "resourcequota"),
+        (under_quota(1, "Failed"), UPDATED, "resourcequota"),
+        (pod("", ""), CREATED, ""),
+        (pod("", ""), UPDATED, ""),
+        (pod(&owner("r"), ""), CREATED, "replicaset"),
+        (pod(&owner("gone"), ""), UPDATED, "replicaset garbage"),
         (
             pod("", "volumes: [{name: v, ephemeral: {}}]"),
-            true,
+            UPDATED,
             "ephemeral-volume",
         ),
         (
             pod("", "resourceClaims: [{name: c}]"),
-            true,
+            UPDATED,
             "resource-claim",
         ),
-        (lease("up"), true, ""),
-        (lease("up"), false, "node-health"),
-        (lease("down"), true, "node-health"),
+        (lease("up"), UPDATED, ""),
+        (lease("up"), CREATED, "node-health"),
+        (lease("down"), UPDATED, "node-health"),
     ] {
         let (store, _) =
             cluster(&[set, &node("up", "True"), &node("down", "Unknown"), &object]).await;

@@ -30,13 +30,15 @@ use crate::engine::writes::outcomes::{Attempt, Outcomes, Verb};
 const BATCH_SIZE: usize = 32;
 const MAX_CREATE_BATCH: usize = 128;
 /// The maximum batch size during a turn.
-const LARGE_BATCH_SIZE: usize = 4;
+const BATCH_SIZE_IN_TURN: usize = 4;
 /// A batch is closed once its objects take this much memory.
 const BATCH_BYTES: usize = 2 << 20;
 /// The timeout of one write. It is longer than an admission webhook's timeout, so that the
 /// webhook's failure policy applies and the webhook's error is reported.
-const DEADLINE: Duration = Duration::from_secs(65);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(65);
 
+/// The result of one action. It is `Ok(None)` if nothing was written. An error comes with the
+/// action's verb and target.
 type WriteResult = Result<Option<Applied>, (Attempt, Box<ApiError>)>;
 
 /// The result of executing a plan.
@@ -58,11 +60,32 @@ pub struct Executed {
 }
 
 impl Executed {
+    /// Adds the result of one action, and returns whether the action succeeded.
+    fn record(&mut self, result: WriteResult) -> bool {
+        let (attempt, error) = match result {
+            Ok(Some(applied)) => {
+                self.revision = self.revision.max(applied.revision);
+                return true;
+            }
+            Ok(None) => return true,
+            Err(failure) => failure,
+        };
+        // `apply_one` has turned the harmless cases of a missing object into `Ok(None)`.
+        if attempt.verb != Verb::Create && error.is_not_found() {
+            self.was_target_deleted = true;
+        } else {
+            self.has_timed_out |= error.code == 504; // Gateway Timeout
+            self.outcomes.refused.push((attempt, *error));
+        }
+        false
+    }
+
     /// Whether the plan must stop before `next` because its turn has expired. It stops only after
     /// at least one write, so that it makes progress. It stops only before a deferred action or a
     /// delete, because only these occur by the hundreds in a plan.
     fn must_yield(&self, next: &Action) -> bool {
-        self.revision > Revision(0)
+        let has_written = self.revision > Revision(0);
+        has_written
             && matches!(next, Action::Deferred(_) | Action::Delete { .. })
             && self.turn_ends.is_some_and(|end| Instant::now() >= end)
     }
@@ -80,11 +103,11 @@ pub struct Execution<'a> {
 impl Execution<'_> {
     /// Executes a plan. `turn_ends` is the deadline of the turn that the caller holds, if any.
     pub async fn plan(&self, actions: Vec<Action>, turn_ends: Option<Instant>) -> Executed {
-        let done = Executed {
+        let executed = Executed {
             turn_ends,
             ..Executed::default()
         };
-        self.resume(done, actions).await
+        self.resume(executed, actions).await
     }
 
     /// Executes a plan with large objects. Of the isolated groups at the plan's start, those
@@ -103,39 +126,48 @@ impl Execution<'_> {
         let ordinary = actions
             .extract_if(..isolated, |group| !group.is_large())
             .collect();
-        let mut done = self.plan(ordinary, None).await;
-        if done.has_timed_out {
-            return done;
+        let mut executed = self.plan(ordinary, None).await;
+        if executed.has_timed_out {
+            return executed;
         }
         let (_turn, end) = turn.await;
-        done.turn_ends = Some(end);
-        self.resume(done, actions).await
+        executed.turn_ends = Some(end);
+        self.resume(executed, actions).await
     }
 
-    /// Applies actions, and adds their results to `done`. A refusal stops the plan unless it is
-    /// inside an isolated group.
-    async fn resume(&self, mut done: Executed, actions: Vec<Action>) -> Executed {
+    /// Applies actions, and adds their results to `executed`. A refusal stops the plan unless it is
+    /// inside an isolated group. Each of these methods splits the actions further, and calls the
+    /// next one for each part:
+    ///
+    /// ```text
+    /// resume             splits into isolated groups and the actions between them
+    /// apply_in_order     splits into runs of one type, such as 7 consecutive creates
+    /// apply_in_batches   splits a run into batches, such as 1, 2 and 4 creates
+    /// apply_batch        calls apply_one for all actions of a batch concurrently
+    /// ```
+    async fn resume(&self, mut executed: Executed, actions: Vec<Action>) -> Executed {
         let mut rest = actions.into_iter().peekable();
         while let Some(action) = rest.next() {
             let continues = if let Action::Isolated(group) = action {
-                self.apply_in_order(group, &mut done).await;
-                !done.has_timed_out && !done.is_interrupted
+                // A refusal stops only this group. A timeout or an expired turn stops the plan.
+                self.apply_in_order(group, &mut executed).await;
+                !executed.has_timed_out && !executed.is_interrupted
             } else {
                 let mut actions = vec![action];
                 while let Some(next) = rest.next_if(|next| !matches!(next, Action::Isolated(_))) {
                     actions.push(next);
                 }
-                self.apply_in_order(actions, &mut done).await
+                self.apply_in_order(actions, &mut executed).await
             };
             if !continues {
                 break;
             }
         }
-        done
+        executed
     }
 
     /// Applies actions in order, and stops at the first refusal. Returns whether all were applied.
-    async fn apply_in_order(&self, actions: Vec<Action>, done: &mut Executed) -> bool {
+    async fn apply_in_order(&self, actions: Vec<Action>, executed: &mut Executed) -> bool {
         let mut rest = actions.into_iter().peekable();
         while let Some(action) = rest.next() {
             let batching = action.batching();
@@ -145,7 +177,7 @@ impl Execution<'_> {
             while let Some(next) = rest.next_if(has_same_batching) {
                 same_batching.push(next);
             }
-            if !self.apply_in_batches(same_batching, done).await {
+            if !self.apply_in_batches(same_batching, executed).await {
                 return false;
             }
         }
@@ -154,45 +186,35 @@ impl Execution<'_> {
 
     /// Applies actions that all have the same [`Batching`], one batch after another. The actions of
     /// a batch run concurrently. Returns whether all were applied.
-    async fn apply_in_batches(&self, actions: Vec<Action>, done: &mut Executed) -> bool {
+    async fn apply_in_batches(&self, actions: Vec<Action>, executed: &mut Executed) -> bool {
         let is_slow_start = actions[0].batching() == Batching::Create;
         let mut size = if is_slow_start { 1 } else { BATCH_SIZE };
         let mut rest = actions.into_iter();
-        let mut all_done = true;
+        let mut all_applied = true;
         loop {
             let Some(next) = rest.as_slice().first() else {
-                return all_done;
+                return all_applied;
             };
-            if done.must_yield(next) {
-                done.is_interrupted = true;
+            if executed.must_yield(next) {
+                executed.is_interrupted = true;
                 return false;
             }
-            let results = if done.turn_ends.is_some() {
+            let results = if executed.turn_ends.is_some() {
                 // Building and encoding large objects would block the worker thread. That applies
                 // to deletes too, because a deletion decodes its object.
-                caravel_host::offload(self.apply_batch(&mut rest, size.min(LARGE_BATCH_SIZE))).await
+                caravel_host::offload(self.apply_batch(&mut rest, size.min(BATCH_SIZE_IN_TURN)))
+                    .await
             } else {
                 self.apply_batch(&mut rest, size).await
             };
             for result in results {
-                match result {
-                    Ok(Some(applied)) => done.revision = done.revision.max(applied.revision),
-                    Ok(None) => {}
-                    Err((attempt, error))
-                        if attempt.verb != Verb::Create && error.is_not_found() =>
-                    {
-                        done.was_target_deleted = true;
-                        all_done = false;
-                    }
-                    Err((attempt, error)) => {
-                        done.has_timed_out |= error.code == 504;
-                        all_done = false;
-                        done.outcomes.refused.push((attempt, *error));
-                    }
-                }
+                let succeeded = executed.record(result);
+                all_applied &= succeeded;
             }
-            if !all_done && (is_slow_start || done.has_timed_out) {
-                return all_done;
+            // Creates stop after a refusal. Deletes and pod updates are independent of each other,
+            // so only a timeout stops them.
+            if !all_applied && (is_slow_start || executed.has_timed_out) {
+                return false;
             }
             if is_slow_start {
                 size = (size * 2).min(MAX_CREATE_BATCH);
@@ -202,14 +224,14 @@ impl Execution<'_> {
 
     /// Builds the next batch of at most `size` actions, and applies them concurrently.
     async fn apply_batch(&self, rest: &mut vec::IntoIter<Action>, size: usize) -> Vec<WriteResult> {
-        let actions = batch(rest, size).into_iter();
+        let actions = take_batch(rest, size).into_iter();
         join_all(actions.map(|action| self.apply_one(action))).await
     }
 
     /// Applies one action, and emits the Event that its [`WriteEvents`] describe for success or
-    /// failure. Returns `Ok(None)` if nothing was written.
+    /// failure.
     async fn apply_one(&self, mut action: Action) -> WriteResult {
-        let note = match action {
+        let write_events = match action {
             Action::Emit(record) => {
                 self.emit(record);
                 return Ok(None);
@@ -225,7 +247,7 @@ impl Execution<'_> {
             && matches!(attempt.verb, Verb::Update | Verb::UpdateStatus);
         tracing::debug!(controller = self.identity, action = line, "carrying out");
         let result = timeout(
-            DEADLINE,
+            WRITE_TIMEOUT,
             self.executor.apply(self.epoch, self.identity, action),
         )
         .await
@@ -237,8 +259,8 @@ impl Execution<'_> {
         });
         match result {
             Ok(applied) => {
-                if let Some(note) = note {
-                    self.emit(event_for(&note, self.identity, Ok(&applied.name)));
+                if let Some(write_events) = write_events {
+                    self.emit(event_for(&write_events, self.identity, Ok(&applied.name)));
                 }
                 Ok(Some(applied))
             }
@@ -251,8 +273,8 @@ impl Execution<'_> {
             // verbs, such as a pod update, no later action depends on the write.
             Err(error) if attempt.verb != Verb::Create && error.is_not_found() => Ok(None),
             Err(error) => {
-                if let Some(note) = note {
-                    self.emit(event_for(&note, self.identity, Err(&error)));
+                if let Some(write_events) = write_events {
+                    self.emit(event_for(&write_events, self.identity, Err(&error)));
                 }
                 if error.is_conflict() {
                     tracing::debug!(controller = self.identity, action = line, %error, "decided on an old state");
@@ -276,7 +298,7 @@ impl Execution<'_> {
 }
 
 /// Builds the next `size` actions, or fewer if their objects are large.
-fn batch(rest: &mut impl Iterator<Item = Action>, size: usize) -> Vec<Action> {
+fn take_batch(rest: &mut impl Iterator<Item = Action>, size: usize) -> Vec<Action> {
     let (mut batch, mut bytes) = (Vec::new(), 0);
     while batch.len() < size
         && bytes < BATCH_BYTES
@@ -284,8 +306,8 @@ fn batch(rest: &mut impl Iterator<Item = Action>, size: usize) -> Vec<Action> {
     {
         // Measuring an object encodes it. That is skipped for the last object of a batch, whose
         // size decides nothing.
-        if batch.len() + 1 < size
-            && rest.size_hint().1 != Some(0)
+        let more_may_follow = batch.len() + 1 < size && rest.size_hint().1 != Some(0);
+        if more_may_follow
             && let Action::Create { object, .. } | Action::Update { object, .. } = &action
         {
             bytes += object.size();
@@ -295,22 +317,23 @@ fn batch(rest: &mut impl Iterator<Item = Action>, size: usize) -> Vec<Action> {
     batch
 }
 
-/// Builds the Event for a write's result. `on_success` and `on_failure` are each a reason and a
-/// message template.
-fn event_for(note: &WriteEvents, component: &str, result: Result<&str, &ApiError>) -> EventRecord {
+/// Builds the Event for a write's result, which is the object's name or the error.
+fn event_for(
+    events: &WriteEvents,
+    component: &str,
+    result: Result<&str, &ApiError>,
+) -> EventRecord {
+    let about = events.about.clone();
     match result {
-        Ok(name) => EventRecord::normal(
-            note.about.clone(),
-            component,
-            note.on_success.0,
-            note.on_success.1.replace("{name}", name),
-        ),
-        Err(error) => EventRecord::warning(
-            note.about.clone(),
-            component,
-            note.on_failure.0,
-            note.on_failure.1.replace("{error}", &error.to_string()),
-        ),
+        Ok(name) => {
+            let (reason, template) = (events.on_success.0, &events.on_success.1);
+            EventRecord::normal(about, component, reason, template.replace("{name}", name))
+        }
+        Err(error) => {
+            let (reason, template) = (events.on_failure.0, &events.on_failure.1);
+            let message = template.replace("{error}", &error.to_string());
+            EventRecord::warning(about, component, reason, message)
+        }
     }
 }
 
@@ -375,7 +398,7 @@ mod tests {
             let (events, mut records) = mpsc::channel(64);
             let epoch = store.leadership().borrow().unwrap();
             let actions: Vec<Action> = (0..8).map(|at| create(&format!("m{at}"))).collect();
-            let done = Execution {
+            let executed = Execution {
                 executor: &*executor,
                 epoch,
                 identity: "test",
@@ -384,7 +407,7 @@ mod tests {
             .plan(actions, None)
             .await;
             assert_eq!(executor.log.lock().len(), attempts, "{refused}");
-            assert_eq!(done.outcomes.refused.is_empty(), refused == "nothing");
+            assert_eq!(executed.outcomes.refused.is_empty(), refused == "nothing");
             let mut emitted: Vec<String> = std::iter::from_fn(|| records.try_recv().ok())
                 .map(|record| record.to_string().replace("forbidden: ", ""))
                 .collect();
@@ -441,10 +464,10 @@ mod tests {
                 identity: "test",
                 events: &mpsc::channel(64).0,
             };
-            let done = execution.plan(vec![first.clone(), create("m")], None).await;
-            assert_eq!(done.was_target_deleted, stops_the_plan, "{first}");
+            let executed = execution.plan(vec![first.clone(), create("m")], None).await;
+            assert_eq!(executed.was_target_deleted, stops_the_plan, "{first}");
             assert_eq!(executor.log.lock().len() == 1, stops_the_plan, "{first}");
-            assert!(done.outcomes.refused.is_empty(), "{first}");
+            assert!(executed.outcomes.refused.is_empty(), "{first}");
         }
     }
 
@@ -459,10 +482,10 @@ mod tests {
             identity: "test",
             events: &mpsc::channel(64).0,
         };
-        let done = execution
+        let executed = execution
             .plan(actions.collect(), Some(Instant::now()))
             .await;
-        assert!(done.is_interrupted && done.outcomes.refused.is_empty());
+        assert!(executed.is_interrupted && executed.outcomes.refused.is_empty());
         assert_eq!(executor.log.lock().len(), 1);
     }
 
@@ -496,7 +519,7 @@ mod tests {
                 identity: "test",
                 events: &mpsc::channel(64).0,
             };
-            let turn_ends = Some(Instant::now() + DEADLINE);
+            let turn_ends = Some(Instant::now() + WRITE_TIMEOUT);
             execution.plan(vec![create("large")], turn_ends).await
         });
         assert_eq!(plan.await.unwrap().revision, Revision(1));
@@ -515,7 +538,7 @@ mod tests {
         };
         let turn = async {
             assert_eq!(*executor.log.lock(), ["create configmap a/ordinary"]);
-            ((), Instant::now() + DEADLINE)
+            ((), Instant::now() + WRITE_TIMEOUT)
         };
         execution.plan_in_turn(groups.into(), turn).await;
         assert_eq!(executor.log.lock().len(), 2);
@@ -527,7 +550,7 @@ mod tests {
         for (bytes, expected) in [(10, 128), (1_000_000, 3), (3_000_000, 1)] {
             let name = "x".repeat(bytes);
             let one = Action::create_later(move || create(&name));
-            assert_eq!(batch(&mut std::iter::repeat(one), 128).len(), expected);
+            assert_eq!(take_batch(&mut std::iter::repeat(one), 128).len(), expected);
         }
     }
 }

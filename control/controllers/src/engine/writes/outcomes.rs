@@ -51,7 +51,7 @@ pub struct Attempt {
 
 impl Attempt {
     pub fn of(action: &Action) -> Self {
-        let on = |resource_type: &ResourceTypeRef, name: &ObjectName| {
+        let target = |resource_type: &ResourceTypeRef, name: &ObjectName| {
             Some((resource_type.clone(), name.clone()))
         };
         let (verb, object) = match action {
@@ -64,28 +64,28 @@ impl Attempt {
                 let name = object.name().unwrap_or_default();
                 (
                     Verb::Create,
-                    on(resource_type, &ObjectName::new(namespace.clone(), name)),
+                    target(resource_type, &ObjectName::new(namespace.clone(), name)),
                 )
             }
             Action::Update {
                 resource_type,
                 name,
                 ..
-            } => (Verb::Update, on(resource_type, name)),
+            } => (Verb::Update, target(resource_type, name)),
             Action::UpdateStatus {
                 resource_type,
                 name,
                 ..
-            } => (Verb::UpdateStatus, on(resource_type, name)),
+            } => (Verb::UpdateStatus, target(resource_type, name)),
             Action::Delete {
                 resource_type,
                 name,
                 ..
-            } => (Verb::Delete, on(resource_type, name)),
+            } => (Verb::Delete, target(resource_type, name)),
             Action::Rewrite {
                 resource_type,
                 name,
-            } => (Verb::Rewrite, on(resource_type, name)),
+            } => (Verb::Rewrite, target(resource_type, name)),
             Action::Approve { .. } => (Verb::Approve, None),
             Action::Extensions(Operation::Empty { .. }) => (Verb::EmptyExtensions, None),
             Action::Extensions(Operation::Orphan { .. }) => (Verb::OrphanExtensions, None),

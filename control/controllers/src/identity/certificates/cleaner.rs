@@ -18,7 +18,7 @@ pub const SIGNING_REQUESTS: Controller = Controller {
     identity: "certificate-controller",
     workers: 1,
     wakes: &[on::<CertificateSigningRequest>(itself)],
-    reconcile: |cluster, key, context| expire(cluster, key, context, expiry),
+    reconcile: |cluster, key, context| expire(cluster, key, context, signing_request_expiry),
 };
 
 pub const POD_REQUESTS: Controller = Controller {
@@ -60,7 +60,7 @@ fn expire<K: Kind>(
 /// A request expires an hour after it was denied or failed. A request with a certificate expires an
 /// hour after its approval, or earlier if the certificate expires. Any other request expires a day
 /// after its approval, or after its creation if it is not approved.
-fn expiry(request: &CertificateSigningRequest, created: Timestamp) -> Timestamp {
+fn signing_request_expiry(request: &CertificateSigningRequest, created: Timestamp) -> Timestamp {
     let condition_time = |kind| {
         condition(request, kind)
             .map(|found| found.last_update_time.as_ref().map_or(created, |at| at.0))
@@ -86,20 +86,19 @@ mod tests {
     #[tokio::test]
     async fn finished_requests_are_kept_for_an_hour_and_others_for_a_day() {
         let deleted = "delete certificatesigningrequest r\n";
-        // Each case has the request's condition, the hour on 31 December at which the condition was
+        // Each case has the request's condition, the time on 31 December at which the condition was
         // set, more status fields, and the expected write or requeue. The request was created at
         // noon, and the time is now 00:01 on 1 January.
-        for (kind, hour, more, expected) in [
-            ("Other", 22, "", "again at 2026-01-01T12:00:00Z\n"),
-            ("Approved", 22, "", "again at 2026-01-01T22:00:00Z\n"),
-            ("Approved", 22, ", certificate: eA==", deleted),
-            ("Denied", 22, "", deleted),
-            ("Failed", 23, "", "again at 2026-01-01T00:30:00Z\n"),
+        for (kind, set_at, more, expected) in [
+            ("Other", "22:00", "", "again at 2026-01-01T12:00:00Z\n"),
+            ("Approved", "22:00", "", "again at 2026-01-01T22:00:00Z\n"),
+            ("Approved", "22:00", ", certificate: eA==", deleted),
+            ("Denied", "22:00", "", deleted),
+            ("Failed", "23:30", "", "again at 2026-01-01T00:30:00Z\n"),
         ] {
-            let minute = if hour == 23 { 30 } else { 0 };
             let object = format!(
                 "{{apiVersion: certificates.k8s.io/v1, kind: CertificateSigningRequest, metadata: {{name: r, creationTimestamp: '2025-12-31T12:00:00Z'}}, \
-                 status: {{conditions: [{{type: {kind}, lastUpdateTime: '2025-12-31T{hour}:{minute:02}:00Z'}}]{more}}}}}"
+                 status: {{conditions: [{{type: {kind}, lastUpdateTime: '2025-12-31T{set_at}:00Z'}}]{more}}}}}"
             );
             assert_eq!(
                 plan(&super::SIGNING_REQUESTS, "r", &[object]).await,

@@ -3,6 +3,14 @@
 //!
 //! The `Issuer` signs certificates and makes authorization decisions. A reconcile returns a `Plan`,
 //! which lists the API writes to make.
+//!
+//! A pending request is first validated. The first of these cases then applies:
+//!
+//! 1. An approved request is signed, or gets the condition `Failed` if it is invalid.
+//! 2. A bootstrap token's request for a node name that the token may not use is denied.
+//! 3. A valid request for a kubelet client certificate is approved if RBAC allows it. The next
+//!    reconcile signs it.
+//! 4. Any other request waits for an administrator's approval.
 
 use std::time::Duration;
 
@@ -47,24 +55,16 @@ fn reconcile(
     ) else {
         return Ok(plan);
     };
-    let (spec, has_condition) = (&object.spec, |kind| condition(&object, kind).is_some());
-    let (signer, usages) = (
-        spec.signer_name.as_str(),
-        spec.usages.as_deref().unwrap_or_default(),
-    );
-    if !signers::BUILT_IN.contains(&signer)
-        || certificate(&object).is_some()
-        || has_condition("Denied")
-        || has_condition("Failed")
-    {
+    let spec = &object.spec;
+    let signer = spec.signer_name.as_str();
+    let usages = spec.usages.as_deref().unwrap_or_default();
+    let has_condition = |kind| condition(&object, kind).is_some();
+    let is_finished =
+        certificate(&object).is_some() || has_condition("Denied") || has_condition("Failed");
+    if !signers::BUILT_IN.contains(&signer) || is_finished {
         return Ok(plan);
     }
-    let request = Request::from_pem(&spec.request.0)
-        .map_err(|error| error.to_string())
-        .and_then(|request| {
-            signers::check(signer, &request, usages).map_err(|error| error.to_string())?;
-            check_requester(spec).map(|()| request)
-        });
+    let request = parse_and_validate(spec, usages);
     // The node name of a bootstrap token's request is checked even if an administrator has approved
     // the request. `kubectl get csr` does not show that name, so the administrator may not have
     // seen it.
@@ -79,11 +79,16 @@ fn reconcile(
     };
     let mut updated = (*object).clone();
     if has_condition("Approved") {
-        let request = request.and_then(|request| denial.map_or(Ok(request), Err));
-        let requested = spec
+        // An approved request can no longer be denied, so a denial makes it fail instead.
+        let request = match denial {
+            Some(why) => Err(why),
+            None => request,
+        };
+        let requested_lifetime = spec
             .expiration_seconds
             .map(|seconds| Duration::from_secs(seconds.unsigned_abs().into()));
-        let lifetime = requested.map_or(LEAF_VALIDITY, |requested| requested.min(LEAF_VALIDITY));
+        let lifetime =
+            requested_lifetime.map_or(LEAF_VALIDITY, |requested| requested.min(LEAF_VALIDITY));
         match request.and_then(|request| issuer.sign(&request, usages, lifetime)) {
             Ok(pem) => {
                 updated.status.get_or_insert_default().certificate = Some(ByteString(pem.into()))
@@ -106,6 +111,17 @@ fn reconcile(
         plan.push(Action::approve(&updated));
     }
     Ok(plan)
+}
+
+/// Returns the X.509 request in `spec`, or the reason why it is invalid.
+fn parse_and_validate(
+    spec: &CertificateSigningRequestSpec,
+    usages: &[String],
+) -> Result<Request, String> {
+    let request = Request::from_pem(&spec.request.0).map_err(|error| error.to_string())?;
+    signers::check(&spec.signer_name, &request, usages).map_err(|error| error.to_string())?;
+    check_requester(spec)?;
+    Ok(request)
 }
 
 /// Refuses a serving certificate to a bootstrap token, since the token's request could name any
@@ -140,6 +156,7 @@ fn approval(
         );
         issuer.allows(&create.sub(subresource))
     };
+    // `selfnodeclient` lets a node renew its own certificate. `nodeclient` allows any node name.
     if request.common_names.contains(&user.name) && may("selfnodeclient") {
         return Some("self kubelet client");
     }
@@ -147,12 +164,12 @@ fn approval(
 }
 
 fn add_condition(
-    request: &mut CertificateSigningRequest,
+    object: &mut CertificateSigningRequest,
     kind: &str,
     reason: &str,
     message: String,
 ) {
-    let conditions = request
+    let conditions = object
         .status
         .get_or_insert_default()
         .conditions
@@ -173,6 +190,9 @@ mod tests {
     use crate::testing::{cluster, decide};
     use rcgen::DnType;
     use serde_json::json;
+
+    /// The type of a condition that leaves a request pending.
+    const PENDING: &str = "Other";
 
     /// An issuer whose authorizer allows a subresource to the users in the group of the same name.
     struct Fake;
@@ -213,15 +233,15 @@ mod tests {
         // condition, and the outcome: nothing, a certificate, or the condition that is added.
         #[rustfmt::skip]
         let cases = [
-            (CLIENT, "jane", "nodeclient", "Other", "nothing"),
+            (CLIENT, "jane", "nodeclient", PENDING, "nothing"),
             (CLIENT, "jane", "", "Denied", "nothing"),
             (CLIENT, "jane", "", "Approved", "issued"),
             ("example.com/own", "jane", "", "Approved", "nothing"),
             (KUBELET_SERVING, "jane", "", "Approved", "Failed"),
-            (KUBELET_CLIENT, "jane", "", "Other", "nothing"),
-            (KUBELET_CLIENT, "jane", "nodeclient", "Other", "Approved"),
-            (KUBELET_CLIENT, "system:node:a", "selfnodeclient", "Other", "Approved"),
-            (KUBELET_CLIENT, "system:node:b", "selfnodeclient", "Other", "nothing"),
+            (KUBELET_CLIENT, "jane", "", PENDING, "nothing"),
+            (KUBELET_CLIENT, "jane", "nodeclient", PENDING, "Approved"),
+            (KUBELET_CLIENT, "system:node:a", "selfnodeclient", PENDING, "Approved"),
+            (KUBELET_CLIENT, "system:node:b", "selfnodeclient", PENDING, "nothing"),
         ];
         for (signer, user, group, condition_type, expected) in cases {
             let object = json!({"apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest", "metadata": {"name": "r"},
@@ -262,12 +282,12 @@ mod tests {
         // `server` is reserved. `c2lnbmVk` is the fake certificate in base64.
         #[rustfmt::skip]
         let cases = [
-            (KUBELET_CLIENT, "system:bootstrap:abcdef", "nodeclient", "Other", "new", "AutoApproved"),
-            (KUBELET_CLIENT, "system:bootstrap:former", "nodeclient", "Other", "new", "was deleted"),
-            (KUBELET_CLIENT, "system:bootstrap:abcdef", "nodeclient", "Other", "taken", "exists"),
-            (KUBELET_CLIENT, "system:bootstrap:abcdef", "nodeclient", "Other", "lost", "was revoked"),
-            (KUBELET_CLIENT, "system:bootstrap:abcdef", "nodeclient", "Other", "server", "reserved"),
-            (KUBELET_CLIENT, "system:bootstrap:abcdef", "", "Other", "taken", "exists"),
+            (KUBELET_CLIENT, "system:bootstrap:abcdef", "nodeclient", PENDING, "new", "AutoApproved"),
+            (KUBELET_CLIENT, "system:bootstrap:former", "nodeclient", PENDING, "new", "was deleted"),
+            (KUBELET_CLIENT, "system:bootstrap:abcdef", "nodeclient", PENDING, "taken", "exists"),
+            (KUBELET_CLIENT, "system:bootstrap:abcdef", "nodeclient", PENDING, "lost", "was revoked"),
+            (KUBELET_CLIENT, "system:bootstrap:abcdef", "nodeclient", PENDING, "server", "reserved"),
+            (KUBELET_CLIENT, "system:bootstrap:abcdef", "", PENDING, "taken", "exists"),
             (KUBELET_CLIENT, "system:bootstrap:abcdef", "", "Approved", "taken", "exists"),
             (KUBELET_CLIENT, "system:bootstrap:abcdef", "", "Approved", "new", "c2lnbmVk"),
             (KUBELET_SERVING, "system:bootstrap:abcdef", "", "Approved", "taken", "cannot request"),

@@ -50,6 +50,7 @@ pub fn of_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
     let [before, after] = entries_before_and_after(changed);
     let mut services = BTreeSet::new();
     let is_relabelled = before.map(|pod| &pod.meta.labels) != after.map(|pod| &pod.meta.labels);
+    // The old labels can match other Services only if the labels have changed.
     for pod in [before.filter(|_| is_relabelled), after]
         .into_iter()
         .flatten()
@@ -60,8 +61,10 @@ pub fn of_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
         return Vec::new();
     }
 
-    let [before, after] = [before, after].map(|pod| endpoint_fields(pod?));
-    if before == after && (after.is_none() || !is_relabelled) {
+    let [old_fields, new_fields] = [before, after].map(|pod| endpoint_fields(pod?));
+    // New labels can move an unchanged endpoint to other Services.
+    let may_have_moved = new_fields.is_some() && is_relabelled;
+    if old_fields == new_fields && !may_have_moved {
         return Vec::new();
     }
     services.into_iter().collect()

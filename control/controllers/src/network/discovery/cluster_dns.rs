@@ -132,6 +132,7 @@ mod tests {
                 Some(pod),
                 "10.42.1.7:99",
             ),
+            // A narrower selector, or a Service in another namespace, gets no backend.
             ("kube-system/chart", "k8s-app: kube-dns, a: b", None, ""),
             ("tenant/kube-dns", "k8s-app: kube-dns", None, ""),
         ] {

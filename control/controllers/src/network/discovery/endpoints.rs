@@ -2,6 +2,10 @@
 //!
 //! Follows `pkg/controller/endpoint/endpoints_controller.go`: terminating pods are removed at once, and at most 1000
 //! addresses are listed.
+//!
+//! Endpoints without a Service are deleted only if their Service has existed (`is_left_over`). A
+//! reconcile remembers that with a *timer*: a name that it puts in `plan.running_timers` appears in
+//! `context.last.timer_elapsed` of the key's next reconcile.
 
 use std::collections::BTreeMap;
 
@@ -66,6 +70,7 @@ fn reconcile(
     let Some(service) = service else {
         if let Some(old) = old.filter(|old| is_left_over(old, context)) {
             plan.push(Action::delete(&*old));
+            // Keep the flag, so that a failed deletion is retried.
             plan.running_timers.insert(SERVICE_DELETION.to_owned());
         }
         return Ok(plan);
@@ -150,13 +155,13 @@ fn subsets(backends: Vec<Backend>, publish_unready: bool) -> (Vec<EndpointSubset
             unready.push(address)
         }
     }
-    let some =
+    let non_empty =
         |addresses: Vec<EndpointAddress>| Some(addresses).filter(|addresses| !addresses.is_empty());
     let subsets = by_ports
         .into_iter()
         .map(|(ports, (ready, unready))| EndpointSubset {
-            addresses: some(ready),
-            not_ready_addresses: some(unready),
+            addresses: non_empty(ready),
+            not_ready_addresses: non_empty(unready),
             ports: Some(ports.into_iter().map(endpoint_port).collect::<Vec<_>>())
                 .filter(|ports| !ports.is_empty()),
         });
@@ -198,7 +203,7 @@ mod tests {
             );
             let settings = &Settings::default();
             // The first reconcile sees only the Service, if any. The second sees only the
-            // Endpoints, and gets the first one's marker.
+            // Endpoints, and gets the first one's timers.
             let before = cluster(had_service.then_some(service).as_slice())
                 .await
                 .0

@@ -43,7 +43,7 @@ pub const CONTROLLER: Controller = Controller {
 
 const NAMESPACE: &str = "default";
 const NAME: &str = "kubernetes";
-const PORT: &str = "https";
+const PORT_NAME: &str = "https";
 const PERIOD_SECONDS: i64 = 10;
 /// The requeue interval while a server is not listed, so that a new or returning one is added soon.
 const INCOMPLETE_PERIOD_SECONDS: i64 = 1;
@@ -97,24 +97,23 @@ fn reconcile(
         return Ok(plan);
     };
     let old = cluster.get::<Endpoints>(&key())?;
-    let all = (api.servers)();
-    let servers = live(&all, old.as_deref());
-    let complete = servers.len() == all.len();
-    let period = if complete {
+    let all_servers = (api.servers)();
+    let live_servers = live_addresses(&all_servers, old.as_deref());
+    let period = if live_servers.len() == all_servers.len() {
         PERIOD_SECONDS
     } else {
         INCOMPLETE_PERIOD_SECONDS
     };
     let requeue_at = time::after(context.now, period);
     plan.again(requeue_at);
-    let Some(first) = servers.first() else {
+    let Some(first) = live_servers.first() else {
         return Ok(plan);
     };
     let port = first.port();
     if cluster.get::<Service>(&key())?.is_none() {
         plan.push(Action::create(&service(api.ip, port)));
     }
-    let subsets = vec![subset(&servers, port)];
+    let subsets = vec![subset(&live_servers, port)];
     match old {
         None => plan.push(Action::create(&Endpoints {
             metadata: meta("endpointslice.kubernetes.io/skip-mirror", "true"),
@@ -128,25 +127,25 @@ fn reconcile(
         }
         Some(_) => {}
     }
-    reconcile_slice(cluster, &servers, port, &mut plan)?;
+    reconcile_slice(cluster, &live_servers, port, &mut plan)?;
     Ok(plan)
 }
 
 /// The servers that belong behind the Service, sorted by address. A server whose silence is unknown
 /// is included only if the `old` Endpoints list it. The Service has one target port, so a server
 /// whose port differs from the first server's is left out.
-fn live(servers: &[Server], old: Option<&Endpoints>) -> Vec<SocketAddr> {
-    let listed = |address: IpAddr| {
+fn live_addresses(servers: &[Server], old: Option<&Endpoints>) -> Vec<SocketAddr> {
+    let was_listed = |ip: IpAddr| {
         old.into_iter()
             .flat_map(|old| old.subsets.iter().flatten())
             .flat_map(|subset| subset.addresses.iter().flatten())
-            .any(|listed| listed.ip == address.to_string())
+            .any(|address| address.ip == ip.to_string())
     };
     let mut live: Vec<SocketAddr> = servers
         .iter()
         .filter(|server| match server.silent {
             Some(silent) => silent < MAX_SILENCE,
-            None => listed(server.address.ip()),
+            None => was_listed(server.address.ip()),
         })
         .map(|server| server.address)
         .collect();
@@ -158,6 +157,7 @@ fn live(servers: &[Server], old: Option<&Endpoints>) -> Vec<SocketAddr> {
     live
 }
 
+/// The metadata of an object named `default/kubernetes`, with one label.
 fn meta(label: &str, value: &str) -> ObjectMeta {
     ObjectMeta {
         name: Some(NAME.to_owned()),
@@ -180,7 +180,7 @@ fn service(ip: IpAddr, port: u16) -> Service {
             cluster_ip: Some(ip.to_string()),
             session_affinity: Some("None".to_owned()),
             ports: Some(vec![ServicePort {
-                name: Some(PORT.to_owned()),
+                name: Some(PORT_NAME.to_owned()),
                 protocol: Some("TCP".to_owned()),
                 port: 443,
                 target_port: Some(IntOrString::Int(i32::from(port))),
@@ -201,7 +201,7 @@ fn subset(servers: &[SocketAddr], port: u16) -> EndpointSubset {
         addresses: Some(servers.iter().map(address).collect()),
         not_ready_addresses: None,
         ports: Some(vec![EndpointPort {
-            name: Some(PORT.to_owned()),
+            name: Some(PORT_NAME.to_owned()),
             port: i32::from(port),
             protocol: Some("TCP".to_owned()),
             ..EndpointPort::default()
@@ -236,7 +236,7 @@ fn reconcile_slice(
                 .collect(),
         ),
         ports: Some(vec![v1::EndpointPort {
-            name: Some(PORT.to_owned()),
+            name: Some(PORT_NAME.to_owned()),
             port: Some(i32::from(port)),
             protocol: Some("TCP".to_owned()),
             ..v1::EndpointPort::default()
@@ -295,13 +295,13 @@ mod tests {
         ]
     }
 
-    /// The plan for these servers, each given as an address and its seconds of silence, or `?` if that is unknown.
-    async fn planned(servers: &[(&str, &str)], objects: &[String]) -> String {
+    /// The plan for these servers, each given as an address and its seconds of silence if known.
+    async fn planned(servers: &[(&str, Option<u64>)], objects: &[String]) -> String {
         let servers: Vec<Server> = servers
             .iter()
             .map(|(ip, silent)| Server {
                 address: format!("{ip}:6443").parse().unwrap(),
-                silent: silent.parse().ok().map(Duration::from_secs),
+                silent: silent.map(Duration::from_secs),
             })
             .collect();
         let settings = Settings {
@@ -323,78 +323,85 @@ mod tests {
 
     #[tokio::test]
     async fn the_live_servers_are_the_endpoints_of_the_service() {
-        let again = "again at 2026-01-01T00:01:10Z\n";
+        // The current time is 00:01:00. The requeue is sooner while a server is not listed.
+        let later = "again at 2026-01-01T00:01:10Z\n";
+        let soon = "again at 2026-01-01T00:01:01Z\n";
         let (one, two, three) = ("192.0.2.1", "192.0.2.2", "192.0.2.3");
-        let both = "update endpoints default/kubernetes\nupdate endpointslice default/kubernetes\n";
-        let all = [(two, "1"), (one, "0"), (three, "14")];
-        for (label, servers, objects, want) in [
+        let update_both =
+            "update endpoints default/kubernetes\nupdate endpointslice default/kubernetes\n";
+        let three_live = [(two, Some(1)), (one, Some(0)), (three, Some(14))];
+        let without = |kind: &str, mut objects: Vec<String>| {
+            objects.retain(|object| !object.contains(&format!("kind: {kind},")));
+            objects
+        };
+        for (label, servers, objects, writes, requeue) in [
             (
                 "a new cluster",
-                vec![(one, "0")],
+                vec![(one, Some(0))],
                 vec![],
                 "create service default/kubernetes\ncreate endpoints default/kubernetes\ncreate endpointslice default/kubernetes\n",
+                later,
             ),
             (
                 "up to date, in another order",
-                all.to_vec(),
+                three_live.to_vec(),
                 listed(&[one, two, three]),
                 "",
+                later,
             ),
             (
                 "one server is silent",
-                vec![(one, "0"), (two, "15")],
+                vec![(one, Some(0)), (two, Some(15))],
                 listed(&[one, two]),
-                both,
+                update_both,
+                soon,
             ),
             (
                 "a server was added",
-                all.to_vec(),
+                three_live.to_vec(),
                 listed(&[one, two]),
-                both,
+                update_both,
+                later,
             ),
             (
                 "a new leader keeps the listed servers until it knows more",
-                vec![(one, "0"), (two, "?"), (three, "?")],
+                vec![(one, Some(0)), (two, None), (three, None)],
                 listed(&[one, two]),
                 "",
+                soon,
             ),
             (
                 "no server is known: the list is not emptied",
                 vec![],
                 listed(&[one]),
                 "",
+                later,
             ),
             (
                 "all servers are silent: the list is not emptied",
-                vec![(one, "99")],
+                vec![(one, Some(99))],
                 listed(&[one]),
                 "",
+                soon,
             ),
             (
                 "the Service was deleted",
-                vec![(one, "0")],
-                listed(&[one])[1..].to_vec(),
+                vec![(one, Some(0))],
+                without("Service", listed(&[one])),
                 "create service default/kubernetes\n",
+                later,
             ),
             (
                 "the slice was deleted",
-                vec![(one, "0")],
-                listed(&[one])[..2].to_vec(),
+                vec![(one, Some(0))],
+                without("EndpointSlice", listed(&[one])),
                 "create endpointslice default/kubernetes\n",
+                later,
             ),
         ] {
-            // The controller requeues sooner while a server is not listed.
-            let again = match label {
-                "one server is silent"
-                | "a new leader keeps the listed servers until it knows more"
-                | "all servers are silent: the list is not emptied" => {
-                    "again at 2026-01-01T00:01:01Z\n"
-                }
-                _ => again,
-            };
             assert_eq!(
                 planned(&servers, &objects).await,
-                format!("{want}{again}"),
+                format!("{writes}{requeue}"),
                 "{label}"
             );
         }

@@ -5,7 +5,7 @@
 //! mirrored, and Endpoints with the label `skip-mirror` are skipped. The controller never changes
 //! slices that have another `managed-by` label.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -50,6 +50,7 @@ fn has_no_selector(service: &Service) -> bool {
     selector.is_none_or(BTreeMap::is_empty) && !super::cluster_dns::is_selected_by(service)
 }
 
+/// Enqueues changed Endpoints if their Service exists and has no selector.
 fn of_endpoints(changed: &Changed<'_>) -> Vec<ObjectName> {
     let service = changed
         .cluster
@@ -60,12 +61,16 @@ fn of_endpoints(changed: &Changed<'_>) -> Vec<ObjectName> {
     Vec::from_iter(is_mirrored.then(|| changed.name()))
 }
 
+/// Enqueues a Service that starts or stops needing mirrored slices.
 fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
     let [was_mirrored, is_mirrored] = before_and_after::<Service>(changed)
         .map(|service| service.is_some_and(|service| has_no_selector(&service)));
     Vec::from_iter((was_mirrored != is_mirrored).then(|| changed.name()))
 }
 
+/// Builds the wanted slices, and pairs each existing slice with a wanted one of the same *shape*,
+/// which is its address type and its ports. An existing slice is updated if it differs from its
+/// partner, and deleted if it has none. The remaining wanted slices are created.
 fn reconcile(
     cluster: &Cluster,
     key: &ObjectName,
@@ -76,39 +81,35 @@ fn reconcile(
         .filter(|endpoints| should_mirror(&endpoints.metadata));
     let service = cluster.get::<Service>(key)?;
     let is_selectorless = service.is_some_and(|service| has_no_selector(&service));
-    let mut wanted: BTreeMap<Shape, Vec<EndpointSlice>> = BTreeMap::new();
-    for slice in endpoints
-        .iter()
-        .filter(|_| is_selectorless)
-        .flat_map(|endpoints| slices(endpoints))
-    {
-        wanted.entry(shape(&slice)).or_default().push(slice);
+    // `wanted` stays empty if nothing is to be mirrored, so that all existing slices are deleted.
+    let mut wanted: BTreeMap<Shape, VecDeque<EndpointSlice>> = BTreeMap::new();
+    if is_selectorless && let Some(endpoints) = &endpoints {
+        for slice in wanted_slices(endpoints) {
+            wanted.entry(shape(&slice)).or_default().push_back(slice);
+        }
     }
-    // The loop below pops slices from the end.
-    wanted.values_mut().for_each(|slices| slices.reverse());
     // To save memory, all updates share one copy of the labels. `update_later` builds each updated
     // slice only when it is written.
     let labels = Arc::new(endpoints.as_deref().map(slice_labels));
     let mut plan = Plan::nothing();
-    for slice in service_slices::managed(cluster, key, MANAGER) {
-        match wanted.get_mut(&shape(&slice)).and_then(Vec::pop) {
-            Some(new)
-                if new.endpoints.as_deref().unwrap_or_default()
-                    == slice.endpoints.as_deref().unwrap_or_default()
-                    && slice.metadata.labels == *labels => {}
-            Some(new) => {
-                let labels = labels.clone();
-                plan.push(Action::update_later(slice.clone(), move |slice| {
-                    slice.endpoints.clone_from(&new.endpoints);
-                    slice.metadata.labels.clone_from(&*labels);
-                }));
-            }
-            None => plan.push(Action::delete(&*slice)),
+    for existing in service_slices::managed(cluster, key, MANAGER) {
+        let same_shape = wanted.get_mut(&shape(&existing));
+        let Some(partner) = same_shape.and_then(VecDeque::pop_front) else {
+            plan.push(Action::delete(&*existing));
+            continue;
+        };
+        let has_same_endpoints = partner.endpoints.as_deref().unwrap_or_default()
+            == existing.endpoints.as_deref().unwrap_or_default();
+        if has_same_endpoints && existing.metadata.labels == *labels {
+            continue;
         }
+        let labels = labels.clone();
+        plan.push(Action::update_later(existing.clone(), move |slice| {
+            slice.endpoints.clone_from(&partner.endpoints);
+            slice.metadata.labels.clone_from(&*labels);
+        }));
     }
-    let missing = wanted
-        .into_values()
-        .flat_map(|slices| slices.into_iter().rev());
+    let missing = wanted.into_values().flatten();
     if let Some(endpoints) = &endpoints {
         // One reconcile creates at most `BURST` slices.
         plan.actions.extend(
@@ -165,22 +166,22 @@ fn slice_labels(endpoints: &Endpoints) -> BTreeMap<String, String> {
 }
 
 /// Builds a slice, without metadata, for each subset and IP family.
-fn slices(endpoints: &Endpoints) -> Vec<EndpointSlice> {
+fn wanted_slices(endpoints: &Endpoints) -> Vec<EndpointSlice> {
     let mut slices = Vec::new();
     for subset in endpoints.subsets.iter().flatten() {
-        for (family, endpoints_of) in addresses(subset) {
+        for (family, addresses) in addresses_by_family(subset) {
             slices.push(EndpointSlice {
                 address_type: family.to_owned(),
                 metadata: ObjectMeta::default(),
-                endpoints: Some(endpoints_of),
-                ports: Some(subset.ports.iter().flatten().map(port).collect()),
+                endpoints: Some(addresses),
+                ports: Some(subset.ports.iter().flatten().map(slice_port).collect()),
             });
         }
     }
     slices
 }
 
-fn addresses(subset: &EndpointSubset) -> BTreeMap<&'static str, Vec<Endpoint>> {
+fn addresses_by_family(subset: &EndpointSubset) -> BTreeMap<&'static str, Vec<Endpoint>> {
     let ready = subset
         .addresses
         .iter()
@@ -220,7 +221,7 @@ fn endpoint(address: &EndpointAddress, ready: bool) -> Endpoint {
     }
 }
 
-fn port(port: &k8s_openapi::api::core::v1::EndpointPort) -> EndpointPort {
+fn slice_port(port: &k8s_openapi::api::core::v1::EndpointPort) -> EndpointPort {
     EndpointPort {
         app_protocol: port.app_protocol.clone(),
         name: Some(port.name.clone().unwrap_or_default()),

@@ -100,7 +100,14 @@ pub fn set_controller(
 ) {
     let owners = metadata.owner_references.get_or_insert_default();
     // Remove other controllers, and any reference to the new controller that lacks the flag.
-    owners.retain(|owner| (owner.controller == Some(true)) == (owner.uid == uid));
+    owners.retain(|owner| {
+        let is_controller = owner.controller == Some(true);
+        if owner.uid == uid {
+            is_controller
+        } else {
+            !is_controller
+        }
+    });
     if owners.iter().all(|owner| owner.uid != uid) {
         owners.push(OwnerReference {
             api_version: api_version.to_owned(),

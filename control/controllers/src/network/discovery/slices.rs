@@ -1,5 +1,5 @@
-//! Maintains the EndpointSlices of each Service with a selector. A slice has at most 100 endpoints, and endpoints move
-//! between slices as little as possible.
+//! Maintains the EndpointSlices of each Service with a selector. A slice has at most 100
+//! endpoints, and endpoints move between slices as little as possible.
 //!
 //! Follows `k8s.io/endpointslice/reconciler.go`: terminating pods stay listed and are marked as
 //! such, and a Service without pods has one empty slice. This controller never changes the slices
@@ -29,8 +29,8 @@ use crate::query::summary::entries_before_and_after;
 pub const CONTROLLER: Controller = Controller {
     name: "endpointslice",
     identity: "endpointslice-controller",
-    // More workers than the workload controllers have: after a failure, routing traffic matters more than their
-    // statuses.
+    // More workers than the workload controllers have: after a failure, routing traffic matters
+    // more than their statuses.
     workers: 32,
     // Each entry watches one kind, and maps a changed object to the Services to reconcile.
     wakes: &[
@@ -62,6 +62,8 @@ fn if_node_differs(changed: &Changed<'_>) -> Vec<ObjectName> {
         .collect()
 }
 
+/// For each IP family of the Service, builds the wanted endpoints, grouped by their ports, and has
+/// [`arrange`] distribute them over that family's slices.
 fn reconcile(
     cluster: &Cluster,
     key: &ObjectName,
@@ -85,16 +87,20 @@ fn reconcile(
     for family in balancer::families(&service) {
         let mut wanted: BTreeMap<Vec<Port>, Vec<Endpoint>> = BTreeMap::new();
         for backend in backends::find(cluster, &service, &selector, family) {
-            let node = backend.node.as_deref();
-            let node = node.map(|name| cluster.entry(&Node::resource_type().key("", name)));
+            let (is_node_deleted, zone) = match backend.node.as_deref() {
+                None => (false, None),
+                Some(name) => match cluster.entry(&Node::resource_type().key("", name)) {
+                    Some(node) => (false, node.meta.labels.get(ZONE).cloned()),
+                    None => (true, None),
+                },
+            };
             // Skip a pod whose Node was deleted. Such a pod remains until the pod garbage collector
             // removes it.
-            if matches!(node, Some(None)) && !publish_unready {
+            if is_node_deleted && !publish_unready {
                 continue;
             }
-            let zone = node.and_then(|node| node?.meta.labels.get(ZONE).cloned());
             let ports = backend.ports.to_vec();
-            let mut endpoint = endpoint(backend, publish_unready, zone);
+            let mut endpoint = endpoint_of(backend, publish_unready, zone);
             endpoint.hints = distribution.and_then(|distribution| hints(&endpoint, distribution));
             wanted.entry(ports).or_default().push(endpoint);
         }
@@ -109,6 +115,7 @@ fn reconcile(
             wanted,
         ));
     }
+    // The remaining slices have an IP family that the Service lacks, or are not owned by it.
     actions.extend(existing.iter().map(|slice| Action::delete(&**slice)));
     Ok(Plan::of(actions))
 }
@@ -134,7 +141,7 @@ fn hints(endpoint: &Endpoint, distribution: &str) -> Option<EndpointHints> {
     (is_ready && hints != EndpointHints::default()).then_some(hints)
 }
 
-fn endpoint(backend: Backend, publish_unready: bool, zone: Option<String>) -> Endpoint {
+fn endpoint_of(backend: Backend, publish_unready: bool, zone: Option<String>) -> Endpoint {
     Endpoint {
         addresses: vec![backend.ip],
         conditions: Some(EndpointConditions {
@@ -150,9 +157,22 @@ fn endpoint(backend: Backend, publish_unready: bool, zone: Option<String>) -> En
     }
 }
 
-/// Plans the writes that make the slices hold `wanted`. Existing endpoints stay in their slices,
-/// new ones fill the free space, and the rest get new slices. `scale_to_zero` is the value for the
+/// Plans the writes that make the slices hold `wanted`. `scale_to_zero` is the value for the
 /// slices' `SCALE_TO_ZERO` annotation.
+///
+/// All endpoints of a slice have the same ports, so steps 1 to 4 run once for each list of ports:
+///
+/// 1. An endpoint that is still wanted stays in its slice.
+/// 2. New endpoints fill the free space of those slices.
+/// 3. A slice that has changed is updated, and one that is left empty becomes *unused*.
+/// 4. The endpoints that did not fit are split into chunks, each of which needs a slice.
+/// 5. Each chunk takes over an unused slice, or gets a new one. Other unused slices are deleted.
+///
+/// ```text
+/// existing   x has 100 endpoints, y has 90
+/// change     5 endpoints of x are removed, and 20 endpoints are added
+/// result     x gets 5 new endpoints, y gets 10, and a new slice gets the last 5
+/// ```
 fn arrange(
     service: &Arc<Service>,
     family: Family,
@@ -160,12 +180,13 @@ fn arrange(
     existing: &[Arc<EndpointSlice>],
     mut wanted: BTreeMap<Vec<Port>, Vec<Endpoint>>,
 ) -> Vec<Action> {
+    // A Service without endpoints gets one empty slice, which has no ports.
     if wanted.is_empty() {
         wanted.insert(Vec::new(), Vec::new());
     }
     // Every slice gets all labels of the Service. To save memory, they are copied only when a slice
     // is written.
-    let labels = Arc::new(labels(service));
+    let labels = Arc::new(slice_labels(service));
     let mut unused: Vec<&Arc<EndpointSlice>> = existing.iter().collect();
     let update =
         |slice: &Arc<EndpointSlice>, ports: Vec<EndpointPort>, endpoints: Vec<Endpoint>| {
@@ -177,43 +198,21 @@ fn arrange(
                 annotate(slice, scale_to_zero);
             })
         };
-    let (mut missing, mut updates) = (Vec::new(), Vec::new());
+    let (mut needing_slice, mut updates) = (Vec::new(), Vec::new());
     for (ports, endpoints) in wanted {
         let ports: Vec<EndpointPort> = ports.into_iter().map(slice_port).collect();
         let (with_these_ports, others): (Vec<_>, Vec<_>) = unused
             .into_iter()
             .partition(|slice| slice.ports.as_deref().unwrap_or_default() == ports);
         unused = others;
-        let mut pending: BTreeMap<String, Endpoint> = endpoints
-            .into_iter()
-            .map(|endpoint| (identity(&endpoint), endpoint))
-            .collect();
-        // First keep the endpoints that stay, and then fill the free space with new ones.
-        let mut kept: Vec<Vec<Endpoint>> = Vec::new();
-        for slice in &with_these_ports {
-            kept.push(
-                slice
-                    .endpoints
-                    .iter()
-                    .flatten()
-                    .filter_map(|old| pending.remove(&identity(old)))
-                    .collect(),
-            );
-        }
-        let mut pending = pending.into_values();
-        for contents in &mut kept {
-            contents.extend(
-                pending
-                    .by_ref()
-                    .take(MAX_ENDPOINTS.saturating_sub(contents.len())),
-            );
-        }
-        let rest: Vec<Endpoint> = pending.collect();
-        // A Service without endpoints keeps exactly one empty slice. Other empty slices are
-        // surplus.
-        let mut needs_empty_slice = rest.is_empty() && kept.iter().all(Vec::is_empty);
-        for (slice, contents) in with_these_ports.into_iter().zip(kept) {
-            if contents.is_empty() && !std::mem::take(&mut needs_empty_slice) {
+        // Steps 1 and 2.
+        let (new_contents, rest) = fill_slices(&with_these_ports, endpoints);
+        // Step 3. A Service without endpoints keeps its first empty slice.
+        let mut needs_empty_slice = rest.is_empty() && new_contents.iter().all(Vec::is_empty);
+        for (slice, contents) in with_these_ports.into_iter().zip(new_contents) {
+            if needs_empty_slice {
+                needs_empty_slice = false;
+            } else if contents.is_empty() {
                 unused.push(slice);
                 continue;
             }
@@ -224,6 +223,7 @@ fn arrange(
                 updates.push(update(slice, ports.clone(), contents));
             }
         }
+        // Step 4. The flag is still set only if no existing slice could serve as the empty one.
         let chunks: Vec<Vec<Endpoint>> = if needs_empty_slice {
             vec![Vec::new()]
         } else {
@@ -231,12 +231,12 @@ fn arrange(
                 .map(<[Endpoint]>::to_vec)
                 .collect()
         };
-        missing.extend(chunks.into_iter().map(|chunk| (ports.clone(), chunk)));
+        needing_slice.extend(chunks.into_iter().map(|chunk| (ports.clone(), chunk)));
     }
     let mut creates = Vec::new();
-    for (ports, chunk) in missing {
-        // A surplus slice is reused. That saves a write, and works even in a terminating namespace,
-        // which refuses creates.
+    for (ports, chunk) in needing_slice {
+        // Step 5. Reusing a slice saves a write, and works even in a terminating namespace, which
+        // refuses creates.
         if let Some(surplus) = unused.pop() {
             updates.push(update(surplus, ports, chunk));
         } else if service.metadata.deletion_timestamp.is_none() {
@@ -244,7 +244,7 @@ fn arrange(
             // slices, and the Service's deletion may be waiting for all of them to be gone.
             let service = service.clone();
             creates.push(Action::create_later(move || {
-                let mut slice = slice(&service, family, ports.clone(), chunk.clone());
+                let mut slice = new_slice(&service, family, ports.clone(), chunk.clone());
                 annotate(&mut slice, scale_to_zero);
                 Action::create(&slice)
             }));
@@ -255,6 +255,32 @@ fn arrange(
     creates.into_iter().chain(updates).chain(deletes).collect()
 }
 
+/// Distributes `endpoints` over `slices`. Returns the new contents of each slice, and the endpoints
+/// that did not fit.
+fn fill_slices(
+    slices: &[&Arc<EndpointSlice>],
+    endpoints: Vec<Endpoint>,
+) -> (Vec<Vec<Endpoint>>, Vec<Endpoint>) {
+    let mut unplaced: BTreeMap<String, Endpoint> = endpoints
+        .into_iter()
+        .map(|endpoint| (identity(&endpoint), endpoint))
+        .collect();
+    // An endpoint that is already in a slice stays there.
+    let mut new_contents: Vec<Vec<Endpoint>> = Vec::new();
+    for slice in slices {
+        let old_endpoints = slice.endpoints.iter().flatten();
+        let still_wanted = old_endpoints.filter_map(|old| unplaced.remove(&identity(old)));
+        new_contents.push(still_wanted.collect());
+    }
+    // The other endpoints fill the free space.
+    let mut unplaced = unplaced.into_values();
+    for contents in &mut new_contents {
+        let free = MAX_ENDPOINTS.saturating_sub(contents.len());
+        contents.extend(unplaced.by_ref().take(free));
+    }
+    (new_contents, unplaced.collect())
+}
+
 fn annotate(slice: &mut EndpointSlice, scale_to_zero: Option<&str>) {
     let mut annotations = slice.metadata.annotations.take().unwrap_or_default();
     annotations.remove(SCALE_TO_ZERO);
@@ -262,6 +288,7 @@ fn annotate(slice: &mut EndpointSlice, scale_to_zero: Option<&str>) {
     slice.metadata.annotations = (!annotations.is_empty()).then_some(annotations);
 }
 
+/// The key by which an endpoint is recognized in an existing slice: its target's UID and addresses.
 fn identity(endpoint: &Endpoint) -> String {
     let target = endpoint
         .target_ref
@@ -280,11 +307,11 @@ fn slice_port(port: Port) -> EndpointPort {
     }
 }
 
-fn labels(service: &Service) -> BTreeMap<String, String> {
+fn slice_labels(service: &Service) -> BTreeMap<String, String> {
     service_slices::labels(backends::labels(service), service.metadata.name(), MANAGER)
 }
 
-fn slice(
+fn new_slice(
     service: &Service,
     family: Family,
     ports: Vec<EndpointPort>,
@@ -292,7 +319,7 @@ fn slice(
 ) -> EndpointSlice {
     EndpointSlice {
         address_type: family.to_string(),
-        metadata: service_slices::metadata(service, labels(service)),
+        metadata: service_slices::metadata(service, slice_labels(service)),
         endpoints: Some(endpoints),
         ports: Some(ports),
     }

@@ -5,6 +5,9 @@
 //! it uses the nodes' addresses, where only one Service can have port 80. The built-in Ingress
 //! proxy needs that port too. One Gateway can *share* it with the Ingresses, and the Ingress proxy
 //! then serves both.
+//!
+//! There are two entry points. The Gateway's reconcile calls [`open_port`]. [`requesters`] lists
+//! the certificates to order, each with the proxy that its challenges reach (`challenge_proxy`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,13 +32,18 @@ use crate::network::ingress::built_in;
 use crate::network::shared_ports::{self, SharedPortClaims};
 
 const HTTP: u16 = 80;
+/// The reason why no challenge arrives while [`has_port_alone`] is true.
 pub const NOT_SHARED: &str = "a Gateway has port 80 of the nodes, and does not share it yet";
 
 /// An index of the Services that have port 80 on the nodes' addresses. All are listed under one
 /// key, the empty string.
 static WITH_NODES_PORT_80: Index<Service> = Index::new(|service| {
     let has_it = shared_ports::held(service).contains(&caravel_net::Port::tcp(HTTP));
-    Vec::from_iter(has_it.then(String::new))
+    if has_it {
+        vec![String::new()]
+    } else {
+        Vec::new()
+    }
 });
 
 /// The store's key range of all Gateways.
@@ -45,9 +53,9 @@ pub fn range() -> KeyRange {
 
 /// Whether the Ingress proxy uses the nodes' port 80, for an Ingress or for a Gateway that shares
 /// it.
-fn proxy_has_port(cluster: &Cluster) -> bool {
-    // `built_in` lists the Ingresses that the proxy serves.
-    built_in(cluster).next().is_some() || cluster.view::<SharedPortClaims>().0.is_in_use()
+fn ingress_proxy_has_port(cluster: &Cluster) -> bool {
+    let serves_an_ingress = built_in(cluster).next().is_some();
+    serves_an_ingress || cluster.view::<SharedPortClaims>().0.is_in_use()
 }
 
 /// Whether a Gateway's Service is eligible to share the nodes' port 80, but has not switched to
@@ -74,7 +82,8 @@ pub fn open_port(
     context: &ReconcileContext<'_>,
     config: &mut config::Gateway,
 ) -> bool {
-    let is_requested = || requester(gateway).is_some_and(|requester| requester.refusal.is_none());
+    let is_requested =
+        || read_requester(gateway).is_some_and(|requester| requester.refusal.is_none());
     if !context.settings.acme
         || config.ports.iter().any(|port| port.port == HTTP)
         || !is_requested()
@@ -83,21 +92,24 @@ pub fn open_port(
     }
     let balancer = context.settings.load_balancer.as_ref();
     // The port can conflict only if the built-in load balancer uses the nodes' addresses.
-    let is_free = balancer.is_none_or(|balancer| !balancer.pools.is_empty())
-        || match cluster.lookup(&WITH_NODES_PORT_80, None, "").next() {
-            Some(service_with_port) => {
-                service_with_port.key.object() == service::name(&gateway.name())
-            }
-            None => !proxy_has_port(cluster),
-        };
-    if is_free {
-        config.ports.push(config::Port {
-            port: HTTP,
-            node_port: gateway_service.node_port(HTTP).unwrap_or(0),
-            ..config::Port::default()
-        });
+    let uses_node_addresses = balancer.is_some_and(|balancer| balancer.pools.is_empty());
+    if uses_node_addresses && is_port_taken(cluster, gateway) {
+        return true;
     }
-    !is_free
+    config.ports.push(config::Port {
+        port: HTTP,
+        node_port: gateway_service.node_port(HTTP).unwrap_or(0),
+        ..config::Port::default()
+    });
+    false
+}
+
+/// Whether anything but the Gateway's own Service has port 80 of the nodes.
+fn is_port_taken(cluster: &Cluster, gateway: &Object<spec::Gateway>) -> bool {
+    match cluster.lookup(&WITH_NODES_PORT_80, None, "").next() {
+        Some(owner) => owner.key.object() != service::name(&gateway.name()),
+        None => ingress_proxy_has_port(cluster),
+    }
 }
 
 /// Returns the certificate requests of a namespace's Gateways.
@@ -113,19 +125,21 @@ pub fn requesters(
         return Vec::new();
     };
     let configs = cluster.view::<PublishedConfigs>();
-    let observe = |entry: &Arc<Entry>| {
+    let requester_of = |entry: &Arc<Entry>| {
         let gateway = Object::<spec::Gateway>::parse(entry)?;
-        let (mut requester, name) = (requester(&gateway)?, gateway.name());
+        let mut requester = read_requester(&gateway)?;
+        let name = gateway.name();
         requester.is_served = configs.gateways().any(|served| *served == name);
         requester.frontend = challenge_proxy(cluster, &gateway).map_err(Unreachable);
         add_listeners(&mut requester, &gateway);
         Some(requester)
     };
     let annotated = cluster.search(&resource_type, "acme", index_keys, namespace);
-    annotated.filter_map(observe).collect()
+    annotated.filter_map(requester_of).collect()
 }
 
-fn requester(gateway: &Object<spec::Gateway>) -> Option<Requester> {
+/// Reads the request for certificates from the Gateway's annotations.
+fn read_requester(gateway: &Object<spec::Gateway>) -> Option<Requester> {
     let annotations = BTreeMap::deserialize(&gateway.whole["metadata"]["annotations"]).ok()?;
     let object = ObjectReference {
         api_version: Some(format!("{GROUP}/v1")),
@@ -138,6 +152,7 @@ fn requester(gateway: &Object<spec::Gateway>) -> Option<Requester> {
     Requester::new(object, &annotations)
 }
 
+/// Adds the Secret and hostname of each listener that terminates TLS, or reports what it lacks.
 fn add_listeners(requester: &mut Requester, gateway: &Object<spec::Gateway>) {
     let terminates_tls =
         |listener: &&spec::Listener| matches!(listener.mode(), Some(Mode::Https | Mode::Terminate));
@@ -167,26 +182,31 @@ fn challenge_proxy(
     cluster: &Cluster,
     gateway: &Object<spec::Gateway>,
 ) -> Result<acme::Frontend, &'static str> {
-    let observed = GatewayService::observe(cluster, gateway).ok();
-    let observed = observed.filter(|observed| !observed.addresses().is_empty());
-    let observed = observed.ok_or("the Gateway has no address")?;
-    let is_tls = |listener: &spec::Listener| {
+    let gateway_service = GatewayService::observe(cluster, gateway)
+        .ok()
+        .filter(|observed| !observed.addresses().is_empty())
+        .ok_or("the Gateway has no address")?;
+    let is_tls_on_port_80 = |listener: &spec::Listener| {
         listener.port == HTTP && listener.mode().is_some_and(|mode| mode != Mode::Http)
     };
-    let is_on_nodes = || {
+    let uses_node_addresses = || {
         let service = cluster.get::<Service>(&service::name(&gateway.name()));
         matches!(service, Ok(Some(service)) if !granted_ports(&service).is_empty())
     };
-    if gateway.spec.listeners.iter().any(is_tls) {
+    if gateway.spec.listeners.iter().any(is_tls_on_port_80) {
         Err("HTTP-01 needs plain HTTP on port 80, where the Gateway has a TLS listener")
-    } else if !observed.shared_ports().is_empty() {
+    } else if !gateway_service.shared_ports().is_empty() {
+        // The Gateway shares a port with the Ingresses, so the Ingress proxy gets the challenges
+        // once port 80 is shared too.
         if has_port_alone(cluster) {
             return Err(NOT_SHARED);
         }
         Ok(acme::Frontend::Ingress)
-    } else if observed.node_port(HTTP).is_some() {
+    } else if gateway_service.node_port(HTTP).is_some() {
+        // The Gateway's own Service has port 80, for a listener or through `open_port`.
         Ok(acme::Frontend::Gateway(gateway.meta.uid.to_string()))
-    } else if is_on_nodes() && proxy_has_port(cluster) {
+    } else if uses_node_addresses() && ingress_proxy_has_port(cluster) {
+        // The Gateway has no port 80, but the Ingress proxy listens there on the same addresses.
         Ok(acme::Frontend::Ingress)
     } else {
         Err(

@@ -1,8 +1,7 @@
 //! Finds the BackendTLSPolicy that applies to a port of a Service, and writes each policy's status.
 //! The status has one entry for each Gateway that routes to one of the policy's Services.
 //!
-//! A policy's target may name a *section* of a Service, which is the name of a port. A `Problem` is
-//! the reason and the message of a condition that is False.
+//! A policy's target may name a *section* of a Service, which is the name of a port.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -10,7 +9,7 @@ use std::collections::BTreeSet;
 use caravel_api::ObjectName;
 use caravel_gateway::config::BackendTls;
 use k8s_openapi::api::core::v1::Service;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::condition::{self, Condition, Problem, problem};
 use super::configs::PublishedConfigs;
@@ -43,14 +42,16 @@ fn oldest_policy(cluster: &Cluster, service: &ObjectName, section: Option<&str>)
     policies.find(|policy| policy.spec.target_refs.iter().any(is_target))
 }
 
-/// Returns the policy's TLS settings, and the first problem with its references. The settings are
-/// `None` if the policy has no valid CA. `bytes_read` counts the certificate data that this
-/// reconcile has read, because that amount is limited.
-fn resolve(
-    cluster: &Cluster,
-    policy: &Policy,
-    bytes_read: &Cell<usize>,
-) -> (Option<BackendTls>, Option<Problem>) {
+/// A policy whose references have been followed.
+struct Resolved {
+    /// The TLS settings, or `None` if the policy has no valid CA.
+    tls: Option<BackendTls>,
+    /// The first problem with a reference.
+    bad_reference: Option<Problem>,
+}
+
+/// `bytes_read` counts the certificate data that this reconcile has read, which is limited.
+fn resolve(cluster: &Cluster, policy: &Policy, bytes_read: &Cell<usize>) -> Resolved {
     let validation = &policy.spec.validation;
     let referrer = Referrer {
         cluster,
@@ -58,91 +59,108 @@ fn resolve(
         namespace: &policy.meta.namespace,
         bytes_read,
     };
-    let (ca, unresolved) = referrer.ca_bundle(&validation.ca_certificate_refs, "InvalidKind");
+    let (ca, bad_reference) = referrer.ca_bundle(&validation.ca_certificate_refs, "InvalidKind");
     let names = || validation.subject_alt_names.iter();
-    let tls = (ca.is_some() || validation.well_known == "System").then(|| BackendTls {
+    let has_ca = ca.is_some() || validation.well_known == "System";
+    let tls = has_ca.then(|| BackendTls {
         hostname: validation.hostname.clone(),
         ca,
         dns_names: names().filter_map(|name| name.hostname.clone()).collect(),
         uris: names().filter_map(|name| name.uri.clone()).collect(),
     });
-    (tls, unresolved)
+    Resolved { tls, bad_reference }
 }
 
 /// The TLS settings for a Service's port: `None` without a policy, and `Some(None)` if the policy
 /// is invalid. With an invalid policy, requests must fail instead of being sent in clear text.
 pub fn of_port(
-    Referrer {
-        cluster,
-        bytes_read,
-        ..
-    }: Referrer<'_>,
+    route: Referrer<'_>,
     service: &ObjectName,
     port: Option<&str>,
 ) -> Option<Option<BackendTls>> {
-    let for_port = port.and_then(|_| oldest_policy(cluster, service, port));
-    let policy = for_port.or_else(|| oldest_policy(cluster, service, None))?;
-    Some(resolve(cluster, &policy, bytes_read).0)
+    // A policy for the port takes precedence over one for the whole Service.
+    let for_port = port.and_then(|name| oldest_policy(route.cluster, service, Some(name)));
+    let policy = for_port.or_else(|| oldest_policy(route.cluster, service, None))?;
+    let resolved = resolve(route.cluster, &policy, route.bytes_read);
+    Some(resolved.tls)
 }
 
 pub fn reconcile(cluster: &Cluster, name: &ObjectName, context: &ReconcileContext<'_>) -> Plan {
     let Some(policy) = Policy::get(cluster, KIND, name) else {
         return Plan::nothing();
     };
-    let (tls, unresolved) = resolve(cluster, &policy, &Cell::default());
+    let resolved = resolve(cluster, &policy, &Cell::default());
     let configs = cluster.view::<PublishedConfigs>();
-    let mut refusal = tls
-        .is_none()
-        .then(|| problem("NoValidCACertificate", "no CA certificate is valid"));
+    // Only one refusal is reported. A conflict comes first, then a missing CA, then a missing port.
+    let mut refusal = None;
+    if resolved.tls.is_none() {
+        refusal = Some(problem(
+            "NoValidCACertificate",
+            "no CA certificate is valid",
+        ));
+    }
     let mut gateways = BTreeSet::new();
-    for target in policy
-        .spec
-        .target_refs
-        .iter()
-        .filter(|target| target.is("", "Service"))
-    {
+    for target in &policy.spec.target_refs {
+        if !target.is("", "Service") {
+            continue;
+        }
         let service = ObjectName::new(&name.namespace, &target.name);
         gateways.extend(configs.gateways_to(&service).cloned());
         let section = target.section_name.as_deref();
-        if oldest_policy(cluster, &service, section)
-            .is_some_and(|oldest| oldest.meta.name != name.name)
-        {
+        let oldest = oldest_policy(cluster, &service, section);
+        if oldest.is_some_and(|oldest| oldest.meta.name != name.name) {
             let why = format!(
                 "an older policy has the same target in Service {}",
                 service.name
             );
             refusal = Some(problem("Conflicted", why));
-        } else if let Some(section) =
-            section.filter(|section| !has_port(cluster, &service, section))
+        } else if let Some(port) = section
+            && !has_port(cluster, &service, port)
+            && refusal.is_none()
         {
-            let why = format!("Service {} has no port named {section}", service.name);
-            refusal.get_or_insert(problem("TargetNotFound", why));
+            let why = format!("Service {} has no port named {port}", service.name);
+            refusal = Some(problem("TargetNotFound", why));
         }
     }
-    let conditions = vec![
+    let conditions = [
         Condition::true_unless("Accepted", refusal.as_ref()),
-        Condition::true_unless("ResolvedRefs", unresolved.as_ref()),
+        Condition::true_unless("ResolvedRefs", resolved.bad_reference.as_ref()),
     ];
-    let old = &policy.status()["ancestors"];
-    let other_controllers_entries = condition::items(old)
-        .filter(|ancestor| ancestor["controllerName"] != CONTROLLER_NAME)
-        .count();
-    let ancestor = |gateway: ObjectName| {
-        let reference = json!({"group": GROUP, "kind": "Gateway", "namespace": gateway.namespace, "name": gateway.name});
-        (reference, conditions.clone())
-    };
-    let own = gateways
-        .into_iter()
-        .take(MAX_ANCESTORS.saturating_sub(other_controllers_entries));
-    let own = own.map(ancestor).collect();
-    let ancestors = condition::merge((old, "ancestorRef"), own, &policy.meta, context.now);
+    let ancestors = ancestors_status(&policy, gateways, &conditions, context);
     let update = policy.update_status(cluster, KIND, json!({"ancestors": ancestors}));
     Plan::of(Vec::from_iter(update))
 }
 
+/// Returns `status.ancestors`: the entries of other controllers, and an entry with `conditions` for
+/// each of the `gateways` that still fits.
+fn ancestors_status(
+    policy: &Policy,
+    gateways: BTreeSet<ObjectName>,
+    conditions: &[Condition],
+    context: &ReconcileContext<'_>,
+) -> Value {
+    let old = &policy.status()["ancestors"];
+    let other_controllers_entries = condition::items(old)
+        .filter(|ancestor| ancestor["controllerName"] != CONTROLLER_NAME)
+        .count();
+    let room = MAX_ANCESTORS.saturating_sub(other_controllers_entries);
+    let entry = |gateway: ObjectName| {
+        let reference = json!({"group": GROUP, "kind": "Gateway", "namespace": gateway.namespace, "name": gateway.name});
+        (reference, conditions.to_vec())
+    };
+    let own_entries = gateways.into_iter().take(room).map(entry).collect();
+    condition::merge((old, "ancestorRef"), own_entries, &policy.meta, context.now)
+}
+
 fn has_port(cluster: &Cluster, service: &ObjectName, name: &str) -> bool {
-    let service = cluster.get::<Service>(service).ok().flatten();
-    let specs = service.iter().flat_map(|service| &service.spec);
-    let mut ports = specs.flat_map(|spec| &spec.ports).flatten();
-    ports.any(|port| port.name.as_deref() == Some(name))
+    let Ok(Some(stored)) = cluster.get::<Service>(service) else {
+        return false;
+    };
+    let Some(spec) = &stored.spec else {
+        return false;
+    };
+    spec.ports
+        .iter()
+        .flatten()
+        .any(|port| port.name.as_deref() == Some(name))
 }

@@ -1,12 +1,12 @@
 //! Finds the Gateway or route that first named a host. That object determines which namespaces may
 //! order an ACME certificate for the host.
 //!
-//! Each Gateway and route is *published* to the nodes' proxies in a ConfigMap. A *claim* is a
-//! hostname, with the revision at which that ConfigMap first listed the hostname. The object's age
-//! cannot be used instead, because a tenant can add a host to an old object.
+//! The controller writes one ConfigMap for each Gateway and route, which the nodes' proxies read. A
+//! *claim* is a hostname, with the revision at which that ConfigMap first listed it. The object's
+//! age cannot be used instead, because a tenant can add a host to an old object.
 //!
-//! A Gateway can *share* the nodes' ports 80 and 443 with the Ingresses. A second list of claims,
-//! the `SharedPortClaims`, decides who serves a host on those ports.
+//! A Gateway can share the nodes' ports 80 and 443 with the Ingresses. [`on_shared_ports`] finds
+//! the claim to a host on those ports, and [`first`] finds the earliest of the other claims.
 
 use std::sync::Arc;
 
@@ -25,14 +25,21 @@ use super::service;
 use crate::cluster::Cluster;
 use crate::network::shared_ports::SharedPortClaims;
 
-/// A hostname, the revision at which it was claimed, and the claiming object, named `KIND/NAME`.
-type Claim = (String, u64, ObjectName);
+/// Claims sort by hostname, and then by revision.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Claim {
+    hostname: String,
+    revision: u64,
+    /// The claiming Gateway or route, named `KIND/NAME`.
+    source: ObjectName,
+}
 
 /// All claims, each with the Gateways that serve its host. The store keeps this index up to date.
 #[derive(Clone, Default)]
 struct Claims(OrdMap<Claim, Arc<[ObjectName]>>);
 
-fn gateways(config: Config) -> Arc<[ObjectName]> {
+/// The Gateway itself, or the Gateways that a route is attached to.
+fn gateways_of(config: Config) -> Arc<[ObjectName]> {
     match config {
         Config::Gateway(gateway) => [gateway.name].into(),
         Config::Route(route) => route
@@ -43,23 +50,35 @@ fn gateways(config: Config) -> Arc<[ObjectName]> {
     }
 }
 
-fn claims(entry: &Arc<Entry>) -> Option<Vec<(Claim, Arc<[ObjectName]>)>> {
+/// The claims in one ConfigMap, or `None` if it describes no Gateway and no attached route.
+fn claims_in(entry: &Arc<Entry>) -> Option<Vec<(Claim, Arc<[ObjectName]>)>> {
     let StoredConfig { source, config, .. } = StoredConfig::of(entry)?;
-    let gateways = gateways(config?);
-    let recorded = recorded_claims(entry.decode::<ConfigMap>().ok().as_deref());
-    let claim = |(hostname, revision)| ((hostname, revision, source.clone()), gateways.clone());
-    (!gateways.is_empty()).then(|| recorded.into_iter().map(claim).collect())
+    let gateways = gateways_of(config?);
+    let hostnames = recorded_claims(entry.decode::<ConfigMap>().ok().as_deref());
+    if gateways.is_empty() {
+        return None;
+    }
+    let mut claims = Vec::new();
+    for (hostname, revision) in hostnames {
+        let claim = Claim {
+            hostname,
+            revision,
+            source: source.clone(),
+        };
+        claims.push((claim, gateways.clone()));
+    }
+    Some(claims)
 }
 
 impl View for Claims {
     type Kind = ConfigMap;
 
     fn add(&mut self, entry: &Arc<Entry>) {
-        self.0.extend(claims(entry).unwrap_or_default());
+        self.0.extend(claims_in(entry).unwrap_or_default());
     }
 
     fn remove(&mut self, entry: &Arc<Entry>) {
-        for (claim, _) in claims(entry).unwrap_or_default() {
+        for (claim, _) in claims_in(entry).unwrap_or_default() {
             self.0.remove(&claim);
         }
     }
@@ -68,50 +87,81 @@ impl View for Claims {
 /// The revision of the first claim to a host, and the namespaces of the claiming object and of its
 /// Gateways.
 ///
-/// A matching wildcard counts as a claim too, with two exceptions. One is a wildcard for a whole
-/// top-level domain. The other is a wildcard whose Gateways all have addresses of their own,
-/// because such a wildcard takes no traffic from other namespaces.
+/// The earliest claim to the host itself or to a matching wildcard wins. For `www.shop.test`:
+///
+/// ```text
+/// www.shop.test   counts
+/// *.shop.test     counts, unless all its Gateways have addresses of their own, in which case
+///                 the wildcard takes no traffic from other namespaces
+/// *.test          never counts, because it covers a whole top-level domain
+/// ```
 pub fn first(cluster: &Cluster, host: &str) -> Option<(u64, Vec<String>)> {
     let claims = cluster.view::<Claims>();
-    // A Gateway may share an address if its Service has none yet, or if that Service has been
-    // granted ports on the nodes' own addresses.
-    let may_share_address = |gateway: &ObjectName| {
-        let service = cluster.get::<Service>(&service::name(gateway));
-        let service = service.ok().flatten();
-        service.is_none_or(|service| {
-            addresses(&service).next().is_none() || !granted_ports(&service).is_empty()
-        })
+    let shared_ports = cluster.view::<SharedPortClaims>();
+    let counts = |claim: &Claim, gateways: &[ObjectName]| {
+        let is_wildcard = claim.hostname != host;
+        // If all Gateways of a claim use shared ports, `on_shared_ports` decides who has the host.
+        // Only an exact claim that it does not know still counts here.
+        if (is_wildcard || is_listed_in(&shared_ports, claim))
+            && gateways
+                .iter()
+                .all(|gateway| uses_shared_ports(&shared_ports, gateway))
+        {
+            return false;
+        }
+        !is_wildcard
+            || gateways
+                .iter()
+                .any(|gateway| may_share_address(cluster, gateway))
     };
-    let records = cluster.view::<SharedPortClaims>();
-    let shares_ports = |gateway: &ObjectName| {
-        let record = records.0.get(&name_of(&Kind::Gateway.key(gateway)).name);
-        record.is_some_and(|record| !record.ports.is_empty())
+    let earliest_claim_to = |hostname: String| {
+        let start = Claim {
+            hostname: hostname.clone(),
+            revision: 0,
+            source: ObjectName::default(),
+        };
+        claims
+            .0
+            .range(start..)
+            .take_while(|(claim, _)| claim.hostname == hostname)
+            .find(|(claim, gateways)| counts(claim, gateways))
     };
-    // Skip a claim that is a wildcard or is in the `SharedPortClaims`, if all its Gateways use
-    // shared ports. For such a claim, `on_shared_ports` decides, according to who actually serves
-    // the host.
-    let is_superseded = |(hostname, _, source): &Claim, gateways: &[ObjectName]| {
-        let record = records.0.get(&name_of(source).name);
-        let is_recorded = record.is_some_and(|record| record.hosts.contains_key(hostname));
-        (is_recorded || hostname != host) && gateways.iter().all(shares_ports)
+    // `skip(1)` leaves out the top-level domain.
+    let dots = host.rmatch_indices('.').skip(1);
+    let wildcards = dots.map(|(dot, _)| format!("*{}", &host[dot..]));
+    let (claim, gateways) = wildcards
+        .chain([host.to_owned()])
+        .filter_map(earliest_claim_to)
+        .min_by_key(|(claim, _)| claim.revision)?;
+    Some((claim.revision, namespaces_of(gateways, &claim.source)))
+}
+
+/// Whether the claiming object also claims this hostname on the shared ports.
+fn is_listed_in(shared_ports: &SharedPortClaims, claim: &Claim) -> bool {
+    let config_map = name_of(&claim.source);
+    let record = shared_ports.0.get(&config_map.name);
+    record.is_some_and(|record| record.hosts.contains_key(&claim.hostname))
+}
+
+fn uses_shared_ports(shared_ports: &SharedPortClaims, gateway: &ObjectName) -> bool {
+    let config_map = name_of(&Kind::Gateway.key(gateway));
+    let record = shared_ports.0.get(&config_map.name);
+    record.is_some_and(|record| !record.ports.is_empty())
+}
+
+/// Whether the Gateway's Service has no address yet, or has been granted ports on the nodes' own
+/// addresses.
+fn may_share_address(cluster: &Cluster, gateway: &ObjectName) -> bool {
+    let Ok(Some(service)) = cluster.get::<Service>(&service::name(gateway)) else {
+        return true;
     };
-    let first_of = |hostname: String| {
-        let is_exact = hostname == host;
-        let start: Claim = (hostname.clone(), 0, ObjectName::default());
-        let from = claims.0.range(start..);
-        from.take_while(|(claim, _)| claim.0 == hostname)
-            .filter(|(claim, gateways)| !is_superseded(claim, gateways))
-            .find(|(_, gateways)| is_exact || gateways.iter().any(may_share_address))
-    };
-    let suffixes = host.rmatch_indices('.').skip(1);
-    let wildcards = suffixes.map(|(dot, _)| format!("*{}", &host[dot..]));
-    let firsts = wildcards.chain([host.to_owned()]).filter_map(first_of);
-    let ((_, revision, source), gateways) = firsts.min_by_key(|(claim, _)| claim.1)?;
-    let owners = gateways.iter().chain([source]);
-    Some((
-        *revision,
-        owners.map(|owner| owner.namespace.clone()).collect(),
-    ))
+    let has_address = addresses(&service).next().is_some();
+    !has_address || !granted_ports(&service).is_empty()
+}
+
+fn namespaces_of(gateways: &[ObjectName], source: &ObjectName) -> Vec<String> {
+    let objects = gateways.iter().chain([source]);
+    objects.map(|object| object.namespace.clone()).collect()
 }
 
 /// As [`first`], for the claim by which a Gateway serves the host on the ports that it shares with Ingresses.
@@ -120,22 +170,21 @@ pub fn on_shared_ports(
     ingresses: &Table,
     host: &str,
 ) -> Option<(u64, Vec<String>)> {
-    let records = cluster.view::<SharedPortClaims>();
-    // A Gateway's claim that names no host matches every host. Such a claim counts only if an
-    // Ingress claims this host too. `is_in_use` means that some Gateway shares a port.
-    let is_contested = ingresses.host_claim(host).is_some();
-    let claim = match records.0.owner(ingresses, host) {
-        Owner::Gateway(claim) if records.0.is_in_use() && (!claim.is_hostless || is_contested) => {
-            claim
-        }
-        _ => return None,
+    let shared_ports = cluster.view::<SharedPortClaims>();
+    let Owner::Gateway(claim) = shared_ports.0.owner(ingresses, host) else {
+        return None;
     };
+    let any_gateway_shares_ports = shared_ports.0.is_in_use();
+    if !any_gateway_shares_ports {
+        return None;
+    }
+    // A claim that names no host matches every host. It counts only if an Ingress claims this host.
+    if claim.is_hostless && ingresses.host_claim(host).is_none() {
+        return None;
+    }
+    // Read the claiming object's Gateways from its ConfigMap.
     let name = name_of(&claim.source);
     let entry = cluster.entry(&ConfigMap::resource_type().key(&name.namespace, &name.name))?;
-    let gateways = gateways(StoredConfig::of(&entry)?.config?);
-    let owners = gateways.iter().chain([&*claim.source]);
-    Some((
-        claim.revision,
-        owners.map(|owner| owner.namespace.clone()).collect(),
-    ))
+    let gateways = gateways_of(StoredConfig::of(&entry)?.config?);
+    Some((claim.revision, namespaces_of(&gateways, &claim.source)))
 }

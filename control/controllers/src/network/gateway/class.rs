@@ -103,7 +103,8 @@ fn update_status(
             .map(|name| json!({"name": name})),
     );
     let stored = &class.status()["supportedFeatures"];
-    if action.is_some() || !stored.is_null() && *stored != features {
+    let has_outdated_features = !stored.is_null() && *stored != features;
+    if action.is_some() || has_outdated_features {
         let status = json!({"conditions": conditions, "supportedFeatures": features});
         action = class.update_status(cluster, Kind::GatewayClass, status);
     }

@@ -52,10 +52,11 @@ impl Condition {
 /// Renders `conditions` as a JSON list. `old` is the stored status or entry that has the previous
 /// list. A condition keeps its `lastTransitionTime` unless it has changed between True and False.
 pub fn render(conditions: &[Condition], old: &Value, meta: &Meta, now: Timestamp) -> Value {
-    let render = |condition: &Condition| {
+    let render_one = |condition: &Condition| {
         let status = if condition.is_true { "True" } else { "False" };
-        let mut old = items(&old["conditions"]);
-        let same = old.find(|old| old["type"] == condition.kind && old["status"] == status);
+        let mut old_conditions = items(&old["conditions"]);
+        let same =
+            old_conditions.find(|old| old["type"] == condition.kind && old["status"] == status);
         let since = same.and_then(|old| old["lastTransitionTime"].as_str());
         json!({
             "type": condition.kind,
@@ -66,7 +67,7 @@ pub fn render(conditions: &[Condition], old: &Value, meta: &Meta, now: Timestamp
             "lastTransitionTime": since.map_or_else(|| time::rfc3339(now), str::to_owned),
         })
     };
-    conditions.iter().map(render).collect()
+    conditions.iter().map(render_one).collect()
 }
 
 pub fn items(list: &Value) -> impl Iterator<Item = &Value> {

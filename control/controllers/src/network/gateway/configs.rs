@@ -1,16 +1,8 @@
 //! Writes the ConfigMaps from which the nodes' proxies read Gateways and routes, and keeps totals
 //! over those ConfigMaps, such as the routes that are attached to each listener.
 //!
-//! - A *config* is the resolved form of one Gateway or route. To *publish* it is to write it into
-//!   its ConfigMap.
-//! - A *key* names a Gateway or route by namespace, kind and name, as in `shop/HTTPRoute/web`.
-//! - The *cost* of a config estimates its memory in a proxy. Each namespace has a *budget* for the
-//!   total cost of its configs.
-//! - A *closed* route is a stand-in that is published for a route that is not accepted. It makes
-//!   the requests for some of that route's paths fail, so that they do not reach a broader rule.
-//!   Closed routes have a separate budget.
-//! - A *claim* is a hostname with the revision at which it was first published. The earliest claim
-//!   decides who may order a certificate for the host.
+//! A *config* is the resolved form of one Gateway or route, and is *published* by writing it into
+//! its ConfigMap. A parameter `key` names the Gateway or route, as in `shop/HTTPRoute/web`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,7 +21,8 @@ use super::condition::{Problem, problem};
 use crate::cluster::Cluster;
 use crate::engine::writes::action::Action;
 
-/// The ConfigMap key whose JSON maps each hostname to the revision at which it was first published.
+/// The ConfigMap field whose JSON maps each hostname to the revision at which it was first
+/// published. The earliest such claim decides who may order a certificate for the host.
 const CLAIMS: &str = "claims";
 /// The maximum number of hostnames of one object, as in upstream's CRDs. It is enforced again here,
 /// so that a looser CRD cannot overfill the ConfigMap.
@@ -44,16 +37,27 @@ pub const RETRY_SECONDS: i64 = 30;
 pub struct StoredConfig {
     pub source: ObjectName,
     pub config: Option<Config>,
+    /// An estimate of the config's memory in a proxy.
     cost: usize,
 }
 
+/// Identifies a budget, which limits the total cost of a namespace's configs.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Account {
+    namespace: String,
+    /// A *closed* route is published in place of a route that is not accepted. It fails the
+    /// requests for some of that route's paths, so that they do not reach a broader rule. Closed
+    /// routes have a separate budget.
+    is_for_closed_routes: bool,
+}
+
 impl StoredConfig {
-    /// The budget that this config is charged to: its namespace, and whether it is a closed route.
-    fn account(&self) -> (String, bool) {
-        (
-            self.source.namespace.clone(),
-            self.config.as_ref().is_some_and(Config::is_closed),
-        )
+    /// The budget that this config is charged to.
+    fn account(&self) -> Account {
+        Account {
+            namespace: self.source.namespace.clone(),
+            is_for_closed_routes: self.config.as_ref().is_some_and(Config::is_closed),
+        }
     }
 
     pub fn of(entry: &Arc<Entry>) -> Option<Self> {
@@ -78,19 +82,18 @@ impl StoredConfig {
 /// Totals over all published configs. The store updates them whenever a ConfigMap changes.
 #[derive(Clone, Default)]
 pub struct PublishedConfigs {
-    /// The used part of each budget. The key is a namespace, and `true` for its budget for closed
-    /// routes.
-    costs: OrdMap<(String, bool), usize>,
+    /// The used part of each budget.
+    costs: OrdMap<Account, usize>,
     /// The number of attached routes, by a Gateway's UID and the name of its listener.
     attached: OrdMap<(String, String), usize>,
     /// The number of routes, by a backend Service and the Gateway through which they reach it.
-    reached: OrdMap<(ObjectName, ObjectName), usize>,
+    routes_to_service: OrdMap<(ObjectName, ObjectName), usize>,
     /// The published Gateways. Each count is 1.
     gateways: OrdMap<ObjectName, usize>,
 }
 
 /// Adds `step` to the sum for `key`, and removes a sum that reaches zero.
-fn count<K: Ord + Clone>(sums: &mut OrdMap<K, usize>, key: K, step: isize) {
+fn add_to_sum<K: Ord + Clone>(sums: &mut OrdMap<K, usize>, key: K, step: isize) {
     match sums.get(&key).unwrap_or(&0).saturating_add_signed(step) {
         0 => sums.remove(&key),
         sum => sums.insert(key, sum),
@@ -99,32 +102,31 @@ fn count<K: Ord + Clone>(sums: &mut OrdMap<K, usize>, key: K, step: isize) {
 
 impl PublishedConfigs {
     /// Adds a ConfigMap to the totals if `sign` is 1, and subtracts it if `sign` is -1.
-    fn change(&mut self, entry: &Arc<Entry>, sign: isize) {
+    fn update_totals(&mut self, entry: &Arc<Entry>, sign: isize) {
         let Some(stored) = StoredConfig::of(entry) else {
             return;
         };
-        count(
+        add_to_sum(
             &mut self.costs,
             stored.account(),
             sign * stored.cost.cast_signed(),
         );
         match stored.config {
-            Some(Config::Gateway(gateway)) => count(&mut self.gateways, gateway.name, sign),
+            Some(Config::Gateway(gateway)) => add_to_sum(&mut self.gateways, gateway.name, sign),
             Some(Config::Route(route)) if route.is_closed => {}
             Some(Config::Route(route)) => {
-                for gateway in
-                    BTreeSet::from_iter(route.parents.iter().map(|parent| &parent.gateway))
-                {
+                let parents = route.parents.iter().map(|parent| &parent.gateway);
+                for gateway in BTreeSet::from_iter(parents) {
                     for service in &route.services {
-                        count(
-                            &mut self.reached,
+                        add_to_sum(
+                            &mut self.routes_to_service,
                             (service.name.clone(), gateway.clone()),
                             sign,
                         );
                     }
                 }
                 for parent in route.parents {
-                    count(&mut self.attached, (parent.uid, parent.listener), sign);
+                    add_to_sum(&mut self.attached, (parent.uid, parent.listener), sign);
                 }
             }
             None => {}
@@ -142,9 +144,9 @@ impl PublishedConfigs {
         service: &'a ObjectName,
     ) -> impl Iterator<Item = &'a ObjectName> {
         let from = self
-            .reached
+            .routes_to_service
             .range((service.clone(), ObjectName::default())..);
-        let own = from.take_while(move |((reached, _), _)| reached == service);
+        let own = from.take_while(move |((backend, _), _)| backend == service);
         own.map(|((_, gateway), _)| gateway)
     }
 
@@ -158,11 +160,11 @@ impl View for PublishedConfigs {
     type Kind = ConfigMap;
 
     fn add(&mut self, entry: &Arc<Entry>) {
-        self.change(entry, 1);
+        self.update_totals(entry, 1);
     }
 
     fn remove(&mut self, entry: &Arc<Entry>) {
-        self.change(entry, -1);
+        self.update_totals(entry, -1);
     }
 }
 
@@ -196,7 +198,10 @@ pub fn admit(cluster: &Cluster, key: &ObjectName, config: &Config) -> Result<(),
     let name = name_of(key);
     let entry = cluster
         .entry(&<ConfigMap as caravel_api::Kind>::resource_type().key(NAMESPACE, &name.name));
-    let account = (key.namespace.clone(), config.is_closed());
+    let account = Account {
+        namespace: key.namespace.clone(),
+        is_for_closed_routes: config.is_closed(),
+    };
     let limit = if config.is_closed() {
         CLOSED_BUDGET
     } else {
@@ -211,13 +216,13 @@ pub fn admit(cluster: &Cluster, key: &ObjectName, config: &Config) -> Result<(),
         .costs
         .get(&account)
         .copied();
-    let others = used.unwrap_or(0).saturating_sub(own_cost);
+    let cost_of_others = used.unwrap_or(0).saturating_sub(own_cost);
     if budget::size(config, json_len) > MAX_JSON {
         Err(problem(
             "BudgetExceeded",
             "it is too large with its CA certificates: split it",
         ))
-    } else if others + budget::cost(config, json_len) > limit {
+    } else if cost_of_others + budget::cost(config, json_len) > limit {
         let why = "the Gateways and routes of this namespace exceed its budget: remove some, or move them to another namespace";
         Err(problem("BudgetExceeded", why))
     } else {
@@ -231,7 +236,7 @@ pub fn recorded_claims(stored: Option<&ConfigMap>) -> BTreeMap<String, u64> {
         .unwrap_or_default()
 }
 
-/// Builds the JSON for the ConfigMap key [`CLAIMS`]. Hostnames that `stored` has keep their
+/// Builds the JSON for the ConfigMap field [`CLAIMS`]. Hostnames that `stored` has keep their
 /// revisions.
 fn record_claims(config: &Config, stored: Option<&ConfigMap>, now: Revision) -> String {
     let hostnames: BTreeSet<&String> = match config {

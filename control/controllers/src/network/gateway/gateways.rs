@@ -25,6 +25,15 @@ use crate::cluster::Cluster;
 use crate::engine::controller::ReconcileContext;
 use crate::engine::writes::action::Plan;
 
+/// Reconciles the Gateway in four steps:
+///
+/// 1. Resolve the listeners and their certificates.
+/// 2. Build the config from the listeners and from the node ports of the Gateway's Service.
+/// 3. Decide whether the Gateway is accepted, and build its status.
+/// 4. Write the config, the status and the Service. A refused Gateway loses its config and Service.
+///
+/// A new Gateway needs several reconciles. The first creates the Service, and later ones pick up
+/// the node ports and addresses that the Service has been given.
 pub fn reconcile(
     cluster: &Cluster,
     name: &ObjectName,
@@ -39,8 +48,8 @@ pub fn reconcile(
         plan.actions.extend(service::remove(cluster, name)?);
         return Ok(plan);
     };
-    // The referrer resolves the Gateway's references to certificates. It limits the bytes that this
-    // reconcile reads.
+    // Step 1. The referrer resolves the Gateway's references to certificates. It limits the bytes
+    // that this reconcile reads.
     let referrer = Referrer {
         cluster,
         kind: Kind::Gateway,
@@ -53,14 +62,13 @@ pub fn reconcile(
     let client_certificate = client_certificate_ref
         .map(|reference| referrer.certificate(reference, "InvalidClientCertificateRef"));
     let client_certificate = client_certificate.transpose();
-    // The Gateway's Service provides its addresses and node ports.
+    // Step 2: build the config.
     let service = GatewayService::observe(cluster, &gateway)?;
-    let mut config = build_config(
-        &gateway,
-        &listeners,
-        &service,
-        client_certificate.clone().unwrap_or(None),
-    );
+    let valid_client_certificate = match &client_certificate {
+        Ok(certificate) => certificate.clone(),
+        Err(_) => None,
+    };
+    let mut config = build_config(&gateway, &listeners, &service, valid_client_certificate);
     // If ACME's HTTP-01 challenges need port 80, it is added to the config, unless another Service
     // or the Ingress proxy has that port.
     let is_port_80_taken = acme::open_port(cluster, &gateway, &service, context, &mut config);
@@ -71,7 +79,8 @@ pub fn reconcile(
     let shared = sharing::of_gateway(cluster, &service, &config);
     let conflict = sharing::conflict(cluster, &shared);
     let config = Config::Gateway(config);
-    let mut refusal = refusal(&gateway.spec, &listeners);
+    // Step 3: check the spec, and then the size of the config.
+    let mut refusal = check_spec(&gateway.spec, &listeners);
     if refusal.is_none() {
         // The config is refused if it is too large, or exceeds its namespace's size budget.
         refusal = configs::admit(cluster, &key, &config).err();
@@ -83,32 +92,37 @@ pub fn reconcile(
     let invalid = refusal
         .as_ref()
         .map(|refusal| problem("Invalid", &refusal.message));
-    // The reason why the Gateway is not programmed, if any.
-    let pending = invalid.or_else(|| service.problem(&ports, context));
+    let not_programmed = invalid.or_else(|| service.problem(&ports, context));
     let mut conditions = vec![
         accepted(refusal.as_ref(), &listeners),
-        Condition::true_unless("Programmed", pending.as_ref()),
+        Condition::true_unless("Programmed", not_programmed.as_ref()),
     ];
-    conditions.extend(
-        client_certificate_ref
-            .map(|_| Condition::true_unless("ResolvedRefs", client_certificate.as_ref().err())),
-    );
+    if client_certificate_ref.is_some() {
+        let unresolved = client_certificate.as_ref().err();
+        conditions.push(Condition::true_unless("ResolvedRefs", unresolved));
+    }
     conditions.extend(conflict);
     let address = |ip: IpAddr| json!({"type": "IPAddress", "value": ip});
-    // This view has totals over all published configs, such as the routes of each listener.
-    let configs = cluster.view::<PublishedConfigs>();
-    let status =
-        |listener| listener_status(&gateway, listener, &configs, pending.as_ref(), context);
+    let published = cluster.view::<PublishedConfigs>();
+    let status_of = |listener| {
+        listener_status(
+            &gateway,
+            listener,
+            &published,
+            not_programmed.as_ref(),
+            context,
+        )
+    };
     let status = json!({
         "addresses": Value::from_iter(service.addresses().into_iter().map(address)),
         "conditions": condition::render(&conditions, gateway.status(), &gateway.meta, context.now),
-        "listeners": Value::from_iter(listeners.iter().map(status)),
+        "listeners": Value::from_iter(listeners.iter().map(status_of)),
     });
-    // The Service is written last, because a failed write skips all later writes. If a quota
-    // rejects the Service, the status must still be written to report that.
-    let config = refusal.is_none().then_some((&config, &shared));
+    // Step 4. The Service is written last, because a failed write skips all later writes. If a
+    // quota rejects the Service, the status must still be written to report that.
+    let to_publish = refusal.is_none().then_some((&config, &shared));
     plan.actions
-        .extend(configs::publish(cluster, &key, config)?);
+        .extend(configs::publish(cluster, &key, to_publish)?);
     plan.actions
         .extend(gateway.update_status(cluster, Kind::Gateway, status));
     if refusal.is_none() {
@@ -120,7 +134,7 @@ pub fn reconcile(
 }
 
 /// The reason why the whole Gateway is not accepted, if any.
-fn refusal(gateway: &spec::Gateway, listeners: &[Listener<'_>]) -> Option<Problem> {
+fn check_spec(gateway: &spec::Gateway, listeners: &[Listener<'_>]) -> Option<Problem> {
     let is_supported =
         |address: &spec::TypedValue| matches!(address.r#type.as_str(), "" | "IPAddress");
     if gateway.infrastructure.parameters_ref.is_some() {
@@ -153,6 +167,8 @@ fn accepted(refusal: Option<&Problem>, listeners: &[Listener<'_>]) -> Condition 
     Condition::true_because("Accepted", &problem("ListenersNotValid", why))
 }
 
+/// Groups the listeners by port. Listeners with a conflict or an unsupported protocol are left out.
+/// Any other listener that has failed is included, but without certificates.
 fn build_config(
     gateway: &Object<spec::Gateway>,
     listeners: &[Listener<'_>],
@@ -164,20 +180,25 @@ fn build_config(
         .iter()
         .filter(|listener| !listener.is_conflicted())
     {
-        let (spec, Some(mode)) = (listener.spec, listener.spec.mode()) else {
+        let spec = listener.spec;
+        let Some(mode) = spec.mode() else {
             continue;
         };
         let port = ports.entry(spec.port).or_default();
-        (port.port, port.node_port) = (spec.port, service.node_port(spec.port).unwrap_or(0));
-        port.client_ca = port.client_ca.take().or(listener.client_ca.clone());
-        let is_served = listener.failure().is_none();
+        port.port = spec.port;
+        port.node_port = service.node_port(spec.port).unwrap_or(0);
+        if port.client_ca.is_none() {
+            port.client_ca.clone_from(&listener.client_ca);
+        }
+        let mut certificates = Vec::new();
+        if listener.failure().is_none() {
+            certificates.extend(listener.certificates.iter().cloned());
+        }
         port.listeners.push(config::Listener {
             name: spec.name.clone(),
             hostname: spec.hostname.clone(),
             mode,
-            certificates: Vec::from_iter(
-                listener.certificates.iter().filter(|_| is_served).cloned(),
-            ),
+            certificates,
         });
     }
     config::Gateway {
@@ -191,17 +212,18 @@ fn build_config(
 fn listener_status(
     gateway: &Object<spec::Gateway>,
     listener: &Listener<'_>,
-    configs: &PublishedConfigs,
-    pending: Option<&Problem>,
+    published: &PublishedConfigs,
+    not_programmed: Option<&Problem>,
     context: &ReconcileContext<'_>,
 ) -> Value {
     let name = listener.spec.name.as_str();
     let old = condition::items(&gateway.status()["listeners"]).find(|old| old["name"] == name);
-    let (old, conditions) = (old.unwrap_or(&Value::Null), listener.conditions(pending));
+    let old = old.unwrap_or(&Value::Null);
+    let conditions = listener.conditions(not_programmed);
     let kind = |kind: Kind| json!({"group": GROUP, "kind": kind.name()});
     json!({
         "name": name,
-        "attachedRoutes": configs.attached(&gateway.meta.uid, name),
+        "attachedRoutes": published.attached(&gateway.meta.uid, name),
         "supportedKinds": Value::from_iter(listener.spec.kinds().into_iter().map(kind)),
         "conditions": condition::render(&conditions, old, &gateway.meta, context.now),
     })

@@ -135,10 +135,8 @@ impl<'a> Listener<'a> {
             .per_port
             .iter()
             .find(|per_port| per_port.port == self.spec.port);
-        let Some(validation) = &for_port
-            .map_or(&frontend.default, |per_port| &per_port.tls)
-            .validation
-        else {
+        let tls = for_port.map_or(&frontend.default, |per_port| &per_port.tls);
+        let Some(validation) = &tls.validation else {
             return;
         };
         let references = &validation.ca_certificate_refs;
@@ -151,7 +149,9 @@ impl<'a> Listener<'a> {
             self.refusal
                 .get_or_insert(problem("NoValidCACertificate", why));
         }
-        self.unresolved = self.unresolved.take().or(unresolved);
+        if self.unresolved.is_none() {
+            self.unresolved = unresolved;
+        }
         self.client_ca = bundle;
     }
 

@@ -1,5 +1,5 @@
-//! The Gateway API's kinds, and access to their stored objects. They are custom resources, so any kind's CRD may be
-//! missing.
+//! The Gateway API's kinds, and access to their stored objects. They are custom resources, so any
+//! kind's CRD may be missing.
 
 use std::sync::Arc;
 
@@ -47,16 +47,22 @@ impl Kind {
     }
 
     pub fn name(self) -> &'static str {
-        KINDS[self as usize].1
+        let (_, name, _) = KINDS[self as usize];
+        name
+    }
+
+    fn plural(self) -> &'static str {
+        let (_, _, plural) = KINDS[self as usize];
+        plural
     }
 
     pub fn of_plural(plural: &str) -> Option<Self> {
-        Self::all().find(|kind| KINDS[*kind as usize].2 == plural)
+        Self::all().find(|kind| kind.plural() == plural)
     }
 
     /// The kind's resource type, or `None` if its CRD is not installed.
     pub fn resource_type(self, cluster: &Cluster) -> Option<ResourceTypeRef> {
-        let definition = format!("{}.{GROUP}", KINDS[self as usize].2);
+        let definition = format!("{}.{GROUP}", self.plural());
         cluster.catalog().type_for_crd(&definition)
     }
 
@@ -112,10 +118,11 @@ impl<S: DeserializeOwned> Object<S> {
     /// already.
     pub fn update_status(&self, cluster: &Cluster, kind: Kind, fields: Value) -> Option<Action> {
         let fields = fields.as_object()?;
+        // An absent field and an empty list count as equal.
         let is_empty = |value: &Value| value.as_array().map_or(value.is_null(), Vec::is_empty);
         let is_current = |(name, new): (&String, &Value)| {
             let old = &self.status()[name];
-            old == new || is_empty(old) && is_empty(new)
+            old == new || (is_empty(old) && is_empty(new))
         };
         if fields.iter().all(is_current) {
             return None;

@@ -13,7 +13,12 @@ use super::references::Referrer;
 use super::spec::{self, Reference};
 use crate::engine::controller::ReconcileContext;
 
-type Predicate<'a> = &'a dyn Fn(&spec::Listener) -> bool;
+/// A condition that a listener must meet, and the problem to report if no listener is left.
+struct Requirement<'a> {
+    is_met: &'a dyn Fn(&spec::Listener) -> bool,
+    reason: &'static str,
+    message: &'static str,
+}
 
 /// Returns the listeners to which the `parentRef` in `reference` attaches the route, or the reason
 /// why there are none. Returns `None` if the parent is not a Gateway of this controller.
@@ -43,30 +48,33 @@ pub fn attach(
                 .iter()
                 .any(|name| hostname::intersect(name, &listener.hostname))
     };
-    // Each step narrows the listeners down. If a step leaves no listener, that step's reason and
-    // message are reported.
-    let steps: [(Predicate<'_>, _, _); 3] = [
-        (
-            &is_named,
-            "NoMatchingParent",
-            "the Gateway has no listener with this sectionName and port",
-        ),
-        (
-            &is_allowed,
-            "NotAllowedByListeners",
-            "no listener allows this kind of route from this namespace",
-        ),
-        (
-            &shares_host,
-            "NoMatchingListenerHostname",
-            "no listener's hostname matches one of the route's",
-        ),
+    let requirements = [
+        Requirement {
+            is_met: &is_named,
+            reason: "NoMatchingParent",
+            message: "the Gateway has no listener with this sectionName and port",
+        },
+        Requirement {
+            is_met: &is_allowed,
+            reason: "NotAllowedByListeners",
+            message: "no listener allows this kind of route from this namespace",
+        },
+        Requirement {
+            is_met: &shares_host,
+            reason: "NoMatchingListenerHostname",
+            message: "no listener's hostname matches one of the route's",
+        },
     ];
     let mut listeners = Vec::from_iter(&gateway.spec.listeners);
-    for (predicate, reason, why) in steps {
-        listeners.retain(|listener| predicate(listener));
+    for Requirement {
+        is_met,
+        reason,
+        message,
+    } in requirements
+    {
+        listeners.retain(|listener| is_met(listener));
         if listeners.is_empty() {
-            return Some(Err(problem(reason, why)));
+            return Some(Err(problem(reason, message)));
         }
     }
     let parent = |listener: &spec::Listener| Parent {
@@ -86,14 +94,13 @@ fn allows_namespace(
     match allowed.from.as_str() {
         "All" => true,
         "Selector" => {
-            let namespace = route
-                .cluster
-                .entry(&Namespace::resource_type().key("", route.namespace));
-            let selector = serde_json::from_value(allowed.selector.clone()).ok();
-            let selector = Selector::from_label_selector(selector.as_ref()).ok();
-            namespace
-                .zip(selector)
-                .is_some_and(|(namespace, selector)| selector.matches(&namespace.meta.labels))
+            let key = Namespace::resource_type().key("", route.namespace);
+            let Some(namespace) = route.cluster.entry(&key) else {
+                return false;
+            };
+            let label_selector = serde_json::from_value(allowed.selector.clone()).ok();
+            Selector::from_label_selector(label_selector.as_ref())
+                .is_ok_and(|selector| selector.matches(&namespace.meta.labels))
         }
         "" | "Same" => gateway.meta.namespace == route.namespace,
         _ => false,

@@ -82,8 +82,8 @@ impl Referrer<'_> {
         invalid: &'static str,
     ) -> Result<ObjectName, Problem> {
         let name = self.permitted(reference, "Secret", invalid)?;
-        // A Secret counts as `MIN_READ_BYTES`.
-        if !self.charge_read(0) {
+        let is_within_limit = self.charge_read(MIN_READ_BYTES);
+        if !is_within_limit {
             return Err(problem(invalid, TOO_MANY));
         }
         let secret = self.cluster.get::<Secret>(&name).ok().flatten();
@@ -107,14 +107,14 @@ impl Referrer<'_> {
         references: &[Reference],
         wrong_kind: &'static str,
     ) -> (Option<String>, Option<Problem>) {
-        let (mut bundle, mut first) = (None::<String>, None);
+        let (mut bundle, mut first_problem) = (None::<String>, None);
         for reference in references {
             match self.ca(reference, wrong_kind) {
                 Ok(pem) => bundle.get_or_insert_default().extend([&pem, "\n"]),
-                Err(problem) => _ = first.get_or_insert(problem),
+                Err(problem) => first_problem = first_problem.or(Some(problem)),
             }
         }
-        (bundle, first)
+        (bundle, first_problem)
     }
 
     fn ca(&self, reference: &Reference, wrong_kind: &'static str) -> Result<String, Problem> {
@@ -122,24 +122,29 @@ impl Referrer<'_> {
         if self.bytes_read.get() > MAX_READ_BYTES {
             return Err(problem("InvalidCACertificateRef", TOO_MANY));
         }
-        let stored = self.cluster.get::<ConfigMap>(&name).ok().flatten();
-        let why = match stored
-            .as_ref()
-            .map(|config_map| config_map.data.as_ref()?.get("ca.crt"))
-        {
-            None => "it does not exist",
-            Some(None) => "it has no ca.crt",
-            Some(Some(pem)) if !self.charge_read(pem.len()) => TOO_MANY,
-            Some(Some(pem)) if pem.len() > MAX_CA_BYTES => "ca.crt is larger than 256 KiB",
-            Some(Some(pem)) if certificate::roots(pem).is_empty() => {
-                "ca.crt has no PEM certificate"
-            }
-            Some(Some(pem)) => return Ok(pem.clone()),
+        let invalid = |why: &str| {
+            problem(
+                "InvalidCACertificateRef",
+                format!("ConfigMap {name}: {why}"),
+            )
         };
-        Err(problem(
-            "InvalidCACertificateRef",
-            format!("ConfigMap {name}: {why}"),
-        ))
+        let Ok(Some(config_map)) = self.cluster.get::<ConfigMap>(&name) else {
+            return Err(invalid("it does not exist"));
+        };
+        let Some(pem) = config_map.data.as_ref().and_then(|data| data.get("ca.crt")) else {
+            return Err(invalid("it has no ca.crt"));
+        };
+        let is_within_limit = self.charge_read(pem.len());
+        if !is_within_limit {
+            return Err(invalid(TOO_MANY));
+        }
+        if pem.len() > MAX_CA_BYTES {
+            return Err(invalid("ca.crt is larger than 256 KiB"));
+        }
+        if certificate::roots(pem).is_empty() {
+            return Err(invalid("ca.crt has no PEM certificate"));
+        }
+        Ok(pem.clone())
     }
 
     pub fn service(&self, reference: &Reference) -> Result<(ObjectName, ServicePort), Problem> {

@@ -1,11 +1,6 @@
 //! Reconciles an HTTPRoute, a GRPCRoute or a TLSRoute. The reconcile writes the route's status for
-//! each Gateway of this controller. It also *publishes* the route's *config*, the resolved rules,
-//! in a ConfigMap for the nodes' proxies.
-//!
-//! A route is *refused* (not accepted) if it is invalid or exceeds its namespace's memory *budget*
-//! in the proxies. Its *closed* form is then published instead. The closed form keeps only the
-//! rules that redirect or have no backend, and fails every request that they match. Such a rule may
-//! exist to block a path. Without it, a broader rule of another route would expose that path.
+//! each Gateway of this controller. It also resolves the route's rules into a [`Config`], and
+//! publishes that in a ConfigMap for the nodes' proxies.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -27,6 +22,14 @@ use crate::cluster::Cluster;
 use crate::engine::controller::ReconcileContext;
 use crate::engine::writes::action::Plan;
 
+/// One of the route's `parentRefs` that names a Gateway of this controller.
+struct Attachment<'a> {
+    parent_ref: &'a Reference,
+    /// The listeners that accept the route, or the reason why none does.
+    listeners: Result<Vec<config::Parent>, Problem>,
+}
+
+/// Publishes the route's config and writes its status. For a deleted route, the config is removed.
 pub fn reconcile(
     cluster: &Cluster,
     kind: Kind,
@@ -45,105 +48,150 @@ pub fn reconcile(
         namespace: &name.namespace,
         bytes_read: &Cell::default(),
     };
-    let attach = |reference| {
-        let attached = parents::attach(referrer, &route.spec.hostnames, reference, context)?;
-        Some((reference, attached))
-    };
-    let attachments = Vec::from_iter(route.spec.parent_refs.iter().filter_map(attach));
-    let listeners = attachments
-        .iter()
-        .flat_map(|(_, attached)| attached)
-        .flatten();
-    let parents = Vec::from_iter(BTreeSet::from_iter(listeners.cloned()));
+
+    // 1. Attach the route to listeners, and resolve its rules.
+    let attachments = attach(referrer, &route.spec, context);
     let mut resolver = Resolver::new(referrer);
-    let rules = route
-        .spec
-        .rules
-        .iter()
-        .enumerate()
-        .filter(|_| !attachments.is_empty());
-    let rules = rules
-        .map(|(number, rule)| resolver.rule(number, rule))
-        .collect();
-    let is_attached = !parents.is_empty();
-    let config = config::Route {
-        name: name.clone(),
-        is_grpc: kind == Kind::GrpcRoute,
-        created: route.meta.created.map_or(0, |time| time.as_second()),
-        parents,
-        hostnames: Vec::from_iter(BTreeSet::from_iter(route.spec.hostnames.clone())),
-        rules,
-        services: std::mem::take(&mut resolver.services),
-        is_closed: false,
-    };
-    // On the nodes' ports 80 and 443, the route competes with Ingresses for hostnames. `claims`
-    // lists the hostnames that the route claims. Each hostname goes to the object that claimed it
-    // first.
-    let mut claims = sharing::of_route(cluster, &key, &config)?;
-    let conflict = sharing::conflict(cluster, &claims);
-    let config = Config::Route(config);
-    // The budget is checked before the route is compiled, because the budget limits the number and
-    // size of the regular expressions to compile.
-    let mut refusal = is_attached
-        .then(|| configs::admit(cluster, &key, &config).err())
-        .flatten();
-    if refusal.is_some() || conflict.is_some() {
+    let resolved = resolver.route(name, &route, &attachments);
+    let is_attached = !resolved.parents.is_empty();
+
+    // 2. On the nodes' ports 80 and 443, the route competes with Ingresses for hostnames. Each
+    // hostname goes to the object that claimed it first.
+    let mut host_claims = sharing::of_route(cluster, &key, &resolved)?;
+    let host_conflict = sharing::conflict(cluster, &host_claims);
+
+    // 3. Refuse the route if it exceeds its namespace's memory budget in the proxies, or is
+    // invalid. The budget comes first, because it limits the regular expressions to compile.
+    let config = Config::Route(resolved);
+    let mut refusal = None;
+    if is_attached {
+        refusal = configs::admit(cluster, &key, &config).err();
+    }
+    let is_over_budget = refusal.is_some();
+    if is_over_budget || host_conflict.is_some() {
+        // Other objects can free the budget or the hostname without enqueuing this route.
         plan.again(time::after(context.now, configs::RETRY_SECONDS));
     }
-    if let (true, None, Config::Route(route)) = (is_attached, &refusal, &config) {
-        let invalid = Compiled::new(route.clone(), |_| ()).err();
-        refusal = invalid.map(|why| problem("UnsupportedValue", why.to_string()));
+    if is_attached && !is_over_budget {
+        refusal = compile_error(&config);
     }
-    if refusal.is_some() {
-        // A refused route keeps the hostnames that it already had, but claims no new ones.
-        sharing::retain_stored(cluster, &key, &mut claims);
-    }
-    let config = match config {
-        Config::Route(route) if refusal.is_some() => {
-            // If the closed form would be empty, the route is still published without rules, so
-            // that it does not lose its hostnames to an Ingress.
-            let without_rules = (!claims.hosts.is_empty()).then(|| config::Route {
-                name: route.name.clone(),
-                parents: route.parents.clone(),
-                hostnames: route.hostnames.clone(),
-                is_closed: true,
-                ..config::Route::default()
-            });
-            let closed = route.closed().or(without_rules).map(Config::Route);
-            closed.filter(|closed| configs::admit(cluster, &key, closed).is_ok())
+
+    // 4. Choose the config to publish, if any.
+    let published = match &mut refusal {
+        Some(refusal) => {
+            // A refused route keeps the hostnames that it already had, but claims no new ones.
+            sharing::retain_stored(cluster, &key, &mut host_claims);
+            let has_hosts = !host_claims.hosts.is_empty();
+            let closed = closed_form(&config, has_hosts)
+                .filter(|closed| configs::admit(cluster, &key, closed).is_ok());
+            if closed.as_ref().is_some_and(has_rules) {
+                refusal.message +=
+                    ". Requests that may match its redirects or its rules without backends get 500";
+            }
+            closed
         }
-        config => is_attached.then_some(config),
+        None if is_attached => Some(config),
+        None => None,
     };
-    if let (Some(refusal), Some(Config::Route(closed))) = (&mut refusal, &config)
-        && !closed.rules.is_empty()
-    {
-        refusal.message +=
-            ". Requests that may match its redirects or its rules without backends get 500";
-    }
-    let statuses = attachments.iter().map(|(reference, attached)| {
-        let refusal = attached.as_ref().err().or(refusal.as_ref());
-        let mut conditions = resolver.conditions(refusal);
-        conditions.extend(conflict.clone().filter(|_| refusal.is_none()));
-        (json!(reference), conditions)
+
+    // 5. Publish it, and write one status entry for each attachment.
+    let own_entries = attachments.iter().map(|attachment| {
+        // A Gateway's own reason for rejecting the route takes precedence.
+        let rejection = attachment.listeners.as_ref().err().or(refusal.as_ref());
+        let conditions = resolver.conditions(rejection, host_conflict.as_ref());
+        (json!(attachment.parent_ref), conditions)
     });
-    // The stored entries, and the field that identifies an entry.
-    let old = (&route.status()["parents"], "parentRef");
-    let status = condition::merge(old, statuses.collect(), &route.meta, context.now);
-    plan.actions.extend(configs::publish(
-        cluster,
-        &key,
-        config.as_ref().map(|config| (config, &claims)),
-    )?);
+    let (stored_entries, key_field) = (&route.status()["parents"], "parentRef");
+    let entries = condition::merge(
+        (stored_entries, key_field),
+        own_entries.collect(),
+        &route.meta,
+        context.now,
+    );
+    let contents = published.as_ref().map(|config| (config, &host_claims));
     plan.actions
-        .extend(route.update_status(cluster, kind, json!({"parents": status})));
+        .extend(configs::publish(cluster, &key, contents)?);
+    plan.actions
+        .extend(route.update_status(cluster, kind, json!({"parents": entries})));
     Ok(plan)
 }
 
-/// Translates a route's rules, and collects their backend Services and problems.
+/// Finds the listeners of each `parentRef`. References to other controllers' Gateways are skipped.
+fn attach<'a>(
+    referrer: Referrer<'_>,
+    route: &'a spec::Route,
+    context: &ReconcileContext<'_>,
+) -> Vec<Attachment<'a>> {
+    let mut attachments = Vec::new();
+    for parent_ref in &route.parent_refs {
+        if let Some(listeners) = parents::attach(referrer, &route.hostnames, parent_ref, context) {
+            attachments.push(Attachment {
+                parent_ref,
+                listeners,
+            });
+        }
+    }
+    attachments
+}
+
+/// Compiles a route only to find errors, such as an invalid regular expression.
+fn compile_error(config: &Config) -> Option<Problem> {
+    let Config::Route(route) = config else {
+        return None;
+    };
+    let error = Compiled::new(route.clone(), |_| ()).err()?;
+    Some(problem("UnsupportedValue", error.to_string()))
+}
+
+/// Returns the *closed* form of a refused route, which is published in its place. It keeps only the
+/// rules that redirect or have no backend, and fails every request that they match. Such a rule may
+/// exist to block a path. Without it, a broader rule of another route would expose that path.
+///
+/// A route without such rules has a closed form only if it `has_hosts`, so that it does not lose
+/// its hostnames to an Ingress.
+fn closed_form(refused: &Config, has_hosts: bool) -> Option<Config> {
+    let Config::Route(route) = refused else {
+        return None;
+    };
+    let closed = match route.closed() {
+        Some(closed) => closed,
+        None if has_hosts => config::Route {
+            name: route.name.clone(),
+            parents: route.parents.clone(),
+            hostnames: route.hostnames.clone(),
+            is_closed: true,
+            ..config::Route::default()
+        },
+        None => return None,
+    };
+    Some(Config::Route(closed))
+}
+
+fn has_rules(config: &Config) -> bool {
+    matches!(config, Config::Route(route) if !route.rules.is_empty())
+}
+
+/// A rule's timeout in milliseconds. There are no retries, so both of its timeouts cover the same
+/// request, and the shorter one applies.
+fn timeout_ms(rule: &spec::Rule) -> Option<u64> {
+    let timeouts = rule
+        .timeouts
+        .values()
+        .filter_map(|text| duration::parse(text).ok())
+        .filter_map(|timeout| u64::try_from(timeout.as_millis()).ok());
+    // Zero means no timeout, so it counts as the longest.
+    timeouts.min_by_key(|millis| {
+        let is_unlimited = *millis == 0;
+        (is_unlimited, *millis)
+    })
+}
+
+/// Translates a route's rules, and collects their backend Services and problems. A translated
+/// backend or mirror refers to its Service by the position in `services`.
 struct Resolver<'a> {
     referrer: Referrer<'a>,
     services: Vec<config::Service>,
-    /// The references that were resolved, each with its position in `services`.
+    /// The earlier results of [`Self::service_position`].
     known: Vec<(Reference, Option<usize>)>,
     /// The first reference that could not be resolved.
     unresolved: Option<Problem>,
@@ -162,6 +210,38 @@ impl<'a> Resolver<'a> {
         }
     }
 
+    fn route(
+        &mut self,
+        name: &ObjectName,
+        route: &Object<spec::Route>,
+        attachments: &[Attachment<'_>],
+    ) -> config::Route {
+        let mut listeners = BTreeSet::new();
+        for attachment in attachments {
+            if let Ok(accepting) = &attachment.listeners {
+                listeners.extend(accepting.iter().cloned());
+            }
+        }
+        let mut rules = Vec::new();
+        // The rules of a route that names no Gateway of this controller are not resolved.
+        if !attachments.is_empty() {
+            for (number, rule) in route.spec.rules.iter().enumerate() {
+                rules.push(self.rule(number, rule));
+            }
+        }
+        let distinct_hostnames = BTreeSet::from_iter(route.spec.hostnames.clone());
+        config::Route {
+            name: name.clone(),
+            is_grpc: self.referrer.kind == Kind::GrpcRoute,
+            created: route.meta.created.map_or(0, |time| time.as_second()),
+            parents: Vec::from_iter(listeners),
+            hostnames: Vec::from_iter(distinct_hostnames),
+            rules,
+            services: std::mem::take(&mut self.services),
+            is_closed: false,
+        }
+    }
+
     fn rule(&mut self, number: usize, rule: &spec::Rule) -> config::Rule {
         if rule.retry.is_some() || rule.session_persistence.is_some() {
             self.report_unsupported(format!(
@@ -174,21 +254,15 @@ impl<'a> Resolver<'a> {
         }
         let backend = |backend: &spec::Backend| config::Backend {
             weight: backend.weight.unwrap_or(1),
-            service: self.service(&backend.reference),
+            service: self.service_position(&backend.reference),
             filters: self.filters(number, &backend.filters),
         };
         let backends = rule.backend_refs.iter().map(backend).collect();
-        // There are no retries, so both timeouts cover the same request and the shorter applies. Zero means no timeout.
-        let timeouts = rule
-            .timeouts
-            .values()
-            .filter_map(|text| duration::parse(text).ok());
-        let timeouts = timeouts.filter_map(|timeout| u64::try_from(timeout.as_millis()).ok());
         config::Rule {
             matches,
             filters: self.filters(number, &rule.filters),
             backends,
-            timeout_ms: timeouts.min_by_key(|millis| (*millis == 0, *millis)),
+            timeout_ms: timeout_ms(rule),
         }
     }
 
@@ -196,7 +270,7 @@ impl<'a> Resolver<'a> {
         let translate = |filter: &Value| match filters::translate(filter) {
             Ok(Translated::Filter(filter)) => Some(filter),
             Ok(Translated::Mirror(reference, share)) => {
-                let service = self.service(&reference)?;
+                let service = self.service_position(&reference)?;
                 Some(Filter::Mirror { service, share })
             }
             Err(why) => {
@@ -213,29 +287,37 @@ impl<'a> Resolver<'a> {
     }
 
     /// Returns the position of a backend in `services`, or `None` if it must get no requests.
-    fn service(&mut self, reference: &Reference) -> Option<usize> {
+    fn service_position(&mut self, reference: &Reference) -> Option<usize> {
         if let Some((_, position)) = self.known.iter().find(|(known, _)| known == reference) {
             return *position;
         }
-        let position = self.resolve(reference);
+        let position = self.add_service(reference);
         self.known.push((reference.clone(), position));
         position
     }
 
-    fn resolve(&mut self, reference: &Reference) -> Option<usize> {
-        let resolved = self.referrer.service(reference);
-        let (name, port) = resolved
-            .map_err(|problem| _ = self.unresolved.get_or_insert(problem))
-            .ok()?;
-        let tls = backend_tls::of_port(self.referrer, &name, port.name.as_deref());
-        // A Service with an invalid BackendTLSPolicy (`Some(None)`) gets no requests. It is still
-        // added to `services`, so that the policy's status names this route's Gateways.
+    /// Adds a backend to `services`, and returns its position unless it must get no requests.
+    fn add_service(&mut self, reference: &Reference) -> Option<usize> {
+        let (name, port) = match self.referrer.service(reference) {
+            Ok(found) => found,
+            Err(why) => {
+                self.unresolved.get_or_insert(why);
+                return None;
+            }
+        };
+        // The outer `Option` says whether the Service has a BackendTLSPolicy, and the inner one
+        // whether that policy is valid.
+        let policy = backend_tls::of_port(self.referrer, &name, port.name.as_deref());
+        let has_invalid_policy = matches!(policy, Some(None));
+        // A Service with an invalid policy gets no requests. It is still added, so that the
+        // policy's status names this route's Gateways.
+        let position = self.services.len();
         self.services.push(config::Service {
             name,
             port: reference.port.unwrap_or(0),
-            tls: tls.clone().flatten(),
+            tls: policy.flatten(),
         });
-        (tls != Some(None)).then_some(self.services.len() - 1)
+        (!has_invalid_policy).then_some(position)
     }
 
     fn report_unsupported(&mut self, why: String) {
@@ -243,14 +325,23 @@ impl<'a> Resolver<'a> {
             .get_or_insert(problem("UnsupportedValue", why));
     }
 
-    fn conditions(&self, refusal: Option<&Problem>) -> Vec<Condition> {
+    /// The route's conditions for one Gateway. `rejection` is why the route is not accepted there.
+    fn conditions(
+        &self,
+        rejection: Option<&Problem>,
+        host_conflict: Option<&Condition>,
+    ) -> Vec<Condition> {
         let mut conditions = vec![
-            Condition::true_unless("Accepted", refusal),
+            Condition::true_unless("Accepted", rejection),
             Condition::true_unless("ResolvedRefs", self.unresolved.as_ref()),
         ];
-        let partly = self.unsupported.as_ref().filter(|_| refusal.is_none());
-        conditions
-            .extend(partly.map(|problem| Condition::true_because("PartiallyInvalid", problem)));
+        if rejection.is_some() {
+            return conditions;
+        }
+        if let Some(unsupported) = &self.unsupported {
+            conditions.push(Condition::true_because("PartiallyInvalid", unsupported));
+        }
+        conditions.extend(host_conflict.cloned());
         conditions
     }
 }

@@ -2,9 +2,7 @@
 //! shared with Ingresses.
 //!
 //! A *claim* is one such hostname. Its *rank* is usually the store's revision at which the claim
-//! was made, and the claim with the lowest rank gets the whole host. Two ranks are special. `FIRST`
-//! precedes all others. A wildcard claim with `YIELDING` added to its rank loses every matching
-//! host that an Ingress names.
+//! was made, and the claim with the lowest rank gets the whole host. `new_rank` has the exceptions.
 //!
 //! Each Gateway and route has a ConfigMap that the proxies read, and its claims are stored there as
 //! a `Record`. `SharedPortClaims` indexes all stored claims.
@@ -67,16 +65,29 @@ pub fn of_gateway(
     record
 }
 
-/// A route claims the hostnames that it has in common with its listeners.
+/// Computes a route's claims. For each of the route's listeners on the nodes' port 80 or 443, the
+/// route claims the more specific of its own hostname and the listener's:
+///
+/// ```text
+/// listener    route       claim
+/// *.test      shop.test   shop.test
+/// shop.test   *.test      shop.test
+/// shop.test   blog.test   none
+/// ```
 pub fn of_route(
     cluster: &Cluster,
     key: &ObjectName,
     route: &config::Route,
 ) -> Result<Record, Undecodable> {
     // An empty hostname matches every host.
-    let any = [String::new()];
-    let hostnames = Some(&route.hostnames[..]).filter(|all| !all.is_empty());
+    let any_host = [String::new()];
+    let route_hosts = if route.hostnames.is_empty() {
+        &any_host[..]
+    } else {
+        &route.hostnames[..]
+    };
     let mut record = Record::default();
+    // Each chunk has the route's listeners of one Gateway.
     for parents in route.parents.chunk_by(|one, other| one.uid == other.uid) {
         let name = &parents[0].gateway;
         let Some(gateway) = Object::<spec::Gateway>::get(cluster, Kind::Gateway, name) else {
@@ -91,7 +102,7 @@ pub fn of_route(
                     .any(|parent| parent.listener == listener.name)
         });
         for listener in listeners {
-            for route_host in hostnames.unwrap_or(&any) {
+            for route_host in route_hosts {
                 if hostname::matches(&listener.hostname, route_host) {
                     add_claim(cluster, key, route_host, &service, &mut record);
                 } else if hostname::matches(route_host, &listener.hostname) {
@@ -126,8 +137,8 @@ fn add_claim(
         let records = cluster.view::<SharedPortClaims>();
         let stored = records.0.get(&configs::name_of(key).name);
         let kept = stored.and_then(|stored| stored.hosts.get(name).copied());
-        let revision = kept.unwrap_or_else(|| new_rank(cluster, key, name, service));
-        record.hosts.insert(name.to_owned(), revision);
+        let rank = kept.unwrap_or_else(|| new_rank(cluster, key, name, service));
+        record.hosts.insert(name.to_owned(), rank);
     }
 }
 
@@ -136,27 +147,32 @@ fn add_claim(
 /// that rank, so that a site can move from an Ingress to a route, or between routes, without losing
 /// the host.
 fn new_rank(cluster: &Cluster, key: &ObjectName, name: &str, service: &GatewayService<'_>) -> u64 {
-    let (records, ingress_routes) = (
-        cluster.view::<SharedPortClaims>(),
-        cluster.view::<IngressRoutes>(),
-    );
+    let records = cluster.view::<SharedPortClaims>();
+    let ingress_routes = cluster.view::<IngressRoutes>();
     let mut claims = records.0.claims(name);
+    // This is the earliest claim to the hostname by a Gateway or route of the same namespace.
     let sibling = claims.find(|claim| claim.source.namespace == key.namespace);
     let is_top_level = |suffix: &str| suffix.matches('.').count() < 2;
-    let next = cluster.revision().0 + 1;
-    // Match on the suffix of a wildcard, and on the rank and namespace of the Ingress that has the
-    // host.
-    let own_rank = match (name.strip_prefix('*'), ingress_routes.0.host_claim(name)) {
+    let next_revision = cluster.revision().0 + 1;
+    let wildcard_suffix = name.strip_prefix('*');
+    let ingress_claim = ingress_routes.0.host_claim(name);
+    let own_rank = match (wildcard_suffix, ingress_claim) {
+        // An upgrade must not take a host away from a Gateway. `FIRST` precedes all other ranks.
         _ if service.has_port_alone() && predates_records(cluster, key) => FIRST,
-        (Some(suffix), _) if is_top_level(suffix) => YIELDING + next,
-        (Some(suffix), _) if is_shared_domain(cluster, suffix, &key.namespace) => YIELDING + next,
+        // A wildcard must not reserve a top-level domain, as `*.com` would, or a domain that other
+        // tenants use. With `YIELDING` added, it loses every matching host that an Ingress names.
+        (Some(suffix), _) if is_top_level(suffix) => YIELDING + next_revision,
+        (Some(suffix), _) if is_shared_domain(cluster, suffix, &key.namespace) => {
+            YIELDING + next_revision
+        }
+        // An Ingress of the same namespace has this host, so the claim inherits its rank.
         (None, Some((rank, owner))) if owner == key.namespace => match rank {
             Rank::Revision(revision) => revision,
             // An earlier release ranked this Ingress by its creation time, which precedes every
             // revision.
             Rank::Created(_) => FIRST,
         },
-        _ => next,
+        _ => next_revision,
     };
     sibling.map_or(own_rank, |claim| claim.revision.min(own_rank))
 }
@@ -166,7 +182,13 @@ fn new_rank(cluster: &Cluster, key: &ObjectName, name: &str, service: &GatewaySe
 /// come first.
 fn predates_records(cluster: &Cluster, key: &ObjectName) -> bool {
     let stored = cluster.get::<ConfigMap>(&configs::name_of(key));
-    matches!(stored, Ok(Some(stored)) if stored.data.iter().all(|data| !data.contains_key(KEY)))
+    let Ok(Some(config_map)) = stored else {
+        return false;
+    };
+    config_map
+        .data
+        .as_ref()
+        .is_none_or(|data| !data.contains_key(KEY))
 }
 
 /// Whether another namespace's Ingress has a host with this suffix. One tenant's wildcard must not
@@ -175,6 +197,7 @@ fn is_shared_domain(cluster: &Cluster, suffix: &str, namespace: &str) -> bool {
     fn reversed(host: &str) -> String {
         host.chars().rev().collect()
     }
+    // Reversing turns a suffix into a prefix, so the hosts below a domain form one index range.
     static BY_REVERSED_HOST: Index<Ingress> = Index::new(|ingress| {
         let rules = Rules::of(ingress);
         rules.iter().flat_map(Rules::hosts).map(reversed).collect()

@@ -2,8 +2,8 @@
 //! ConfigMap for the proxies.
 //!
 //! The tests change one object at a time, and reconcile only the keys that the controller's event
-//! handlers (*wakes*) return. Afterwards, reconciling any key must plan no write. A write would
-//! show that an event handler missed a change.
+//! handlers return. After each change, `World::settle` asserts that reconciling any key plans no
+//! write. A write would show that an event handler missed a change.
 
 mod sharing;
 
@@ -83,6 +83,7 @@ impl World {
         world
     }
 
+    /// Returns the API version and the store key of `id`. See `put` for the syntax of `id`.
     fn key(&self, id: &str) -> (String, Key) {
         let [kind, namespace, name] = id.split(' ').collect::<Vec<_>>()[..] else {
             panic!("{id}")
@@ -106,12 +107,18 @@ impl World {
     }
 
     /// Stores an object, and reconciles until nothing changes. `id` is the kind, the namespace and
-    /// the name, separated by spaces. The namespace is empty for a cluster-scoped object.
+    /// the name, separated by spaces. A cluster-scoped object has an empty namespace, so its `id`
+    /// has two spaces in a row.
     async fn put(&mut self, id: &str, mut object: Value) {
-        let words = Vec::from_iter(id.split(' '));
-        (object["apiVersion"], object["kind"]) = (self.key(id).0.into(), words[0].into());
+        let [kind, namespace, name] = id.split(' ').collect::<Vec<_>>()[..] else {
+            panic!("{id}")
+        };
+        let (api_version, _) = self.key(id);
+        object["apiVersion"] = api_version.into();
+        object["kind"] = kind.into();
         let metadata = &mut object["metadata"];
-        (metadata["namespace"], metadata["name"]) = (words[1].into(), words[2].into());
+        metadata["namespace"] = namespace.into();
+        metadata["name"] = name.into();
         metadata["uid"] = id.into();
         metadata["generation"] = self.store.snapshot().revision().0.into();
         self.executor.put(&object).await.unwrap();
@@ -119,7 +126,8 @@ impl World {
     }
 
     async fn delete(&mut self, id: &str) {
-        let (key, expect) = (self.key(id).1, Expect::Any);
+        let (_, key) = self.key(id);
+        let expect = Expect::Any;
         self.store
             .commit(Txn::new().with(Change::Delete { key, expect }))
             .await
@@ -128,7 +136,8 @@ impl World {
     }
 
     fn get(&self, id: &str) -> Value {
-        let entry = self.store.snapshot().entry(&self.key(id).1);
+        let (_, key) = self.key(id);
+        let entry = self.store.snapshot().entry(&key);
         entry.map_or(Value::Null, |entry| {
             serde_json::from_slice(&entry.json).unwrap()
         })
@@ -163,6 +172,7 @@ impl World {
         keys
     }
 
+    /// Reconciles the enqueued keys ten times over, and then asserts that no write is left to do.
     async fn settle(&mut self) {
         let epoch = self.store.leadership().borrow().unwrap();
         for _ in 0..10 {
@@ -358,6 +368,7 @@ async fn the_total_size_of_referenced_ca_certificates_is_limited() {
     };
     let references = serde_json::from_value::<Vec<_>>(json!(vec![json!({"name": "ca"}); 200]));
     let (bundle, problem) = referrer.ca_bundle(&references.unwrap(), "InvalidKind");
+    // The 200 references total about 50 MiB, but reading stops at the limit of 16 MiB.
     assert!(bundle.unwrap().len() <= 17 << 20);
     assert!(problem.unwrap().message.contains("too many certificates"));
 }
@@ -387,19 +398,18 @@ async fn a_gateway_that_requests_certificates_takes_port_80_only_if_it_is_free()
         let plan = decide(&CONTROLLER, &world.store.snapshot(), key, &settings);
         format!("{:?}", plan.actions).contains("\"port-80\"")
     };
-    assert!(opens_port_80(&world, true, Vec::new()));
-    assert!(!opens_port_80(&world, false, Vec::new()));
+    let (acme_on, acme_off, no_pools) = (true, false, Vec::new);
+    assert!(opens_port_80(&world, acme_on, no_pools()));
+    assert!(!opens_port_80(&world, acme_off, no_pools()));
     let ingress = json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "Ingress",
         "metadata": {"namespace": "shop", "name": "web"}, "spec": {"ingressClassName": "caravel"},
     });
     world.executor.put(&ingress).await.unwrap();
-    assert!(!opens_port_80(&world, true, Vec::new()));
-    assert!(opens_port_80(
-        &world,
-        true,
-        vec!["192.0.2.0/24".parse().unwrap()]
-    ));
+    // The Ingress now uses port 80, unless the Gateway can get its own address from a pool.
+    assert!(!opens_port_80(&world, acme_on, no_pools()));
+    let pools = vec!["192.0.2.0/24".parse().unwrap()];
+    assert!(opens_port_80(&world, acme_on, pools));
 }
 
 /// The object that named a host first has the *claim* to it, and may order its certificate.

@@ -53,7 +53,14 @@ fn text<'a>(object: &'a Value, field: &str) -> Option<&'a str> {
 }
 
 /// The terms under which an object is indexed: its namespace, every object that it refers to, and
-/// the grants that it gives or needs.
+/// the grants that it gives or needs. An HTTPRoute in `shop` has these terms if its parent is the
+/// Gateway `shop/public` and its backend is the Service `data/api`:
+///
+/// ```text
+/// Namespace//shop   Gateway/shop/public   Service/data/api   grant/data/HTTPRoute/shop
+/// ```
+///
+/// The ReferenceGrant in `data` that allows this backend has the last term too.
 fn terms(entry: &Arc<Entry>) -> Vec<String> {
     let object: Value = serde_json::from_slice(&entry.json).unwrap_or_default();
     let (spec, own_namespace) = (&object["spec"], entry.meta.namespace.as_str());
@@ -69,6 +76,8 @@ fn terms(entry: &Arc<Entry>) -> Vec<String> {
         let field = |name| text(from, name).unwrap_or_default();
         terms.insert(grant_term(own_namespace, field("kind"), field("namespace")));
     }
+    // Walk the whole spec. Each value is paired with the name of its field, and the items of a list
+    // get the name of the list.
     let mut pending = vec![("", spec)];
     while let Some((field, value)) = pending.pop() {
         pending.extend(items(value).map(|item| (field, item)));
@@ -76,13 +85,13 @@ fn terms(entry: &Arc<Entry>) -> Vec<String> {
             continue;
         };
         pending.extend(fields.iter().map(|(name, value)| (name.as_str(), value)));
-        if let Some((_, target)) = REFERENCES.iter().find(|(name, _)| *name == field) {
+        if let Some((_, target_kind)) = REFERENCES.iter().find(|(name, _)| *name == field) {
             let namespace = text(value, "namespace").unwrap_or(own_namespace);
             let name = ObjectName::new(namespace, text(value, "name").unwrap_or_default());
-            terms.insert(term(target, &name));
-            terms.extend(
-                (namespace != own_namespace).then(|| grant_term(namespace, kind, own_namespace)),
-            );
+            terms.insert(term(target_kind, &name));
+            if namespace != own_namespace {
+                terms.insert(grant_term(namespace, kind, own_namespace));
+            }
         }
     }
     terms.into_iter().collect()
@@ -97,7 +106,16 @@ pub fn search(cluster: &Cluster, kind: Kind, term: &str) -> Vec<Arc<Entry>> {
     found.cloned().collect()
 }
 
-/// The objects of all kinds that refer to `term`.
+/// The keys of the objects of one kind that are indexed under `term`.
+fn search_keys(cluster: &Cluster, kind: Kind, term: &str) -> Vec<ObjectName> {
+    let found = search(cluster, kind, term);
+    found
+        .iter()
+        .map(|entry| kind.key(&entry.key.object()))
+        .collect()
+}
+
+/// The keys of the objects of all kinds that are indexed under `term`.
 fn referrers(cluster: &Cluster, term: &str) -> Vec<ObjectName> {
     let of_kind = |kind: Kind| {
         let found = search(cluster, kind, term).into_iter();
@@ -114,13 +132,22 @@ fn with_common_term(cluster: &Cluster, entry: &Arc<Entry>, prefix: &str) -> Vec<
     shared.flat_map(|term| referrers(cluster, &term)).collect()
 }
 
+/// The kind of the changed object, or `None` if it does not belong to the Gateway API.
+fn gateway_api_kind(changed: &Changed<'_>) -> Option<Kind> {
+    // The prefix of the object's key in the store ends with `GROUP/PLURAL/`.
+    let mut segments = changed.entry.key.kind_prefix().rsplit('/').skip(1);
+    let plural = segments.next()?;
+    let group = segments.next()?;
+    if group != GROUP {
+        return None;
+    }
+    Kind::of_plural(plural)
+}
+
 /// Wakes a changed object of the Gateway API. If the object was created or deleted, or its spec has
 /// changed, also wakes the objects that depend on it.
 pub fn of_custom_resource(changed: &Changed<'_>) -> Vec<ObjectName> {
-    // The prefix of the object's key in the store ends with `GROUP/PLURAL/`.
-    let mut segments = changed.entry.key.kind_prefix().rsplit('/').skip(1);
-    let plural = segments.next().filter(|_| segments.next() == Some(GROUP));
-    let Some(kind) = plural.and_then(Kind::of_plural) else {
+    let Some(kind) = gateway_api_kind(changed) else {
         return Vec::new();
     };
     let (cluster, name) = (changed.cluster, changed.name());
@@ -132,6 +159,7 @@ pub fn of_custom_resource(changed: &Changed<'_>) -> Vec<ObjectName> {
     }
     let versions = entries_before_and_after(changed).into_iter().flatten();
     match kind {
+        // The Gateways of the class, and their routes.
         Kind::GatewayClass => {
             for gateway in search(cluster, Kind::Gateway, &term(kind.name(), &name)) {
                 let gateway = gateway.key.object();
@@ -139,13 +167,17 @@ pub fn of_custom_resource(changed: &Changed<'_>) -> Vec<ObjectName> {
                 keys.push(Kind::Gateway.key(&gateway));
             }
         }
+        // The Gateway's routes.
         Kind::Gateway => keys.extend(referrers(cluster, &term(kind.name(), &name))),
+        // The objects that need the grant, in its old or its new version.
         Kind::ReferenceGrant => {
             keys.extend(versions.flat_map(|entry| with_common_term(cluster, entry, "grant/")))
         }
+        // The routes to the policy's Services, and the other policies for those Services.
         Kind::BackendTlsPolicy => {
             keys.extend(versions.flat_map(|entry| with_common_term(cluster, entry, "Service/")))
         }
+        // Other objects depend only on a route's published config, which `of_config_map` handles.
         Kind::HttpRoute | Kind::GrpcRoute | Kind::TlsRoute => {}
     }
     keys
@@ -172,14 +204,15 @@ fn of_owned(changed: &Changed<'_>) -> Vec<ObjectName> {
 /// Wakes the Gateway of an EndpointSlice. The slice is owned by the Gateway's Service, and is named
 /// after that Service.
 pub fn of_slice(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let mut slice = changed.name();
-    let Some((service, "ipv4" | "ipv6")) = slice.name.rsplit_once('-') else {
+    let slice = changed.name();
+    let Some((service_name, "ipv4" | "ipv6")) = slice.name.rsplit_once('-') else {
         return Vec::new();
     };
-    slice.name = service.to_owned();
-    let gateways = search(changed.cluster, Kind::Gateway, &term("Service", &slice));
-    let key = |gateway: &Arc<Entry>| Kind::Gateway.key(&gateway.key.object());
-    gateways.iter().map(key).collect()
+    let service = ObjectName {
+        name: service_name.to_owned(),
+        namespace: slice.namespace,
+    };
+    search_keys(changed.cluster, Kind::Gateway, &term("Service", &service))
 }
 
 /// Wakes the objects that refer to the Service, if its type or ports have changed. A Gateway's own
@@ -187,13 +220,14 @@ pub fn of_slice(changed: &Changed<'_>) -> Vec<ObjectName> {
 /// ports 80 and 443 has changed.
 pub fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
     let mut keys = referrers(changed.cluster, &term("Service", &changed.name()));
-    let fields = |service: &Service| {
+    let type_and_ports = |service: &Service| {
         service
             .spec
             .as_ref()
             .map(|spec| (spec.type_.clone(), spec.ports.clone()))
     };
-    if !keys.is_empty() && !fields_changed(changed, fields) {
+    // The fields are compared only if some object refers to the Service.
+    if !keys.is_empty() && !fields_changed(changed, type_and_ports) {
         keys.clear();
     }
     let gateways = of_owned(changed);
@@ -209,29 +243,25 @@ pub fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
 /// Wakes the Gateways and routes that compete with the Ingress for a host that was added to the
 /// Ingress or removed from it.
 pub fn of_ingress(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let records = changed.cluster.view::<SharedPortClaims>();
-    if records.0.is_empty() {
+    let port_claims = changed.cluster.view::<SharedPortClaims>();
+    if port_claims.0.is_empty() {
         return Vec::new();
     }
     let rules = before_and_after::<Ingress>(changed).map(|ingress| Rules::of(&*ingress?));
     let [before, after] = rules
         .each_ref()
         .map(|rules| rules.as_ref().map(Rules::hosts).unwrap_or_default());
-    let hosts = before.symmetric_difference(&after);
-    let claims = hosts.flat_map(|host| records.0.claims(host));
+    let changed_hosts = before.symmetric_difference(&after);
+    let claims = changed_hosts.flat_map(|host| port_claims.0.claims(host));
     claims.map(|claim| (*claim.source).clone()).collect()
 }
 
 pub fn of_secret(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let gateways = search(
+    search_keys(
         changed.cluster,
         Kind::Gateway,
         &term("Secret", &changed.name()),
-    );
-    gateways
-        .iter()
-        .map(|entry| Kind::Gateway.key(&entry.key.object()))
-        .collect()
+    )
 }
 
 /// If the ConfigMap is a CA bundle, wakes the objects that use the bundle. If the ConfigMap is a
@@ -241,9 +271,11 @@ pub fn of_secret(changed: &Changed<'_>) -> Vec<ObjectName> {
 pub fn of_config_map(changed: &Changed<'_>) -> Vec<ObjectName> {
     let (cluster, config_map_term) = (changed.cluster, term("ConfigMap", &changed.name()));
     let mut keys = referrers(cluster, &config_map_term);
+    // A route uses a CA bundle indirectly, through the policy of one of its Services.
     for policy in search(cluster, Kind::BackendTlsPolicy, &config_map_term) {
         keys.extend(with_common_term(cluster, &policy, "Service/"));
     }
+    // This loop runs only if the ConfigMap is a published config.
     for stored in entries_before_and_after(changed)
         .into_iter()
         .flatten()
@@ -260,16 +292,8 @@ pub fn of_config_map(changed: &Changed<'_>) -> Vec<ObjectName> {
                 .map(|parent| Kind::Gateway.key(&parent.gateway)),
         );
         for service in &route.services {
-            let policies = search(
-                cluster,
-                Kind::BackendTlsPolicy,
-                &term("Service", &service.name),
-            );
-            keys.extend(
-                policies
-                    .iter()
-                    .map(|entry| Kind::BackendTlsPolicy.key(&entry.key.object())),
-            );
+            let service_term = term("Service", &service.name);
+            keys.extend(search_keys(cluster, Kind::BackendTlsPolicy, &service_term));
         }
     }
     keys

@@ -2,13 +2,11 @@
 //! addresses can serve only one Service, and stays with the Service that had it first. This module
 //! does no I/O.
 //!
-//! Nodes normally *translate* a Service's port to its endpoints with NAT. Ports 80 and 443 belong
-//! to the Ingress proxy while an Ingress exists, but one Gateway's Service can *share* each of
-//! them. Nodes do not translate a shared port, and the proxy serves both the Gateway and the
-//! Ingresses on it.
+//! Nodes normally *translate* a Service's port to its endpoints with NAT (`Outcome::ports`).
 //!
-//! A `Request` is what one Service needs, and an `Outcome` is what it gets. `Outcome::ports` has
-//! the translated ports, and `Outcome::shared` the shared ones.
+//! Ports 80 and 443 belong to the Ingress proxy while an Ingress exists, but one Gateway's Service
+//! can *share* each of them (`Outcome::shared`). Nodes do not translate a shared port, and the
+//! proxy serves both the Gateway and the Ingresses on it.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -29,7 +27,12 @@ const MAX_NODES: usize = 32;
 const HANDOVER_SECONDS: i64 = 5;
 const ADVICE: &str = "Use another port, or give the servers a --load-balancer-pool";
 
-/// Returns an outcome for each request, in the same order. `requests` are sorted with the oldest first.
+/// Returns an outcome for each request, in the same order. `requests` are sorted with the oldest
+/// first. `has_ingress` says whether the Ingress proxy needs ports 80 and 443.
+///
+/// In a first pass, every Service keeps the ports that its status already lists, so that not even
+/// an older Service can take them. In a second pass, each Service gets either all of its remaining
+/// ports or, if one of them is in use, none of them and no address.
 pub(super) fn assign(
     config: &LoadBalancer,
     nodes: &[&NodeNetwork],
@@ -37,93 +40,129 @@ pub(super) fn assign(
     requests: &[&Request],
 ) -> Vec<Outcome> {
     let usable = Vec::from_iter(nodes.iter().copied().filter(|node| node.is_usable));
-    let family_ports = |request: &Request, port: Port| {
-        Vec::from_iter(request.families.iter().map(|family| (*family, port)))
-    };
-    let mut taken = BTreeSet::<(Family, Port)>::new();
-    // Shared ports are not tracked by IP family, because the proxy does not distinguish families.
-    let mut all_shared = BTreeSet::new();
-    // First, every Service keeps the ports that it already has.
-    let mut granted = Vec::new();
+    let mut assigned = AssignedPorts::default();
+    let mut kept_by_request = Vec::new();
     for request in requests {
-        let mut held = &granted_ports(&request.service) & &request.ports;
-        // A port in the node port range is allowed only while it is the Service's own node port.
-        // Once the Service releases that node port, another Service may be allocated it.
-        held.retain(|port| reserved_for(config, request, *port).is_none());
-        held.retain(|port| {
-            family_ports(request, *port)
-                .iter()
-                .all(|pair| !taken.contains(pair))
-        });
-        let mut shared = &balancer::shared_ports(&request.service) & &request.shareable;
-        shared.retain(|port| all_shared.insert(*port));
-        taken.extend(held.iter().flat_map(|port| family_ports(request, *port)));
-        granted.push((held, shared));
+        kept_by_request.push(assigned.keep_listed_ports(config, request));
     }
+
     // While any port is shared, the proxy keeps its ports even without an Ingress.
-    let has_ingress = has_ingress || !all_shared.is_empty();
+    let proxy_has_ports = has_ingress || !assigned.shared.is_empty();
     // The proxy of an earlier release cannot share ports, so every node must support it.
-    let can_share = has_ingress && usable.iter().all(|node| node.shares_ports);
-    // Then each Service gets its remaining ports, if all of them are free.
+    let can_share = proxy_has_ports && usable.iter().all(|node| node.shares_ports);
     let mut outcomes = Vec::new();
-    for (request, (held, shared)) in requests.iter().zip(granted) {
-        let mut newly_shared = &request.shareable - &all_shared;
-        newly_shared.retain(|_| can_share);
-        let conflict = |port: &Port| {
-            let is_taken = family_ports(request, *port)
-                .iter()
-                .any(|pair| taken.contains(pair));
-            let user = reserved_for(config, request, *port)
-                .or(all_shared
-                    .contains(port)
-                    .then_some("the built-in Ingress controller and a Gateway"))
-                .or(
-                    (has_ingress && INGRESS_PORTS.contains(port) && !newly_shared.contains(port))
-                        .then_some("the built-in Ingress controller"),
-                )
-                .or(is_taken.then_some("another Service"))?;
-            Some(format!(
-                "port {port} of the nodes is used by {user}. {ADVICE}"
-            ))
+    for (request, kept) in requests.iter().zip(kept_by_request) {
+        let newly_shared = if can_share {
+            &request.shareable - &assigned.shared
+        } else {
+            BTreeSet::new()
         };
-        let mut outcome = match (
-            request
-                .ports
-                .difference(&(&held | &shared))
-                .find_map(conflict),
-            &request.requested,
-        ) {
-            (Some(why), _) => Outcome::pending(Mode::Nodes, "PortInUse", why),
-            (None, Err(why)) => Outcome::pending(Mode::Nodes, "InvalidAddress", why.clone()),
-            // The Service requests the address that the Ingresses have from the load balancer pool.
-            (None, Ok(requested)) if request.is_at_ingress_address => Outcome {
-                mode: Mode::Nodes,
-                addresses: requested.clone(),
-                ports: BTreeSet::new(),
-                shared: BTreeSet::new(),
-                problem: None,
-            },
-            (None, Ok(_)) => publish(request, &usable),
+        let mut missing_ports = request.ports.iter().filter(|port| !kept.contains(port));
+        let conflict = missing_ports.find_map(|port| {
+            let is_for_ingresses =
+                proxy_has_ports && INGRESS_PORTS.contains(port) && !newly_shared.contains(port);
+            assigned.conflict(config, request, *port, is_for_ingresses)
+        });
+        let mut outcome = match conflict {
+            Some(why) => Outcome::pending(Mode::Nodes, "PortInUse", why),
+            None => choose_addresses(request, &usable),
         };
-        (outcome.ports, outcome.shared) = (held, shared);
+        // A Service keeps its old ports in any case, but gets new ones only with an address.
+        outcome.ports = kept.translated;
+        outcome.shared = kept.shared;
         if !outcome.addresses.is_empty() {
-            all_shared.extend(newly_shared.iter().copied());
+            assigned.shared.extend(newly_shared.iter().copied());
             outcome.shared.extend(newly_shared);
             outcome.ports.extend(&request.ports - &outcome.shared);
         }
-        taken.extend(
-            outcome
-                .ports
-                .iter()
-                .flat_map(|port| family_ports(request, *port)),
-        );
+        assigned.add_translated(request, &outcome.ports);
         outcomes.push(outcome);
     }
     outcomes
 }
 
+/// The ports that one Service keeps from its status.
+struct KeptPorts {
+    translated: BTreeSet<Port>,
+    shared: BTreeSet<Port>,
+}
+
+impl KeptPorts {
+    fn contains(&self, port: &Port) -> bool {
+        self.translated.contains(port) || self.shared.contains(port)
+    }
+}
+
+/// The ports that all Services have been given so far.
+#[derive(Default)]
+struct AssignedPorts {
+    translated: BTreeSet<(Family, Port)>,
+    /// Shared ports are not tracked by IP family, because the proxy does not distinguish families.
+    shared: BTreeSet<Port>,
+}
+
+impl AssignedPorts {
+    /// Gives a Service the ports that its status lists and that it still wants, unless an older
+    /// Service has them.
+    fn keep_listed_ports(&mut self, config: &LoadBalancer, request: &Request) -> KeptPorts {
+        let mut translated = &granted_ports(&request.service) & &request.ports;
+        translated.retain(|port| {
+            reserved_for(config, request, *port).is_none() && !self.is_translated(request, *port)
+        });
+        let mut shared = &balancer::shared_ports(&request.service) & &request.shareable;
+        shared.retain(|port| !self.shared.contains(port));
+        self.add_translated(request, &translated);
+        self.shared.extend(shared.iter().copied());
+        KeptPorts { translated, shared }
+    }
+
+    /// Returns a warning if the Service cannot get `port`, which it does not have yet.
+    fn conflict(
+        &self,
+        config: &LoadBalancer,
+        request: &Request,
+        port: Port,
+        is_for_ingresses: bool,
+    ) -> Option<String> {
+        let user = if let Some(purpose) = reserved_for(config, request, port) {
+            purpose
+        } else if self.shared.contains(&port) {
+            "the built-in Ingress controller and a Gateway"
+        } else if is_for_ingresses {
+            "the built-in Ingress controller"
+        } else if self.is_translated(request, port) {
+            "another Service"
+        } else {
+            return None;
+        };
+        Some(format!(
+            "port {port} of the nodes is used by {user}. {ADVICE}"
+        ))
+    }
+
+    /// Whether `port` is already translated in one of the request's IP families.
+    fn is_translated(&self, request: &Request, port: Port) -> bool {
+        let mut families = request.families.iter();
+        families.any(|family| self.translated.contains(&(*family, port)))
+    }
+
+    fn add_translated(&mut self, request: &Request, ports: &BTreeSet<Port>) {
+        for port in ports {
+            for family in &request.families {
+                self.translated.insert((*family, *port));
+            }
+        }
+    }
+}
+
 /// Stops translating the ports that have become shared, once [`HANDOVER_SECONDS`] have passed.
 /// Until then, returns the time at which the handover ends.
+///
+/// ```text
+///        a Gateway has port 80 alone     ports: 80   shared: none
+/// 0 s    the first Ingress is created    ports: 80   shared: 80
+/// 5 s    the handover ends               ports: none shared: 80
+/// ```
 pub(super) fn hand_over(
     request: &Request,
     outcome: &mut Outcome,
@@ -134,8 +173,10 @@ pub(super) fn hand_over(
     }
     // The handover begins when the shared ports are written to the Service's status condition.
     let is_written = balancer::shared_ports(&request.service) == outcome.shared;
-    let condition = balancer::condition(&request.service).filter(|_| is_written);
-    let since = condition.map_or(now, |condition| condition.last_transition_time.0);
+    let since = match balancer::condition(&request.service) {
+        Some(condition) if is_written => condition.last_transition_time.0,
+        _ => now,
+    };
     let end = time::after(since, HANDOVER_SECONDS);
     if now < end {
         return Some(end);
@@ -146,28 +187,47 @@ pub(super) fn hand_over(
 
 /// Describes what a port is reserved for, if this Service may not have it.
 fn reserved_for(config: &LoadBalancer, request: &Request, port: Port) -> Option<&'static str> {
-    let mut own = request
-        .service
-        .spec
-        .iter()
-        .flat_map(|spec| &spec.ports)
-        .flatten();
-    if config.node_ports.contains(&port.number)
-        && !own.any(|own_port| own_port.node_port == Some(port.number.into()))
-    {
+    // A port in the node port range is allowed only while it is the Service's own node port. Once
+    // the Service releases that node port, another Service may be allocated it.
+    if config.node_ports.contains(&port.number) && !is_own_node_port(request, port) {
         return Some("the range of node ports");
     }
     let reserved = config
         .reserved_ports
         .iter()
-        .find(|reservation| reservation.0 == port);
-    reserved.map(|reservation| reservation.1)
+        .find(|(reserved_port, _)| *reserved_port == port);
+    reserved.map(|(_, purpose)| *purpose)
 }
 
-/// Chooses the nodes whose addresses the Service gets.
-fn publish(request: &Request, nodes: &[&NodeNetwork]) -> Outcome {
+fn is_own_node_port(request: &Request, port: Port) -> bool {
+    let spec = request.service.spec.iter();
+    let mut service_ports = spec.flat_map(|spec| &spec.ports).flatten();
+    service_ports.any(|service_port| service_port.node_port == Some(port.number.into()))
+}
+
+/// Returns an outcome with the Service's addresses, and without ports.
+fn choose_addresses(request: &Request, nodes: &[&NodeNetwork]) -> Outcome {
+    match &request.requested {
+        Err(why) => Outcome::pending(Mode::Nodes, "InvalidAddress", why.clone()),
+        // The Service requests the address that the Ingresses have from the load balancer pool.
+        Ok(requested) if request.is_at_ingress_address => Outcome {
+            mode: Mode::Nodes,
+            addresses: requested.clone(),
+            ports: BTreeSet::new(),
+            shared: BTreeSet::new(),
+            problem: None,
+        },
+        Ok(requested) => choose_node_addresses(request, requested, nodes),
+    }
+}
+
+/// Chooses among the nodes that have all of the `requested` addresses, which may be none.
+fn choose_node_addresses(
+    request: &Request,
+    requested: &[IpAddr],
+    nodes: &[&NodeNetwork],
+) -> Outcome {
     let is_wanted = |ip: &IpAddr| request.families.contains(&Family::of(*ip));
-    let requested = request.requested.as_deref().unwrap_or_default();
     let mut nodes = nodes.to_vec();
     nodes.retain(|node| {
         node.public_addresses.iter().any(is_wanted)
@@ -188,33 +248,25 @@ fn publish(request: &Request, nodes: &[&NodeNetwork]) -> Outcome {
         };
         return Outcome::pending(Mode::Nodes, reason, why);
     }
-    let blocked: Vec<_> =
-        (nodes.extract_if(.., |node| !node.ports_in_use.is_disjoint(&request.ports))).collect();
-    let problem = blocked.first().and_then(|node| {
-        let port = node.ports_in_use.intersection(&request.ports).next()?;
-        let others = match blocked.len() - 1 {
-            0 => String::new(),
-            count => format!(" and {count} more"),
-        };
-        let node = &node.name;
-        let why = format!(
-            "port {port} is used by a program or a host port on node {node}{others}. {ADVICE}"
-        );
-        Some(("PortInUse", why))
-    });
+    // Leave out the nodes on which a program uses one of the ports.
+    let (mut nodes, blocked): (Vec<&NodeNetwork>, Vec<&NodeNetwork>) = nodes
+        .into_iter()
+        .partition(|node| node.ports_in_use.is_disjoint(&request.ports));
+    let problem = blocked_nodes_warning(request, &blocked).map(|why| ("PortInUse", why));
     // With the traffic policy `Local`, only the nodes with an endpoint are listed. If no node has
     // an endpoint, all stay listed, since some clients wait for the Service to get an address.
-    let has_endpoint = |node: &&NodeNetwork| {
-        (request.endpoint_nodes.as_ref()).is_none_or(|all| all.contains(&node.name))
-    };
-    if nodes.iter().any(has_endpoint) {
-        nodes.retain(has_endpoint);
+    if let Some(endpoint_nodes) = &request.endpoint_nodes {
+        let has_endpoint = |node: &&NodeNetwork| endpoint_nodes.contains(&node.name);
+        if nodes.iter().any(has_endpoint) {
+            nodes.retain(has_endpoint);
+        }
     }
     let listed = nodes.iter().take(MAX_NODES);
     let mut addresses: Vec<_> = listed
         .flat_map(|node| node.public_addresses.iter().copied())
         .filter(is_wanted)
         .collect();
+    // The addresses of the Service's primary IP family come first.
     addresses.sort_by_key(|address| (!request.families[0].has(*address), *address));
     addresses.dedup();
     Outcome {
@@ -224,4 +276,18 @@ fn publish(request: &Request, nodes: &[&NodeNetwork]) -> Outcome {
         shared: BTreeSet::new(),
         problem,
     }
+}
+
+/// Names the first of the `blocked` nodes, and counts the others.
+fn blocked_nodes_warning(request: &Request, blocked: &[&NodeNetwork]) -> Option<String> {
+    let (first, rest) = blocked.split_first()?;
+    let port = first.ports_in_use.intersection(&request.ports).next()?;
+    let node = &first.name;
+    let others = match rest.len() {
+        0 => String::new(),
+        count => format!(" and {count} more"),
+    };
+    Some(format!(
+        "port {port} is used by a program or a host port on node {node}{others}. {ADVICE}"
+    ))
 }

@@ -43,6 +43,14 @@ struct Allocator<'a> {
 /// Returns an outcome for each request, in the same order. `requests` are sorted with the oldest
 /// first. `foreign` has the addresses that something else uses, such as the servers or other
 /// controllers' Services.
+///
+/// Each of these steps runs for all Services before the next step begins:
+///
+/// 1. A Service keeps the addresses that it already has, if it still wants them.
+/// 2. A Service gets the addresses that it requests explicitly.
+/// 3. A Service gets a free address for each IP family that still lacks one. This follows step 2,
+///    so that no Service is given another's requested address by chance.
+/// 4. A Service gets a warning if no node can announce one of its addresses.
 pub(super) fn assign(
     config: &LoadBalancer,
     nodes: &[&NodeNetwork],
@@ -57,26 +65,10 @@ pub(super) fn assign(
         reserved: config.api_address.into_iter().collect(),
         holders: BTreeMap::new(),
     };
-    // First, each Service keeps the addresses that it already has, if it still wants them.
+    // Step 1: keep the existing addresses.
     let mut outcomes = Vec::new();
     for request in requests {
-        let held = balancer::addresses(&request.service).filter(|&address| {
-            let family = Family::of(address);
-            Mode::of(&request.service) == Some(Mode::Pool)
-                && request.families.contains(&family)
-                && request
-                    .requested(family)
-                    .is_none_or(|requested| requested == address)
-        });
-        outcomes.push(Outcome {
-            mode: Mode::Pool,
-            ports: BTreeSet::new(),
-            shared: BTreeSet::new(),
-            addresses: held
-                .filter(|address| allocator.take(request, *address).is_ok())
-                .collect(),
-            problem: (request.requested.clone().err()).map(|why| ("InvalidAddress", why)),
-        });
+        outcomes.push(allocator.keep_existing(request));
     }
     // The nodes' addresses and the `foreign` ones are reserved only after the Services have kept
     // their addresses. Otherwise a node could take a Service's address away by reporting it as its
@@ -87,40 +79,22 @@ pub(super) fn assign(
         .iter()
         .flat_map(|request| balancer::addresses(&request.service));
     (allocator.reserved).extend(listed.filter(|address| !allocator.holders.contains_key(address)));
-    // The first pass allocates the addresses that Services request explicitly, and the second gives
-    // any free address to the remaining Services. In this order, no Service is given another's
-    // requested address by chance.
-    for only_requested in [true, false] {
-        for (request, outcome) in requests.iter().zip(&mut outcomes) {
-            for &family in request
-                .families
-                .iter()
-                .filter(|_| request.requested.is_ok())
-            {
-                let requested = request.requested(family);
-                let has_one = outcome.addresses.iter().any(|address| family.has(*address));
-                let result = match requested {
-                    _ if has_one || requested.is_some() != only_requested => continue,
-                    Some(address) => allocator.take(request, address).map(|()| Some(address)),
-                    None => allocator.take_any(request, family),
-                };
-                match result {
-                    Ok(address) => outcome.addresses.extend(address),
-                    Err(problem) => outcome.problem = Some(problem),
-                }
-            }
-        }
+    // Step 2.
+    for (request, outcome) in requests.iter().zip(&mut outcomes) {
+        allocator.add_requested(request, outcome);
+    }
+    // Step 3.
+    for (request, outcome) in requests.iter().zip(&mut outcomes) {
+        allocator.add_free(request, outcome);
     }
     for (request, outcome) in requests.iter().zip(&mut outcomes) {
         // The address of the Service's primary IP family comes first.
         (outcome.addresses).sort_by_key(|address| !request.families[0].has(*address));
-        let unannounced = || {
-            outcome
-                .addresses
-                .iter()
-                .find_map(|address| unannounced(request, nodes, *address))
-        };
-        outcome.problem = outcome.problem.take().or_else(unannounced);
+        // Step 4. A problem from an earlier step takes precedence.
+        if outcome.problem.is_none() {
+            let mut addresses = outcome.addresses.iter();
+            outcome.problem = addresses.find_map(|address| unannounced(request, nodes, *address));
+        }
     }
     outcomes
 }
@@ -128,7 +102,76 @@ pub(super) fn assign(
 /// The reason and the message of a warning.
 type Problem = (&'static str, String);
 
+fn has_address_of(outcome: &Outcome, family: Family) -> bool {
+    outcome.addresses.iter().any(|address| family.has(*address))
+}
+
 impl<'a> Allocator<'a> {
+    /// Starts a Service's outcome with the pool addresses that it has and still wants.
+    fn keep_existing(&mut self, request: &'a Request) -> Outcome {
+        let mut addresses = Vec::new();
+        for address in balancer::addresses(&request.service) {
+            let family = Family::of(address);
+            let is_wanted = Mode::of(&request.service) == Some(Mode::Pool)
+                && request.families.contains(&family)
+                && request
+                    .requested(family)
+                    .is_none_or(|requested| requested == address);
+            if !is_wanted {
+                continue;
+            }
+            match self.take(request, address) {
+                Ok(()) => addresses.push(address),
+                // The Service loses this address, and a later step tries to give it one.
+                Err(_problem) => continue,
+            }
+        }
+        Outcome {
+            mode: Mode::Pool,
+            ports: BTreeSet::new(),
+            shared: BTreeSet::new(),
+            addresses,
+            problem: (request.requested.clone().err()).map(|why| ("InvalidAddress", why)),
+        }
+    }
+
+    /// Adds the addresses that the Service requests and does not have yet.
+    fn add_requested(&mut self, request: &'a Request, outcome: &mut Outcome) {
+        if request.requested.is_err() {
+            return;
+        }
+        for &family in &request.families {
+            let Some(address) = request.requested(family) else {
+                continue;
+            };
+            if has_address_of(outcome, family) {
+                continue;
+            }
+            match self.take(request, address) {
+                Ok(()) => outcome.addresses.push(address),
+                Err(problem) => outcome.problem = Some(problem),
+            }
+        }
+    }
+
+    /// Adds a free address for each IP family in which the Service neither has nor requests one.
+    fn add_free(&mut self, request: &'a Request, outcome: &mut Outcome) {
+        if request.requested.is_err() {
+            return;
+        }
+        for &family in &request.families {
+            if request.requested(family).is_some() || has_address_of(outcome, family) {
+                continue;
+            }
+            match self.take_any(request, family) {
+                Ok(Some(address)) => outcome.addresses.push(address),
+                Ok(None) => {}
+                Err(problem) => outcome.problem = Some(problem),
+            }
+        }
+    }
+
+    /// Allocates `address`, if it is in a pool, is not reserved, and its holders may share it.
     fn take(&mut self, request: &'a Request, address: IpAddr) -> Result<(), Problem> {
         if !self.config.pools.iter().any(|pool| pool.contains(address)) {
             let why =
@@ -157,14 +200,16 @@ impl<'a> Allocator<'a> {
                 .iter()
                 .filter(|pool| pool.family() == family)
         };
+        let has_pool = pools().next().is_some();
+        if !has_pool {
+            return Ok(None);
+        }
         let is_free = |address: &IpAddr| {
             !self.reserved.contains(address) && !self.holders.contains_key(address)
         };
         let Some(address) = pools().flat_map(|pool| pool.addresses()).find(is_free) else {
             let why = format!("the load balancer pool has no free {family} address");
-            return pools()
-                .next()
-                .map_or(Ok(None), |_| Err(("PoolExhausted", why)));
+            return Err(("PoolExhausted", why));
         };
         self.holders.insert(address, vec![request]);
         Ok(Some(address))

@@ -78,19 +78,24 @@ impl Request {
     pub fn new(cluster: &Cluster, service: Arc<Service>) -> Self {
         let families = balancer::families(&service);
         let is_local = balancer::is_local(&service);
-        let endpoint_nodes = is_local.then(|| endpoint_nodes(cluster, &service));
+        let endpoint_nodes = is_local.then(|| nodes_with_serving_endpoints(cluster, &service));
         let ports = BTreeSet::from_iter(Port::of_service(&service));
-        let mut shareable = &ports & &INGRESS_PORTS.into();
+        let ingress_ports: BTreeSet<Port> = INGRESS_PORTS.into();
+        let mut shareable: BTreeSet<Port> = ports.intersection(&ingress_ports).copied().collect();
         // A Service with source ranges cannot share, because a shared port would not enforce them.
-        shareable.retain(|_| shared_ports::may_share(&service));
-        let requested = requested(&service, &families);
+        if !shareable.is_empty() && !shared_ports::may_share(&service) {
+            shareable.clear();
+        }
+        let requested = parse_requested_addresses(&service, &families);
         let is_ingress_address = |ip| ingress_address::assigned(cluster).contains(ip);
         let addresses = requested.as_deref().unwrap_or_default();
         let is_at_ingress_address =
             shareable == ports && !addresses.is_empty() && addresses.iter().all(is_ingress_address);
         // A shared port is open on all addresses of the Ingresses. A Gateway that requests some
         // other specific address therefore cannot share.
-        shareable.retain(|_| addresses.is_empty() || is_at_ingress_address);
+        if !addresses.is_empty() && !is_at_ingress_address {
+            shareable.clear();
+        }
         Self {
             is_at_ingress_address,
             shareable,
@@ -102,12 +107,16 @@ impl Request {
         }
     }
 
+    /// The address that the Service requests in this family, if its request is valid.
     pub fn requested(&self, family: Family) -> Option<IpAddr> {
         family.find(self.requested.iter().flatten().copied())
     }
 }
 
-fn requested(service: &Service, families: &[Family]) -> Result<Vec<IpAddr>, String> {
+fn parse_requested_addresses(
+    service: &Service,
+    families: &[Family],
+) -> Result<Vec<IpAddr>, String> {
     let annotated = (ANNOTATIONS.iter()).find_map(|key| annotation(&service.metadata, key));
     let field = (service.spec.as_ref()).and_then(|spec| spec.load_balancer_ip.as_deref());
     let written = annotated.or(field).unwrap_or_default().split(',');
@@ -129,7 +138,7 @@ fn requested(service: &Service, families: &[Family]) -> Result<Vec<IpAddr>, Stri
     Ok(addresses)
 }
 
-fn endpoint_nodes(cluster: &Cluster, service: &Service) -> BTreeSet<String> {
+fn nodes_with_serving_endpoints(cluster: &Cluster, service: &Service) -> BTreeSet<String> {
     let mut nodes = BTreeSet::new();
     let slices = service_slices::all(cluster, &name_of(service));
     for slice in slices.filter_map(|entry| entry.decode::<EndpointSlice>().ok()) {

@@ -2,7 +2,16 @@
 //!
 //! Besides the addresses, the status gets a condition with a message like `Addresses: 192.0.2.1.
 //! Ports: TCP/80.` The message repeats the addresses that this controller wrote. Comparing it with
-//! the status shows whether another controller has replaced the addresses since.
+//! the status shows whether another controller has replaced the addresses since:
+//!
+//! ```text
+//! condition   loadBalancer.ingress   meaning
+//! 192.0.2.1   192.0.2.1              unchanged (is_as_written)
+//! 192.0.2.1   192.0.2.7              another controller has taken over (is_foreign)
+//! 192.0.2.1   empty                  another controller has cleared it (contested_until)
+//! ```
+//!
+//! [`publish`] writes an outcome, and [`release`] gives a Service up.
 
 use caravel_api::storage::annotation;
 use caravel_api::time;
@@ -28,7 +37,8 @@ const CONTEST_SECONDS: i64 = 10;
 /// harmless, because the nodes read the addresses from the condition.
 const METALLB_CONTEST_SECONDS: i64 = 300;
 
-fn describe(ingress: &[LoadBalancerIngress]) -> String {
+/// The first sentence of the condition's message, such as `Addresses: 192.0.2.1, 192.0.2.2.`
+fn address_sentence(ingress: &[LoadBalancerIngress]) -> String {
     let each = ingress
         .iter()
         .filter_map(|point| point.ip.clone().or(point.hostname.clone()));
@@ -40,9 +50,10 @@ fn describe(ingress: &[LoadBalancerIngress]) -> String {
 
 /// Whether the status still has the addresses that this controller last wrote.
 fn is_as_written(service: &Service) -> bool {
-    let described = describe(balancer::ingress(service));
+    let sentence = address_sentence(balancer::ingress(service));
     let rest = balancer::condition(service)
-        .and_then(|condition| condition.message.strip_prefix(&described));
+        .and_then(|condition| condition.message.strip_prefix(&sentence));
+    // The sentence must end there: `Addresses: 192.0.` is a prefix of `Addresses: 192.0.2.1.`
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
 }
 
@@ -57,8 +68,9 @@ pub(super) fn left_to_metallb(service: &Service, now: Timestamp) -> Option<Actio
         "MetalLB has an address pool, so this Service is left to it. For the built-in load balancer, create the Service again with loadBalancerClass: {CLASS}"
     );
     let event = EventRecord::normal(reference(service), IDENTITY, "LeftToMetalLB", message);
-    ((now < time::after(created, CONTEST_SECONDS) || is_managed(service)) && !is_foreign(service))
-        .then_some(Action::Emit(event))
+    let is_new = now < time::after(created, CONTEST_SECONDS);
+    let is_due = (is_new || is_managed(service)) && !is_foreign(service);
+    is_due.then_some(Action::Emit(event))
 }
 
 /// Whether another controller manages the Service's addresses. Either that controller has replaced
@@ -98,26 +110,24 @@ pub(super) fn contested_until(
     Some(time::after(condition.last_transition_time.0, seconds))
 }
 
-/// The Service without this controller's condition and finalizer, and with its addresses replaced
-/// by `ingress` if that is given.
-fn stripped(service: &Service, ingress: Option<Vec<LoadBalancerIngress>>) -> Service {
+/// The Service without this controller's condition, annotation and finalizer.
+fn stripped(service: &Service) -> Service {
     let mut new = service.clone();
-    let status = new.status.get_or_insert_default();
-    status
-        .conditions
-        .iter_mut()
-        .for_each(|all| all.retain(|condition| condition.type_ != CONDITION));
-    if let Some(ingress) = ingress {
-        let balancer = status.load_balancer.get_or_insert_default();
-        balancer.ingress = Some(ingress).filter(|ingress| !ingress.is_empty());
+    if let Some(conditions) = &mut new.status.get_or_insert_default().conditions {
+        conditions.retain(|condition| condition.type_ != CONDITION);
     }
-    new.metadata
-        .annotations
-        .iter_mut()
-        .for_each(|all| drop(all.remove(MANAGED)));
-    let finalizers = new.metadata.finalizers.iter_mut();
-    finalizers.for_each(|all| all.retain(|finalizer| finalizer != FINALIZER));
+    if let Some(annotations) = &mut new.metadata.annotations {
+        annotations.remove(MANAGED);
+    }
+    if let Some(finalizers) = &mut new.metadata.finalizers {
+        finalizers.retain(|finalizer| finalizer != FINALIZER);
+    }
     new
+}
+
+fn set_addresses(service: &mut Service, ingress: Vec<LoadBalancerIngress>) {
+    let status = service.status.get_or_insert_default();
+    status.load_balancer.get_or_insert_default().ingress = (!ingress.is_empty()).then_some(ingress);
 }
 
 /// Stops managing a Service: removes the condition and the finalizer. It also removes the
@@ -126,13 +136,20 @@ pub(super) fn release(service: &Service, has_metallb: bool) -> Vec<Action> {
     if !is_managed(service) {
         return Vec::new();
     }
+    // Replaced addresses always stay. Addresses that MetalLB has merely adopted stay only while
+    // MetalLB has a pool (`has_metallb`).
     let keeps_addresses = is_foreign(service) && (has_metallb || !is_as_written(service));
-    let new = stripped(service, (!keeps_addresses).then(Vec::new));
+    let mut new = stripped(service);
+    if !keeps_addresses {
+        set_addresses(&mut new, Vec::new());
+    }
     let (reason, message) = ("DeletedLoadBalancer", "Deleted load balancer");
     let event = EventRecord::normal(reference(service), IDENTITY, reason, message);
     vec![Action::update_status(&new), Action::Emit(event)]
 }
 
+/// Returns the status update that records `outcome` and adds the finalizer, followed by its Events.
+/// Returns nothing if the Service is up to date.
 pub(super) fn publish(service: &Service, outcome: &Outcome, now: Timestamp) -> Vec<Action> {
     let entry = |ip: &std::net::IpAddr| LoadBalancerIngress {
         ip: Some(ip.to_string()),
@@ -140,22 +157,12 @@ pub(super) fn publish(service: &Service, outcome: &Outcome, now: Timestamp) -> V
         ..LoadBalancerIngress::default()
     };
     let ingress: Vec<_> = outcome.addresses.iter().map(entry).collect();
-    let mut message = describe(&ingress);
+    let message = condition_message(&ingress, outcome);
+    // A Service that has an address counts as served, even if it also has a warning.
     let (status, reason) = match &outcome.problem {
         Some((reason, _)) if ingress.is_empty() => ("False", *reason),
         _ => ("True", outcome.mode.reason()),
     };
-    // `shared` has the ports that the Service shares with Ingresses, and `ports` has its exclusive
-    // ones.
-    for (label, ports) in [(SHARED, &outcome.shared), (PORTS, &outcome.ports)] {
-        if !ports.is_empty() {
-            let ports = Vec::from_iter(ports.iter().map(ToString::to_string));
-            message = format!("{message}{label}{}.", ports.join(", "));
-        }
-    }
-    if let Some((_, why)) = &outcome.problem {
-        message = format!("{message}{WARNING}{why}");
-    }
     let old = balancer::condition(service);
     let is_same =
         old.is_some_and(|condition| condition.reason == reason && condition.message == message);
@@ -168,24 +175,10 @@ pub(super) fn publish(service: &Service, outcome: &Outcome, now: Timestamp) -> V
     if is_same && has_finalizer && is_as_written(service) {
         return Vec::new();
     }
-    let reported = old.and_then(|condition| condition.message.split_once(WARNING));
-    let is_known = |why: &str| reported.is_some_and(|(_, warning)| warning == why);
-    let about = reference(service);
-    let warning = (outcome
-        .problem
-        .as_ref()
-        .filter(|problem| !is_known(&problem.1)))
-    .map(|(reason, why)| EventRecord::warning(about.clone(), IDENTITY, reason, why));
-    let ensured = (!ingress.is_empty() && Mode::of(service) != Some(outcome.mode)).then(|| {
-        EventRecord::normal(
-            about,
-            IDENTITY,
-            "EnsuredLoadBalancer",
-            "Ensured load balancer",
-        )
-    });
-    let mut new = stripped(service, Some(ingress));
-    (new.metadata.finalizers.get_or_insert_default()).push(FINALIZER.to_owned());
+    let mut new = stripped(service);
+    set_addresses(&mut new, ingress);
+    let finalizers = new.metadata.finalizers.get_or_insert_default();
+    finalizers.push(FINALIZER.to_owned());
     let annotations = new.metadata.annotations.get_or_insert_default();
     // Remove the annotations by which MetalLB marks the addresses that it has assigned.
     annotations.retain(|key, _| !metallb::ALLOCATED.contains(&key.as_str()));
@@ -199,9 +192,56 @@ pub(super) fn publish(service: &Service, outcome: &Outcome, now: Timestamp) -> V
         last_transition_time: time::time(now),
         observed_generation: None,
     });
-    let events = ensured.into_iter().chain(warning).map(Action::Emit);
-    [Action::update_status(&new)]
-        .into_iter()
-        .chain(events)
-        .collect()
+    let mut actions = vec![Action::update_status(&new)];
+    actions.extend(ensured_event(service, outcome).map(Action::Emit));
+    actions.extend(warning_event(service, outcome).map(Action::Emit));
+    actions
+}
+
+fn condition_message(ingress: &[LoadBalancerIngress], outcome: &Outcome) -> String {
+    let mut message = address_sentence(ingress);
+    // `shared` has the ports that the Service shares with Ingresses, and `ports` has its exclusive
+    // ones.
+    for (label, ports) in [(SHARED, &outcome.shared), (PORTS, &outcome.ports)] {
+        if !ports.is_empty() {
+            let ports = Vec::from_iter(ports.iter().map(ToString::to_string));
+            message = format!("{message}{label}{}.", ports.join(", "));
+        }
+    }
+    if let Some((_, why)) = &outcome.problem {
+        message = format!("{message}{WARNING}{why}");
+    }
+    message
+}
+
+/// The Event that reports the first addresses, or a switch between a pool's addresses and the
+/// nodes' own.
+fn ensured_event(service: &Service, outcome: &Outcome) -> Option<EventRecord> {
+    if outcome.addresses.is_empty() || Mode::of(service) == Some(outcome.mode) {
+        return None;
+    }
+    let (reason, message) = ("EnsuredLoadBalancer", "Ensured load balancer");
+    Some(EventRecord::normal(
+        reference(service),
+        IDENTITY,
+        reason,
+        message,
+    ))
+}
+
+/// The Event that reports the outcome's problem, unless the condition already has that warning.
+fn warning_event(service: &Service, outcome: &Outcome) -> Option<EventRecord> {
+    let (reason, why) = outcome.problem.as_ref()?;
+    if let Some(condition) = balancer::condition(service)
+        && let Some((_, reported)) = condition.message.split_once(WARNING)
+        && reported == why.as_str()
+    {
+        return None;
+    }
+    Some(EventRecord::warning(
+        reference(service),
+        IDENTITY,
+        reason,
+        why,
+    ))
 }

@@ -1,11 +1,11 @@
 //! Tests the addresses and warnings that Services get, for given Services and nodes.
 //!
-//! The *pool* is the range of addresses that the built-in load balancer assigns. If it is
-//! `Some("")`, Services get the nodes' addresses. If it is `None`, the load balancer is disabled.
 //! Three nodes always exist: 192.0.2.1, 192.0.2.2 (whose port 81 is in use), and 192.0.2.3 (which
-//! is not ready). Port 22 and the pool address 192.0.2.9 are reserved. An expected result like
-//! `a: 1 2 b: PortInUse` means that Service `a` gets the addresses that end in 1 and 2, and that
-//! `b` gets only a warning. A Service whose status stays unchanged does not appear in the result.
+//! is not ready). Port 22 and the address 192.0.2.9 are reserved.
+//!
+//! An expected result like `a: 1 2 b: PortInUse` means that Service `a` gets the addresses that end
+//! in 1 and 2, and that `b` gets only a warning. A Service whose status stays unchanged does not
+//! appear in the result.
 
 use caravel_net::Port;
 use serde_json::{Value, json};
@@ -14,6 +14,12 @@ use crate::Action;
 use crate::engine::writes::action::Plan;
 use crate::settings::{LoadBalancer, Settings};
 use crate::testing::{cluster, decide};
+
+/// The *pool* is the range of addresses that the load balancer assigns. Without one, Services get
+/// the nodes' addresses.
+const NO_POOL: &str = "";
+/// In place of a pool, this turns the load balancer off.
+const DISABLED: Option<&str> = None;
 
 fn node(number: u8, ready: &str, in_use: &str) -> Value {
     let annotations =
@@ -118,25 +124,35 @@ async fn without_a_pool_services_get_the_nodes_that_have_the_port_free() {
     #[rustfmt::skip] // a table
     let cases = [
         (vec![plain("a", 80)], "a: 1 2"),
+        // The port is in use on one node, is reserved, or is in the range of node ports.
         (vec![plain("a", 81)], "a: 1 PortInUse"),
         (vec![plain("a", 22)], "a: PortInUse"),
         (vec![plain("a", 30000)], "a: PortInUse"),
+        // A port in that range is kept only while it is the Service's own node port.
         (vec![held_node_port(30000)], "a: 1 2"),
         (vec![held_node_port(30001)], "a: PortInUse"),
+        // The first Service gets a contested port, unless the other one already has it.
         (vec![plain("a", 80), plain("b", 80)], "a: 1 2 b: PortInUse"),
         (vec![plain("a", 80), held("b")], "a: PortInUse b: 1 2"),
+        // An Ingress reserves ports 80 and 443, but takes no port from a Service that has it.
         (vec![plain("a", 80), ingress.clone()], "a: PortInUse"),
         (vec![held("a"), ingress.clone()], "a: 1 2"),
         (vec![holding(plain("a", 443), "NodeAddresses", "192.0.2.1", "192.0.2.1"), ingress], "a: PortInUse"),
+        // With the policy `Local`, the nodes with an endpoint are listed, or all if none has one.
         (vec![local()], "a: 1 2"),
         (vec![local(), slice], "a: 2"),
+        // A requested address must be a Ready node's.
         (vec![requesting("192.0.2.2")], "a: 2"),
         (vec![requesting("192.0.2.3")], "a: InvalidAddress"),
         (vec![requesting("two")], "a: InvalidAddress"),
         (vec![service("a", 80, json!({"ipFamilies": ["IPv6"]}))], "a: NoNodes"),
     ];
     for (objects, expected) in cases {
-        assert_eq!(outcome(Some(""), &objects).await, expected, "{objects:?}");
+        assert_eq!(
+            outcome(Some(NO_POOL), &objects).await,
+            expected,
+            "{objects:?}"
+        );
     }
 }
 
@@ -182,18 +198,24 @@ async fn a_pool_gives_each_service_its_own_address() {
     #[rustfmt::skip] // a table
     let cases = [
         (vec![plain("a"), plain("b"), plain("c")], "a: 10 b: 11 c: PoolExhausted"),
+        // An address that another Service has or requests is not handed out.
         (vec![plain("a"), held("b", "192.0.2.10")], "a: 11"),
         (vec![plain("a"), undecodable], "a: 11"),
         (vec![plain("a"), requesting("b", 80, 10)], "a: 11 b: 10"),
         (vec![requesting("a", 80, 10), held("b", "192.0.2.10")], "a: AddressInUse"),
+        // Services share a requested address if their ports differ. With the policy `Local`, both
+        // need that policy and the same selector.
         (vec![requesting("a", 80, 10), requesting("b", 81, 10), requesting("c", 81, 10)], "a: 10 b: 10 c: AddressInUse"),
         (vec![local("a", 80, "dns"), local("b", 81, "dns")], "a: 10 b: 10"),
         (vec![local("a", 80, "dns"), local("b", 81, "web")], "a: 10 b: AddressInUse"),
         (vec![local("a", 80, "dns"), requesting("b", 81, 10)], "a: 10 b: AddressInUse"),
+        // The requested address is reserved, is outside the pool, or is a node's.
         (vec![requesting("a", 80, 9)], "a: AddressInUse"),
         (vec![requesting("a", 80, 77)], "a: InvalidAddress"),
         (vec![requesting("a", 80, 1)], "a: 1"),
+        // An address that is no longer in the pool is replaced.
         (vec![held("a", "192.0.2.77")], "a: 10"),
+        // `b` moves from 10 to 11, but 10 is not free while the status of `b` still lists it.
         (vec![plain("a"), holding(requesting("b", 80, 11), "PoolAddress", "192.0.2.10", "192.0.2.10")], "a: PoolExhausted b: 11"),
     ];
     for (objects, expected) in cases {
@@ -214,12 +236,14 @@ async fn services_of_other_controllers_are_left_to_them() {
     foreign["status"] = json!({"loadBalancer": {"ingress": [{"hostname": "example.com"}]}});
     #[rustfmt::skip] // a table
     let cases = [
-        (Some(""), vec![class("example.com/other")], ""),
-        (Some(""), vec![foreign], ""),
-        (Some(""), vec![held("192.0.2.17")], "a: 17"),
-        (None, vec![plain()], ""),
-        (None, vec![restored], "a:"),
-        (None, vec![held("192.0.2.1")], "a:"),
+        (Some(NO_POOL), vec![class("example.com/other")], ""),
+        (Some(NO_POOL), vec![foreign], ""),
+        // Another controller has replaced the address. The Service is released, and keeps it.
+        (Some(NO_POOL), vec![held("192.0.2.17")], "a: 17"),
+        // A disabled load balancer writes only to the Services that it used to manage.
+        (DISABLED, vec![plain()], ""),
+        (DISABLED, vec![restored], "a:"),
+        (DISABLED, vec![held("192.0.2.1")], "a:"),
     ];
     for (pool, objects, expected) in cases {
         assert_eq!(outcome(pool, &objects).await, expected, "{objects:?}");
@@ -261,21 +285,29 @@ async fn metallb_takes_over_once_it_can_serve_and_hands_back_when_it_cannot() {
         // it has one.
         (vec![plain("a")], "a: 10", ""),
         (vec![held(first)], "", ""),
+        // Cleared addresses are restored after the delay, and stay reserved until then.
         (vec![cleared(second, "2025-01-01T00:00:00Z")], "a: 11", "a: 11"),
         (vec![cleared(first, crate::testing::NOW), plain("b")], "b: 11", ""),
+        // MetalLB has assigned an address. It keeps the Service only while it has a pool.
         (vec![assigned_by_metallb(held(first), other)], "a: 10", "a: 77 metallb"),
         (vec![assigned_by_metallb(held(first), first)], "", "a: 10 metallb"),
         (vec![assigned_by_metallb(plain("a"), other)], "a: 10", ""),
+        // MetalLB's annotation is ignored on a Service that has the nodes' addresses.
         (vec![assigned_by_metallb(holding(plain("a"), "NodeAddresses", "192.0.2.1", ""), "192.0.2.1")], "a: 10", "a: 10"),
+        // `controller` is MetalLB's field manager. Any other load balancer keeps the Service.
         (vec![written_by(assigned_by_metallb(plain("a"), other), "controller")], "a: 10", ""),
         (vec![written_by(assigned_by_metallb(plain("a"), other), "kube-vip")], "", ""),
+        // A `loadBalancerClass` decides alone.
         (vec![assigned_by_metallb(class("example.com/other"), other)], "", ""),
         (vec![class("caravel.io/load-balancer")], "a: 10", "a: 10"),
     ];
+    // A disabled load balancer removes the address that it wrote, even if MetalLB has adopted it.
     assert_eq!(
-        outcome(None, &[assigned_by_metallb(held(first), first)]).await,
+        outcome(DISABLED, &[assigned_by_metallb(held(first), first)]).await,
         "a: metallb"
     );
+    // With MetalLB's CRD, addresses that were written a minute ago and then cleared are not
+    // restored yet, unless the Service must move to another address.
     let a_minute_ago = [crd.clone(), cleared(first, "2026-01-01T00:00:00Z")];
     for (range, expected) in [
         ("192.0.2.10-192.0.2.11", ""),
@@ -283,13 +315,17 @@ async fn metallb_takes_over_once_it_can_serve_and_hands_back_when_it_cannot() {
     ] {
         assert_eq!(outcome(Some(range), &a_minute_ago).await, expected);
     }
-    let metallb = [crd, pool];
+    let crd_and_pool = [crd, pool];
+    let (nothing, only_crd) = (&crd_and_pool[..0], &crd_and_pool[..1]);
     for (services, without_pool, with_pool) in cases {
-        // Each case runs without MetalLB, with only its CRD, and with its CRD and a pool.
-        for (installed, expected) in [without_pool, without_pool, with_pool].iter().enumerate() {
-            let objects = [&metallb[..installed], &services].concat();
+        for (metallb, expected) in [
+            (nothing, without_pool),
+            (only_crd, without_pool),
+            (&crd_and_pool[..], with_pool),
+        ] {
+            let objects = [metallb, &services[..]].concat();
             let found = outcome(Some("192.0.2.10-192.0.2.11"), &objects).await;
-            assert_eq!(found, *expected, "{installed} {services:?}");
+            assert_eq!(found, expected, "{} {services:?}", metallb.len());
         }
     }
 }
@@ -370,28 +406,36 @@ async fn one_gateway_shares_each_port_of_the_ingresses() {
         "a",
         json!({"ports": [{"port": 80}, {"port": 443}, {"port": 8443}]}),
     );
-    let stored = include_str!("../../../../../tests/upgrade/gateway/shared-condition.txt").trim();
-    let pending = "";
+    // In this message, ports 80 and 443 are shared, and port 8443 is exclusive.
+    let stored_message =
+        include_str!("../../../../../tests/upgrade/gateway/shared-condition.txt").trim();
+    let (_addresses, two_shared_one_exclusive) = stored_message.split_once(". ").unwrap();
+    let no_ports = "";
     #[rustfmt::skip] // a table
     let cases = [
         // The columns are the pool, the objects, and the ports that each written Service gets.
-        ("", vec![gateway("a")], vec![exclusive]),
-        ("", vec![ingress(), three_ports], vec![stored.split_once(". ").unwrap().1]),
-        ("", vec![ingress(), gateway("a"), gateway("b")], vec![shared, pending]),
-        ("", vec![ingress(), gateway("a"), with_ports(gateway("b"), shared)], vec![pending, shared]),
-        ("", vec![ingress(), gateway("a"), with_ports(service("b", 80, json!({})), exclusive)], vec![pending, exclusive]),
-        ("", vec![ingress(), requesting("192.0.2.1")], vec![pending]),
+        (NO_POOL, vec![gateway("a")], vec![exclusive]),
+        (NO_POOL, vec![ingress(), three_ports], vec![two_shared_one_exclusive]),
+        // Only one Service gets the port, and a Service that already has it comes first.
+        (NO_POOL, vec![ingress(), gateway("a"), gateway("b")], vec![shared, no_ports]),
+        (NO_POOL, vec![ingress(), gateway("a"), with_ports(gateway("b"), shared)], vec![no_ports, shared]),
+        (NO_POOL, vec![ingress(), gateway("a"), with_ports(service("b", 80, json!({})), exclusive)], vec![no_ports, exclusive]),
+        // A Gateway that requests a node's address cannot share.
+        (NO_POOL, vec![ingress(), requesting("192.0.2.1")], vec![no_ports]),
         // The Gateway had the port before the first Ingress was created.
-        ("", vec![ingress(), with_ports(gateway("a"), exclusive)], vec![both]),
-        ("", vec![ingress(), just_shared], vec![both]),
-        ("", vec![ingress(), with_ports(gateway("a"), both)], vec![shared]),
-        ("", vec![ingress(), with_ports(requesting("192.0.2.1"), exclusive)], vec![exclusive]),
+        (NO_POOL, vec![ingress(), with_ports(gateway("a"), exclusive)], vec![both]),
+        (NO_POOL, vec![ingress(), just_shared], vec![both]),
+        (NO_POOL, vec![ingress(), with_ports(gateway("a"), both)], vec![shared]),
+        (NO_POOL, vec![ingress(), with_ports(requesting("192.0.2.1"), exclusive)], vec![exclusive]),
         // The last Ingress has been deleted.
-        ("", vec![with_ports(gateway("a"), shared), service("b", 443, json!({}))], vec![shared, pending]),
-        ("", vec![ingress(), with_ports(with_source_ranges(), shared)], vec![pending]),
-        ("", vec![ingress(), with_ports(with_source_ranges(), exclusive)], vec![exclusive]),
-        ("", vec![ingress(), old_node.clone(), gateway("a")], vec![pending]),
-        ("", vec![ingress(), old_node, with_ports(gateway("a"), exclusive)], vec![exclusive]),
+        (NO_POOL, vec![with_ports(gateway("a"), shared), service("b", 443, json!({}))], vec![shared, no_ports]),
+        // A Service with source ranges cannot share, but keeps an exclusive port.
+        (NO_POOL, vec![ingress(), with_ports(with_source_ranges(), shared)], vec![no_ports]),
+        (NO_POOL, vec![ingress(), with_ports(with_source_ranges(), exclusive)], vec![exclusive]),
+        // The same holds while a node of an older release exists.
+        (NO_POOL, vec![ingress(), old_node.clone(), gateway("a")], vec![no_ports]),
+        (NO_POOL, vec![ingress(), old_node, with_ports(gateway("a"), exclusive)], vec![exclusive]),
+        // The Gateway requests the pool address that the Ingresses have.
         ("192.0.2.10-192.0.2.11", vec![ingress_service, requesting("192.0.2.10")], vec![shared]),
     ];
     for (row, (pool, objects, expected)) in cases.into_iter().enumerate() {
@@ -411,6 +455,7 @@ async fn one_gateway_shares_each_port_of_the_ingresses() {
             message.split_once(". ")?.1.split("Warning").next()
         });
         assert_eq!(Vec::from_iter(ports), expected, "row {row}");
+        // Only the change from exclusive to shared needs a later reconcile.
         assert_eq!(plan.again_at.is_some(), expected == [both], "row {row}");
     }
 }

@@ -20,13 +20,16 @@ use serde_json::Value;
 /// 10.42.0.0/24 and 10.42.1.0/24   ->   {10.42.0.0: +1, 10.42.2.0: -1}
 /// ```
 #[derive(Clone, Default)]
-pub(super) struct Allocated(OrdMap<(Family, u128), i64>);
+pub(super) struct Allocated {
+    steps: OrdMap<(Family, u128), i64>,
+}
 
 /// The pod CIDRs of a node, even of one that cannot be decoded.
 pub(super) fn ranges_of(entry: &Arc<Entry>) -> Option<Cidrs> {
     if let Ok(node) = entry.decode::<Node>() {
         return pod_ranges(&node);
     }
+    // Copy only the CIDR fields from the JSON into an otherwise empty Node.
     let object: Value = serde_json::from_slice(&entry.json).ok()?;
     let mut node = Node::default();
     let spec = node.spec.get_or_insert_default();
@@ -35,22 +38,32 @@ pub(super) fn ranges_of(entry: &Arc<Entry>) -> Option<Cidrs> {
     pod_ranges(&node)
 }
 
+/// The step at the first address of a range that is added or removed.
+const ADD: i64 = 1;
+const REMOVE: i64 = -1;
+
 impl Allocated {
-    fn count_node(&mut self, entry: &Arc<Entry>, step: i64) {
+    fn update_node(&mut self, entry: &Arc<Entry>, step: i64) {
         for range in ranges_of(entry).into_iter().flat_map(Cidrs::iter) {
-            self.count(range, step);
+            self.update_range(range, step);
         }
     }
 
-    /// Adds `range` if `step` is 1, and removes it if `step` is -1.
-    fn count(&mut self, range: IpNet, step: i64) {
+    /// `step` is [`ADD`] or [`REMOVE`].
+    fn update_range(&mut self, range: IpNet, step: i64) {
         let family = Family::of(range.addr());
-        let start = (number(range.network()), step);
-        let end = number(range.broadcast()).checked_add(1);
-        for (address, step) in [start].into_iter().chain(end.map(|end| (end, -step))) {
-            let sum = self.0.remove(&(family, address)).unwrap_or(0) + step;
-            self.0
-                .extend((sum != 0).then_some(((family, address), sum)));
+        let (first, last) = bounds(range);
+        self.add_step(family, first, step);
+        // A range that ends at the highest IPv6 address has no closing step.
+        if let Some(after_last) = last.checked_add(1) {
+            self.add_step(family, after_last, -step);
+        }
+    }
+
+    fn add_step(&mut self, family: Family, address: u128, step: i64) {
+        let sum = self.steps.remove(&(family, address)).unwrap_or(0) + step;
+        if sum != 0 {
+            self.steps.insert((family, address), sum);
         }
     }
 
@@ -60,14 +73,16 @@ impl Allocated {
         // The number of allocated ranges that contain the address `from`.
         let mut covering = 0;
         let mut from = 0;
-        for (&(_, address), step) in self.0.range((family, 0)..=(family, u128::MAX)) {
+        for (&(_, address), step) in self.steps.range((family, 0)..=(family, u128::MAX)) {
             if covering == 0 && address > from {
                 gaps.push((from, address - 1));
             }
             covering += step;
             from = address;
         }
-        gaps.extend((covering == 0).then_some((from, u128::MAX)));
+        if covering == 0 {
+            gaps.push((from, u128::MAX));
+        }
         gaps
     }
 
@@ -75,30 +90,49 @@ impl Allocated {
     /// first.
     pub fn free(&self, range: IpNet, prefix_len: u8) -> impl Iterator<Item = IpNet> + use<> {
         let family = Family::of(range.addr());
-        let host_bits = range.max_prefix_len().checked_sub(prefix_len);
-        let size = host_bits.and_then(|bits| 1u128.checked_shl(bits.into()));
+        let (range_first, range_last) = bounds(range);
+        let size = subnet_size(range, prefix_len);
+        let starts_in_gap = move |(gap_first, gap_last): (u128, u128)| {
+            let first = gap_first.max(range_first);
+            let last = gap_last.min(range_last);
+            size.map(|size| aligned_starts(first, last, size))
+        };
         self.gaps(family)
             .into_iter()
-            .flat_map(move |(first, last)| {
-                let first = first.max(number(range.network()));
-                let last = last.min(number(range.broadcast()));
-                let aligned = size.and_then(|size| first.checked_next_multiple_of(size));
-                std::iter::successors(aligned, move |start| start.checked_add(size?))
-                    .take_while(move |start| size.is_some_and(|size| start + (size - 1) <= last))
-                    .filter_map(move |start| IpNet::new(family.address(start), prefix_len).ok())
-            })
+            .filter_map(starts_in_gap)
+            .flatten()
+            .filter_map(move |start| IpNet::new(family.address(start), prefix_len).ok())
     }
+}
+
+/// The first and the last address of `range`, as numbers.
+fn bounds(range: IpNet) -> (u128, u128) {
+    (number(range.network()), number(range.broadcast()))
+}
+
+/// The number of addresses in a subnet of `range` with this prefix length. It is `None` if the
+/// prefix is too long for the IP family, or if the number overflows.
+fn subnet_size(range: IpNet, prefix_len: u8) -> Option<u128> {
+    let host_bits = range.max_prefix_len().checked_sub(prefix_len)?;
+    1u128.checked_shl(host_bits.into())
+}
+
+/// The first address of each aligned block of `size` addresses that lies within `first..=last`.
+fn aligned_starts(first: u128, last: u128, size: u128) -> impl Iterator<Item = u128> {
+    let lowest = first.checked_next_multiple_of(size);
+    std::iter::successors(lowest, move |start| start.checked_add(size))
+        .take_while(move |start| start + (size - 1) <= last)
 }
 
 impl View for Allocated {
     type Kind = Node;
 
     fn add(&mut self, entry: &Arc<Entry>) {
-        self.count_node(entry, 1);
+        self.update_node(entry, ADD);
     }
 
     fn remove(&mut self, entry: &Arc<Entry>) {
-        self.count_node(entry, -1);
+        self.update_node(entry, REMOVE);
     }
 }
 
@@ -117,12 +151,13 @@ mod tests {
         let mut used: Vec<IpNet> = Vec::new();
         for _ in 0..500 {
             if used.len() > random.random_range(0..20) {
-                allocated.count(used.swap_remove(random.random_range(0..used.len())), -1);
+                let removed = used.swap_remove(random.random_range(0..used.len()));
+                allocated.update_range(removed, REMOVE);
             } else {
                 let [third, fourth, length] =
                     [0..40, 0..255, 21..27].map(|of| random.random_range(of));
                 let new: IpNet = format!("10.42.{third}.{fourth}/{length}").parse().unwrap();
-                allocated.count(new.trunc(), 1);
+                allocated.update_range(new.trunc(), ADD);
                 used.push(new.trunc());
             }
             let is_free = |subnet: &IpNet| {
@@ -141,8 +176,8 @@ mod tests {
         let range: IpNet = "ffff:ffff:ffff:ff00::/56".parse().unwrap();
         for subnet in range.subnets(64).unwrap() {
             assert_eq!(allocated.free(range, 64).next(), Some(subnet));
-            allocated.count(subnet, 1);
-            assert!(allocated.0.len() <= 2);
+            allocated.update_range(subnet, ADD);
+            assert!(allocated.steps.len() <= 2);
         }
         assert_eq!(allocated.free(range, 64).next(), None);
     }

@@ -8,12 +8,20 @@
 use super::*;
 use crate::testing::{cluster, plan_after};
 
+/// Covers the pod `p` for 20 seconds after the renewal at `renewal`, which is in microseconds.
 const COVERAGE: &str =
     r#"caravel.io/fencing-coverage: '{"pods": ["p"], "seconds": 20, "renewal": 1000000}'"#;
 const REVOCATION: &str =
     r#"caravel.io/fencing-revocation: '{"pods": ["p"], "volumes": [], "seconds": 20}'"#;
 /// The spec of a Lease that its node has renewed. The time matches `renewal` in [`COVERAGE`].
 const HELD: &str = "holderIdentity: n1, renewTime: '1970-01-01T00:00:01.000000Z'";
+/// The spec after a further renewal, which has left [`COVERAGE`] outdated.
+const RENEWED_LATER: &str = "holderIdentity: n1, renewTime: '1970-01-01T00:00:02.000000Z'";
+/// The spec of a revoked Lease that its node has not renewed since.
+const NOT_HELD: &str = "";
+const NO_ANNOTATION: &str = "";
+const TAINTED: bool = true;
+const UNTAINTED: bool = false;
 
 fn lease(annotation: &str, spec: &str) -> String {
     format!(
@@ -31,47 +39,55 @@ fn pod(name: &str, node: &str, phase: &str, claims: &[&str]) -> String {
     )
 }
 
+async fn cluster_of(objects: &[String]) -> Cluster {
+    let (store, _) = cluster(objects).await;
+    Cluster::from(store.snapshot())
+}
+
+/// Shortens a plan to the first two words of each action.
+fn summary(plan: &str) -> String {
+    let first_two_words = |line: &str| Vec::from_iter(line.split(' ').take(2)).join(" ");
+    Vec::from_iter(plan.lines().map(first_two_words)).join(", ")
+}
+
 #[tokio::test]
 async fn only_covered_pods_are_deleted_and_only_after_the_revocation_and_the_taint() {
-    let running = || pod("p", "n1", "Running", &[]);
+    let covered = || pod("p", "n1", "Running", &[]);
     let uncovered = || pod("q", "n1", "Running", &[]);
-    let deleted = "status pod, delete pod, event Warning";
+    let on_other_node = pod("p", "n2", "Running", &[]);
+    let finished = pod("p", "n1", "Succeeded", &[]);
+    let (nothing, requeue) = ("", "again at");
+    let delete_pod = "status pod, delete pod, event Warning";
+    // The first column is the seconds since the Lease changed, and the last is the expected plan.
     #[rustfmt::skip] // a table
     let cases = [
-        // The columns are the seconds since the Lease changed, the Lease, whether the node has the
-        // fencing taint, the pod, and the first two words of each planned action. "again at" is a
-        // requeue.
-        (19, lease(COVERAGE, HELD), false, running(), "again at"),
-        (20, lease(COVERAGE, HELD), false, running(), "update lease"),
+        // The Lease is revoked when its coverage of 20 seconds ends.
+        (19, lease(COVERAGE, HELD), UNTAINTED, covered(), requeue),
+        (20, lease(COVERAGE, HELD), UNTAINTED, covered(), "update lease"),
         // A node that runs a release without fencing writes no coverage, or leaves an outdated one.
-        (999, lease("", HELD), false, running(), ""),
-        (999, lease(COVERAGE, &HELD.replace("01.0", "02.0")), false, running(), ""),
+        (999, lease(NO_ANNOTATION, HELD), UNTAINTED, covered(), nothing),
+        (999, lease(COVERAGE, RENEWED_LATER), UNTAINTED, covered(), nothing),
         // The Lease is revoked: the node is tainted, and then its covered pods are deleted.
-        (0, lease(REVOCATION, ""), false, running(), "update node"),
-        (0, lease(REVOCATION, ""), true, running(), deleted),
-        (0, lease(REVOCATION, ""), true, uncovered(), ""),
-        (0, lease(REVOCATION, ""), true, pod("p", "n2", "Running", &[]), ""),
-        (0, lease(REVOCATION, ""), true, pod("p", "n1", "Succeeded", &[]), ""),
+        (0, lease(REVOCATION, NOT_HELD), UNTAINTED, covered(), "update node"),
+        (0, lease(REVOCATION, NOT_HELD), TAINTED, covered(), delete_pod),
+        (0, lease(REVOCATION, NOT_HELD), TAINTED, uncovered(), nothing),
+        (0, lease(REVOCATION, NOT_HELD), TAINTED, on_other_node, nothing),
+        (0, lease(REVOCATION, NOT_HELD), TAINTED, finished, nothing),
         // The node has renewed its Lease again: the taint is removed, any covered pod is still
         // deleted, and finally the revocation is removed.
-        (0, lease(REVOCATION, HELD), true, running(), "update node"),
-        (0, lease(REVOCATION, HELD), false, running(), deleted),
-        (0, lease(REVOCATION, HELD), false, uncovered(), "update lease"),
+        (0, lease(REVOCATION, HELD), TAINTED, covered(), "update node"),
+        (0, lease(REVOCATION, HELD), UNTAINTED, covered(), delete_pod),
+        (0, lease(REVOCATION, HELD), UNTAINTED, uncovered(), "update lease"),
     ];
-    for (index, (silent, lease, is_tainted, pod, expected)) in cases.into_iter().enumerate() {
+    for (index, case) in cases.into_iter().enumerate() {
+        let (seconds, lease_yaml, is_tainted, pod_yaml, expected) = case;
         let key = if is_tainted { TAINT } else { "other" };
-        let node = format!(
+        let node_yaml = format!(
             "{{apiVersion: v1, kind: Node, metadata: {{name: n1}}, spec: {{taints: [{{key: {key}, effect: NoSchedule}}]}}}}"
         );
-        let plan = plan_after(silent, &CONTROLLER, "n1", &[node, lease, pod]).await;
-        let steps = plan
-            .lines()
-            .map(|line| Vec::from_iter(line.split(' ').take(2)).join(" "));
-        assert_eq!(
-            Vec::from_iter(steps).join(", "),
-            expected,
-            "case {index}: {plan}"
-        );
+        let objects = [node_yaml, lease_yaml, pod_yaml];
+        let plan = plan_after(seconds, &CONTROLLER, "n1", &objects).await;
+        assert_eq!(summary(&plan), expected, "case {index}: {plan}");
     }
 }
 
@@ -89,7 +105,7 @@ async fn a_revocation_omits_a_volume_that_an_uncovered_pod_also_uses() {
         claim("own"),
         claim("common"),
     ];
-    let cluster = Cluster::from(cluster(&objects).await.0.snapshot());
+    let cluster = cluster_of(&objects).await;
     let lease = cluster
         .get::<Lease>(&ObjectName::new(LEASES, "n1"))
         .unwrap()
@@ -105,14 +121,15 @@ async fn a_revocation_omits_a_volume_that_an_uncovered_pod_also_uses() {
 async fn a_revocation_is_not_a_heartbeat() {
     let objects = [
         "{apiVersion: v1, kind: Node, metadata: {name: n1}}".to_owned(),
-        lease(REVOCATION, ""),
+        lease(REVOCATION, NOT_HELD),
     ];
-    let cluster = Cluster::from(cluster(&objects).await.0.snapshot());
+    let cluster = cluster_of(&objects).await;
     let revoked_revision = cluster
         .entry(&Lease::resource_type().key(LEASES, "n1"))
         .unwrap()
         .revision;
     let now = crate::testing::now();
+    let long_ago = time::after(now, -999);
     let context = ReconcileContext {
         last: &crate::Outcomes::default(),
         now,
@@ -120,14 +137,11 @@ async fn a_revocation_is_not_a_heartbeat() {
         leader_since: now,
         // The leader first saw the revocation just now, and every other revision long ago.
         first_seen: &|revision| {
-            time::after(
-                now,
-                if revision == revoked_revision {
-                    0
-                } else {
-                    -999
-                },
-            )
+            if revision == revoked_revision {
+                now
+            } else {
+                long_ago
+            }
         },
     };
     let node = cluster
@@ -137,5 +151,5 @@ async fn a_revocation_is_not_a_heartbeat() {
     let deadline =
         crate::node::heartbeat::deadline(&cluster, &node, &context, &mut Plan::nothing());
     // The 20 s before the revocation count against the node's grace period of 50 s.
-    assert_eq!(deadline, time::after(now, 30));
+    assert_eq!(deadline, time::after(now, 50 - 20));
 }

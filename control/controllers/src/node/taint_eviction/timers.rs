@@ -34,6 +34,9 @@ const CONDITION: &str = "caravel.io/TaintEvictionScheduled";
 
 /// Returns the time until the pod must be evicted. `tolerated` says how long the pod tolerates each
 /// taint key. Adds the timers to `plan`, so that they keep running.
+///
+/// The pod is evicted at the earlier of two times: when a taint's timer reaches that taint's
+/// toleration, or when the pod's timer reaches the longest toleration since that timer started.
 pub fn left(
     pod: &Pod,
     tolerated: &BTreeMap<&str, Duration>,
@@ -43,34 +46,50 @@ pub fn left(
     // Timers are named by UID, so that a new pod with the same name starts at zero.
     let uid = pod.metadata.uid();
     let (last, now) = (context.last, context.now);
-    let mut waited = |timer: &str| {
+    // Keeps a timer running, and returns its elapsed time.
+    let mut run_timer = |timer: &str| {
         let name = format!("{uid} {timer}");
-        let waited = last.timer_elapsed.get(&name).copied().unwrap_or_default();
+        let elapsed = last.timer_elapsed.get(&name).copied().unwrap_or_default();
         plan.running_timers.insert(name);
-        waited
+        elapsed
     };
-    let by_taints = tolerated
+    let left_per_taint = tolerated
         .iter()
-        .map(|(key, toleration)| toleration.saturating_sub(waited(&format!("taint {key}"))));
-    let by_taints = by_taints.min().unwrap_or_default();
-    let elapsed = waited("pod");
+        .map(|(key, toleration)| toleration.saturating_sub(run_timer(&format!("taint {key}"))));
+    let left_by_taint_timers = left_per_taint.min().unwrap_or_default();
+    let elapsed = run_timer("pod");
 
-    // `remember` passes a number of seconds on to the next reconcile, by storing it as a counter in
-    // `plan.counters`. Two numbers are passed on. `inherited` is how long the pod's timer had run
-    // under earlier leaders, and `longest` is the longest toleration since that timer started.
-    let mut remember = |what: &str, update: &dyn Fn(Option<u64>) -> u64| {
-        let name = format!("{uid} {what}");
-        let seconds = update(last.counters.get(&name).map(|known| known.times.into()));
-        let times = u32::try_from(seconds).unwrap_or(u32::MAX);
-        plan.counters.insert(name, Attempts { times, last: now });
-        Duration::from_secs(seconds)
-    };
-    let inherited = remember("inherited", &|known| {
-        known.unwrap_or_else(|| marked_for(pod, now))
-    });
-    let longest = tolerated.values().max().map_or(0, Duration::as_secs);
-    let longest = remember("longest", &|known| known.unwrap_or(0).max(longest));
-    by_taints.min(longest.saturating_sub(inherited + elapsed))
+    // The time for which the pod's timer ran under earlier leaders is read from the mark only once.
+    // Later, the mark's age would include `elapsed`.
+    let inherited_name = format!("{uid} inherited");
+    let inherited_seconds =
+        recall_seconds(context, &inherited_name).unwrap_or_else(|| marked_for(pod, now));
+    remember_seconds(plan, inherited_name, inherited_seconds, now);
+
+    // The longest toleration counts even after its taint has been replaced by another.
+    let longest_name = format!("{uid} longest");
+    let longest_before = recall_seconds(context, &longest_name).unwrap_or(0);
+    let longest_now = tolerated.values().max().map_or(0, Duration::as_secs);
+    let longest_seconds = longest_before.max(longest_now);
+    remember_seconds(plan, longest_name, longest_seconds, now);
+
+    let inherited = Duration::from_secs(inherited_seconds);
+    let longest = Duration::from_secs(longest_seconds);
+    let left_by_pod_timer = longest.saturating_sub(inherited + elapsed);
+    left_by_taint_timers.min(left_by_pod_timer)
+}
+
+/// Passes a number of seconds on to the next reconcile. A plan's counters outlive the reconcile, so
+/// the number is stored as a count of attempts.
+fn remember_seconds(plan: &mut Plan, name: String, seconds: u64, now: Timestamp) {
+    let times = u32::try_from(seconds).unwrap_or(u32::MAX);
+    plan.counters.insert(name, Attempts { times, last: now });
+}
+
+/// Returns the number that the previous reconcile passed to [`remember_seconds`].
+fn recall_seconds(context: &ReconcileContext<'_>, name: &str) -> Option<u64> {
+    let counter = context.last.counters.get(name)?;
+    Some(u64::from(counter.times))
 }
 
 /// Whether the pod has the condition that stores its timer.
@@ -129,7 +148,7 @@ mod tests {
     /// only taint (`KEY=VALUE`, or empty for none), and the seconds that pass after the reconcile.
     /// The wall clock always shows 01:00 (minutes and seconds). In the text, `status pod` is a
     /// write of the pod's status, and `again at` is a requeue.
-    async fn after(status: &str, steps: &[(&str, u64)]) -> String {
+    async fn last_plan(status: &str, steps: &[(&str, u64)]) -> String {
         let pod = format!(
             "{{apiVersion: v1, kind: Pod, metadata: {{name: p, namespace: a, uid: p}}, status: {{{status}}}, spec: {{nodeName: n1, tolerations: [\
              {{key: short, operator: Exists, tolerationSeconds: 5}}, {{key: a, operator: Exists, tolerationSeconds: 30}}, {{key: b, operator: Exists, tolerationSeconds: 30}}]}}}}"
@@ -158,12 +177,12 @@ mod tests {
                 .to_string()
                 .replace("2026-01-01T00:", "")
                 .replace('\n', "; ");
-            let waited = plan.running_timers.into_iter().map(|what| {
+            let elapsed = plan.running_timers.into_iter().map(|what| {
                 let before = last.timer_elapsed.get(&what).copied().unwrap_or_default();
                 (what, before + Duration::from_secs(*seconds))
             });
             last = Outcomes {
-                timer_elapsed: waited.collect(),
+                timer_elapsed: elapsed.collect(),
                 counters: plan.counters,
                 refused: Vec::new(),
             };
@@ -257,7 +276,7 @@ mod tests {
                 "delete pod a/p; ",
             ),
         ] {
-            assert_eq!(after(&status, steps).await, expected, "{label}");
+            assert_eq!(last_plan(&status, steps).await, expected, "{label}");
         }
     }
 }

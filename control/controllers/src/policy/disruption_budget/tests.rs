@@ -23,7 +23,7 @@ fn controlled_by(api_version: &str, kind: &str, uid: &str) -> Value {
 }
 
 /// Builds a pod from a word that names its controller: an object in `OWNERS`, a ReplicaSet that the
-/// function [`plan`] creates, or one of the special cases below. Any other word, such as `deleted`,
+/// function [`reconcile`] creates, or one of the special cases below. Any other word, such as `deleted`,
 /// names a ReplicaSet that does not exist. A `bare` pod has no controller. A trailing `?` makes the
 /// pod unready, and a `!` makes it terminating.
 fn pod(number: usize, word: &str) -> String {
@@ -51,7 +51,7 @@ fn budget(name: &str, spec: &str, status: &str) -> String {
 
 /// Reconciles the budget `b` and returns the writes that it plans. `pods` has one word for each
 /// pod, as [`pod`] reads them.
-async fn plan(budgets: &[String], pods: &str) -> Plan {
+async fn reconcile(budgets: &[String], pods: &str) -> Plan {
     let sets = [
         ("web-1", controlled_by("apps/v1", "Deployment", "web")),
         (
@@ -112,16 +112,19 @@ fn reasons(plan: &Plan) -> String {
 #[tokio::test]
 async fn counts_follow_the_pods_and_their_controllers() {
     const FAILED: &str = "CalculateExpectedPodCountFailed";
-    // The columns are the budget's spec, the pods, the expected result of `counts`, and the reasons
-    // of the expected Events.
+    // The columns are the budget's spec, the pods, the counts, and the reasons of the Events.
+    // The counts are [expectedPods, desiredHealthy, currentHealthy, disruptionsAllowed].
     #[rustfmt::skip]
     let cases = [
+        // With an absolute `minAvailable`, the expected pods are those that exist.
         ("minAvailable: 2", "", [0, 2, 0, 0], "NoPods"),
         ("minAvailable: 2", "bare bare", [2, 2, 2, 0], ""),
         ("minAvailable: 2", "bare bare bare", [3, 2, 3, 1], ""),
         ("minAvailable: 2", "bare bare bare? bare!", [4, 2, 2, 0], ""),
         ("minAvailable: 1", "set set set", [3, 1, 3, 2], ""),
         ("minAvailable: 1", "job job", [2, 1, 2, 1], ""),
+        // Otherwise they are the sum of the controllers' replicas: 4 for `set`, 3 for `rc`, and 5
+        // for `db`. Percentages are rounded up.
         ("minAvailable: 30%", "", [0, 0, 0, 0], "NoPods"),
         ("minAvailable: 30%", "set set set", [4, 2, 3, 1], ""),
         ("minAvailable: 30%", "bare", [0, 0, 1, 0], "UnmanagedPods"),
@@ -134,18 +137,23 @@ async fn counts_follow_the_pods_and_their_controllers() {
         ("maxUnavailable: 1", "set set set", [4, 3, 3, 0], ""),
         ("maxUnavailable: 30%", "set set set", [4, 2, 3, 1], ""),
         ("maxUnavailable: 9", "set set set", [4, 0, 3, 3], ""),
+        // An owner reference may use the former API group `extensions`.
         ("maxUnavailable: 1", "old-group", [4, 3, 1, 0], ""),
+        // Two ReplicaSets of one Deployment count once, with the Deployment's 6 replicas.
         ("maxUnavailable: 1", "web-1 web-2", [6, 5, 2, 0], ""),
+        // A ReplicaSet counts with its own 2 replicas if its owner is of another group or is gone.
         ("maxUnavailable: 1", "web-3", [2, 1, 1, 0], ""),
         ("maxUnavailable: 1", "orphaned orphaned", [2, 1, 2, 1], ""),
+        // These controllers do not exist, or have no number of replicas.
         ("maxUnavailable: 1", "deleted", [0; 4], FAILED),
         ("maxUnavailable: 1", "job", [0; 4], FAILED),
         ("maxUnavailable: 1", "wrong-group", [0; 4], FAILED),
         ("maxUnavailable: 1", "wrong-kind", [0; 4], FAILED),
+        // A budget without a limit allows no disruption.
         ("", "bare", [0, 0, 1, 0], ""),
     ];
     for (spec, pods, expected, events) in cases {
-        let plan = plan(&[budget("b", spec, "")], pods).await;
+        let plan = reconcile(&[budget("b", spec, "")], pods).await;
         assert_eq!(
             (counts(&plan), &*reasons(&plan)),
             (expected, events),
@@ -157,7 +165,7 @@ async fn counts_follow_the_pods_and_their_controllers() {
 #[tokio::test]
 async fn an_error_in_counting_pods_allows_no_disruption_and_keeps_the_last_counts() {
     let last = "expectedPods: 4, desiredHealthy: 3, currentHealthy: 4, disruptionsAllowed: 1";
-    let plan = plan(&[budget("b", "maxUnavailable: 1", last)], "set job").await;
+    let plan = reconcile(&[budget("b", "maxUnavailable: 1", last)], "set job").await;
     assert_eq!(counts(&plan), [4, 3, 4, 0]);
     assert_eq!(
         status(&plan)["conditions"][0]["message"],
@@ -173,7 +181,7 @@ async fn a_disrupted_pod_is_unhealthy_for_two_minutes() {
     let listed = format!(
         "disruptedPods: {{p0: '{recent}', p1: '2025-12-31T23:58:00Z', p2: '{recent}', gone: '{recent}'}}"
     );
-    let plan = plan(
+    let plan = reconcile(
         &[budget("b", "minAvailable: 0", &listed)],
         "bare bare bare!",
     )
@@ -190,7 +198,7 @@ async fn a_disrupted_pod_is_unhealthy_for_two_minutes() {
 async fn overlapping_budgets_are_reported_once() {
     let budgets = ["b", "c"].map(|name| budget(name, "minAvailable: 1", ""));
     assert_eq!(
-        reasons(&plan(&budgets, "bare bare").await),
+        reasons(&reconcile(&budgets, "bare bare").await),
         "MultiplePodDisruptionBudgets"
     );
 }

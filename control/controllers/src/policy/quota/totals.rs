@@ -16,6 +16,9 @@ use k8s_openapi::api::core::v1::{Pod, ScopedResourceSelectorRequirement as Scope
 use crate::query::mentions;
 
 const NANO: i128 = 1_000_000_000;
+/// The signs with which usage enters the totals.
+const ADD: i128 = 1;
+const SUBTRACT: i128 = -1;
 
 /// The usage of all objects of kind `K`, keyed by namespace, `ScopeFacts` and resource name.
 /// `ScopeFacts` are the properties of an object that a quota's scopes select on, such as a pod's
@@ -73,7 +76,7 @@ impl<K: Kind> Totals<K> {
         used
     }
 
-    /// Adds an object's usage to the totals, or subtracts it if `sign` is -1.
+    /// Adds an object's usage to the totals, or subtracts it if `sign` is `SUBTRACT`.
     fn charge(&mut self, entry: &Arc<Entry>, sign: i128) {
         let (facts, used) = match entry.decode::<K>() {
             Ok(object) => (ScopeFacts::of(&*object), full_usage(&*object)),
@@ -122,11 +125,11 @@ impl<K: Kind> View for Totals<K> {
     type Kind = K;
 
     fn add(&mut self, entry: &Arc<Entry>) {
-        self.charge(entry, 1);
+        self.charge(entry, ADD);
     }
 
     fn remove(&mut self, entry: &Arc<Entry>) {
-        self.charge(entry, -1);
+        self.charge(entry, SUBTRACT);
     }
 
     fn replace(&mut self, old: &Arc<Entry>, new: &Arc<Entry>) {
@@ -146,6 +149,6 @@ impl Totals<Pod> {
         };
         self.remove(entry);
         let count = usage::of_count(Pod::resource_type(), 1);
-        self.add_usage(&entry.meta.namespace, &ScopeFacts::of(&*pod), count, 1);
+        self.add_usage(&entry.meta.namespace, &ScopeFacts::of(&*pod), count, ADD);
     }
 }

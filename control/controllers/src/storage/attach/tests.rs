@@ -9,18 +9,47 @@ use crate::testing::plan_after_waiting;
 /// The volume's name in a Node's status: the driver `d` and the handle `h`.
 const UNIQUE: &str = "kubernetes.io/csi/d^h";
 
-/// The node `n1`. `in_use` puts the volume in its `volumesInUse`, and `listed` in its
-/// `volumesAttached`.
-fn node(is_ready: bool, in_use: bool, listed: bool, spec: &str) -> String {
+/// Where the Node's status names the volume.
+enum Listed {
+    Nowhere,
+    /// In `volumesAttached`.
+    Attached,
+    /// In `volumesAttached` and `volumesInUse`.
+    InUse,
+}
+
+fn ready_node(listed: Listed) -> String {
+    node(true, listed, "")
+}
+
+fn unreachable_node(listed: Listed) -> String {
+    node(false, listed, "")
+}
+
+fn out_of_service_node(listed: Listed) -> String {
+    let spec = "taints: [{key: node.kubernetes.io/out-of-service, effect: NoExecute}]";
+    node(false, listed, spec)
+}
+
+/// The node `n1`.
+fn node(is_ready: bool, listed: Listed, spec: &str) -> String {
     let ready = if is_ready { "True" } else { "Unknown" };
-    let in_use = if in_use { UNIQUE } else { "" };
-    let listed = listed.then(|| format!("{{name: {UNIQUE}, devicePath: ''}}"));
+    let in_use = match listed {
+        Listed::InUse => UNIQUE,
+        Listed::Nowhere | Listed::Attached => "",
+    };
+    let attached = match listed {
+        Listed::Nowhere => String::new(),
+        Listed::Attached | Listed::InUse => format!("{{name: {UNIQUE}, devicePath: ''}}"),
+    };
     format!(
         "{{apiVersion: v1, kind: Node, metadata: {{name: n1}}, spec: {{{spec}}}, status: {{conditions: [{{type: Ready, status: '{ready}'}}],
-          volumesInUse: [{in_use}], volumesAttached: [{}]}}}}",
-        listed.unwrap_or_default()
+          volumesInUse: [{in_use}], volumesAttached: [{attached}]}}}}"
     )
 }
+
+const ATTACHED: bool = true;
+const PENDING: bool = false;
 
 fn attachment(node: &str, is_attached: bool) -> String {
     format!(
@@ -45,9 +74,8 @@ fn pod(mode: &str) -> String {
 
 #[tokio::test]
 async fn a_volume_is_attached_to_one_node_and_detached_when_it_is_safe() {
-    let idle = || node(true, false, false, "");
-    let (rwo_pod, attached) = (|| pod("ReadWriteOnce"), || attachment("n1", true));
-    let tainted = "taints: [{key: node.kubernetes.io/out-of-service, effect: NoExecute}]";
+    let idle = || ready_node(Listed::Nowhere);
+    let (rwo_pod, attached) = (|| pod("ReadWriteOnce"), || attachment("n1", ATTACHED));
     let needs_no_attach = "{apiVersion: storage.k8s.io/v1, kind: CSIDriver, metadata: {name: d}, spec: {attachRequired: false}}";
     let undecodable = "{apiVersion: v1, kind: Pod, metadata: {name: b, namespace: a}, spec: {nodeName: n1}, status: undecodable}";
     // The Lease of `n1`, with an annotation that says that the node has lost its right to use
@@ -60,28 +88,34 @@ async fn a_volume_is_attached_to_one_node_and_detached_when_it_is_safe() {
         )
     };
     // The columns are the seconds since the first reconcile, the objects, and the expected steps.
-    // The arguments of `node` are: is ready, volume is in use, volume is listed as attached, and
-    // the spec.
     #[rustfmt::skip] // a table
     let cases = [
+        // A pod needs the volume. The node lists it once the attacher has reported success.
         (0, vec![idle(), rwo_pod()], "create"),
         (0, vec![idle(), rwo_pod(), needs_no_attach.into()], ""),
-        (0, vec![idle(), rwo_pod(), attachment("n1", false)], ""),
+        (0, vec![idle(), rwo_pod(), attachment("n1", PENDING)], ""),
         (0, vec![idle(), rwo_pod(), attached()], "status event"),
-        (0, vec![node(true, true, true, ""), rwo_pod(), attached()], ""),
-        (0, vec![idle(), rwo_pod(), attachment("n2", false)], "event again"),
-        (0, vec![idle(), pod("ReadWriteMany"), attachment("n2", true)], "create"),
-        (0, vec![node(true, false, true, ""), attached()], "status delete"),
-        (999, vec![node(true, true, true, ""), attached()], ""),
-        (0, vec![node(true, true, true, ""), attached(), revoked("v", "leaseDurationSeconds: 40")], "status delete"),
-        (0, vec![node(true, true, true, ""), attached(), revoked("w", "leaseDurationSeconds: 40")], ""),
-        (0, vec![node(true, true, true, ""), attached(), revoked("v", "holderIdentity: n1")], ""),
-        (350, vec![node(false, true, true, ""), attached()], "again"),
-        (360, vec![node(false, true, true, ""), attached()], "status delete again"),
-        (999, vec![node(false, true, true, ""), rwo_pod(), attached()], ""),
-        (0, vec![node(false, true, true, tainted), attached()], "status delete"),
+        (0, vec![ready_node(Listed::InUse), rwo_pod(), attached()], ""),
+        // Another node's attachment blocks the volume, unless the volume allows many nodes.
+        (0, vec![idle(), rwo_pod(), attachment("n2", PENDING)], "event again"),
+        (0, vec![idle(), pod("ReadWriteMany"), attachment("n2", ATTACHED)], "create"),
+        // No pod needs the volume. A Ready node keeps it for as long as it is in use.
+        (0, vec![ready_node(Listed::Attached), attached()], "status delete"),
+        (999, vec![ready_node(Listed::InUse), attached()], ""),
+        // A revocation frees only the volumes that it names, and only until the Lease is renewed.
+        (0, vec![ready_node(Listed::InUse), attached(), revoked("v", "leaseDurationSeconds: 40")], "status delete"),
+        (0, vec![ready_node(Listed::InUse), attached(), revoked("w", "leaseDurationSeconds: 40")], ""),
+        (0, vec![ready_node(Listed::InUse), attached(), revoked("v", "holderIdentity: n1")], ""),
+        // An unreachable node loses the volume after 360 s unless a pod needs it, and at once if
+        // the node is out of service.
+        (350, vec![unreachable_node(Listed::InUse), attached()], "again"),
+        (360, vec![unreachable_node(Listed::InUse), attached()], "status delete again"),
+        (999, vec![unreachable_node(Listed::InUse), rwo_pod(), attached()], ""),
+        (0, vec![out_of_service_node(Listed::InUse), attached()], "status delete"),
+        // An undecodable pod does not prevent attaching, but prevents detaching.
         (0, vec![idle(), rwo_pod(), undecodable.into()], "create again"),
-        (0, vec![node(true, false, true, ""), attached(), undecodable.into()], "again"),
+        (0, vec![ready_node(Listed::Attached), attached(), undecodable.into()], "again"),
+        // The Node was deleted. Its volume is detached after 360 s.
         (0, vec![attached()], "again"),
         (360, vec![attached()], "delete again"),
     ];
@@ -108,18 +142,20 @@ async fn a_shared_volume_needs_no_attacher_and_never_times_out() {
             .replace(": d,", &format!(": {driver},"))
             .replace("/d^", &format!("/{driver}^"))
     };
-    let idle = || node(true, false, false, "");
-    let tainted = "taints: [{key: node.kubernetes.io/out-of-service, effect: NoExecute}]";
+    let idle = || ready_node(Listed::Nowhere);
     // The columns are the objects and the expected steps, long after any timeout.
     #[rustfmt::skip] // a table
     let cases = [
+        // Only a volume that is limited to one node needs a VolumeAttachment.
         (vec![idle(), pod("ReadWriteMany")], ""),
         (vec![idle(), pod("ReadWriteOnce")], "create"),
-        (vec![idle(), pod("ReadWriteOnce"), attachment("n1", false)], "status"),
-        (vec![idle(), pod("ReadWriteOnce"), attachment("n2", true)], "event again"),
-        (vec![node(false, true, true, ""), attachment("n1", true)], ""),
-        (vec![attachment("n1", true)], ""),
-        (vec![node(false, true, true, tainted), attachment("n1", true)], "status delete"),
+        // The controller itself marks the attachment as attached.
+        (vec![idle(), pod("ReadWriteOnce"), attachment("n1", PENDING)], "status"),
+        (vec![idle(), pod("ReadWriteOnce"), attachment("n2", ATTACHED)], "event again"),
+        // An unreachable or deleted node keeps the volume, unless the node is out of service.
+        (vec![unreachable_node(Listed::InUse), attachment("n1", ATTACHED)], ""),
+        (vec![attachment("n1", ATTACHED)], ""),
+        (vec![out_of_service_node(Listed::InUse), attachment("n1", ATTACHED)], "status delete"),
     ];
     for (index, (objects, expected)) in cases.into_iter().enumerate() {
         let objects = Vec::from_iter(objects.into_iter().map(shared));

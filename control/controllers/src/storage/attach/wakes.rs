@@ -48,7 +48,11 @@ fn of_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
             .decode::<Pod>()
             .is_ok_and(|pod| has_claims(&pod))
         && fields_changed(changed, fields);
-    Vec::from_iter(matters.then(|| ObjectName::cluster(node)))
+    if matters {
+        vec![ObjectName::cluster(node)]
+    } else {
+        Vec::new()
+    }
 }
 
 fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {

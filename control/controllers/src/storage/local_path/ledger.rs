@@ -39,8 +39,10 @@ pub struct Request {
 impl Request {
     /// Returns `None` unless the class has the built-in provisioner and valid parameters.
     pub fn of(claim: &PersistentVolumeClaim, class: &StorageClass) -> Option<Request> {
-        let parameters = local_path_parameters(class).ok();
-        let parameters = parameters.filter(|_| class.provisioner == LOCAL_PATH)?;
+        if class.provisioner != LOCAL_PATH {
+            return None;
+        }
+        let parameters = local_path_parameters(class).ok()?;
         Some(Request {
             node_path: parameters.node_path,
             bytes: claim_bytes(claim),
@@ -88,18 +90,24 @@ struct Usage {
 /// The number and total size of the local-path volumes, by node and parent directory. It implements
 /// `View`, so the store keeps it up to date.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Provisioned(OrdMap<String, BTreeMap<String, Usage>>);
+struct VolumeTotals(OrdMap<String, BTreeMap<String, Usage>>);
 
-impl Provisioned {
-    /// Adds a volume to the totals if `sign` is 1, or removes it if `sign` is -1.
+const ADD: i64 = 1;
+const REMOVE: i64 = -1;
+
+impl VolumeTotals {
+    /// Adds a volume to the totals or removes it. `sign` is [`ADD`] or [`REMOVE`].
     fn count(&mut self, node: &str, path: &str, bytes: u64, sign: i64) {
         let mut paths = self.0.remove(node).unwrap_or_default();
         let mut usage = paths.remove(path).unwrap_or_default();
         usage.volumes += sign;
         usage.bytes += i128::from(bytes) * i128::from(sign);
-        paths.extend((usage.volumes != 0).then(|| (path.to_owned(), usage)));
-        self.0
-            .extend((!paths.is_empty()).then(|| (node.to_owned(), paths)));
+        if usage.volumes != 0 {
+            paths.insert(path.to_owned(), usage);
+        }
+        if !paths.is_empty() {
+            self.0.insert(node.to_owned(), paths);
+        }
     }
 
     fn count_volume(&mut self, entry: &Arc<Entry>, sign: i64) {
@@ -116,15 +124,15 @@ impl Provisioned {
     }
 }
 
-impl View for Provisioned {
+impl View for VolumeTotals {
     type Kind = PersistentVolume;
 
     fn add(&mut self, entry: &Arc<Entry>) {
-        self.count_volume(entry, 1);
+        self.count_volume(entry, ADD);
     }
 
     fn remove(&mut self, entry: &Arc<Entry>) {
-        self.count_volume(entry, -1);
+        self.count_volume(entry, REMOVE);
     }
 }
 
@@ -142,14 +150,14 @@ static PENDING: Index<PersistentVolumeClaim> = Index::new(|claim| {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Ledger {
     disks: Arc<Summaries<ReportedDisks>>,
-    provisioned: Arc<Provisioned>,
-    pending: Provisioned,
+    provisioned: Arc<VolumeTotals>,
+    pending: VolumeTotals,
 }
 
 impl Ledger {
     /// Reads the disks and volumes of all nodes. A pending claim is included if `is_counted` holds for it.
     pub fn read(cluster: &Cluster, is_counted: impl Fn(&PersistentVolumeClaim) -> bool) -> Ledger {
-        let mut pending = Provisioned::default();
+        let mut pending = VolumeTotals::default();
         // `small` lists all objects of a kind that has only a few.
         let classes = cluster.small::<StorageClass>(None);
         for class in classes.filter(|class| class.provisioner == LOCAL_PATH) {
@@ -160,7 +168,7 @@ impl Ledger {
                     && let Some(node) = annotation(&claim.metadata, SELECTED_NODE)
                     && let Some(request) = Request::of(&claim, &class)
                 {
-                    pending.count(node, &request.node_path, request.bytes, 1);
+                    pending.count(node, &request.node_path, request.bytes, ADD);
                 }
             }
         }
@@ -193,7 +201,11 @@ impl Ledger {
     fn disk(&self, node: &str, path: &str) -> Result<Disk, Fit> {
         let disks = self.disks.get(&ObjectName::cluster(node));
         let reported = disks.and_then(|disks| disks.0.get(path));
-        reported.ok_or(Fit::Unknown)?.ok_or(Fit::NoDirectory)
+        match reported {
+            Some(Some(disk)) => Ok(*disk),
+            Some(None) => Err(Fit::NoDirectory),
+            None => Err(Fit::Unknown),
+        }
     }
 
     /// How each of the requests fits if all are placed on the node.

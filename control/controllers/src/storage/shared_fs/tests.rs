@@ -26,7 +26,7 @@ fn with_nodes(objects: String) -> Vec<String> {
 /// Reconciles `key`, and returns one word for each planned action: the node's name for a directory
 /// operation, and otherwise the verb. `refusal` is the verb and error of an action that failed in
 /// the previous reconcile.
-async fn steps(
+async fn planned_actions(
     controller: &Controller,
     key: &str,
     objects: String,
@@ -59,27 +59,52 @@ async fn steps(
     Vec::from_iter(words.filter(|word| *word != "again")).join(" ")
 }
 
+#[derive(Default)]
+struct Case<'a> {
+    /// An extra parameter of the StorageClass.
+    parameter: &'a str,
+    /// An extra field of the StorageClass.
+    class: &'a str,
+    /// An extra field of the claim's spec.
+    claim: &'a str,
+    /// The error of the previous attempt.
+    error: Option<ApiError>,
+    /// The result of [`planned_actions`].
+    expected: &'a str,
+}
+
 #[tokio::test]
 async fn a_volume_is_created_after_its_directory() {
     let rack = |name| {
         format!("allowedTopologies: [{{matchLabelExpressions: [{{key: rack, values: [{name}]}}]}}]")
     };
-    // The columns are an extra parameter of the class, an extra field of the class, an extra field
-    // of the claim, the error of the previous attempt, and the expected steps. A conflict means
-    // that the node is still working.
+    let (on_rack_n0, on_rack_n2) = (rack("n0"), rack("n2"));
+    let still_working = ApiError::new(409, "Conflict", "");
+    let failure = ApiError::unavailable("no client");
     #[rustfmt::skip] // a table
     let cases = [
-        ("", "", "", None, "n1 create event"),
-        ("", "", "", Some(ApiError::new(409, "Conflict", "")), "n1 create event"),
-        ("", "", "", Some(ApiError::unavailable("no client")), "event n2 create event"),
-        ("", &rack("n2"), "", None, "n2 create event"),
-        ("", &rack("n0"), "", None, "event"),
-        ("", "", "accessModes: [ReadWriteOnce, ReadOnlyMany]", None, "event"),
-        ("resturl: x", "", "", None, "event"),
-        ("", "", "volumeMode: Block", None, "event"),
-        ("", "", "dataSource: {kind: PersistentVolumeClaim, name: b}", None, "event"),
+        // The first ready node creates the directory, and then the volume is created.
+        Case { expected: "n1 create event", ..Case::default() },
+        Case { error: Some(still_working), expected: "n1 create event", ..Case::default() },
+        // After a failure, the next node is tried.
+        Case { error: Some(failure), expected: "event n2 create event", ..Case::default() },
+        // The node must be in the class's topology, and `n0` is not ready.
+        Case { class: &on_rack_n2, expected: "n2 create event", ..Case::default() },
+        Case { class: &on_rack_n0, expected: "event", ..Case::default() },
+        // These settings are not supported, so there is only an Event.
+        Case { claim: "accessModes: [ReadWriteOnce, ReadOnlyMany]", expected: "event", ..Case::default() },
+        Case { parameter: "resturl: x", expected: "event", ..Case::default() },
+        Case { claim: "volumeMode: Block", expected: "event", ..Case::default() },
+        Case { claim: "dataSource: {kind: PersistentVolumeClaim, name: b}", expected: "event", ..Case::default() },
     ];
-    for (parameter, class, claim, error, expected) in cases {
+    for case in cases {
+        let Case {
+            parameter,
+            class,
+            claim,
+            error,
+            expected,
+        } = case;
         let objects = format!(
             "{{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {{name: s}}, provisioner: caravel.io/shared-fs,
               parameters: {{{PARAMETERS}, {parameter}}}, {class}}}
@@ -95,7 +120,7 @@ async fn a_volume_is_created_after_its_directory() {
             assert!(late.contains("a shared directory on n2"), "{late}");
         }
         let refusal = error.map(|error| (Verb::Provision, error));
-        let found = steps(&claim::CONTROLLER, "a/c", objects, refusal).await;
+        let found = planned_actions(&claim::CONTROLLER, "a/c", objects, refusal).await;
         assert_eq!(found, expected, "{parameter}{class}{claim}");
     }
 }
@@ -103,7 +128,7 @@ async fn a_volume_is_created_after_its_directory() {
 #[tokio::test]
 async fn a_volume_is_deleted_after_its_directory() {
     // Each case has the reclaim policy, the volume's phase, whether the previous attempt failed,
-    // and the expected steps.
+    // and the expected actions. A failure sets the phase to Failed, and the next node is tried.
     for (policy, phase, has_failed, expected) in [
         ("Delete", "Released", false, "n1 update delete"),
         ("Delete", "Released", true, "status event n2 update delete"),
@@ -117,7 +142,7 @@ async fn a_volume_is_deleted_after_its_directory() {
                 csi: {{driver: shared-fs.caravel.io, volumeHandle: d, volumeAttributes: {{{PARAMETERS}}}}}}}}}"
         );
         let refusal = has_failed.then(|| (Verb::Discard, ApiError::unavailable("no client")));
-        let found = steps(&volume::CONTROLLER, "v", object, refusal).await;
+        let found = planned_actions(&volume::CONTROLLER, "v", object, refusal).await;
         assert_eq!(found, expected, "{policy} {phase}");
     }
 }

@@ -5,13 +5,9 @@
 //! - A refused write blocks only the writes that depend on it.
 //! - In a list that several parties write, a controller changes only its own entries.
 //!
-//! A reconcile returns a *plan*: a list of writes, and an optional time to reconcile again (its
-//! *timer*). A refused write stops the rest of the plan, or only the rest of its group if it is in
-//! an *isolated* group.
-//!
-//! The `Harness` runs all controllers, and calls a `Rule` function for each reconcile. That
-//! function returns the violations. It can repeat the reconcile with `reconcile.plan`, whose
-//! arguments are a delay in seconds and the outcomes of the previous plan.
+//! A reconcile returns a `Plan`: a list of writes, and optionally a timer for the next reconcile.
+//! The `Harness` runs all controllers, and passes each reconcile to a `Rule` function, which
+//! returns the violations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -67,19 +63,23 @@ const ONLY_EVENTS: [&str; 1] = [crate::network::ingress_problems::CONTROLLER.nam
 
 const LIFECYCLE: &str = include_str!("lifecycle.yaml");
 const DAY: i64 = 86_400;
+/// The delay in seconds with which `Reconcile::plan` repeats a reconcile at the same time.
+const NO_DELAY: i64 = 0;
 /// Marks the list entries that belong to another party than the controllers.
 const FOREIGN: &str = "example.com/foreign";
+const TAINTS: &str = "/spec/taints";
 /// Lists that several parties write, each with the JSON pointer to the field that identifies an
 /// entry. A finalizer is its own identifier.
 const SHARED_LISTS: [(&str, &str); 4] = [
     ("/metadata/finalizers", ""),
     ("/metadata/ownerReferences", "/uid"),
-    ("/spec/taints", "/key"),
+    (TAINTS, "/key"),
     ("/status/conditions", "/type"),
 ];
 
 /// Makes a change that a user or a node would make.
 async fn make_random_change(harness: &Harness, random: &mut StdRng) {
+    // Pods are listed three times, so that they change more often.
     let kinds = [
         "pods",
         "pods",
@@ -97,33 +97,41 @@ async fn make_random_change(harness: &Harness, random: &mut StdRng) {
     let Some(key) = keys.choose(random) else {
         return;
     };
-    let number = random.random_range(0..4_usize);
-    let choice = random.random_range(0..3);
-    let change = |object: &mut Value| {
-        if kind == "pods" || kind == "nodes" {
-            let ready = if number < 2 { "True" } else { "False" };
-            object["status"]["phase"] =
-                ["Running", "Running", "Succeeded", "Failed"][number].into();
-            object["status"]["conditions"] =
-                json!([{"type": "Ready", "status": ready, "lastTransitionTime": NOW}]);
-            return;
-        }
-        let generation = object["metadata"]["generation"].as_i64().unwrap_or(0);
-        object["metadata"]["generation"] = (generation + 1).into();
-        let spec = &mut object["spec"];
-        match (kind, choice) {
-            ("cronjobs", _) => spec["schedule"] = "* * * * *".into(),
-            ("jobs", 0) => spec["suspend"] = (number < 2).into(),
-            ("jobs", 1) => spec["activeDeadlineSeconds"] = 90.into(),
-            ("jobs", _) => spec["ttlSecondsAfterFinished"] = 90.into(),
-            (_, 0) => spec["replicas"] = number.into(),
-            (_, 1) => spec["minReadySeconds"] = 30.into(),
-            _ => {
-                spec["template"]["metadata"]["annotations"] = json!({"version": number.to_string()})
-            }
-        }
+    let value = random.random_range(0..4_usize);
+    let field = random.random_range(0..3);
+    let change = |object: &mut Value| match kind {
+        "pods" | "nodes" => change_status(object, value),
+        _ => change_spec(object, kind, field, value),
     };
     harness.edit(key, change).await;
+}
+
+/// Changes the status as a node would. `outcome` selects one of four.
+fn change_status(object: &mut Value, outcome: usize) {
+    let (phase, ready) = match outcome {
+        0 | 1 => ("Running", "True"),
+        2 => ("Succeeded", "False"),
+        _ => ("Failed", "False"),
+    };
+    object["status"]["phase"] = phase.into();
+    object["status"]["conditions"] =
+        json!([{"type": "Ready", "status": ready, "lastTransitionTime": NOW}]);
+}
+
+/// Changes a workload as a user would. `field` selects one of three fields, and `value` is below 4.
+fn change_spec(object: &mut Value, kind: &str, field: i32, value: usize) {
+    let generation = object["metadata"]["generation"].as_i64().unwrap_or(0);
+    object["metadata"]["generation"] = (generation + 1).into();
+    let spec = &mut object["spec"];
+    match (kind, field) {
+        ("cronjobs", _) => spec["schedule"] = "* * * * *".into(),
+        ("jobs", 0) => spec["suspend"] = (value < 2).into(),
+        ("jobs", 1) => spec["activeDeadlineSeconds"] = 90.into(),
+        ("jobs", _) => spec["ttlSecondsAfterFinished"] = 90.into(),
+        (_, 0) => spec["replicas"] = value.into(),
+        (_, 1) => spec["minReadySeconds"] = 30.into(),
+        _ => spec["template"]["metadata"]["annotations"] = json!({"version": value.to_string()}),
+    }
 }
 
 /// Adds another party's entry to each shared list of an object.
@@ -186,6 +194,7 @@ pub async fn lifecycle(rule: Rule) -> BTreeMap<String, String> {
     for object in [parse(SHARED), application(1), parse(LIFECYCLE)].concat() {
         harness.put(&object).await;
     }
+    // Settle the new objects, and settle again two days later, so that timeouts and TTLs expire.
     for seconds in [0, 2 * DAY] {
         for key in harness.keys() {
             add_foreign_entries(&harness, &key).await;
@@ -193,6 +202,7 @@ pub async fn lifecycle(rule: Rule) -> BTreeMap<String, String> {
         harness.advance(seconds);
         harness.settle().await;
     }
+    // Mark every object as terminating, so that the controllers clean up.
     for key in harness.keys() {
         let terminate = |object: &mut Value| object["metadata"]["deletionTimestamp"] = NOW.into();
         harness.edit(&key, terminate).await;
@@ -241,30 +251,37 @@ fn summary(attempt: &Attempt) -> String {
 /// Takes a reconcile that plans no writes now, and repeats it one second before its timer, or after
 /// a day if it sets no timer. Returns the writes that it plans then, each of which is a violation.
 fn writes_before_the_timer(reconcile: &Reconcile<'_>) -> Vec<String> {
-    let first = reconcile.plan(0, &Outcomes::default());
-    // A plan with writes needs no timer, because it is followed by another reconcile.
-    let Some(first) = first.filter(|plan| writes(plan.clone()).is_empty()) else {
+    let Some(first) = reconcile.plan(NO_DELAY, &Outcomes::default()) else {
         return Vec::new();
     };
-    let until_timer = first.again_at.map_or(DAY, |at| {
-        at.as_second() - now().as_second() - reconcile.elapsed
-    });
-    let seconds = (until_timer - 1).max(0);
-    let waited = Duration::from_secs(seconds.unsigned_abs());
-    // Pass on what the first plan left for the next: its stopwatches, advanced by the wait, and its
-    // back-off counters.
-    let last = Outcomes {
-        timer_elapsed: first
-            .running_timers
-            .into_iter()
-            .map(|what| (what, waited))
-            .collect(),
-        counters: first.counters,
-        ..Outcomes::default()
+    // A plan with writes needs no timer, because it is followed by another reconcile.
+    if !writes(first.clone()).is_empty() {
+        return Vec::new();
+    }
+    let until_timer = match first.again_at {
+        Some(at) => at.as_second() - now().as_second() - reconcile.elapsed,
+        None => DAY,
     };
-    let later = reconcile.plan(seconds, &last).map(writes);
-    let later = later.unwrap_or_default().into_iter();
-    later.map(|action| summary(&Attempt::of(&action))).collect()
+    let delay = (until_timer - 1).max(0);
+    let outcomes = outcomes_after(first, Duration::from_secs(delay.unsigned_abs()));
+    let Some(later) = reconcile.plan(delay, &outcomes) else {
+        return Vec::new();
+    };
+    writes(later)
+        .iter()
+        .map(|action| summary(&Attempt::of(action)))
+        .collect()
+}
+
+/// Returns the input of the reconcile that follows `plan` after `delay`: how long the plan has
+/// waited for each of its conditions, and its back-off counters.
+fn outcomes_after(plan: Plan, delay: Duration) -> Outcomes {
+    let conditions = plan.running_timers.into_iter();
+    Outcomes {
+        timer_elapsed: conditions.map(|condition| (condition, delay)).collect(),
+        counters: plan.counters,
+        ..Outcomes::default()
+    }
 }
 
 #[tokio::test]
@@ -275,6 +292,8 @@ async fn a_time_dependent_reconcile_sets_a_requeue_timer() {
 
 /// Whether the failure of the write `refused` would stop `plan` before it writes to another object.
 fn blocks(plan: Plan, refused: &Attempt) -> bool {
+    // A failure stops the rest of the plan. If the write is in an `Action::Isolated` group, it
+    // stops only the rest of that group.
     let mut sequence = flattened(plan.actions.clone());
     for action in plan.actions {
         if let Action::Isolated(group) = action
@@ -283,34 +302,48 @@ fn blocks(plan: Plan, refused: &Attempt) -> bool {
             sequence = group;
         }
     }
-    let mut rest = sequence
-        .into_iter()
-        .skip_while(|action| Attempt::of(action) != *refused);
-    let Some(batching) = rest.next().map(|action| action.batching()) else {
+    let Some(position) = sequence
+        .iter()
+        .position(|action| Attempt::of(action) == *refused)
+    else {
+        // The plan no longer has the refused write.
         return false;
     };
     // Writes of the same batch are sent concurrently, so the failure does not stop them.
-    rest.skip_while(|action| batching != Batching::Alone && action.batching() == batching)
-        .map(|action| Attempt::of(&action))
+    let batching = sequence[position].batching();
+    let is_in_same_batch =
+        |action: &Action| batching != Batching::Alone && action.batching() == batching;
+    let stopped = sequence[position + 1..]
+        .iter()
+        .skip_while(|action| is_in_same_batch(action));
+    stopped
+        .map(Attempt::of)
         .any(|later| later.verb != Verb::Emit && later.object != refused.object)
 }
 
-/// Refuses each planned write once, and returns those that would still block other writes in the
-/// next plan.
+/// Returns the planned writes that would block other writes for as long as they are refused.
+///
+/// For each write, it repeats the reconcile as if that write had just been refused. The controller
+/// may react by dropping the write, isolating it, or moving it to the end. Otherwise the write is a
+/// violation.
 fn blocking_writes(reconcile: &Reconcile<'_>) -> Vec<String> {
-    let first = reconcile.plan(0, &Outcomes::default()).map(writes);
+    let first = reconcile.plan(NO_DELAY, &Outcomes::default()).map(writes);
     let attempts = Vec::from_iter(first.iter().flatten().map(Attempt::of));
-    let still_blocks = |attempt: &&Attempt| {
-        let last = Outcomes {
-            refused: vec![((*attempt).clone(), ApiError::bad_request("denied"))],
+    if attempts.len() <= 1 {
+        return Vec::new();
+    }
+    let mut blocking = Vec::new();
+    for attempt in &attempts {
+        let outcomes = Outcomes {
+            refused: vec![(attempt.clone(), ApiError::bad_request("denied"))],
             ..Outcomes::default()
         };
-        attempts.len() > 1
-            && reconcile
-                .plan(0, &last)
-                .is_some_and(|plan| blocks(plan, attempt))
-    };
-    attempts.iter().filter(still_blocks).map(summary).collect()
+        let next_plan = reconcile.plan(NO_DELAY, &outcomes);
+        if next_plan.is_some_and(|plan| blocks(plan, attempt)) {
+            blocking.push(summary(attempt));
+        }
+    }
+    blocking
 }
 
 #[tokio::test]
@@ -326,10 +359,10 @@ async fn a_rejected_write_blocks_only_the_writes_that_depend_on_it() {
 /// Returns the shared lists in which a planned update would drop the foreign entry or duplicate an
 /// entry.
 fn damaged_lists(reconcile: &Reconcile<'_>) -> Vec<String> {
-    let actions = reconcile.plan(0, &Outcomes::default()).map(writes);
+    let actions = reconcile.plan(NO_DELAY, &Outcomes::default()).map(writes);
     let mut damaged = Vec::new();
     for action in actions.into_iter().flatten().map(Action::built) {
-        let is_status = matches!(action, Action::UpdateStatus { .. });
+        let is_status_update = matches!(action, Action::UpdateStatus { .. });
         let (Action::Update {
             resource_type,
             name,
@@ -350,31 +383,36 @@ fn damaged_lists(reconcile: &Reconcile<'_>) -> Vec<String> {
             continue;
         };
         let stored: Value = serde_json::from_slice(&stored.json).unwrap();
-        for (list, key) in SHARED_LISTS {
-            let keys = |object: &Value| -> Vec<String> {
-                let entries = object
-                    .pointer(list)
-                    .and_then(Value::as_array)
-                    .into_iter()
-                    .flatten();
-                entries
-                    .filter_map(|entry| Some(entry.pointer(key)?.as_str()?.to_owned()))
-                    .collect()
-            };
-            let (before, after) = (keys(&stored), keys(&object.to_value()));
-            let has_foreign = |keys: &[String]| keys.iter().any(|key| key == FOREIGN);
+        let updated = object.to_value();
+        for (list, id_field) in SHARED_LISTS {
+            // A status update stores only the status, and any other update stores only the rest.
+            let writes_list = is_status_update == list.starts_with("/status");
+            let before = entry_ids(&stored, list, id_field);
+            let after = entry_ids(&updated, list, id_field);
+            let drops_foreign = before.contains(&FOREIGN) && !after.contains(&FOREIGN);
             // A taint's key may occur once for each effect.
-            let has_duplicate =
-                |keys: &[String]| key != "/key" && BTreeSet::from_iter(keys).len() < keys.len();
-            if is_status == list.starts_with("/status")
-                && ((has_foreign(&before) && !has_foreign(&after))
-                    || (has_duplicate(&after) && !has_duplicate(&before)))
-            {
+            let adds_duplicate = list != TAINTS && has_duplicate(&after) && !has_duplicate(&before);
+            if writes_list && (drops_foreign || adds_duplicate) {
                 damaged.push(format!("{list} of {}", resource_type.plural));
             }
         }
     }
     damaged
+}
+
+/// Returns the identifiers of a list's entries. `list` and `id_field` are JSON pointers.
+fn entry_ids<'a>(object: &'a Value, list: &str, id_field: &str) -> Vec<&'a str> {
+    let Some(Value::Array(entries)) = object.pointer(list) else {
+        return Vec::new();
+    };
+    entries
+        .iter()
+        .filter_map(|entry| entry.pointer(id_field)?.as_str())
+        .collect()
+}
+
+fn has_duplicate(ids: &[&str]) -> bool {
+    BTreeSet::from_iter(ids).len() < ids.len()
 }
 
 #[tokio::test]

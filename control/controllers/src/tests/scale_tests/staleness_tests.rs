@@ -4,6 +4,10 @@
 //! fakes such statuses. A status is also stale while it still counts pods that its controller has
 //! just deleted. That matters only when the reconciles of several controllers interleave, so the
 //! second test runs them in random order.
+//!
+//! The `Harness` runs all controllers step by step, and calls its `rule` for each reconcile. A rule
+//! gets a `Reconcile`, which it can repeat on an altered copy of the cluster, and returns the
+//! violations.
 
 use std::collections::BTreeSet;
 
@@ -48,7 +52,7 @@ fn removals(reconcile: &Reconcile<'_>, cluster: &Cluster) -> BTreeSet<String> {
 /// A copy of the cluster in which the status of the object `only` is stale. If `only` is `None`,
 /// all statuses are stale. A stale status reports all replicas as available if `is_healthy`, and no
 /// replicas otherwise.
-fn outdated(snapshot: &Snapshot, only: Option<&Key>, is_healthy: bool) -> Cluster {
+fn with_stale_status(snapshot: &Snapshot, only: Option<&Key>, is_healthy: bool) -> Cluster {
     let objects = snapshot.list(&KeyRange::all()).map(|entry| {
         let mut object: Value = serde_json::from_slice(&entry.json).unwrap();
         if object["status"]["observedGeneration"].is_number()
@@ -75,6 +79,10 @@ fn outdated(snapshot: &Snapshot, only: Option<&Key>, is_healthy: bool) -> Cluste
 }
 
 /// Returns the deletions and scale-downs that depend on the contents of a stale status.
+///
+/// It repeats the reconcile twice: with a stale status that reports all replicas as available, and
+/// with one that reports none. A controller that ignores stale statuses plans the same removals
+/// both times.
 fn removals_based_on_stale_status(reconcile: &Reconcile<'_>) -> Vec<String> {
     if removals(reconcile, reconcile.cluster).is_empty() {
         return Vec::new();
@@ -82,7 +90,8 @@ fn removals_based_on_stale_status(reconcile: &Reconcile<'_>) -> Vec<String> {
     // Besides making all statuses stale at once, make only one stale, for each object that the
     // reconciled object owns. A controller may stop at the first stale status, which would hide
     // that it fails to check another status.
-    let mut choices = vec![None];
+    let all_objects = None;
+    let mut choices = vec![all_objects];
     for entry in reconcile.snapshot.list(&KeyRange::all()) {
         let owner = entry.meta.controller();
         if owner.is_some_and(|owner| owner.name == reconcile.key.name)
@@ -91,10 +100,14 @@ fn removals_based_on_stale_status(reconcile: &Reconcile<'_>) -> Vec<String> {
             choices.push(Some(&entry.key));
         }
     }
+    // Collect the removals that only one of the two plans has.
     let mut found = Vec::new();
     for only in choices {
         let [healthy, unhealthy] = [true, false].map(|is_healthy| {
-            removals(reconcile, &outdated(&reconcile.snapshot, only, is_healthy))
+            removals(
+                reconcile,
+                &with_stale_status(&reconcile.snapshot, only, is_healthy),
+            )
         });
         found.extend(healthy.symmetric_difference(&unhealthy).cloned());
     }
@@ -168,6 +181,7 @@ async fn start_workloads(harness: &mut Harness) {
     finish_rollouts(harness).await;
 }
 
+/// Runs the controllers and makes their new pods ready, until they create no more pods.
 async fn finish_rollouts(harness: &mut Harness) {
     for _ in 0..30 {
         harness.settle().await;
@@ -190,6 +204,8 @@ async fn rollouts_keep_minimum_availability_in_any_reconcile_order() {
         let random = &mut StdRng::seed_from_u64(seed);
         let mut harness = Harness::new().await;
         start_workloads(&mut harness).await;
+        // Start rollouts that overlap, some of them with the broken image. Each workload must
+        // always keep the number of ready pods in its annotation `min-available`.
         for step in 0..600 {
             if step % 20 == 0 {
                 let image = ["v1", "v2", "v3", BROKEN].choose(random).unwrap();
@@ -218,6 +234,7 @@ async fn rollouts_keep_minimum_availability_in_any_reconcile_order() {
                 );
             }
         }
+        // From whatever state that has left, a rollout of a working image must complete.
         for workload in &workloads {
             set_image(&harness, workload, "last").await;
         }

@@ -2,15 +2,21 @@
 //! counts what they read.
 //!
 //! A *wake* is a controller's event handler, which maps a changed object to the keys to reconcile.
-//! Those keys are then *woken* (queued). A *plan* is the list of writes that a reconcile returns,
-//! with an optional time to reconcile again (the plan's *timer*).
+//! A reconcile returns a `Plan`: its writes, and optionally a time at which to reconcile again.
+//!
+//! A test changes objects (`put`, `edit`, `delete`), and then calls [`Harness::settle`], which
+//! repeats two steps:
+//!
+//! 1. `dispatch` passes the store's changes to the wakes, and adds their keys to `woken`.
+//! 2. `reconcile_and_apply` reconciles one woken key, checks the test's rule, and applies the
+//!    writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::{Key, KeyRange, ObjectName, Revision, kinds, time};
-use caravel_store::{Change, Entry, Expect, Snapshot, Store, Txn, visits};
+use caravel_store::{Change, Expect, Snapshot, Store, Txn, visits};
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use serde_json::Value;
@@ -33,8 +39,19 @@ const MAX_ROUNDS: usize = 25;
 /// seconds.
 const SOON_SECONDS: i64 = 60;
 
-/// A controller's index in `CONTROLLERS`, and one of its keys.
-type Item = (usize, ObjectName);
+/// One key of one controller.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Item {
+    /// The controller's index in `CONTROLLERS`.
+    controller: usize,
+    key: ObjectName,
+}
+
+impl Item {
+    fn controller_name(&self) -> &'static str {
+        CONTROLLERS[self.controller].name
+    }
+}
 
 pub struct Harness {
     store: Store,
@@ -44,9 +61,10 @@ pub struct Harness {
     elapsed: i64,
     /// The snapshot up to which changes have been passed to the wakes.
     dispatched: Snapshot,
+    /// The keys that wait to be reconciled.
     woken: BTreeSet<Item>,
     /// Every key that was ever reconciled, and whether a timer or a retry would requeue it soon.
-    requeued: BTreeMap<Item, bool>,
+    reconciled: BTreeMap<Item, bool>,
     /// Whether the keys of a round are all planned on one snapshot, as concurrent workers may.
     pub plans_concurrently: bool,
     /// For each controller, the most stored objects and index entries that one wake or reconcile
@@ -101,6 +119,7 @@ impl Reconcile<'_> {
         self.plan_at(self.elapsed + seconds, &last)
     }
 
+    /// Reconciles at `seconds` after the start of the test. `None` means that the reconcile failed.
     fn plan_at(&self, seconds: i64, last: &Outcomes) -> Option<Plan> {
         let context = ReconcileContext {
             last,
@@ -133,7 +152,8 @@ pub fn writes(plan: Plan) -> Vec<Action> {
 
 impl Harness {
     pub async fn new() -> Self {
-        let (store, executor) = cluster(&[""; 0]).await;
+        let no_objects: [&str; 0] = [];
+        let (store, executor) = cluster(&no_objects).await;
         Harness {
             dispatched: store.snapshot(),
             store,
@@ -151,7 +171,7 @@ impl Harness {
                 ..Settings::default()
             },
             woken: BTreeSet::new(),
-            requeued: BTreeMap::new(),
+            reconciled: BTreeMap::new(),
             plans_concurrently: false,
             peak_visits: BTreeMap::new(),
             rule: None,
@@ -205,22 +225,23 @@ impl Harness {
     }
 
     pub fn has_reconciled(&self, name: &str) -> bool {
-        self.requeued
+        self.reconciled
             .keys()
-            .any(|(index, _)| CONTROLLERS[*index].name == name)
+            .any(|item| item.controller_name() == name)
     }
 
     /// Advances the clock and wakes every key. Any condition that a controller waits for counts as
     /// having held since the start of the test.
     pub fn advance(&mut self, seconds: i64) {
         self.elapsed += seconds;
-        self.woken.extend(self.requeued.keys().cloned());
+        self.woken.extend(self.reconciled.keys().cloned());
     }
 
     /// Reconciles woken keys in a random order, until one of them writes.
     pub async fn step(&mut self, random: &mut StdRng) {
         self.dispatch();
         let cluster = Cluster::from(self.store.snapshot());
+        // The two revisions differ as soon as a reconcile has written.
         while self.dispatched.revision() == cluster.revision()
             && let Some(item) = self.woken.iter().choose(random).cloned()
         {
@@ -254,8 +275,8 @@ impl Harness {
     pub fn plans_without_a_wake(&mut self) -> Vec<(&'static str, String)> {
         let cluster = Cluster::from(self.store.snapshot());
         let mut plans = Vec::new();
-        for (item, requeued) in self.requeued.clone() {
-            if requeued || self.woken.contains(&item) {
+        for (item, is_requeued_soon) in self.reconciled.clone() {
+            if is_requeued_soon || self.woken.contains(&item) {
                 continue;
             }
             let actions = self
@@ -264,8 +285,8 @@ impl Harness {
                 .unwrap_or_default();
             if !actions.is_empty() {
                 plans.push((
-                    CONTROLLERS[item.0].name,
-                    format!("{}: {}", item.1, Plan::of(actions)),
+                    item.controller_name(),
+                    format!("{}: {}", item.key, Plan::of(actions)),
                 ));
                 self.woken.insert(item);
             }
@@ -273,13 +294,13 @@ impl Harness {
         plans
     }
 
-    fn prepare<'a>(&'a self, cluster: &'a Cluster, (index, key): &'a Item) -> Reconcile<'a> {
+    fn prepare<'a>(&'a self, cluster: &'a Cluster, item: &'a Item) -> Reconcile<'a> {
         Reconcile {
             cluster,
             snapshot: self.store.snapshot(),
             elapsed: self.elapsed,
-            controller: &CONTROLLERS[*index],
-            key,
+            controller: &CONTROLLERS[item.controller],
+            key: &item.key,
             settings: &self.settings,
         }
     }
@@ -292,10 +313,10 @@ impl Harness {
         let Some(rule) = self.rule else { return };
         for violation in rule(&self.prepare(cluster, item)) {
             let plan = self.reconcile(cluster, item).unwrap_or_default();
-            let violation = format!("{}: {violation}", CONTROLLERS[item.0].name);
+            let violation = format!("{}: {violation}", item.controller_name());
             self.violations
                 .entry(violation)
-                .or_insert(format!("{}: {plan}", item.1));
+                .or_insert(format!("{}: {plan}", item.key));
         }
     }
 
@@ -305,21 +326,23 @@ impl Harness {
         self.check_rule(cluster, &item);
         let before = self.store.snapshot().revision();
         let (plan, visited) = measured(|| self.reconcile(cluster, &item));
-        self.record_visits(item.0, visited);
+        self.record_visits(item.controller, visited);
         let soon = time::after(now(), self.elapsed + SOON_SECONDS);
-        let mut requeued = plan
+        // A real controller reconciles a key again without a wake if the reconcile fails, if its
+        // timer fires, or if a write is refused. `plans_without_a_wake` skips such keys.
+        let mut is_requeued_soon = plan
             .as_ref()
             .is_none_or(|plan| plan.again_at.is_some_and(|at| at <= soon));
         let epoch = self.store.leadership().borrow().unwrap();
         let actions = plan.map(writes).unwrap_or_default();
-        let wrote = !actions.is_empty();
-        if wrote {
-            self.writers.insert(CONTROLLERS[item.0].name);
+        let has_writes = !actions.is_empty();
+        if has_writes {
+            self.writers.insert(item.controller_name());
         }
         for action in actions {
             let action = with_name(action.built(), self.store.snapshot().revision());
             if self.executor.apply(epoch, "test", action).await.is_err() {
-                requeued = true;
+                is_requeued_soon = true;
                 // If the plan was made from an outdated snapshot, retry it in the next round.
                 if before != cluster.revision() {
                     self.woken.insert(item.clone());
@@ -329,8 +352,10 @@ impl Harness {
         }
         // A write outside the store, such as one to a node's disk, changes no object, so the next
         // reconcile plans it again. That is not a missed change.
-        requeued |= wrote && self.store.snapshot().revision() == before;
-        self.requeued.insert(item, requeued);
+        if has_writes && self.store.snapshot().revision() == before {
+            is_requeued_soon = true;
+        }
+        self.reconciled.insert(item, is_requeued_soon);
         self.dispatch();
     }
 
@@ -348,39 +373,43 @@ impl Harness {
         let before = std::mem::replace(&mut self.dispatched, after.clone());
         let cluster = Cluster::from(after.clone());
         for (old, new) in after.changes_since(&before) {
-            // The last two arguments of `wake` are the previous object, and whether it was deleted.
+            let written = |entry, previous| Changed {
+                entry,
+                previous,
+                deleted: false,
+                cluster: &cluster,
+            };
+            let deleted = |entry| Changed {
+                entry,
+                previous: Some(entry),
+                deleted: true,
+                cluster: &cluster,
+            };
             match (&old, &new) {
+                // The object was deleted and created again.
                 (Some(old), Some(new)) if old.meta.uid != new.meta.uid => {
-                    self.wake(&cluster, old, Some(old), true);
-                    self.wake(&cluster, new, None, false);
+                    self.run_wakes(&deleted(old));
+                    self.run_wakes(&written(new, None));
                 }
-                (_, Some(new)) => self.wake(&cluster, new, old.as_ref(), false),
-                (Some(old), None) => self.wake(&cluster, old, Some(old), true),
+                (_, Some(new)) => self.run_wakes(&written(new, old.as_ref())),
+                (Some(old), None) => self.run_wakes(&deleted(old)),
                 (None, None) => {}
             }
         }
     }
 
-    fn wake(
-        &mut self,
-        cluster: &Cluster,
-        entry: &Arc<Entry>,
-        previous: Option<&Arc<Entry>>,
-        deleted: bool,
-    ) {
-        let changed = Changed {
-            entry,
-            previous,
-            deleted,
-            cluster,
-        };
+    fn run_wakes(&mut self, changed: &Changed<'_>) {
+        let (cluster, entry) = (changed.cluster, changed.entry);
         for (index, controller) in CONTROLLERS.iter().enumerate() {
             for wake in controller.wakes.iter().filter(|wake| wake.applies(cluster)) {
                 if (wake.kind)().is_none_or(|kind| kind.prefix(None).contains(&entry.key)) {
-                    let (keys, visited) = measured(|| (wake.keys)(&changed));
+                    let (keys, visited) = measured(|| (wake.keys)(changed));
                     // A wake that returns many keys is as expensive as one that reads many entries.
                     self.record_visits(index, visited.max(keys.len() as u64));
-                    self.woken.extend(keys.into_iter().map(|key| (index, key)));
+                    self.woken.extend(keys.into_iter().map(|key| Item {
+                        controller: index,
+                        key,
+                    }));
                 }
             }
         }

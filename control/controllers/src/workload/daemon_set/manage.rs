@@ -34,6 +34,7 @@ pub fn decide<'a>(state: &DaemonSetWithPods<'a>, plan: &mut Plan) -> PodChanges<
             }
             delete_duplicates(state, running, &mut changes);
         } else {
+            // No pod may stay on this node.
             let to_delete = node.pods.iter();
             let to_delete = to_delete.filter(|pod| !pod.is_terminating());
             changes.delete.extend(to_delete.copied());
@@ -62,7 +63,12 @@ fn delete_terminated<'a>(
         if pod.is_terminating() {
             continue;
         }
-        let Some(finished) = pod.summary.is_terminal.then(|| pod.decode()).flatten() else {
+        let finished = if pod.summary.is_terminal {
+            pod.decode()
+        } else {
+            None
+        };
+        let Some(finished) = finished else {
             running.push(*pod);
             continue;
         };
@@ -112,6 +118,8 @@ fn delete_duplicates<'a>(
     // leader's clock was set back between the two creations.
     running.sort_by_key(|pod| !pod.summary.is_ready);
     let (new, old): (Vec<_>, Vec<_>) = running.into_iter().partition(|pod| state.is_new(pod));
+    // One new and one old pod may remain. The old pod is needed only while it is ready and the new
+    // pod is not available yet.
     if let (Some(new), Some(old)) = (new.first(), old.first())
         && (!old.summary.is_ready || state.is_available(new))
     {

@@ -60,7 +60,7 @@ impl View for Placements {
 /// The node name, node selector, affinity and tolerations of a DaemonSet's template, parsed once for all nodes.
 pub struct Rules {
     node: Option<String>,
-    rules: NodeRules,
+    selector_and_affinity: NodeRules,
     tolerations: Vec<Toleration>,
 }
 
@@ -79,16 +79,17 @@ impl Rules {
         add_tolerations(&mut spec);
         Rules {
             node: spec.node_name.clone().filter(|node| !node.is_empty()),
-            rules: NodeRules::read(&spec),
+            selector_and_affinity: NodeRules::read(&spec),
             tolerations: spec.tolerations.unwrap_or_default(),
         }
     }
 
     pub fn fitness(&self, node: &Node) -> Fitness {
-        static NONE: BTreeMap<String, String> = BTreeMap::new();
+        static NO_LABELS: BTreeMap<String, String> = BTreeMap::new();
         let name = node.metadata.name();
-        let labels = node.metadata.labels.as_ref().unwrap_or(&NONE);
-        if self.node.as_deref().is_some_and(|only| only != name) || !self.rules.allow(name, labels)
+        let labels = node.metadata.labels.as_ref().unwrap_or(&NO_LABELS);
+        if self.node.as_deref().is_some_and(|only| only != name)
+            || !self.selector_and_affinity.allow(name, labels)
         {
             return Fitness {
                 should_run: false,

@@ -30,7 +30,8 @@ fn unavailable(set: &DaemonSet, nodes: usize) -> usize {
 /// always start.
 fn resolve_limit(value: &IntOrString, nodes: usize) -> usize {
     let nodes = i32::try_from(nodes).unwrap_or(i32::MAX);
-    usize::try_from(resolve(Some(value), nodes, true)).unwrap_or(0)
+    let round_up = true;
+    usize::try_from(resolve(Some(value), nodes, round_up)).unwrap_or(0)
 }
 
 /// Whether a rollout creates a node's new pod before it deletes the old one.
@@ -44,8 +45,11 @@ pub fn decide<'a>(state: &DaemonSetWithPods<'a>) -> PodChanges<'a> {
     let wanted = state.nodes.iter().filter(|node| node.fitness.should_run);
     let wanted = wanted.count();
     match surge(state.set, wanted) {
-        // Allow at least one unavailable pod, because the rollout could otherwise never start.
-        0 => replace(state, unavailable(state.set, wanted).max(wanted.min(1))),
+        0 => {
+            // Allow at least one unavailable pod, because the rollout could otherwise never start.
+            let at_least = usize::from(wanted > 0);
+            replace(state, unavailable(state.set, wanted).max(at_least))
+        }
         surge => replace_with_surge(state, surge, wanted),
     }
 }
@@ -61,26 +65,32 @@ fn new_and_old_pod<'a, 'p>(
 }
 
 /// Rolls out without a surge: deletes old pods, which a later reconcile replaces.
+///
+/// For example, with a `max_unavailable` of 3 and one node whose new pod is still starting, two
+/// available old pods are deleted.
 fn replace<'a>(state: &DaemonSetWithPods<'a>, max_unavailable: usize) -> PodChanges<'a> {
-    let (mut unavailable_nodes, mut broken, mut candidates) = (0, Vec::new(), Vec::new());
+    let mut unavailable_nodes = 0;
+    let mut unavailable_old = Vec::new();
+    let mut available_old = Vec::new();
     let is_relevant = |node: &&NodePods<'_>| node.fitness.should_run || !node.pods.is_empty();
     for node in state.nodes.iter().filter(is_relevant) {
         match new_and_old_pod(state, node) {
-            (None, Some(old)) if state.is_available(old) => candidates.push(*old),
+            (None, Some(old)) if state.is_available(old) => available_old.push(*old),
             // The old pod is unavailable anyway, so it is replaced regardless of the limit.
             (None, Some(old)) => {
-                broken.push(*old);
+                unavailable_old.push(*old);
                 unavailable_nodes += 1;
             }
             (Some(new), None) => unavailable_nodes += usize::from(!state.is_available(new)),
+            // The node has no pod, or has both a new and an old one.
             _ => unavailable_nodes += 1,
         }
     }
-    let more = candidates
+    let within_limit = available_old
         .into_iter()
         .take(max_unavailable.saturating_sub(unavailable_nodes));
     PodChanges {
-        delete: broken.into_iter().chain(more).collect(),
+        delete: unavailable_old.into_iter().chain(within_limit).collect(),
         create: Vec::new(),
     }
 }
@@ -93,17 +103,25 @@ fn replace_with_surge<'a>(
     wanted: usize,
 ) -> PodChanges<'a> {
     let mut changes = PodChanges::default();
-    let (mut surging, mut available) = (0, 0);
-    let (mut candidates, mut misplaced) = (Vec::new(), Vec::new());
+    // The number of nodes that have both an old pod and an unavailable new pod.
+    let mut surging = 0;
+    // The number of nodes with an available pod.
+    let mut available = 0;
+    // The nodes that get a new pod if `max_surge` allows it.
+    let mut candidates = Vec::new();
+    // The available old pods on nodes that should no longer run a pod.
+    let mut misplaced = Vec::new();
     for node in &state.nodes {
         let (new, old) = new_and_old_pod(state, node);
         let has_available_pod = old.or(new).is_some_and(|pod| state.is_available(pod));
         available += usize::from(has_available_pod);
         match (new, old) {
+            // The node has no old pod to replace.
             (_, None) => {}
             (Some(new), Some(old)) if state.is_available(new) => changes.delete.push(*old),
             (Some(_), Some(_)) => surging += 1,
-            // Only an available old pod counts against `maxSurge` when its successor is created.
+            // The node has only an old pod. If that pod is unavailable, the rollout acts at once,
+            // regardless of the limits.
             (None, Some(old)) => match (node.fitness.should_run, has_available_pod) {
                 (true, true) => candidates.push(node.name.clone()),
                 (true, false) => changes.create.push(node.name.clone()),

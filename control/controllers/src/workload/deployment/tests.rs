@@ -20,9 +20,47 @@ spec:
   template: {metadata: {labels: {app: web}}, spec: {containers: [{name: c, image: IMAGE}]}}
 status: {observedGeneration: 1, replicas: 4, updatedReplicas: 4, readyReplicas: 4, availableReplicas: 4}
 ";
-/// A ReplicaSet of the Deployment. Its numbers are `spec.replicas`, the available replicas in its
-/// status, and its revision.
-fn set(name: &str, image: &str, replicas: i32, available: i32, revision: i32) -> String {
+
+// Edits of the Deployment, as text replacements.
+const AT_REVISION_2: (&str, &str) = ("'1'", "'2'");
+const RECREATE: (&str, &str) = ("type: RollingUpdate", "type: Recreate");
+const PAUSED: (&str, &str) = ("progressDeadline", "paused: true\n  progressDeadline");
+const NO_PROGRESS_DEADLINE: (&str, &str) = ("600", "2147483647");
+
+/// The pod counts of a ReplicaSet.
+struct Pods {
+    /// The number in its spec.
+    replicas: i32,
+    /// The number in its status.
+    available: i32,
+}
+
+fn all_available(replicas: i32) -> Pods {
+    Pods {
+        replicas,
+        available: replicas,
+    }
+}
+
+/// The Deployment's ReplicaSet `one`, with the image `v1` and revision 1.
+fn old_set(pods: Pods) -> String {
+    set("one", 1, pods)
+}
+
+/// The Deployment's ReplicaSet `two`, with the image `v2` and revision 2.
+fn new_set(pods: Pods) -> String {
+    set("two", 2, pods)
+}
+
+fn set(
+    name: &str,
+    revision: i32,
+    Pods {
+        replicas,
+        available,
+    }: Pods,
+) -> String {
+    let image = format!("v{revision}");
     format!("
 apiVersion: apps/v1
 kind: ReplicaSet
@@ -43,8 +81,7 @@ status: {{replicas: {replicas}, availableReplicas: {available}, readyReplicas: {
 ")
 }
 
-/// The Deployment with this image, and with each text replacement in `edit` applied. Replacing
-/// `'1'` by `'2'` sets its revision annotation to 2.
+/// The Deployment with this image, and with each text replacement in `edit` applied.
 fn web(image: &str, edit: &[(&str, &str)]) -> String {
     edit.iter()
         .fold(WEB.replace("IMAGE", image), |text, (from, to)| {
@@ -58,33 +95,42 @@ async fn a_rollout_goes_step_by_step() {
     for (case, objects, expected) in [
         (
             "a new template gets a new ReplicaSet",
-            vec![web("v2", &[]), set("one", "v1", 4, 4, 1)],
+            vec![web("v2", &[]), old_set(all_available(4))],
             "create replicaset a/web-*\nstatus deployment a/web\n",
         ),
         (
             "the Deployment's revision is updated before any scaling",
             vec![
                 web("v2", &[]),
-                set("one", "v1", 4, 4, 1),
-                set("two", "v2", 1, 0, 2),
+                old_set(all_available(4)),
+                new_set(Pods {
+                    replicas: 1,
+                    available: 0,
+                }),
             ],
             "status deployment a/web\n",
         ),
         (
             "the old set is scaled down while enough pods are available",
             vec![
-                web("v2", &[("'1'", "'2'")]),
-                set("one", "v1", 4, 4, 1),
-                set("two", "v2", 1, 0, 2),
+                web("v2", &[AT_REVISION_2]),
+                old_set(all_available(4)),
+                new_set(Pods {
+                    replicas: 1,
+                    available: 0,
+                }),
             ],
             "update replicaset a/one\nevent Normal ScalingReplicaSet: Scaled down replica set one from 4 to 3\nstatus deployment a/web\nagain at 2026-01-01T00:11:01Z\n",
         ),
         (
             "the new set grows as the old set shrinks",
             vec![
-                web("v2", &[("'1'", "'2'")]),
-                set("one", "v1", 2, 2, 1),
-                set("two", "v2", 2, 1, 2),
+                web("v2", &[AT_REVISION_2]),
+                old_set(all_available(2)),
+                new_set(Pods {
+                    replicas: 2,
+                    available: 1,
+                }),
             ],
             "update replicaset a/two\nevent Normal ScalingReplicaSet: Scaled up replica set two from 2 to 3\nstatus deployment a/web\nagain at 2026-01-01T00:11:01Z\n",
         ),
@@ -92,17 +138,20 @@ async fn a_rollout_goes_step_by_step() {
             "a rollback reuses the old set with a new revision number",
             vec![
                 web("v1", &[]),
-                set("one", "v1", 0, 0, 1),
-                set("two", "v2", 4, 4, 2),
+                old_set(all_available(0)),
+                new_set(all_available(4)),
             ],
             "update replicaset a/one\nstatus deployment a/web\n",
         ),
         (
             "scaling two sets keeps their proportion",
             vec![
-                web("v2", &[("'1'", "'2'"), ("replicas: 4\n", "replicas: 8\n")]),
-                set("one", "v1", 3, 3, 1),
-                set("two", "v2", 2, 1, 2),
+                web("v2", &[AT_REVISION_2, ("replicas: 4\n", "replicas: 8\n")]),
+                old_set(all_available(3)),
+                new_set(Pods {
+                    replicas: 2,
+                    available: 1,
+                }),
             ],
             "update replicaset a/one\nupdate replicaset a/two\nevent Normal ScalingReplicaSet: Scaled up replica set one from 3 to 5\n\
                  event Normal ScalingReplicaSet: Scaled up replica set two from 2 to 4\nstatus deployment a/web\n",
@@ -114,37 +163,28 @@ async fn a_rollout_goes_step_by_step() {
                     "v1",
                     &[
                         ("replicas: 4\n", "replicas: 0\n  paused: true\n"),
-                        ("600", "2147483647"),
+                        NO_PROGRESS_DEADLINE,
                     ],
                 ),
-                set("one", "v1", 0, 0, 1),
+                old_set(all_available(0)),
             ],
             "status deployment a/web\n",
         ),
         (
             "Recreate scales the old set to zero first",
-            vec![
-                web("v2", &[("type: RollingUpdate", "type: Recreate")]),
-                set("one", "v1", 4, 4, 1),
-            ],
+            vec![web("v2", &[RECREATE]), old_set(all_available(4))],
             "update replicaset a/one\nevent Normal ScalingReplicaSet: Scaled down replica set one from 4 to 0\nstatus deployment a/web\n",
         ),
         (
             "a paused Deployment starts no rollout",
-            vec![
-                web(
-                    "v2",
-                    &[("progressDeadline", "paused: true\n  progressDeadline")],
-                ),
-                set("one", "v1", 4, 4, 1),
-            ],
+            vec![web("v2", &[PAUSED]), old_set(all_available(4))],
             "status deployment a/web\n",
         ),
         (
             "an orphan is adopted",
             vec![
                 web("v1", &[]),
-                set("one", "v1", 4, 4, 1).replace("uid: d1, controller: true", "uid: d1"),
+                old_set(all_available(4)).replace("uid: d1, controller: true", "uid: d1"),
             ],
             "update replicaset a/one\n",
         ),
@@ -167,9 +207,7 @@ async fn a_rollout_goes_step_by_step() {
 
 #[tokio::test]
 async fn a_stale_status_never_justifies_a_scale_down() {
-    let old = |replicas, available| set("one", "v1", replicas, available, 1);
-    let older = |replicas, available| set("zero", "v0", replicas, available, 0);
-    let new = |replicas, available| set("two", "v2", replicas, available, 2);
+    let oldest_set = |pods| set("zero", 0, pods);
     let unobserved = |set: String| set.replace("observedGeneration: 1", "observedGeneration: 0");
     // The Deployment has four replicas and a `maxUnavailable` of 1, so three pods must stay
     // available. A set with more available pods than replicas still counts pods that it has
@@ -177,31 +215,65 @@ async fn a_stale_status_never_justifies_a_scale_down() {
     for (case, sets, expected) in [
         (
             "the old set's status still counts deleted pods",
-            vec![old(4, 9), new(1, 0)],
+            vec![
+                old_set(Pods {
+                    replicas: 4,
+                    available: 9,
+                }),
+                new_set(Pods {
+                    replicas: 1,
+                    available: 0,
+                }),
+            ],
             vec!["one from 4 to 3"],
         ),
         (
             "the new set's status still counts deleted pods",
-            vec![old(3, 3), new(2, 4)],
+            vec![
+                old_set(all_available(3)),
+                new_set(Pods {
+                    replicas: 2,
+                    available: 4,
+                }),
+            ],
             vec!["one from 3 to 1"],
         ),
         (
             "an empty set's status still counts deleted pods",
-            vec![older(0, 4), old(4, 4), new(1, 0)],
+            vec![
+                oldest_set(Pods {
+                    replicas: 0,
+                    available: 4,
+                }),
+                old_set(all_available(4)),
+                new_set(Pods {
+                    replicas: 1,
+                    available: 0,
+                }),
+            ],
             vec!["one from 4 to 3"],
         ),
         (
             "the old set has not observed its latest generation",
-            vec![unobserved(old(4, 4)), new(1, 0)],
+            vec![
+                unobserved(old_set(all_available(4))),
+                new_set(Pods {
+                    replicas: 1,
+                    available: 0,
+                }),
+            ],
             vec![],
         ),
         (
             "the new set has not observed its latest generation",
-            vec![old(3, 3), unobserved(new(2, 2))],
+            vec![
+                old_set(all_available(3)),
+                unobserved(new_set(all_available(2))),
+            ],
             vec![],
         ),
     ] {
-        let mut objects = vec![web("v2", &[("'1'", "'2'")])];
+        let mut objects = vec![web("v2", &[AT_REVISION_2])];
         objects.extend(sets);
         let text = plan(&super::CONTROLLER, "a/web", &objects).await;
         let scaled = text
@@ -220,9 +292,9 @@ async fn the_new_set_grows_only_when_the_old_set_has_deleted_its_surplus_pods() 
         ("replicas: 4".to_owned(), false),
         (format!("replicas: 4, {failure}"), true),
     ] {
-        let old = set("one", "v1", 3, 3, 1)
+        let old = old_set(all_available(3))
             .replace("status: {replicas: 3", &format!("status: {{{old_status}"));
-        let objects = [web("v2", &[("'1'", "'2'")]), old, set("two", "v2", 1, 1, 2)];
+        let objects = [web("v2", &[AT_REVISION_2]), old, new_set(all_available(1))];
         let text = plan(&super::CONTROLLER, "a/web", &objects).await;
         let has_grown = text.contains("Scaled up replica set two from 1 to 2");
         assert_eq!(has_grown, grows, "{old_status}: {text}");
@@ -237,8 +309,8 @@ async fn recreate_waits_until_the_old_set_has_observed_its_scale_down() {
         ("observedGeneration: 1", true),
     ] {
         let objects = [
-            web("v2", &[("type: RollingUpdate", "type: Recreate")]),
-            set("one", "v1", 0, 0, 1).replace("observedGeneration: 1", observed),
+            web("v2", &[RECREATE]),
+            old_set(all_available(0)).replace("observedGeneration: 1", observed),
         ];
         let text = plan(&super::CONTROLLER, "a/web", &objects).await;
         assert_eq!(text.contains("create replicaset"), creates, "{observed}");

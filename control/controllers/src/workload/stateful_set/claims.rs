@@ -4,8 +4,13 @@
 //! Follows `pkg/controller/statefulset/stateful_pod_control.go`. A claim that is to be deleted with
 //! the set or with a pod gets that object as its owner, so the garbage collector deletes the claim.
 //!
-//! A `Plan` is the list of API writes that the reconcile returns. `member::name` is the name of the
-//! pod with an ordinal.
+//! ```text
+//! whenScaled: Delete, and the pod's ordinal is out of range   the pod owns its claims
+//! otherwise, whenDeleted: Delete                              the set owns them
+//! otherwise                                                   neither owns them
+//! ```
+//!
+//! The functions here write nothing themselves. They add API writes to a `Plan`.
 
 use std::collections::BTreeSet;
 
@@ -50,15 +55,17 @@ pub fn prepare(
     plan: &mut Plan,
 ) -> Result<Claims, Undecodable> {
     let mut missing = Vec::new();
-    for (template, (_, name)) in names(state.set, ordinal).into_iter().enumerate() {
+    for (template_index, (_, name)) in names(state.set, ordinal).into_iter().enumerate() {
         let Some(found) = get(state, &name)? else {
-            missing.push((template, name));
+            missing.push((template_index, name));
             continue;
         };
         let pod = state.pods.get(&ordinal);
-        let is_stale = retention_policy(state).deletes_on_scale_down
+        let is_deleted_with_pod = retention_policy(state).deletes_on_scale_down
             && has_owner(&found, &ClaimOwner::pod(state, ordinal));
-        if pod.is_none() && is_stale {
+        // If the pod that owned the claim no longer exists, the garbage collector is about to
+        // delete the claim.
+        if pod.is_none() && is_deleted_with_pod {
             return Ok(Claims::Terminating);
         }
         if found.metadata.deletion_timestamp.is_some() {
@@ -78,10 +85,10 @@ pub fn prepare(
     }
     missing.truncate(*budget);
     *budget -= missing.len();
-    for (template, name) in missing {
+    for (template_index, name) in missing {
         // The claim is built only when its write is sent, so the closure needs an `Arc` of the set.
         let set = state.shared.clone();
-        let owner = owner(state, ordinal).map(|owner| owner.reference);
+        let owner = required_owner(state, ordinal).map(|owner| owner.reference);
         plan.push(Action::create_later(move || {
             let about = format!(
                 "Pod {} in StatefulSet {}",
@@ -100,8 +107,13 @@ pub fn prepare(
                     format!("Create Claim {name} for {about} failed error: {{error}}"),
                 ),
             };
-            Action::create(&new_claim(&set, template, name.clone(), owner.clone()))
-                .with_events(write_events)
+            Action::create(&new_claim(
+                &set,
+                template_index,
+                name.clone(),
+                owner.clone(),
+            ))
+            .with_events(write_events)
         }));
     }
     Ok(Claims::Creating)
@@ -126,10 +138,10 @@ fn get(
         .get(&ObjectName::new(namespace.unwrap_or_default(), name))
 }
 
-/// Builds a claim from the set's template with the index `template`.
+/// Builds a claim from one of the set's templates.
 fn new_claim(
     set: &StatefulSet,
-    template: usize,
+    template_index: usize,
     name: String,
     owner: Option<OwnerReference>,
 ) -> PersistentVolumeClaim {
@@ -138,7 +150,7 @@ fn new_claim(
         .volume_claim_templates
         .as_deref()
         .unwrap_or_default();
-    let template = &templates[template];
+    let template = &templates[template_index];
     let mut labels = template.metadata.labels.clone().unwrap_or_default();
     labels.extend(set.spec.selector.match_labels.clone().unwrap_or_default());
     PersistentVolumeClaim {
@@ -201,7 +213,7 @@ impl ClaimOwner {
     }
 
     /// Whether the reference names this owner, regardless of its UID.
-    fn is(&self, owner: &OwnerReference) -> bool {
+    fn is_named_by(&self, owner: &OwnerReference) -> bool {
         let identity = |owner: &OwnerReference| {
             (
                 owner.api_version.clone(),
@@ -215,11 +227,11 @@ impl ClaimOwner {
 
 fn has_owner(claim: &PersistentVolumeClaim, claim_owner: &ClaimOwner) -> bool {
     let mut owners = claim.metadata.owner_references.iter().flatten();
-    owners.any(|owner| claim_owner.is(owner))
+    owners.any(|owner| claim_owner.is_named_by(owner))
 }
 
 /// The owner that the retention policy requires for this pod's claims, if any.
-fn owner(state: &StatefulSetWithPods<'_>, ordinal: i64) -> Option<ClaimOwner> {
+fn required_owner(state: &StatefulSetWithPods<'_>, ordinal: i64) -> Option<ClaimOwner> {
     let policy = retention_policy(state);
     if policy.deletes_on_scale_down && !state.ordinal_range().contains(&ordinal) {
         Some(ClaimOwner::pod(state, ordinal))
@@ -229,28 +241,43 @@ fn owner(state: &StatefulSetWithPods<'_>, ordinal: i64) -> Option<ClaimOwner> {
 }
 
 /// Updates the owner references of a pod's claims to match the retention policy.
+///
+/// It removes the references to the set and the pod, and adds the [`required_owner`]. If a claim
+/// has a conflicting owner, it emits a warning and adds no reference.
 pub fn apply_retention_policy(
     state: &StatefulSetWithPods<'_>,
     ordinal: i64,
     plan: &mut Plan,
 ) -> Result<(), Undecodable> {
-    let wanted = owner(state, ordinal).map(|claim_owner| claim_owner.reference);
-    let ours = [ClaimOwner::set(state), ClaimOwner::pod(state, ordinal)];
+    let required = required_owner(state, ordinal).map(|claim_owner| claim_owner.reference);
+    let set_and_pod = [ClaimOwner::set(state), ClaimOwner::pod(state, ordinal)];
     let policy = retention_policy(state);
     let retains_claims = !policy.deletes_with_set && !policy.deletes_on_scale_down;
+    // An owner reference matches the set or the pod by name, by UID, or not at all.
+    let has_our_name =
+        |owner: &OwnerReference| set_and_pod.iter().any(|ours| ours.is_named_by(owner));
+    let has_our_uid = |owner: &OwnerReference| {
+        set_and_pod
+            .iter()
+            .any(|ours| ours.reference.uid == owner.uid)
+    };
+    // These two kinds of owners conflict with the policy.
+    let is_other_controller =
+        |owner: &OwnerReference| owner.controller == Some(true) && !has_our_name(owner);
+    let is_earlier_namesake = |owner: &OwnerReference| {
+        set_and_pod
+            .iter()
+            .any(|ours| ours.is_named_by(owner) && ours.reference.uid != owner.uid)
+    };
     for (_, name) in names(state.set, ordinal) {
         let Some(found) = get(state, &name)? else {
             continue;
         };
         let owners = found.metadata.owner_references.clone().unwrap_or_default();
-        // The policy does not apply to a claim that has another controller, or whose owner is an
-        // earlier set or pod of the same name.
-        let is_foreign =
-            |owner: &OwnerReference| match ours.iter().find(|claim_owner| claim_owner.is(owner)) {
-                Some(claim_owner) => claim_owner.reference.uid != owner.uid,
-                None => owner.controller == Some(true),
-            };
-        let conflicts = !retains_claims && owners.iter().any(is_foreign);
+        let conflicts = !retains_claims
+            && owners
+                .iter()
+                .any(|owner| is_other_controller(owner) || is_earlier_namesake(owner));
         if conflicts {
             let message = format!(
                 "PersistentVolumeClaim {name} has a conflicting OwnerReference that acts as a manging controller, the retention policy is ignored for this claim"
@@ -259,29 +286,27 @@ pub fn apply_retention_policy(
             // If the claim refers to an earlier set or pod of the same name, it is left unchanged.
             // That owner no longer exists, so if the reference to the current set or pod were
             // removed, the garbage collector would delete the claim.
-            let is_stale =
-                |owner| is_foreign(owner) && ours.iter().any(|claim_owner| claim_owner.is(owner));
-            if owners.iter().any(is_stale) {
+            if owners.iter().any(is_earlier_namesake) {
                 continue;
             }
         }
-        let is_ours = |owner: &OwnerReference| {
-            ours.iter()
-                .any(|claim_owner| claim_owner.reference.uid == owner.uid)
-        };
-        let mut new: Vec<OwnerReference> = owners
+        let mut new_owners: Vec<OwnerReference> = owners
             .iter()
-            .filter(|owner| !is_ours(owner))
+            .filter(|owner| !has_our_uid(owner))
             .cloned()
             .collect();
-        new.extend(wanted.clone().filter(|_| !conflicts));
-        let same = new.len() == owners.len() && new.iter().all(|owner| owners.contains(owner));
+        if !conflicts && let Some(required) = &required {
+            new_owners.push(required.clone());
+        }
+        let is_unchanged = new_owners.len() == owners.len()
+            && new_owners.iter().all(|owner| owners.contains(owner));
         let key = PersistentVolumeClaim::resource_type().key(found.metadata.namespace(), &name);
-        if !same && let Some(entry) = state.cluster.entry(&key) {
+        if !is_unchanged && let Some(entry) = state.cluster.entry(&key) {
             plan.push(Action::update_stored(
                 entry,
                 move |claim: &mut PersistentVolumeClaim| {
-                    claim.metadata.owner_references = (!new.is_empty()).then(|| new.clone());
+                    claim.metadata.owner_references =
+                        (!new_owners.is_empty()).then(|| new_owners.clone());
                 },
             ));
         }
@@ -299,16 +324,13 @@ pub fn release(state: &StatefulSetWithPods<'_>, plan: &mut Plan) -> Result<bool,
     let templates: BTreeSet<&str> = templates
         .filter_map(|template| template.metadata.name.as_deref())
         .collect();
-    let is_from_template = |claim: &str| {
-        let ordinal = claim.rsplit_once('-')?.1.parse().ok()?;
-        let template = claim.strip_suffix(&format!("-{}", member::name(state.set, ordinal)))?;
-        Some(templates.contains(template))
-    };
-    let (set, before) = (OwnerId::from(&state.set.metadata), plan.actions.len());
+    let set_id = OwnerId::from(&state.set.metadata);
+    let actions_before = plan.actions.len();
     // These are the stored entries of the claims that the set owns.
-    for entry in set.entries::<PersistentVolumeClaim>(state.cluster) {
-        if is_from_template(&entry.meta.name) == Some(true) {
-            let uid = set.uid.to_owned();
+    for entry in set_id.entries::<PersistentVolumeClaim>(state.cluster) {
+        let template = template_name(state.set, &entry.meta.name);
+        if template.is_some_and(|template| templates.contains(template)) {
+            let uid = set_id.uid.to_owned();
             // Fail now if the claim cannot be decoded, because the update decodes it only later.
             entry.decode::<PersistentVolumeClaim>()?;
             plan.push(Action::update_stored(
@@ -321,5 +343,12 @@ pub fn release(state: &StatefulSetWithPods<'_>, plan: &mut Plan) -> Result<bool,
             ));
         }
     }
-    Ok(plan.actions.len() > before)
+    Ok(plan.actions.len() > actions_before)
+}
+
+/// Returns `<template>` if a claim's name is `<template>-<set>-<ordinal>`, such as `data-web-0`.
+fn template_name<'a>(set: &StatefulSet, claim_name: &'a str) -> Option<&'a str> {
+    let (_, ordinal) = claim_name.rsplit_once('-')?;
+    let pod_name = member::name(set, ordinal.parse().ok()?);
+    claim_name.strip_suffix(&format!("-{pod_name}"))
 }

@@ -20,11 +20,26 @@ use crate::engine::writes::action::{Action, Plan, WriteEvents, reference};
 use crate::engine::writes::deferred::BURST;
 use crate::workload::{backoff, pods};
 
-/// Plans the creations and deletions. Returns whether a rolling update may proceed after them.
+/// Plans the creations and deletions in three phases. A phase can leave the later ones to another
+/// reconcile.
+///
+/// 1. `claims::release` removes the set's owner reference from claims that are to be retained. The
+///    later phases wait if it plans such an update.
+/// 2. [`replicas`] creates or replaces the pods in range.
+/// 3. [`condemned`] deletes the pods out of range.
+///
+/// With `OrderedReady`, phases 2 and 3 stop at the first pod that they create, delete or must wait
+/// for. Returns whether all phases have finished, so that a rolling update may proceed.
 pub fn decide(state: &StatefulSetWithPods<'_>, plan: &mut Plan) -> Result<bool, Undecodable> {
-    // `claims::release` removes the set's owner reference from claims that are to be retained. If
-    // it plans such an update, the pods are left to the next reconcile.
-    Ok(!claims::release(state, plan)? && replicas(state, plan)? && condemned(state, plan)?)
+    let is_releasing_claims = claims::release(state, plan)?;
+    if is_releasing_claims {
+        return Ok(false);
+    }
+    let are_replicas_done = replicas(state, plan)?;
+    if !are_replicas_done {
+        return Ok(false);
+    }
+    condemned(state, plan)
 }
 
 /// Creates or replaces the pods whose ordinals are in range. Returns whether the reconcile may
@@ -55,6 +70,7 @@ fn replicas(state: &StatefulSetWithPods<'_>, plan: &mut Plan) -> Result<bool, Un
             }
             continue;
         };
+        // A terminated pod is deleted, and a later reconcile creates it again.
         if pods::is_terminal(pod) {
             // A pod with an old template is replaced at once, because the new template may fix the
             // failure. Any other pod is replaced only when its back-off has expired.
@@ -70,6 +86,7 @@ fn replicas(state: &StatefulSetWithPods<'_>, plan: &mut Plan) -> Result<bool, Un
             }
             continue;
         }
+        // A pending pod may be waiting for a claim that was deleted, so create its missing claims.
         if pods::phase(pod) == "Pending" && !is_terminating(pod) {
             claims::prepare(state, ordinal, &mut budget, plan)?;
         }
@@ -96,13 +113,18 @@ fn condemned(state: &StatefulSetWithPods<'_>, plan: &mut Plan) -> Result<bool, U
         claims::apply_retention_policy(state, *ordinal, plan)?;
     }
     // With `OrderedReady`, all pods in range are healthy by now. An unavailable condemned pod is
-    // normally not deleted until it recovers. There are two exceptions. The unhealthy pod with the
-    // lowest ordinal is deleted, because the scale-down could otherwise wait for ever. And a
-    // terminated pod is deleted, because it never recovers. It is ignored for the first exception.
+    // normally not deleted until it recovers. There are two exceptions:
+    //
+    // - A terminated pod is deleted, because it never recovers.
+    // - Of the other unhealthy pods, the one with the lowest ordinal is deleted, because the
+    //   scale-down could otherwise wait for ever.
+    //
+    // For example, in a scale-down from 3 to 1, an unready pod 2 is deleted only if pod 1 is
+    // healthy or has terminated.
     let mut unhealthy = condemned
         .clone()
         .filter(|(_, pod)| !state.is_healthy(pod) && !pods::is_terminal(pod));
-    let first_unhealthy = unhealthy.next_back().map(|(ordinal, _)| *ordinal);
+    let lowest_unhealthy = unhealthy.next_back().map(|(ordinal, _)| *ordinal);
     for (ordinal, pod) in condemned {
         let ordered = state.is_ordered();
         if is_terminating(pod) {
@@ -112,7 +134,7 @@ fn condemned(state: &StatefulSetWithPods<'_>, plan: &mut Plan) -> Result<bool, U
             continue;
         }
         let may_recover = !state.is_available(pod) && !pods::is_terminal(pod);
-        if ordered && may_recover && first_unhealthy != Some(*ordinal) {
+        if ordered && may_recover && lowest_unhealthy != Some(*ordinal) {
             return Ok(false);
         }
         plan.push(delete(state, pod));
@@ -158,7 +180,7 @@ fn write_events(
     set: &StatefulSet,
     verb: &str,
     pod: &Pod,
-    reasons: (&'static str, &'static str),
+    (success_reason, failure_reason): (&'static str, &'static str),
 ) -> WriteEvents {
     let about = format!(
         "{verb} Pod {} in StatefulSet {}",
@@ -167,7 +189,7 @@ fn write_events(
     );
     WriteEvents {
         about: reference(set),
-        on_success: (reasons.0, format!("{about} successful")),
-        on_failure: (reasons.1, format!("{about} failed error: {{error}}")),
+        on_success: (success_reason, format!("{about} successful")),
+        on_failure: (failure_reason, format!("{about} failed error: {{error}}")),
     }
 }

@@ -1,10 +1,11 @@
-//! The identity of a StatefulSet's pods: their ordinals and names, and the fields that are added to the template.
+//! The identity of a StatefulSet's pods: their ordinals and names, and the fields that are added
+//! to the template.
 //!
-//! Follows `newVersionedStatefulSetPod`, `updateIdentity` and `updateStorage` of `pkg/controller/statefulset`.
+//! Follows `newVersionedStatefulSetPod`, `updateIdentity` and `updateStorage` of
+//! `pkg/controller/statefulset`.
 //!
 //! As in a StatefulSet's status, the *update* revision has the newest template, and the *current*
-//! revision has the template from before the rollout. An `Outline` is a copy of an object without
-//! its large fields.
+//! revision has the template from before the rollout.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -59,7 +60,12 @@ pub fn revision_for<'a>(
         //
         // Upstream derives the position from `status.currentReplicas` instead. In Caravel, that
         // field may still count a pod that was just deleted.
-        None => state.rolling_update().is_some() && Some(ordinal) < state.highest_current,
+        None => {
+            let is_not_reached = state
+                .highest_current
+                .is_some_and(|highest| ordinal < highest);
+            state.rolling_update().is_some() && is_not_reached
+        }
     };
     if keeps_current {
         &state.current
@@ -70,38 +76,45 @@ pub fn revision_for<'a>(
 
 /// Builds the pod for an ordinal from a revision's template.
 pub fn pod(set: &StatefulSet, revision: &ControllerRevision, ordinal: i64) -> Pod {
-    let template = revision::template(revision);
-    let template = template.as_ref().unwrap_or(&set.spec.template);
-    let mut pod = template::pod(set, template);
-    let name = name(set, ordinal);
-    pod.metadata.name = Some(name.clone());
+    let saved_template = revision::template(revision);
+    let pod_template = saved_template.as_ref().unwrap_or(&set.spec.template);
+    let mut pod = template::pod(set, pod_template);
+    let pod_name = name(set, ordinal);
+    pod.metadata.name = Some(pod_name.clone());
     let labels = pod.metadata.labels.get_or_insert_default();
-    labels.extend(identity(&name, ordinal));
+    labels.extend(identity_labels(&pod_name, ordinal));
     labels.insert(
         revision::HASH.to_owned(),
         revision.metadata.name().to_owned(),
     );
     let spec = pod.spec.get_or_insert_default();
-    spec.hostname = Some(host_name(&name));
+    spec.hostname = Some(host_name(&pod_name));
     spec.subdomain.clone_from(&set.spec.service_name);
-    // Each entry has the name of a volume claim template, and the name of this pod's claim for it.
-    let claims = claims::names(set, ordinal);
+    // Each volume claim template adds a volume of its name, which replaces any of the same name.
+    let claim_volumes = claims::names(set, ordinal);
     let volumes = spec.volumes.get_or_insert_default();
-    let templates: BTreeSet<&str> = claims.iter().map(|(template, _)| *template).collect();
-    volumes.retain(|volume| !templates.contains(volume.name.as_str()));
-    volumes.extend(claims.into_iter().map(|(template, claim_name)| Volume {
-        name: template.to_owned(),
-        persistent_volume_claim: Some(PersistentVolumeClaimVolumeSource {
-            claim_name,
-            read_only: None,
-        }),
-        ..Volume::default()
-    }));
+    let replaced: BTreeSet<&str> = claim_volumes
+        .iter()
+        .map(|(volume_name, _)| *volume_name)
+        .collect();
+    volumes.retain(|volume| !replaced.contains(volume.name.as_str()));
+    volumes.extend(
+        claim_volumes
+            .into_iter()
+            .map(|(volume_name, claim_name)| Volume {
+                name: volume_name.to_owned(),
+                persistent_volume_claim: Some(PersistentVolumeClaimVolumeSource {
+                    claim_name,
+                    read_only: None,
+                }),
+                ..Volume::default()
+            }),
+    );
     pod
 }
 
 /// The labels that hold a pod's name and ordinal.
-fn identity(name: &str, ordinal: i64) -> BTreeMap<String, String> {
+fn identity_labels(name: &str, ordinal: i64) -> BTreeMap<String, String> {
     BTreeMap::from([
         (NAME.to_owned(), host_name(name)),
         (INDEX.to_owned(), ordinal.to_string()),
@@ -111,7 +124,7 @@ fn identity(name: &str, ordinal: i64) -> BTreeMap<String, String> {
 /// Returns an update that adds the identity labels if the pod lacks any of them, as an adopted pod
 /// may.
 pub fn identify(pod: &Outline<Pod>, ordinal: i64) -> Option<Action> {
-    let wanted = identity(pod.metadata.name(), ordinal);
+    let wanted = identity_labels(pod.metadata.name(), ordinal);
     let label = |key: &String| pod.metadata.labels.as_ref()?.get(key);
     if wanted.iter().all(|(key, value)| label(key) == Some(value)) {
         return None;

@@ -1,6 +1,7 @@
 //! Replaces a broken pod of an outdated template, which would otherwise block a StatefulSet for ever.
 //!
-//! Upstream waits for such a pod to become ready even after a rollback, until somebody deletes it.
+//! For example, a rollout gives pod 2 an image that cannot be pulled, and the user rolls back.
+//! Upstream waits for that pod to become ready even after the rollback, until somebody deletes it.
 //! This module replaces the pod automatically, but only if the replacement cannot spread a bad
 //! template. A pod that is briefly unready in the middle of a rollout is left alone.
 //!
@@ -28,6 +29,8 @@ pub fn is_stuck(state: &StatefulSetWithPods<'_>, ordinal: i64, pod: &Pod) -> boo
     };
     let ordinals = state.ordinal_range();
     let partition = ordinals.start + i64::from(rolling.partition.unwrap_or(0));
+    // The pod is not stuck if it is exempt from the rollout, is already being replaced, is ready,
+    // or already has the newest template.
     if ordinal < partition
         || is_terminating(pod)
         || pods::is_ready(pod)
@@ -35,6 +38,8 @@ pub fn is_stuck(state: &StatefulSetWithPods<'_>, ordinal: i64, pod: &Pod) -> boo
     {
         return false;
     }
+    // A rollout proceeds downwards, so the pods with higher ordinals show whether the newest
+    // template works.
     let mut higher = state
         .pods
         .range(ordinal + 1..ordinals.end)
@@ -59,13 +64,14 @@ pub fn replaceable<'a>(
     state: &StatefulSetWithPods<'_>,
     mut unavailable: Vec<&'a Outline<Pod>>,
 ) -> Vec<&'a Outline<Pod>> {
-    let mut members = state.pods.range(state.ordinal_range());
+    let mut set_pods = state.pods.range(state.ordinal_range());
     let is_failing = !is_rollback(state)
-        && members.any(|(_, pod)| has_revision(pod, &state.update) && !state.is_healthy(pod));
+        && set_pods.any(|(_, pod)| has_revision(pod, &state.update) && !state.is_healthy(pod));
     unavailable.retain(|pod| !pods::is_ready(pod) && (!is_failing || cannot_start(pod)));
     unavailable
 }
 
+/// Whether the set's newest template is the one from before the rollout.
 fn is_rollback(state: &StatefulSetWithPods<'_>) -> bool {
     state.current.metadata.name == state.update.metadata.name
 }
@@ -82,10 +88,11 @@ fn cannot_start(pod: &Pod) -> bool {
             .and_then(|state| state.waiting.as_ref());
         waiting.is_some_and(|waiting| waiting.reason.as_deref() == Some("CrashLoopBackOff"))
     });
-    let unready =
+    let unready_since =
         pods::condition(pod, "Ready").and_then(|ready| ready.last_transition_time.as_ref());
-    let never_ready = unready
-        .zip(status.start_time.as_ref())
-        .is_some_and(|(since, start)| since.0 <= time::after(start.0, START_SECONDS));
+    let never_ready = match (unready_since, &status.start_time) {
+        (Some(since), Some(start)) => since.0 <= time::after(start.0, START_SECONDS),
+        _ => false,
+    };
     pods::phase(pod) == "Pending" || crashes || never_ready
 }

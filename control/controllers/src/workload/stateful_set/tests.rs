@@ -294,12 +294,12 @@ async fn pods_are_created_and_deleted_by_the_policy() {
                 .map(|(ordinal, revision, state)| pod(*ordinal, revision, *state)),
         );
         let text = plan(&super::CONTROLLER, "a/s", &objects).await;
-        let pods: Vec<String> = text
+        let pod_writes: Vec<String> = text
             .lines()
             .filter(|line| line.contains(" pod a/"))
             .map(|line| line.replace("pod a/", ""))
             .collect();
-        assert_eq!(pods.join(", "), expected, "{story}: {text}");
+        assert_eq!(pod_writes.join(", "), expected, "{story}: {text}");
     }
 }
 

@@ -3,9 +3,7 @@
 //! The route's Gateway can have the nodes' port 80 exclusively, or *share* it with the Ingresses.
 //! An object *claims* a host by naming it, and on a shared port the earliest claim wins.
 //!
-//! A `World` is a test cluster with the Gateway `infra/public`. `SharedPortClaims` and
-//! `IngressRoutes` are views of its store: the claims of Gateways and routes, and the routing table
-//! of the Ingresses.
+//! A `World` is a test cluster with the Gateway `infra/public`.
 
 use caravel_ingress_rules::shared_ports::Owner;
 
@@ -28,11 +26,14 @@ enum Step {
     /// Creates or updates the route with this hostname.
     Route(&'static str),
     /// Rewrites the route's ConfigMap as release 0.4.0 wrote it, without recorded claims.
-    Upgrade,
+    OldRelease,
     /// Gives the route an invalid regular expression, so that it is not accepted.
-    Refuse,
+    BreakRoute,
 }
-use Step::{Delete, Ingress, Port, Refuse, Route, Upgrade};
+use Step::{BreakRoute, Delete, Ingress, OldRelease, Port, Route};
+
+const SHARED_PORT: Step = Port("Shared");
+const EXCLUSIVE_PORT: Step = Port("Ports");
 
 async fn play(steps: &[Step]) -> World {
     let mut world = World::new().await;
@@ -56,14 +57,14 @@ async fn play(steps: &[Step]) -> World {
             }
             Delete(namespace) => world.delete(&format!("Ingress {namespace} web")).await,
             Route(host) => world.route(host, json!([{}])).await,
-            Refuse => {
+            BreakRoute => {
                 let service = json!({"spec": {"ports": [{"port": 80}]}});
                 world.put("Service shop web", service).await;
                 let path = json!({"type": "RegularExpression", "value": "("});
                 let rule = json!({"matches": [{"path": path}], "backendRefs": [{"name": "web", "port": 80}]});
                 world.route(HOST, json!([rule])).await;
             }
-            Upgrade => {
+            OldRelease => {
                 let id = "ConfigMap kube-system httproute.shop.web";
                 let mut stored = world.get(id);
                 stored["data"].as_object_mut().unwrap().remove("shared");
@@ -78,11 +79,9 @@ async fn play(steps: &[Step]) -> World {
 /// the conflict, and by `condition` if the route gets a condition about it.
 fn outcome(world: &World) -> String {
     let snapshot = world.store.snapshot();
-    let (records, routes) = (
-        snapshot.view::<SharedPortClaims>(),
-        snapshot.view::<IngressRoutes>(),
-    );
-    let mut words = vec![match records.0.owner(&routes.0, HOST) {
+    let gateway_claims = snapshot.view::<SharedPortClaims>();
+    let ingress_routes = snapshot.view::<IngressRoutes>();
+    let mut words = vec![match gateway_claims.0.owner(&ingress_routes.0, HOST) {
         Owner::Nobody => "nobody",
         Owner::Ingress => "ingress",
         Owner::Gateway(_) => "gateway",
@@ -98,33 +97,30 @@ fn outcome(world: &World) -> String {
         &settings,
     )
     .actions;
-    words.extend(
-        format!("{events:?}")
-            .contains("served by a Gateway")
-            .then_some("event"),
-    );
-    words.extend(
-        world
-            .reasons()
-            .contains("ServedByIngress")
-            .then_some("condition"),
-    );
+    if format!("{events:?}").contains("served by a Gateway") {
+        words.push("event");
+    }
+    if world.reasons().contains("ServedByIngress") {
+        words.push("condition");
+    }
     words.join(" ")
 }
 
 #[tokio::test]
 async fn a_later_claim_does_not_take_over_a_host_that_is_already_served() {
-    let (shared, other, wildcard) = (Port("Shared"), Ingress("other", HOST), Route("*.shop.test"));
+    let (shared, other, wildcard) = (SHARED_PORT, Ingress("other", HOST), Route("*.shop.test"));
+    // Each row has the steps, and their `outcome`.
     #[rustfmt::skip] // a table
     let cases: [(&[Step], &str); 17] = [
+        // The Gateway has no port yet.
         (&[Route(HOST)], "nobody"),
         (&[shared, other], "ingress"),
         (&[shared, other, Route(HOST)], "ingress condition"),
         (&[shared, Route(HOST), other], "gateway event"),
         // A route's claim counts only from the time when its Gateway gets the port.
         (&[Route(HOST), other, shared], "ingress condition"),
-        (&[Route(HOST), Port("Ports"), other, shared], "gateway event"),
-        (&[Route(HOST), Port("Ports"), other, Upgrade, shared], "gateway event"),
+        (&[Route(HOST), EXCLUSIVE_PORT, other, shared], "gateway event"),
+        (&[Route(HOST), EXCLUSIVE_PORT, other, OldRelease, shared], "gateway event"),
         // A site moves from an Ingress to a route while another namespace waits for its host.
         (&[shared, Ingress("shop", HOST), other, Route(HOST)], "ingress condition"),
         (&[shared, Ingress("shop", HOST), other, Route(HOST), Delete("shop")], "gateway event"),
@@ -132,11 +128,11 @@ async fn a_later_claim_does_not_take_over_a_host_that_is_already_served() {
         (&[shared, Ingress("shop", "*.shop.test"), Route(HOST)], "gateway"),
         (&[shared, Ingress("other", "*.shop.test"), Route(HOST)], "ingress condition"),
         // A route keeps its claim while it is invalid, but a route that was never valid has none.
-        (&[shared, Route(HOST), other, Refuse, Route(HOST)], "gateway event"),
-        (&[shared, Refuse, other], "ingress"),
+        (&[shared, Route(HOST), other, BreakRoute, Route(HOST)], "gateway event"),
+        (&[shared, BreakRoute, other], "ingress"),
         // A wildcard claims its domain. The exceptions are a top-level domain (unless release 0.4.0
         // served it), and a domain in which another namespace's Ingress already had a host.
-        (&[Route("*.test"), Port("Ports"), other, Upgrade, shared], "gateway event"),
+        (&[Route("*.test"), EXCLUSIVE_PORT, other, OldRelease, shared], "gateway event"),
         (&[shared, wildcard, other], "gateway event"),
         (&[shared, Ingress("third", "a.b.shop.test"), wildcard, other, Delete("third")], "ingress"),
         (&[shared, Route("*.test"), other], "ingress"),
@@ -159,7 +155,7 @@ async fn a_later_claim_does_not_take_over_a_host_that_is_already_served() {
 
 #[tokio::test]
 async fn a_gateway_shares_port_80_for_plain_http_and_answers_challenges_there() {
-    let mut world = play(&[Port("Shared")]).await;
+    let mut world = play(&[SHARED_PORT]).await;
     for (protocol, shares) in [("HTTP", true), ("HTTPS", false)] {
         let listeners = json!([{"name": "web", "port": 80, "protocol": protocol}]);
         let gateway = json!({"metadata": {"annotations": {"caravel.io/acme": "true"}},
