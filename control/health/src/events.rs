@@ -12,6 +12,8 @@ use std::sync::Arc;
 
 const INDEX: Index = ("health", index_keys);
 const REPEATED: &str = "repeated";
+/// An Event whose object has a longer UID is not indexed under that UID.
+const MAX_UID_BYTES: usize = 64;
 /// A warning counts as repeating if it was seen at least `MIN_COUNT` times, over at least
 /// `MIN_SPAN_SECONDS`.
 const MIN_COUNT: i64 = 3;
@@ -76,11 +78,11 @@ impl Event {
 
     /// The seconds between the first and the last occurrence.
     pub fn span_seconds(&self) -> i64 {
-        let times = self
-            .first_timestamp
-            .or(self.event_time)
-            .zip(self.last_seen());
-        times.map_or(0, |(first, last)| last.as_second() - first.as_second())
+        let first_seen = self.first_timestamp.or(self.event_time);
+        match (first_seen, self.last_seen()) {
+            (Some(first), Some(last)) => last.as_second() - first.as_second(),
+            _ => 0,
+        }
     }
 
     /// The seconds without a repetition after which the warning counts as resolved: twice its mean interval, within
@@ -103,7 +105,7 @@ fn index_keys(entry: &Arc<Entry>) -> Vec<String> {
         "PersistentVolumeClaim" | "Ingress" | "Gateway"
     );
     let mut index_keys = Vec::new();
-    if (event.is_warning() || needs_normal_events) && object.uid.len() <= 64 {
+    if (event.is_warning() || needs_normal_events) && object.uid.len() <= MAX_UID_BYTES {
         index_keys.push(format!("uid={}", object.uid));
     }
     if event.is_warning() && event.count() >= MIN_COUNT && event.span_seconds() >= MIN_SPAN_SECONDS

@@ -20,6 +20,7 @@ pub use machine::Voter;
 pub use report::{Impact, MachineReport, Outcome, Report};
 use std::collections::BTreeSet;
 
+/// The most impacts that a report lists, for all machines together.
 const MAX_IMPACTS: usize = 5000;
 const MAX_IMPACTS_PER_MACHINE: usize = 500;
 

@@ -1,11 +1,10 @@
-//! A [`Scan`] is one pass of the health checks over a snapshot of the datastore. A check reports an
-//! unhealthy object as a *finding*. Checks read objects and add findings only through the scan. The
-//! scan can thus enforce the work budget, the report's limits, and the permissions of the *viewer*,
-//! the user who requested the report.
+//! A [`Scan`] is one pass of the health checks over a snapshot of the datastore. The checks read
+//! objects through the scan, and add a [`Finding`] to it for each unhealthy one. The scan enforces
+//! the size limits of the report, and the permissions of the *viewer*, the user who requested it.
 //!
-//! The *budget* bounds the work of a scan, in total and for each namespace. The cost of parsing an
-//! object is charged to the object's namespace. Once a namespace has used up its budget, its
-//! remaining objects are skipped, and the report says so:
+//! The scan also has a budget for its work, in total and for each namespace. Parsing an object is
+//! charged to the object's namespace. Once a namespace has used up its budget, its remaining
+//! objects are skipped, and the report says so:
 //!
 //! ```text
 //! incomplete: namespace shop has too many objects
@@ -45,6 +44,8 @@ const MAX_FINDINGS_PER_NAMESPACE: usize = 50;
 const MAX_INCOMPLETE: usize = 10;
 pub(crate) const MAX_REASON_BYTES: usize = 64;
 pub(crate) const MAX_CAUSE_BYTES: usize = 600;
+/// The longest valid name of an object.
+const MAX_NAME_BYTES: usize = 253;
 
 /// The annotation that suppresses findings about its object. Its value is a comma-separated list of
 /// the reasons to suppress.
@@ -95,6 +96,12 @@ pub struct Certificate {
 /// under which an object is indexed.
 pub(crate) type Index = (&'static str, fn(&Arc<Entry>) -> Vec<String>);
 
+struct KindInScope<'a> {
+    kind: &'a ResourceType,
+    /// The cached result of `Request::may_list`.
+    may_list: OnceCell<bool>,
+}
+
 pub(crate) struct Scan<'a> {
     pub request: &'a Request<'a>,
     /// The snapshot in the form that the controllers' functions take. A health check that reads
@@ -103,33 +110,39 @@ pub(crate) struct Scan<'a> {
     pub cluster: Cluster,
     snapshot: &'a Snapshot,
     catalog: &'a Catalog,
-    /// The kinds in scope by resource name, each with the cached result of `may_list`.
-    kinds: BTreeMap<String, (&'a ResourceType, OnceCell<bool>)>,
+    /// The kinds that the scan covers, by resource name, such as `deployments.apps`.
+    kinds: BTreeMap<String, KindInScope<'a>>,
+    /// The used part of `BUDGET`.
     spent: Cell<usize>,
     spent_by_namespace: RefCell<BTreeMap<&'a str, usize>>,
     /// The findings by namespace, the most severe first.
     findings: RefCell<BTreeMap<String, Vec<Finding>>>,
     /// The objects that have a finding, even if that finding exceeded a limit and was dropped.
     reported: RefCell<BTreeSet<Reference>>,
+    /// The objects with a finding that their `SILENCE` annotation suppresses.
     silenced: RefCell<BTreeSet<Reference>>,
+    /// The report so far. [`Self::finish`] adds the findings to it.
     report: RefCell<Report>,
 }
 
 impl<'a> Scan<'a> {
     pub fn new(snapshot: &'a Snapshot, catalog: &'a Catalog, request: &'a Request<'a>) -> Self {
-        // Nodes are in scope even for one namespace, because a node's state can explain why a pod
-        // in that namespace is unhealthy.
-        let in_scope = catalog.stored().filter(|kind| {
-            request.namespace.is_none() || kind.is_namespaced() || kind.group_resource() == "nodes"
-        });
+        let mut kinds = BTreeMap::new();
+        for kind in catalog.stored() {
+            let resource = kind.group_resource();
+            // Nodes are in scope even for one namespace, because a node's state can explain why a
+            // pod in that namespace is unhealthy.
+            if request.namespace.is_none() || kind.is_namespaced() || resource == "nodes" {
+                let may_list = OnceCell::new();
+                kinds.insert(resource, KindInScope { kind, may_list });
+            }
+        }
         Scan {
             request,
             cluster: snapshot.clone().into(),
             snapshot,
             catalog,
-            kinds: in_scope
-                .map(|kind| (kind.group_resource(), (&**kind, OnceCell::new())))
-                .collect(),
+            kinds,
             spent: Cell::default(),
             spent_by_namespace: RefCell::default(),
             findings: RefCell::default(),
@@ -144,37 +157,41 @@ impl<'a> Scan<'a> {
         self.request.now.as_second() - time.unwrap_or_default().as_second()
     }
 
-    fn if_allowed(&self, resource: &str) -> Option<&'a ResourceType> {
-        let (kind, is_allowed) = self.kinds.get(resource)?;
-        is_allowed
-            .get_or_init(|| (self.request.may_list)(kind))
-            .then_some(*kind)
+    /// Looks up a resource. Returns `None` if it is not in scope, or if the viewer may not list it.
+    fn kind_if_allowed(&self, resource: &str) -> Option<&'a ResourceType> {
+        let in_scope = self.kinds.get(resource)?;
+        let ask = || (self.request.may_list)(in_scope.kind);
+        let is_allowed = *in_scope.may_list.get_or_init(ask);
+        is_allowed.then_some(in_scope.kind)
     }
 
-    /// Looks up a resource. Returns `None` if it is not installed, or if the viewer may not list
-    /// it. A missing permission is noted in the report.
+    /// Like `kind_if_allowed`, but also notes a missing permission in the report.
     pub fn listable_kind(&self, resource: &str) -> Option<&'a ResourceType> {
-        let kind = self.if_allowed(resource);
-        if kind.is_none() && self.kinds.contains_key(resource) {
-            self.report
-                .borrow_mut()
-                .forbidden
-                .insert(resource.to_owned());
+        let kind = self.kind_if_allowed(resource);
+        let is_forbidden = kind.is_none() && self.kinds.contains_key(resource);
+        if is_forbidden {
+            let mut report = self.report.borrow_mut();
+            report.forbidden.insert(resource.to_owned());
         }
         kind
     }
 
     /// The kinds that have objects and that the viewer may list, except Events.
     pub fn visible_kinds(&self) -> impl Iterator<Item = &'a ResourceType> {
-        let used = self.kinds.iter().filter(|(resource, (kind, _))| {
-            *resource != "events" && self.entries(kind).next().is_some()
+        let with_objects = self.kinds.iter().filter(|(resource, in_scope)| {
+            *resource != "events" && self.entries(in_scope.kind).next().is_some()
         });
-        used.filter_map(|(resource, _)| self.if_allowed(resource))
+        with_objects.filter_map(|(resource, _)| self.kind_if_allowed(resource))
     }
 
+    /// All objects of a kind in the scan's scope. The caller has checked the viewer's permission.
     pub fn entries(&self, kind: &ResourceType) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a> {
-        self.snapshot
-            .list(&kind.prefix(self.request.namespace.filter(|_| kind.is_namespaced())))
+        let namespace = if kind.is_namespaced() {
+            self.request.namespace
+        } else {
+            None
+        };
+        self.snapshot.list(&kind.prefix(namespace))
     }
 
     /// The objects of a resource, except those that are being deleted.
@@ -186,6 +203,7 @@ impl<'a> Scan<'a> {
         entries.filter(|entry| !self.is_being_deleted(entry))
     }
 
+    /// Like [`Self::list`], but also parses each object. Those that are not parsed are skipped.
     pub fn objects<T: DeserializeOwned>(
         &self,
         resource: &str,
@@ -218,9 +236,10 @@ impl<'a> Scan<'a> {
     }
 
     pub fn get(&self, resource: &str, namespace: &str, name: &str) -> Option<&'a Arc<Entry>> {
-        let kind = self
-            .if_allowed(resource)
-            .filter(|kind| !kind.is_namespaced() || self.covers(namespace))?;
+        let kind = self.kind_if_allowed(resource)?;
+        if kind.is_namespaced() && !self.covers(namespace) {
+            return None;
+        }
         self.snapshot
             .list(&caravel_api::KeyRange::one(&kind.key(namespace, name)))
             .next()
@@ -238,10 +257,14 @@ impl<'a> Scan<'a> {
         let range = self
             .listable_kind(resource)?
             .prefix(Some(&charged_to.meta.namespace));
-        let selected = self.snapshot.select(&range, selector);
-        selected
-            .map(|entry| self.try_charge(charged_to, VISIT_COST).then_some(entry))
-            .collect()
+        let mut selected = Vec::new();
+        for entry in self.snapshot.select(&range, selector) {
+            if !self.try_charge(charged_to, VISIT_COST) {
+                return None;
+            }
+            selected.push(entry);
+        }
+        Some(selected)
     }
 
     /// The objects that an index lists under `term`.
@@ -249,14 +272,15 @@ impl<'a> Scan<'a> {
         &self,
         resource: &str,
         namespace: Option<&str>,
-        (name, terms): Index,
+        index: Index,
         term: &str,
     ) -> Vec<&'a Arc<Entry>> {
+        let (index_name, terms_of) = index;
         let in_scope = self.request.namespace.is_none() || self.request.namespace == namespace;
         match self.listable_kind(resource) {
             Some(kind) if in_scope => self
                 .snapshot
-                .search(&kind.prefix(namespace), name, &terms, term)
+                .search(&kind.prefix(namespace), index_name, &terms_of, term)
                 .collect(),
             _ => Vec::new(),
         }
@@ -290,11 +314,12 @@ impl<'a> Scan<'a> {
         let mut by_namespace = self.spent_by_namespace.borrow_mut();
         let spent = by_namespace.entry(namespace).or_default();
         if self.is_exhausted() {
-            self.incomplete("there are too many objects for one report".to_owned());
+            self.note_incomplete("there are too many objects for one report".to_owned());
             return false;
         }
+        // Cluster-scoped objects are limited only by the budget of the whole scan.
         if *spent >= NAMESPACE_BUDGET && !namespace.is_empty() {
-            self.incomplete(format!("namespace {namespace} has too many objects"));
+            self.note_incomplete(format!("namespace {namespace} has too many objects"));
             return false;
         }
         *spent += cost;
@@ -310,7 +335,7 @@ impl<'a> Scan<'a> {
         // Report only built-in kinds, because a custom resource need not have the fields and types
         // that `T` expects.
         if parsed.is_none() && caravel_api::kinds::by_key(&entry.key).is_some() {
-            self.incomplete(format!("{} cannot be parsed", entry.key.as_str()));
+            self.note_incomplete(format!("{} cannot be parsed", entry.key.as_str()));
         }
         parsed
     }
@@ -322,34 +347,35 @@ impl<'a> Scan<'a> {
         }
         entry
             .decode()
-            .inspect_err(|_| self.incomplete(format!("{} cannot be parsed", entry.key.as_str())))
+            .inspect_err(|_| {
+                self.note_incomplete(format!("{} cannot be parsed", entry.key.as_str()))
+            })
             .ok()
     }
 
-    /// Charges the memory of an object that stays decoded until the scan ends. False if it does not fit.
+    /// Charges the memory of an object that stays decoded until the scan ends. Returns false if the
+    /// budget is spent.
     pub fn try_charge_memory(&self, entry: &'a Entry) -> bool {
         self.try_charge(entry, entry.decoded_size())
     }
 
-    /// Returns only what the scan could not read: a report without findings, in which `forbidden`
-    /// and `incomplete` are filled in.
+    /// Ends the scan without its findings. The report's `forbidden` and `incomplete` list the
+    /// objects that the scan could not read.
     pub fn into_unread_report(self) -> Report {
         self.report.into_inner()
     }
 
-    fn incomplete(&self, why: String) {
+    fn note_incomplete(&self, why: String) {
         let incomplete = &mut self.report.borrow_mut().incomplete;
         if incomplete.len() < MAX_INCOMPLETE {
             incomplete.insert(why);
         }
     }
 
+    /// The resource name of a kind, such as `deployments.apps` for `apps/v1` and `Deployment`.
     pub fn resource_of(&self, api_version: &str, kind: &str) -> Option<String> {
-        Some(
-            self.catalog
-                .by_api_version(api_version, kind)?
-                .group_resource(),
-        )
+        let resource_type = self.catalog.by_api_version(api_version, kind)?;
+        Some(resource_type.group_resource())
     }
 
     pub fn reference(&self, entry: &Entry) -> Reference {
@@ -365,25 +391,28 @@ impl<'a> Scan<'a> {
     /// Returns the workload that controls the object, or else the object itself. For a Deployment's
     /// pod, it returns the Deployment and not the ReplicaSet.
     pub fn workload_of(&self, entry: &Entry) -> Reference {
-        let workload = entry.meta.controller().and_then(|owner| {
-            let hash = entry.meta.labels.get("pod-template-hash");
-            let deployment =
-                hash.and_then(|hash| owner.name.strip_suffix(hash.as_str())?.strip_suffix('-'));
-            let (kind, name) = match (owner.api_version.as_str(), owner.kind.as_str(), deployment) {
-                ("apps/v1", "ReplicaSet", Some(deployment)) => ("Deployment", deployment),
-                ("apps/v1" | "batch/v1", kind, _) | ("v1", kind @ "ReplicationController", _) => {
-                    (kind, owner.name.as_str())
-                }
-                _ => return None,
-            };
-            Some(Reference {
-                resource: self.resource_of(&owner.api_version, kind)?,
-                namespace: entry.meta.namespace.clone(),
-                name: truncated(name, 253),
-                kind: kind.to_owned(),
-            })
-        });
-        workload.unwrap_or_else(|| self.reference(entry))
+        self.controlling_workload(entry)
+            .unwrap_or_else(|| self.reference(entry))
+    }
+
+    fn controlling_workload(&self, entry: &Entry) -> Option<Reference> {
+        let owner = entry.meta.controller()?;
+        // Any other controller, such as a custom resource, does not count as a workload.
+        let is_workload = matches!(owner.api_version.as_str(), "apps/v1" | "batch/v1")
+            || (owner.api_version == "v1" && owner.kind == "ReplicationController");
+        if !is_workload {
+            return None;
+        }
+        let (kind, name) = match deployment_name(entry) {
+            Some(name) => ("Deployment", name),
+            None => (owner.kind.as_str(), owner.name.as_str()),
+        };
+        Some(Reference {
+            resource: self.resource_of(&owner.api_version, kind)?,
+            namespace: entry.meta.namespace.clone(),
+            name: truncated(name, MAX_NAME_BYTES),
+            kind: kind.to_owned(),
+        })
     }
 
     /// Whether the object already has a finding. A silenced finding counts too, because it still
@@ -397,12 +426,23 @@ impl<'a> Scan<'a> {
         self.report.borrow_mut().in_progress += 1;
     }
 
-    fn is_silenced(&self, Finding { about, reason, .. }: &Finding) -> bool {
-        self.get(&about.resource, &about.namespace, &about.name)
-            .filter(|&entry| self.mentions(entry, SILENCE))
-            .and_then(|entry| self.parse::<Object<IgnoredAny, IgnoredAny>>(entry))
-            .and_then(|mut object| object.metadata.annotations.remove(SILENCE))
-            .is_some_and(|reasons| reasons.split(',').any(|listed| listed.trim() == reason))
+    fn is_silenced(&self, finding: &Finding) -> bool {
+        let Some(reasons) = self.silence_annotation(&finding.about) else {
+            return false;
+        };
+        reasons
+            .split(',')
+            .any(|reason| reason.trim() == finding.reason)
+    }
+
+    fn silence_annotation(&self, about: &Reference) -> Option<String> {
+        let entry = self.get(&about.resource, &about.namespace, &about.name)?;
+        if !self.mentions(entry, SILENCE) {
+            return None;
+        }
+        // Only the metadata is needed, so the spec and the status are skipped.
+        let mut object = self.parse::<Object<IgnoredAny, IgnoredAny>>(entry)?;
+        object.metadata.annotations.remove(SILENCE)
     }
 
     /// Adds a finding, unless it is silenced or its object already has a finding.
@@ -411,7 +451,8 @@ impl<'a> Scan<'a> {
             self.silenced.borrow_mut().insert(finding.about);
             return;
         }
-        if !self.reported.borrow_mut().insert(finding.about.clone()) {
+        let is_first_for_object = self.reported.borrow_mut().insert(finding.about.clone());
+        if !is_first_for_object {
             return;
         }
         finding.reason = truncated(&finding.reason, MAX_REASON_BYTES);
@@ -420,6 +461,7 @@ impl<'a> Scan<'a> {
             self.request.namespace == Some(finding.about.namespace.as_str());
         let mut findings = self.findings.borrow_mut();
         let of_namespace = findings.entry(finding.about.namespace.clone()).or_default();
+        // Keep the namespace's findings sorted by severity, so that the limit drops warnings first.
         let position = of_namespace.partition_point(|other| other.severity <= finding.severity);
         of_namespace.insert(position, finding);
         of_namespace.truncate(if is_requested_namespace {
@@ -435,20 +477,7 @@ impl<'a> Scan<'a> {
             report.kinds += 1;
             report.objects += self.entries(kind).count();
         }
-        // If there are too many findings, those of severity *problem* are kept before those of
-        // severity *warning*. Within a severity, findings are taken from the namespaces in turn.
-        let mut ranked = Vec::from_iter(
-            self.findings
-                .take()
-                .into_values()
-                .flat_map(|findings| findings.into_iter().enumerate()),
-        );
-        ranked.sort_by_key(|(rank, finding)| (finding.severity, *rank));
-        report.findings = ranked
-            .into_iter()
-            .take(MAX_FINDINGS)
-            .map(|(_, finding)| finding)
-            .collect();
+        report.findings = most_important(self.findings.take());
         report
             .findings
             .sort_by(|a, b| (a.severity, &a.about).cmp(&(b.severity, &b.about)));
@@ -456,4 +485,27 @@ impl<'a> Scan<'a> {
         report.omitted = self.reported.borrow().len() - report.findings.len();
         report
     }
+}
+
+/// The name of a pod's Deployment. A Deployment names its ReplicaSets after itself and the
+/// template's hash, so a pod with the owner `web-abc` and the hash `abc` belongs to `web`.
+fn deployment_name(pod: &Entry) -> Option<&str> {
+    let owner = pod.meta.controller()?;
+    if owner.api_version != "apps/v1" || owner.kind != "ReplicaSet" {
+        return None;
+    }
+    let hash = pod.meta.labels.get("pod-template-hash")?;
+    owner.name.strip_suffix(hash.as_str())?.strip_suffix('-')
+}
+
+/// Chooses up to `MAX_FINDINGS` findings, the most severe first. Within a severity, the namespaces
+/// take turns.
+fn most_important(by_namespace: BTreeMap<String, Vec<Finding>>) -> Vec<Finding> {
+    let mut all: Vec<(usize, Finding)> = Vec::new();
+    for of_namespace in by_namespace.into_values() {
+        all.extend(of_namespace.into_iter().enumerate());
+    }
+    all.sort_by_key(|(position_in_namespace, finding)| (finding.severity, *position_in_namespace));
+    all.truncate(MAX_FINDINGS);
+    all.into_iter().map(|(_, finding)| finding).collect()
 }

@@ -2,7 +2,8 @@
 //! including their permission checks and limits. The *viewer* is the user who requests a report.
 //!
 //! Most tests run the cases of `cases.txt` or `failure/cases.txt`. A case is a paragraph. A line
-//! that starts with a capital letter is an object. The other lines are:
+//! that starts with a capital letter is an object, such as `Pod done status: {phase: Succeeded}`.
+//! The other lines are:
 //!
 //! - `= TEXT`: the start of the next expected result.
 //! - `> TEXT`: a part of an expected remedy.
@@ -28,18 +29,28 @@ fn ago(seconds: i64) -> String {
     Timestamp::from_second(NOW - seconds).unwrap().to_string()
 }
 
+/// Replaces each `@SECONDS` by the quoted timestamp of that many seconds ago.
+fn expand_times(line: &str) -> String {
+    let mut parts = line.split('@');
+    let mut expanded = parts.next().unwrap().to_owned();
+    for part in parts {
+        let digits = part.bytes().take_while(u8::is_ascii_digit).count();
+        let (seconds, rest) = part.split_at(digits);
+        expanded += &format!("{:?}{rest}", ago(seconds.parse().unwrap()));
+    }
+    expanded
+}
+
+/// Whether there is one result for each expected prefix, and each starts with its prefix.
+fn has_prefixes(found: &[String], prefixes: &[&str]) -> bool {
+    found.len() == prefixes.len()
+        && std::iter::zip(found, prefixes).all(|(result, prefix)| result.starts_with(*prefix))
+}
+
 /// Parses `KIND [NAMESPACE/]NAME FIELDS`. The fields are YAML, in which `@9` stands for the time 9
 /// seconds ago.
 fn object(line: &str) -> (Key, Encoded) {
-    let mut parts = line.split('@');
-    let mut line = parts.next().unwrap().to_owned();
-    for part in parts {
-        let rest = part.trim_start_matches(|c: char| c.is_ascii_digit());
-        line += &format!(
-            "{:?}{rest}",
-            ago(part[..part.len() - rest.len()].parse().unwrap())
-        );
-    }
+    let line = expand_times(line);
     let mut words = line.splitn(3, ' ');
     let kind = words.next().unwrap();
     let name = words.next().unwrap();
@@ -49,6 +60,7 @@ fn object(line: &str) -> (Key, Encoded) {
     let built_in = KINDS
         .iter()
         .find(|resource| resource.kind.as_str() == kind && resource.is_storage_version());
+    // By default, an object is an hour old, is in the namespace `ns`, and has its name as its UID.
     let metadata = &mut value["metadata"];
     metadata["name"] = json!(name);
     metadata["uid"] = json!(name);
@@ -58,6 +70,7 @@ fn object(line: &str) -> (Key, Encoded) {
     if metadata["creationTimestamp"].is_null() {
         metadata["creationTimestamp"] = json!(ago(3600));
     }
+    // A kind that is not built in is stored as a custom resource of the Gateway API.
     let custom = || {
         Key::from(format!(
             "/registry/{GROUP}/{}s/{namespace}/{name}",
@@ -111,6 +124,7 @@ fn format_finding(
 
 /// Each case's text, with its macros expanded, and its objects.
 fn cases(source: &str) -> Vec<(String, Snapshot)> {
+    // The last macro is expanded first, because a macro may use those that are defined before it.
     let macros = source
         .lines()
         .rev()
@@ -118,6 +132,7 @@ fn cases(source: &str) -> Vec<(String, Snapshot)> {
     let text = macros.fold(source.to_owned(), |text, (name, value)| {
         text.replace(name, value)
     });
+    // The first paragraph has the macros, and is not a case.
     let cases = text.split("\n\n").skip(1).map(|case| {
         let objects = case
             .lines()
@@ -146,12 +161,7 @@ fn lasting_faults_are_reported_and_transient_ones_are_not() {
                 .chain(report.incomplete),
         );
         let expected = Vec::from_iter(case.lines().filter_map(|line| line.strip_prefix("= ")));
-        if found.len() != expected.len()
-            || found
-                .iter()
-                .zip(expected)
-                .any(|(found, expected)| !found.starts_with(expected))
-        {
+        if !has_prefixes(&found, &expected) {
             mismatches += &format!("{}\n{found:#?}\n", case.lines().next().unwrap());
         }
     }
@@ -162,6 +172,7 @@ fn lasting_faults_are_reported_and_transient_ones_are_not() {
 fn a_report_does_not_depend_on_objects_that_the_viewer_may_not_list() {
     let empty = Snapshot::detached([]);
     for (case, snapshot) in cases(CASES) {
+        // A viewer who may list nothing, or who sees only an empty namespace, learns nothing.
         for (namespace, forbidden) in [(None, "*"), (Some("unrelated"), "nodes")] {
             let report = report(&snapshot, namespace, forbidden, &[]);
             assert_eq!(
@@ -170,6 +181,7 @@ fn a_report_does_not_depend_on_objects_that_the_viewer_may_not_list() {
                 "{case}"
             );
         }
+        // With one resource forbidden, the report must be the same as if its objects did not exist.
         for resource in [
             "events",
             "pods",
@@ -191,6 +203,7 @@ fn a_report_does_not_depend_on_objects_that_the_viewer_may_not_list() {
                 json!(report(&visible, None, resource, &[])),
                 "{resource}: {case}"
             );
+            // The report must name the missing permission even if the resource has no objects.
             assert!(
                 report(&empty, None, resource, &[])
                     .forbidden
@@ -247,6 +260,8 @@ fn one_namespace_cannot_hide_the_findings_of_others() {
     });
     let snapshot = Snapshot::detached(many.chain(large).chain([failed("quiet/p".to_owned(), 1)]));
     let all = report(&snapshot, None, "", &[]);
+    // There are 50 findings for `many`, and one for `quiet`. The pods of `large` are copies with
+    // the same name, and so share one finding.
     assert_eq!((all.findings.len(), all.omitted), (52, 550));
     assert_eq!(all.findings[51].about.namespace, "quiet");
     assert!(all.findings.iter().all(|finding| finding.cause.len() < 700));
@@ -334,15 +349,12 @@ fn the_impact_of_a_machine_failure_is_predicted() {
             })
         });
         let found = Vec::from_iter(impacts.chain(report.incomplete));
-        if found.len() != lines("= ").count()
-            || found
-                .iter()
-                .zip(lines("= "))
-                .any(|(found, expected)| !found.starts_with(expected))
-            || lines("> ").any(|remedy| !found.concat().contains(remedy))
-        {
+        let expected = Vec::from_iter(lines("= "));
+        let has_remedies = lines("> ").all(|remedy| found.concat().contains(remedy));
+        if !has_prefixes(&found, &expected) || !has_remedies {
             mismatches += &format!("{}\n{found:#?}\n", case.lines().next().unwrap());
         }
+        // If the request's own deadline has passed, no machine is reported, and the report says so.
         let overdue = predict(
             &snapshot,
             &Request {

@@ -84,7 +84,8 @@ impl Destination {
         Self::new(policy, secret.as_deref())
     }
 
-    /// The faults of a volume's backups, in the order of [`Reason`]. `claim` is the volume's claim, if it is known.
+    /// The faults of a volume's backups, in the order of [`Reason`]. `claim` is the volume's
+    /// claim, if it is known.
     pub fn faults(
         &self,
         volume: &PersistentVolume,
@@ -200,11 +201,13 @@ impl Destination {
 /// precedence over its backup status, because the status misses two cases: a cancelled backup, and
 /// a failure at a time when the cluster's leader ran Caravel 0.5.0.
 fn failed(status: &Status, operation: Option<&Operation>) -> Option<String> {
-    let failed = operation.filter(|operation| {
+    let failed_backup = operation.filter(|operation| {
         operation.request == Request::Backup && operation.phase == Phase::Failed
     });
-    let earlier = status.failure.as_ref().map(|failure| &failure.message);
-    let why = failed.map(|operation| &operation.message).or(earlier)?;
+    let from_status = status.failure.as_ref().map(|failure| &failure.message);
+    let why = failed_backup
+        .map(|operation| &operation.message)
+        .or(from_status)?;
     Some(format!("failed: {why}"))
 }
 

@@ -15,13 +15,13 @@ const MAX_NOTICE_SECONDS: i64 = 30 * 86_400;
 const LIFETIME_DIVISOR: i64 = 5;
 
 pub(crate) fn check(scan: &Scan<'_>) {
-    // The certificates are skipped if the requesting user may not list Secrets.
-    let certificates = scan
-        .listable_kind("secrets")
-        .into_iter()
-        .flat_map(|_| scan.request.certificates);
-    for finding in certificates.filter_map(|certificate| of_secret(scan, certificate)) {
-        scan.add(finding);
+    let may_list_secrets = scan.listable_kind("secrets").is_some();
+    if may_list_secrets {
+        for certificate in scan.request.certificates {
+            if let Some(finding) = of_secret(scan, certificate) {
+                scan.add(finding);
+            }
+        }
     }
     let frontends = scan
         .list("ingresses.networking.k8s.io")

@@ -97,7 +97,7 @@ pub(crate) fn check_nodes(scan: &Scan<'_>) {
                 "It has never reported its status.",
             )),
             (Some(ready), _) if ready.status != "True" => scan.add(Finding {
-                extent: format!("for {}", time::human(age(scan, entry, ready))),
+                extent: format!("for {}", time::human(condition_age(scan, entry, ready))),
                 ..Finding::problem(&about, "NotReady", &ready.message)
             }),
             (_, Some(pressure)) => scan.add(Finding::problem(
@@ -146,7 +146,7 @@ pub(crate) fn check_all_kinds(scan: &Scan<'_>) {
 }
 
 /// The seconds since the condition last changed, but at most the object's age.
-fn age(scan: &Scan<'_>, entry: &Entry, condition: &Condition) -> i64 {
+fn condition_age(scan: &Scan<'_>, entry: &Entry, condition: &Condition) -> i64 {
     scan.age(condition.last_transition_time.max(entry.meta.created))
 }
 
@@ -189,7 +189,7 @@ fn unhealthy_condition<'a>(scan: &Scan<'a>, entry: &'a Entry) -> Option<Finding>
             let &(name, statuses, tolerated_seconds, severity) = UNHEALTHY
                 .iter()
                 .find(|(name, ..)| *name == condition.r#type)?;
-            let age = age(scan, entry, condition);
+            let age = condition_age(scan, entry, condition);
             // `ScalingDisabled` is intentional: somebody scaled the autoscaler's target to zero.
             let is_unhealthy = statuses.contains(&condition.status.as_str())
                 && condition.reason != "ScalingDisabled";

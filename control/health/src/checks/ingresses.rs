@@ -44,9 +44,10 @@ struct ServiceSpec {
     r#type: String,
 }
 
-/// Reports the Ingresses whose requests fail.
+/// Reports the Ingresses whose requests fail. Each `of_*` function returns the problem of one
+/// aspect, if it has one, and the first problem is reported.
 pub(crate) fn check_refused(scan: &Scan<'_>) {
-    let mut external = BTreeMap::new();
+    let mut external_name_cache = BTreeMap::new();
     for (entry, rules) in built_in(scan) {
         let mut rule_problems = problems::of_rules(&scan.cluster, &rules).into_iter();
         let problem = rule_problems
@@ -57,7 +58,7 @@ pub(crate) fn check_refused(scan: &Scan<'_>) {
                     .and_then(|_| problems::of_ports(&scan.cluster))
             })
             .or_else(|| of_basic_auth(scan, &rules))
-            .or_else(|| of_external_names(scan, &rules, &mut external));
+            .or_else(|| of_external_names(scan, &rules, &mut external_name_cache));
         if let Some((reason, cause)) = problem
             && has_lasted(scan, entry, reason)
         {
@@ -72,9 +73,11 @@ pub(crate) fn check_degraded(scan: &Scan<'_>) {
     if !scan.request.built_ins.ingress {
         return;
     }
+    // The problems of the Ingresses that exceed the limits on Secrets, by Ingress.
     let mut beyond_limits = BTreeMap::from_iter(problems::beyond_secret_limits(&scan.cluster));
     for (entry, rules) in built_in(scan) {
         let about = scan.reference(entry);
+        // An earlier check, such as `check_refused`, has already reported this Ingress.
         if scan.is_reported(&about) {
             continue;
         }
@@ -88,11 +91,18 @@ pub(crate) fn check_degraded(scan: &Scan<'_>) {
             scan.add(Finding::warning(&about, reason, cause));
         }
     }
-    if let Some(entry) = scan.get("ingressclasses.networking.k8s.io", "", CLASS)
-        && let Some(class) = scan.decode::<IngressClass>(entry)
-        // The second element lists the errors in the class's annotations.
-        && let Some(cause) = Settings::of(&class).1.into_iter().next()
-    {
+    check_class_annotations(scan);
+}
+
+fn check_class_annotations(scan: &Scan<'_>) {
+    let Some(entry) = scan.get("ingressclasses.networking.k8s.io", "", CLASS) else {
+        return;
+    };
+    let Some(class) = scan.decode::<IngressClass>(entry) else {
+        return;
+    };
+    let (_, annotation_errors) = Settings::of(&class);
+    if let Some(cause) = annotation_errors.into_iter().next() {
         let about = scan.reference(entry);
         scan.add(Finding {
             fix: Fix::Edit(about.clone()),
@@ -134,6 +144,7 @@ fn of_basic_auth(scan: &Scan<'_>, rules: &Rules) -> Option<Problem> {
     if scan.is_exhausted() {
         return None;
     }
+    // Report nothing to a user who may not list Secrets.
     scan.listable_kind("secrets")?;
     problems::of_users(&scan.cluster, rules).ok()?
 }
@@ -155,7 +166,11 @@ fn of_external_names(
         *external.entry(name).or_insert_with_key(is_external)
     })?;
     let refusal = problems::external_name_refusal(&scan.cluster, &backend.service);
-    Some(("BackendNotFound", refusal.ok()??))
+    // There is no problem if the lookup fails, or if the proxy accepts this backend.
+    let Ok(Some(message)) = refusal else {
+        return None;
+    };
+    Some(("BackendNotFound", message))
 }
 
 fn of_certificates<'a>(scan: &Scan<'a>, entry: &'a Entry, rules: &Rules) -> Option<Problem> {

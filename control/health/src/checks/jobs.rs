@@ -16,6 +16,8 @@ use std::collections::BTreeMap;
 
 /// The longest delay before a failed pod is replaced, in seconds.
 const MAX_BACKOFF_SECONDS: i64 = 600;
+/// The default reason and cause for a Job that gets no pods.
+const NO_PODS: (&str, &str) = ("NoPods", "It has not finished, and has no active pod.");
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -57,6 +59,21 @@ struct CronStatus {
 
 type CronJob = Object<CronSpec, CronStatus>;
 
+/// The consecutive failed Jobs of one CronJob, or one failed Job that has no CronJob.
+struct Failures {
+    in_a_row: usize,
+    /// The finding about the latest failed Job.
+    latest: Finding,
+}
+
+/// Reports in this order. The scan keeps only the first finding about an object, so a CronJob's
+/// failed Job takes precedence over one that is still retrying.
+///
+/// 1. Unfinished Jobs that get no pods.
+/// 2. Failed Jobs, under their CronJob if they have one. The Jobs are read oldest first, so the
+///    history "failed, complete, failed, failed" gives `2 failed Jobs in a row`.
+/// 3. Unfinished Jobs whose pods keep failing, also under their CronJob.
+/// 4. CronJobs whose failed Job has been deleted.
 pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) {
     let cron_jobs = BTreeMap::from_iter(
         scan.objects::<CronJob>("cronjobs.batch")
@@ -64,9 +81,7 @@ pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) {
     );
     let mut entries = Vec::from_iter(scan.list("jobs.batch"));
     entries.sort_by_key(|entry| entry.meta.created);
-    // For each CronJob or standalone Job: the number of consecutive failed Jobs, and the finding
-    // about the latest one.
-    let mut failures = BTreeMap::<Reference, (usize, Finding)>::new();
+    let mut failures_by_owner = BTreeMap::<Reference, Failures>::new();
     let mut retrying = Vec::new();
     for entry in entries {
         let Some(Object {
@@ -81,40 +96,33 @@ pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) {
         // The owner is the Job's CronJob, or else the Job itself.
         let owner = scan.workload_of(entry);
         if status.conditions.if_true("Complete").is_some() {
-            failures.remove(&owner);
+            failures_by_owner.remove(&owner);
         } else if let Some(failed) = status.conditions.if_true("Failed") {
             // Ignore this failure if the CronJob has succeeded since. The time comes from the
             // CronJob's status, because a history limit may have removed the successful Job.
             let cron_job = cron_jobs.get(&owner);
-            let succeeded = cron_job.and_then(|cron_job| cron_job.status.last_successful_time);
-            if succeeded <= failed.last_transition_time.or(entry.meta.created) {
-                let earlier = failures.get(&owner).map_or(0, |(number, _)| *number);
+            let succeeded_at = cron_job.and_then(|cron_job| cron_job.status.last_successful_time);
+            let failed_at = failed.last_transition_time.or(entry.meta.created);
+            // `None`, for no success at all, compares as earlier than any time.
+            if succeeded_at <= failed_at {
+                let earlier = failures_by_owner
+                    .get(&owner)
+                    .map_or(0, |failures| failures.in_a_row);
                 let cause = truncated(failed.message.trim_end_matches('.'), MAX_CAUSE_BYTES) + ".";
-                failures.insert(
-                    owner,
-                    (earlier + 1, Finding::problem(&job, &failed.reason, cause)),
-                );
+                let failures = Failures {
+                    in_a_row: earlier + 1,
+                    latest: Finding::problem(&job, &failed.reason, cause),
+                };
+                failures_by_owner.insert(owner, failures);
             }
         } else if !spec.suspend && spec.parallelism != Some(0) {
-            let allowed_seconds = if status.failed > 0 {
-                CONTROLLER_GRACE_SECONDS + MAX_BACKOFF_SECONDS
-            } else {
-                CONTROLLER_GRACE_SECONDS
-            };
+            // The Job is unfinished, and should have pods. A pod is in transition while it is
+            // starting or stopping.
+            let has_no_pods = status.active == 0 && !pods.in_transition.contains(&job);
             let unchanged_seconds = scan.age(metadata.changed());
-            let default_reason = ("NoPods", "It has not finished, and has no active pod.");
-            // Report a Job that has no active pod, and none that is starting or stopping, once it
-            // has been unchanged for too long. Otherwise check whether its pods keep failing.
-            if status.active == 0
-                && !pods.in_transition.contains(&job)
-                && let Some(finding) = stuck(
-                    scan,
-                    entry,
-                    &job,
-                    unchanged_seconds,
-                    allowed_seconds,
-                    default_reason,
-                )
+            let grace = grace_seconds(&status);
+            if has_no_pods
+                && let Some(finding) = stuck(scan, entry, &job, unchanged_seconds, grace, NO_PODS)
             {
                 scan.add(finding);
             } else if let Some(finding) = pods.failure_loop(scan, &job, status.active == 0) {
@@ -125,21 +133,11 @@ pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) {
             }
         }
     }
-    for (owner, (number, mut finding)) in failures {
-        let job = std::mem::replace(&mut finding.about, owner);
-        if job != finding.about {
-            finding.extent = format!("{} in a row", count(number, "failed Job"));
-        }
-        let cron_job = cron_jobs.get(&finding.about);
-        if cron_job.is_some_and(|cron_job| cron_job.spec.suspend) {
-            finding.severity = Severity::Warning;
-        }
-        // Add the reason why the Job's newest failed pod failed.
-        pods.append_failure(scan, &job, &mut finding);
-        scan.add(finding);
+    for (owner, failures) in failures_by_owner {
+        let cron_job = cron_jobs.get(&owner);
+        let is_suspended = cron_job.is_some_and(|cron_job| cron_job.spec.suspend);
+        report_failures(scan, pods, owner, failures, is_suspended);
     }
-    // The scan keeps only the first finding about a CronJob. Jobs that are still retrying are added
-    // last, so that a failed Job takes precedence.
     for finding in retrying {
         scan.add(finding);
     }
@@ -149,6 +147,39 @@ pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) {
             scan.add(Finding::warning(about, "LastRunFailed", cause));
         }
     }
+}
+
+/// How long a Job may have no pods. After a failed pod, the Job's controller backs off before it
+/// creates the next one.
+fn grace_seconds(status: &Status) -> i64 {
+    if status.failed > 0 {
+        CONTROLLER_GRACE_SECONDS + MAX_BACKOFF_SECONDS
+    } else {
+        CONTROLLER_GRACE_SECONDS
+    }
+}
+
+/// Reports the latest failed Job under `owner`, which is its CronJob or else the Job itself.
+fn report_failures<'a>(
+    scan: &Scan<'a>,
+    pods: &Pods<'a>,
+    owner: Reference,
+    failures: Failures,
+    is_suspended: bool,
+) {
+    let mut finding = failures.latest;
+    let job = finding.about;
+    let has_cron_job = job != owner;
+    finding.about = owner;
+    if has_cron_job {
+        finding.extent = format!("{} in a row", count(failures.in_a_row, "failed Job"));
+    }
+    if is_suspended {
+        finding.severity = Severity::Warning;
+    }
+    // Add the reason why the Job's newest failed pod failed.
+    pods.append_failure(scan, &job, &mut finding);
+    scan.add(finding);
 }
 
 /// Whether the CronJob's last run did not succeed, and its failed Job may have been deleted.

@@ -178,8 +178,8 @@ fn of_local_path<'a>(scan: &Scan<'a>) -> Vec<IgnoredSetting<'a>> {
 /// Reports an installed local-path provisioner that has the name of the built-in one. Without
 /// `PROVISIONER_NAME`, it has that name by default.
 fn check_second_provisioner(scan: &Scan<'_>) {
-    for (entry, name) in workloads_with_image(scan, "local-path-provisioner") {
-        if name.is_none_or(|name| name == LOCAL_PATH) {
+    for (entry, provisioner_name) in workloads_with_image(scan, "local-path-provisioner") {
+        if provisioner_name.is_none_or(|name| name == LOCAL_PATH) {
             let cause = "The built-in provisioner has the same name, and takes its claims. Set `disable: [local-storage]` on the servers.";
             scan.add(Finding::warning(
                 &scan.reference(entry),
@@ -232,7 +232,8 @@ fn unless_installed<'a>(
     if has_no_effect { ignored } else { Vec::new() }
 }
 
-/// The workloads with an image whose repository ends with `suffix`, each with that container's `PROVISIONER_NAME`.
+/// The workloads with an image whose repository ends with `suffix`, each with that container's
+/// `PROVISIONER_NAME`.
 fn workloads_with_image<'a>(
     scan: &Scan<'a>,
     suffix: &str,

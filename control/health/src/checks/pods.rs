@@ -2,6 +2,9 @@
 //! *finding* for each workload. A datastore index selects these pods, so healthy pods are not read.
 //!
 //! A `Scan` is one run of the health checks: it reads the objects and collects the findings.
+//! [`Pods::read`] builds the groups once for each scan. The checks of workloads and Jobs then ask
+//! for a group's `finding` or `failure_loop`. Finally, [`Pods::check`] reports the groups that no
+//! other check has reported.
 
 mod cause;
 mod state;
@@ -19,14 +22,19 @@ use std::sync::Arc;
 const INDEX: Index = ("health", |entry| {
     let is_healthy_at_any_time = serde_json::from_slice::<Pod>(&entry.json)
         .is_ok_and(|pod| state::is_healthy_at_any_time(&pod));
-    Vec::from_iter((!is_healthy_at_any_time || entry.meta.is_terminating()).then(String::new))
+    let may_be_unhealthy = !is_healthy_at_any_time || entry.meta.is_terminating();
+    if may_be_unhealthy {
+        vec![String::new()]
+    } else {
+        Vec::new()
+    }
 });
 
 /// The pods of one workload, or one pod without a workload.
 #[derive(Default)]
 struct Group<'a> {
-    /// The unhealthy pod with the highest severity, with that severity and its reason.
-    worst: Option<(Severity, String, &'a Arc<Entry>)>,
+    /// The unhealthy pod with the highest severity.
+    worst: Option<UnhealthyPod<'a>>,
     /// The number of unhealthy pods.
     affected: usize,
     is_starting: bool,
@@ -36,6 +44,36 @@ struct Group<'a> {
     short_lived: usize,
     /// Whether one of those pods failed so recently that its replacement may still fail too.
     may_fail_again: bool,
+}
+
+struct UnhealthyPod<'a> {
+    severity: Severity,
+    reason: String,
+    entry: &'a Arc<Entry>,
+}
+
+impl<'a> Group<'a> {
+    /// Counts a failed pod for `failure_loop`. Its controller replaces it, so only repeated
+    /// failures are a fault.
+    fn add_failed(&mut self, scan: &Scan<'a>, entry: &'a Arc<Entry>, pod: &Pod) {
+        let created = entry.meta.created;
+        let since_failure = scan.age(pod.status.conditions.changed().max(created));
+        let lifetime = scan.age(created) - since_failure;
+        if lifetime < STABLE_RUN_SECONDS {
+            self.short_lived += 1;
+            // Give the replacement twice this pod's lifetime to fail too. A pod that lived for
+            // 100 s counts as recent for 200 s, plus the grace period.
+            if since_failure < 2 * lifetime + CONTROLLER_GRACE_SECONDS {
+                self.may_fail_again = true;
+            }
+        }
+        let is_newest = self
+            .newest_failed
+            .is_none_or(|other| other.meta.created <= created);
+        if is_newest {
+            self.newest_failed = Some(entry);
+        }
+    }
 }
 
 pub(crate) struct Pods<'a> {
@@ -56,32 +94,21 @@ impl<'a> Pods<'a> {
                 State::Healthy => {}
                 State::Starting => group.is_starting = true,
                 State::Stopping => group.is_stopping = true,
-                State::FailedWithController => {
-                    let since_failure =
-                        scan.age(pod.status.conditions.changed().max(entry.meta.created));
-                    let lifetime = scan.age(entry.meta.created) - since_failure;
-                    if lifetime < STABLE_RUN_SECONDS {
-                        group.short_lived += 1;
-                        // Give the replacement twice this pod's lifetime to fail too.
-                        group.may_fail_again |=
-                            since_failure < 2 * lifetime + CONTROLLER_GRACE_SECONDS;
-                    }
-                    if group
-                        .newest_failed
-                        .is_none_or(|other| other.meta.created <= entry.meta.created)
-                    {
-                        group.newest_failed = Some(entry);
-                    }
-                }
+                State::FailedWithController => group.add_failed(scan, entry, &pod),
                 State::Unhealthy(severity, reason) => {
                     group.affected += 1;
                     // A more serious severity sorts lower.
-                    if group
+                    let is_worst = group
                         .worst
                         .as_ref()
-                        .is_none_or(|(worst, ..)| severity < *worst)
-                    {
-                        group.worst = Some((severity, truncated(reason, MAX_REASON_BYTES), entry));
+                        .is_none_or(|worst| severity < worst.severity);
+                    if is_worst {
+                        let reason = truncated(reason, MAX_REASON_BYTES);
+                        group.worst = Some(UnhealthyPod {
+                            severity,
+                            reason,
+                            entry,
+                        });
                     }
                 }
             }
@@ -89,9 +116,11 @@ impl<'a> Pods<'a> {
         for group in groups.values_mut().filter(|group| group.is_stopping) {
             // In a rollout, a new pod may be unschedulable only until the stopping pod frees its
             // resources.
-            group
-                .worst
-                .take_if(|(_, reason, _)| reason == state::UNSCHEDULED);
+            if let Some(worst) = &group.worst
+                && worst.reason == state::UNSCHEDULED
+            {
+                group.worst = None;
+            }
         }
         let changing = groups
             .iter()
@@ -106,7 +135,11 @@ impl<'a> Pods<'a> {
     /// The finding about a workload's worst pod.
     pub fn finding(&self, scan: &Scan<'a>, about: &Reference) -> Option<Finding> {
         let group = self.groups.get(about)?;
-        let (severity, reason, entry) = group.worst.as_ref()?;
+        let UnhealthyPod {
+            severity,
+            reason,
+            entry,
+        } = group.worst.as_ref()?;
         let mut finding = Finding {
             severity: *severity,
             ..Finding::problem(about, reason, "")
@@ -132,16 +165,16 @@ impl<'a> Pods<'a> {
             .groups
             .get(about)
             .filter(|group| group.worst.is_none())?;
-        (group.short_lived >= CRASH_LOOP_RESTARTS && (group.may_fail_again || is_backing_off)).then(
-            || {
-                let mut finding = Finding {
-                    extent: count(group.short_lived, "failed pod"),
-                    ..Finding::warning(about, "PodsFailing", "")
-                };
-                self.append_failure(scan, about, &mut finding);
-                finding
-            },
-        )
+        let has_recovered = !group.may_fail_again && !is_backing_off;
+        if group.short_lived < CRASH_LOOP_RESTARTS || has_recovered {
+            return None;
+        }
+        let mut finding = Finding {
+            extent: count(group.short_lived, "failed pod"),
+            ..Finding::warning(about, "PodsFailing", "")
+        };
+        self.append_failure(scan, about, &mut finding);
+        Some(finding)
     }
 
     /// Adds why the newest failed pod of a workload failed.
@@ -165,11 +198,12 @@ impl<'a> Pods<'a> {
 
 /// Whether the pod's readiness is flapping. The event counts the failed probes, and each stands for
 /// one probe interval. If those intervals cover less than three quarters of the time that the event
-/// spans, the probe must have passed in between.
+/// spans, the probe must have passed in between. For example, 30 failures at intervals of 10 s
+/// cover only 300 s of an event that spans 600 s.
 pub(crate) fn is_flapping<'a>(scan: &Scan<'a>, entry: &'a Entry, event: &Event) -> bool {
     event.message.starts_with(READINESS_PROBE)
         && scan.parse::<Pod>(entry).is_some_and(|pod| {
-            let failing = event.count().saturating_mul(pod.spec.readiness_interval());
-            failing < event.span_seconds() * 3 / 4
+            let failing_seconds = event.count().saturating_mul(pod.spec.readiness_interval());
+            failing_seconds < event.span_seconds() * 3 / 4
         })
 }

@@ -57,9 +57,11 @@ struct Status {
 pub(crate) fn check(scan: &Scan<'_>) {
     let destinations = check_classes(scan);
     for resource in ["persistentvolumeclaims", "persistentvolumes"] {
+        let is_volume = resource == "persistentvolumes";
         for (entry, object) in scan.objects::<Object<Spec, Status>>(resource) {
             let about = scan.reference(entry);
             let finding = match object.status.phase.as_str() {
+                // Only a claim can be Lost, and only a volume can be Failed.
                 "Lost" => Some(Finding::problem(
                     &about,
                     "Lost",
@@ -67,7 +69,7 @@ pub(crate) fn check(scan: &Scan<'_>) {
                 )),
                 "Failed" => Some(Finding::problem(&about, "Failed", object.status.message)),
                 "Pending" => unbound(scan, entry, scan.age(object.metadata.changed())),
-                "Bound" if resource == "persistentvolumes" => destinations
+                "Bound" if is_volume => destinations
                     .get(object.spec.storage_class_name.as_str())
                     .and_then(|destination| {
                         faulty_backup(scan, entry, &object.spec.claim_ref, destination)
@@ -95,7 +97,7 @@ fn check_classes<'a>(scan: &Scan<'a>) -> BTreeMap<&'a str, Destination> {
     for &(entry, ref class) in &classes {
         let about = scan.reference(entry);
         let found = fault_of_class(class)
-            .map(|fault| finding(&about, fault.reason, fault.cause))
+            .map(|fault| backup_finding(&about, fault.reason, fault.cause))
             .or_else(|| ineffective_class(scan, &about, class, default));
         if let Some(found) = found {
             scan.add(Finding {
@@ -136,10 +138,10 @@ fn ineffective_class(
 fn faulty_backup<'a>(
     scan: &Scan<'a>,
     entry: &'a Arc<Entry>,
-    claim: &ClaimRef,
+    claim_ref: &ClaimRef,
     destination: &Destination,
 ) -> Option<Finding> {
-    let ClaimRef { namespace, name } = claim;
+    let ClaimRef { namespace, name } = claim_ref;
     let volume = scan.decode::<PersistentVolume>(entry)?;
     let claim = scan.get("persistentvolumeclaims", namespace, name);
     let faults = destination.faults(&volume, claim.map(|claim| &*claim.meta), scan.request.now);
@@ -152,10 +154,10 @@ fn faulty_backup<'a>(
         _ => String::new(),
     };
     let cause = format!("The last backup of claim {namespace}/{name} {cause}{remedy}");
-    Some(finding(&scan.reference(entry), reason, cause))
+    Some(backup_finding(&scan.reference(entry), reason, cause))
 }
 
-fn finding(about: &Reference, reason: Reason, cause: String) -> Finding {
+fn backup_finding(about: &Reference, reason: Reason, cause: String) -> Finding {
     Finding {
         severity: reason.severity(),
         ..Finding::problem(about, &format!("{reason:?}"), cause)
@@ -192,14 +194,18 @@ fn unbound(scan: &Scan<'_>, entry: &Entry, unchanged_seconds: i64) -> Option<Fin
     // A claim that waits for its first consumer is not reported, because the consuming pod is
     // reported if it cannot be scheduled. Only Events show that a claim is waiting, so nothing is
     // reported without the permission to list Events.
-    scan.listable_kind("events")?;
+    let may_list_events = scan.listable_kind("events").is_some();
+    if !may_list_events {
+        return None;
+    }
     let about = scan.reference(entry);
     // The first Event is the newest.
     match events::of(scan, entry).first() {
         Some(event) if WAITS_FOR_POD.contains(&event.reason.as_str()) => None,
-        Some(event) if event.is_warning() || event.reason == "FailedBinding" => (unchanged_seconds
-            > RACE_GRACE_SECONDS)
-            .then(|| Finding::problem(&about, "Unbound", &event.message)),
+        Some(event) if event.is_warning() || event.reason == "FailedBinding" => {
+            let has_lasted = unchanged_seconds > RACE_GRACE_SECONDS;
+            has_lasted.then(|| Finding::problem(&about, "Unbound", &event.message))
+        }
         event => {
             let cause = event.map_or("No volume is bound to it.", |event| &event.message);
             (unchanged_seconds > CONTROLLER_GRACE_SECONDS)

@@ -1,4 +1,6 @@
-//! Finds the Warning events that keep repeating.
+//! Finds the Warning events that keep repeating. This is the last health check, and catches the
+//! faults that no specific check knows. A `Scan` is one run of the checks: it reads the objects,
+//! and collects the findings.
 
 use crate::checks::pods;
 use crate::events::{self, Event, SKEW_SECONDS, SPAM_FILTER_BURST};
@@ -20,6 +22,12 @@ pub(crate) fn check(scan: &Scan<'_>, in_transition: &BTreeSet<Reference>) {
     }
 }
 
+/// Returns the finding for the Event in `entry`, if all of these hold:
+///
+/// - The warning has been repeated recently.
+/// - The Event's object, the *target*, still exists, and the Event can be trusted.
+/// - Nothing else explains the warning, such as a starting pod or another finding.
+/// - The target has not changed since the last warning.
 fn repeating<'a>(
     scan: &Scan<'a>,
     entry: &'a Entry,
@@ -37,8 +45,9 @@ fn repeating<'a>(
         &involved.kind,
     )?;
     let target = scan.get(&resource, namespace, &involved.name)?;
-    // A kubelet gives its node's name as the UID.
-    let is_same =
+    // The Event may be about an earlier object of the same name, so compare the UIDs. An Event may
+    // lack the UID, and a kubelet gives its node's name as the UID.
+    let is_same_object =
         ["", target.meta.uid.as_str(), target.meta.name.as_str()].contains(&involved.uid.as_str());
     // A tenant could create Events about any cluster-scoped object, so such Events count only in
     // `default` and `kube-system`, where system components create them.
@@ -55,7 +64,7 @@ fn repeating<'a>(
     let is_expected = in_transition.contains(&reference)
         || in_transition.contains(&workload)
         || resource == "horizontalpodautoscalers.autoscaling";
-    if !is_same
+    if !is_same_object
         || !is_trusted
         || (is_expected && !is_flapping)
         || scan.is_being_deleted(target)
@@ -68,10 +77,15 @@ fn repeating<'a>(
     // is not reported. For a Node, only a changed condition counts, because heartbeats update the
     // object constantly.
     let changed_at = scan.parse::<AnyObject>(target).and_then(|object| {
-        let written = object.metadata.changed().filter(|_| resource != "nodes");
-        written.max(object.status.conditions.changed())
+        let condition_changed_at = object.status.conditions.changed();
+        if resource == "nodes" {
+            condition_changed_at
+        } else {
+            object.metadata.changed().max(condition_changed_at)
+        }
     });
-    (is_flapping || scan.age(changed_at) > since_last_seen + SKEW_SECONDS).then(|| Finding {
+    let is_unchanged_since_warning = scan.age(changed_at) > since_last_seen + SKEW_SECONDS;
+    (is_flapping || is_unchanged_since_warning).then(|| Finding {
         about: workload,
         extent: format!(
             "{} times in {}",

@@ -77,13 +77,12 @@ struct Status {
 pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) -> UnreadyWorkloadLabels {
     let mut unready_labels = UnreadyWorkloadLabels::new();
     let entries = RESOURCES.iter().flat_map(|resource| scan.list(resource));
-    // A Deployment's ReplicaSets are reported through the Deployment.
-    for entry in entries.filter(|entry| {
-        entry
-            .meta
-            .controller()
-            .is_none_or(|owner| owner.kind != "Deployment")
-    }) {
+    for entry in entries {
+        // A Deployment's ReplicaSets are reported through the Deployment.
+        let owner = entry.meta.controller();
+        if owner.is_some_and(|owner| owner.kind == "Deployment") {
+            continue;
+        }
         let Some(workload) = scan.parse::<Workload>(entry) else {
             continue;
         };
@@ -100,6 +99,11 @@ pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) -> UnreadyWorkloadLabe
     unready_labels
 }
 
+/// Returns the finding for the most specific cause that applies:
+///
+/// 1. A pod is unhealthy, or pods keep failing and being replaced.
+/// 2. The workload's conditions report `ReplicaFailure`, or an exceeded progress deadline.
+/// 3. The status differs from the spec, and has not changed for too long (`stuck`).
 fn evaluate<'a>(
     scan: &Scan<'a>,
     pods: &Pods<'a>,
@@ -112,68 +116,52 @@ fn evaluate<'a>(
         status,
     } = workload;
     let about = scan.reference(entry);
-    let desired = spec.replicas.unwrap_or(status.desired_number_scheduled);
+    let desired = desired_replicas(workload);
     let ready = status.ready_replicas;
     let extent = format!("{ready} of {desired} ready");
     let is_observed = status.observed_generation >= entry.meta.generation;
-    let stalled = status
+    let deadline_exceeded = status
         .conditions
         .iter()
         .find(|condition| is_observed && condition.reason == "ProgressDeadlineExceeded");
-    // A failing pod explains the problem best. So do pods that keep failing and being replaced.
     let failure_loop = || {
-        pods.failure_loop(scan, &about, false)
-            .filter(|_| desired > 0)
+        let is_backing_off = false;
+        let finding = pods.failure_loop(scan, &about, is_backing_off);
+        if desired > 0 { finding } else { None }
     };
     if let Some(mut finding) = pods.finding(scan, &about).or_else(failure_loop) {
-        let prefix = stalled.map_or("", |_| "rollout stuck, ");
+        let prefix = if deadline_exceeded.is_some() {
+            "rollout stuck, "
+        } else {
+            ""
+        };
         finding.extent = format!("{prefix}{extent}, {}", finding.extent);
-        if stalled.is_some() || (ready == 0 && desired > 0) {
+        if deadline_exceeded.is_some() || (ready == 0 && desired > 0) {
             finding.severity = Severity::Problem;
         }
         return Some(finding);
     }
     let is_changing = pods.in_transition.contains(&about);
-    let replica_failure = status.conditions.if_true("ReplicaFailure");
-    if let Some(replica_failure) = replica_failure.filter(|condition| {
-        !is_changing && scan.age(condition.last_transition_time) > RACE_GRACE_SECONDS
-    }) {
+    if !is_changing
+        && let Some(replica_failure) = status.conditions.if_true("ReplicaFailure")
+        && scan.age(replica_failure.last_transition_time) > RACE_GRACE_SECONDS
+    {
         return Some(Finding {
             extent,
             fix: Fix::Edit(about.clone()),
             ..Finding::problem(&about, &replica_failure.reason, &replica_failure.message)
         });
     }
-    if let Some(stalled) = stalled {
+    if let Some(condition) = deadline_exceeded {
         return Some(Finding {
             extent,
-            ..Finding::problem(&about, "RolloutStuck", &stalled.message)
+            ..Finding::problem(&about, "RolloutStuck", &condition.message)
         });
     }
-    let has_rolling_updates = !spec.paused
-        && spec.update_strategy.r#type != "OnDelete"
-        && !about.kind.starts_with("Replica");
-    let (reason, cause) = if is_changing {
+    if is_changing {
         return None;
-    } else if ready < desired && spec.paused {
-        ("Unavailable", "It is paused, and lacks pods.")
-    } else if ready < desired {
-        ("Unavailable", "It lacks pods, and none is starting.")
-    } else if !is_observed {
-        (
-            "NotReconciled",
-            "Its controller has not acted on its latest change.",
-        )
-    } else if has_rolling_updates
-        && status.updated_replicas
-            < desired.saturating_sub(spec.update_strategy.rolling_update.partition)
-    {
-        ("RolloutStuck", "Its outdated pods are not being replaced.")
-    } else if ready > desired && !spec.paused {
-        ("ScaleDownStuck", "Its surplus pods are not being deleted.")
-    } else {
-        return None;
-    };
+    }
+    let (reason, cause) = difference_from_spec(workload, &about, is_observed)?;
     let unchanged_seconds = scan.age(metadata.changed().max(status.conditions.changed()));
     let finding = stuck(
         scan,
@@ -186,18 +174,58 @@ fn evaluate<'a>(
     Some(Finding { extent, ..finding })
 }
 
+fn desired_replicas(workload: &Workload) -> i32 {
+    // A DaemonSet has no `replicas`.
+    let of_daemon_set = workload.status.desired_number_scheduled;
+    workload.spec.replicas.unwrap_or(of_daemon_set)
+}
+
+/// Returns a finding's reason and cause if the status differs from the spec. `is_observed` says
+/// whether the controller has seen the latest spec.
+fn difference_from_spec(
+    workload: &Workload,
+    about: &Reference,
+    is_observed: bool,
+) -> Option<(&'static str, &'static str)> {
+    let Workload { spec, status, .. } = workload;
+    let desired = desired_replicas(workload);
+    let ready = status.ready_replicas;
+    // ReplicaSets and ReplicationControllers never replace their outdated pods.
+    let has_rolling_updates = !spec.paused
+        && spec.update_strategy.r#type != "OnDelete"
+        && !about.kind.starts_with("Replica");
+    // A StatefulSet leaves the pods below its partition outdated on purpose.
+    let desired_updated = desired.saturating_sub(spec.update_strategy.rolling_update.partition);
+    if ready < desired && spec.paused {
+        Some(("Unavailable", "It is paused, and lacks pods."))
+    } else if ready < desired {
+        Some(("Unavailable", "It lacks pods, and none is starting."))
+    } else if !is_observed {
+        Some((
+            "NotReconciled",
+            "Its controller has not acted on its latest change.",
+        ))
+    } else if has_rolling_updates && status.updated_replicas < desired_updated {
+        Some(("RolloutStuck", "Its outdated pods are not being replaced."))
+    } else if ready > desired && !spec.paused {
+        Some(("ScaleDownStuck", "Its surplus pods are not being deleted."))
+    } else {
+        None
+    }
+}
+
 /// The finding about a workload that differs from its spec and has not changed for
 /// `unchanged_seconds`.
 ///
 /// If there was a Warning event since the last change, the finding has that event's reason and
 /// message, and appears after `RACE_GRACE_SECONDS`. Otherwise it has the given `reason` and
-/// `cause`, and appears after `allowed` seconds. Until then, the workload counts as in progress.
+/// `cause`, and appears after `grace_seconds`. Until then, the workload counts as in progress.
 pub(crate) fn stuck(
     scan: &Scan<'_>,
     entry: &Entry,
     about: &Reference,
     unchanged_seconds: i64,
-    allowed: i64,
+    grace_seconds: i64,
     (reason, cause): (&str, &str),
 ) -> Option<Finding> {
     let warnings = events::of(scan, entry);
@@ -208,7 +236,7 @@ pub(crate) fn stuck(
         Some(event) if unchanged_seconds > RACE_GRACE_SECONDS => {
             Some(Finding::problem(about, &event.reason, &event.message))
         }
-        None if unchanged_seconds > allowed => Some(Finding::problem(about, reason, cause)),
+        None if unchanged_seconds > grace_seconds => Some(Finding::problem(about, reason, cause)),
         _ => {
             scan.count_in_progress();
             None

@@ -36,7 +36,8 @@ pub struct Impact {
     /// The affected workload, claim or server. For a server, `resource` is empty.
     pub about: Reference,
     pub detail: String,
-    /// The remedy for an operator, or empty. Commands are in backticks, and contain only names that the API has validated.
+    /// The remedy for an operator, or empty. Commands are in backticks, and contain only names that
+    /// the API has validated.
     pub remedy: String,
 }
 
@@ -66,9 +67,23 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    fn summary(self, count: usize) -> String {
-        let workloads = crate::report::count(count, "workload");
-        let volumes = crate::report::count(count, "volume");
+    fn severity(self) -> Option<Severity> {
+        match self {
+            Self::QuorumLost | Self::OnlyCopy | Self::Stranded | Self::Unschedulable => {
+                Some(Severity::Problem)
+            }
+            Self::OldBackup
+            | Self::Unknown
+            | Self::Preempts
+            | Self::Interrupted
+            | Self::BackedUp => Some(Severity::Warning),
+            Self::Survives | Self::QuorumHolds => None,
+        }
+    }
+
+    fn summary(self, impacts: usize) -> String {
+        let workloads = crate::report::count(impacts, "workload");
+        let volumes = crate::report::count(impacts, "volume");
         match self {
             Self::QuorumLost => "the quorum is lost".to_owned(),
             Self::OnlyCopy => format!("{volumes} without a copy"),
@@ -87,14 +102,9 @@ impl Outcome {
 
 impl Impact {
     pub(super) fn new(outcome: Outcome, about: Reference, detail: &str, remedy: String) -> Self {
-        let severity = if outcome <= Outcome::Unschedulable {
-            Severity::Problem
-        } else {
-            Severity::Warning
-        };
         Impact {
             outcome,
-            severity: (outcome <= Outcome::BackedUp).then_some(severity),
+            severity: outcome.severity(),
             about,
             detail: truncated(detail, MAX_CAUSE_BYTES),
             remedy,

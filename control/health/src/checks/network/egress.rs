@@ -53,7 +53,10 @@ pub(super) fn check(scan: &Scan<'_>) {
         let selector =
             Selector::from_label_selector(Some(&spec.pod_selector.clone().unwrap_or_default()));
         let mut types = spec.policy_types.iter().flatten();
-        let (true, Ok(selector)) = (types.any(|name| name == "Egress"), selector) else {
+        if !types.any(|name| name == "Egress") {
+            continue;
+        }
+        let Ok(selector) = selector else {
             continue;
         };
         let policies = namespaces.entry(namespace).or_default();

@@ -85,7 +85,7 @@ struct Status {
 pub(super) fn check(scan: &Scan<'_>, pods: &Pods<'_>) {
     // The failure, if any, of each backend that was already checked, since routes often share
     // backends.
-    let mut checked_backends = BTreeMap::new();
+    let mut checked_backends: BTreeMap<_, Option<_>> = BTreeMap::new();
     for (entry, route) in RESOURCES
         .iter()
         .flat_map(|resource| scan.objects::<Route>(resource))
@@ -96,7 +96,7 @@ pub(super) fn check(scan: &Scan<'_>, pods: &Pods<'_>) {
             continue;
         }
         let route_ref = scan.reference(entry);
-        let mut backends = backends(&route.spec, &route_ref.namespace);
+        let mut backends = service_backends(&route.spec, &route_ref.namespace);
         let mut redirect_urls = REDIRECTS
             .iter()
             .filter_map(|name| route.metadata.annotations.get(*name));
@@ -104,24 +104,28 @@ pub(super) fn check(scan: &Scan<'_>, pods: &Pods<'_>) {
             backends.clear();
         }
         let total = backends.len();
-        let mut failures = backends.into_iter().filter_map(|backend| {
+        let mut failures = Vec::new();
+        for backend in backends {
             if let Some(known) = checked_backends.get(&backend) {
-                return Option::clone(known);
+                failures.extend(known.clone());
+                continue;
             }
             // A scan limits the work that it does for each namespace. Count the largest message
             // that this check could cache, and skip the backend if the limit is reached.
             if !scan.try_charge(entry, MAX_CAUSE_BYTES) {
-                return None;
+                continue;
             }
-            let failure = backend_failure(scan, pods, &backend.0, &backend.1)
+            let (service, port) = &backend;
+            let failure = backend_failure(scan, pods, service, port)
                 .map(|(reason, cause)| (reason, truncated(&cause, MAX_CAUSE_BYTES)));
             checked_backends.insert(backend, failure.clone());
-            failure
-        });
+            failures.extend(failure);
+        }
+        let failure_count = failures.len();
         // A failing backend is reported at once. A route that is not served is reported only after
         // its controller has had `CONTROLLER_GRACE_SECONDS` to act.
-        let finding = if let Some((reason, cause)) = failures.next() {
-            let extent = format!("{} of {}", 1 + failures.count(), count(total, "backend"));
+        let finding = if let Some((reason, cause)) = failures.into_iter().next() {
+            let extent = format!("{failure_count} of {}", count(total, "backend"));
             Finding {
                 extent,
                 ..Finding::problem(&route_ref, reason, cause)
@@ -141,7 +145,7 @@ pub(super) fn check(scan: &Scan<'_>, pods: &Pods<'_>) {
     }
 }
 
-fn backends(spec: &Spec, namespace: &str) -> BTreeSet<(ObjectName, Port)> {
+fn service_backends(spec: &Spec, namespace: &str) -> BTreeSet<(ObjectName, Port)> {
     let of_paths = spec
         .rules
         .iter()

@@ -67,6 +67,27 @@ struct Slice {
     ports: Option<Vec<Port>>,
 }
 
+impl Slice {
+    fn has_endpoints(&self) -> bool {
+        self.endpoints.as_ref().is_some_and(|all| !all.is_empty())
+    }
+
+    fn has_ports(&self) -> bool {
+        self.ports.as_ref().is_some_and(|all| !all.is_empty())
+    }
+
+    fn has_ready_endpoint(&self) -> bool {
+        let mut endpoints = self.endpoints.iter().flatten();
+        endpoints.any(|endpoint| endpoint.conditions.ready != Some(false))
+    }
+
+    /// Whether the Service is scaled to zero until its next request.
+    fn is_asleep(&self) -> bool {
+        let state = self.metadata.annotations.get(caravel_net::SCALE_TO_ZERO);
+        state.is_some_and(|state| state == caravel_net::ASLEEP)
+    }
+}
+
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Endpoint {
@@ -134,6 +155,7 @@ fn with_balancer_warning(scan: &Scan<'_>, entry: &Entry, service: &Service) -> O
     ))
 }
 
+/// Reports a Service whose selector matches no pod, unless that has another explanation.
 fn without_pods<'a>(
     scan: &Scan<'a>,
     entry: &'a Entry,
@@ -152,23 +174,20 @@ fn without_pods<'a>(
         return None;
     }
     // The endpoints of kube-dns are the nodes' DNS servers, which are not pods.
-    if slices_of(scan, entry)?
-        .iter()
-        .any(|slice| slice.endpoints.iter().flatten().next().is_some())
-    {
+    if slices_of(scan, entry)?.iter().any(Slice::has_endpoints) {
         return None;
     }
     // The selector is correct if it matches the pod template of a workload without a ready pod.
-    // Such a workload is scaled to zero, or gets a finding of its own. The check also gives up when
-    // the scan's work budget is spent.
-    let mut templates = unready_labels
+    // Such a workload is scaled to zero, or gets a finding of its own.
+    let templates = unready_labels
         .get(&entry.meta.namespace)
         .into_iter()
         .flatten();
-    if templates.any(|labels| {
-        !scan.try_charge(entry, VISIT_COST * spec.selector.len()) || selector.matches(labels)
-    }) {
-        return None;
+    for labels in templates {
+        let is_within_budget = scan.try_charge(entry, VISIT_COST * spec.selector.len());
+        if !is_within_budget || selector.matches(labels) {
+            return None;
+        }
     }
     let about = scan.reference(entry);
     let finding = Finding::warning(
@@ -196,12 +215,8 @@ fn without_ports<'a>(scan: &Scan<'a>, entry: &'a Entry, service: &Service) -> Op
         return None;
     }
     let slices = slices_of(scan, entry)?;
-    let has_pods = slices
-        .iter()
-        .any(|slice| slice.endpoints.iter().flatten().next().is_some());
-    let has_ports = slices
-        .iter()
-        .any(|slice| slice.ports.iter().flatten().next().is_some());
+    let has_pods = slices.iter().any(Slice::has_endpoints);
+    let has_ports = slices.iter().any(Slice::has_ports);
     let about = scan.reference(entry);
     (has_pods && !has_ports).then(|| Finding {
         fix: Fix::Edit(about.clone()),
@@ -227,15 +242,27 @@ fn slices_of<'a>(scan: &Scan<'a>, service: &'a Entry) -> Option<Vec<Slice>> {
 }
 
 /// Returns a finding's reason and message if requests to this port of a Service fail.
+///
+/// The reason names the first part that is missing between the Service and its pods:
+///
+/// ```text
+/// the Service does not exist                      ServiceNotFound
+/// the Service lacks the port                      PortNotFound
+/// no ready endpoint, and no selector or no pods   NoEndpoints
+/// no ready endpoint, although there are pods      NoReadyEndpoints
+/// the ready endpoints lack the target port        PortNotFound
+/// nothing is missing, but every request fails     BackendFailing
+/// ```
 pub(super) fn backend_failure(
     scan: &Scan<'_>,
     pods: &Pods<'_>,
     backend: &ObjectName,
     wanted: &Port,
 ) -> Option<(&'static str, String)> {
-    // Give up unless the scan can see the Services of that namespace.
-    scan.listable_kind("services")
-        .filter(|_| scan.covers(&backend.namespace))?;
+    let sees_services = scan.listable_kind("services").is_some() && scan.covers(&backend.namespace);
+    if !sees_services {
+        return None;
+    }
     let name = &backend.name;
     let Some(entry) = scan.get("services", &backend.namespace, name) else {
         return Some(("ServiceNotFound", format!("Service {name} does not exist.")));
@@ -243,6 +270,7 @@ pub(super) fn backend_failure(
     let Service { spec, metadata, .. } = scan
         .parse::<Service>(entry)
         .filter(|service| service.spec.r#type != "ExternalName")?;
+    // The route gives the port by its name, or by its number if the name is empty.
     let Some(port) = spec.ports.iter().find(|port| match wanted.name.as_str() {
         "" => port.port == wanted.number,
         name => port.name == name,
@@ -257,36 +285,21 @@ pub(super) fn backend_failure(
         ));
     };
     let slices = slices_of(scan, entry)?;
-    // A Service that is scaled to zero until its next request has no ready endpoints by design.
-    let is_asleep = |slice: &Slice| {
-        slice
-            .metadata
-            .annotations
-            .get(caravel_net::SCALE_TO_ZERO)
-            .is_some_and(|state| state == caravel_net::ASLEEP)
-    };
-    if slices.iter().any(is_asleep) {
+    // A sleeping Service has no ready endpoints by design.
+    if slices.iter().any(Slice::is_asleep) {
         return None;
     }
-    let unchanged_seconds = scan.age(
-        slices
-            .iter()
-            .filter_map(|slice| slice.metadata.changed())
-            .max()
-            .max(metadata.changed()),
-    );
-    let ready = Vec::from_iter(slices.iter().filter(|slice| {
-        slice
-            .endpoints
-            .iter()
-            .flatten()
-            .any(|endpoint| endpoint.conditions.ready != Some(false))
-    }));
-    if ready
+    let last_slice_change = slices
+        .iter()
+        .filter_map(|slice| slice.metadata.changed())
+        .max();
+    let unchanged_seconds = scan.age(last_slice_change.max(metadata.changed()));
+    let ready_slices = Vec::from_iter(slices.iter().filter(|slice| slice.has_ready_endpoint()));
+    let has_ready_target = ready_slices
         .iter()
         .flat_map(|slice| slice.ports.iter().flatten())
-        .any(|target| target.name == port.name)
-    {
+        .any(|target| target.name == port.name);
+    if has_ready_target {
         // The error rates cover the last minute, so they may predate a recent repair.
         let is_failing = unchanged_seconds > CONTROLLER_GRACE_SECONDS
             && scan.request.failing_services.contains(backend);
@@ -295,7 +308,8 @@ pub(super) fn backend_failure(
         );
         return is_failing.then_some(("BackendFailing", cause));
     }
-    if !ready.is_empty() {
+    // Some endpoints are ready, but none of them has the port.
+    if !ready_slices.is_empty() {
         return (unchanged_seconds > RACE_GRACE_SECONDS).then(|| {
             (
                 "PortNotFound",
@@ -303,6 +317,19 @@ pub(super) fn backend_failure(
             )
         });
     }
+    why_no_endpoint_is_ready(scan, pods, entry, &spec, unchanged_seconds)
+}
+
+/// Returns a finding's reason and message for a Service without a ready endpoint, once the grace
+/// period has passed.
+fn why_no_endpoint_is_ready<'a>(
+    scan: &Scan<'a>,
+    pods: &Pods<'_>,
+    entry: &'a Entry,
+    spec: &Spec,
+    unchanged_seconds: i64,
+) -> Option<(&'static str, String)> {
+    let name = &entry.meta.name;
     if spec.selector.is_empty() {
         return (unchanged_seconds > STARTUP_GRACE_SECONDS).then(|| {
             (

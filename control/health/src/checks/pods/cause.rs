@@ -19,6 +19,12 @@ pub(super) fn append<'a>(scan: &Scan<'a>, entry: &'a Entry, finding: &mut Findin
     }
 }
 
+/// Returns the first explanation that applies:
+///
+/// 1. The pod as a whole is terminating, has failed, has no node, or waits for a resize.
+/// 2. A container cannot start, or has exited (`of_container`).
+/// 3. An init container is still running.
+/// 4. Otherwise, the message of the newest Warning event, or of a condition that is false.
 fn of_pod(scan: &Scan<'_>, entry: &Entry, pod: &Pod, finding: &Finding) -> (String, Fix) {
     let Pod { spec, status, .. } = pod;
     let (owner, reason) = (&finding.about, finding.reason.as_str());
@@ -59,28 +65,29 @@ fn of_pod(scan: &Scan<'_>, entry: &Entry, pod: &Pod, finding: &Finding) -> (Stri
     let container_cause = containers
         .iter()
         .find_map(|container| of_container(container, pod, &warnings, &reference, owner));
-    container_cause.unwrap_or_else(|| {
-        let mut init = status.init_container_statuses.iter();
-        if let Some(init) = init.find(|init| init.state.running.is_some() && !init.ready)
-            && status.phase == "Pending"
-            && warnings.is_empty()
-        {
-            let cause = format!("Init container {} has not finished.", init.name);
-            return (cause, Fix::Logs(reference));
-        }
-        let unmet = status
-            .conditions
-            .iter()
-            .filter(|condition| condition.status == "False");
-        let mut messages = warnings
-            .iter()
-            .map(|event| &event.message)
-            .chain(unmet.map(|condition| &condition.message));
-        let message = messages.find(|message| !message.is_empty()).cloned();
-        let cause = message
-            .unwrap_or_else(|| format!("Node {} does not report it as ready.", spec.node_name));
-        (cause, Fix::Describe(reference))
-    })
+    if let Some(explanation) = container_cause {
+        return explanation;
+    }
+    let mut init = status.init_container_statuses.iter();
+    if let Some(init) = init.find(|init| init.state.running.is_some() && !init.ready)
+        && status.phase == "Pending"
+        && warnings.is_empty()
+    {
+        let cause = format!("Init container {} has not finished.", init.name);
+        return (cause, Fix::Logs(reference));
+    }
+    let unmet = status
+        .conditions
+        .iter()
+        .filter(|condition| condition.status == "False");
+    let mut messages = warnings
+        .iter()
+        .map(|event| &event.message)
+        .chain(unmet.map(|condition| &condition.message));
+    let message = messages.find(|message| !message.is_empty()).cloned();
+    let cause =
+        message.unwrap_or_else(|| format!("Node {} does not report it as ready.", spec.node_name));
+    (cause, Fix::Describe(reference))
 }
 
 /// Explains one container's failure, if it has one. `reference` names the pod. `owner` names the
@@ -116,9 +123,10 @@ fn of_container(
         };
         return Some((cause, Fix::Edit(owner.clone())));
     }
-    let exit = container
-        .last_exit()
-        .filter(|_| state.running.is_none() || container.restart_count >= CRASH_LOOP_RESTARTS)?;
+    // An earlier exit explains nothing about a running container, unless it keeps restarting.
+    let is_down_or_looping =
+        state.running.is_none() || container.restart_count >= CRASH_LOOP_RESTARTS;
+    let exit = container.last_exit().filter(|_| is_down_or_looping)?;
     let (mut cause, fix) = if exit.reason == "OOMKilled" {
         let spec = pod.spec.all_containers().find(|spec| spec.name == *name);
         let limit = spec.and_then(|spec| spec.resources.limits.get("memory"));
@@ -154,6 +162,7 @@ fn of_container(
     if container.restart_count > 0 {
         cause += &format!(" {}.", count(container.restart_count, "restart"));
     }
+    // A failed liveness or startup probe may be the reason why the container was killed.
     if let Some(probe) = warning(LIVENESS_PROBE).or_else(|| warning(STARTUP_PROBE)) {
         cause += &format!(" {probe}");
     }

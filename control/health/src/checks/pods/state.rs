@@ -178,12 +178,13 @@ impl ContainerStatus {
             .last_exit()
             .filter(|exit| !exit.reason.contains("Unknown"))?;
         // A container that could not be started has the Unix epoch as its start time.
-        let times = exit
-            .started_at
-            .filter(|time| time.as_second() > 0)
-            .zip(exit.finished_at);
-        Some(times.map_or(0, |(start, end)| end.as_second() - start.as_second()))
-            .filter(|seconds| *seconds < STABLE_RUN_SECONDS)
+        let seconds = match (exit.started_at, exit.finished_at) {
+            (Some(start), Some(end)) if start.as_second() > 0 => {
+                end.as_second() - start.as_second()
+            }
+            _ => 0,
+        };
+        (seconds < STABLE_RUN_SECONDS).then_some(seconds)
     }
 
     /// The reason to report if the container cannot start or is crash-looping. `may_complete` says
@@ -193,15 +194,18 @@ impl ContainerStatus {
             return Some(&self.state.waiting.reason);
         }
         let last_run = self.short_run()?;
+        let last_exit = self.last_exit()?;
         let is_looping = match &self.state.running {
             // A running container is still looping until it has clearly outlasted its last run.
+            // After a run of 30 s, that takes 60 s plus the grace period.
             Some(run) => {
                 self.restart_count >= CRASH_LOOP_RESTARTS
                     && scan.age(run.started_at) < 2 * last_run + RACE_GRACE_SECONDS
             }
-            None => self.restart_count > 0 && !(may_complete && self.last_exit()?.exit_code == 0),
+            // A stopped container is looping if it has restarted before, unless it just completed.
+            None => self.restart_count > 0 && !(may_complete && last_exit.exit_code == 0),
         };
-        let is_out_of_memory = self.last_exit()?.reason == "OOMKilled";
+        let is_out_of_memory = last_exit.reason == "OOMKilled";
         is_looping.then_some(if is_out_of_memory {
             "OOMKilled"
         } else {
@@ -229,11 +233,15 @@ pub(super) fn is_healthy_at_any_time(Pod { status, .. }: &Pod) -> bool {
     status.phase == "Succeeded" || (is_ready && !may_loop && status.unapplied_resize().is_none())
 }
 
-pub(super) fn of<'p>(
-    scan: &Scan<'_>,
-    entry: &Entry,
-    Pod { spec, status, .. }: &'p Pod,
-) -> State<'p> {
+/// Returns the state from the first of these cases that applies:
+///
+/// 1. The pod is being deleted, or has failed.
+/// 2. It has no node.
+/// 3. One of its containers cannot start, or is crash-looping.
+/// 4. It is ready, or is finishing normally.
+/// 5. It is not ready. That counts as `Starting` until a grace period is over.
+pub(super) fn of<'p>(scan: &Scan<'_>, entry: &Entry, pod: &'p Pod) -> State<'p> {
+    let Pod { spec, status, .. } = pod;
     if entry.meta.is_terminating() && scan.age(entry.meta.deletion) > TERMINATION_SECONDS {
         return State::Unhealthy(Warning, "Terminating");
     }
@@ -248,35 +256,21 @@ pub(super) fn of<'p>(
     }
     let unchanged_seconds = scan.age(status.conditions.changed().max(entry.meta.created));
     if spec.node_name.is_empty() {
-        // A scheduling gate holds the pod back on purpose.
-        let is_gated = status
-            .conditions
-            .iter()
-            .any(|condition| condition.reason == "SchedulingGated");
-        // A pod with a nominated node gets longer, because it waits for preempted pods to
-        // terminate.
-        let allowed = if status.nominated_node_name.is_empty() {
-            RACE_GRACE_SECONDS
-        } else {
-            STARTUP_GRACE_SECONDS
-        };
-        return if is_gated || unchanged_seconds <= allowed {
-            State::Starting
-        } else {
-            State::Unhealthy(Problem, UNSCHEDULED)
-        };
+        return of_unscheduled(status, unchanged_seconds);
     }
     let may_complete = matches!(spec.restart_policy.as_str(), "Never" | "OnFailure");
     let containers = || status.container_statuses.iter();
+    let init_may_complete = true;
     let init_failure = status
         .init_container_statuses
         .iter()
-        .find_map(|container| container.failure(scan, true));
+        .find_map(|container| container.failure(scan, init_may_complete));
     if let Some(reason) = init_failure
         .or_else(|| containers().find_map(|container| container.failure(scan, may_complete)))
     {
         return State::Unhealthy(Problem, reason);
     }
+    // A pod that runs to completion stops being ready once its first container has completed.
     let is_finishing = may_complete
         && containers().any(ContainerStatus::has_completed)
         && containers().all(|container| container.ready || container.has_completed());
@@ -288,6 +282,32 @@ pub(super) fn of<'p>(
             _ => State::Healthy,
         };
     }
+    of_unready(scan, entry, pod, unchanged_seconds)
+}
+
+/// The state of a pod without a node, whose conditions last changed `unchanged_seconds` ago.
+fn of_unscheduled(status: &Status, unchanged_seconds: i64) -> State<'static> {
+    // A scheduling gate holds the pod back on purpose.
+    let is_gated = status
+        .conditions
+        .iter()
+        .any(|condition| condition.reason == "SchedulingGated");
+    // A pod with a nominated node gets longer, because it waits for preempted pods to terminate.
+    let grace_seconds = if status.nominated_node_name.is_empty() {
+        RACE_GRACE_SECONDS
+    } else {
+        STARTUP_GRACE_SECONDS
+    };
+    if is_gated || unchanged_seconds <= grace_seconds {
+        State::Starting
+    } else {
+        State::Unhealthy(Problem, UNSCHEDULED)
+    }
+}
+
+/// The state of a pod that has a node and no failing container, but is not ready.
+fn of_unready(scan: &Scan<'_>, entry: &Entry, pod: &Pod, unchanged_seconds: i64) -> State<'static> {
+    let Pod { spec, status, .. } = pod;
     let is_running = status
         .all_containers()
         .any(|container| container.state.running.is_some());
@@ -299,15 +319,16 @@ pub(super) fn of<'p>(
             scan.age(event.last_seen()) < unchanged_seconds - RACE_GRACE_SECONDS
         })
     };
-    if is_running
-        && unchanged_seconds
-            > STARTUP_GRACE_SECONDS.max(spec.startup_seconds() + RACE_GRACE_SECONDS)
-    {
+    let is_creation_overdue = || {
+        unchanged_seconds > STARTUP_GRACE_SECONDS
+            || (unchanged_seconds > CONTROLLER_GRACE_SECONDS / 2 && has_warning())
+    };
+    // A running pod gets at least the time that its own probes allow for startup.
+    let seconds_to_become_ready =
+        STARTUP_GRACE_SECONDS.max(spec.startup_seconds() + RACE_GRACE_SECONDS);
+    if is_running && unchanged_seconds > seconds_to_become_ready {
         State::Unhealthy(Warning, "NotReady")
-    } else if !is_running
-        && (unchanged_seconds > STARTUP_GRACE_SECONDS
-            || (unchanged_seconds > CONTROLLER_GRACE_SECONDS / 2 && has_warning()))
-    {
+    } else if !is_running && is_creation_overdue() {
         State::Unhealthy(Warning, "ContainerCreating")
     } else {
         State::Starting

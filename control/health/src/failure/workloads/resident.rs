@@ -1,6 +1,5 @@
 //! Predicts what the controllers would do about each pod if a node failed. Whether a replacement
-//! can be scheduled is decided elsewhere. A `Scan` reads the cluster with the permissions of the
-//! user who requested the prediction, and within a memory budget.
+//! can be scheduled is decided elsewhere.
 //!
 //! An [`AffectedPod`] runs on the node, or needs a volume that is stored there. Its [`Recovery`]
 //! says whether and when it is replaced. For example, with the default tolerations:
@@ -32,14 +31,19 @@ use std::sync::Arc;
 
 const LEASES: &str = "leases.coordination.k8s.io";
 /// Indexes pods by the names of their PersistentVolumeClaims.
-const BY_CLAIM: Index = ("health-claims", |entry| {
+const BY_CLAIM: Index = ("health-claims", claim_names);
+
+fn claim_names(entry: &Arc<Entry>) -> Vec<String> {
+    // Searching the text is cheaper than decoding the pod.
     let mentions_claim = str::from_utf8(&entry.json).is_ok_and(|json| json.contains("claimName"));
-    let pod = mentions_claim.then(|| entry.decode::<Pod>().ok()).flatten();
-    pod.iter()
-        .flat_map(|pod| claims(pod))
-        .map(|claim| claim.name)
-        .collect()
-});
+    if !mentions_claim {
+        return Vec::new();
+    }
+    let Ok(pod) = entry.decode::<Pod>() else {
+        return Vec::new();
+    };
+    claims(&pod).map(|claim| claim.name).collect()
+}
 
 pub(super) struct AffectedPod {
     pub pod: Arc<Pod>,
@@ -88,75 +92,146 @@ impl AffectedPod {
 /// The pods that the machine's failure affects. DaemonSet pods, mirror pods, and pods that have
 /// finished or were replaced are left out.
 pub(super) fn all(scan: &Scan<'_>, machine: &Machine, volumes: &Volumes) -> Vec<AffectedPod> {
-    let lease = scan
-        .listable_kind(LEASES)
-        .and_then(|_| scan.get(LEASES, "kube-node-lease", &machine.name));
-    let coverage = lease.and_then(|lease| Coverage::of(&*scan.decode::<Lease>(lease)?));
-    let pods = affected(scan, machine, volumes);
-    let is_covered = |pod: &Pod| {
-        coverage
-            .as_ref()
-            .is_some_and(|coverage| coverage.pods.contains(pod.metadata.uid()))
+    let coverage = read_coverage(scan, machine);
+    let pods = unfinished_pods(scan, machine, volumes);
+    let mut failure = NodeFailure {
+        machine,
+        volumes,
+        coverage,
+        blocked_claims: BTreeSet::new(),
     };
-    // An exclusive claim can be used on only one node at a time. If a pod that fencing does not
-    // cover uses the claim, the claim stays blocked, even for covered pods that share it.
-    let uncovered = pods
-        .iter()
-        .filter(|(_, pod)| !is_covered(pod))
-        .flat_map(|(_, pod)| claims(pod));
-    let blocked_claims = BTreeSet::from_iter(uncovered.filter(|claim| volumes.is_exclusive(claim)));
-    let mut owners = BTreeMap::new();
-    let affected_pods = pods.into_iter().filter_map(|(entry, pod)| {
+    for (_, pod) in &pods {
+        failure.block_claims_of(pod);
+    }
+
+    let mut json_by_workload = BTreeMap::new();
+    let mut affected = Vec::new();
+    for (entry, pod) in pods {
         let controller = entry.meta.controller();
         // The controller of a mirror pod is its Node.
-        if controller.is_some_and(|owner| matches!(owner.kind.as_str(), "DaemonSet" | "Node"))
-            || (scan.is_being_deleted(entry) && !machine.is_down)
-        {
-            return None;
+        let belongs_to_node =
+            controller.is_some_and(|owner| matches!(owner.kind.as_str(), "DaemonSet" | "Node"));
+        // A terminating pod matters only on a failed machine, where it cannot finish terminating.
+        if belongs_to_node || (scan.is_being_deleted(entry) && !machine.is_down) {
+            continue;
         }
         let workload = scan.workload_of(entry);
-        let owner: &Option<Value> = owners.entry(workload.clone()).or_insert_with(|| {
-            scan.listable_kind(&workload.resource)
-                .filter(|_| workload.kind != "Pod")?;
-            let owner = scan.get(&workload.resource, &workload.namespace, &workload.name)?;
-            scan.try_charge_memory(owner).then(|| scan.parse(owner))?
-        });
-        let local_claim = claims(&pod).find(|claim| volumes.is_stored_on(machine, claim));
-        let pod_coverage = coverage.as_ref().filter(|_| is_covered(&pod));
-        let has_blocked_claim = claims(&pod).any(|claim| blocked_claims.contains(&claim));
-        // `fenced()` is the taint that a node gets once it has had to stop its covered pods.
-        let recovery = match (owner, local_claim, pod_coverage) {
-            (_, Some(claim), _) => Recovery::NeedsData(claim.name),
-            _ if controller.is_none() => Recovery::NoController,
-            (None, ..) => Recovery::OtherController,
-            (Some(owner), ..) if owner["spec"]["template"]["spec"]["nodeName"] == machine.name => {
-                Recovery::PinnedToNode
+        let workload_json: Option<&Value> = json_by_workload
+            .entry(workload.clone())
+            .or_insert_with(|| read_workload(scan, &workload))
+            .as_ref();
+        let recovery = if let Some(claim) = failure.local_claim_of(&pod) {
+            // The pod's data is on the machine, so no controller can help.
+            Recovery::NeedsData(claim.name)
+        } else if controller.is_none() {
+            Recovery::NoController
+        } else if let Some(json) = workload_json {
+            match failure.recovery_by_controller(&pod, &workload.kind, &json["spec"]) {
+                Some(recovery) => recovery,
+                None => continue,
             }
-            (.., Some(coverage)) if !has_blocked_claim => may_return_to_node(&pod, &[fenced()])
-                .unwrap_or(Recovery::Fenced(coverage.seconds.into())),
-            (Some(owner), ..) => unfenced(&pod, &workload.kind, &owner["spec"], has_blocked_claim)?,
-        };
-        let ready_field = if workload.kind == "Job" {
-            "ready"
         } else {
-            "readyReplicas"
+            Recovery::OtherController
         };
-        let ready_replicas = owner
-            .as_ref()
-            .map(|owner| owner["status"][ready_field].as_u64().unwrap_or(0) as usize);
-        Some(AffectedPod {
+        let ready_replicas = workload_json.map(|json| count_ready(&workload.kind, &json["status"]));
+        affected.push(AffectedPod {
             pod,
             workload,
             ready_replicas,
             recovery,
-        })
-    });
-    affected_pods.collect()
+        });
+    }
+    affected
+}
+
+/// The facts about the failed node that decide how its pods recover.
+struct NodeFailure<'a> {
+    machine: &'a Machine,
+    volumes: &'a Volumes,
+    /// The node's fencing promise, if it has made one.
+    coverage: Option<Coverage>,
+    /// The claims that no other node can use until a pod on this node is known to have stopped.
+    blocked_claims: BTreeSet<ObjectName>,
+}
+
+impl NodeFailure<'_> {
+    /// The seconds after which fencing has stopped the pod, if the pod is covered.
+    fn fencing_seconds(&self, pod: &Pod) -> Option<u32> {
+        let coverage = self.coverage.as_ref()?;
+        let is_covered = coverage.pods.contains(pod.metadata.uid());
+        is_covered.then_some(coverage.seconds)
+    }
+
+    /// An exclusive claim can be used on only one node at a time. If a pod that fencing does not
+    /// cover uses the claim, the claim stays blocked, even for covered pods that share it.
+    fn block_claims_of(&mut self, pod: &Pod) {
+        if self.fencing_seconds(pod).is_some() {
+            return;
+        }
+        for claim in claims(pod) {
+            if self.volumes.is_exclusive(&claim) {
+                self.blocked_claims.insert(claim);
+            }
+        }
+    }
+
+    /// The pod's first claim whose data is stored on the machine.
+    fn local_claim_of(&self, pod: &Pod) -> Option<ObjectName> {
+        claims(pod).find(|claim| self.volumes.is_stored_on(self.machine, claim))
+    }
+
+    /// The recovery of a pod whose built-in workload has this `kind` and `spec`. Returns `None` if
+    /// the pod was already evicted and blocks nothing.
+    fn recovery_by_controller(&self, pod: &Pod, kind: &str, spec: &Value) -> Option<Recovery> {
+        if spec["template"]["spec"]["nodeName"] == self.machine.name {
+            return Some(Recovery::PinnedToNode);
+        }
+        let has_blocked_claim = claims(pod).any(|claim| self.blocked_claims.contains(&claim));
+        if !has_blocked_claim && let Some(seconds) = self.fencing_seconds(pod) {
+            // `fenced()` is the taint that a node gets once it has had to stop its covered pods.
+            let rebinding = may_return_to_node(pod, &[fenced()]);
+            return Some(rebinding.unwrap_or(Recovery::Fenced(seconds.into())));
+        }
+        recovery_by_eviction(pod, kind, spec, has_blocked_claim)
+    }
+}
+
+/// Reads the fencing promise from the node's Lease, if the requesting user may list Leases.
+fn read_coverage(scan: &Scan<'_>, machine: &Machine) -> Option<Coverage> {
+    let _lease_type = scan.listable_kind(LEASES)?;
+    let entry = scan.get(LEASES, "kube-node-lease", &machine.name)?;
+    let lease = scan.decode::<Lease>(entry)?;
+    Coverage::of(&lease)
+}
+
+/// Returns `None` if the pod has no built-in workload, if the requesting user may not list the
+/// workload, or if the scan's memory budget is used up.
+fn read_workload(scan: &Scan<'_>, workload: &Reference) -> Option<Value> {
+    let is_listable = scan.listable_kind(&workload.resource).is_some();
+    if !is_listable || workload.kind == "Pod" {
+        return None;
+    }
+    let entry = scan.get(&workload.resource, &workload.namespace, &workload.name)?;
+    let fits_in_memory = scan.try_charge_memory(entry);
+    if !fits_in_memory {
+        return None;
+    }
+    scan.parse(entry)
+}
+
+/// The number of ready pods in the `status` of a workload of this `kind`.
+fn count_ready(kind: &str, status: &Value) -> usize {
+    let field = if kind == "Job" {
+        "ready"
+    } else {
+        "readyReplicas"
+    };
+    status[field].as_u64().unwrap_or(0) as usize
 }
 
 /// The unfinished pods on the machine, and the other unfinished pods that need a volume that is
 /// stored on the machine.
-fn affected<'a>(
+fn unfinished_pods<'a>(
     scan: &Scan<'a>,
     machine: &Machine,
     volumes: &Volumes,
@@ -164,6 +239,7 @@ fn affected<'a>(
     let claim_users = volumes
         .claims_on(machine)
         .flat_map(|claim| scan.search("pods", Some(&claim.namespace), BY_CLAIM, &claim.name));
+    // A pod may be found twice, so the entries are deduplicated by key.
     let entries = BTreeMap::from_iter(
         scan.pods_on(&machine.name)
             .chain(claim_users)
@@ -189,27 +265,36 @@ fn claims(pod: &Pod) -> impl Iterator<Item = ObjectName> {
 
 /// The recovery of a pod that is not fenced, or whose volume stays blocked despite fencing. `kind`
 /// and `spec` are its workload's. `None` if the pod was already evicted and blocks nothing.
-fn unfenced(pod: &Pod, kind: &str, spec: &Value, has_exclusive_volume: bool) -> Option<Recovery> {
+fn recovery_by_eviction(
+    pod: &Pod,
+    kind: &str,
+    spec: &Value,
+    has_blocked_claim: bool,
+) -> Option<Recovery> {
     let is_evicted = pod.metadata.deletion_timestamp.is_some();
     let taint = unreachable("NoExecute");
     let mut tolerations = pod.spec.iter().flat_map(|spec| &spec.tolerations).flatten();
-    let toleration = tolerations.find(|toleration| !is_evicted && tolerates(toleration, &taint));
-    // A pod without a toleration is evicted at once.
-    let Some(seconds) = toleration.map_or(Some(0), |toleration| toleration.toleration_seconds)
-    else {
-        return Some(Recovery::ToleratesForever);
+    let seconds = match tolerations.find(|toleration| tolerates(toleration, &taint)) {
+        Some(toleration) if !is_evicted => match toleration.toleration_seconds {
+            Some(seconds) => seconds,
+            None => return Some(Recovery::ToleratesForever),
+        },
+        // The pod is evicted at once, or was evicted already.
+        _ => 0,
     };
+    // On a failed node, an evicted pod stays `Terminating`. In the first three cases, its
+    // replacement has to wait for it.
     if kind == "StatefulSet" {
         Some(Recovery::NeedsConfirmedStop("name"))
     } else if spec["podReplacementPolicy"] == "Failed" {
         Some(Recovery::NeedsConfirmedStop("place in the Job"))
-    } else if has_exclusive_volume {
+    } else if has_blocked_claim {
         Some(Recovery::NeedsConfirmedStop("volume"))
     } else if is_evicted {
         (spec["strategy"]["type"] == "Recreate").then_some(Recovery::BlocksRollout)
     } else {
-        may_return_to_node(pod, &[unreachable("NoSchedule"), taint])
-            .or(Some(Recovery::Evicted(seconds.max(0))))
+        let rebinding = may_return_to_node(pod, &[unreachable("NoSchedule"), taint]);
+        Some(rebinding.unwrap_or(Recovery::Evicted(seconds.max(0))))
     }
 }
 
