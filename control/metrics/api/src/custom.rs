@@ -71,7 +71,15 @@ struct Identifier<'a> {
     selector: serde_json::Value,
 }
 
-/// The parsed path of a custom metrics request.
+/// The parsed path of a custom metrics request. The API server splits the path as it does for any
+/// resource, so the metric usually arrives as the subresource:
+///
+/// ```text
+/// path                            resource_type   namespace   name   metric
+/// namespaces/shop/pods/web/jobs   Pod             shop        web    jobs
+/// nodes/*/jobs                    Node                        *      jobs
+/// namespaces/shop/metrics/jobs    Namespace                   shop   jobs
+/// ```
 struct MetricPath<'a> {
     resource_type: &'a ResourceType,
     /// The objects' namespace, which is empty if they are cluster-scoped.
@@ -85,12 +93,12 @@ impl<'a> MetricPath<'a> {
     /// Returns the namespace that the metric belongs to. For a Namespace object, that is its name.
     /// It is empty for other cluster-scoped objects, such as nodes.
     fn tenant(&self) -> &'a str {
-        match (
-            self.resource_type.kind == "Namespace" && self.resource_type.group.is_empty(),
-            self.name,
-        ) {
-            (true, name) if name != "*" => name,
-            _ => self.namespace,
+        let is_namespace =
+            self.resource_type.kind == "Namespace" && self.resource_type.group.is_empty();
+        if is_namespace && self.name != "*" {
+            self.name
+        } else {
+            self.namespace
         }
     }
 
@@ -98,18 +106,21 @@ impl<'a> MetricPath<'a> {
         let (resource_name, namespace) = (request.resource, request.namespace);
         // Namespaces are described by `namespaces/<name>/metrics/<metric>`.
         if resource_name == "metrics" && !namespace.is_empty() && request.subresource.is_empty() {
+            if request.name.is_empty() {
+                return None;
+            }
             return Some(Self {
                 resource_type: resource(kinds, "namespaces")?,
                 namespace: "",
                 name: namespace,
                 metric: request.name,
-            })
-            .filter(|wanted| !wanted.metric.is_empty());
+            });
         }
         let resource_type = resource(kinds, resource_name)?;
         let complete = !request.name.is_empty() && !request.subresource.is_empty();
-        // The path must have a namespace exactly if the resource is namespaced.
-        (complete && resource_type.is_namespaced() != namespace.is_empty()).then_some(Self {
+        let has_namespace = !namespace.is_empty();
+        let has_right_scope = resource_type.is_namespaced() == has_namespace;
+        (complete && has_right_scope).then_some(Self {
             resource_type,
             namespace,
             name: request.name,
@@ -151,6 +162,8 @@ impl ComputedApi for CustomMetrics {
         false
     }
 
+    /// Finds the metric's rule, lists the requested objects, runs one query for all of them, and
+    /// turns each object's sample into an item.
     async fn answer(&self, request: &ComputedRequest<'_>) -> Result<ComputedResponse, ApiError> {
         let kinds = self.store.snapshot().catalog();
         let wanted = MetricPath::parse(request, &kinds).ok_or_else(ApiError::no_such_resource)?;
@@ -160,12 +173,13 @@ impl ComputedApi for CustomMetrics {
         );
         let registry = registry(&self.adapter, &self.progress)?;
         let resource_name = wanted.resource_type.group_resource();
+        // Wherever the metric turns out to be missing, prefer the more specific explanation that a
+        // pod runs on upstream's kubelet, which does not scrape it.
         let stock_kubelet_error = || self.stock_kubelet_error(&wanted, &object_selector);
         let missing =
             || stock_kubelet_error().unwrap_or_else(|| not_found(wanted.metric, &resource_name));
-        // `entry` has the metric's series and rule. `label` is the label that holds the objects'
-        // names.
-        let (entry, label) = registry
+        // `entry` has the metric's series and rule.
+        let (entry, name_label) = registry
             .custom(&kinds, wanted.resource_type, wanted.tenant(), wanted.metric)
             .ok_or_else(missing)?;
         let names = match wanted.name {
@@ -176,37 +190,35 @@ impl ComputedApi for CustomMetrics {
             return Err(missing());
         }
         let samples = self
-            .samples(&entry, &label, &wanted, &names, &metric_selector)
+            .samples(&entry, &name_label, &wanted, &names, &metric_selector)
             .await?;
+        let skips_missing_values = wanted.name == "*";
         let mut items = Vec::new();
         for name in &names {
             let object = format!("{resource_name} {name}");
-            match samples
-                .get(name)
-                .map(|sample| (sample, quantity(sample.value)))
-            {
-                Some((sample, Some(value))) => {
-                    items.push(item(
-                        request.version,
-                        &wanted,
-                        name,
-                        sample,
-                        value,
-                        &metric_selector,
-                    )?);
+            let Some(sample) = samples.get(name) else {
+                if skips_missing_values {
+                    continue;
                 }
-                // A request for `*` skips the objects that have no value.
-                _ if wanted.name == "*" => {}
-                // The value is not a valid quantity, for example NaN.
-                Some((sample, None)) => {
-                    return Err(no_number(wanted.metric, &object, sample.value));
+                return Err(
+                    stock_kubelet_error().unwrap_or_else(|| not_found(wanted.metric, &object))
+                );
+            };
+            // A value such as NaN is not a valid quantity.
+            let Some(value) = quantity(sample.value) else {
+                if skips_missing_values {
+                    continue;
                 }
-                None => {
-                    return Err(
-                        stock_kubelet_error().unwrap_or_else(|| not_found(wanted.metric, &object))
-                    );
-                }
-            }
+                return Err(no_number(wanted.metric, &object, sample.value));
+            };
+            items.push(item(
+                request.version,
+                &wanted,
+                name,
+                sample,
+                value,
+                &metric_selector,
+            )?);
         }
         if items.is_empty()
             && let Some(error) = stock_kubelet_error()
@@ -259,11 +271,11 @@ impl CustomMetrics {
     }
 
     /// Queries the metric, and returns its samples by object name. In each series, the label
-    /// `label` holds the object's name.
+    /// `name_label` holds the object's name.
     async fn samples(
         &self,
         entry: &Entry,
-        label: &str,
+        name_label: &str,
         wanted: &MetricPath<'_>,
         names: &[String],
         metric_selector: &Selector,
@@ -273,7 +285,7 @@ impl CustomMetrics {
             .rule
             .custom_metric_query(
                 &entry.series,
-                label,
+                name_label,
                 wanted.namespace,
                 &names,
                 metric_selector,
@@ -287,7 +299,7 @@ impl CustomMetrics {
         {
             Value::Vector(samples) => {
                 let named = samples.into_iter().filter_map(|mut sample| {
-                    let name = sample.labels.remove(label)?;
+                    let name = sample.labels.remove(name_label)?;
                     Some((name, sample))
                 });
                 Ok(named.collect())

@@ -43,7 +43,7 @@ impl ComputedApi for ExternalMetrics {
     }
 
     fn resources(&self, _: &str) -> Vec<ApiResource> {
-        let Ok(registry) = self.adapter.registry() else {
+        let Ok(available) = self.adapter.registry() else {
             return Vec::new();
         };
         let api_resource = |name: String| ApiResource {
@@ -53,7 +53,7 @@ impl ComputedApi for ExternalMetrics {
             kind: KIND,
             verbs: &["get"],
         };
-        registry.all_external().map(api_resource).collect()
+        available.all_external().map(api_resource).collect()
     }
 
     fn resources_are_fixed(&self) -> bool {
@@ -66,28 +66,17 @@ impl ComputedApi for ExternalMetrics {
             return Err(ApiError::no_such_resource());
         }
         let selector = request.labels("labelSelector")?;
-        let registry = registry(&self.adapter, &self.progress)?;
+        let available = registry(&self.adapter, &self.progress)?;
         let scope = format!("namespace {namespace}");
-        let entry = registry
+        let entry = available
             .external(namespace, metric)
             .ok_or_else(|| not_found(metric, &scope))?;
         let query = entry
             .rule
             .external_metric_query(&entry.series, namespace, &selector);
         let query = query.map_err(|error| ApiError::bad_request(error.to_string()))?;
-        let samples = match self
-            .adapter
-            .query(namespace, &query)
-            .await
-            .map_err(|error| failed(&error))?
-        {
-            Value::Vector(samples) => samples,
-            Value::Number(value) => vec![Sample {
-                labels: Labels::new(),
-                value,
-                age_ms: 0,
-            }],
-        };
+        let outcome = self.adapter.query(namespace, &query).await;
+        let samples = into_samples(outcome.map_err(|error| failed(&error))?);
         let items = samples.iter().map(|sample| {
             // One unusable sample fails the request. Clients add the samples up, and would get a
             // wrong sum if one were omitted.
@@ -106,5 +95,17 @@ impl ComputedApi for ExternalMetrics {
             KIND,
             items.collect::<Result<_, _>>()?,
         ))
+    }
+}
+
+/// Returns the samples of a query's result. A plain number becomes one sample without labels.
+fn into_samples(result: Value) -> Vec<Sample> {
+    match result {
+        Value::Vector(samples) => samples,
+        Value::Number(value) => vec![Sample {
+            labels: Labels::new(),
+            value,
+            age_ms: 0,
+        }],
     }
 }

@@ -106,7 +106,7 @@ impl ComputedApi for ResourceMetrics {
         let resource_type = kinds
             .by_resource("", "v1", request.resource)
             .ok_or_else(ApiError::no_such_resource)?;
-        let selected = Selected::parse(request, metrics_kind)?;
+        let filter = ListFilter::parse(request, metrics_kind)?;
         if !self.progress.is_known() {
             return Err(ApiError::unavailable(
                 "this server has just become the leader and is still gathering the nodes' metrics; try again in a few seconds",
@@ -119,7 +119,7 @@ impl ComputedApi for ResourceMetrics {
         };
         if request.name.is_empty() {
             return caravel_host::blocking(|| {
-                view.list(&snapshot, resource_type, metrics_kind, &selected)
+                view.list(&snapshot, resource_type, metrics_kind, &filter)
             });
         }
         // `?report=history` is an extension for the web UI's graphs.
@@ -135,20 +135,21 @@ impl ComputedApi for ResourceMetrics {
 /// The differences between NodeMetrics and PodMetrics.
 struct MetricsKind {
     kind: &'static str,
-    list: &'static str,
+    list_kind: &'static str,
     /// The resource in the NotFound error for an object that has no metrics.
     metrics_resource: &'static str,
     /// The resource in the NotFound error for an object that does not exist.
     object_resource: &'static str,
     /// The fields that a field selector may use.
     fields: &'static [&'static str],
-    /// Builds the metrics of one stored object. It returns `None` if there are none.
+    /// Builds the metrics of one stored object. It returns `None` if there are none, and an error
+    /// if they cannot be serialized.
     item: fn(&UsageView<'_>, &Entry) -> Option<Result<Item, ApiError>>,
 }
 
 const NODES: MetricsKind = MetricsKind {
     kind: "NodeMetrics",
-    list: "NodeMetricsList",
+    list_kind: "NodeMetricsList",
     metrics_resource: "nodemetrics",
     object_resource: "node",
     fields: &["metadata.name"],
@@ -157,7 +158,7 @@ const NODES: MetricsKind = MetricsKind {
 
 const PODS: MetricsKind = MetricsKind {
     kind: "PodMetrics",
-    list: "PodMetricsList",
+    list_kind: "PodMetricsList",
     metrics_resource: "podmetrics",
     object_resource: "pods",
     fields: &["metadata.name", "metadata.namespace"],
@@ -165,13 +166,13 @@ const PODS: MetricsKind = MetricsKind {
 };
 
 /// The namespace and the selectors of a list request.
-struct Selected<'a> {
+struct ListFilter<'a> {
     namespace: &'a str,
     labels: Selector,
     fields: Vec<FieldRequirement>,
 }
 
-impl<'a> Selected<'a> {
+impl<'a> ListFilter<'a> {
     fn parse(request: &ComputedRequest<'a>, metrics_kind: &MetricsKind) -> Result<Self, ApiError> {
         Ok(Self {
             namespace: request.namespace,
@@ -187,7 +188,12 @@ impl<'a> Selected<'a> {
                     "metadata.namespace" => &entry.meta.namespace,
                     _ => &entry.meta.name,
                 };
-                (*value == field.value) == field.equal
+                // `equal` is true for the operator `=`, and false for `!=`.
+                if field.equal {
+                    *value == field.value
+                } else {
+                    *value != field.value
+                }
             })
     }
 }
@@ -206,15 +212,14 @@ impl UsageView<'_> {
         snapshot: &Snapshot,
         resource_type: &ResourceType,
         metrics_kind: &MetricsKind,
-        selected: &Selected<'_>,
+        filter: &ListFilter<'_>,
     ) -> Result<ComputedResponse, ApiError> {
-        let namespace = Some(selected.namespace).filter(|namespace| !namespace.is_empty());
+        let namespace = Some(filter.namespace).filter(|namespace| !namespace.is_empty());
         let range = resource_type.prefix(namespace);
-        let entries = snapshot
-            .list(&range)
-            .filter(|entry| selected.matches(entry));
+        let entries = snapshot.list(&range).filter(|entry| filter.matches(entry));
         let items = entries.filter_map(|entry| (metrics_kind.item)(self, entry));
-        let answer = ComputedResponse::list(metrics_kind.list, items.collect::<Result<_, _>>()?);
+        let answer =
+            ComputedResponse::list(metrics_kind.list_kind, items.collect::<Result<_, _>>()?);
         Ok(answer.with_columns(columns()))
     }
 
@@ -261,8 +266,9 @@ impl UsageView<'_> {
             return None;
         }
         let containers = last_scrape.pod(&meta.namespace, &meta.name)?;
-        let usages: Vec<Usage> = containers.iter().map(|container| container.usage).collect();
-        let earliest = usages.iter().min_by_key(|usage| usage.at)?;
+        let container_usages: Vec<Usage> =
+            containers.iter().map(|container| container.usage).collect();
+        let earliest = container_usages.iter().min_by_key(|usage| usage.at)?;
         let window_text = duration(earliest.window);
         let container_metrics = containers.iter().map(|container| ContainerMetrics {
             name: container.name,
@@ -274,7 +280,10 @@ impl UsageView<'_> {
             window: &window_text,
             containers: container_metrics.collect(),
         };
-        Some(Item::new(&pod, self.cells(entry, &usages, &window_text)))
+        Some(Item::new(
+            &pod,
+            self.cells(entry, &container_usages, &window_text),
+        ))
     }
 
     fn metadata<'a>(&self, entry: &'a Entry) -> Metadata<'a> {
@@ -286,12 +295,13 @@ impl UsageView<'_> {
         }
     }
 
-    fn cells(&self, entry: &Entry, usages: &[Usage], window: &str) -> Vec<Value> {
+    /// The cells of a Table row, with the sum of `summands`.
+    fn cells(&self, entry: &Entry, summands: &[Usage], window: &str) -> Vec<Value> {
         if !self.table {
             return Vec::new();
         }
         let sum =
-            |amount: fn(&Usage) -> u64| usages.iter().map(amount).fold(0, u64::saturating_add);
+            |amount: fn(&Usage) -> u64| summands.iter().map(amount).fold(0, u64::saturating_add);
         let all = resource_list(sum(|usage| usage.cpu_nanos), sum(|usage| usage.memory));
         let name = entry.meta.name.as_str();
         vec![

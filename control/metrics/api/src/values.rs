@@ -11,15 +11,18 @@ use caravel_gather::Progress;
 use serde_json::{Map, Value, json};
 use std::sync::Arc;
 
+/// The `Retry-After` of a response with the status 429.
+const RETRY_AFTER_SECONDS: i32 = 60;
+
 /// Formats a value as a quantity, truncated to thousandths as upstream does. Returns `None` for NaN
 /// and for a value out of range, because a missing value is safer than a wrong one.
+#[allow(clippy::cast_possible_truncation, clippy::cast_precision_loss)]
 pub(crate) fn quantity(value: f64) -> Option<String> {
     let milli = (value * 1000.0).trunc();
-    // The cast to `i64` below would saturate outside this range. NaN also fails the comparison.
-    #[allow(clippy::cast_possible_truncation, clippy::cast_precision_loss)]
-    let fits = milli.abs() < i64::MAX as f64;
-    #[allow(clippy::cast_possible_truncation)]
-    fits.then(|| Quantity::from_milli(milli as i64).canonical())
+    if milli.is_nan() || milli.abs() >= i64::MAX as f64 {
+        return None;
+    }
+    Some(Quantity::from_milli(milli as i64).canonical())
 }
 
 /// Returns the time at which the sample was scraped. If the sample combines several pods, this is
@@ -51,7 +54,7 @@ pub(crate) fn failed(error: &QueryError) -> ApiError {
     match error {
         QueryError::NotYet => ApiError::unavailable(error.to_string()),
         QueryError::TooMany(_) | QueryError::TooLarge => {
-            ApiError::too_many_requests(error.to_string(), 60)
+            ApiError::too_many_requests(error.to_string(), RETRY_AFTER_SECONDS)
         }
         QueryError::Bad(_) | QueryError::Prometheus(_) => {
             tracing::warn!(%error, "a metric's query failed");

@@ -35,7 +35,7 @@ struct Cluster {
 
 /// Starts an API server whose metrics come from `adapter`. The gatherer, which scrapes the nodes,
 /// gets an empty list of nodes, so its first round of scrapes completes at once.
-async fn cluster(adapter: &Arc<Adapter>) -> Cluster {
+async fn start_cluster(adapter: &Arc<Adapter>) -> Cluster {
     let store = Store::memory().await.unwrap();
     let mut config = whole::config(store.clone(), whole::authority(), None);
     let progress = Arc::<Progress>::default();
@@ -58,7 +58,8 @@ async fn cluster(adapter: &Arc<Adapter>) -> Cluster {
         extra_round: Arc::default(),
         listener: None,
     };
-    tokio::spawn(gatherer.run(Vec::new));
+    let list_no_nodes = Vec::new;
+    tokio::spawn(gatherer.run(list_no_nodes));
     Cluster {
         api: ApiServer::new(config).unwrap(),
         progress,
@@ -90,11 +91,15 @@ impl Cluster {
 /// Returns `[object name, value]` for each item of a list. An error is returned unchanged.
 fn values(list: &Value) -> Value {
     let name_and_value = |item: &Value| json!([item["describedObject"]["name"], item["value"]]);
-    let items = list["items"].as_array();
-    items.map_or_else(
-        || list.clone(),
-        |items| items.iter().map(name_and_value).collect(),
-    )
+    match list["items"].as_array() {
+        Some(items) => items.iter().map(name_and_value).collect(),
+        None => list.clone(),
+    }
+}
+
+/// Whether a result of [`Cluster::get`] is an error with this status code.
+fn is_error(result: &Value, code: u16) -> bool {
+    result[0] == code
 }
 
 /// A cluster in which the pod `shop/web` runs on every node, and every Service selects it.
@@ -116,25 +121,10 @@ impl Inventory for OnePod {
 
 const ROOT: &str = "/apis/custom.metrics.k8s.io/v1beta1";
 
-#[tokio::test(start_paused = true)]
-#[expect(clippy::too_many_lines, reason = "a table of cases")]
-async fn custom_metrics_come_from_the_series_of_a_node() {
-    // The adapter notifies `extra_round` to request an extra scrape.
-    let extra_round = Arc::new(Notify::new());
-    let adapter = Adapter::of_nodes(Rules::defaults(Source::Nodes), extra_round.clone());
-    let adapter = Arc::new(adapter);
-    let cluster = cluster(&adapter).await;
-    let series = PodSeries::of(&adapter, Arc::new(OnePod)).unwrap();
-    // Wait until the gatherer has completed its first round.
-    while !cluster.progress.is_known() {
-        tokio::task::yield_now().await;
-    }
-    assert_eq!(cluster.get(&format!("{ROOT}/nodes/n1/jobs")).await[0], 404);
-
-    // The node's recent samples: two scrapes of the pod, 15 seconds apart. Times are in
-    // milliseconds.
+/// The recent samples of the node `n1`: two scrapes of the pod `shop/web`, 15 seconds apart.
+fn recent_samples() -> Windows {
     let mut windows = Windows::new("n1");
-    for (now, metrics) in [
+    for (time_ms, page) in [
         (0, "done_total 100\njobs 4\nodd NaN\n"),
         (15_000, "done_total 130\njobs 5\nodd NaN\n"),
     ] {
@@ -145,30 +135,66 @@ async fn custom_metrics_come_from_the_series_of_a_node() {
             services: vec!["front".into()],
         };
         let (is_complete, max_series) = (true, 10);
-        let metrics = parse(Format::Text, metrics.as_bytes(), is_complete, max_series).unwrap();
-        windows.record(pod, now, metrics).unwrap();
+        let samples = parse(Format::Text, page.as_bytes(), is_complete, max_series).unwrap();
+        windows.record(pod, time_ms, samples).unwrap();
     }
+    windows
+}
+
+/// Gets `path`, and meanwhile calls `scrape_node` whenever the adapter notifies `extra_round`. The
+/// node only sends the series that the adapter requests, so the first query of a metric has to wait
+/// for another scrape.
+async fn get_while_scraping(
+    cluster: &Cluster,
+    path: &str,
+    extra_round: &Notify,
+    scrape_node: &mut impl FnMut(),
+) -> Value {
+    let scrape_on_request = async {
+        loop {
+            extra_round.notified().await;
+            scrape_node();
+        }
+    };
+    tokio::select! {
+        biased;
+        answer = cluster.get(path) => answer,
+        () = scrape_on_request => unreachable!(),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn custom_metrics_come_from_the_series_of_a_node() {
+    // The adapter notifies `extra_round` to request an extra scrape.
+    let extra_round = Arc::new(Notify::new());
+    let adapter = Adapter::of_nodes(Rules::defaults(Source::Nodes), extra_round.clone());
+    let adapter = Arc::new(adapter);
+    let cluster = start_cluster(&adapter).await;
+    let series = PodSeries::of(&adapter, Arc::new(OnePod)).unwrap();
+    // Wait until the gatherer has completed its first round.
+    while !cluster.progress.is_known() {
+        tokio::task::yield_now().await;
+    }
+    let before_any_scrape = cluster.get(&format!("{ROOT}/nodes/n1/jobs")).await;
+    assert!(is_error(&before_any_scrape, 404), "{before_any_scrape}");
+
     // Does the gatherer's work. It passes the adapter's request to the node, and gives the node's
     // response to the adapter.
+    let mut windows = recent_samples();
     let mut scrape_node = || {
         let request = SeriesRequest::decode(series.request_body("n1")).unwrap();
         let now = Instant::now();
-        let body = windows.answer(&request, 15_000).encode_to_vec().into();
-        series
-            .consume_response(
-                "n1",
-                Answer {
-                    body,
-                    sent_at: now,
-                    received_at: now,
-                },
-            )
-            .unwrap();
+        let response = Answer {
+            body: windows.answer(&request, 15_000).encode_to_vec().into(),
+            sent_at: now,
+            received_at: now,
+        };
+        series.consume_response("n1", response).unwrap();
     };
     scrape_node();
     let listed = cluster.get(ROOT).await;
-    let names = listed["resources"].as_array().unwrap().iter();
-    let names: Vec<&str> = names
+    let resources = listed["resources"].as_array().unwrap().iter();
+    let names: Vec<&str> = resources
         .filter_map(|resource| resource["name"].as_str())
         .collect();
     assert!(
@@ -176,29 +202,18 @@ async fn custom_metrics_come_from_the_series_of_a_node() {
         "{names:?}"
     );
 
-    // The node only sends the series that the adapter requests. So the first query of a metric
-    // notifies `extra_round`, and waits for another scrape of the node.
     let path = format!("{ROOT}/namespaces/shop/services/front/jobs");
-    let first = cluster.get(&path);
-    let first = tokio::select! {
-        biased;
-        first = first => first,
-        () = async {
-            loop {
-                extra_round.notified().await;
-                scrape_node();
-            }
-        } => unreachable!(),
-    };
-    assert_eq!(values(&first), json!([["front", "5"]]));
-    assert_eq!(first["items"][0]["describedObject"]["apiVersion"], "/v1");
-    let _node = cluster
-        .send(
-            "POST",
-            "/api/v1/nodes",
-            json!({"metadata": {"name": "n1", "labels": {"a": "b"}}}),
-        )
-        .await;
+    let of_service = get_while_scraping(&cluster, &path, &extra_round, &mut scrape_node).await;
+    assert_eq!(values(&of_service), json!([["front", "5"]]));
+    // This field is always `GROUP/VERSION`, even though the name of the core group is empty.
+    assert_eq!(
+        of_service["items"][0]["describedObject"]["apiVersion"],
+        "/v1"
+    );
+
+    // Create the Node, whose label the rows with a `labelSelector` use.
+    let node = json!({"metadata": {"name": "n1", "labels": {"a": "b"}}});
+    cluster.send("POST", "/api/v1/nodes", node).await;
     for (path, expected) in [
         ("namespaces/shop/pods/web/jobs", json!([["web", "5"]])),
         // The counter grew by 30 in 15 seconds. As in Prometheus, `rate` extrapolates that by half
@@ -233,12 +248,7 @@ async fn custom_metrics_come_from_the_series_of_a_node() {
         ),
     ] {
         let url = format!("{ROOT}/{path}");
-        let answer = cluster.get(&url);
-        let answer = tokio::select! {
-            biased;
-            answer = answer => answer,
-            () = async { loop { extra_round.notified().await; scrape_node(); } } => unreachable!(),
-        };
+        let answer = get_while_scraping(&cluster, &url, &extra_round, &mut scrape_node).await;
         assert_eq!(values(&answer), expected, "{path}");
     }
 }
@@ -249,8 +259,10 @@ async fn prometheus(listener: TcpListener, body_for_path: fn(&str) -> &'static s
         let (mut stream, _) = listener.accept().await.unwrap();
         let mut request = vec![0; 8192];
         let length = stream.read(&mut request).await.unwrap();
-        let path = String::from_utf8_lossy(&request[..length]);
-        let body = body_for_path(path.split(' ').nth(1).unwrap_or_default());
+        // A request begins with `METHOD PATH VERSION`.
+        let text = String::from_utf8_lossy(&request[..length]);
+        let path = text.split(' ').nth(1).unwrap_or_default();
+        let body = body_for_path(path);
         let code = if body.contains("error") {
             "422 Unprocessable"
         } else {
@@ -277,7 +289,7 @@ async fn errors_of_a_prometheus_reach_the_client() {
         Rules::defaults(Source::Prometheus),
         client,
     ));
-    let cluster = cluster(&adapter).await;
+    let cluster = start_cluster(&adapter).await;
     let path = "/apis/external.metrics.k8s.io/v1beta1/namespaces/shop/jobs";
     let unknown = cluster.get(path).await;
     assert_eq!(
@@ -297,7 +309,7 @@ async fn errors_of_a_prometheus_reach_the_client() {
     let once_available = async {
         loop {
             match cluster.get(path).await {
-                answer if answer[0] == 503 => tokio::task::yield_now().await,
+                answer if is_error(&answer, 503) => tokio::task::yield_now().await,
                 answer => return answer,
             }
         }
