@@ -63,11 +63,9 @@ pub(crate) fn discover(port: &PodPort<'_>, service: Option<&Service>, pod: &Pod)
         set("pod_phase", status.phase.as_deref());
     }
     if let Some(container) = port.container {
-        let is_init = pod.spec.iter().any(|spec| {
-            !spec
-                .containers
-                .iter()
-                .any(|regular| regular.name == container.name)
+        let is_init = pod.spec.as_ref().is_some_and(|spec| {
+            let mut regular = spec.containers.iter();
+            regular.all(|other| other.name != container.name)
         });
         set("pod_container_name", Some(&container.name));
         set("pod_container_image", container.image.as_deref());

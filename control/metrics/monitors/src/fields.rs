@@ -70,7 +70,7 @@ impl Fields {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.rest.values().all(is_empty)
+        self.rest.values().all(is_unset)
     }
 
     pub fn invalid(&self, name: &str, cause: impl Into<Cause>) -> MonitorError {
@@ -105,10 +105,12 @@ impl Fields {
         parse(&text).ok_or_else(|| self.invalid(name, "must be a number with a unit"))
     }
 
+    /// Takes a nested object.
     pub fn object(&mut self, name: &str) -> Result<Self, MonitorError> {
         Ok(Self::new(format!("{}.{name}", self.path), self.take(name)?))
     }
 
+    /// Takes a list of nested objects.
     pub fn list(&mut self, name: &str, max_items: usize) -> Result<Vec<Self>, MonitorError> {
         let items: Vec<Map<String, Value>> = self.take(name)?;
         if items.len() > max_items {
@@ -122,12 +124,9 @@ impl Fields {
     /// any other is an error.
     pub fn report_remaining(self, findings: &mut Vec<Finding>) -> Result<(), MonitorError> {
         let mut unsupported = Vec::new();
-        for (name, _) in self.rest.iter().filter(|(_, value)| !is_empty(value)) {
-            match IGNORED
-                .iter()
-                .find(|(names, _)| names.split(' ').any(|known| known == name))
-            {
-                Some((_, explanation)) => findings.push(Finding::ignored(format!(
+        for (name, _) in self.rest.iter().filter(|(_, value)| !is_unset(value)) {
+            match why_ignored(name) {
+                Some(explanation) => findings.push(Finding::ignored(format!(
                     "{}.{name}: ignored: {explanation}",
                     self.path
                 ))),
@@ -142,14 +141,22 @@ impl Fields {
     }
 }
 
+/// Returns the explanation for a field in [`IGNORED`].
+fn why_ignored(field: &str) -> Option<&'static str> {
+    let (_, explanation) = IGNORED
+        .iter()
+        .find(|(names, _)| names.split(' ').any(|name| name == field))?;
+    Some(*explanation)
+}
+
 /// Whether a value counts as unset. Go clients serialize unset structs, as in
 /// `bearerTokenSecret: {key: ""}`.
-fn is_empty(value: &Value) -> bool {
+fn is_unset(value: &Value) -> bool {
     match value {
         Value::Null => true,
         Value::String(text) => text.is_empty(),
         Value::Array(items) => items.is_empty(),
-        Value::Object(fields) => fields.values().all(is_empty),
+        Value::Object(fields) => fields.values().all(is_unset),
         Value::Bool(_) | Value::Number(_) => false,
     }
 }

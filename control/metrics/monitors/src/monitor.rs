@@ -1,8 +1,9 @@
 //! Parses the spec of a ServiceMonitor or PodMonitor. An invalid or unsupported endpoint is skipped
 //! and reported in a warning (a [`Finding`]), and the monitor's other endpoints are still scraped.
 //!
-//! [`Fields`] is a JSON object whose fields are removed as they are parsed. The fields that remain
-//! are reported as ignored or unsupported.
+//! [`Fields`] is a JSON object whose fields are removed as they are parsed. `take` returns the
+//! type's default for an absent field. The fields that remain are reported as ignored or
+//! unsupported.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -77,8 +78,8 @@ impl Monitor {
         let selector: Option<LabelSelector> = spec.take("selector")?;
         let selector = selector.ok_or_else(|| spec.invalid("selector", "Required value"))?;
         let mut scope = spec.object("namespaceSelector")?;
-        let (any, mut namespaces): (bool, BTreeSet<String>) =
-            (scope.take("any")?, scope.take("matchNames")?);
+        let any: bool = scope.take("any")?;
+        let mut namespaces: BTreeSet<String> = scope.take("matchNames")?;
         scope.report_remaining(findings)?;
         if namespaces.is_empty() {
             namespaces.insert(namespace.into());
@@ -139,7 +140,7 @@ impl Endpoint {
         mut template: Monitored,
         findings: &mut Vec<Finding>,
     ) -> Result<Self, MonitorError> {
-        let (port, name) = port(&mut fields, is_service_monitor)?;
+        let (port, name) = read_port(&mut fields, is_service_monitor)?;
         template.https = match fields.text("scheme", "http")?.to_lowercase().as_str() {
             "http" => false,
             "https" => true,
@@ -147,14 +148,12 @@ impl Endpoint {
         };
         template.path = fields.text("path", "/metrics")?;
         let params: BTreeMap<String, Vec<String>> = fields.take("params")?;
-        let param_lengths = params
-            .iter()
-            .map(|(name, values)| name.len() * values.len().max(1) + values.join("&").len() + 1);
-        if template.path.len() + param_lengths.sum::<usize>() > MAX_URL_BYTES {
+        if template.path.len() + query_length(&params) > MAX_URL_BYTES {
             let why = format!("longer than {MAX_URL_BYTES} bytes, with params");
             return Err(fields.invalid("path", why));
         }
-        template.refuses_redirects = fields.take::<Option<bool>>("followRedirects")? == Some(false);
+        let follows_redirects: Option<bool> = fields.take("followRedirects")?;
+        template.refuses_redirects = follows_redirects == Some(false);
         let timeout = fields.amount("scrapeTimeout", units::milliseconds)?;
         if u128::from(timeout) > MAX_TIMEOUT.as_millis() {
             let why = format!("lowered to {MAX_TIMEOUT:?}");
@@ -170,13 +169,12 @@ impl Endpoint {
         // Metric relabelings are compiled here only to validate them. The nodes get them as
         // written.
         for rule in fields.list("metricRelabelings", MAX_RELABELINGS)? {
-            template
-                .relabelings
-                .push(relabeler(rule, false, findings)?.written);
+            let compiled = compile_rule(rule, AppliesTo::Metrics, findings)?;
+            template.relabelings.push(compiled.written);
         }
         let rules = fields.list("relabelings", MAX_RELABELINGS)?.into_iter();
         let relabelings = rules
-            .map(|rule| relabeler(rule, true, findings))
+            .map(|rule| compile_rule(rule, AppliesTo::Targets, findings))
             .collect::<Result<_, _>>()?;
         let endpoint = Self {
             field: fields.path.clone(),
@@ -194,34 +192,56 @@ impl Endpoint {
     }
 }
 
+/// Estimates the length of the query string, which repeats a parameter's name for each value.
+fn query_length(params: &BTreeMap<String, Vec<String>>) -> usize {
+    let mut length = 0;
+    for (name, values) in params {
+        let repetitions = values.len().max(1);
+        length += name.len() * repetitions + values.join("&").len() + 1;
+    }
+    length
+}
+
 /// Returns the port, and the value of the label `endpoint`.
-fn port(fields: &mut Fields, is_service_monitor: bool) -> Result<(Port, String), MonitorError> {
+fn read_port(
+    fields: &mut Fields,
+    is_service_monitor: bool,
+) -> Result<(Port, String), MonitorError> {
     let name: String = fields.take("port")?;
     if name.contains(['|', '*', '+', '(', '[']) {
         return Err(fields.invalid("port", "regular expressions are not supported"));
     }
     let number: Option<IntOrString> = fields.take("portNumber")?;
     let target: Option<IntOrString> = fields.take("targetPort")?;
+    if !name.is_empty() {
+        let port = if is_service_monitor {
+            Port::OfService(name.clone())
+        } else {
+            Port::OfContainer(IntOrString::String(name.clone()))
+        };
+        return Ok((port, name));
+    }
     let label = match &target {
-        _ if !name.is_empty() => name.clone(),
-        Some(IntOrString::String(name)) => name.clone(),
-        Some(IntOrString::Int(number)) => number.to_string(),
+        Some(IntOrString::String(target_name)) => target_name.clone(),
+        Some(IntOrString::Int(target_number)) => target_number.to_string(),
         None => String::new(),
     };
-    let port = match (name.is_empty(), number.or(target)) {
-        (false, _) if is_service_monitor => Port::OfService(name),
-        (false, _) => Port::OfContainer(IntOrString::String(name)),
-        (true, Some(port)) => Port::OfContainer(port),
-        (true, None) => Port::Any,
-    };
+    let port = number.or(target).map_or(Port::Any, Port::OfContainer);
     Ok((port, label))
 }
 
-/// Compiles one rule. `is_target_rule` is true for `relabelings`, which apply to a target's labels,
-/// and false for `metricRelabelings`.
-fn relabeler(
+/// The labels that a relabeling rule works on.
+#[derive(Clone, Copy, PartialEq)]
+enum AppliesTo {
+    /// The rule is in `relabelings`.
+    Targets,
+    /// The rule is in `metricRelabelings`.
+    Metrics,
+}
+
+fn compile_rule(
     mut fields: Fields,
-    is_target_rule: bool,
+    applies_to: AppliesTo,
     findings: &mut Vec<Finding>,
 ) -> Result<Relabeler, MonitorError> {
     let written = Relabeling {
@@ -237,7 +257,7 @@ fn relabeler(
             .unwrap_or_else(|| "$1".into()),
         modulus: fields.take("modulus")?,
     };
-    if is_target_rule
+    if applies_to == AppliesTo::Targets
         && let Some(label) = written
             .source_labels
             .iter()

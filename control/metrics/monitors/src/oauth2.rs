@@ -61,7 +61,8 @@ impl OAuth2 {
     pub fn resolve(&self, namespace: &dyn Namespace) -> Result<TokenRequest, MonitorError> {
         let invalid = |why: String| MonitorError::field(&self.url_field, why);
         let (host, own_namespace) = (self.url.domain().unwrap_or_default(), namespace.name());
-        let service = match *Vec::from_iter(host.split('.')) {
+        let labels: Vec<&str> = host.split('.').collect();
+        let service = match labels[..] {
             [service, host_namespace] | [service, host_namespace, "svc", ..]
                 if host_namespace == own_namespace =>
             {

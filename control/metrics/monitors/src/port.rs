@@ -25,32 +25,38 @@ pub(crate) struct PodPort<'a> {
     pub container_port: Option<&'a ContainerPort>,
 }
 
-/// Returns the pod's ports that `port` selects. `service` is `None` for a PodMonitor.
+/// Returns the pod's ports that `selector` selects. `service` is `None` for a PodMonitor.
+///
+/// For example, a pod declares the ports 8080 and 9090, and its Service's port `web` routes to
+/// 8080. Then `OfService("web")` selects 8080, `OfContainer(9090)` selects 9090, and `Any` both.
 pub(crate) fn locate<'a>(
-    port: &Port,
+    selector: &Port,
     service: Option<&'a Service>,
     pod: &'a Pod,
 ) -> Vec<PodPort<'a>> {
+    // Start with the ports that the Service routes to.
     let spec = service.and_then(|service| service.spec.as_ref());
     let service_ports = spec
         .into_iter()
         .flat_map(|spec| spec.ports.iter().flatten());
-    let service_ports = service_ports.filter(|service_port| match port {
+    let service_ports = service_ports.filter(|service_port| match selector {
         Port::OfService(name) => service_port.name.as_ref() == Some(name),
         Port::OfContainer(_) | Port::Any => true,
     });
     let mut all =
         Vec::from_iter(service_ports.filter_map(|service_port| target_port_of(service_port, pod)));
-    if matches!(port, Port::OfService(_)) {
+    if matches!(selector, Port::OfService(_)) {
         return all;
     }
+    // Add the pod's other declared ports.
     let is_behind_service =
         |port: &PodPort<'_>| all.iter().any(|located| located.number == port.number);
     let others = Vec::from_iter(declared(pod).filter(|port| !is_behind_service(port)));
     all.extend(others);
-    if let Port::OfContainer(wanted) = port {
+    if let Port::OfContainer(wanted) = selector {
         all.retain(|port| is_declared_as(port, wanted));
     } else if service.is_none() {
+        // This is `Port::Any` in a PodMonitor, which also selects each container without a port.
         let portless =
             containers(pod).filter(|container| container.ports.iter().flatten().next().is_none());
         all.extend(portless.map(|container| PodPort {
@@ -103,8 +109,8 @@ fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
 }
 
 fn is_declared_as(port: &PodPort<'_>, wanted: &IntOrString) -> bool {
-    port.container_port.is_some_and(|port| match wanted {
-        IntOrString::Int(number) => port.container_port == *number,
-        IntOrString::String(name) => port.name.as_ref() == Some(name),
+    port.container_port.is_some_and(|declaration| match wanted {
+        IntOrString::Int(number) => declaration.container_port == *number,
+        IntOrString::String(name) => declaration.name.as_ref() == Some(name),
     })
 }

@@ -1,6 +1,5 @@
 //! A reference from a ServiceMonitor or PodMonitor to a key of a Secret or ConfigMap in the same
-//! namespace. A reference is parsed from [`Fields`], the not yet parsed fields of one JSON object
-//! in the monitor.
+//! namespace.
 
 use std::net::SocketAddr;
 
@@ -33,7 +32,7 @@ pub(crate) enum Source {
 
 pub(crate) struct Reference {
     /// The reference's field path for errors, such as `spec.endpoints[0].basicAuth.password`.
-    field: String,
+    path: String,
     source: Source,
     selector: KeySelector,
 }
@@ -46,27 +45,38 @@ struct KeySelector {
 }
 
 impl Reference {
-    pub fn secret(fields: &mut Fields, name: &str) -> Result<Option<Self>, MonitorError> {
-        Self::read(fields, name, Source::Secret)
+    /// Takes a reference to a Secret out of `fields`, which is one JSON object in the monitor.
+    /// Returns `None` if `field` is not set.
+    pub fn secret(fields: &mut Fields, field: &str) -> Result<Option<Self>, MonitorError> {
+        Self::read(fields, field, Source::Secret)
     }
 
+    /// Like [`Self::secret`], for a field with either the member `secret` or `configMap`.
     pub fn secret_or_config_map(
         fields: &mut Fields,
-        name: &str,
+        field: &str,
     ) -> Result<Option<Self>, MonitorError> {
-        let mut either = fields.object(name)?;
+        let mut either = fields.object(field)?;
         let secret = Self::secret(&mut either, "secret")?;
         let config_map = Self::read(&mut either, "configMap", Source::ConfigMap)?;
         if secret.is_some() && config_map.is_some() {
-            return Err(fields.invalid(name, "must not have both secret and configMap"));
+            return Err(fields.invalid(field, "must not have both secret and configMap"));
         }
         Ok(secret.or(config_map))
     }
 
-    fn read(fields: &mut Fields, name: &str, source: Source) -> Result<Option<Self>, MonitorError> {
-        let selector: KeySelector = fields.take(name)?;
-        Ok((!selector.name.is_empty()).then(|| Self {
-            field: format!("{}.{name}", fields.path),
+    fn read(
+        fields: &mut Fields,
+        field: &str,
+        source: Source,
+    ) -> Result<Option<Self>, MonitorError> {
+        let selector: KeySelector = fields.take(field)?;
+        // A missing field gives an empty selector.
+        if selector.name.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(Self {
+            path: format!("{}.{field}", fields.path),
             source,
             selector,
         }))
@@ -94,7 +104,7 @@ impl Reference {
     }
 
     pub fn invalid(&self, cause: impl Into<Cause>) -> MonitorError {
-        MonitorError::field(&self.field, cause)
+        MonitorError::field(&self.path, cause)
     }
 }
 

@@ -50,6 +50,7 @@ pub struct Monitors(HashMap<Key, Compiled>);
 
 struct Compiled {
     revision: Revision,
+    /// `None` if the monitor is invalid, or if its relabelings take too much memory.
     monitor: Option<Monitor>,
     findings: Vec<Finding>,
 }
@@ -73,6 +74,13 @@ pub struct Selection {
 }
 
 impl Monitors {
+    /// Computes the targets of all nodes, and the findings:
+    ///
+    /// 1. The monitors are listed, and each namespace keeps its share of `MAX_MONITORS`.
+    /// 2. Each monitor is parsed (`Compiled`), and its credentials are read (`ResolvedMonitor`).
+    /// 3. `add_monitor` finds the monitor's pods. `add_pod` relabels each of a pod's selected
+    ///    ports, and `add_target` adds the result to the pod's node.
+    /// 4. `enforce_node_limits` drops the targets that do not fit on their node.
     pub fn select(&mut self, snapshot: &Snapshot) -> Selection {
         let kinds = snapshot.catalog();
         let resource_types = ["servicemonitors", "podmonitors"]
@@ -89,28 +97,21 @@ impl Monitors {
         // from a monitor that already works.
         all.sort_by_key(|(_, entry)| entry.meta.created);
         let mut previous = std::mem::take(&mut self.0);
-        let mut selection = Selection::default();
-        let prometheus_kinds = [("v1", "prometheuses"), ("v1alpha1", "prometheusagents")];
-        selection.has_prometheus = prometheus_kinds
-            .into_iter()
-            .filter_map(|(version, plural)| kinds.by_resource(GROUP, version, plural))
-            .any(|resource_type| snapshot.list(&resource_type.prefix(None)).next().is_some());
-        // Divide `MAX_MONITORS` among the namespaces. Each monitor has the size 1.
-        let mut demands = Demands::new();
-        for (index, (_, entry)) in all.iter().enumerate() {
-            demands
-                .entry(&entry.meta.namespace)
-                .or_default()
-                .push((1, index));
-        }
-        let admitted: HashSet<usize> = share::split(MAX_MONITORS, demands).0.into_iter().collect();
+        let mut selection = Selection {
+            has_prometheus: has_prometheus(snapshot),
+            ..Selection::default()
+        };
+        let admitted = admit_monitors(all.iter().map(|(_, entry)| &*entry.meta.namespace));
+        // The bytes that are left for compiled relabelings.
         let (mut cluster_budget, mut namespace_budgets) = (MAX_REGEX_BYTES, HashMap::new());
         let mut findings_by_monitor = Vec::new();
+        // The bytes that each namespace has decoded so far to resolve its credentials.
         let mut decoded_bytes: HashMap<&str, Cell<usize>> = HashMap::new();
         for (index, &(resource_type, entry)) in all.iter().enumerate() {
             let mut findings = BTreeSet::new();
             selection.monitor_index = index;
             if admitted.contains(&index) {
+                // Reuse the result of the last call if the monitor has not changed.
                 let known = previous
                     .remove(&entry.key)
                     .filter(|known| known.revision == entry.revision);
@@ -152,6 +153,29 @@ impl Monitors {
     }
 }
 
+fn has_prometheus(snapshot: &Snapshot) -> bool {
+    let kinds = snapshot.catalog();
+    [("v1", "prometheuses"), ("v1alpha1", "prometheusagents")]
+        .into_iter()
+        .filter_map(|(version, plural)| kinds.by_resource(GROUP, version, plural))
+        .any(|resource_type| snapshot.list(&resource_type.prefix(None)).next().is_some())
+}
+
+/// Takes the namespace of each monitor, and returns the indexes of the monitors that fit into their
+/// namespace's share of [`MAX_MONITORS`].
+fn admit_monitors<'a>(namespaces: impl Iterator<Item = &'a str>) -> HashSet<usize> {
+    const SIZE_OF_A_MONITOR: usize = 1;
+    let mut demands = Demands::new();
+    for (index, namespace) in namespaces.enumerate() {
+        demands
+            .entry(namespace)
+            .or_default()
+            .push((SIZE_OF_A_MONITOR, index));
+    }
+    let (admitted, _dropped) = share::split(MAX_MONITORS, demands);
+    admitted.into_iter().collect()
+}
+
 impl Compiled {
     /// Subtracts the memory of the monitor's relabelings from the bytes that the cluster and the
     /// namespace have left. If they do not fit, the monitor is skipped until it is changed.
@@ -168,7 +192,7 @@ impl Compiled {
             self.monitor = None;
             self.findings.push(Finding::skipped(format!(
                 "the relabelings of the namespace's monitors take more than {} MiB, or those of all monitors more than {} MiB",
- MAX_REGEX_BYTES_PER_NAMESPACE >> 20,
+                MAX_REGEX_BYTES_PER_NAMESPACE >> 20,
                 MAX_REGEX_BYTES >> 20
             )));
         }
@@ -176,16 +200,20 @@ impl Compiled {
 
     fn new(resource_type: &ResourceType, entry: &Entry) -> Self {
         let (meta, mut findings) = (&entry.meta, Vec::new());
-        let monitor = Monitor::read(
+        let parsed = Monitor::read(
             &resource_type.kind,
             &meta.namespace,
             &meta.name,
             &entry.json,
             &mut findings,
         );
-        let monitor = monitor
-            .map_err(|why| findings.push(Finding::skipped(why)))
-            .ok();
+        let monitor = match parsed {
+            Ok(monitor) => Some(monitor),
+            Err(why) => {
+                findings.push(Finding::skipped(why));
+                None
+            }
+        };
         Self {
             revision: entry.revision,
             monitor,
@@ -210,7 +238,9 @@ impl<'a> ResolvedMonitor<'a> {
         for endpoint in &monitor.endpoints {
             match endpoint.credentials.resolve(namespace) {
                 Ok(credentials) => endpoints.push((endpoint, credentials)),
-                Err(why) => _ = findings.insert(Finding::skipped(why)),
+                Err(why) => {
+                    findings.insert(Finding::skipped(why));
+                }
             }
         }
         Self { monitor, endpoints }
@@ -227,9 +257,12 @@ impl Selection {
         let monitor = resolved.monitor;
         let namespaces = match &monitor.namespaces {
             Some(names) => names.iter().map(|name| Some(name.as_str())).collect(),
+            // Search once, without restricting the namespace.
             None => vec![None],
         };
         for namespace in namespaces {
+            // A PodMonitor selects pods directly. A ServiceMonitor selects Services, which select
+            // pods.
             if !monitor.is_service_monitor {
                 for pod in matching::<Pod>(snapshot, namespace, &monitor.selector) {
                     self.add_pod(resolved, None, &pod, findings);
@@ -301,9 +334,13 @@ impl Selection {
                         self.add_target(node, pod.metadata.namespace(), scrape_config)
                             .map_err(|cause| MonitorError::field(&endpoint.field, cause))
                     }
-                    other => other.map(drop),
+                    // A relabeling has dropped the target.
+                    Ok(None) => Ok(()),
+                    Err(error) => Err(error),
                 };
-                findings.extend(added.err().map(Finding::skipped));
+                if let Err(why) = added {
+                    findings.insert(Finding::skipped(why));
+                }
             }
         }
         self.relabeled_bytes
@@ -322,24 +359,26 @@ impl Selection {
         namespace: &str,
         scrape_config: Monitored,
     ) -> Result<(), TargetError> {
-        let pages = self.pages.entry(node.into()).or_default();
-        let of_pod = || {
-            pages
+        let targets = self.pages.entry(node.into()).or_default();
+        let pod_targets = || {
+            targets
                 .iter()
                 .filter(|other| other.pod_uid == scrape_config.pod_uid)
         };
-        match of_pod()
-            .find(|other| other.port == scrape_config.port && other.path == scrape_config.path)
-        {
-            Some(other) if other.monitor == scrape_config.monitor => return Ok(()),
-            Some(other) => {
-                return Err(TargetError::Duplicate(other.monitor.clone()));
+        let duplicate = pod_targets()
+            .find(|other| other.port == scrape_config.port && other.path == scrape_config.path);
+        if let Some(duplicate) = duplicate {
+            // One monitor may reach a target twice, as through two Services. That needs no warning.
+            if duplicate.monitor == scrape_config.monitor {
+                return Ok(());
             }
-            None if of_pod().count() >= MAX_TARGETS_PER_POD => {
-                return Err(TargetError::PodIsFull);
-            }
-            None => {}
+            return Err(TargetError::Duplicate(duplicate.monitor.clone()));
         }
+        if pod_targets().count() >= MAX_TARGETS_PER_POD {
+            return Err(TargetError::PodIsFull);
+        }
+        // No namespace can get more than the whole limit of a node. Its fair share is known only
+        // once all targets are added, and is applied by `enforce_node_limits`.
         let bytes = self
             .bytes
             .entry((node.into(), namespace.into()))
@@ -348,7 +387,7 @@ impl Selection {
             return Err(TargetError::NodeIsFull);
         }
         *bytes += scrape_config.encoded_len();
-        pages.push(scrape_config);
+        targets.push(scrape_config);
         let owners = self.owners.entry(node.into()).or_default();
         owners.push((namespace.into(), self.monitor_index));
         Ok(())
@@ -359,16 +398,15 @@ impl Selection {
     pub(crate) fn enforce_node_limits(&mut self) -> BTreeSet<usize> {
         let mut losers = BTreeSet::new();
         for (node, owners) in std::mem::take(&mut self.owners) {
-            let pages = self.pages.entry(node).or_default();
+            let targets = self.pages.entry(node).or_default();
             let mut demands = Demands::new();
-            for ((namespace, monitor), scrape_config) in owners.iter().zip(pages.drain(..)) {
-                demands
-                    .entry(namespace)
-                    .or_default()
-                    .push((scrape_config.encoded_len(), (*monitor, scrape_config)));
+            for ((namespace, monitor), scrape_config) in owners.iter().zip(targets.drain(..)) {
+                let size = scrape_config.encoded_len();
+                let item = (*monitor, scrape_config);
+                demands.entry(namespace).or_default().push((size, item));
             }
             let (kept, dropped) = share::split(MAX_BYTES_PER_NODE, demands);
-            pages.extend(kept.into_iter().map(|(_, scrape_config)| scrape_config));
+            targets.extend(kept.into_iter().map(|(_, scrape_config)| scrape_config));
             losers.extend(dropped.into_iter().map(|(monitor, _)| monitor));
         }
         losers

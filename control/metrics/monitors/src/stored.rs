@@ -88,9 +88,8 @@ impl Namespace for StoredNamespace<'_> {
                 let number = port::target_port_of(port, &pod)?.number;
                 Some(SocketAddr::new(ip, number.try_into().ok()?))
             };
-            if let Some(address) =
-                address().filter(|_| caravel_pod::status::is_ready(&pod) && !is_mirror(&pod))
-            {
+            let is_usable = caravel_pod::status::is_ready(&pod) && !is_mirror(&pod);
+            if is_usable && let Some(address) = address() {
                 return Ok(Some(address));
             }
         }

@@ -1,6 +1,16 @@
 //! Builds the scrape target for one endpoint of a ServiceMonitor or PodMonitor and one port of a
-//! pod. The target gets the labels that the Prometheus operator would give it, and its URL is read
-//! from those labels after relabeling. The host of that URL must be the pod's IP address.
+//! pod. [`Target::relabel`] does that in three steps:
+//!
+//! 1. `labels` builds the labels that the Prometheus operator would give the target. Those that
+//!    start with `__` are *internal*, and include the parts of the URL.
+//! 2. The endpoint's relabelings change the labels, or drop the target.
+//! 3. `port_of` and `path` read the URL from the internal labels. Its host must be the pod's IP
+//!    address. The other labels are attached to the scraped series.
+//!
+//! ```text
+//! __scheme__=http  __address__=10.0.0.9:8080  __metrics_path__=/metrics  __param_a=1  job=web
+//! gives  http://10.0.0.9:8080/metrics?a=1  with  job=web  instance=10.0.0.9:8080
+//! ```
 
 use caravel_api::ObjectMetaExt;
 use caravel_scrape::MAX_TIMEOUT;
@@ -113,6 +123,7 @@ impl Target<'_> {
             }
         };
         match self.port.number {
+            // No port is known. Unless a relabeling adds one, `port_of` uses 80 or 443.
             0 => set(ADDRESS, self.ip()),
             number => set(ADDRESS, &caravel_net::host_port(self.ip(), number)),
         }
@@ -158,8 +169,8 @@ impl Target<'_> {
     /// Returns the port of a relabeled address. If the pod is not in the monitor's namespace, the
     /// pod or its Service must declare that port.
     fn port_of(&self, address: &str, https: bool) -> Result<u16, String> {
-        let prefix = caravel_net::host_port(self.ip(), "");
-        let port = match address.strip_prefix(&prefix) {
+        let ip_and_colon = caravel_net::host_port(self.ip(), "");
+        let port = match address.strip_prefix(&ip_and_colon) {
             Some(port) => port.parse::<u16>().ok().filter(|port| *port > 0),
             None => (address == self.ip()).then_some(if https { 443 } else { 80 }),
         };
@@ -178,14 +189,16 @@ impl Target<'_> {
     }
 
     /// Returns the path with its query. A label `__param_<name>` replaces a parameter's first
-    /// value.
+    /// value: `__param_a=3` turns `a=1&a=2` into `a=3&a=2`.
     fn path(&self, internal: &Labels) -> Result<String, String> {
         let mut params = self.endpoint.params.clone();
         for (label, value) in internal {
             if let Some(name) = label.strip_prefix(PARAM) {
                 let values = params.entry(name.into()).or_default();
-                values.drain(..values.len().min(1));
-                values.insert(0, value.clone());
+                match values.first_mut() {
+                    Some(first) => first.clone_from(value),
+                    None => values.push(value.clone()),
+                }
             }
         }
         let mut query = form_urlencoded::Serializer::new(String::new());

@@ -1,5 +1,5 @@
-//! Tests which scrape targets (`pages`) and warnings (`findings`) result from ServiceMonitors and
-//! PodMonitors. Most tests use one Service and its pod, in the namespace `shop`.
+//! Tests which scrape targets and findings result from ServiceMonitors and PodMonitors. A *finding*
+//! is a warning about a monitor. `Selection::pages` lists the targets by node.
 
 use std::net::SocketAddr;
 
@@ -11,8 +11,10 @@ use crate::monitor::Monitor;
 use crate::reference::{Namespace, Source};
 use crate::selection::{MAX_RELABELED_BYTES, ResolvedMonitor};
 
-/// A namespace with the Service `login`, and the Secret `s`, in which the value of each key is the
-/// key's own name.
+/// The name of the only Secret in `Shop`. The value of each of its keys is the key's own name.
+const SECRET: &str = "s";
+
+/// The namespace in which monitors look up credentials. It has `SECRET`, and the Service `login`.
 struct Shop;
 
 impl Namespace for Shop {
@@ -21,7 +23,7 @@ impl Namespace for Shop {
     }
 
     fn value(&self, source: Source, name: &str, key: &str) -> Result<Option<Vec<u8>>, Cause> {
-        Ok((source == Source::Secret && name == "s").then(|| key.into()))
+        Ok((source == Source::Secret && name == SECRET).then(|| key.into()))
     }
 
     fn backend(&self, service: &str, port: u16) -> Result<Option<SocketAddr>, Cause> {
@@ -29,20 +31,25 @@ impl Namespace for Shop {
     }
 }
 
-/// Applies a monitor in `shop` to the Service and its pod. Returns a line `:PORT/PATH {LABELS}` for
-/// each target, and then a line for each warning. If the monitor cannot be parsed, the error is
-/// returned instead.
+/// Applies a monitor in `shop` to the Service and the pod in `outcome_in_selection`. Returns a line
+/// `:PORT/PATH {LABELS}` for each target, and then a line for each finding. If the monitor cannot
+/// be parsed, the error is returned instead.
 fn outcome(kind: &str, spec: &Value) -> String {
     outcome_in("shop", kind, spec)
 }
 
 /// Like `outcome`, for a monitor in any namespace.
 fn outcome_in(namespace: &str, kind: &str, spec: &Value) -> String {
-    outcome_after(&mut Selection::default(), namespace, kind, spec)
+    outcome_in_selection(&mut Selection::default(), namespace, kind, spec)
 }
 
 /// Like `outcome_in`, but adds to an existing `selection`.
-fn outcome_after(selection: &mut Selection, namespace: &str, kind: &str, spec: &Value) -> String {
+fn outcome_in_selection(
+    selection: &mut Selection,
+    namespace: &str,
+    kind: &str,
+    spec: &Value,
+) -> String {
     let pod = from_value(json!({
         "metadata": {"name": "p", "namespace": "shop", "uid": "u", "labels": {"a.b/c": "d"}},
         "spec": {"nodeName": "n1", "containers": [{"name": "c", "ports": [{"name": "http", "containerPort": 8080}]}]},
@@ -52,26 +59,27 @@ fn outcome_after(selection: &mut Selection, namespace: &str, kind: &str, spec: &
         "metadata": {"name": "s", "labels": {"team": "t"}},
         "spec": {"ports": [{"name": "web", "port": 80, "targetPort": "http"}, {"name": "bare", "port": 81}]},
     })).unwrap();
-    let (json, mut findings) = (json!({"spec": spec}).to_string(), Vec::new());
-    let monitor = match Monitor::read(kind, namespace, "m", json.as_bytes(), &mut findings) {
+    let json = json!({"spec": spec}).to_string();
+    let mut parse_findings = Vec::new();
+    let monitor = match Monitor::read(kind, namespace, "m", json.as_bytes(), &mut parse_findings) {
         Ok(monitor) => monitor,
         Err(error) => return error.to_string(),
     };
-    let mut findings = findings.into_iter().collect();
+    let mut findings = parse_findings.into_iter().collect();
     selection.add_pod(
         &ResolvedMonitor::new(&monitor, &Shop, &mut findings),
         monitor.is_service_monitor.then_some(&service),
         &pod,
         &mut findings,
     );
-    let pages = selection.pages.values().flatten().map(|scrape_config| {
+    let targets = selection.pages.values().flatten().map(|scrape_config| {
         format!(
             ":{}{} {:?}",
             scrape_config.port, scrape_config.path, scrape_config.labels
         )
         .replace('"', "")
     });
-    pages
+    targets
         .chain(findings.into_iter().map(|finding| finding.message))
         .collect::<Vec<_>>()
         .join("\n")
@@ -80,103 +88,116 @@ fn outcome_after(selection: &mut Selection, namespace: &str, kind: &str, spec: &
 #[test]
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn endpoints() {
-    let rule = |rule| json!({"relabelings": [rule]});
-    // Each case has the endpoint, whether a target is scraped, and a part of the outcome.
+    let rule = |relabeling| json!({"relabelings": [relabeling]});
+    const SCRAPED: bool = true;
+    const NOT_SCRAPED: bool = false;
+    // Each case has the endpoint, whether a target is scraped, and a part of the outcome. An
+    // endpoint without `port` gets the Service's port `web`, which leads to the pod's port 8080.
     for (mut endpoint, is_scraped, expected) in [
         (
             json!({}),
-            true,
+            SCRAPED,
             ":8080/metrics {container: c, endpoint: web, instance: 10.0.0.9:8080, job: s, service: s}",
         ),
         (
             json!({"port": "bare", "path": "m", "params": {"a": ["1", "&"]}}),
-            true,
+            SCRAPED,
             ":81/m?a=1&a=%26 ",
         ),
         (
             json!({"port": "", "targetPort": 8080}),
-            true,
+            SCRAPED,
             "endpoint: 8080",
         ),
-        (json!({"port": "", "targetPort": 22}), false, ""),
-        (json!({"port": "http"}), false, ""),
-        (json!({"port": 80}), false, "[0].port: invalid type"),
-        (json!({"path": "/a b?"}), true, ":8080/a%20b%3F "),
+        // The pod has no such port.
+        (json!({"port": "", "targetPort": 22}), NOT_SCRAPED, ""),
+        // `port` names a port of the Service, but `http` is a port of the pod.
+        (json!({"port": "http"}), NOT_SCRAPED, ""),
+        (json!({"port": 80}), NOT_SCRAPED, "[0].port: invalid type"),
+        (json!({"path": "/a b?"}), SCRAPED, ":8080/a%20b%3F "),
+        // An empty port selects all ports of the Service, so there is a second target.
         (
             json!({"port": ""}),
-            true,
+            SCRAPED,
             "\n:81/metrics {instance: 10.0.0.9:81,",
         ),
-        (json!({"port": "web|bare"}), false, "regular expressions"),
-        (json!({"scrapeTimeout": "1m"}), true, "lowered to 30s"),
+        (
+            json!({"port": "web|bare"}),
+            NOT_SCRAPED,
+            "regular expressions",
+        ),
+        (json!({"scrapeTimeout": "1m"}), SCRAPED, "lowered to 30s"),
         (
             json!({"scrapeTimeout": "soon"}),
-            false,
+            NOT_SCRAPED,
             "scrapeTimeout: must be",
         ),
+        // Relabeling replaces only the first value of a parameter.
         (
             json!({"params": {"a": ["1", "2"]}, "relabelings": [{"targetLabel": "__param_a", "replacement": "3"}]}),
-            true,
+            SCRAPED,
             ":8080/metrics?a=3&a=2 ",
         ),
         (
             rule(json!({"targetLabel": "__address__", "replacement": "10.0.0.9:9"})),
-            true,
+            SCRAPED,
             ":9/metrics ",
         ),
         (
             rule(json!({"targetLabel": "__address__", "replacement": "10.0.0.99:8080"})),
-            false,
+            NOT_SCRAPED,
             "__address__ must be the pod's IP address",
         ),
-        (json!({"interval": "1m"}), true, "[0].interval: ignored"),
-        (json!({"bearerTokenSecret": {"key": ""}}), true, ""),
+        (json!({"interval": "1m"}), SCRAPED, "[0].interval: ignored"),
+        // A reference with an empty key counts as unset.
+        (json!({"bearerTokenSecret": {"key": ""}}), SCRAPED, ""),
         (
             json!({"bearerTokenFile": "/t"}),
-            false,
+            NOT_SCRAPED,
             "spec.endpoints[0].bearerTokenFile: not supported",
         ),
         (
             json!({"tlsConfig": {"caFile": "/ca"}}),
-            false,
+            NOT_SCRAPED,
             "tlsConfig.caFile: not supported",
         ),
         (
             json!({"scheme": "HTTPS", "tlsConfig": {"insecureSkipVerify": true}}),
-            true,
+            SCRAPED,
             "",
         ),
         (
             rule(json!({"action": "labelmap", "regex": "__meta_kubernetes_pod_label_(.+)"})),
-            true,
+            SCRAPED,
             "{a_b_c: d,",
         ),
         (
             rule(
                 json!({"sourceLabels": ["__meta_kubernetes_pod_node_name"], "targetLabel": "node"}),
             ),
-            true,
+            SCRAPED,
             "",
         ),
-        (rule(json!({"action": "drop"})), false, ""),
+        (rule(json!({"action": "drop"})), NOT_SCRAPED, ""),
         (
             rule(json!({"targetLabel": "__address__", "replacement": "x"})),
-            false,
+            NOT_SCRAPED,
             "__address__ must be",
         ),
         (
             rule(json!({"targetLabel": "namespace", "replacement": "x"})),
-            false,
+            NOT_SCRAPED,
             "label namespace is not supported",
         ),
         (
             rule(json!({"sourceLabels": ["__meta_kubernetes_node_label_x"]})),
-            false,
+            NOT_SCRAPED,
             "node_label_x is not supported",
         ),
+        // The regular expression is too large when it is compiled.
         (
             rule(json!({"action": "keep", "regex": "(a{999}){999}"})),
-            false,
+            NOT_SCRAPED,
             "relabelings[0].regex: ",
         ),
     ] {
@@ -189,10 +210,10 @@ fn endpoints() {
             "ServiceMonitor",
             &json!({"selector": {}, "endpoints": [endpoint]}),
         );
-        assert!(
-            got.starts_with(':') == is_scraped && got.contains(expected),
-            "{endpoint}: {got}"
-        );
+        // Targets are listed first, and each starts with `:PORT`.
+        let has_target = got.starts_with(':');
+        assert_eq!(has_target, is_scraped, "{endpoint}: {got}");
+        assert!(got.contains(expected), "{endpoint}: {got}");
     }
 }
 
@@ -235,10 +256,14 @@ fn a_nodes_target_limit_is_divided_fairly_among_namespaces() {
     )
     .unwrap();
     let mut selection = Selection::default();
-    for (position, (namespace, pods)) in [("greedy", 700), ("modest", 5)].into_iter().enumerate() {
-        // Treat the pods of each namespace as selected by a separate monitor, with this index.
-        selection.monitor_index = position;
-        for number in 0..pods {
+    // Treat the pods of each namespace as selected by a separate monitor.
+    let (greedy_monitor, modest_monitor) = (0, 1);
+    for (monitor_index, namespace, pod_count) in [
+        (greedy_monitor, "greedy", 700),
+        (modest_monitor, "modest", 5),
+    ] {
+        selection.monitor_index = monitor_index;
+        for number in 0..pod_count {
             let pod = from_value(json!({
                 "metadata": {"name": "p", "namespace": namespace, "uid": format!("{namespace}{number}")},
                 "spec": {"nodeName": "n1", "containers": [{"name": "c", "ports": [{"containerPort": 80}]}]},
@@ -248,18 +273,19 @@ fn a_nodes_target_limit_is_divided_fairly_among_namespaces() {
             selection.add_pod(&resolved, None, &pod, &mut Default::default());
         }
     }
-    // The result lists the monitors that lose targets. Only the monitor at index 0, which selects
-    // the pods of `greedy`, loses targets.
-    assert_eq!(Vec::from_iter(selection.enforce_node_limits()), [0]);
-    let pages = &selection.pages["n1"];
+    let monitors_that_lost_targets = selection.enforce_node_limits();
+    assert_eq!(Vec::from_iter(monitors_that_lost_targets), [greedy_monitor]);
+    let targets = &selection.pages["n1"];
     assert_eq!(
-        pages
+        targets
             .iter()
             .filter(|scrape_config| scrape_config.pod_uid.starts_with("modest"))
             .count(),
         5
     );
-    assert!(pages.iter().map(prost::Message::encoded_len).sum::<usize>() <= 512 * 1024);
+    const MAX_BYTES_PER_NODE: usize = 512 * 1024;
+    let encoded_bytes: usize = targets.iter().map(prost::Message::encoded_len).sum();
+    assert!(encoded_bytes <= MAX_BYTES_PER_NODE);
 }
 
 #[test]
@@ -277,14 +303,16 @@ fn only_declared_ports_of_other_namespaces_are_scraped() {
 
 #[test]
 fn credentials() {
-    let key = |key: &str| json!({"name": "s", "key": key});
+    let key = |key: &str| json!({"name": SECRET, "key": key});
     let oauth2 = |url: &str| json!({"oauth2": {"tokenUrl": url, "clientId": {"secret": key("a b")}, "scopes": ["x", "y"]}});
     let foreign_url_error = "tokenUrl: must name a Service of this namespace";
     for (endpoint, expected) in [
+        // `dTpw` is `u:p` in base64.
         (
             json!({"basicAuth": {"username": key("u"), "password": key("p")}}),
             "Basic dTpw",
         ),
+        // A final newline is trimmed, but a line break that would add a header is refused.
         (json!({"bearerTokenSecret": key("t\n")}), "Bearer t"),
         (
             json!({"bearerTokenSecret": key("t\r\nX: y")}),
@@ -338,12 +366,13 @@ fn credentials() {
             .first()
             .map(|parsed| parsed.credentials.resolve(&Shop));
         let got = match resolved {
+            // The endpoint was refused while the monitor was parsed.
             None => findings[0].message.clone(),
             Some(Err(error)) => error.to_string(),
-            Some(Ok(found)) => {
-                assert_eq!(format!("{found:?}"), "<redacted>");
-                let token = found.token_request.unwrap_or_default();
-                let header = String::from_utf8(found.authorization).unwrap();
+            Some(Ok(credentials)) => {
+                assert_eq!(format!("{credentials:?}"), "<redacted>");
+                let token = credentials.token_request.unwrap_or_default();
+                let header = String::from_utf8(credentials.authorization).unwrap();
                 format!(
                     "{header} {} {} {}",
                     token.address, token.client_id, token.form
@@ -356,7 +385,7 @@ fn credentials() {
 
 #[test]
 fn a_mirror_pod_gets_no_credentials() {
-    let private = json!({"path": "/private", "bearerTokenSecret": {"name": "s", "key": "t"}});
+    let private = json!({"path": "/private", "bearerTokenSecret": {"name": SECRET, "key": "t"}});
     let spec = json!({"spec": {"selector": {}, "podMetricsEndpoints": [{}, private]}}).to_string();
     let monitor =
         Monitor::read("PodMonitor", "shop", "m", spec.as_bytes(), &mut Vec::new()).unwrap();
@@ -380,6 +409,7 @@ fn a_mirror_pod_gets_no_credentials() {
 
 #[test]
 fn relabeling_is_bounded_for_each_target_and_namespace() {
+    // Each `grow` makes the label `a` 100 times as long.
     let grow = json!({"sourceLabels": ["a"], "targetLabel": "a", "replacement": "$1".repeat(100)});
     let rules = json!([{"targetLabel": "a", "replacement": "0123456789"}, grow, grow]);
     let large =
@@ -392,10 +422,11 @@ fn relabeling_is_bounded_for_each_target_and_namespace() {
         .insert("shop".into(), MAX_RELABELED_BYTES - 50_000);
     for (namespace, spec, expected) in [
         ("shop", &large, "labels of more than 32768 bytes"),
+        // The first case has used up the rest of the namespace's budget.
         ("shop", &plain, "relabel more than 256 MiB"),
         ("other", &plain, ":8080/metrics"),
     ] {
-        let outcome = outcome_after(&mut selection, namespace, "PodMonitor", spec);
-        assert!(outcome.contains(expected), "{outcome}");
+        let got = outcome_in_selection(&mut selection, namespace, "PodMonitor", spec);
+        assert!(got.contains(expected), "{got}");
     }
 }
