@@ -35,9 +35,10 @@ const DESCRIBED: &[(&str, &str, Describe)] = &[
 ];
 
 pub(crate) fn render(snapshot: &Snapshot) -> Result<String, serde_json::Error> {
-    let (kinds, mut page) = (snapshot.catalog(), Page::default());
-    for (version, kind, describe) in DESCRIBED {
-        let Some(resource_type) = kinds.by_api_version(version, kind) else {
+    let catalog = snapshot.catalog();
+    let mut page = Page::default();
+    for (api_version, kind, describe) in DESCRIBED {
+        let Some(resource_type) = catalog.by_api_version(api_version, kind) else {
             continue;
         };
         for entry in snapshot.list(&resource_type.prefix(None)) {
@@ -77,7 +78,7 @@ mod tests {
             describe(&mut page.writer(kind, &object), &object);
         }
         let text = page.text();
-        for expected in [
+        for line_end in [
             r#"kube_pod_created{pod="x",uid="u"} 60"#,
             r#"kube_pod_status_phase{pod="x",uid="u",phase="Pending"} 0"#,
             r#"kube_pod_status_ready{pod="x",uid="u",condition="false"} 1"#,
@@ -94,10 +95,11 @@ mod tests {
             r#"kube_resourcequota{resourcequota="x",resource="requests.cpu",type="hard"} 2"#,
         ] {
             assert!(
-                text.lines().any(|line| line.ends_with(expected)),
-                "{expected} in {text}"
+                text.lines().any(|line| line.ends_with(line_end)),
+                "{line_end} in {text}"
             );
         }
+        // The Job has no `completionTime`, so that series is left out.
         assert!(!text.contains("kube_job_status_completion_time"));
     }
 }

@@ -1,5 +1,13 @@
 //! Builds the Prometheus text of `/metrics/state` (the *page*), which has the same series as
 //! kube-state-metrics. [`SeriesWriter`] has helpers for the forms of series that many kinds share.
+//!
+//! A writer has a name prefix and labels, and `nested` extends both. For the pod `p`:
+//!
+//! ```text
+//! page.writer("Pod", pod)                     kube_pod{pod="p",...}
+//! .nested("container", [("container", "c")])  kube_pod_container{pod="p",...,container="c"}
+//! .series("info", [], 1)                      kube_pod_container_info{pod="p",...,container="c"} 1
+//! ```
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -148,6 +156,7 @@ impl SeriesWriter<'_> {
         }
     }
 
+    /// Writes three series for each condition, with the `status` `true`, `false` and `unknown`.
     pub fn conditions(&mut self, status: &Value) {
         for entry in items(&status["conditions"]) {
             self.nested("", &[("condition", text(&entry["type"]))])
@@ -160,6 +169,7 @@ impl SeriesWriter<'_> {
         }
     }
 
+    /// Writes a series for each owner, or one without owner labels if the object has no owner.
     pub fn owners(&mut self, object: &Value) {
         let owners = items(&object["metadata"]["ownerReferences"]);
         if owners.is_empty() {
@@ -179,6 +189,8 @@ impl SeriesWriter<'_> {
         }
     }
 
+    /// Writes a series for each resource in `list`. For example, `{"cpu": "250m"}` gives the labels
+    /// `resource="cpu",unit="core"` and the value 0.25.
     pub fn resources(&mut self, name: &str, list: &Value) {
         for (resource, amount) in list.as_object().into_iter().flatten() {
             let unit = match resource.as_str() {
@@ -208,6 +220,7 @@ pub(crate) fn condition<'a>(status: &'a Value, kind: &str) -> Option<&'a Value> 
         .find(|entry| entry["type"] == kind)
 }
 
+/// Converts a field to a sample's value. A string is a quantity, or else a time in Unix seconds.
 fn number(field: &Value) -> Option<f64> {
     match field {
         Value::Bool(set) => Some(f64::from(*set)),

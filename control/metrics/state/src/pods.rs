@@ -1,9 +1,7 @@
 //! Writes the `kube_pod_*` series of kube-state-metrics.
 //!
-//! `out` adds the prefix `kube_pod_` and the labels that identify the pod to each series.
-//! `out.nested` returns a writer with a longer prefix and further labels. An `info` series has the
-//! value 1, and its labels are read from JSON pointers. A `state_set` has one series for each
-//! space-separated state, which is 1 for the current state.
+//! The `SeriesWriter` adds the prefix `kube_pod_` and the pod's identifying labels to each series.
+//! Its method `nested` returns a writer with a longer prefix and further labels.
 
 use serde_json::Value;
 
@@ -32,6 +30,7 @@ pub(crate) fn pod(out: &mut SeriesWriter<'_>, pod: &Value) {
     out.owners(pod);
     out.value_if_set("start_time", &status["startTime"]);
     out.value_if_set("deletion_timestamp", &meta["deletionTimestamp"]);
+    // A state set has one series for each listed state, which is 1 for the current state.
     out.state_set(
         "status_phase",
         "phase",
@@ -58,27 +57,31 @@ pub(crate) fn pod(out: &mut SeriesWriter<'_>, pod: &Value) {
                 &volume["persistentVolumeClaim"]["claimName"],
             );
     }
-    for (part, specs, statuses) in [
+    // Each row has a part of the metric name, and the fields that list those containers in the
+    // pod's spec and in its status.
+    for (name_part, spec_field, status_field) in [
         ("container", "containers", "containerStatuses"),
         ("init_container", "initContainers", "initContainerStatuses"),
     ] {
-        for spec in items(&spec[specs]) {
-            let mut out = out.nested(part, &[("container", text(&spec["name"]))]);
+        for container_spec in items(&spec[spec_field]) {
+            let mut out = out.nested(name_part, &[("container", text(&container_spec["name"]))]);
+            // These series have names such as `kube_pod_container_resource_requests`.
             for list in ["requests", "limits"] {
                 out.nested("resource", &[("node", node)])
-                    .resources(list, &spec["resources"][list]);
+                    .resources(list, &container_spec["resources"][list]);
             }
-            if let Some(status) = items(&status[statuses])
+            if let Some(container_status) = items(&status[status_field])
                 .iter()
-                .find(|status| status["name"] == spec["name"])
+                .find(|entry| entry["name"] == container_spec["name"])
             {
-                container(&mut out, spec, status);
+                container_status_series(&mut out, container_spec, container_status);
             }
         }
     }
 }
 
-fn container(out: &mut SeriesWriter<'_>, spec: &Value, status: &Value) {
+fn container_status_series(out: &mut SeriesWriter<'_>, spec: &Value, status: &Value) {
+    // This adds a label, but nothing to the prefix. The other labels come from JSON pointers.
     out.nested("", &[("image_spec", text(&spec["image"]))])
         .info(
             "info",
