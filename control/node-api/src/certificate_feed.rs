@@ -1,10 +1,12 @@
 //! Streams to a node the certificates, keys and password hashes that its built-in Ingress proxy
 //! needs. All Secrets share one connection.
 //!
-//! A Secret is *wanted* if an Ingress or a Gateway of that proxy refers to it. A stream sends a
-//! wanted Secret when the stream's watch of Secrets reports a change. The stream also *scans* at
-//! intervals: it compares the revisions of all wanted Secrets with the revisions that it has sent,
-//! and sends the differences.
+//! A Secret is *wanted* if an Ingress or a Gateway of that proxy refers to it. A stream alternates
+//! between two steps:
+//!
+//! 1. `Stream::wait_for_changes` adds names to `pending`. They come from a watch of Secrets, or
+//!    from a periodic *scan*, which compares all wanted Secrets with the revisions that were sent.
+//! 2. `Stream::next_batch` sends each pending Secret, or its removal.
 //!
 //! The caller must be a node, whatever RBAC allows. Monitoring systems often have a role for all
 //! non-resource URLs, and such a role must not give access to private keys. The node must also be
@@ -38,8 +40,8 @@ const BATCH_BYTES: usize = 64 * 1024;
 /// A stream lasts a random time between this many seconds and twice as many. The node must then
 /// reconnect, and is authorized again.
 const MIN_LIFETIME_SECONDS: u64 = 1800;
-/// After a scan, a stream waits this many times the scan's duration before it scans again. Changes
-/// that the watch reports are still sent at once.
+/// Scans are 5 s apart (`HEARTBEAT`), but a change of the wanted names triggers an early one. The
+/// early scan waits this many times the last scan's duration: 200 ms after a scan of 10 ms.
 const PAUSE_FACTOR: u32 = 20;
 /// The estimated cost of checking one Secret. If the total cost is high, [`offload`] moves the work
 /// off the async worker threads.
@@ -49,10 +51,11 @@ struct Stream {
     store: Store,
     /// The node that reads the stream.
     recipient: Recipient,
-    secrets: Watch,
+    secret_watch: Watch,
     /// Delivers each new set of wanted names.
     subscription: wanted::Subscription,
-    /// The wanted names as of the last scan.
+    /// The wanted names as of the last scan. The name `web` stands for that Secret's certificate,
+    /// and a name such as `web/auth-file` for its password hashes.
     wanted: wanted::Names,
     /// The time of the next scan.
     scan_at: Instant,
@@ -60,7 +63,9 @@ struct Stream {
     paused_until: Instant,
     /// The Secrets that may differ from what was sent.
     pending: Vec<ObjectName>,
+    /// The revision at which each Secret was last sent.
     sent: HashMap<ObjectName, Revision>,
+    /// Resolves when the stream must end, such as when its lifetime is over.
     ended: BoxFuture<'static, ()>,
 }
 
@@ -104,17 +109,15 @@ impl Handler for CertificateFeed {
         let lifetime = Duration::from_secs(
             MIN_LIFETIME_SECONDS + caravel_host::random::range(0..MIN_LIFETIME_SECONDS),
         );
-        let certificates =
+        let filter =
             WatchFilter::default().when("has a certificate or users", has_certificate_or_passwords);
         let range = Secret::resource_type().prefix(None);
-        let secrets = self
-            .store
-            .watch_where(range, certificates, snapshot.revision());
+        let watch = self.store.watch_where(range, filter, snapshot.revision());
         let expired = |_| ApiError::unavailable("the watch expired; try again");
-        let feed = Stream {
+        let stream = Stream {
             store: self.store.clone(),
             recipient,
-            secrets: secrets.await.map_err(expired)?,
+            secret_watch: watch.await.map_err(expired)?,
             subscription: self.wanted_secrets.subscribe(&self.store),
             wanted: wanted::Names::default(),
             scan_at: Instant::now(),
@@ -123,13 +126,13 @@ impl Handler for CertificateFeed {
             sent: HashMap::new(),
             ended: request.expiry(lifetime),
         };
-        let batches = futures::stream::unfold(feed, |mut feed| async move {
-            if feed.pending.is_empty() {
-                feed.changed().await?;
+        let batches = futures::stream::unfold(stream, |mut stream| async move {
+            if stream.pending.is_empty() {
+                stream.wait_for_changes().await?;
             }
-            let cost = feed.pending.len() * COST_PER_SECRET;
-            let lines = offload::run(cost, || feed.batch()).await?;
-            Some((lines, feed))
+            let cost = stream.pending.len() * COST_PER_SECRET;
+            let lines = offload::run(cost, || stream.next_batch()).await?;
+            Some((lines, stream))
         });
         Ok(stream_response("application/jsonl", batches))
     }
@@ -138,7 +141,7 @@ impl Handler for CertificateFeed {
 /// In every method, `None` ends the stream.
 impl Stream {
     /// Waits for a change of a wanted Secret or for the next scan, which is also the heartbeat.
-    async fn changed(&mut self) -> Option<()> {
+    async fn wait_for_changes(&mut self) -> Option<()> {
         // Wait until the wanted names have been computed for the first time.
         self.subscription
             .clone()
@@ -151,6 +154,7 @@ impl Stream {
                 () = &mut self.ended => return None,
                 changed = self.subscription.changed() => {
                     changed.ok()?;
+                    // The wanted names have changed, so scan as early as the pause allows.
                     self.scan_at = self.scan_at.min(self.paused_until);
                 }
                 () = sleep_until(self.scan_at) => {
@@ -159,12 +163,11 @@ impl Stream {
                     offload::run(cost, || self.scan()).await;
                     return Some(());
                 }
-                item = self.secrets.next() => if let WatchItem::Event(event) = item.ok()? {
+                item = self.secret_watch.next() => if let WatchItem::Event(event) = item.ok()? {
                     let name = event.entry.key.object();
-                    // The Secret may be wanted under its own name, for its certificate, or under a
-                    // derived name for each `Layout` in which it can hold password hashes.
-                    let users = Layout::ALL.map(|layout| layout.feed_name(&name));
-                    let names = users.into_iter().chain([name]);
+                    // A Secret can hold password hashes in several layouts, each with its own name.
+                    let password_names = Layout::ALL.map(|layout| layout.feed_name(&name));
+                    let names = password_names.into_iter().chain([name]);
                     self.pending.extend(names.filter(|name| self.wanted.contains(name)));
                     if !self.pending.is_empty() {
                         return Some(());
@@ -174,6 +177,8 @@ impl Stream {
         }
     }
 
+    /// Sets `pending` to the Secrets that have changed since they were sent or are no longer
+    /// wanted, and schedules the next scan.
     fn scan(&mut self) {
         let (snapshot, started) = (self.store.snapshot(), Instant::now());
         let is_outdated = |name: &&ObjectName| {
@@ -188,7 +193,7 @@ impl Stream {
     }
 
     /// Encodes the next pending updates as JSON lines, and adds `Synced` once none is left.
-    fn batch(&mut self) -> Option<Bytes> {
+    fn next_batch(&mut self) -> Option<Bytes> {
         let (snapshot, mut out) = (self.store.snapshot(), Vec::new());
         // Check the node in the same snapshot that the Secrets are read from. A Secret that was
         // written after the node lost the label that selects it is then never sent.
@@ -198,12 +203,14 @@ impl Stream {
         {
             let entry = snapshot.entry(&key(&name));
             let Some(entry) = entry.filter(|_| self.wanted.contains(&name)) else {
+                // The Secret was deleted, or is no longer wanted.
                 if self.sent.remove(&name).is_some() {
                     write(&mut out, &Update::Removed(name))?;
                 }
                 continue;
             };
-            if self.sent.insert(name.clone(), entry.revision) != Some(entry.revision) {
+            let last_sent = self.sent.insert(name.clone(), entry.revision);
+            if last_sent != Some(entry.revision) {
                 let secret = blocking_if_large(entry.json.len(), || entry.decode::<Secret>());
                 let secret = secret.unwrap_or_default();
                 let update = blocking_if_large(entry.json.len(), || Update::of(name, &secret));
@@ -217,11 +224,14 @@ impl Stream {
     }
 }
 
-/// The store key of the Secret behind a name in the feed. The password hashes of a Secret are sent
-/// under a name that is derived from the Secret's name.
+/// Returns the store key of the Secret behind a wanted name. Both `web` and `web/auth-file` give
+/// the key of the Secret `web`.
 fn key(name: &ObjectName) -> Key {
-    let of_users = Layout::of_feed_name(name);
-    let secret = of_users.as_ref().map_or(name, |(_, secret)| secret);
+    let password_secret = Layout::of_feed_name(name);
+    let secret = match &password_secret {
+        Some((_layout, secret)) => secret,
+        None => name,
+    };
     Secret::resource_type().key(&secret.namespace, &secret.name)
 }
 

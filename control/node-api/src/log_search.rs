@@ -1,6 +1,10 @@
 //! `pods/NAME/log?report=search`: searches the logs of running and deleted pods on all nodes, and
 //! merges the matching lines by time (ADR 68).
 //!
+//! `serve` builds one request for all nodes (`node_request`) and lists the nodes (`targets`).
+//! `gather` then calls `search_node` for each. A node that fails is listed in the result, and does
+//! not fail the search.
+//!
 //! A search is authorized and audited as `get pods/log`. If the client disconnects, the connections
 //! to the nodes close, and the nodes stop searching.
 //!
@@ -72,7 +76,7 @@ impl Handler for LogSearch {
         let snapshot = request.current_snapshot().await?;
         let request = &request;
         let prepare = move || {
-            let nodes = nodes(&snapshot, request.parameter("node"))?;
+            let nodes = targets(&snapshot, request.parameter("node"))?;
             Ok::<_, ApiError>((node_request(request, &snapshot)?, nodes))
         };
         // `offload` runs CPU-heavy work so that it does not block other requests.
@@ -89,21 +93,22 @@ impl Handler for LogSearch {
     }
 }
 
+/// Builds the request that every node receives. A search for a CronJob also names its Jobs.
 fn node_request(request: &Request<'_>, snapshot: &Snapshot) -> Result<wire::Request, ApiError> {
-    let name = request.namespace();
+    let namespace_name = request.namespace();
     let parameter = |name: &str| request.parameter(name);
     let mut query = Query::parse(request.name(), &parameter, caravel_api::time::now())
         .map_err(|error| ApiError::bad_request(error.to_string()))?;
-    let namespace = (snapshot.get::<Namespace>(&ObjectName::cluster(name)))
+    let namespace = (snapshot.get::<Namespace>(&ObjectName::cluster(namespace_name)))
         .map_err(ApiError::internal)?
         .and_then(|namespace| wire::Namespace::of(&namespace.metadata))
-        .ok_or_else(|| ApiError::not_found(Namespace::resource_type(), name))?;
+        .ok_or_else(|| ApiError::not_found(Namespace::resource_type(), namespace_name))?;
     if let Some(workload) = query
         .workload
         .as_mut()
         .filter(|workload| workload.kind == "CronJob")
     {
-        workload.jobs = jobs_of(snapshot, &ObjectName::new(name, &workload.name));
+        workload.jobs = jobs_of(snapshot, &ObjectName::new(namespace_name, &workload.name));
     }
     Ok(wire::Request { namespace, query })
 }
@@ -120,17 +125,17 @@ fn jobs_of(snapshot: &Snapshot, cron_job: &ObjectName) -> BTreeSet<String> {
 }
 
 /// Returns all nodes, or the one named `only`. Any node may still have the logs of a deleted pod.
-fn nodes(snapshot: &Snapshot, only: Option<&str>) -> Result<BTreeMap<String, Target>, ApiError> {
-    let mut targets = BTreeMap::new();
+fn targets(snapshot: &Snapshot, only: Option<&str>) -> Result<BTreeMap<String, Target>, ApiError> {
+    let mut selected = BTreeMap::new();
     for node in snapshot.all::<Node>(None).flatten() {
         let name = node.metadata.name();
         if only.is_none_or(|only| only == name) {
-            targets.insert(name.to_owned(), target(&node));
+            selected.insert(name.to_owned(), target(&node));
         }
     }
     match only {
-        Some(name) if targets.is_empty() => Err(ApiError::not_found(Node::resource_type(), name)),
-        _ => Ok(targets),
+        Some(name) if selected.is_empty() => Err(ApiError::not_found(Node::resource_type(), name)),
+        _ => Ok(selected),
     }
 }
 
@@ -160,12 +165,14 @@ async fn gather(
 ) -> Result<Results, ApiError> {
     let json = Bytes::from(serde_json::to_vec(request).map_err(ApiError::internal)?);
     let newest = Mutex::new(Newest::new(request.query.lines));
-    let end = tokio::time::Instant::now() + SEARCH_TIMEOUT;
+    let search_deadline = tokio::time::Instant::now() + SEARCH_TIMEOUT;
     let mut node_searches = Vec::new();
     for (node, target) in nodes {
         let (json, newest) = (json.clone(), &newest);
         node_searches.push(async move {
-            let deadline = end.min(tokio::time::Instant::now() + NODE_TIMEOUT);
+            // Only `NODES_AT_ONCE` of these futures run at a time, and a node's timeout begins
+            // when its turn comes.
+            let deadline = search_deadline.min(tokio::time::Instant::now() + NODE_TIMEOUT);
             let searching = Box::pin(search_node(dialer, target, request, json, newest));
             let result = tokio::time::timeout_at(deadline, searching).await;
             let late = |_| Err("the node did not respond in time".to_owned());
@@ -189,6 +196,7 @@ async fn gather(
     Ok(results)
 }
 
+/// Sends `json`, the encoded `request`, to one node, and adds the node's lines to `newest`.
 async fn search_node(
     dialer: &Dialer,
     target: Target,

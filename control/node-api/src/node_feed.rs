@@ -107,7 +107,10 @@ impl Handler for NodeFeed {
             Stream::open(self.dispatcher.clone(), since, subscription),
         )
         .await;
-        let stream = opened.ok().flatten().ok_or_else(|| too_many_requests(1))?;
+        let Ok(Some(stream)) = opened else {
+            let retry_after_seconds = 1;
+            return Err(too_many_requests(retry_after_seconds));
+        };
 
         let lifetime = Duration::from_secs(
             MIN_LIFETIME_SECONDS + caravel_host::random::range(0..MIN_LIFETIME_SECONDS),

@@ -5,6 +5,9 @@
 //! The stream has one JSON line for each object or change. A `Synced(revision)` line says that all
 //! changes up to that revision have been sent, and also serves as the heartbeat.
 //!
+//! `serve` opens one watch for each `Source`. `Stream::next` then alternates between `fill`, which
+//! collects the lines that are ready, and waiting for an event or for the next `Synced` to be due.
+//!
 //! While the cluster has no policy, only `Synced` lines are sent. The stream ends when the first
 //! policy is created or the last one is deleted, and the node then requests a new stream.
 
@@ -58,7 +61,13 @@ struct Stream {
     /// When the next `Synced` is due.
     due: Instant,
     /// The revision of the latest change that the node is waiting for. `Synced` is repeated quickly
-    /// until it reaches this revision.
+    /// until it reaches this revision. `Synced` can only name the revision of the slowest watch:
+    ///
+    /// ```text
+    /// 0 ms  one watch delivers revision 105, and another is at 100   Synced(100)
+    /// 5 ms  all watches are at 105                                   Synced(105)
+    /// 5 s   nothing has changed, and the heartbeat is due            Synced(105)
+    /// ```
     awaited: Revision,
     /// Resolves when the stream's lifetime is over, or the server shuts down or loses its quorum.
     ended: BoxFuture<'static, ()>,
@@ -91,23 +100,24 @@ impl Handler for PolicyFeed {
         let policies = NetworkPolicy::resource_type().prefix(None);
         let pods = Pod::resource_type().prefix(None);
         let has_policies = snapshot.count(&policies) > 0;
-        let any = WatchFilter::default;
-        let mut sources = vec![(Source::Policies, policies, any())];
+        let unfiltered = WatchFilter::default;
+        // Each source has the key range to watch, and a filter for its events.
+        let mut sources = vec![(Source::Policies, policies, unfiltered())];
         if has_policies {
             sources.push((
                 Source::Namespaces,
                 Namespace::resource_type().prefix(None),
-                any(),
+                unfiltered(),
             ));
             let changes_peer = |event: &Event| lines::of_event::<Pod>(event).is_some();
             sources.push((
                 Source::Peers,
                 pods.clone(),
-                any().when("changes peer", changes_peer),
+                unfiltered().when("changes peer", changes_peer),
             ));
         }
         if let Some(node) = request.user().as_node() {
-            sources.push((Source::OwnPods, pods, any().node(node)));
+            sources.push((Source::OwnPods, pods, unfiltered().node(node)));
         }
         let mut watches = Vec::new();
         for (source, range, filter) in sources {
@@ -165,8 +175,10 @@ impl Stream {
         }
     }
 
-    /// Appends the available lines to `out`, up to about `BATCH_BYTES` bytes.
+    /// Appends the available lines to `out`, up to about `BATCH_BYTES` bytes. The existing
+    /// objects come first, then the events that the watches have queued, and then `Synced`.
     fn fill(&mut self) -> Option<()> {
+        // `write` returns true if it has filled the batch, and may have more lines.
         if let Some(initial) = &mut self.initial
             && initial.write(&mut self.out, BATCH_BYTES)
         {
@@ -188,14 +200,13 @@ impl Stream {
                 .map(|(_, watch)| watch.progress())
                 .min()?;
             self.out.extend(lines::encode(&Update::Synced(revision.0))?);
-            // `Synced` can only name the revision of the slowest watch, and another watch may
-            // already have delivered a newer event.
             let is_behind = revision < self.awaited;
             self.due = Instant::now() + if is_behind { CATCH_UP_DELAY } else { HEARTBEAT };
         }
         Some(())
     }
 
+    /// Appends the event's line, if it has one, and makes a `Synced` due if the node needs one.
     fn handle_event(&mut self, source: Source, event: &Event) -> Option<()> {
         let line = match source {
             Source::Policies => {
@@ -203,7 +214,10 @@ impl Stream {
                     .store
                     .snapshot()
                     .count(&NetworkPolicy::resource_type().prefix(None));
-                if !self.has_policies || count == 0 {
+                let is_first_created = !self.has_policies;
+                let is_last_deleted = count == 0;
+                // The stream would need other watches now, so the node must request a new one.
+                if is_first_created || is_last_deleted {
                     return None;
                 }
                 lines::of_event::<NetworkPolicy>(event)

@@ -21,10 +21,13 @@ pub(super) type Names = Arc<HashSet<ObjectName>>;
 /// `None` until the Ingresses have been read once.
 pub(super) type Subscription = watch::Receiver<Option<Names>>;
 
+/// A handle to the task that computes the names. The task owns the sender, so the weak reference
+/// can be upgraded only while the task runs.
 #[derive(Default)]
 pub(crate) struct WantedSecrets(Mutex<Weak<watch::Sender<Option<Names>>>>);
 
 impl WantedSecrets {
+    /// Subscribes to the running task, or starts one.
     pub(super) fn subscribe(&self, store: &Store) -> Subscription {
         let mut running = self.0.lock();
         if let Some(sender) = running.upgrade().filter(|sender| !sender.is_closed()) {
@@ -43,6 +46,8 @@ impl WantedSecrets {
     }
 }
 
+/// Computes the names now and after each change of an Ingress or of a Gateway's ConfigMap, and
+/// publishes them if they differ from the last ones. Returns only if a watch fails.
 async fn publish_names(store: &Store, sender: &watch::Sender<Option<Names>>) -> Option<()> {
     let start = store.snapshot().revision();
     let ingresses = Ingress::resource_type().prefix(None);
@@ -54,11 +59,12 @@ async fn publish_names(store: &Store, sender: &watch::Sender<Option<Names>>) -> 
     let (mut ingresses, mut configs) = (ingresses.await.ok()?, configs.await.ok()?);
     loop {
         let snapshot = store.snapshot();
-        let (revision, known) = (snapshot.revision(), sender.borrow().clone());
-        let changed = spawn_blocking(move || {
-            Some(proxy_secrets(&snapshot)).filter(|names| known.as_ref() != Some(names))
+        let revision = snapshot.revision();
+        let published = sender.borrow().clone();
+        let names_if_changed = spawn_blocking(move || {
+            Some(proxy_secrets(&snapshot)).filter(|names| published.as_ref() != Some(names))
         });
-        if let Some(names) = changed.await {
+        if let Some(names) = names_if_changed.await {
             sender.send_replace(Some(names));
         }
         // Wait for a change that the snapshot did not include.
@@ -81,11 +87,14 @@ pub fn proxy_secrets(snapshot: &Snapshot) -> Names {
     // This index has all Gateways' ConfigMaps under one key, the empty string.
     static GATEWAYS: Index<ConfigMap> =
         Index::of_meta(|meta| Vec::from_iter(gateways::is_gateway_config(meta).then(String::new)));
+    // Start with the Secrets of Ingresses, which are cached.
     let view = snapshot.view::<IngressSecrets>();
     let mut names = view
         .used
         .get_or_init(|| view.by_ingress.used().into())
         .clone();
+    // Add the Secrets of Gateways. `SecretNames` collects the Secrets that each object refers to,
+    // and its method `used` returns those that fit within the limits on what is sent to nodes.
     let mut of_gateways = SecretNames::default();
     for entry in snapshot.lookup(&GATEWAYS, Some(gateways::NAMESPACE), "") {
         let config = entry.decode::<ConfigMap>().unwrap_or_default();
@@ -109,15 +118,15 @@ pub fn proxy_secrets(snapshot: &Snapshot) -> Names {
 #[derive(Clone, Default)]
 struct IngressSecrets {
     by_ingress: SecretNames,
-    /// The cached result of `by_ingress.used()`, which returns the Secrets that fit within the
-    /// limits on what is sent to nodes. The cache is cleared when an Ingress's Secrets change.
+    /// The cached result of `by_ingress.used()`. It is cleared when an Ingress's Secrets change.
     used: OnceLock<Names>,
 }
 
 impl IngressSecrets {
     fn set(&mut self, entry: &Entry, rules: Option<&Rules>) {
-        if self.by_ingress.set(&entry.key.object(), rules) {
-            self.used.take();
+        let has_changed = self.by_ingress.set(&entry.key.object(), rules);
+        if has_changed {
+            self.used = OnceLock::new();
         }
     }
 }

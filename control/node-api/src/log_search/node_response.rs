@@ -11,6 +11,8 @@ use parking_lot::Mutex;
 /// The maximum bytes of one JSON record. It fits a log line of 16 KiB in which every byte is
 /// escaped.
 const MAX_RECORD: usize = 128 << 10;
+/// The maximum bytes of a response: its lines, and one more record for the summary.
+const MAX_RESPONSE: usize = MAX_BYTES + MAX_RECORD;
 const MAX_NAME: usize = 253;
 const INVALID: &str = "the node sent an invalid response";
 const TOO_LARGE: &str = "the node sent more than a search may return";
@@ -30,21 +32,22 @@ pub(super) async fn read(
         status => return Err(format!("the node responded with {status}")),
     }
     let mut body = response.into_body();
-    let mut record = Vec::new();
-    let mut bytes = 0;
+    // Each record is JSON that ends with a newline, and may be split across frames.
+    let mut record_json = Vec::new();
+    let mut total_bytes = 0;
     let mut lines = 0;
     while let Some(Ok(frame)) = body.frame().await {
         let data = frame.into_data().unwrap_or_default();
         for piece in data.split_inclusive(|byte| *byte == b'\n') {
-            bytes += piece.len();
-            if record.len() + piece.len() > MAX_RECORD || bytes > MAX_BYTES + MAX_RECORD {
+            total_bytes += piece.len();
+            if record_json.len() + piece.len() > MAX_RECORD || total_bytes > MAX_RESPONSE {
                 return Err(TOO_LARGE.into());
             }
-            record.extend_from_slice(piece);
+            record_json.extend_from_slice(piece);
             if !piece.ends_with(b"\n") {
                 continue;
             }
-            match serde_json::from_slice(&record).map_err(|_| INVALID)? {
+            match serde_json::from_slice(&record_json).map_err(|_| INVALID)? {
                 Record::End(summary) => return Ok(summary),
                 Record::Line(_) if lines == query.lines => return Err(TOO_LARGE.into()),
                 Record::Line(line) if !is_plausible(&line, query) => return Err(INVALID.into()),
@@ -54,7 +57,7 @@ pub(super) async fn read(
                 }),
             }
             lines += 1;
-            record.clear();
+            record_json.clear();
         }
     }
     Err("the node's response was cut off".into())
@@ -113,14 +116,18 @@ mod tests {
         let foreign = line("db", "hello");
         let nested = format!("{{\"line\":{}\n", "[".repeat(100_000));
         for (status, chunks, is_endless, expected) in [
+            // The node name in the record is forged, and is replaced.
             (200, &[start, rest, END][..], false, "hello from node-1"),
             (200, &[&good], false, "cut off"),
+            // The node sends too many lines, too many bytes, or a record that never ends.
             (200, &[&good], true, TOO_LARGE),
             (200, &[&long], true, TOO_LARGE),
             (200, &[start], true, TOO_LARGE),
             (200, &["\n"], true, INVALID),
+            // The query is for the pod `web`.
             (200, &[&foreign, END], false, INVALID),
             (200, &[&nested], false, INVALID),
+            // The body of an error response is not read.
             (404, &["404 page not found"], true, "release cannot search"),
             (500, &["\u{1b}[2J"], true, "responded with 500"),
         ] {

@@ -1,9 +1,15 @@
 //! Encodes the *node feed*, the stream of Services, EndpointSlices and Nodes from which each node
 //! computes its routing rules.
 //!
-//! The dispatcher works in rounds. Each round encodes the store's changes once, and gives them as a
-//! *batch* to every stream that is waiting. A stream that is still sending its last batch skips the
-//! round, and later gets one batch with everything that it missed.
+//! A stream calls [`Dispatcher::next`] to queue a request for its next *batch* of changes. One
+//! task, `run_while_subscribed`, responds to the requests in rounds:
+//!
+//! 1. It reads the store, and `deliver` gives a batch to each waiting stream that is behind.
+//! 2. It pauses, so that further changes accumulate.
+//! 3. It waits for a change in the store, a new request that is behind, or the next heartbeat.
+//!
+//! A stream that is still sending its last batch has no request in the queue. It skips the round,
+//! and later gets one batch with everything that it missed.
 //!
 //! The number of streams is limited for each *holder*, which is the user that a request is
 //! attributed to. That is normally a node.
@@ -26,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 /// be open on connections that the node has abandoned.
 const STREAMS_PER_HOLDER: usize = 4;
 /// After a round with changes, the dispatcher pauses this long for each node, so that a server
-/// sends at most about 2,500 batches a second.
+/// sends at most about 2,500 batches a second. With 1,000 nodes, the pause is 400 ms.
 const PAUSE_PER_NODE: Duration = Duration::from_micros(400);
 const MIN_PAUSE: Duration = Duration::from_millis(10);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
@@ -47,7 +53,9 @@ pub(crate) struct Dispatcher {
     pub(super) slots: Slots,
     /// The tokens that abort each holder's streams, oldest first.
     streams: Mutex<HashMap<Holder, Vec<Weak<CancellationToken>>>>,
+    /// The requests that `run_while_subscribed` has not yet moved to its own list, `waiting`.
     requests: Mutex<Vec<Request>>,
+    /// Signals a new entry in `requests`.
     requested: Notify,
 }
 
@@ -107,6 +115,7 @@ impl Dispatcher {
             let is_heartbeat = heartbeat <= Instant::now();
             if is_heartbeat {
                 heartbeat = Instant::now() + HEARTBEAT;
+                // Forget the holders whose streams are all closed. This loop exits if none is left.
                 self.streams
                     .lock()
                     .retain(|_, own| own.iter().any(|stream| stream.strong_count() > 0));
@@ -119,12 +128,13 @@ impl Dispatcher {
                 publisher.trim();
                 (snapshot.revision(), has_changed)
             });
-            let stream_count = if has_changed {
+            // A round without changes is followed only by `MIN_PAUSE`.
+            let node_count = if has_changed {
                 self.streams.lock().len()
             } else {
                 0
             };
-            sleep((PAUSE_PER_NODE * stream_count as u32).clamp(MIN_PAUSE, MAX_PAUSE)).await;
+            sleep((PAUSE_PER_NODE * node_count as u32).clamp(MIN_PAUSE, MAX_PAUSE)).await;
             tokio::select! {
                 biased;
                 () = self.until_stream_is_behind(&publisher, &mut waiting) => {}
@@ -134,11 +144,13 @@ impl Dispatcher {
         }
     }
 
+    /// Moves new requests to `waiting`, and returns once one of them needs a batch. The requests
+    /// that were already waiting are up to date, or the last round would have served them.
     async fn until_stream_is_behind(&self, publisher: &Publisher, waiting: &mut Vec<Request>) {
         loop {
-            let known = waiting.len();
+            let first_new = waiting.len();
             waiting.append(&mut self.requests.lock());
-            if waiting[known..]
+            if waiting[first_new..]
                 .iter()
                 .any(|(position, _)| is_behind(publisher, position))
             {
@@ -149,6 +161,7 @@ impl Dispatcher {
     }
 }
 
+/// Whether a stream needs a batch now. A new stream always does.
 fn is_behind(publisher: &Publisher, position: &Position) -> bool {
     !matches!(position, Position::Cursor(cursor) if publisher.is_current(cursor))
 }

@@ -5,7 +5,7 @@
 //! is projected only when it changes.
 
 use caravel_api::{Kind as _, Revision};
-use caravel_feed::{Kind, Section, Table, project};
+use caravel_feed::{Kind as SectionKind, Section, Table, project};
 use caravel_store::{Entry, Snapshot, Store, View};
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -14,24 +14,27 @@ use std::sync::Arc;
 
 /// A kind that has a section in the table.
 trait InTable: caravel_api::Kind + Clone + Default {
-    const SECTION: Kind;
+    const SECTION: SectionKind;
 }
 
 impl InTable for Node {
-    const SECTION: Kind = Kind::Node;
+    const SECTION: SectionKind = SectionKind::Node;
 }
 
 impl InTable for EndpointSlice {
-    const SECTION: Kind = Kind::EndpointSlice;
+    const SECTION: SectionKind = SectionKind::EndpointSlice;
 }
 
 impl InTable for Service {
-    const SECTION: Kind = Kind::Service;
+    const SECTION: SectionKind = SectionKind::Service;
 }
 
 /// The section of the kind `K`.
 #[derive(Clone, Default)]
-struct Projected<K>(Section, PhantomData<fn() -> K>);
+struct Projected<K> {
+    section: Section,
+    _kind: PhantomData<fn() -> K>,
+}
 
 fn key(entry: &Entry) -> String {
     format!("{}/{}", entry.meta.namespace, entry.meta.name)
@@ -42,13 +45,15 @@ impl<K: InTable> View for Projected<K> {
 
     fn add(&mut self, entry: &Arc<Entry>) {
         match project(K::SECTION, &entry.json) {
-            Some(json) => self.0.put(&key(entry), entry.revision.0, json.as_bytes()),
+            Some(json) => self
+                .section
+                .put(&key(entry), entry.revision.0, json.as_bytes()),
             None => self.remove(entry),
         }
     }
 
     fn remove(&mut self, entry: &Arc<Entry>) {
-        self.0.remove(&key(entry));
+        self.section.remove(&key(entry));
     }
 
     /// Does not remove the old object first, so that the section can compare the two projections
@@ -62,7 +67,7 @@ impl<K: InTable> View for Projected<K> {
 /// object.
 pub(super) fn table(snapshot: &Snapshot) -> Table {
     fn fill<K: InTable>(table: &mut Table, snapshot: &Snapshot) {
-        *table.section_mut(K::SECTION) = snapshot.view::<Projected<K>>().0.clone();
+        *table.section_mut(K::SECTION) = snapshot.view::<Projected<K>>().section.clone();
     }
     let mut table = Table::default();
     table.revision = snapshot.revision().0;
@@ -84,7 +89,7 @@ pub(super) async fn changed(store: &Store, revision: Revision) {
         let range = kind.prefix(None);
         Box::pin(async move {
             if let Ok(mut watch) = store.watch(range, revision).await {
-                drop(watch.next().await);
+                let _event_or_error = watch.next().await;
             }
         })
     });

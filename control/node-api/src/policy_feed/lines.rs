@@ -73,7 +73,7 @@ pub(super) fn encode(update: &Update) -> Option<Bytes> {
     Some(line.into_boxed_slice().into())
 }
 
-fn of_entry<K: Reported>(entry: &Entry) -> Option<Bytes> {
+fn upsert_line<K: Reported>(entry: &Entry) -> Option<Bytes> {
     // A large object is encoded off the async workers.
     offload::run_now(entry.json.len(), || encode(&K::upsert(entry)?))
 }
@@ -82,68 +82,74 @@ fn of_entry<K: Reported>(entry: &Entry) -> Option<Bytes> {
 pub(super) fn of_event<K: Reported>(event: &Event) -> Option<&Bytes> {
     // The event caches its line, so only the first stream runs this closure.
     event.feed_line(|| {
-        let line = of_entry::<K>(&event.entry);
-        let (before, after) = match event.kind {
+        let line = upsert_line::<K>(&event.entry);
+        let (old_line, new_line) = match event.kind {
+            // The entry of a deletion is the object's last state.
             EventKind::Deleted => (line, None),
-            _ => (event.previous.as_deref().and_then(of_entry::<K>), line),
+            _ => (event.previous.as_deref().and_then(upsert_line::<K>), line),
         };
-        if before == after {
+        if old_line == new_line {
             return None;
         }
-        after.or_else(|| encode(&K::removal(&event.entry)))
+        // An object without a new line was deleted, or no policy can match it any more.
+        new_line.or_else(|| encode(&K::removal(&event.entry)))
     })
 }
 
 /// The line of every object of a kind. As a [`View`], it is kept up to date by the store.
 #[derive(Clone, Default)]
-struct Lines<K>(OrdMap<Key, Bytes>, PhantomData<fn() -> K>);
+struct Lines<K> {
+    by_key: OrdMap<Key, Bytes>,
+    kind: PhantomData<fn() -> K>,
+}
 
 impl<K: Reported> View for Lines<K> {
     type Kind = K;
 
     fn add(&mut self, entry: &Arc<Entry>) {
-        if let Some(line) = of_entry::<K>(entry) {
-            self.0.insert(entry.key.clone(), line);
+        if let Some(line) = upsert_line::<K>(entry) {
+            self.by_key.insert(entry.key.clone(), line);
         }
     }
 
     fn remove(&mut self, entry: &Arc<Entry>) {
-        self.0.remove(&entry.key);
+        self.by_key.remove(&entry.key);
     }
 }
 
-/// The lines of all existing objects, which a new stream sends first. `from` is the stream's
-/// position in the first kind that is left.
+/// The lines of all existing objects, which a new stream sends first.
 pub(super) struct Initial {
+    /// The lines of each kind that has not been sent completely.
     kinds: VecDeque<OrdMap<Key, Bytes>>,
-    from: Bound<Key>,
+    /// The position of the next line in the first of `kinds`.
+    resume_at: Bound<Key>,
 }
 
 impl Initial {
     pub(super) fn of(snapshot: &Snapshot) -> Self {
         let kinds = [
-            snapshot.view::<Lines<NetworkPolicy>>().0.clone(),
-            snapshot.view::<Lines<Namespace>>().0.clone(),
-            snapshot.view::<Lines<Pod>>().0.clone(),
+            snapshot.view::<Lines<NetworkPolicy>>().by_key.clone(),
+            snapshot.view::<Lines<Namespace>>().by_key.clone(),
+            snapshot.view::<Lines<Pod>>().by_key.clone(),
         ];
         Self {
             kinds: kinds.into(),
-            from: Bound::Unbounded,
+            resume_at: Bound::Unbounded,
         }
     }
 
-    /// Appends lines until `out` has `batch` bytes. Returns whether there may be more.
-    pub(super) fn write(&mut self, out: &mut Vec<u8>, batch: usize) -> bool {
+    /// Appends lines until `out` has `batch_bytes` bytes. Returns whether there may be more.
+    pub(super) fn write(&mut self, out: &mut Vec<u8>, batch_bytes: usize) -> bool {
         while let Some(lines) = self.kinds.front() {
-            for (key, line) in lines.range((self.from.clone(), Bound::Unbounded)) {
+            for (key, line) in lines.range((self.resume_at.clone(), Bound::Unbounded)) {
                 out.extend_from_slice(line);
-                if out.len() >= batch {
-                    self.from = Bound::Excluded(key.clone());
+                if out.len() >= batch_bytes {
+                    self.resume_at = Bound::Excluded(key.clone());
                     return true;
                 }
             }
             self.kinds.pop_front();
-            self.from = Bound::Unbounded;
+            self.resume_at = Bound::Unbounded;
         }
         false
     }
