@@ -1,6 +1,11 @@
-//! Accepts TLS connections on the peer port, where a cluster's servers call each other. When a CA
-//! rotation changes the trusted CAs, it closes the connections whose client certificate was signed
-//! by a CA that is no longer trusted.
+//! Accepts TLS connections on the peer port, where a cluster's servers call each other.
+//!
+//! `connections` accepts sockets, and runs `handshake` for each. The resulting [`Connection`] can
+//! later be *revoked*, which makes its next read fail. That happens in two cases:
+//!
+//! - A CA rotation replaces the [`Acceptor`], and the new one does not trust the client's CA.
+//! - The connection is evicted from a bounded pool. Every connection starts in that pool, and
+//!   leaves it by presenting a server's certificate, so other clients cannot lock out the servers.
 
 use crate::tls::{PeerTls, server_of};
 use caravel_auth::certificate::parse_pem;
@@ -104,23 +109,30 @@ async fn handshake(
     // Without `TCP_NODELAY`, a response waits 40 ms for the other side's delayed acknowledgement.
     stream.set_nodelay(true)?;
     let tls = acceptor.borrow_and_update().tls.clone();
-    let stream =
+    let accepting =
         evicted.run_until_cancelled(tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)));
-    let stream = stream.await.ok_or_else(too_many)???;
+    let Some(timed) = accepting.await else {
+        return Err(too_many());
+    };
+    let within_timeout = timed?;
+    let stream = within_timeout?;
     let chain = stream.get_ref().1.peer_certificates();
     let chain = chain.unwrap_or_default().to_vec();
     let is_server = chain.first().and_then(|leaf| server_of(leaf)).is_some();
     // A server's connection leaves the pool now. Any other client's connection stays in the pool,
     // and can still be evicted.
     let permit = (!is_server).then_some(permit);
+    // This future resolves when a new `Acceptor` refuses the client's certificate.
     let distrusted = async move {
         while acceptor.changed().await.is_ok() {
             if !acceptor.borrow_and_update().accepts(&chain) {
                 return;
             }
         }
+        // The sender is gone, so the trusted CAs can no longer change.
         std::future::pending().await
     };
+    // This future also resolves on an eviction. It holds the connection's place in the pool.
     let revoked = async move {
         let _permit = permit;
         evicted.run_until_cancelled(distrusted).await;
@@ -133,8 +145,7 @@ async fn handshake(
 
 pub(crate) struct Connection {
     stream: TlsStream<TcpStream>,
-    /// Resolves when the connection must be closed: its CA is no longer trusted, or it was evicted from the pool.
-    /// `None` once it has resolved.
+    /// Resolves when the connection is revoked. It is `None` from then on.
     revoked: Option<BoxFuture<'static, ()>>,
 }
 
@@ -152,8 +163,12 @@ impl AsyncRead for Connection {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.revoked
-            .take_if(|revoked| revoked.poll_unpin(cx).is_ready());
+        // Polling `revoked` here also wakes a waiting reader when the connection is revoked.
+        if let Some(revoked) = &mut self.revoked
+            && revoked.poll_unpin(cx).is_ready()
+        {
+            self.revoked = None;
+        }
         match self.revoked {
             Some(_) => Pin::new(&mut self.stream).poll_read(cx, buf),
             None => Poll::Ready(Err(io::Error::other(

@@ -72,9 +72,9 @@ impl Caller {
             // `OtherDisk` means that the ID of the data directory differs from the roster's. That
             // is expected of a joining server, which has no such ID yet.
             Err(roster::RosterError::OtherDisk(_)) if caller.incarnation == 0 => Ok(caller),
-            Err(error @ roster::RosterError::Removed(_)) => {
-                Err(removed(Status::permission_denied(error.to_string())))
-            }
+            Err(error @ roster::RosterError::Removed(_)) => Err(mark_as_removed(
+                Status::permission_denied(error.to_string()),
+            )),
             Err(error) => Err(Status::failed_precondition(error.to_string())),
         }
     }
@@ -97,8 +97,7 @@ impl Caller {
 }
 
 /// Adds the metadata that tells the caller that it was removed from the cluster.
-fn removed(status: Status) -> Status {
-    let mut status = status;
+fn mark_as_removed(mut status: Status) -> Status {
     status
         .metadata_mut()
         .insert(REMOVED, tonic::metadata::MetadataValue::from_static("1"));
@@ -118,10 +117,13 @@ pub(crate) fn server_of<T>(request: &Request<T>) -> Result<u64, Status> {
 mod tests {
     use super::*;
 
+    /// An ID that needs more than 64 bits.
+    const OWN_CLUSTER: u128 = 7 << 100;
+
     #[test]
     fn the_metadata_names_the_sender_and_the_receiver() {
         let caller = Caller {
-            cluster: 7 << 100,
+            cluster: OWN_CLUSTER,
             from: 2,
             incarnation: u64::MAX,
             to: 3,
@@ -134,10 +136,10 @@ mod tests {
             node,
             incarnation: 1,
         };
-        assert!(caller.check_receiver(me(7 << 100, 3)).is_ok());
-        assert!(caller.check_receiver(me(7 << 100, 4)).is_err());
+        assert!(caller.check_receiver(me(OWN_CLUSTER, 3)).is_ok());
+        assert!(caller.check_receiver(me(OWN_CLUSTER, 4)).is_err());
         assert!(caller.check_receiver(me(8, 3)).is_err());
         let joining = Caller { to: 0, ..caller };
-        assert!(joining.check_receiver(me(7 << 100, 4)).is_ok());
+        assert!(joining.check_receiver(me(OWN_CLUSTER, 4)).is_ok());
     }
 }

@@ -4,8 +4,6 @@
 //!
 //! Until [`GrpcTransport::speak_as`] is called, this server has no certificate, and every call
 //! fails.
-//!
-//! A response's flag `full` says that the peer's disk is full, and is unused in requests.
 
 use crate::call::{forward_error, malformed, refuses, rpc_error, streaming_error, timeout_status};
 use crate::commits::coalesce_commits;
@@ -132,6 +130,8 @@ impl GrpcTransport {
         self.reports.removed()
     }
 
+    /// Returns a gRPC client for `to`, the identity to send with each request, and the pooled
+    /// connection, on which the caller records responses and timeouts.
     fn client(
         &self,
         to: &Target,
@@ -161,6 +161,7 @@ impl GrpcTransport {
         timeout_status()
     }
 
+    /// Makes a unary call with the timeout `within`. `invoke` selects the gRPC method.
     pub(crate) async fn call<Q, A, F>(
         &self,
         to: &Target,
@@ -188,7 +189,8 @@ impl GrpcTransport {
         }
     }
 
-    /// Makes a call whose request and response are Raft messages, each encoded in a `Frame`.
+    /// Makes a call whose request and response are Raft messages, each encoded in a `Frame`. A
+    /// response's flag `full` says that the peer's disk is full. The flag is unused in requests.
     async fn call_raft<Q: Wire, A: Wire, F>(
         &self,
         to: &Target,
@@ -305,7 +307,8 @@ impl GrpcTransport {
         .await
     }
 
-    /// Downloads a snapshot of the state of `to`, to replace this server's unreadable objects.
+    /// Downloads a snapshot of the state of `to`, to replace this server's unreadable objects. The
+    /// snapshot arrives as `Begin` with its metadata, any number of `Frame`s, and `End`.
     pub async fn state(&self, to: &Target) -> Result<Received, Status> {
         let (mut client, caller, connection) = self.client(to, Lane::Bulk)?;
         let mut request = Request::new(StateRequest {});
@@ -355,6 +358,8 @@ impl GrpcTransport {
         Ok(response.frames)
     }
 
+    /// Sends a snapshot, and resumes the transfer, which has a random ID, if its connection breaks.
+    /// If the peer has 5 of 10 frames, the retry is `Begin(from: 5)`, frames 5 to 9, and `End(10)`.
     async fn send_snapshot(
         &self,
         to: &Target,
@@ -418,7 +423,8 @@ pub(crate) fn parts(
     };
     let mut count = 0;
     let mut frames = frames;
-    let mut ended = false;
+    let mut has_sent_end = false;
+    // Skipped frames are still generated and counted, because `End` has the total.
     let rest = std::iter::from_fn(move || {
         loop {
             match blocking(|| frames.next()) {
@@ -428,9 +434,9 @@ pub(crate) fn parts(
                         return Some(part(snapshot_part::Part::Frame(frame.to_vec())));
                     }
                 }
-                None if ended => return None,
+                None if has_sent_end => return None,
                 None => {
-                    ended = true;
+                    has_sent_end = true;
                     return Some(part(snapshot_part::Part::End(count)));
                 }
             }

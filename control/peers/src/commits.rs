@@ -39,7 +39,22 @@ mod tests {
     use futures::channel::mpsc;
     use tokio::time::sleep;
 
-    fn append(commit: u64, entries: usize) -> AppendEntriesRequest<TypeConfig> {
+    /// The commit index of an append, and its number of entries.
+    #[derive(Debug, PartialEq)]
+    struct Append {
+        commit: u64,
+        entries: usize,
+    }
+
+    fn with_entries(commit: u64, entries: usize) -> Append {
+        Append { commit, entries }
+    }
+
+    fn commit_only(commit: u64) -> Append {
+        Append { commit, entries: 0 }
+    }
+
+    fn to_request(Append { commit, entries }: Append) -> AppendEntriesRequest<TypeConfig> {
         let vote = Vote::new(1, 1);
         let id = |index| LogId {
             leader_id: vote.leader_id,
@@ -57,26 +72,28 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_commit_index_is_sent_with_the_next_entries_or_alone_if_none_follow() {
         let (sender, requests) = mpsc::unbounded();
-        let mut sent = Box::pin(coalesce_commits(requests).map(|request| {
-            let commit = request.leader_commit.map(|id| id.index);
-            (commit, request.entries.len())
+        let mut sent = Box::pin(coalesce_commits(requests).map(|request| Append {
+            commit: request.leader_commit.unwrap().index,
+            entries: request.entries.len(),
         }));
-        for request in [
-            append(1, 2),
-            append(2, 0),
-            append(3, 0),
-            append(4, 1),
-            append(5, 0),
+        for append in [
+            with_entries(1, 2),
+            commit_only(2),
+            commit_only(3),
+            with_entries(4, 1),
+            commit_only(5),
         ] {
-            sender.unbounded_send(request).unwrap();
+            sender.unbounded_send(to_request(append)).unwrap();
         }
-        assert_eq!(sent.next().await, Some((Some(1), 2)));
-        assert_eq!(sent.next().await, Some((Some(4), 1)));
-        assert_eq!(sent.next().await, Some((Some(5), 0)));
+        assert_eq!(sent.next().await, Some(with_entries(1, 2)));
+        // The commits 2 and 3 are superseded. Nothing follows commit 5, so it is sent alone.
+        assert_eq!(sent.next().await, Some(with_entries(4, 1)));
+        assert_eq!(sent.next().await, Some(commit_only(5)));
         sleep(HOLD_BACK * 2).await;
-        sender.unbounded_send(append(6, 0)).unwrap();
+        // An append that is held back is still sent when the stream ends.
+        sender.unbounded_send(to_request(commit_only(6))).unwrap();
         drop(sender);
-        assert_eq!(sent.next().await, Some((Some(6), 0)));
+        assert_eq!(sent.next().await, Some(commit_only(6)));
         assert_eq!(sent.next().await, None);
     }
 }

@@ -43,7 +43,7 @@ pub(crate) enum Lane {
 #[derive(Clone)]
 pub(crate) struct Connection {
     /// The server's ID and the lane.
-    to: (u64, Lane),
+    key: (u64, Lane),
     address: String,
     pub channel: Channel,
     /// When the connection was created, or last received a response.
@@ -69,21 +69,21 @@ impl Connections {
     }
 
     /// Returns the pooled connection to a server, or creates one.
-    pub fn to(&self, to: &Target, lane: Lane, tls: &PeerTls) -> Result<Connection, Status> {
-        let redirected = self.redirects.resolve(to, Instant::now());
-        let to = redirected.as_ref().unwrap_or(to);
+    pub fn to(&self, target: &Target, lane: Lane, tls: &PeerTls) -> Result<Connection, Status> {
+        let redirected = self.redirects.resolve(target, Instant::now());
+        let target = redirected.as_ref().unwrap_or(target);
         let mut connections = self.open.lock();
-        let known = connections.get(&(to.id, lane));
-        if let Some(connection) = known.filter(|connection| connection.address == to.address) {
+        let known = connections.get(&(target.id, lane));
+        if let Some(connection) = known.filter(|connection| connection.address == target.address) {
             return Ok(connection.clone());
         }
         let connection = Connection {
-            to: (to.id, lane),
-            address: to.address.clone(),
-            channel: connect(to, tls)?,
+            key: (target.id, lane),
+            address: target.address.clone(),
+            channel: connect(target, tls)?,
             last_response: Arc::new(Mutex::new(Instant::now())),
         };
-        connections.insert(connection.to, connection.clone());
+        connections.insert(connection.key, connection.clone());
         Ok(connection)
     }
 
@@ -95,10 +95,10 @@ impl Connections {
         let mut connections = self.open.lock();
         // Another call may already have replaced the connection. Keep such a replacement.
         if connections
-            .get(&connection.to)
+            .get(&connection.key)
             .is_some_and(|known| Arc::ptr_eq(&known.last_response, &connection.last_response))
         {
-            connections.remove(&connection.to);
+            connections.remove(&connection.key);
         }
     }
 }
@@ -177,11 +177,13 @@ mod tests {
 
     #[tokio::test]
     async fn real_failures_are_classified() {
+        let is_listening = false;
         assert_eq!(
-            failure(false, async |_, _| ()).await,
+            failure(is_listening, async |_, _| ()).await,
             CallFailure::NotConnected
         );
-        let expired = failure(true, async |stream, issued| {
+        let is_listening = true;
+        let expired = failure(is_listening, async |stream, issued| {
             let config = caravel_auth::tls::server_config(&issued.cert_pem, &issued.key_pem);
             _ = tokio_rustls::TlsAcceptor::from(config.unwrap())
                 .accept(stream)
@@ -197,7 +199,7 @@ mod tests {
         ] {
             // A TLS record with a fatal alert.
             let record = [21, 3, 3, 0, 2, 2, u8::from(alert)];
-            let refused = failure(true, async |stream, _| {
+            let refused = failure(is_listening, async |stream, _| {
                 stream.write_all(&record).await.unwrap()
             });
             assert_eq!(refused.await, expected);

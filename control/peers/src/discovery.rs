@@ -61,7 +61,9 @@ impl Discovery<'_> {
             .collect();
         let mut found = None;
         while let Some(responded) = probes.next().await {
-            found = responded.or(found);
+            if responded.is_some() {
+                found = responded;
+            }
             // Prefer the stored address if it responds, because a host in `join` may be a load
             // balancer.
             if found.as_ref() == Some(&member.address) {

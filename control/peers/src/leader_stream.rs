@@ -99,17 +99,17 @@ impl Drop for LeaderProbe {
 }
 
 async fn probe_leader(peer: Peer, probe: LeaderProbe) {
-    let from = probe.leader_id;
+    let leader_id = probe.leader_id;
     for _ in 0..PROBE_ATTEMPTS {
-        let Some(leader) = peer.leader().filter(|leader| leader.id == from) else {
+        let Some(leader) = peer.leader().filter(|leader| leader.id == leader_id) else {
             return;
         };
         if refuses(&leader.address).await {
             tracing::info!(
-                leader = from,
+                leader = leader_id,
                 "the leader's process has exited: starting an election"
             );
-            return peer.leader_ended(from).await;
+            return peer.leader_ended(leader_id).await;
         }
         sleep(PROBE_PAUSE).await;
     }
@@ -135,6 +135,7 @@ mod tests {
         let probes = LeaderProbes::new(CancellationToken::new());
         let store = Store::memory().await.unwrap();
         let leader_streams = LeaderStreams::new(store.peer(), probes.clone());
+        // Streams from the servers 9 and 8 break. Only each server's first break starts a probe.
         for (leader_id, running_probes) in [(9, 1), (9, 1), (8, 2), (9, 2)] {
             drop(leader_streams.from(leader_id));
             assert_eq!(probes.count(), running_probes);

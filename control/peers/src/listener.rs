@@ -132,7 +132,7 @@ pub fn serve(
 ) -> Result<PeerServer, TlsError> {
     // The tasks below are spawned on the transport's own runtime.
     let _runtime = transport.enter();
-    let (certificate, acceptor) = watch::channel(Acceptor::new(tls)?);
+    let (acceptor_sender, acceptor) = watch::channel(Acceptor::new(tls)?);
     let incoming = Arc::new(Incoming::default());
     let stop = CancellationToken::new();
     let probes = LeaderProbes::new(stop.clone());
@@ -150,9 +150,9 @@ pub fn serve(
         .add_service(InterceptedService::new(service.into_server(), only_servers));
     let mut tasks = JoinSet::new();
     let stopping = stop.clone();
-    let guard = stop.clone().drop_guard();
+    let stop_on_exit = stop.clone().drop_guard();
     tasks.spawn(async move {
-        let _guard = guard;
+        let _stop_on_exit = stop_on_exit;
         // The socket is registered with the runtime that bound it. Move it to this runtime.
         let listener = match listener.into_std().and_then(TcpListener::from_std) {
             Ok(listener) => listener,
@@ -172,9 +172,9 @@ pub fn serve(
         }
     });
     let stopping = stop.clone();
-    let guard = stop.clone().drop_guard();
+    let stop_on_exit = stop.clone().drop_guard();
     tasks.spawn(async move {
-        let _guard = guard;
+        let _stop_on_exit = stop_on_exit;
         while stopping
             .run_until_cancelled(tokio::time::sleep(RESUME_TIMEOUT))
             .await
@@ -188,6 +188,6 @@ pub fn serve(
         tasks,
         probes,
         stop,
-        certificate: PortCertificate(certificate),
+        certificate: PortCertificate(acceptor_sender),
     })
 }

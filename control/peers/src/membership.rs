@@ -1,5 +1,9 @@
 //! Admits, promotes and removes servers, and transfers the leadership. Any server accepts such a
-//! request, and forwards it to the leader.
+//! request. [`Membership`] repeats these steps until a leader has responded or 20 s have passed:
+//!
+//! 1. It tries the change on this server (`LocalMembership`), which works only on the leader.
+//! 2. On `NotLeader`, it forwards the request to the leader, if one is known.
+//! 3. If no leader is known or the leader is unavailable, it pauses.
 //!
 //! Admission and removal change both the Raft membership and the *roster*, the datastore's record
 //! of every server that has ever joined.
@@ -20,6 +24,8 @@ const CATCH_UP: Duration = Duration::from_secs(60);
 /// How long a change waits for a leader, and for a leadership transfer to finish.
 const LEADER_WITHIN: Duration = Duration::from_secs(20);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// The ID that the peer protocol uses where no server is named.
+const NO_SERVER: u64 = 0;
 
 /// Why the membership was not changed.
 #[derive(Debug, thiserror::Error)]
@@ -73,7 +79,9 @@ pub struct Membership {
 }
 
 /// Membership changes that this server makes as the leader.
-pub(crate) struct LocalMembership<'a>(&'a Membership);
+pub(crate) struct LocalMembership<'a> {
+    store: &'a Store,
+}
 
 impl Membership {
     #[must_use]
@@ -95,7 +103,7 @@ impl Membership {
 
     /// The operations that run on this server. Each fails with `NotLeader` unless it is the leader.
     pub(crate) fn local(&self) -> LocalMembership<'_> {
-        LocalMembership(self)
+        LocalMembership { store: &self.store }
     }
 
     /// Adds a server as a learner, and as a voter once it has caught up.
@@ -107,7 +115,7 @@ impl Membership {
         loop {
             match self.local().admit(&member).await {
                 Err(MembershipError::NotLeader) => {}
-                done => return done,
+                result => return result,
             }
             if let Some(leader) = self.elsewhere() {
                 let request = AdmitRequest {
@@ -148,28 +156,30 @@ impl Membership {
         self.change(Change::Promote(id)).await.map(|_| ())
     }
 
-    /// Transfers the leadership to `to`, or to the reachable voter with the longest log. Returns the new leader's ID.
+    /// Transfers the leadership to `to`, or to the reachable voter with the longest log. Returns
+    /// the new leader's ID.
     ///
     /// # Errors
     /// See [`MembershipError`].
     pub async fn lead(&self, to: Option<u64>) -> Result<u64, MembershipError> {
-        self.change(Change::Lead(to.unwrap_or(0))).await
+        self.change(Change::Lead(to.unwrap_or(NO_SERVER))).await
     }
 
     /// Makes the change locally or through the leader. Returns the new leader's ID for `Lead`, and
-    /// otherwise 0. `Lead(0)` lets the leader choose its successor.
+    /// otherwise `NO_SERVER`.
     async fn change(&self, change: Change) -> Result<u64, MembershipError> {
         let deadline = Instant::now() + LEADER_WITHIN;
         loop {
             let local = self.local();
-            let done = match change {
-                Change::Remove(id) => local.remove(id).await.map(|()| 0),
-                Change::Promote(id) => local.promote(id).await.map(|()| 0),
-                Change::Lead(to) => local.lead((to != 0).then_some(to)).await,
+            let local_result = match change {
+                Change::Remove(id) => local.remove(id).await.map(|()| NO_SERVER),
+                Change::Promote(id) => local.promote(id).await.map(|()| NO_SERVER),
+                Change::Lead(NO_SERVER) => local.lead(None).await,
+                Change::Lead(to) => local.lead(Some(to)).await,
             };
-            match done {
+            match local_result {
                 Err(MembershipError::NotLeader) => {}
-                done => return done,
+                result => return result,
             }
             if let Some(leader) = self.elsewhere() {
                 let request = ChangeRequest {
@@ -212,28 +222,34 @@ fn admission_error(error: MemberError) -> MembershipError {
     }
 }
 
+/// Converts a failure that may pass to `Unreached`, so that the joining server retries.
+fn roster_write_error(error: RosterError) -> MembershipError {
+    match error {
+        RosterError::Busy | RosterError::NoQuorum(_) | RosterError::Commit(_) => {
+            MembershipError::Unreached(error.to_string())
+        }
+        error => error.into(),
+    }
+}
+
 impl LocalMembership<'_> {
     fn ensure_leader(&self) -> Result<(), MembershipError> {
-        let store = &self.0.store;
-        match store.leadership().borrow().as_ref() {
+        match self.store.leadership().borrow().as_ref() {
             Some(_) => Ok(()),
             None => Err(MembershipError::NotLeader),
         }
     }
 
+    /// Records the server on the roster, adds it to Raft as a learner, and promotes it to a voter
+    /// if it catches up within `CATCH_UP`.
     pub async fn admit(&self, member: &Member) -> Result<Admission, MembershipError> {
         self.ensure_leader()?;
-        let store = &self.0.store;
+        let store = self.store;
         // Refuse a server whose release cannot read the log entry formats that the cluster uses.
         store.fits(member.id, member.supports())?;
         roster::write(store, member)
             .await
-            .map_err(|error| match error {
-                RosterError::Busy | RosterError::NoQuorum(_) | RosterError::Commit(_) => {
-                    MembershipError::Unreached(error.to_string())
-                }
-                error => error.into(),
-            })?;
+            .map_err(roster_write_error)?;
         let members = store.members();
         store
             .admit(member.id, &member.peer_address, member.supports())
@@ -252,7 +268,7 @@ impl LocalMembership<'_> {
 
     pub async fn remove(&self, id: u64) -> Result<(), MembershipError> {
         self.ensure_leader()?;
-        let store = &self.0.store;
+        let store = self.store;
         if id == store.identity().node {
             // A leader does not remove itself, since it could not report the result. It transfers
             // the leadership, and `NotLeader` makes the caller send the removal to the new leader.
@@ -273,13 +289,13 @@ impl LocalMembership<'_> {
 
     pub async fn promote(&self, id: u64) -> Result<(), MembershipError> {
         self.ensure_leader()?;
-        let members = self.0.store.members();
+        let members = self.store.members();
         Ok(members.promote(id, Instant::now() + CATCH_UP).await?)
     }
 
     pub async fn lead(&self, to: Option<u64>) -> Result<u64, MembershipError> {
         self.ensure_leader()?;
-        let members = self.0.store.members();
+        let members = self.store.members();
         Ok(members.transfer(to, Instant::now() + LEADER_WITHIN).await?)
     }
 }

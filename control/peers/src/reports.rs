@@ -23,10 +23,10 @@ pub(crate) struct PeerReports {
 impl PeerReports {
     /// Records a successful response from the peer `id`, which says whether the peer's disk is
     /// full. Heartbeats are frequent enough to keep that information up to date.
-    pub(crate) fn record_response(&self, id: u64, full: bool) {
+    pub(crate) fn record_response(&self, id: u64, is_disk_full: bool) {
         {
             let mut known = self.full.lock();
-            match full {
+            match is_disk_full {
                 true => known.insert(id),
                 false => known.remove(&id),
             };
@@ -83,14 +83,14 @@ mod tests {
         assert_eq!(reports.full(), BTreeSet::from([2]));
         reports.record_response(2, false);
         assert_eq!(reports.full(), BTreeSet::new());
-        for (status, refuses) in [
+        for (status, is_refusal) in [
             (Status::unavailable("gone"), false),
             (Status::aborted("again"), false),
             (Status::failed_precondition("another cluster"), true),
             (Status::permission_denied("no server"), true),
         ] {
             reports.record_if_refused(2, &status);
-            assert_eq!(reports.refused(), usize::from(refuses), "{status}");
+            assert_eq!(reports.refused(), usize::from(is_refusal), "{status}");
             reports.record_response(2, false);
             assert_eq!(reports.refused(), 0);
         }

@@ -78,6 +78,8 @@ pub(crate) async fn serve(store: &Store) -> Result<RetiredKeysResponse, Status> 
     let dir = store.keys_dir().to_owned();
     let all = on_disk(move || retired::all(&dir)).await?;
     let (ring, current) = store.keys();
+    // The ring's keys from `current` upwards are omitted. Two different keys can have the same ID,
+    // so a key with such an ID is still sent if it differs from the ring's.
     let keys = all
         .into_iter()
         .rev()

@@ -1,4 +1,5 @@
-//! The roster: a record of every server that has ever belonged to the cluster, stored in the datastore.
+//! The roster: a record of every server that has ever belonged to the cluster, stored in the
+//! datastore.
 //!
 //! openraft does not stop a server with a wiped disk from voting. So the roster binds each server
 //! ID to one *incarnation*, the random ID of a data directory. An ID is assigned only once, and a
@@ -21,6 +22,8 @@ use serde_json::{Value, json};
 const PREFIX: &str = "/registry/caravel/servers/";
 /// How often a write is attempted while it conflicts with the writes of other joining servers.
 const ATTEMPTS: usize = 16;
+/// The incarnation of a server that was invited, but has not written its record yet.
+const NO_INCARNATION: u64 = 0;
 
 /// One server's record in the roster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,13 +98,13 @@ pub fn all(snapshot: &Snapshot) -> Result<Vec<Member>, RosterError> {
     members.collect()
 }
 
-/// Returns the servers that were admitted and not removed.
+/// Returns the servers that have joined and were not removed.
 ///
 /// # Errors
 /// A record cannot be decoded.
 pub fn living(snapshot: &Snapshot) -> Result<Vec<Member>, RosterError> {
     let mut members = all(snapshot)?;
-    members.retain(|member| !member.removed && member.incarnation != 0);
+    members.retain(|member| !member.removed && member.incarnation != NO_INCARNATION);
     Ok(members)
 }
 
@@ -126,7 +129,9 @@ pub fn find(snapshot: &Snapshot, id: u64) -> Result<Option<Member>, RosterError>
 pub fn admits(snapshot: &Snapshot, id: u64, incarnation: u64) -> Result<(), RosterError> {
     match find(snapshot, id)? {
         Some(member) if member.removed => Err(RosterError::Removed(id)),
-        Some(member) if member.incarnation != 0 && member.incarnation != incarnation => {
+        Some(member)
+            if member.incarnation != NO_INCARNATION && member.incarnation != incarnation =>
+        {
             Err(RosterError::OtherDisk(id))
         }
         _ => Ok(()),
@@ -140,10 +145,9 @@ pub fn admits(snapshot: &Snapshot, id: u64, incarnation: u64) -> Result<(), Rost
 pub async fn invite(store: &Store, name: &str) -> Result<u64, RosterError> {
     for _ in 0..ATTEMPTS {
         let snapshot = store.fresh_snapshot().await?;
-        let id = 1 + all(&snapshot)?
-            .last()
-            .map_or(0, |member| member.id)
-            .max(store.identity().node);
+        let highest_recorded = all(&snapshot)?.last().map_or(0, |member| member.id);
+        // This server's own ID is in use even if it has no record yet.
+        let id = highest_recorded.max(store.identity().node) + 1;
         let member = Member {
             id,
             name: name.to_owned(),
@@ -206,6 +210,7 @@ pub async fn remove(store: &Store, id: u64) -> Result<(), RosterError> {
 fn encoded(member: &Member) -> Result<Encoded, RosterError> {
     let failed = |error: &dyn std::fmt::Display| RosterError::Encode(error.to_string());
     let mut record = serde_json::to_value(member).map_err(|error| failed(&error))?;
+    // The store expects an object to have metadata, like an API object.
     if let Value::Object(fields) = &mut record {
         fields.insert("metadata".into(), json!({ "name": member.id.to_string() }));
     }
@@ -229,6 +234,7 @@ mod tests {
         write(&store, &own).await.unwrap();
         let second = invite(&store, "b").await.unwrap();
         assert_eq!(second, 2);
+        // The invited server has not joined yet.
         assert_eq!(living(&store.snapshot()).unwrap().len(), 1);
         let mut member = find(&store.snapshot(), second).unwrap().unwrap();
         member.incarnation = 77;
@@ -243,7 +249,9 @@ mod tests {
             admits(&store.snapshot(), second, 77),
             Err(RosterError::Removed(2))
         ));
+        // The removed ID is not assigned again.
         assert_eq!(invite(&store, "b").await.unwrap(), 3);
-        assert!(admits(&store.snapshot(), 99, 5).is_ok());
+        let (unknown_id, any_incarnation) = (99, 5);
+        assert!(admits(&store.snapshot(), unknown_id, any_incarnation).is_ok());
     }
 }

@@ -2,8 +2,7 @@
 //! encryption keys and membership changes. It authenticates each call, and passes it to this
 //! server's Raft replica.
 //!
-//! A `Frame` is a gRPC message that wraps one encoded Raft message. A snapshot is streamed in
-//! several parts, and decodes to an `Image` of the store.
+//! A `Frame` is a gRPC message that wraps one encoded Raft message.
 
 use crate::Caller;
 use crate::call::{malformed, stopped};
@@ -53,7 +52,7 @@ impl PeerService {
     }
 
     /// Authenticates the calling server.
-    fn check<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
+    fn authenticate<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
         Caller::check(request, self.membership.store()).inspect_err(|status| {
             tracing::debug!(%status, "a call from another server was refused");
         })
@@ -65,8 +64,8 @@ impl PeerService {
     /// server has elected itself, and its log has diverged from the cluster's. The sign of that is
     /// a call from a leader that is missing from the `roster`, the stored list of servers. This
     /// server then stops.
-    fn check_leader<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
-        let caller = self.check(request)?;
+    fn authenticate_leader<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
+        let caller = self.authenticate(request)?;
         let store = self.membership.store();
         let is_leader = store.leadership().borrow().is_some();
         if is_leader
@@ -85,21 +84,22 @@ impl PeerService {
     }
 
     /// Authenticates a request and decodes its message.
-    fn read<T: Wire>(&self, request: Request<Frame>) -> Result<T, Status> {
-        self.check(&request)?;
+    fn authenticate_and_decode<T: Wire>(&self, request: Request<Frame>) -> Result<T, Status> {
+        self.authenticate(&request)?;
         decode(&request.into_inner().body).map_err(|error| malformed(&error))
     }
 
     /// Encodes a response, which also tells the caller whether this server's disk is full.
-    fn frame<T: Wire>(&self, message: &T) -> Response<Frame> {
+    fn encode_response<T: Wire>(&self, message: &T) -> Response<Frame> {
         Response::new(Frame {
             body: wire::encode(message),
             full: self.peer.is_full(),
         })
     }
 
-    /// Receives the remaining parts of a snapshot. An interrupted transfer is kept, to be resumed.
-    async fn receive(
+    /// Receives the parts of a snapshot that follow `Begin`: its frames, and then `End`. Returns
+    /// the store's state that they encode. An interrupted transfer is kept, to be resumed.
+    async fn receive_snapshot(
         &self,
         mut transfer: Transfer,
         mut parts: Streaming<SnapshotPart>,
@@ -109,14 +109,15 @@ impl PeerService {
                 Ok(Some(SnapshotPart {
                     part: Some(Part::Frame(frame)),
                 })) => transfer.push(&frame).map_err(|error| {
+                    // This release cannot read the snapshot's format, so it cannot catch up.
                     if matches!(error, PartError::Damaged(TransferError::Version)) {
                         self.peer.halt(&error);
                     }
-                    refused(error)
+                    part_status(error)
                 })?,
                 Ok(Some(SnapshotPart {
                     part: Some(Part::End(sent)),
-                })) => return transfer.finish(sent).map_err(refused),
+                })) => return transfer.finish(sent).map_err(part_status),
                 Ok(Some(_)) => {
                     return Err(Status::invalid_argument("a snapshot part is out of order"));
                 }
@@ -147,7 +148,7 @@ fn decode_from_leader<T: Wire>(peer: &Peer, body: &[u8]) -> Result<T, RecordErro
     })
 }
 
-fn refused(error: PartError) -> Status {
+fn part_status(error: PartError) -> Status {
     match error {
         PartError::Gap { .. } => Status::aborted(error.to_string()),
         PartError::Short { .. } | PartError::Damaged(_) => Status::data_loss(error.to_string()),
@@ -170,41 +171,50 @@ fn membership_status(error: &MembershipError) -> Status {
 #[tonic::async_trait]
 impl PeerRpc for PeerService {
     async fn append(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
-        self.check_leader(&request)?;
+        self.authenticate_leader(&request)?;
         let request = decode_from_leader(&self.peer, &request.into_inner().body);
         let request = request.map_err(|error| malformed(&error))?;
         let response = self.peer.append(request).await;
-        Ok(self.frame(&response.map_err(|error| stopped(&error))?))
+        Ok(self.encode_response(&response.map_err(|error| stopped(&error))?))
     }
 
     type AppendsStream = BoxStream<'static, Result<Frame, Status>>;
 
-    /// The streaming form of `append`.
+    /// The streaming form of `append`. The stream can end in three ways:
+    ///
+    /// - The leader closes it. That is a normal end.
+    /// - This replica rejects some entries. That is a normal end too.
+    /// - It breaks, or a message cannot be decoded. The guard `leader_stream` is then dropped
+    ///   without a call of `end`, which starts a check of whether the leader has exited.
     async fn appends(
         &self,
         request: Request<Streaming<Frame>>,
     ) -> Result<Response<Self::AppendsStream>, Status> {
-        let caller = self.check_leader(&request)?;
+        let caller = self.authenticate_leader(&request)?;
         let peer = self.peer.clone();
         let leader_stream = Arc::new(self.leader_streams.from(caller.from));
-        let ended = leader_stream.clone();
-        // A broken stream or an undecodable message ends the appends, and the leader opens a new stream.
+        let guard_for_requests = leader_stream.clone();
+        // A broken stream or an undecodable message becomes `None`, at which `take_while` stops.
+        // The leader then opens a new stream.
         let requests = request
             .into_inner()
             .map(move |message| {
-                let read = message
+                let decoded = message
                     .ok()
                     .and_then(|frame| decode_from_leader(&peer, &frame.body).ok());
-                if read.is_none() {
+                if decoded.is_none() {
                     tracing::debug!(from = caller.from, "a replication stream was interrupted");
                 }
-                read
+                decoded
             })
+            // This item is reached only if the leader closed the stream and no `None` came before.
             .chain(stream::once(async move {
-                ended.end();
+                guard_for_requests.end();
                 None
             }))
-            .take_while(|read: &Option<AppendEntriesRequest<TypeConfig>>| ready(read.is_some()))
+            .take_while(|decoded: &Option<AppendEntriesRequest<TypeConfig>>| {
+                ready(decoded.is_some())
+            })
             .filter_map(ready);
         let peer = self.peer.clone();
         let responses = self.peer.appends(requests).map(move |response| {
@@ -223,31 +233,33 @@ impl PeerRpc for PeerService {
     }
 
     async fn vote(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
-        let request: VoteRequest<TypeConfig> = self.read(request)?;
+        let request: VoteRequest<TypeConfig> = self.authenticate_and_decode(request)?;
         let response = self.peer.vote(request).await;
-        Ok(self.frame(&response.map_err(|error| stopped(&error))?))
+        Ok(self.encode_response(&response.map_err(|error| stopped(&error))?))
     }
 
     async fn pre_vote(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
-        let request: VoteRequest<TypeConfig> = self.read(request)?;
+        let request: VoteRequest<TypeConfig> = self.authenticate_and_decode(request)?;
         let response = self.peer.pre_vote(request).await;
-        Ok(self.frame(&response.map_err(|error| stopped(&error))?))
+        Ok(self.encode_response(&response.map_err(|error| stopped(&error))?))
     }
 
     async fn snapshot_progress(
         &self,
         request: Request<SnapshotProgressRequest>,
     ) -> Result<Response<SnapshotProgressResponse>, Status> {
-        self.check(&request)?;
+        self.authenticate(&request)?;
         let frames = self.incoming.arrived(&request.into_inner().transfer);
         Ok(Response::new(SnapshotProgressResponse { frames }))
     }
 
+    /// Receives and installs a snapshot from the leader. Its first part, `Begin`, names the
+    /// transfer and the frame to start at, which is 0 unless the leader resumes a broken transfer.
     async fn snapshot(
         &self,
         request: Request<Streaming<SnapshotPart>>,
     ) -> Result<Response<Frame>, Status> {
-        let caller = self.check_leader(&request)?;
+        let caller = self.authenticate_leader(&request)?;
         let leader_stream = self.leader_streams.from(caller.from);
         let mut parts = request.into_inner();
         let Some(SnapshotPart {
@@ -264,10 +276,10 @@ impl PeerRpc for PeerService {
         let transfer = self
             .incoming
             .begin(&begin.transfer, begin.from, &current)
-            .map_err(refused)?;
+            .map_err(part_status)?;
         drop(current);
         tracing::info!(from_frame = begin.from, "receiving a snapshot");
-        let image = self.receive(transfer, parts).await?;
+        let image = self.receive_snapshot(transfer, parts).await?;
         let snapshot = SnapshotOf::<TypeConfig, Image> {
             meta: head.meta,
             snapshot: image,
@@ -275,7 +287,7 @@ impl PeerRpc for PeerService {
         let response = self.peer.snapshot(head.vote, snapshot).await;
         leader_stream.end();
         tracing::info!("a snapshot was installed");
-        Ok(self.frame(&response.map_err(|error| stopped(&error))?))
+        Ok(self.encode_response(&response.map_err(|error| stopped(&error))?))
     }
 
     type StateStream = BoxStream<'static, Result<SnapshotPart, Status>>;
@@ -285,7 +297,7 @@ impl PeerRpc for PeerService {
         &self,
         request: Request<StateRequest>,
     ) -> Result<Response<Self::StateStream>, Status> {
-        let caller = self.check(&request)?;
+        let caller = self.authenticate(&request)?;
         let state = self.peer.state().await.map_err(|error| stopped(&error))?;
         let Some((head, image)) = state else {
             return Err(Status::unavailable("this server has no state itself"));
@@ -300,15 +312,15 @@ impl PeerRpc for PeerService {
     }
 
     async fn transfer_leader(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
-        let request: TransferLeaderRequest<TypeConfig> = self.read(request)?;
+        let request: TransferLeaderRequest<TypeConfig> = self.authenticate_and_decode(request)?;
         let response = self.peer.transfer_leader(request).await;
-        Ok(self.frame(&response.map_err(|error| stopped(&error))?))
+        Ok(self.encode_response(&response.map_err(|error| stopped(&error))?))
     }
 
     async fn propose(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
-        let batch: Batch = self.read(request)?;
+        let batch: Batch = self.authenticate_and_decode(request)?;
         match self.peer.propose(batch).await {
-            Ok(outcomes) => Ok(self.frame(&outcomes)),
+            Ok(outcomes) => Ok(self.encode_response(&outcomes)),
             // `Nothing` means that the write had no effect.
             Err(ForwardError::Nothing) => Err(Status::unavailable("this server is not the leader")),
             Err(ForwardError::Unknown) => Err(Status::aborted("the outcome is unknown")),
@@ -320,15 +332,15 @@ impl PeerRpc for PeerService {
         &self,
         request: Request<ReadIndexRequest>,
     ) -> Result<Response<Frame>, Status> {
-        self.check(&request)?;
+        self.authenticate(&request)?;
         match self.peer.read_index().await {
-            Ok(index) => Ok(self.frame(&index)),
+            Ok(index) => Ok(self.encode_response(&index)),
             Err(_) => Err(Status::unavailable("this server is not the leader")),
         }
     }
 
     async fn keys(&self, request: Request<KeysRequest>) -> Result<Response<KeysResponse>, Status> {
-        let caller = self.check(&request)?;
+        let caller = self.authenticate(&request)?;
         let (keys, current) = self.membership.store().keys();
         tracing::info!(to = caller.from, "sent the key ring to another server");
         let keys = keys.into_iter().map(|(id, key)| (id, key.to_vec()));
@@ -342,7 +354,7 @@ impl PeerRpc for PeerService {
         &self,
         request: Request<RetiredKeysRequest>,
     ) -> Result<Response<RetiredKeysResponse>, Status> {
-        self.check(&request)?;
+        self.authenticate(&request)?;
         crate::retired_keys::serve(self.membership.store())
             .await
             .map(Response::new)
@@ -353,7 +365,7 @@ impl PeerRpc for PeerService {
         &self,
         request: Request<HoldKeyRequest>,
     ) -> Result<Response<HoldKeyResponse>, Status> {
-        let caller = self.check(&request)?;
+        let caller = self.authenticate(&request)?;
         let HoldKeyRequest { id, key } = request.into_inner();
         let key: [u8; 32] = key
             .try_into()
@@ -383,13 +395,18 @@ impl PeerRpc for PeerService {
         &self,
         request: Request<ObserveRequest>,
     ) -> Result<Response<ObserveResponse>, Status> {
-        let caller = self.check(&request)?;
+        let caller = self.authenticate(&request)?;
         let store = self.membership.store();
         let address = &request.get_ref().peer_address;
         crate::discovery::announced(store, self.membership.transport(), caller.from, address);
         let (status, encryption) = (store.status(), store.encryption_status());
-        let known = status.leads.then(|| store.members().list());
-        let replicas = known.unwrap_or_default().into_iter();
+        // Only the leader reports the progress of the replicas.
+        let replicas = if status.leads {
+            store.members().list()
+        } else {
+            Vec::new()
+        };
+        let replicas = replicas.into_iter();
         Ok(Response::new(ObserveResponse {
             leads: status.leads,
             replicas: replicas
@@ -416,7 +433,7 @@ impl PeerRpc for PeerService {
         &self,
         request: Request<AdmitRequest>,
     ) -> Result<Response<AdmitResponse>, Status> {
-        let caller = self.check(&request)?;
+        let caller = self.authenticate(&request)?;
         let admit_request = request.into_inner();
         // If the caller is not the joining server, the caller has forwarded this request. It must
         // not be forwarded a second time.
@@ -445,14 +462,16 @@ impl PeerRpc for PeerService {
         &self,
         request: Request<ChangeRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
-        self.check(&request)?;
-        // Only a leadership transfer (`Lead`) returns a server's ID, and its argument 0 lets the
-        // leader choose.
+        self.authenticate(&request)?;
+        // Only a leadership transfer (`Lead`) names a server in its response.
+        const NO_SERVER: u64 = 0;
         let local = self.membership.local();
         let done = match request.into_inner().change {
-            Some(Change::Remove(id)) => local.remove(id).await.map(|()| 0),
-            Some(Change::Promote(id)) => local.promote(id).await.map(|()| 0),
-            Some(Change::Lead(id)) => local.lead((id != 0).then_some(id)).await,
+            Some(Change::Remove(id)) => local.remove(id).await.map(|()| NO_SERVER),
+            Some(Change::Promote(id)) => local.promote(id).await.map(|()| NO_SERVER),
+            // The leader chooses its successor if the request names none.
+            Some(Change::Lead(NO_SERVER)) => local.lead(None).await,
+            Some(Change::Lead(id)) => local.lead(Some(id)).await,
             None => {
                 return Err(Status::invalid_argument(
                     "the request specifies no membership change",

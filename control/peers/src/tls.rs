@@ -78,11 +78,14 @@ fn learn_time(verified: &[u8]) {
 pub(crate) fn server_of(certificate: &[u8]) -> Option<u64> {
     let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
     let subject = certificate.subject();
-    let ours = subject
+    let is_in_peer_group = subject
         .iter_organization()
         .any(|group| group.as_str().is_ok_and(|group| group == PEER_GROUP));
     let name = subject.iter_common_name().next()?.as_str().ok()?;
-    ours.then(|| name.strip_prefix(PEER_PREFIX)?.parse().ok())?
+    if !is_in_peer_group {
+        return None;
+    }
+    name.strip_prefix(PEER_PREFIX)?.parse().ok()
 }
 
 #[cfg(test)]

@@ -32,8 +32,7 @@ struct Server {
     store: Store,
     transport: Arc<GrpcTransport>,
     address: String,
-    /// The running gRPC server on the peer port.
-    served: PeerServer,
+    peer_port: PeerServer,
     tls: PeerTls,
     raft: DedicatedThread,
     _dir: tempfile::TempDir,
@@ -76,12 +75,12 @@ impl Server {
             key: issued.key_pem,
         };
         transport.speak_as(store.identity(), tls.clone());
-        let served = serve(listener, &tls, &store, transport.clone()).unwrap();
+        let peer_port = serve(listener, &tls, &store, transport.clone()).unwrap();
         Server {
             store,
             transport,
             address,
-            served,
+            peer_port,
             tls,
             raft,
             _dir: dir,
@@ -183,8 +182,9 @@ async fn any_server_accepts_writes_and_writes_continue_after_the_leader_stops() 
         .unwrap();
     let gone = servers.remove(at);
     gone.store.shutdown().await;
-    gone.served.stop().await;
-    // The next write waits for the new leader, and finds it.
+    gone.peer_port.stop().await;
+    // Retry until a new leader is elected. A failed attempt may still have been committed, so the
+    // object's existence counts as success too.
     let wrote = timeout(TIMEOUT, async {
         loop {
             let object = Encoded::new(r#"{"metadata":{"name":"after"}}"#).unwrap();
@@ -205,6 +205,7 @@ async fn any_server_accepts_writes_and_writes_continue_after_the_leader_stops() 
 async fn leadership_is_handed_over_and_a_removed_server_is_told() {
     let authority = Authority::create(DEFAULT_ISSUER).unwrap();
     let servers = three_voters(&authority).await;
+    // `servers[n]` has the ID n + 1. The changes are requested on server 2, a follower.
     let membership = Membership::new(servers[1].store.clone(), servers[1].transport.clone());
     assert_eq!(membership.lead(Some(3)).await.unwrap(), 3);
     eventually("server 3 leads", async || {
@@ -224,6 +225,7 @@ async fn leadership_is_handed_over_and_a_removed_server_is_told() {
         .expect("server 3 learns that it was removed")
         .unwrap();
     let to = servers[0].target();
+    // The removed server cannot join again under its old ID.
     let again = servers[2]
         .transport
         .admit(&to, servers[2].admit_request())
@@ -244,10 +246,13 @@ async fn the_leader_replicates_to_a_server_whose_address_has_changed() {
     let authority = Authority::create(DEFAULT_ISSUER).unwrap();
     let mut servers = three_voters(&authority).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    // Move server 3 to a new port. It reports its new address by asking to be admitted again.
     let moved = &mut servers[2];
     moved.address = listener.local_addr().unwrap().to_string();
-    let served = serve(listener, &moved.tls, &moved.store, moved.transport.clone()).unwrap();
-    std::mem::replace(&mut moved.served, served).stop().await;
+    let peer_port = serve(listener, &moved.tls, &moved.store, moved.transport.clone()).unwrap();
+    std::mem::replace(&mut moved.peer_port, peer_port)
+        .stop()
+        .await;
     let (leader, moved) = (&servers[0], &servers[2]);
     let admitted = moved
         .transport
@@ -269,8 +274,10 @@ async fn servers_that_have_all_moved_find_each_other() {
     for moved in &mut servers {
         moved.address = moved.address.replace("127.0.0.1", "127.0.77.2");
         let listener = TcpListener::bind(&moved.address).await.unwrap();
-        let served = serve(listener, &moved.tls, &moved.store, moved.transport.clone()).unwrap();
-        std::mem::replace(&mut moved.served, served).stop().await;
+        let peer_port = serve(listener, &moved.tls, &moved.store, moved.transport.clone()).unwrap();
+        std::mem::replace(&mut moved.peer_port, peer_port)
+            .stop()
+            .await;
     }
     // Only the second and third servers run discovery. The first server, which has no `join`
     // setting with hosts to probe, learns their new addresses when they probe it.
@@ -335,10 +342,11 @@ async fn foreign_certificates_and_wiped_disks_are_refused() {
     outsider.speak_as(servers[1].store.identity(), tls);
     let refused = outsider.keys(&to).await.unwrap_err();
     assert!(refused.message().contains("not a server's"), "{refused}");
-    // A server's own certificate with a wiped and recreated disk, and then with another server's ID.
+    // Server 2's certificate with a new data directory, whose incarnation is not the roster's.
     let wiped = Server::start(&authority, 2, Some(cluster)).await;
     let refused = wiped.transport.keys(&to).await.unwrap_err();
     assert!(refused.message().contains("a different disk"), "{refused}");
+    // Server 2's certificate in a call that claims to come from server 3.
     let mut false_identity = servers[1].store.identity();
     false_identity.node = 3;
     let issued = authority.issue_peer(2).unwrap();
@@ -372,6 +380,7 @@ async fn foreign_certificates_and_wiped_disks_are_refused() {
     // The receiver still encrypts with key 1, and now holds the keys 1 and 2.
     let seen = servers[1].transport.observe(&to).await.unwrap();
     assert_eq!((seen.key, seen.holds.as_slice()), (1, &[1, 2][..]));
+    // Only a leader reports replicas.
     assert_eq!(seen.leads, !seen.replicas.is_empty());
 }
 
@@ -384,17 +393,17 @@ async fn the_level_rises_to_what_all_servers_support_and_an_older_server_is_not_
         .iter()
         .find(|server| server.store.status().leads)
         .unwrap();
+    // Collect the level that each server supports. The cluster itself is still at the first level.
     let mut reports = BTreeMap::from([(leader.store.identity().node, leader.store.supports())]);
     for server in &servers {
         if let Ok(seen) = leader.transport.observe(&server.target()).await {
-            let reported = (
-                Level::from_reported(seen.supports),
-                Level::from_reported(seen.level),
-            );
-            assert_eq!(reported, (Level::HIGHEST, Level::FIRST));
-            reports.insert(server.store.identity().node, reported.0);
+            let supported = Level::from_reported(seen.supports);
+            let in_use = Level::from_reported(seen.level);
+            assert_eq!((supported, in_use), (Level::HIGHEST, Level::FIRST));
+            reports.insert(server.store.identity().node, supported);
         }
     }
+    // With these reports, the leader raises the cluster's level. `epoch` identifies its term.
     let epoch = leader.store.leadership().borrow().unwrap();
     let raised = leader.store.raise(epoch, &reports).await;
     assert_eq!(raised, Ok(Level::HIGHEST));
@@ -404,6 +413,7 @@ async fn the_level_rises_to_what_all_servers_support_and_an_older_server_is_not_
         })
         .await;
     }
+    // A server that supports only the first level could not read the log, so it is refused.
     let id = roster::invite(&servers[0].store, "old").await.unwrap();
     let old = Server::supporting(&authority, id, Some(cluster), Level::FIRST).await;
     for supports in [1, 0] {
@@ -486,6 +496,8 @@ async fn a_snapshot_transfer_resumes_where_its_connection_broke() {
         servers[0].store.commit(txn).await.unwrap();
     }
     let (from, to) = (&servers[0], &servers[2]);
+    // Get a snapshot of about 24 MiB by downloading it from server 2. Then send it to server 3,
+    // through a proxy that breaks the connection halfway.
     let state = from.transport.state(&servers[1].target()).await.unwrap();
     let (address, sent) = breaks_once(to.address.clone(), OBJECTS / 2 * SIZE).await;
     let target = Target {
@@ -502,7 +514,8 @@ async fn a_snapshot_transfer_resumes_where_its_connection_broke() {
         .snapshot(&target, vote, snapshot, RPCOption::new(TIMEOUT))
         .await;
     response.unwrap();
-    // Only the data that was in flight when the connection broke is sent again.
+    // Only the data that was in flight when the connection broke is sent again. Starting again
+    // from the first frame would send one and a half times the snapshot's size.
     let sent = sent.load(Ordering::Relaxed);
     let all = OBJECTS * SIZE;
     assert!(
@@ -537,6 +550,7 @@ async fn a_connection_that_goes_silent_during_its_handshake_is_replaced() {
     };
     let transport = GrpcTransport::new();
     transport.speak_as(servers[0].store.identity(), servers[0].tls.clone());
+    // The first call times out. The second would too, if it reused the silent connection.
     let first = transport.observe(&to).await.unwrap_err();
     assert!(first.message().contains("in time"), "{first}");
     let retried = timeout(TIMEOUT, transport.observe(&to)).await.unwrap();
@@ -556,6 +570,7 @@ async fn a_leader_is_elected_while_all_workers_are_blocked() {
     let gone = servers.remove(leader.unwrap_or(0));
     gone.store.shutdown().await;
     drop(gone);
+    // Each remaining server writes from its Raft thread, and succeeds once there is a new leader.
     let (done, finished) = std::sync::mpsc::channel();
     let writers = servers.iter().map(|server| {
         let (store, done) = (server.store.clone(), done.clone());
