@@ -15,7 +15,8 @@ use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 use crate::validation::labels;
 use crate::validation::names;
 
-/// The annotation, with the value `true`, of a workload that its autoscaler has scaled to zero (ADR 62).
+/// The annotation, with the value `true`, of a workload that its autoscaler has scaled to zero
+/// (ADR 62).
 pub const AUTOSCALED_TO_ZERO: &str = "caravel.io/autoscaled-to-zero";
 /// The maximum total size of an object's annotation keys and values, in bytes.
 pub const ANNOTATIONS_MAX: usize = 256 * 1024;
@@ -50,7 +51,8 @@ impl NameRule {
         }
     }
 
-    /// Validates `generateName`. It may end with a dash, because a suffix will be appended.
+    /// Validates `generateName`. It may end with a dash, because a suffix will be appended. So a
+    /// final dash is validated as if it were a letter.
     fn prefix_problems(self, prefix: &str) -> names::Problems {
         match prefix.strip_suffix('-') {
             Some(stem) if self != NameRule::PathSegment => self.problems(&format!("{stem}a")),
@@ -159,23 +161,31 @@ pub fn keep_server_fields(new: &mut ObjectMeta, old: &ObjectMeta) {
     }
 }
 
-/// Removes each owner reference that equals an earlier one, and returns a warning if there was any. Upstream: `dedupOwnerReferences`.
+/// Removes each owner reference that equals an earlier one, and returns a warning if there was any.
+/// Upstream: `dedupOwnerReferences`.
 pub fn dedup_owners(meta: &mut ObjectMeta) -> Option<String> {
     let owners = meta.owner_references.as_mut()?;
     if owners.len() < 2 {
         return None;
     }
-    let (mut seen, mut first) = (HashSet::new(), None);
-    for repeated in owners.extract_if(.., |owner| !seen.insert(json!(owner).to_string())) {
-        first.get_or_insert(repeated.uid);
-    }
+    let mut seen = HashSet::new();
+    let mut first_duplicate = None;
+    owners.retain(|owner| {
+        let is_new = seen.insert(json!(owner).to_string());
+        if !is_new && first_duplicate.is_none() {
+            first_duplicate = Some(owner.uid.clone());
+        }
+        is_new
+    });
+    let uid = first_duplicate?;
     Some(format!(
         ".metadata.ownerReferences contains duplicate entries, which were removed; the first has the UID {}",
-        abbreviated(&first?)
+        abbreviated(&uid)
     ))
 }
 
-/// Restores the metadata that a writer of the status may not change. Upstream: `ResetObjectMetaForStatus`.
+/// Restores the metadata that a writer of the status may not change.
+/// Upstream: `ResetObjectMetaForStatus`.
 pub fn reset_for_status_update(new: &mut ObjectMeta, old: &ObjectMeta) {
     new.labels.clone_from(&old.labels);
     new.annotations.clone_from(&old.annotations);
@@ -224,15 +234,12 @@ pub fn annotations(errors: &mut ErrorList, set: &BTreeMap<String, String>, at: &
         // As upstream, a key is validated in lowercase, so its domain prefix may have uppercase
         // letters.
         let has_uppercase = key.bytes().any(|byte| byte.is_ascii_uppercase());
-        errors.report_problems(
-            at,
-            key,
-            if has_uppercase {
-                names::qualified_name(&key.to_lowercase())
-            } else {
-                names::qualified_name(key)
-            },
-        );
+        let problems = if has_uppercase {
+            names::qualified_name(&key.to_lowercase())
+        } else {
+            names::qualified_name(key)
+        };
+        errors.report_problems(at, key, problems);
         size += key.len() + value.len();
     }
     if size > ANNOTATIONS_MAX {
@@ -326,10 +333,13 @@ pub fn namespace_finalizer(errors: &mut ErrorList, name: &str, at: &FieldPath) {
 
 #[cfg(test)]
 mod tests {
-    // Where a test expects an error message, `[]` means that there is no error.
-
     use super::*;
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+
+    const NAMESPACED: bool = true;
+    const CLUSTER_SCOPED: bool = false;
+    /// The message of an empty list of errors.
+    const VALID: &str = "[]";
 
     fn meta(value: serde_json::Value) -> ObjectMeta {
         serde_json::from_value(value).unwrap()
@@ -341,99 +351,98 @@ mod tests {
             (
                 json!({"name": "a", "namespace": "n"}),
                 NameRule::DnsSubdomain,
-                true,
-                "",
+                NAMESPACED,
+                VALID,
             ),
             (
                 json!({"namespace": "n"}),
                 NameRule::DnsSubdomain,
-                true,
+                NAMESPACED,
                 "metadata.name: Required value: name or generateName is required",
             ),
             (
                 json!({"name": "a"}),
                 NameRule::DnsSubdomain,
-                true,
+                NAMESPACED,
                 "metadata.namespace: Required value",
             ),
             (
                 json!({"name": "a", "namespace": "n"}),
                 NameRule::DnsSubdomain,
-                false,
+                CLUSTER_SCOPED,
                 "metadata.namespace: Forbidden: not allowed on this type",
             ),
             (
                 json!({"name": "Not_A", "namespace": "n"}),
                 NameRule::DnsSubdomain,
-                true,
+                NAMESPACED,
                 "metadata.name: Invalid value: \"Not_A\": a lowercase RFC 1123 subdomain",
             ),
             (
                 json!({"name": "1a", "namespace": "n"}),
                 NameRule::Dns1035Label,
-                true,
+                NAMESPACED,
                 "a DNS-1035 label",
             ),
             (
                 json!({"name": "system:x"}),
                 NameRule::PathSegment,
-                false,
-                "",
+                CLUSTER_SCOPED,
+                VALID,
             ),
-            (json!({"name": "10.0.0.1"}), NameRule::Ip, false, ""),
+            (
+                json!({"name": "10.0.0.1"}),
+                NameRule::Ip,
+                CLUSTER_SCOPED,
+                VALID,
+            ),
             (
                 json!({"name": "10.0.0.x"}),
                 NameRule::Ip,
-                false,
+                CLUSTER_SCOPED,
                 "must be a valid IP address",
             ),
             (
                 json!({"name": "a-x", "generateName": "a-"}),
                 NameRule::DnsSubdomain,
-                false,
-                "",
+                CLUSTER_SCOPED,
+                VALID,
             ),
             (
                 json!({"name": "a", "labels": {"a b": "c"}}),
                 NameRule::DnsSubdomain,
-                false,
+                CLUSTER_SCOPED,
                 "metadata.labels: Invalid value: \"a b\": name part must consist",
             ),
             (
                 json!({"name": "a", "labels": {"a": "c d"}}),
                 NameRule::DnsSubdomain,
-                false,
+                CLUSTER_SCOPED,
                 "metadata.labels: Invalid value: \"c d\": a valid label must be",
             ),
             (
                 json!({"name": "a", "annotations": {"UPPER.example.com/X": "any thing"}}),
                 NameRule::DnsSubdomain,
-                false,
-                "",
+                CLUSTER_SCOPED,
+                VALID,
             ),
             (
                 json!({"name": "a", "annotations": {"x": "y".repeat(ANNOTATIONS_MAX)}}),
                 NameRule::DnsSubdomain,
-                false,
+                CLUSTER_SCOPED,
                 "metadata.annotations: Too long: may not be more than 262144 bytes",
             ),
             (
                 json!({"name": "a", "ownerReferences": [{"apiVersion": "v1", "kind": "Pod", "name": "", "uid": "u"}]}),
                 NameRule::DnsSubdomain,
-                false,
+                CLUSTER_SCOPED,
                 "metadata.ownerReferences.name: Invalid value: \"\": must not be empty",
             ),
         ] {
             let errors = validate(&meta(given.clone()), rule, namespaced);
-            if want.is_empty() {
-                assert!(errors.is_empty(), "{given}: {}", errors.message());
-            } else {
-                assert!(
-                    errors.message().contains(want),
-                    "{given}: {}",
-                    errors.message()
-                );
-            }
+            let message = errors.message();
+            assert_eq!(errors.is_empty(), want == VALID, "{given}: {message}");
+            assert!(message.contains(want), "{given}: {message}");
         }
     }
 
@@ -454,8 +463,8 @@ mod tests {
             ..meta(json!({"name": "a", "uid": "u", "finalizers": ["x.y/z"]}))
         };
         for (given, want) in [
-            (json!({"name": "a", "finalizers": ["x.y/z"]}), "[]"),
-            (json!({"name": "a"}), "[]"),
+            (json!({"name": "a", "finalizers": ["x.y/z"]}), VALID),
+            (json!({"name": "a"}), VALID),
             (
                 json!({"name": "a", "finalizers": ["x.y/z", "b.c/d"]}),
                 "metadata.finalizers: Forbidden: no new finalizers can be added if the object is being deleted, found new finalizers []string{\"b.c/d\"}",
@@ -470,7 +479,7 @@ mod tests {
             ),
             (
                 json!({"name": "a", "creationTimestamp": "2000-01-01T00:00:00Z"}),
-                "[]",
+                VALID,
             ),
         ] {
             let mut new = meta(given.clone());

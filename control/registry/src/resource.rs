@@ -1,8 +1,16 @@
 //! The type-erased interface of a kind, which the API server's generic verbs call.
 //!
 //! It wraps the kind's [`Strategy`] with the behaviour that all kinds share: decoding, metadata
-//! validation and the generation. Follows
-//! `k8s.io/apiserver/pkg/registry/rest/{create,update,delete}.go`.
+//! validation and the generation. [`Resource`] is the interface, and [`Typed`] implements it for
+//! each built-in kind. A write calls the methods in this order:
+//!
+//! - Create: `decode`, `apply_defaults`, `prepare_create`, `validate`, `encode_stored`.
+//! - Update: `decode`, `apply_defaults`, `prepare_update_of`, `validate_update_of`,
+//!   `encode_stored`. The two `_of` methods select the rules of the subresource that is written.
+//!
+//! `decode_single_pass`, `adopt` and `cached_or_decoded` are shortcuts that save decoding work.
+//!
+//! Follows `k8s.io/apiserver/pkg/registry/rest/{create,update,delete}.go`.
 
 use std::any::Any;
 use std::marker::PhantomData;
@@ -95,6 +103,7 @@ pub trait Resource: Send + Sync {
             new.meta_mut().uid = other_uid;
         }
     }
+    /// Validates an update of any subresource, or of the object itself if `subresource` is empty.
     fn validate_update_of(
         &self,
         subresource: &str,
@@ -102,6 +111,7 @@ pub trait Resource: Send + Sync {
         old: &dyn Object,
     ) -> FieldErrors {
         match self.subresource(subresource) {
+            // The write was meant for another object of this name, so report the changed UID.
             _ if new.meta().uid != old.meta().uid => self.validate_meta_update(new, old),
             Some(strategy) => strategy.validate(new, old),
             None if writes_status(subresource) => self.validate_status(new, old),
@@ -190,7 +200,8 @@ fn downcast_mut<K: Strategy>(object: &mut dyn Object) -> &mut K {
 }
 
 /// Whether decoding `json`, which is the encoding of `object`, is certain to succeed and to give an
-/// equal object.
+/// equal object. Decoding could reject a large object or an invalid quantity, and could drop an
+/// empty list or map.
 fn decodes_to_itself(
     object: &dyn Object,
     quantities: &[&QuantityString],
@@ -237,10 +248,12 @@ impl<K: Strategy> Resource for Typed<K> {
         mut object: Box<dyn Object>,
         json: &[u8],
     ) -> Result<Box<dyn Object>, DecodeError> {
+        // `quantities` is `None` if the object has another Rust type.
         let quantities = object.typed().map(K::quantities);
-        if !quantities.is_some_and(|quantities| {
+        let is_reusable = quantities.is_some_and(|quantities| {
             decodes_to_itself(&*object, &quantities, json, K::resource_type())
-        }) {
+        });
+        if !is_reusable {
             return self.decode(json);
         }
         self.normalise(&mut *object);
@@ -281,8 +294,11 @@ impl<K: Strategy> Resource for Typed<K> {
         meta.self_link = None;
         // If the kind does not track generations, the object keeps the generation that its creator
         // sent.
-        meta.generation =
-            (K::TRACKS_GENERATION.then_some(1)).or(meta.generation.filter(|sent| *sent > 0));
+        meta.generation = if K::TRACKS_GENERATION {
+            Some(1)
+        } else {
+            meta.generation.filter(|sent| *sent > 0)
+        };
         object.prepare_create();
     }
 
@@ -418,6 +434,7 @@ impl<K: Strategy> Resource for Typed<K> {
         if !meta::same(a.metadata(), b.metadata()) {
             return false;
         }
+        // The metadata differs only in the ignored fields, so compare a copy with equal metadata.
         let mut a = caravel_codec::clone(a);
         a.metadata_mut().clone_from(b.metadata());
         a == *b

@@ -1,9 +1,14 @@
 //! Finds the fields of a pod or a workload that Caravel does not honour yet. The API accepts them
 //! with a warning, and `caravel doctor` lists them.
 //!
-//! `support.tsv` gives every field a *verdict*. Three verdicts mean that the field is unsupported:
-//! `ignored` (the pod runs without it), `blocks` (no node starts the pod) and `fails` (the pod
-//! stops when it needs that volume). `tests/tidy` checks the table against the schema.
+//! The table `support.tsv` lists the fields, and `tests/tidy` checks it against the schema. A row
+//! has a schema type, a verdict, the feature's name and the fields:
+//!
+//! ```text
+//! core.v1.PodSpec    ignored    pod groups    schedulingGroup
+//! ```
+//!
+//! This row applies to every PodSpec, whether that is in a Pod or in a workload's template.
 
 use std::fmt;
 use std::sync::LazyLock;
@@ -11,7 +16,7 @@ use std::sync::LazyLock;
 use caravel_api::ResourceType;
 use caravel_schema::{Schema, TypeRef};
 use k8s_openapi::api::core::v1::{PodSpec, Volume};
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use crate::groups::core::pod::volume;
 use crate::validation::error_list::FieldPath;
@@ -46,42 +51,70 @@ impl fmt::Display for Unsupported {
 /// One field from a row of `support.tsv` or `enforced_since.tsv`.
 struct Rule {
     /// The schema type that has the field, such as `PodSpec`.
-    of: TypeRef<'static>,
+    parent_type: TypeRef<'static>,
     field: &'static str,
-    /// The rule matches only values with this prefix. The table writes it as `field=prefix`.
-    value: &'static str,
+    /// The rule matches only values with this prefix. The table writes it as `field=prefix`. The
+    /// prefix is empty if any value matches.
+    value_prefix: &'static str,
+    /// The row's third column. In `enforced_since.tsv`, it describes the field's new effect.
     feature: &'static str,
     blocks: bool,
 }
 
-/// Parses the rows of `table` whose second column is one of `verdicts`. In `enforced_since.tsv`,
-/// that column holds a release instead of a verdict, and `feature` is the field's new effect.
-fn rules(table: &'static str, verdicts: &[&str]) -> Vec<Rule> {
-    let mut all = Vec::new();
+impl Rule {
+    /// Whether the rule is about a field of this type. The schema stores each type once, so
+    /// comparing addresses is enough.
+    fn applies_to(&self, ty: TypeRef<'_>) -> bool {
+        std::ptr::eq(self.parent_type.shape(), ty.shape())
+    }
+
+    /// Whether an object with these members sets the field to a matching value.
+    fn matches(&self, members: &Map<String, Value>) -> bool {
+        let Some(value) = members.get(self.field) else {
+            return false;
+        };
+        // An empty string counts as unset.
+        if value == "" {
+            return false;
+        }
+        // Compare with the JSON text, so that `true` works as a prefix too.
+        let json = value.to_string();
+        json.trim_start_matches('"').starts_with(self.value_prefix)
+    }
+}
+
+/// Parses the rows of `table` whose second column is one of `categories`. That column holds a
+/// verdict in `support.tsv`, and a release in `enforced_since.tsv`.
+fn parse_rules(table: &'static str, categories: &[&str]) -> Vec<Rule> {
+    let mut rules = Vec::new();
     for line in table.lines() {
-        if let [name, verdict, feature, fields] = line.split('\t').collect::<Vec<_>>()[..]
-            && verdicts.contains(&verdict)
-        {
-            let of = Schema::get().of(&format!("io.k8s.api.{name}"));
-            for field in fields.split(' ') {
-                let (field, value) = field.split_once('=').unwrap_or((field, ""));
-                let blocks = verdict != "ignored";
-                all.push(Rule {
-                    of,
-                    field,
-                    value,
-                    feature,
-                    blocks,
-                });
-            }
+        let columns = Vec::from_iter(line.split('\t'));
+        let [type_name, category, feature, fields] = columns[..] else {
+            continue;
+        };
+        if !categories.contains(&category) {
+            continue;
+        }
+        let parent_type = Schema::get().of(&format!("io.k8s.api.{type_name}"));
+        for item in fields.split(' ') {
+            let (field, value_prefix) = item.split_once('=').unwrap_or((item, ""));
+            rules.push(Rule {
+                parent_type,
+                field,
+                value_prefix,
+                feature,
+                blocks: category != "ignored",
+            });
         }
     }
-    all
+    rules
 }
 
 const SUPPORT: &str = include_str!("support.tsv");
+/// The unsupported fields. Their verdict is `ignored` (the pod runs without the field), `blocks`
+/// (no node starts the pod) or `fails` (the pod stops when it needs that volume).
 static RULES: LazyLock<Vec<Rule>> =
-    LazyLock::new(|| rules(SUPPORT, &["ignored", "blocks", "fails"]));
+    LazyLock::new(|| parse_rules(SUPPORT, &["ignored", "blocks", "fails"]));
 
 /// The fields that were accepted without effect until a certain release began to enforce them.
 /// They are listed in `enforced_since.tsv`, so that users can be warned before an upgrade.
@@ -90,7 +123,7 @@ pub struct NewlyEnforced(Vec<Rule>);
 impl NewlyEnforced {
     /// Loads the fields that these releases, such as `0.3.0`, began to enforce.
     pub fn by(releases: &[&str]) -> Self {
-        Self(rules(include_str!("enforced_since.tsv"), releases))
+        Self(parse_rules(include_str!("enforced_since.tsv"), releases))
     }
 
     /// The path of each such field in an object of this kind, and its new effect.
@@ -99,15 +132,9 @@ impl NewlyEnforced {
         resource_type: &ResourceType,
         object: &Value,
     ) -> Vec<(String, &'static str)> {
-        let mut found = UnsupportedFields(Vec::new());
-        walk(
-            &self.0,
-            object,
-            crate::decoding::fields::types(resource_type),
-            &FieldPath::Root,
-            &mut found,
-        );
-        Vec::from_iter(found.0.into_iter().map(|field| (field.path, field.feature)))
+        let Self(rules) = self;
+        let found = find_matches(rules, resource_type, object);
+        Vec::from_iter(found.into_iter().map(|field| (field.path, field.feature)))
     }
 }
 
@@ -128,17 +155,10 @@ pub fn pod_in(resource_type: &ResourceType) -> Option<&'static str> {
 
 /// The unsupported fields of an object of this kind.
 pub fn unsupported(resource_type: &ResourceType, object: &Value) -> Vec<Unsupported> {
-    let mut found = UnsupportedFields(Vec::new());
-    if pod_in(resource_type).is_some() {
-        walk(
-            &RULES,
-            object,
-            crate::decoding::fields::types(resource_type),
-            &FieldPath::Root,
-            &mut found,
-        );
+    if pod_in(resource_type).is_none() {
+        return Vec::new();
     }
-    found.0
+    find_matches(&RULES, resource_type, object)
 }
 
 /// Whether [`unsupported`] would find nothing in this pod. This check works on the typed pod, and
@@ -150,65 +170,56 @@ pub fn is_supported(pod: &PodSpec) -> bool {
             .projected
             .iter()
             .flat_map(|projected| projected.sources.iter().flatten());
-        projections.all(|source| source.pod_certificate.is_none())
-            && volume::sources(volume).all(|source| RULES.iter().all(|rule| rule.field != source))
+        // A volume source is unsupported if a rule names it, such as `gitRepo`.
+        let has_rule = |source: &str| RULES.iter().any(|rule| rule.field == source);
+        projections.all(|projection| projection.pod_certificate.is_none())
+            && !volume::sources(volume).any(has_rule)
     };
     pod.eviction_responders.is_none()
         && pod.scheduling_group.is_none()
         && pod.volumes.iter().flatten().all(is_supported_volume)
 }
 
-struct UnsupportedFields(Vec<Unsupported>);
-
-impl UnsupportedFields {
-    fn add(&mut self, at: &FieldPath, feature: &'static str, blocks: bool) {
-        if self.0.len() < MAX_REPORTED_FIELDS {
-            let path = at.path().to_string();
-            self.0.push(Unsupported {
-                path,
-                feature,
-                blocks,
-            });
-        }
-    }
+/// Returns the object's fields that match a rule, up to [`MAX_REPORTED_FIELDS`].
+fn find_matches(rules: &[Rule], resource_type: &ResourceType, object: &Value) -> Vec<Unsupported> {
+    let ty = crate::decoding::fields::types(resource_type);
+    let mut found = Vec::new();
+    walk(rules, object, ty, &FieldPath::Root, &mut found);
+    found
 }
 
-/// Adds the fields in `value` that match a rule to `found`. `of` is the schema type of `value`, and
-/// `at` is its field path.
+/// Descends through `value` and its schema type `ty` together, and adds the fields that match a
+/// rule to `found`. `at` is the field path of `value`.
 fn walk(
     rules: &[Rule],
     value: &Value,
-    of: TypeRef<'_>,
+    ty: TypeRef<'_>,
     at: &FieldPath,
-    found: &mut UnsupportedFields,
+    found: &mut Vec<Unsupported>,
 ) {
     match value {
         Value::Array(items) => {
             for (index, item) in items.iter().enumerate() {
-                walk(rules, item, of.item(), &at.index(index), found);
+                walk(rules, item, ty.item(), &at.index(index), found);
             }
         }
         Value::Object(members) => {
-            for rule in rules
-                .iter()
-                .filter(|rule| std::ptr::eq(rule.of.shape(), of.shape()))
-            {
-                if members.get(rule.field).is_some_and(|given| {
-                    given != ""
-                        && given
-                            .to_string()
-                            .trim_start_matches('"')
-                            .starts_with(rule.value)
-                }) {
-                    found.add(&at.child(rule.field), rule.feature, rule.blocks);
+            for rule in rules {
+                if rule.applies_to(ty) && rule.matches(members) && found.len() < MAX_REPORTED_FIELDS
+                {
+                    found.push(Unsupported {
+                        path: at.child(rule.field).path().to_string(),
+                        feature: rule.feature,
+                        blocks: rule.blocks,
+                    });
                 }
             }
-            for (name, member) in members
-                .iter()
-                .filter(|(name, _)| !matches!(name.as_str(), "metadata" | "status"))
-            {
-                if let Some(of) = of.child(name) {
-                    walk(rules, member, of, &at.child(name), found);
+            for (name, member) in members {
+                if matches!(name.as_str(), "metadata" | "status") {
+                    continue;
+                }
+                if let Some(member_type) = ty.child(name) {
+                    walk(rules, member, member_type, &at.child(name), found);
                 }
             }
         }
@@ -228,11 +239,11 @@ mod tests {
     fn value_that_sets(rule: &Rule, ty: TypeRef<'_>) -> Option<Value> {
         match ty.shape() {
             Shape::List { .. } => Some(json!([value_that_sets(rule, ty.item())?])),
-            shape if std::ptr::eq(shape, rule.of.shape()) => {
+            _ if rule.applies_to(ty) => {
                 let value = match ty.child(rule.field)?.shape() {
-                    Shape::Scalar(Scalar::Boolean) => json!(rule.value == "true"),
+                    Shape::Scalar(Scalar::Boolean) => json!(rule.value_prefix == "true"),
                     Shape::Scalar(Scalar::Number) => json!(1),
-                    Shape::Scalar(_) => json!(rule.value),
+                    Shape::Scalar(_) => json!(rule.value_prefix),
                     Shape::List { .. } => json!([null]),
                     _ => json!({}),
                 };
@@ -254,11 +265,12 @@ mod tests {
             is_supported(pod.typed::<Pod>().unwrap().spec.as_ref().unwrap())
         };
         let ty = crate::types(Pod::resource_type()).child("spec").unwrap();
-        let mut specs = Vec::from_iter(RULES.iter().filter_map(|rule| value_that_sets(rule, ty)));
+        let specs = Vec::from_iter(RULES.iter().filter_map(|rule| value_that_sets(rule, ty)));
         // Every rule is about a field of a pod, except the one for a Job's `scheduling`.
         assert_eq!(specs.len(), RULES.len() - 1);
-        specs.retain(passes);
-        assert!(specs.is_empty(), "{specs:?}");
+        for spec in &specs {
+            assert!(!passes(spec), "{spec}");
+        }
         assert!(passes(
             &json!({"volumes": [{"projected": {"sources": [{"configMap": {}}]}}]})
         ));
@@ -268,11 +280,15 @@ mod tests {
     fn every_newly_enforced_field_exists() {
         let table = include_str!("enforced_since.tsv");
         for line in table.lines().filter(|line| !line.starts_with('#')) {
-            let rules = rules(line, &[line.split('\t').nth(1).unwrap()]);
+            let release = line.split('\t').nth(1).unwrap();
+            let rules = parse_rules(line, &[release]);
             assert!(!rules.is_empty(), "{line}");
             for rule in rules {
-                assert!(matches!(rule.of.shape(), Shape::Struct { .. }), "{line}");
-                assert!(rule.of.child(rule.field).is_some(), "{line}");
+                assert!(
+                    matches!(rule.parent_type.shape(), Shape::Struct { .. }),
+                    "{line}"
+                );
+                assert!(rule.parent_type.child(rule.field).is_some(), "{line}");
             }
         }
     }
@@ -280,7 +296,7 @@ mod tests {
     #[test]
     fn the_api_and_the_nodes_agree_on_which_unsupported_fields_block_a_pod() {
         let mut tried = 0;
-        for rule in rules(SUPPORT, &["ignored", "blocks"]) {
+        for rule in parse_rules(SUPPORT, &["ignored", "blocks"]) {
             let Some(spec) = value_that_sets(
                 &rule,
                 crate::types(Pod::resource_type()).child("spec").unwrap(),
@@ -301,6 +317,9 @@ mod tests {
             tried += 1;
         }
         // Every rule is about a field of a pod, except the one for a Job's `scheduling`.
-        assert_eq!(tried, rules(SUPPORT, &["ignored", "blocks"]).len() - 1);
+        assert_eq!(
+            tried,
+            parse_rules(SUPPORT, &["ignored", "blocks"]).len() - 1
+        );
     }
 }

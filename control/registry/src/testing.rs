@@ -14,7 +14,7 @@ pub enum Write {
     Status,
 }
 
-fn strategy(kind: &str) -> &'static dyn Resource {
+fn strategy_of(kind: &str) -> &'static dyn Resource {
     crate::resource(
         KINDS
             .iter()
@@ -24,7 +24,7 @@ fn strategy(kind: &str) -> &'static dyn Resource {
 }
 
 pub fn decoded(kind: &str, object: &Value) -> Box<dyn Object> {
-    strategy(kind)
+    strategy_of(kind)
         .decode(object.to_string().as_bytes())
         .unwrap()
 }
@@ -32,7 +32,7 @@ pub fn decoded(kind: &str, object: &Value) -> Box<dyn Object> {
 /// The object, decoded and defaulted.
 pub fn defaulted(kind: &str, object: &Value) -> Box<dyn Object> {
     let mut object = decoded(kind, object);
-    strategy(kind).apply_defaults(&mut *object);
+    strategy_of(kind).apply_defaults(&mut *object);
     object
 }
 
@@ -42,6 +42,7 @@ pub fn patched(base: &Value, patch: &Value) -> Value {
     patched
 }
 
+/// Applies a merge patch. Unlike in RFC 7386, a `null` is stored, and does not remove its member.
 fn merge(into: &mut Value, patch: &Value) {
     match (patch, into.is_object()) {
         (Value::Object(members), true) => {
@@ -59,7 +60,7 @@ fn prepare_and_validate(
     write: Write,
     patch: &Value,
 ) -> (Box<dyn Object>, FieldErrors) {
-    let (strategy, old) = (strategy(kind), defaulted(kind, base));
+    let (strategy, old) = (strategy_of(kind), defaulted(kind, base));
     let mut new = defaulted(kind, &patched(base, patch));
     let errors = match write {
         Write::Create => {
@@ -84,8 +85,9 @@ pub fn assert_errors(kind: &str, base: &Value, cases: &[(Write, Value, &str)]) {
     for (write, patch, expected) in cases {
         let (_, errors) = prepare_and_validate(kind, base, *write, patch);
         let message = errors.message();
-        let fits = errors.is_empty() == expected.is_empty() && message.contains(expected);
-        assert!(fits, "{kind} with {patch}: {message}");
+        let case = format!("{kind} with {patch}: {message}");
+        assert_eq!(errors.is_empty(), expected.is_empty(), "{case}");
+        assert!(message.contains(expected), "{case}");
     }
 }
 

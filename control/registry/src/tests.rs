@@ -3,9 +3,9 @@
 //! shows that Kubernetes behaves the same.
 //!
 //! Each case begins with the kind of write and a JSON merge patch that is applied to a base object.
-//! For `assert_errors`, the last column is a substring of the expected error, or empty if the write
-//! is valid. For `assert_stored`, the last two columns are a JSON pointer and the value that must
-//! be stored there. `NONE` means that the field is absent.
+//! For `assert_errors`, the last column is a substring of the expected error, or `VALID`. For
+//! `assert_stored`, the last two columns are a JSON pointer and the value that must be stored
+//! there. `NONE` means that the field is absent.
 
 use serde_json::{Value, json};
 
@@ -13,6 +13,7 @@ use crate::testing::Write::{Create, Status, Update};
 use crate::testing::{assert_errors, assert_stored, decoded, patched};
 
 const NONE: Value = Value::Null;
+const VALID: &str = "";
 
 fn namespaced(object: Value) -> Value {
     patched(
@@ -34,11 +35,11 @@ fn data_sources_and_storage_class_of_claims() {
         (Create, json!({"spec": {"dataSourceRef": foreign}}), "/spec/dataSource", foreign.clone()),
     ]);
     // Earlier releases stored such a claim without `dataSource`.
-    assert_errors("PersistentVolumeClaim", &patched(&claim, &json!({"spec": {"dataSourceRef": foreign}})), &[(Update, json!({}), "")]);
+    assert_errors("PersistentVolumeClaim", &patched(&claim, &json!({"spec": {"dataSourceRef": foreign}})), &[(Update, json!({}), VALID)]);
     let annotated = patched(&claim, &json!({"metadata": {"annotations": {"volume.beta.kubernetes.io/storage-class": "a"}}}));
     let moved_to_field = |class: Value| json!({"metadata": {"annotations": null}, "spec": {"storageClassName": class}});
     assert_errors("PersistentVolumeClaim", &annotated, &[
-        (Update, moved_to_field(json!("a")), ""),
+        (Update, moved_to_field(json!("a")), VALID),
         (Update, moved_to_field(json!("b")), "immutable"),
         (Update, moved_to_field(NONE), "immutable"),
     ]);
@@ -50,12 +51,12 @@ fn quotas_and_limits() {
     let scopes = |scopes: &[&str]| json!({"spec": {"scopes": scopes}});
     let quota = namespaced(scopes(&["Terminating", "BestEffort"]));
     assert_errors("ResourceQuota", &quota, &[
-        (Update, scopes(&["BestEffort", "Terminating", "BestEffort"]), ""),
+        (Update, scopes(&["BestEffort", "Terminating", "BestEffort"]), VALID),
         (Update, scopes(&["BestEffort"]), "immutable"),
     ]);
     assert_stored("ResourceQuota", &quota, &[(Status, json!({"status": {"used": {"memory": "1024Mi"}}}), "/status/used/memory", json!("1Gi"))]);
     assert_errors("LimitRange", &namespaced(json!({})), &[
-        (Create, json!({"spec": {"limits": [{"type": "e.com/Image", "max": {"pods": "0.5"}}]}}), ""),
+        (Create, json!({"spec": {"limits": [{"type": "e.com/Image", "max": {"pods": "0.5"}}]}}), VALID),
         (Create, json!({"spec": {"limits": [{"type": "Image"}]}}), "Unsupported value"),
     ]);
 }
@@ -111,7 +112,7 @@ fn dropped_fields() {
 fn an_event_with_an_event_time_may_be_about_another_namespace() {
     let event = json!({"involvedObject": {"namespace": "m"}, "reportingComponent": "a", "reportingInstance": "a", "action": "A", "reason": "A"});
     assert_errors("Event", &namespaced(event), &[
-        (Create, json!({"eventTime": "2020-01-01T00:00:00.000000Z"}), ""),
+        (Create, json!({"eventTime": "2020-01-01T00:00:00.000000Z"}), VALID),
         (Create, json!({}), "does not match event.namespace"),
     ]);
 }
@@ -122,15 +123,15 @@ fn an_empty_reclaim_policy_is_stored_and_cannot_change() {
     let class = |policy| json!({"metadata": {"name": "a"}, "provisioner": "p", "reclaimPolicy": policy});
     assert_stored("StorageClass", &class(""), &[(Create, json!({}), "/reclaimPolicy", json!("")), (Update, class("Delete"), "/reclaimPolicy", json!(""))]);
     assert_stored("StorageClass", &class("Delete"), &[(Update, class(""), "/reclaimPolicy", json!("Delete"))]);
-    assert_errors("StorageClass", &class(""), &[(Create, json!({}), ""), (Update, class("Retain"), "immutable")]);
+    assert_errors("StorageClass", &class(""), &[(Create, json!({}), VALID), (Update, class("Retain"), "immutable")]);
 }
 
 #[test]
 #[rustfmt::skip]
 fn rare_updates_that_kubernetes_accepts() {
-    assert_errors("PodDisruptionBudget", &namespaced(json!({})), &[(Update, json!({"metadata": {"finalizers": ["cleanup"]}}), "")]);
+    assert_errors("PodDisruptionBudget", &namespaced(json!({})), &[(Update, json!({"metadata": {"finalizers": ["cleanup"]}}), VALID)]);
     let claim = namespaced(json!({"spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1"}}}}));
-    assert_errors("PersistentVolumeClaim", &claim, &[(Update, json!({"metadata": {"annotations": {"volume.beta.kubernetes.io/storage-class": ""}}}), "")]);
+    assert_errors("PersistentVolumeClaim", &claim, &[(Update, json!({"metadata": {"annotations": {"volume.beta.kubernetes.io/storage-class": ""}}}), VALID)]);
 }
 
 #[test]
@@ -141,7 +142,7 @@ fn a_suspended_job_that_never_started_may_change_its_node_selector() {
     let spec = json!({"suspend": true, "manualSelector": true, "selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}});
     let job = |status: Value| namespaced(json!({"spec": spec, "status": status}));
     let with_node_selector = || json!({"spec": {"template": {"spec": {"nodeSelector": labels}}}});
-    assert_errors("Job", &job(json!({"active": 1})), &[(Update, with_node_selector(), "")]);
+    assert_errors("Job", &job(json!({"active": 1})), &[(Update, with_node_selector(), VALID)]);
     assert_errors("Job", &job(json!({"active": 1, "startTime": "2020-01-01T00:00:00Z"})), &[(Update, with_node_selector(), "immutable")]);
 }
 
@@ -172,7 +173,7 @@ fn unknown_fields_in_the_status_subresource_of_a_crd_are_dropped() {
 #[rustfmt::skip]
 fn only_a_template_may_omit_the_reference_of_an_image_volume() {
     let pod = json!({"spec": {"containers": [{"name": "c", "image": "i"}], "volumes": [{"name": "v", "image": {}}]}});
-    assert_errors("PodTemplate", &namespaced(json!({"template": pod})), &[(Create, json!({}), "")]);
+    assert_errors("PodTemplate", &namespaced(json!({"template": pod})), &[(Create, json!({}), VALID)]);
     assert_errors("Pod", &namespaced(pod), &[(Create, json!({}), "spec.volumes[0].image.reference: Required")]);
 }
 
@@ -180,16 +181,16 @@ fn only_a_template_may_omit_the_reference_of_an_image_volume() {
 #[rustfmt::skip]
 fn rare_values_that_kubernetes_accepts() {
     let pod = |limits: Value| json!({"spec": {"containers": [{"name": "c", "image": "i", "resources": {"limits": limits}}]}});
-    assert_errors("Pod", &namespaced(json!({})), &[(Create, pod(json!({"cpu": "1", "hugepages-2Mi": "0"})), "")]);
+    assert_errors("Pod", &namespaced(json!({})), &[(Create, pod(json!({"cpu": "1", "hugepages-2Mi": "0"})), VALID)]);
     let names = json!({"addressType": "FQDN", "endpoints": [{"addresses": ["a.e.com."]}]});
-    assert_errors("EndpointSlice", &namespaced(names), &[(Create, json!({}), "")]);
+    assert_errors("EndpointSlice", &namespaced(names), &[(Create, json!({}), VALID)]);
 }
 
 #[test]
 #[rustfmt::skip]
 fn any_init_container_may_run_again_in_a_pod_that_always_restarts() {
     let status = |state: Value| json!({"status": {"initContainerStatuses": [{"name": "i", "state": state}]}});
-    for (policy, expected) in [("Always", ""), ("Never", "may not be transitioned")] {
+    for (policy, expected) in [("Always", VALID), ("Never", "may not be transitioned")] {
         let pod = patched(&status(json!({"terminated": {"exitCode": 0}})), &json!({"spec": {"restartPolicy": policy}}));
         assert_errors("Pod", &namespaced(pod), &[(Status, status(json!({"running": {}})), expected)]);
     }

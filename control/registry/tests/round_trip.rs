@@ -20,45 +20,47 @@ fn strategy_of(api_version: &str, kind: &str) -> &'static dyn Resource {
 fn every_kind_reads_back_as_it_was_written() {
     for (api_version, kind, sample) in all_samples() {
         let strategy = strategy_of(api_version, kind);
-        let mut first = strategy
+        let mut created = strategy
             .from_value(sample)
             .unwrap_or_else(|error| panic!("{kind}: {error}"));
-        strategy.apply_defaults(&mut *first);
-        strategy.prepare_create(&mut *first);
+        strategy.apply_defaults(&mut *created);
+        strategy.prepare_create(&mut *created);
         // An empty list of errors is formatted as "[]".
         assert_eq!(
-            strategy.validate(&*first).message(),
+            strategy.validate(&*created).message(),
             "[]",
             "{api_version} {kind}"
         );
-        let stored = strategy.encode_stored(&*first);
-        let mut again = strategy.decode_stored(&stored).unwrap();
+        let stored = strategy.encode_stored(&*created);
+        let mut read_back = strategy.decode_stored(&stored).unwrap();
         assert!(
-            strategy.same(&*first, &*again),
+            strategy.same(&*created, &*read_back),
             "{kind}: {} != {}",
-            first.to_value(),
-            again.to_value()
+            created.to_value(),
+            read_back.to_value()
         );
-        strategy.apply_defaults(&mut *again);
+        strategy.apply_defaults(&mut *read_back);
         assert_eq!(
-            strategy.encode_stored(&*again),
+            strategy.encode_stored(&*read_back),
             stored,
             "{api_version} {kind}"
         );
 
-        let mut written = strategy.decode(&first.to_vec()).unwrap();
-        strategy.apply_defaults(&mut *written);
-        strategy.prepare_update(&mut *written, &*first);
+        let mut written_back = strategy.decode(&created.to_vec()).unwrap();
+        strategy.apply_defaults(&mut *written_back);
+        strategy.prepare_update(&mut *written_back, &*created);
         assert_eq!(
-            strategy.validate_update(&*written, &*first).message(),
+            strategy
+                .validate_update(&*written_back, &*created)
+                .message(),
             "[]",
             "{api_version} {kind}"
         );
         assert!(
-            strategy.same(&*written, &*first),
+            strategy.same(&*written_back, &*created),
             "{kind}: {} != {}",
-            written.to_value(),
-            first.to_value()
+            written_back.to_value(),
+            created.to_value()
         );
     }
 }

@@ -1,8 +1,12 @@
 //! Decodes JSON into a typed, normalised object, or reports why the JSON does not fit the type.
 //!
-//! Messages follow upstream's decoder (`Deployment in version "v1" cannot be handled as a
-//! Deployment: ...`). The cause has the field's path, and uses the wording of Go's JSON decoder
-//! where that decoder has a matching message.
+//! There are three decoders, from the fastest to the most general:
+//!
+//! 1. `single_pass` reads the body once, and gives up on anything unusual.
+//! 2. `from_body` decodes a simple body directly, and passes any other to `from_value`.
+//! 3. `from_value` first rewrites a JSON tree, so that serde accepts what Go's decoder accepts.
+//!
+//! All three end with `check_and_normalise`. `explain` converts serde's errors to upstream's.
 //!
 //! Decoding also rejects a malformed quantity, so it has to find all quantities in the object. Most
 //! kinds list them in `Strategy::quantities`. For a kind that sets `QUANTITIES_BY_SCHEMA`, the body
@@ -70,16 +74,17 @@ pub fn stored_api_version(json: &[u8]) -> Option<String> {
     Some(serde_json::from_slice::<Versioned>(json).ok()?.api_version)
 }
 
-/// The fast path of [`from_body`]. It returns `None` if the body needs the general decoder, for
-/// example because a field is unknown or duplicate.
+/// Decodes a body in one pass. Returns `None` if the body needs [`from_body`], for example because
+/// a field is unknown or duplicate.
 pub(crate) fn single_pass<K: Strategy>(source: &mut dyn Source<'_>) -> Option<K> {
     if K::QUANTITIES_BY_SCHEMA {
         return None;
     }
     let ty = caravel_schema::Schema::get().of(&K::resource_type().definition);
-    // This wrapper fails at any input that needs the general decoder.
+    // This wrapper fails at any input that needs `from_body`.
     let mut source = SchemaChecked::new(source, ty, !K::KEEPS_EMPTY_COLLECTIONS);
-    check_and_normalise(caravel_codec::from_source(&mut source).ok()?).ok()
+    let object = caravel_codec::from_source(&mut source).ok()?;
+    check_and_normalise(object).ok()
 }
 
 /// Decodes any request body.
@@ -93,9 +98,9 @@ pub(crate) fn from_body<K: Strategy>(json: &[u8]) -> Result<K, DecodeError> {
     {
         return check_and_normalise(object);
     }
-    from_value(
-        serde_json::from_slice(json).map_err(|cause| explain(K::resource_type(), json, &cause))?,
-    )
+    let value =
+        serde_json::from_slice(json).map_err(|cause| explain(K::resource_type(), json, &cause))?;
+    from_value(value)
 }
 
 /// Checks that the object's quantities can be parsed, and normalises it.
@@ -160,6 +165,7 @@ fn explain(resource_type: &ResourceType, json: &[u8], cause: &serde_json::Error)
     let text = text
         .rsplit_once(" at line ")
         .map_or(text.as_str(), |(text, _)| text);
+    // A wrong `kind` or `apiVersion` gives `invalid value: string "Pod", expected Deployment`.
     if let Some((found, expected)) = text
         .strip_prefix("invalid value: string \"")
         .and_then(|rest| rest.rsplit_once("\", expected "))
@@ -178,7 +184,8 @@ fn explain(resource_type: &ResourceType, json: &[u8], cause: &serde_json::Error)
             };
         }
     }
-    let path = path_at(json, offset(json, cause.line(), cause.column()));
+    // serde reports only a line and a column, so the field's path is computed from those.
+    let path = path_at(json, byte_offset(json, cause.line(), cause.column()));
     DecodeError::Type {
         kind: resource_type.kind.to_string(),
         version: resource_type.version.to_string(),
@@ -186,7 +193,12 @@ fn explain(resource_type: &ResourceType, json: &[u8], cause: &serde_json::Error)
     }
 }
 
-/// Translates serde's message into that of Go's decoder.
+/// Translates serde's message into that of Go's decoder, if Go has a matching one.
+///
+/// ```text
+/// serde: invalid type: string "3", expected i32
+/// Go:    json: cannot unmarshal string into Go struct field Deployment.spec.replicas of type int32
+/// ```
 fn to_go_message(kind: &str, path: &str, text: &str) -> String {
     if let Some(at) = base64_offset(text) {
         return format!("illegal base64 data at input byte {at} ({path})");
@@ -231,11 +243,15 @@ fn base64_offset(text: &str) -> Option<usize> {
         let digits = rest.split_once("offset ")?.1;
         return digits.split(['.', ',']).next()?.parse().ok();
     }
-    (text.starts_with("Invalid padding") || text.starts_with("Invalid input length")).then_some(0)
+    // These two messages have no offset, so they are reported at byte 0.
+    if text.starts_with("Invalid padding") || text.starts_with("Invalid input length") {
+        return Some(0);
+    }
+    None
 }
 
 /// Converts a 1-based line and column to a byte offset.
-fn offset(json: &[u8], line: usize, column: usize) -> usize {
+fn byte_offset(json: &[u8], line: usize, column: usize) -> usize {
     let start: usize = json
         .split_inclusive(|byte| *byte == b'\n')
         .take(line.saturating_sub(1))
@@ -246,48 +262,9 @@ fn offset(json: &[u8], line: usize, column: usize) -> usize {
 
 /// Returns the path of the value at a byte offset, such as `spec.containers[0].name`.
 fn path_at(json: &[u8], end: usize) -> String {
-    enum Segment {
-        Member(String),
-        Item(usize),
-    }
-    let mut segments: Vec<Segment> = Vec::new();
-    let mut last_string = String::new();
-    let mut at = 0;
-    while at < end {
-        match json[at] {
-            b'"' => {
-                let start = at + 1;
-                at = start;
-                while at < json.len() && json[at] != b'"' {
-                    at += if json[at] == b'\\' { 2 } else { 1 };
-                }
-                last_string =
-                    String::from_utf8_lossy(&json[start..at.min(json.len())]).into_owned();
-            }
-            b':' => {
-                if let Some(Segment::Member(name)) = segments.last_mut() {
-                    *name = std::mem::take(&mut last_string);
-                }
-            }
-            b'{' if at + 1 < end => segments.push(Segment::Member(String::new())),
-            b'[' if at + 1 < end => segments.push(Segment::Item(0)),
-            // The parser reports a bad scalar after it has read one more byte. If that last byte is
-            // a bracket or a comma, it is ignored, so that the path still names the scalar.
-            b'}' | b']' if at + 1 < end => {
-                segments.pop();
-            }
-            b',' if at + 1 < end => {
-                if let Some(Segment::Item(index)) = segments.last_mut() {
-                    *index += 1;
-                }
-            }
-            _ => {}
-        }
-        at += 1;
-    }
     let mut path = String::new();
-    for step in segments {
-        match step {
+    for segment in open_segments(json, end) {
+        match segment {
             Segment::Member(name) if name.is_empty() => {}
             Segment::Member(name) => {
                 if !path.is_empty() {
@@ -299,6 +276,56 @@ fn path_at(json: &[u8], end: usize) -> String {
         }
     }
     path
+}
+
+/// The current position in one object or list.
+enum Segment {
+    Member(String),
+    Item(usize),
+}
+
+/// Scans the JSON up to `end`, and returns a segment for each object or list that is still open.
+/// After `{"a":[{"b":1},{"c":2`, the segments are `a`, `[1]` and `c`.
+fn open_segments(json: &[u8], end: usize) -> Vec<Segment> {
+    let mut segments: Vec<Segment> = Vec::new();
+    let mut last_string = String::new();
+    let mut at = 0;
+    while at < end {
+        // The parser may have read one byte beyond a bad scalar, or the opening bracket of a bad
+        // object or list. A bracket or comma in the last byte is therefore ignored, so that the
+        // path still names the bad value.
+        let is_last_byte = at + 1 == end;
+        match json[at] {
+            b'"' => {
+                let start = at + 1;
+                at = start;
+                while at < json.len() && json[at] != b'"' {
+                    at += if json[at] == b'\\' { 2 } else { 1 };
+                }
+                last_string =
+                    String::from_utf8_lossy(&json[start..at.min(json.len())]).into_owned();
+            }
+            // The last string was a key.
+            b':' => {
+                if let Some(Segment::Member(name)) = segments.last_mut() {
+                    *name = std::mem::take(&mut last_string);
+                }
+            }
+            b'{' if !is_last_byte => segments.push(Segment::Member(String::new())),
+            b'[' if !is_last_byte => segments.push(Segment::Item(0)),
+            b'}' | b']' if !is_last_byte => {
+                segments.pop();
+            }
+            b',' if !is_last_byte => {
+                if let Some(Segment::Item(index)) = segments.last_mut() {
+                    *index += 1;
+                }
+            }
+            _ => {}
+        }
+        at += 1;
+    }
+    segments
 }
 
 #[cfg(test)]
@@ -361,6 +388,7 @@ mod tests {
             secret.contains("illegal base64 data at input byte 3"),
             "{secret}"
         );
+        // Wrong padding and a wrong length have no position, and are reported at byte 0.
         for (data, offset) in [("YQ=", 0), ("YWJjZ", 0)] {
             let json = format!(r#"{{"data":{{"user":"{data}"}}}}"#);
             let error = from_body::<Secret>(json.as_bytes())

@@ -1,7 +1,8 @@
 //! Estimates the memory that a body takes once it is decoded, and rejects a body that would take
 //! too much, before that memory is allocated.
 //!
-//! A Rust struct holds all its fields inline, so the three bytes `{},` in a list of volumes become kilobytes.
+//! A Rust struct holds all its fields inline, so the three bytes `{},` in a list of volumes become
+//! kilobytes.
 
 use caravel_schema::tree::{Shape, TypeRef};
 use serde_json::Value;
@@ -32,8 +33,8 @@ pub(crate) fn check(value: &Value, ty: TypeRef<'_>) -> Result<(), String> {
     ))
 }
 
-/// Counts the items of all lists in `value`. That is much cheaper than [`size_of_lists`], which looks up
-/// the type of every member.
+/// Counts the items of all lists in `value`. That is much cheaper than [`size_of_lists`], which
+/// looks up the type of every member.
 fn count_items(value: &Value) -> usize {
     match value {
         Value::Array(items) => items.iter().map(|item| 1 + count_items(item)).sum(),
@@ -65,18 +66,17 @@ fn inline_size(ty: TypeRef<'_>) -> usize {
     let Shape::Struct { fields, .. } = ty.shape() else {
         return FIELD_SIZE;
     };
-    let types = fields.iter().filter_map(|field| ty.child(&field.name));
-    // A field of the struct's own type is boxed.
-    let boxed = |field: TypeRef<'_>| std::ptr::eq(field.shape(), ty.shape());
-    types
-        .map(|field| {
-            if boxed(field) {
-                FIELD_SIZE
-            } else {
-                inline_size(field)
-            }
-        })
-        .sum()
+    let mut size = 0;
+    for field_type in fields.iter().filter_map(|field| ty.child(&field.name)) {
+        // A struct can contain its own type only in a box.
+        let is_own_type = std::ptr::eq(field_type.shape(), ty.shape());
+        size += if is_own_type {
+            FIELD_SIZE
+        } else {
+            inline_size(field_type)
+        };
+    }
+    size
 }
 
 #[cfg(test)]
@@ -105,7 +105,7 @@ mod tests {
     #[test]
     fn a_small_body_cannot_decode_into_a_huge_object() {
         for item in ["{}", "null", r#"{"name":"v"}"#] {
-            let decode = |count| {
+            let decode_error = |count| {
                 let body = format!(
                     r#"{{"spec":{{"volumes":[{}]}}}}"#,
                     vec![item; count].join(",")
@@ -114,9 +114,9 @@ mod tests {
                     .decode(body.as_bytes())
                     .err()
             };
-            assert_eq!(decode(3000), None);
+            assert_eq!(decode_error(3000), None);
             assert!(
-                decode(30_000)
+                decode_error(30_000)
                     .unwrap()
                     .to_string()
                     .contains("too many list items")

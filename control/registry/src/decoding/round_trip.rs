@@ -1,8 +1,13 @@
 //! Predicts whether encoding and decoding an object would change it, so that the round trip can be
 //! skipped.
 //!
-//! Encoding truncates times, and decoding a request drops empty lists and maps. The prediction is
-//! conservative: an unknown case counts as a change.
+//! A round trip can change an object in two ways:
+//!
+//! - Encoding truncates a `Time` to seconds, and a `MicroTime` to microseconds. [`is_exact`] checks
+//!   that no time has a finer fraction.
+//! - Decoding a request drops empty lists and maps. `has_empty_collection` searches for those.
+//!
+//! The prediction is conservative: a part that is not examined counts as a change if it is set.
 
 use caravel_schema::tree::{Shape, TypeRef};
 use jiff::Timestamp;
@@ -22,6 +27,7 @@ use crate::object::Object;
 /// named after a kind or a part of an object, such as `pod` and `metadata`, answer the same
 /// question for that part.
 pub fn is_exact(object: &dyn Object) -> bool {
+    // This is false if the object is not a `K`, so at most one of the calls below can be true.
     fn check<K: 'static>(object: &dyn Object, is_exact: fn(&K) -> bool) -> bool {
         object.typed().is_some_and(is_exact)
     }
@@ -34,10 +40,12 @@ pub fn is_exact(object: &dyn Object) -> bool {
             || check(object, deployment)
             || check(object, daemon_set)
             || check(object, job)
+            // These two kinds have no times outside their metadata.
             || check::<EndpointSlice>(object, |_| true)
             || check::<Endpoints>(object, |_| true))
 }
 
+/// Whether the time is a whole number of `nanoseconds`. A time before 1970 gives `false`.
 fn is_multiple(at: Timestamp, nanoseconds: i32) -> bool {
     at >= Timestamp::UNIX_EPOCH && at.subsec_nanosecond() % nanoseconds == 0
 }
@@ -55,6 +63,7 @@ fn all<T>(list: &Option<Vec<T>>, is_exact: impl Fn(&T) -> bool) -> bool {
 }
 
 fn metadata(meta: &ObjectMeta) -> bool {
+    // The times in `managedFields` are not examined.
     meta.managed_fields.is_none()
         && is_whole_seconds(&meta.creation_timestamp)
         && is_whole_seconds(&meta.deletion_timestamp)
@@ -161,26 +170,26 @@ fn job(job: &Job) -> bool {
 /// no whitespace, as the encoder writes it.
 pub(crate) fn has_empty_collection(json: &[u8], ty: TypeRef<'_>) -> bool {
     // `path` has an item for each open object or list: the last string before its opening bracket.
-    // That string is the key of the object or list, unless its parent is a list.
+    // That string is the key of the object or list, unless its parent is a list. For
+    // example, at the `{}` in `{"volumes":[{"emptyDir":{}}]}`, `path` is "" (for the root),
+    // "volumes", "volumes" (for the list's item), and "emptyDir".
     let mut path: Vec<&[u8]> = Vec::with_capacity(16);
-    let mut string: &[u8] = b"";
+    let mut last_string: &[u8] = b"";
     let mut rest = json;
     while let [byte, tail @ ..] = rest {
         rest = tail;
         match (*byte, tail.first()) {
+            // Skip to the closing quote, so that brackets in a string are ignored.
             (b'"', _) => {
-                let mut is_escaped = false;
-                let end = tail.iter().position(|byte| {
-                    let is_end = !is_escaped && *byte == b'"';
-                    is_escaped = !is_escaped && *byte == b'\\';
-                    is_end
-                });
-                let Some(end) = end else { return true };
-                (string, rest) = (&tail[..end], &tail[end + 1..]);
+                let Some(end) = closing_quote(tail) else {
+                    return true;
+                };
+                (last_string, rest) = (&tail[..end], &tail[end + 1..]);
             }
             (b'[', Some(b']')) => return true,
             (b'{' | b'[', next) => {
-                path.push(string);
+                path.push(last_string);
+                // `{}` is an empty map, unless the schema has a struct at this path.
                 if next == Some(&b'}') && !is_struct(ty, &path[1..]) {
                     return true;
                 }
@@ -190,6 +199,21 @@ pub(crate) fn has_empty_collection(json: &[u8], ty: TypeRef<'_>) -> bool {
         }
     }
     false
+}
+
+/// The offset of the first quote that is not escaped.
+fn closing_quote(text: &[u8]) -> Option<usize> {
+    let mut is_escaped = false;
+    for (offset, byte) in text.iter().enumerate() {
+        if is_escaped {
+            is_escaped = false;
+        } else if *byte == b'\\' {
+            is_escaped = true;
+        } else if *byte == b'"' {
+            return Some(offset);
+        }
+    }
+    None
 }
 
 /// Whether the schema `ty` has a struct at `path`.

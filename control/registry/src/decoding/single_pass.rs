@@ -1,13 +1,10 @@
 //! The fast path for decoding a request body. It wraps the source of JSON tokens, checks each token
 //! against the schema while the body is decoded, and drops empty lists and maps.
 //!
-//! The *general decoder* is the slower path, which parses the whole body first and handles every
-//! case.
-//!
-//! The fast path fails at anything that the general decoder would report, limit or rewrite: an
-//! unknown or duplicate field, a null in a list or a map, a float, or too many items. The caller
-//! then decodes the body again with the general decoder. So this module needs no error messages,
-//! and a body that it accepts causes no warnings.
+//! The fast path fails at anything that must be reported, limited or rewritten: an unknown or
+//! duplicate field, a null in a list or a map, a float, or too many items. The caller then decodes
+//! the body again with the slower *general decoder*, which handles every case. So this module needs
+//! no error messages, and a body that it accepts causes no warnings.
 
 use std::borrow::Cow;
 
@@ -23,6 +20,18 @@ const MAX_DEPTH: usize = 64;
 /// The maximum number of JSON objects and lists in a body.
 const MAX_CONTAINERS: usize = 10_000;
 
+/// A [`Source`] that follows the schema while the decoder pulls tokens from it. `key` and `item`
+/// set the rules for the next value, and `value` checks them. For a container `{"args":["x"]}`:
+///
+/// ```text
+/// value() = Object   pushes the struct onto `open`
+/// key()   = "args"   sets `next` to a list of strings
+/// value() = List     pushes the list
+/// item()  = true     sets `next` to a string
+/// value() = "x"
+/// item()  = false    pops the list
+/// key()   = None     pops the struct, in `close_object`
+/// ```
 pub(crate) struct SchemaChecked<'s, 'a> {
     source: &'s mut dyn Source<'a>,
     /// The objects and lists that have begun and not yet ended, outermost first.
@@ -79,6 +88,8 @@ impl<'s, 'a> SchemaChecked<'s, 'a> {
         }
     }
 
+    /// Makes the checks that need all keys of an object: a struct's required fields, and duplicate
+    /// keys in a map.
     fn close_object(&mut self) -> Result<()> {
         let closed = self.open.pop().ok_or_else(needs_general_decoder)?;
         let ty = closed.position.ty;
@@ -148,6 +159,7 @@ impl<'a> Source<'a> for SchemaChecked<'_, 'a> {
                     first_key_hash: self.key_hashes.len(),
                 });
             }
+            // This is a float, or an object or list where the schema has another type.
             (Token::Object | Token::List | Token::Float(_), _) => {
                 return Err(needs_general_decoder());
             }
@@ -157,6 +169,8 @@ impl<'a> Source<'a> for SchemaChecked<'_, 'a> {
         Ok(token)
     }
 
+    /// Skips only a null, or an empty list or map that `peek` reports as null. Any other value
+    /// would escape the checks.
     fn skip(&mut self) -> Result<()> {
         ensure(self.next.may_be_null && self.peek() == Peeked::Null)?;
         self.source.skip()
@@ -178,21 +192,25 @@ impl<'a> Source<'a> for SchemaChecked<'_, 'a> {
                 .iter()
                 .position(|field| *field.name == *key)
                 .ok_or_else(needs_general_decoder)?;
-            ensure(container.seen_fields & (1 << index) == 0)?;
+            let is_duplicate = container.seen_fields & (1 << index) != 0;
+            ensure(!is_duplicate)?;
             container.seen_fields |= 1 << index;
             let field = &fields[index];
             // An empty `managedFields` list is a request to reset the field ownership, so it must
             // not be dropped like other empty lists.
-            ensure(&*key != "managedFields" || !matches!(self.source.peek(), Peeked::EmptyList))?;
+            let resets_ownership =
+                &*key == "managedFields" && matches!(self.source.peek(), Peeked::EmptyList);
+            ensure(!resets_ownership)?;
             let ty = ty.field_type(field);
-            let may_be_null = !field.required || !matches!(ty.shape(), Shape::Scalar(_));
+            let is_required_scalar = field.required && matches!(ty.shape(), Shape::Scalar(_));
             Position {
                 ty,
                 is_field: true,
-                may_be_null,
+                may_be_null: !is_required_scalar,
                 drops_empties,
             }
         } else {
+            // The object is a map, or has no type. The general decoder drops nothing inside those.
             self.key_hashes.push(hash(&key));
             Position {
                 ty: ty.child(&key).ok_or_else(needs_general_decoder)?,

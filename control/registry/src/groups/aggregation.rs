@@ -32,9 +32,13 @@ pub fn has_managed_label(api: &APIService) -> bool {
 /// Removes the label [`MANAGED`]. Backup tools skip an APIService that has it, so an add-on's
 /// APIService must not inherit the label from the Local one that it replaces.
 pub fn remove_managed_label(api: &mut APIService) {
-    api.metadata
-        .labels
-        .take_if(|labels| labels.remove(MANAGED).is_some() && labels.is_empty());
+    let Some(labels) = &mut api.metadata.labels else {
+        return;
+    };
+    let had_label = labels.remove(MANAGED).is_some();
+    if had_label && labels.is_empty() {
+        api.metadata.labels = None;
+    }
 }
 
 /// Clears the API server's field ownership when an add-on applies its own APIService over a Local
@@ -71,15 +75,7 @@ impl Strategy for APIService {
     }
 
     fn prepare_create(&mut self) {
-        self.status = Some(Default::default());
-        if service(self).is_none() {
-            set_available(
-                self,
-                true,
-                "Local",
-                "Local APIServices are always available",
-            );
-        }
+        reset_status(self);
     }
 
     /// Resets the status if the backing Service changes, because the old availability no longer
@@ -91,7 +87,7 @@ impl Strategy for APIService {
         if service(self) == service(old) {
             self.status.clone_from(&old.status);
         } else {
-            self.prepare_create();
+            reset_status(self);
         }
     }
 
@@ -99,7 +95,8 @@ impl Strategy for APIService {
     standard_methods!(prepare_status);
 
     fn validate(&self) -> FieldErrors {
-        let (mut errors, at) = (ErrorList::new(), FieldPath::Root.child("spec"));
+        let mut errors = ErrorList::new();
+        let spec_path = FieldPath::Root.child("spec");
         let spec = self.spec.clone().unwrap_or_default();
         let (group, version) = group_version(self);
         let name = format!("{version}.{group}");
@@ -110,17 +107,26 @@ impl Strategy for APIService {
                 format!("must be `spec.version+\".\"+spec.group`: {name:?}"),
             );
         }
-        if (group, version) != ("", "v1") {
-            errors.report_problems(&at.child("group"), group, names::dns_subdomain(group));
+        let is_core_group = (group, version) == ("", "v1");
+        if !is_core_group {
+            errors.report_problems(
+                &spec_path.child("group"),
+                group,
+                names::dns_subdomain(group),
+            );
         }
-        errors.report_problems(&at.child("version"), version, names::dns_label(version));
+        errors.report_problems(
+            &spec_path.child("version"),
+            version,
+            names::dns_label(version),
+        );
         for (field, priority, max) in [
             ("groupPriorityMinimum", spec.group_priority_minimum, 20000),
             ("versionPriority", spec.version_priority, 1000),
         ] {
             if !(1..=max).contains(&priority) {
                 errors.invalid(
-                    &at.child(field),
+                    &spec_path.child(field),
                     priority,
                     format!("must be positive and less than {max}"),
                 );
@@ -133,36 +139,58 @@ impl Strategy for APIService {
         );
         if has_ca_bundle && skips_verification {
             errors.invalid(
-                &at.child("insecureSkipTLSVerify"),
+                &spec_path.child("insecureSkipTLSVerify"),
                 true,
                 "may not be true if caBundle is present",
             );
         }
-        let at = at.child("service");
+        let service_path = spec_path.child("service");
         match &spec.service {
             None if has_ca_bundle || skips_verification => errors.required(
-                &at,
+                &service_path,
                 "local APIs have no caBundle and no insecureSkipTLSVerify",
             ),
             None => {}
-            Some(service) => {
-                for (field, value) in [("namespace", &service.namespace), ("name", &service.name)] {
-                    match non_empty(value) {
-                        Some(value) => {
-                            errors.report_problems(&at.child(field), value, names::dns_label(value))
-                        }
-                        None => errors.required(&at.child(field), ""),
-                    }
-                }
-                if let Some(port) = service.port.filter(|port| !(1..=65535).contains(port)) {
-                    errors.invalid(&at.child("port"), port, names::inclusive_range(1, 65535));
-                }
+            Some(reference) => {
+                validate_service_reference(reference, &service_path, &mut errors);
                 if kinds::group_versions().contains(&(group, version)) {
-                    errors.forbidden(&at, "the built-in kinds cannot be served by another server");
+                    errors.forbidden(
+                        &service_path,
+                        "the built-in kinds cannot be served by another server",
+                    );
                 }
             }
         }
         errors.into_errors()
+    }
+}
+
+/// Gives the APIService the status of a new one.
+fn reset_status(api: &mut APIService) {
+    api.status = Some(Default::default());
+    if service(api).is_none() {
+        set_available(api, true, "Local", "Local APIServices are always available");
+    }
+}
+
+fn validate_service_reference(
+    reference: &ServiceReference,
+    path: &FieldPath,
+    errors: &mut ErrorList,
+) {
+    for (field, value) in [
+        ("namespace", &reference.namespace),
+        ("name", &reference.name),
+    ] {
+        match non_empty(value) {
+            Some(value) => {
+                errors.report_problems(&path.child(field), value, names::dns_label(value))
+            }
+            None => errors.required(&path.child(field), ""),
+        }
+    }
+    if let Some(port) = reference.port.filter(|port| !(1..=65535).contains(port)) {
+        errors.invalid(&path.child("port"), port, names::inclusive_range(1, 65535));
     }
 }
 

@@ -1,6 +1,7 @@
 //! Compares and moves the `spec` and the `status` of an object separately, for the kinds that are
 //! written most often. The API server can then encode only the top-level JSON member that a write
-//! changed, and copy the other members from the stored bytes.
+//! changed, and copy the other members from the stored bytes. For example, if a node reports a new
+//! status for a pod, [`changed`] returns only `{"status":{...}}`.
 //!
 //! A status is *separable* if normalising it does not depend on the rest of the object, so that the
 //! status can be decoded by itself. Only kinds with such a status may be listed in
@@ -42,8 +43,8 @@ impl Changed {
         old: &Option<T>,
     ) -> Self {
         if new != old {
-            // Take the first free slot.
-            self.names[usize::from(self.names[0].is_some())] = Some(name);
+            let free_slot = if self.names[0].is_none() { 0 } else { 1 };
+            self.names[free_slot] = Some(name);
             if let Some(new) = new {
                 append(&mut self.json, name, &caravel_codec::to_vec(new));
             }
@@ -70,6 +71,7 @@ impl Changed {
 /// Adds a member to a JSON object. `name` must need no escaping.
 fn append(object: &mut Vec<u8>, name: &str, value: &[u8]) {
     object.reserve(name.len() + value.len() + 4);
+    // Remove the closing brace. If more than the opening brace remains, a comma is needed.
     object.pop();
     if object.len() > 1 {
         object.push(b',');
@@ -100,6 +102,7 @@ pub fn changed(new: &dyn Object, old: &dyn Object) -> Option<Changed> {
     if let Some((new, old)) = new.typed::<Lease>().zip(old.typed::<Lease>()) {
         return Some(changed.with("spec", &new.spec, &old.spec));
     }
+    // For the other kinds, the spec must be unchanged.
     for_each_kind!(K => {
         if let Some((new, old)) = new.typed::<K>().zip(old.typed::<K>()) {
             return (new.spec == old.spec).then(|| changed.with("status", &new.status, &old.status));
@@ -118,6 +121,7 @@ pub fn has_separable_status(object: &dyn Object) -> bool {
     false
 }
 
+/// Moves the status between two objects of the same kind, if that kind has a separable status.
 pub fn move_status(from: &mut dyn Object, to: &mut dyn Object) {
     for_each_kind!(K => {
         if let Some((from, to)) = from.typed_mut::<K>().zip(to.typed_mut::<K>()) {

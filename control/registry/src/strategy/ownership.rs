@@ -1,5 +1,8 @@
 //! The rules for managedFields (server-side apply) that depend on the kind. The general rules are
-//! in `caravel_schema::managed`.
+//! in `caravel_schema::managed`. This file has two independent parts:
+//!
+//! - [`scope`] says which fields a write can own.
+//! - [`before_apply`] corrects the ownership that is stored in an object.
 
 use caravel_api::ResourceType;
 use caravel_schema::managed::{BEFORE_FIRST_APPLY, Scope};
@@ -7,12 +10,23 @@ use serde_json::Value;
 
 use crate::groups::aggregation;
 
-/// The fields that a write to a subresource, or to the object itself, can own. Upstream: each strategy's `GetResetFields`.
+/// Stands for the kind of any custom resource, which may have the name of a built-in kind.
+const CUSTOM_RESOURCE: &str = "";
+
+/// The fields that a write to a subresource, or to the object itself, can own. Upstream: each
+/// strategy's `GetResetFields`.
 pub fn scope(resource_type: &ResourceType, subresource: &str) -> Scope {
+    match subresource {
+        "ephemeralcontainers" => Scope::Only(&["spec.ephemeralContainers"]),
+        "resize" => Scope::Only(RESIZE_FIELDS),
+        _ => Scope::Except(reset_fields(resource_type, subresource)),
+    }
+}
+
+/// The fields that the write cannot own, because the server resets them.
+fn reset_fields(resource_type: &ResourceType, subresource: &str) -> &'static [&'static str] {
     let kind = built_in_kind(resource_type);
-    Scope::Except(match (kind, subresource) {
-        (_, "ephemeralcontainers") => return Scope::Only(&["spec.ephemeralContainers"]),
-        (_, "resize") => return Scope::Only(RESIZE_FIELDS),
+    match (kind, subresource) {
         (_, "approval") => &["spec", "status.certificate"],
         ("CertificateSigningRequest", "status") => &["spec", "status.conditions"],
         ("CertificateSigningRequest", _) => &["spec", "status"],
@@ -26,14 +40,13 @@ pub fn scope(resource_type: &ResourceType, subresource: &str) -> Scope {
         (_, "status") => &["spec"],
         _ if resource_type.subresource("status").is_some() => &["status"],
         _ => &[],
-    })
+    }
 }
 
-/// Returns the kind's name, or `""` for a custom resource, which may have the name of a built-in
-/// kind.
+/// Returns the kind's name, or [`CUSTOM_RESOURCE`].
 fn built_in_kind(resource_type: &ResourceType) -> &str {
     match resource_type.custom {
-        Some(_) => "",
+        Some(_) => CUSTOM_RESOURCE,
         None => resource_type.kind.as_str(),
     }
 }
@@ -47,9 +60,9 @@ const RESIZE_FIELDS: &[&str] = &[
     "spec.resources",
 ];
 
-/// The kinds whose status updates cannot change metadata. `""` stands for custom resources.
+/// The kinds whose status updates cannot change metadata.
 const STATUS_KEEPS_METADATA: &[&str] = &[
-    "",
+    CUSTOM_RESOURCE,
     "APIService",
     "DeviceTaintRule",
     "FlowSchema",
@@ -66,7 +79,9 @@ const STATUS_KEEPS_METADATA: &[&str] = &[
 struct ServerSet {
     kind: &'static str,
     /// An entry of managedFields counts as wrong if it owns all of these paths. A path consists of
-    /// FieldsV1 keys, separated by spaces.
+    /// FieldsV1 keys, separated by spaces: `f:spec f:clusterIP` means
+    /// `{"f:spec": {"f:clusterIP": {}}}`. In FieldsV1, `f:` names a field, `v:` names an item of a
+    /// set, and `.` stands for the parent itself.
     evidence: &'static [&'static str],
     /// Further paths that are removed from a wrong entry, along with `evidence`. `*` stands for
     /// every item of a list.
@@ -141,7 +156,7 @@ const SERVER_SET: &[ServerSet] = &[
 ];
 
 /// Removes from the managedFields of `live` the fields that an apply must neither delete nor
-/// conflict with.
+/// conflict with. `live` is the stored object, and `applied` is the configuration in the request.
 pub fn before_apply(resource_type: &ResourceType, live: &mut Value, applied: &Value) {
     let kind = built_in_kind(resource_type);
     if kind == "APIService" {
@@ -161,12 +176,19 @@ pub fn before_apply(resource_type: &ResourceType, live: &mut Value, applied: &Va
         let Some(fields) = entry.get_mut("fieldsV1") else {
             continue;
         };
-        let owns = |path: &&str| path.split(' ').try_fold(&*fields, Value::get).is_some();
-        if server_set.evidence.iter().all(owns) {
+        if server_set.evidence.iter().all(|path| owns(fields, path)) {
             for path in server_set.evidence.iter().chain(server_set.others) {
                 disown(fields, path);
             }
         }
+    }
+}
+
+/// Whether a FieldsV1 set contains the path.
+fn owns(fields: &Value, path: &str) -> bool {
+    match path.split_once(' ') {
+        Some((key, rest)) => fields.get(key).is_some_and(|child| owns(child, rest)),
+        None => fields.get(path).is_some(),
     }
 }
 
@@ -182,7 +204,9 @@ fn disown(fields: &mut Value, path: &str) {
     };
     let is_empty = |child: &Value| child.as_object().is_some_and(serde_json::Map::is_empty);
     members.retain(|name, child| {
-        if key != "*" && key != name || is_empty(child) {
+        let is_on_path = key == "*" || key == name;
+        // A child that was empty from the start is an owned leaf, and stays.
+        if !is_on_path || is_empty(child) {
             return true;
         }
         disown(child, rest);

@@ -16,7 +16,7 @@ pub(super) fn service(errors: &mut ErrorList, new: &Service, old: Option<&Servic
     let at = SPEC.child("internalTrafficPolicy");
     forbid_empty(errors, &at, &spec.internal_traffic_policy);
     let old = old.and_then(|old| old.spec.as_ref());
-    let had_address = old.is_some_and(|old| old.cluster_ip.is_some());
+    let had_cluster_ip = old.is_some_and(|old| old.cluster_ip.is_some());
     if spec.type_.as_deref() == Some("ExternalName") {
         // Unchanged values are not reported, because Kubernetes lets an update that changes the
         // type to ExternalName keep the old values, and drops them.
@@ -25,17 +25,17 @@ pub(super) fn service(errors: &mut ErrorList, new: &Service, old: Option<&Servic
                 spec.$field.is_some() && old.is_none_or(|old| old.$field != spec.$field)
             };
         }
-        for (name, is_set) in [
+        for (name, is_newly_set) in [
             ("clusterIP", is_new!(cluster_ip)),
             ("clusterIPs", is_new!(cluster_ips)),
             ("ipFamilies", is_new!(ip_families)),
             ("ipFamilyPolicy", is_new!(ip_family_policy)),
         ] {
-            if is_set {
+            if is_newly_set {
                 errors.forbidden(&SPEC.child(name), "ignored for ExternalName services");
             }
         }
-    } else if spec.cluster_ip.is_none() && spec.cluster_ips.is_some() && !had_address {
+    } else if spec.cluster_ip.is_none() && spec.cluster_ips.is_some() && !had_cluster_ip {
         errors.required(&SPEC.child("clusterIP"), "when `clusterIPs` is set");
     }
     headless_families(errors, spec, old);
@@ -44,19 +44,20 @@ pub(super) fn service(errors: &mut ErrorList, new: &Service, old: Option<&Servic
 /// Checks that `ipFamilies` agrees with `ipFamilyPolicy`. This matters only for a headless Service,
 /// because any other Service with these mistakes is refused. Follows `initIPFamilies`.
 fn headless_families(errors: &mut ErrorList, spec: &ServiceSpec, old: Option<&ServiceSpec>) {
+    // An update that omits the policy keeps the old one.
     let policy = spec.ip_family_policy.as_ref();
     let policy = policy.or_else(|| old?.ip_family_policy.as_ref());
     let is_single = policy.is_some_and(|policy| policy == "SingleStack");
-    let (families, before) = (
-        spec.ip_families.as_ref(),
-        old.and_then(|old| old.ip_families.as_ref()),
-    );
+    let families = spec.ip_families.as_ref();
+    let old_families = old.and_then(|old| old.ip_families.as_ref());
     let at = SPEC.child("ipFamilyPolicy");
-    match (families.map(Vec::len), before.map(Vec::len)) {
+    match (families.map(Vec::len), old_families.map(Vec::len)) {
+        // The update goes from two families to one.
         (Some(1), Some(2)) if !is_single => {
             errors.forbidden(&at, "must be SingleStack to release the secondary family");
         }
-        (Some(2), _) if is_single && families != before => {
+        // Two unchanged families are allowed, because `SingleStack` then drops the second.
+        (Some(2), _) if is_single && families != old_families => {
             errors.forbidden(&at, "may not be SingleStack with two families");
         }
         _ => {}
@@ -64,7 +65,7 @@ fn headless_families(errors: &mut ErrorList, spec: &ServiceSpec, old: Option<&Se
 }
 
 pub(super) fn service_status(errors: &mut ErrorList, new: &Service, _: Option<&Service>) {
-    let kind = new.spec.as_ref().and_then(|spec| non_empty(&spec.type_));
+    let service_type = new.spec.as_ref().and_then(|spec| non_empty(&spec.type_));
     let balancer = new.status.iter().flat_map(|status| &status.load_balancer);
     let ingress = balancer.flat_map(|balancer| &balancer.ingress);
     for_each_item(
@@ -79,7 +80,7 @@ pub(super) fn service_status(errors: &mut ErrorList, new: &Service, _: Option<&S
             // although a status update then discards that spec.
             if entry.ip_mode.is_none()
                 && non_empty(&entry.ip).is_some()
-                && kind != Some("LoadBalancer")
+                && service_type != Some("LoadBalancer")
             {
                 errors.required(
                     &at.child("ipMode"),

@@ -156,7 +156,9 @@ pub(super) fn node(errors: &mut ErrorList, new: &Node, old: Option<&Node>) {
     // status.
     let status = old.unwrap_or(new).status.as_ref();
     let swap = status.and_then(|status| status.node_info.as_ref()?.swap.as_ref()?.capacity);
-    if let Some(capacity @ ..=0) = swap {
+    if let Some(capacity) = swap
+        && capacity <= 0
+    {
         let at = STATUS.child("nodeInfo.swap.capacity");
         errors.invalid(&at, capacity, "must be greater than zero");
     }
@@ -191,15 +193,14 @@ pub(super) fn runtime_class(
         &FieldPath::Root.child("scheduling.tolerations"),
         tolerations,
         |toleration, at| {
-            if !seen.insert(
-                [
-                    &toleration.key,
-                    &toleration.operator,
-                    &toleration.value,
-                    &toleration.effect,
-                ]
-                .map(non_empty),
-            ) {
+            let fields = [
+                &toleration.key,
+                &toleration.operator,
+                &toleration.value,
+                &toleration.effect,
+            ];
+            let is_new = seen.insert(fields.map(non_empty));
+            if !is_new {
                 errors.forbidden(at, "the toleration repeats another");
             }
         },

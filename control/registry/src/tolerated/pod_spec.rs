@@ -10,6 +10,9 @@ use crate::groups::core::pod::spec::RESTART_POLICIES;
 use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 use crate::validation::names;
 
+const MAX_RESTART_RULES: usize = 20;
+const MAX_EXIT_CODES: usize = 255;
+
 pub(super) fn check(errors: &mut ErrorList, spec: &PodSpec, at: &FieldPath) {
     hostname(errors, spec, at);
     forbid_empty(
@@ -97,7 +100,7 @@ fn container(errors: &mut ErrorList, container: &Container, spec: &PodSpec, at: 
         at.child("restartPolicyRules"),
         &container.restart_policy_rules,
     );
-    errors.validate_bounded_list(&at, rules, 20, |errors, rule, at| {
+    errors.validate_bounded_list(&at, rules, MAX_RESTART_RULES, |errors, rule, at| {
         let actions = ["Restart", "RestartAllContainers"];
         errors.one_of(&at.child("action"), Some(&rule.action), &actions);
         let at = at.child("exitCodes");
@@ -109,7 +112,13 @@ fn container(errors: &mut ErrorList, container: &Container, spec: &PodSpec, at: 
             Some(&codes.operator),
             &["In", "NotIn"],
         );
-        errors.validate_bounded_list(&at.child("values"), &codes.values, 255, |_, _, _| {});
+        // Any exit code is valid, so only their number is checked.
+        errors.validate_bounded_list(
+            &at.child("values"),
+            &codes.values,
+            MAX_EXIT_CODES,
+            |_, _, _| {},
+        );
     });
 }
 

@@ -24,14 +24,12 @@ pub(super) fn status(errors: &mut ErrorList, new: &Pod, old: Option<&Pod>) {
         },
     );
     let nominated = non_empty(&status.nominated_node_name);
-    if non_empty(&spec.node_name).is_some()
-        && nominated.is_some()
-        && nominated
-            != old
-                .status
-                .as_ref()
-                .and_then(|old| non_empty(&old.nominated_node_name))
-    {
+    let old_nominated = old
+        .status
+        .as_ref()
+        .and_then(|old| non_empty(&old.nominated_node_name));
+    let is_bound = non_empty(&spec.node_name).is_some();
+    if is_bound && nominated.is_some() && nominated != old_nominated {
         let at = STATUS.child("nominatedNodeName");
         errors.forbidden(&at, "the pod is already bound to a node");
     }

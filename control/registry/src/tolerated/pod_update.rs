@@ -32,29 +32,31 @@ pub(super) fn pod(errors: &mut ErrorList, new: &Pod, old: Option<&Pod>) {
     if old.scheduling_gates.is_none() {
         return;
     }
-    let is_empty = |spec: &PodSpec| {
-        spec.affinity
-            .as_ref()
-            .map(|affinity| *affinity == Default::default())
-    };
-    // `is_empty` returns `None` if the affinity is absent.
-    if is_empty(spec) == Some(true) && is_empty(old).is_none() {
+    let has_empty_affinity = spec
+        .affinity
+        .as_ref()
+        .is_some_and(|affinity| *affinity == Default::default());
+    if has_empty_affinity && old.affinity.is_none() {
         errors.forbidden(&SPEC.child("affinity"), "an empty value may not be added");
     }
     let at = SPEC.child(
         "affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms",
     );
-    for (index, (new, old)) in node_terms(spec).iter().zip(node_terms(old)).enumerate() {
-        let (new, old) = (requirements(new), requirements(old));
-        let was_empty = old.iter().all(|list| list.is_empty());
-        let is_appended = new.iter().zip(old).all(|(new, old)| new.starts_with(old));
-        if new != old && (was_empty || !is_appended) {
+    // Kubernetes lets a term's requirements change from [a] to [a, b], but not from [a] to [b, a],
+    // nor from [] to [a].
+    for (index, (term, old_term)) in node_terms(spec).iter().zip(node_terms(old)).enumerate() {
+        let (lists, old_lists) = (requirements(term), requirements(old_term));
+        let was_empty = old_lists.iter().all(|list| list.is_empty());
+        let mut pairs = lists.iter().zip(old_lists);
+        let is_appended = pairs.all(|(list, old_list)| list.starts_with(old_list));
+        if lists != old_lists && (was_empty || !is_appended) {
             let why = "requirements may only be appended, and only to a term that has some";
             errors.forbidden(&at.index(index), why);
         }
     }
 }
 
+/// Returns the terms of the pod's required node affinity.
 fn node_terms(spec: &PodSpec) -> &[NodeSelectorTerm] {
     let nodes = spec
         .affinity
@@ -69,6 +71,7 @@ fn node_terms(spec: &PodSpec) -> &[NodeSelectorTerm] {
         .map_or(&[], |required| &required.node_selector_terms)
 }
 
+/// Returns a term's two lists of requirements.
 fn requirements(term: &NodeSelectorTerm) -> [&[NodeSelectorRequirement]; 2] {
     [&term.match_expressions, &term.match_fields].map(|list| list.as_deref().unwrap_or_default())
 }
@@ -83,6 +86,7 @@ pub(super) fn resize(errors: &mut ErrorList, new: &Pod, old: Option<&Pod>) {
     if pairs.any(|(new, old)| new.resize_policy != old.resize_policy) {
         errors.forbidden(&SPEC, "a container's resizePolicy may not be changed");
     }
+    // Kubernetes infers a node's support for resizing from the first running container's status.
     let statuses = old
         .status
         .iter()

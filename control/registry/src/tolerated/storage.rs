@@ -76,14 +76,14 @@ pub(super) fn claim(
 ) {
     let Some(spec) = &new.spec else { return };
     forbid_empty(errors, &SPEC.child("volumeMode"), &spec.volume_mode);
-    let Some((before, status)) = old.and_then(|old| old.spec.as_ref().zip(old.status.as_ref()))
-    else {
+    let Some(old) = old else { return };
+    let (Some(old_spec), Some(old_status)) = (&old.spec, &old.status) else {
         return;
     };
     let class = &spec.volume_attributes_class_name;
-    if *class != before.volume_attributes_class_name
+    if *class != old_spec.volume_attributes_class_name
         && non_empty(class).is_none()
-        && status.current_volume_attributes_class_name.is_some()
+        && old_status.current_volume_attributes_class_name.is_some()
     {
         errors.forbidden(
             &ATTRIBUTES_CLASS,
@@ -134,7 +134,9 @@ pub(super) fn class(errors: &mut ErrorList, new: &StorageClass, old: Option<&Sto
             let rules = BTreeSet::from_iter(
                 rules.map(|rule| (&rule.key, BTreeSet::from_iter(&rule.values))),
             );
-            if rules.is_empty() || !seen.insert(rules) {
+            let is_empty = rules.is_empty();
+            let is_repeated = !seen.insert(rules);
+            if is_empty || is_repeated {
                 errors.forbidden(at, "the term is empty, or repeats another");
             }
         },

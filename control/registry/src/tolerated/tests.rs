@@ -21,8 +21,9 @@ fn assert_warnings(kind: &str, base: &Value, cases: &[(&str, Value, &str)]) {
         let fits = |warning: &String| {
             warning.contains(expected) && warning.ends_with("; Kubernetes refuses this")
         };
+        let expected_count = if expected.is_empty() { 0 } else { 1 };
         assert!(
-            warnings.len() == usize::from(!expected.is_empty()) && warnings.iter().all(fits),
+            warnings.len() == expected_count && warnings.iter().all(fits),
             "{kind} with {patch}: {warnings:?}"
         );
     }

@@ -15,7 +15,7 @@ const COLLISIONS: FieldPath = FieldPath::Member(&STATUS, "collisionCount");
 const OBSERVED: FieldPath = FieldPath::Member(&STATUS, "observedGeneration");
 const TERMINATING: FieldPath = FieldPath::Member(&STATUS, "terminatingReplicas");
 
-fn template(errors: &mut ErrorList, template: Option<&PodTemplateSpec>, at: &FieldPath) {
+fn check_template(errors: &mut ErrorList, template: Option<&PodTemplateSpec>, at: &FieldPath) {
     if let Some(spec) = template.and_then(|template| template.spec.as_ref()) {
         pod_spec::check(errors, spec, &at.child("spec"));
         crate::groups::core::pod::references::validate(errors, spec, &at.child("spec"));
@@ -23,7 +23,7 @@ fn template(errors: &mut ErrorList, template: Option<&PodTemplateSpec>, at: &Fie
 }
 
 pub(super) fn pod_template(errors: &mut ErrorList, new: &PodTemplate, _: Option<&PodTemplate>) {
-    template(
+    check_template(
         errors,
         new.template.as_ref(),
         &FieldPath::Root.child("template"),
@@ -32,7 +32,7 @@ pub(super) fn pod_template(errors: &mut ErrorList, new: &PodTemplate, _: Option<
 
 pub(super) fn job(errors: &mut ErrorList, new: &Job, old: Option<&Job>) {
     let Some(spec) = &new.spec else { return };
-    template(errors, Some(&spec.template), &TEMPLATE);
+    check_template(errors, Some(&spec.template), &TEMPLATE);
     // The remaining checks apply only to an update of a Job whose selector is generated.
     let old = old.and_then(|old| old.spec.as_ref());
     let Some(old) = old.filter(|_| spec.manual_selector != Some(true)) else {
@@ -60,15 +60,15 @@ pub(super) fn job(errors: &mut ErrorList, new: &Job, old: Option<&Job>) {
 pub(super) fn cron_job(errors: &mut ErrorList, new: &CronJob, _: Option<&CronJob>) {
     let job = new.spec.job_template.spec.as_ref();
     let at = SPEC.child("jobTemplate.spec.template");
-    template(errors, job.map(|job| &job.template), &at);
+    check_template(errors, job.map(|job| &job.template), &at);
 }
 
 pub(super) fn deployment(errors: &mut ErrorList, new: &Deployment, _: Option<&Deployment>) {
-    template(errors, Some(&new.spec.template), &TEMPLATE);
+    check_template(errors, Some(&new.spec.template), &TEMPLATE);
 }
 
 pub(super) fn replica_set(errors: &mut ErrorList, new: &ReplicaSet, _: Option<&ReplicaSet>) {
-    template(errors, new.spec.template.as_ref(), &TEMPLATE);
+    check_template(errors, new.spec.template.as_ref(), &TEMPLATE);
 }
 
 pub(super) fn replication_controller(
@@ -76,7 +76,7 @@ pub(super) fn replication_controller(
     new: &ReplicationController,
     _: Option<&ReplicationController>,
 ) {
-    template(
+    check_template(
         errors,
         new.spec.as_ref().and_then(|spec| spec.template.as_ref()),
         &TEMPLATE,
@@ -84,7 +84,7 @@ pub(super) fn replication_controller(
 }
 
 pub(super) fn daemon_set(errors: &mut ErrorList, new: &DaemonSet, _: Option<&DaemonSet>) {
-    template(errors, Some(&new.spec.template), &TEMPLATE);
+    check_template(errors, Some(&new.spec.template), &TEMPLATE);
     let generation = caravel_api::storage::annotation(&new.metadata, TEMPLATE_GENERATION);
     if generation.is_some_and(|text| text.parse::<i64>().is_err()) {
         let at = FieldPath::Root.child("metadata.annotations");
@@ -93,7 +93,7 @@ pub(super) fn daemon_set(errors: &mut ErrorList, new: &DaemonSet, _: Option<&Dae
 }
 
 pub(super) fn stateful_set(errors: &mut ErrorList, new: &StatefulSet, old: Option<&StatefulSet>) {
-    template(errors, Some(&new.spec.template), &TEMPLATE);
+    check_template(errors, Some(&new.spec.template), &TEMPLATE);
     let at = SPEC.child("volumeClaimTemplates");
     for_each_item(&at, &new.spec.volume_claim_templates, |claim, at| {
         if old.is_none() && non_empty(&claim.metadata.name).is_none() {

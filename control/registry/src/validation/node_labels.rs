@@ -33,18 +33,16 @@ pub fn expression_warnings<'a>(path: &str, keys: impl Iterator<Item = &'a String
 /// Renames a beta label in `old` if `new` has its stable replacement at the same position. Such a
 /// replacement then does not count as a change of the selector.
 pub fn rename_beta_labels(old: &mut NodeSelector, new: &NodeSelector) {
-    for (old, new) in old
-        .node_selector_terms
-        .iter_mut()
-        .zip(&new.node_selector_terms)
-    {
-        let old = old.match_expressions.iter_mut().flatten();
-        for (old, new) in old.zip(new.match_expressions.iter().flatten()) {
+    let old_terms = old.node_selector_terms.iter_mut();
+    for (old_term, new_term) in old_terms.zip(&new.node_selector_terms) {
+        let old_rules = old_term.match_expressions.iter_mut().flatten();
+        let new_rules = new_term.match_expressions.iter().flatten();
+        for (old_rule, new_rule) in old_rules.zip(new_rules) {
             if REPLACED
                 .iter()
-                .any(|(beta, stable, _)| old.key == *beta && new.key == *stable)
+                .any(|(beta, stable, _)| old_rule.key == *beta && new_rule.key == *stable)
             {
-                old.key.clone_from(&new.key);
+                old_rule.key.clone_from(&new_rule.key);
             }
         }
     }

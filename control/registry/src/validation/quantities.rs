@@ -110,6 +110,7 @@ pub fn is_extended(resource: &str) -> bool {
     resource.contains('/') && !is_native(resource) && !resource.starts_with("requests.")
 }
 
+/// Whether the resource is Kubernetes' own: it has no domain, or one that ends in `kubernetes.io`.
 pub fn is_native(resource: &str) -> bool {
     !resource.contains('/') || resource.contains("kubernetes.io/")
 }
@@ -130,10 +131,11 @@ pub fn validate_container_resource(errors: &mut ErrorList, resource: &str, at: &
         return errors.report_problems(at, resource, faults);
     }
     if resource.contains('/') {
-        if !is_native(resource)
-            && (!is_extended(resource)
-                || !names::qualified_name(&format!("requests.{resource}")).is_empty())
-        {
+        // A quota limits an extended resource as `requests.NAME`, so that name must be valid too.
+        let is_valid = is_native(resource)
+            || (is_extended(resource)
+                && names::qualified_name(&format!("requests.{resource}")).is_empty());
+        if !is_valid {
             errors.invalid(
                 at,
                 resource,
@@ -144,6 +146,8 @@ pub fn validate_container_resource(errors: &mut ErrorList, resource: &str, at: &
     }
     let is_container_resource =
         matches!(resource, "cpu" | "memory" | "ephemeral-storage") || is_huge_page(resource);
+    // A standard name that a container may not use, such as `pods`, gets one error below. An
+    // unknown name gets both.
     let is_standard = is_container_resource
         || matches!(
             resource,
@@ -201,6 +205,8 @@ pub fn validate_requirements(
         has_cpu_or_memory |= matches!(resource.as_str(), "cpu" | "memory");
         has_huge_pages |= is_huge_page(resource);
         validate_huge_page(errors, resource, amount, &at);
+        // A request may not exceed its limit. If the resource cannot be overcommitted, the limit is
+        // required, and the request must equal it.
         match limits.and_then(|limits| limits.get(resource)) {
             Some(limit) => {
                 let (request_nanos, limit_nanos) = (parsed(amount).nanos(), parsed(limit).nanos());

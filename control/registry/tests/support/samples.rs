@@ -250,10 +250,8 @@ fn certificate_samples(key: &rcgen::KeyPair) -> Vec<(&'static str, &'static str,
     let mut params = rcgen::CertificateParams::default();
     let request = params.serialize_request(key).unwrap();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    let (ca, bytes) = (
-        params.self_signed(key).unwrap().pem(),
-        k8s_openapi::ByteString,
-    );
+    let ca = params.self_signed(key).unwrap().pem();
+    let bytes = k8s_openapi::ByteString;
     let group = "certificates.k8s.io/v1";
     #[rustfmt::skip]
     let samples = vec![

@@ -10,12 +10,14 @@ use super::*;
 use crate::decoding::lenient;
 
 /// Returns samples of the type `ty`. In each sample, one nested field has a value that a round trip
-/// may change.
+/// may change. For a struct with the one field `at: Time`, the samples are `{}` and three objects
+/// such as `{"at": "2026-01-02T03:04:05.000001Z"}`.
 fn samples(ty: TypeRef<'_>) -> Vec<Value> {
-    let is = |name: &str| {
+    let is_meta_type = |name: &str| {
         let definition = format!("io.k8s.apimachinery.pkg.apis.meta.v1.{name}");
         std::ptr::eq(ty.shape(), Schema::get().of(&definition).shape())
     };
+    // Returns the samples of a member, each wrapped in an object with only that member.
     let member = |name: &str| -> Vec<Value> {
         let values = samples(ty.child(name).unwrap());
         values.iter().map(|value| json!({name: value})).collect()
@@ -25,13 +27,14 @@ fn samples(ty: TypeRef<'_>) -> Vec<Value> {
             let items = samples(ty.item()).into_iter().map(|item| json!([item]));
             items.chain([json!([])]).collect()
         }
+        // The key has a quote and a backslash, to test that `has_empty_collection` skips escapes.
         Shape::Map { .. } => [member("k\"\\"), vec![json!({})]].concat(),
         Shape::Struct { fields, .. } => {
             let members = fields.iter().flat_map(|field| member(&field.name));
             members.chain([json!({})]).collect()
         }
         Shape::Scalar(Scalar::Quantity) => vec![json!("1024Ki"), json!("much")],
-        _ if is("Time") || is("MicroTime") => ["", ".000001", ".000000001"]
+        _ if is_meta_type("Time") || is_meta_type("MicroTime") => ["", ".000001", ".000000001"]
             .map(|fraction| json!(format!("2026-01-02T03:04:05{fraction}Z")))
             .into(),
         _ => Vec::new(),
@@ -42,12 +45,12 @@ fn samples(ty: TypeRef<'_>) -> Vec<Value> {
 /// `containers` would otherwise be empty in most samples, and the round trip would never be
 /// skipped.
 fn add_container(value: &mut Value, path: &str) {
-    let spec = path
+    let pod = path
         .split('/')
         .skip(1)
         .fold(value, |value, key| &mut value[key]);
-    if spec["spec"]["containers"].is_null() {
-        spec["spec"]["containers"] = json!([{"name": "a"}]);
+    if pod["spec"]["containers"].is_null() {
+        pod["spec"]["containers"] = json!([{"name": "a"}]);
     }
 }
 
@@ -69,13 +72,17 @@ fn skipping_the_round_trip_changes_nothing() {
             if let Some(path) = crate::support::pod_in(kind) {
                 add_container(&mut value, path);
             }
+            // Add the required times and quantities, without which the sample cannot be decoded.
             lenient::fill(&mut value, ty);
             let object = decode(value.to_string().as_bytes()).unwrap();
             let json = object.to_vec();
+            // An object that is predicted to be exact must survive a real round trip.
             if is_exact(&*object) && !resource.same(&*object, &*decode(&json).unwrap()) {
                 wrong.push(format!("{} is not exact: {value}", kind.kind));
             }
-            skipped += usize::from(is_exact(&*object) && !has_empty_collection(&json, ty));
+            if is_exact(&*object) && !has_empty_collection(&json, ty) {
+                skipped += 1;
+            }
             // `adopt` reuses the object instead of decoding its JSON if no change is predicted. Its
             // result must equal that of decoding.
             let expected = resource.from_value(object.to_value());
@@ -92,5 +99,6 @@ fn skipping_the_round_trip_changes_nothing() {
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
+    // A prediction that is always `false` would pass the checks above.
     assert!(skipped > 500, "{skipped}");
 }

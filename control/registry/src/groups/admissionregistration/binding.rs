@@ -28,7 +28,7 @@ impl Strategy for ValidatingAdmissionPolicyBinding {
 
     fn validate(&self) -> FieldErrors {
         let spec = &self.spec;
-        let mut errors = validate(
+        let mut errors = validate_common_fields(
             &spec.policy_name,
             spec.param_ref.as_ref(),
             spec.match_resources.as_ref(),
@@ -72,7 +72,7 @@ impl Strategy for MutatingAdmissionPolicyBinding {
     fn validate(&self) -> FieldErrors {
         let spec = self.spec.clone().unwrap_or_default();
         let policy = spec.policy_name.as_deref().unwrap_or_default();
-        validate(
+        validate_common_fields(
             policy,
             spec.param_ref.as_ref(),
             spec.match_resources.as_ref(),
@@ -82,7 +82,7 @@ impl Strategy for MutatingAdmissionPolicyBinding {
     }
 }
 
-fn validate(
+fn validate_common_fields(
     policy: &str,
     param: Option<&ParamRef>,
     resources: Option<&MatchResources>,

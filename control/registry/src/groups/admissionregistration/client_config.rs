@@ -47,7 +47,9 @@ fn validate_url(errors: &mut ErrorList, text: &str, at: &FieldPath) {
             format!("'https' is the only allowed URL scheme{FORM}"),
         );
     }
-    if !url.has_host() || !text.contains("://") || text.contains(":///") {
+    // The `url` crate finds the host `a` in `https:a` and `https:///a`, but Go finds none.
+    let has_host = url.has_host() && text.contains("://") && !text.contains(":///");
+    if !has_host {
         errors.invalid(at, "", format!("host must be specified{FORM}"));
     }
     if !url.username().is_empty() || url.password().is_some() {
@@ -81,28 +83,26 @@ fn validate_service(errors: &mut ErrorList, service: &ServiceReference, at: &Fie
             format!("port is not valid: {range}"),
         );
     }
-    let (path, at) = (
-        service.path.as_deref().unwrap_or_default(),
-        at.child("path"),
-    );
+    if let Some(path) = &service.path {
+        validate_path(errors, path, &at.child("path"));
+    }
+}
+
+fn validate_path(errors: &mut ErrorList, path: &str, at: &FieldPath) {
     if matches!(path, "" | "/") {
         return;
     }
     let Some(rest) = path.strip_prefix('/') else {
-        return errors.invalid(&at, path, "must start with a '/'");
+        return errors.invalid(at, path, "must start with a '/'");
     };
-    for (index, segment) in rest
-        .strip_suffix('/')
-        .unwrap_or(rest)
-        .split('/')
-        .enumerate()
-    {
+    let segments = rest.strip_suffix('/').unwrap_or(rest).split('/');
+    for (index, segment) in segments.enumerate() {
         if segment.is_empty() {
-            errors.invalid(&at, path, format!("segment[{index}] may not be empty"));
+            errors.invalid(at, path, format!("segment[{index}] may not be empty"));
             continue;
         }
         for fault in names::dns_subdomain(segment) {
-            errors.invalid(&at, path, format!("segment[{index}]: {fault}"));
+            errors.invalid(at, path, format!("segment[{index}]: {fault}"));
         }
     }
 }

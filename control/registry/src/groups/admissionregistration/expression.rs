@@ -42,7 +42,7 @@ pub struct Environment {
     patterns: Patterns,
 }
 
-fn object<const N: usize>(fields: [(&str, Type); N]) -> Type {
+fn object_type<const N: usize>(fields: [(&str, Type); N]) -> Type {
     Type::Object(Rc::new(
         fields.map(|(name, ty)| (name.to_owned(), ty)).into(),
     ))
@@ -50,7 +50,7 @@ fn object<const N: usize>(fields: [(&str, Type); N]) -> Type {
 
 fn request() -> Type {
     let group_version_and = |third_field| {
-        object([
+        object_type([
             ("group", STRING),
             ("version", STRING),
             (third_field, STRING),
@@ -59,13 +59,13 @@ fn request() -> Type {
     // The last argument of a list or map type is its maximum size, which is only used to estimate
     // costs.
     let strings = Type::List(STRING.into(), 1);
-    let user = object([
+    let user = object_type([
         ("username", STRING),
         ("uid", STRING),
         ("groups", strings.clone()),
         ("extra", Type::Map("string", strings.into(), 1)),
     ]);
-    object([
+    object_type([
         ("kind", group_version_and("kind")),
         ("resource", group_version_and("resource")),
         ("subResource", STRING),
@@ -146,7 +146,7 @@ impl Environment {
             purpose,
             Purpose::Variable | Purpose::ApplyConfiguration | Purpose::JsonPatch
         ) {
-            let operation = object([
+            let operation = object_type([
                 ("op", STRING),
                 ("path", STRING),
                 ("from", STRING),

@@ -34,7 +34,7 @@ impl Strategy for MutatingAdmissionPolicy {
 
 fn validate(spec: &MutatingAdmissionPolicySpec) -> FieldErrors {
     let (mut errors, at) = (ErrorList::new(), FieldPath::Root.child("spec"));
-    let shared = CommonFields {
+    let common = CommonFields {
         failure_policy: spec.failure_policy.as_deref(),
         param_kind: spec.param_kind.as_ref(),
         constraints: spec.match_constraints.as_ref(),
@@ -42,21 +42,24 @@ fn validate(spec: &MutatingAdmissionPolicySpec) -> FieldErrors {
         variables: spec.variables.as_deref().unwrap_or_default(),
     };
     // The CEL environment has the declarations that the policy's expressions may use.
-    let mut environment = shared.validate(&mut errors, matching::MUTATING_OPERATIONS, &at);
+    let mut environment = common.validate(&mut errors, matching::MUTATING_OPERATIONS, &at);
     errors.one_of(
         &at.child("reinvocationPolicy"),
         spec.reinvocation_policy.as_deref(),
         &["IfNeeded", "Never"],
     );
-    let (mutations, at) = (
-        spec.mutations.as_deref().unwrap_or_default(),
-        at.child("mutations"),
-    );
+    let mutations = spec.mutations.as_deref().unwrap_or_default();
+    let at_mutations = at.child("mutations");
     if mutations.is_empty() {
-        errors.required(&at, "mutations must contain at least one item");
+        errors.required(&at_mutations, "mutations must contain at least one item");
     }
     for (index, mutation) in mutations.iter().enumerate() {
-        validate_mutation(&mut errors, &mut environment, mutation, &at.index(index));
+        validate_mutation(
+            &mut errors,
+            &mut environment,
+            mutation,
+            &at_mutations.index(index),
+        );
     }
     errors.into_errors()
 }

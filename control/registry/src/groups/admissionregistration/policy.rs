@@ -25,17 +25,17 @@ impl CommonFields<'_> {
         &self,
         errors: &mut ErrorList,
         operations: &[&str],
-        spec: &FieldPath,
+        spec_at: &FieldPath,
     ) -> Environment {
         errors.one_of(
-            &spec.child("failurePolicy"),
+            &spec_at.child("failurePolicy"),
             self.failure_policy,
             &["Fail", "Ignore"],
         );
         if let Some(kind) = self.param_kind {
-            validate_param_kind(errors, kind, &spec.child("paramKind"));
+            validate_param_kind(errors, kind, &spec_at.child("paramKind"));
         }
-        let at = spec.child("matchConstraints");
+        let at = spec_at.child("matchConstraints");
         match self.constraints {
             None => errors.required(&at, ""),
             Some(constraints) => {
@@ -49,9 +49,9 @@ impl CommonFields<'_> {
                 }
             }
         }
-        matching::conditions(errors, self.conditions, self.param_kind.is_some(), spec);
+        matching::conditions(errors, self.conditions, self.param_kind.is_some(), spec_at);
         let mut environment = Environment::new(self.param_kind.is_some());
-        let variables_at = spec.child("variables");
+        let variables_at = spec_at.child("variables");
         for (index, variable) in self.variables.iter().enumerate() {
             let (at, name) = (variables_at.index(index), variable.name.as_str());
             if name.trim().is_empty() {
@@ -94,7 +94,8 @@ fn validate_param_kind(errors: &mut ErrorList, kind: &ParamKind, at: &FieldPath)
         }
     }
     let Some(name) = non_empty(&kind.kind) else {
-        return errors.required(&at.child("kind"), "");
+        errors.required(&at.child("kind"), "");
+        return;
     };
     for fault in names::dns_1035_label(&name.to_lowercase()) {
         errors.invalid(

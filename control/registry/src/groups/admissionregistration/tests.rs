@@ -31,7 +31,8 @@ fn created(kind: &str, mut object: Value) -> (Value, String) {
 /// Checks each case. A case has a merge patch to apply to `valid`, and a part of the expected error
 /// message, or `""` if no error is expected. `wrap` builds a whole object around the patched value.
 fn check(kind: &str, wrap: fn(Value) -> Value, valid: &Value, cases: &[(Value, &str)]) {
-    assert_eq!(created(kind, wrap(valid.clone())).1, "", "{kind}");
+    let (_, errors) = created(kind, wrap(valid.clone()));
+    assert_eq!(errors, "", "{kind}");
     for (change, expected) in cases {
         let (_, errors) = created(kind, wrap(merge::apply(valid, change)));
         assert!(
@@ -107,7 +108,8 @@ fn webhooks() {
         "ValidatingWebhookConfiguration",
     ] {
         check(kind, |hook| json!({"webhooks": [hook]}), &valid, &cases);
-        let hook = created(kind, json!({"webhooks": [valid]})).0["webhooks"][0].take();
+        let (defaulted, _) = created(kind, json!({"webhooks": [valid]}));
+        let hook = &defaulted["webhooks"][0];
         let defaults = [
             "/failurePolicy",
             "/timeoutSeconds",
@@ -218,12 +220,8 @@ fn type_checking_uses_the_schema_of_the_matched_kind() {
             &Catalog::built_in(),
         );
         assert_eq!(found.len(), expected.iter().count(), "{source}: {found:?}");
-        assert!(
-            found
-                .iter()
-                .zip(expected)
-                .all(|(actual, text)| actual.warning.contains(text)),
-            "{found:?}"
-        );
+        if let Some(text) = expected {
+            assert!(found[0].warning.contains(text), "{found:?}");
+        }
     }
 }

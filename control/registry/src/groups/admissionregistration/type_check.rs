@@ -20,29 +20,38 @@ use crate::groups::extension::custom;
 /// The maximum number of kinds that one policy is checked against.
 const MAX_KINDS: usize = 10;
 
+/// One expression of the policy, with its type errors for the kinds that were checked so far.
+struct Expression<'a> {
+    field_ref: String,
+    source: &'a str,
+    purpose: Purpose,
+    errors: Vec<String>,
+}
+
+/// Compiles the policy's validations once for each kind that its rules name, with that kind's type
+/// for `object`. Returns one warning for each expression that fails, with a line for each kind.
 pub fn warnings(spec: &ValidatingAdmissionPolicySpec, catalog: &Catalog) -> Vec<ExpressionWarning> {
-    // Each entry has an expression's field path, its source, its purpose, and the errors found so
-    // far.
     let mut expressions = Vec::new();
     for (index, validation) in spec.validations.iter().flatten().enumerate() {
         let at = |field| format!("spec.validations[{index}].{field}");
-        expressions.push((
-            at("expression"),
-            &validation.expression,
-            Purpose::Condition,
-            Vec::new(),
-        ));
+        expressions.push(Expression {
+            field_ref: at("expression"),
+            source: validation.expression.as_str(),
+            purpose: Purpose::Condition,
+            errors: Vec::new(),
+        });
         if let Some(source) = &validation.message_expression {
-            expressions.push((
-                at("messageExpression"),
-                source,
-                Purpose::Message,
-                Vec::new(),
-            ));
+            expressions.push(Expression {
+                field_ref: at("messageExpression"),
+                source: source.as_str(),
+                purpose: Purpose::Message,
+                errors: Vec::new(),
+            });
         }
     }
     // `blocking` provides the large stack that CEL needs.
     blocking(|| {
+        // The variable `params` has the type of `paramKind`, or `dyn` if that kind is not served.
         let params = spec.param_kind.as_ref().map(|kind| {
             let named = kind.api_version.as_deref().zip(kind.kind.as_deref());
             let resource_type =
@@ -60,9 +69,9 @@ pub fn warnings(spec: &ValidatingAdmissionPolicySpec, catalog: &Catalog) -> Vec<
                 // A variable that does not compile is declared as `dyn`.
                 let _ = environment.declare(variable);
             }
-            for (_, source, purpose, found) in &mut expressions {
-                if let Err(why) = environment.compile(source, *purpose) {
-                    found.push(format!(
+            for expression in &mut expressions {
+                if let Err(why) = environment.compile(expression.source, expression.purpose) {
+                    expression.errors.push(format!(
                         "{}/{}, Kind={}: {why}",
                         resource_type.group, resource_type.version, resource_type.kind
                     ));
@@ -72,10 +81,10 @@ pub fn warnings(spec: &ValidatingAdmissionPolicySpec, catalog: &Catalog) -> Vec<
     });
     let failed = expressions
         .into_iter()
-        .filter(|(.., found)| !found.is_empty());
-    let warnings = failed.map(|(field_ref, .., found)| ExpressionWarning {
-        field_ref,
-        warning: found.join("\n"),
+        .filter(|expression| !expression.errors.is_empty());
+    let warnings = failed.map(|expression| ExpressionWarning {
+        field_ref: expression.field_ref,
+        warning: expression.errors.join("\n"),
     });
     warnings.collect()
 }

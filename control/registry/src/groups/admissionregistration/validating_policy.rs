@@ -79,14 +79,14 @@ fn validate(name: &str, spec: &ValidatingAdmissionPolicySpec) -> FieldErrors {
     let (mut errors, at) = (ErrorList::new(), FieldPath::Root.child("spec"));
     // Validate the fields that mutating policies have too. The result is the CEL environment for
     // this policy's expressions.
-    let shared = CommonFields {
+    let common = CommonFields {
         failure_policy: spec.failure_policy.as_deref(),
         param_kind: spec.param_kind.as_ref(),
         constraints: spec.match_constraints.as_ref(),
         conditions: spec.match_conditions.as_deref(),
         variables: spec.variables.as_deref().unwrap_or_default(),
     };
-    let mut environment = shared.validate(&mut errors, matching::OPERATIONS, &at);
+    let mut environment = common.validate(&mut errors, matching::OPERATIONS, &at);
     let validations = spec.validations.as_deref().unwrap_or_default();
     let annotations = spec.audit_annotations.as_deref().unwrap_or_default();
     if validations.is_empty() && annotations.is_empty() {
@@ -172,15 +172,14 @@ fn validate_audit_annotations(
     }
     let mut seen = BTreeSet::new();
     for (index, annotation) in annotations.iter().enumerate() {
-        let (at, key) = (at.index(index), format!("{policy}/{}", annotation.key));
+        let at = at.index(index);
+        let key = format!("{policy}/{}", annotation.key);
         errors.report_problems(&at.child("key"), &key, names::qualified_name(&key));
         if !seen.insert(key) {
             errors.duplicate(&at.child("key"), annotation.key.as_str());
         }
-        let (at, source) = (
-            at.child("valueExpression"),
-            annotation.value_expression.trim(),
-        );
+        let at = at.child("valueExpression");
+        let source = annotation.value_expression.trim();
         if source.len() > MAX_ANNOTATION_BYTES {
             errors.too_long(&at, MAX_ANNOTATION_BYTES);
         } else {

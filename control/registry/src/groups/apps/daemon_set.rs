@@ -67,6 +67,7 @@ impl Strategy for DaemonSet {
 
     fn prepare_create(&mut self) {
         self.status = Some(DaemonSetStatus::default());
+        // `template_generation` turns an invalid value, or one below 1, into 1.
         set_template_generation(self, template_generation(self));
     }
 

@@ -134,11 +134,12 @@ impl Strategy for Deployment {
                 "cannot be greater than readyReplicas",
             );
         }
-        let before = old
+        let old_count = old
             .status
             .as_ref()
             .and_then(|status| status.collision_count);
-        if before.is_some() && status.collision_count < before {
+        // `None` is less than any count, so removing the count is a decrement too.
+        if old_count.is_some() && status.collision_count < old_count {
             errors.invalid(
                 &at.child("collisionCount"),
                 json!(status.collision_count),

@@ -4,7 +4,7 @@
 
 use caravel_api::FieldErrors;
 use k8s_openapi::api::apps::v1::ReplicaSet;
-
+use k8s_openapi::api::core::v1::PodSpec;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use super::template;
@@ -17,12 +17,9 @@ impl Strategy for ReplicaSet {
     const SELECTABLE_FIELDS: &'static [&'static str] = &["status.replicas"];
 
     fn quantities(&self) -> Vec<&Quantity> {
-        let spec = self
-            .spec
-            .template
-            .as_ref()
-            .and_then(|template| template.spec.as_ref());
-        spec.map(pod::normalise::quantities).unwrap_or_default()
+        pod_spec(self)
+            .map(pod::normalise::quantities)
+            .unwrap_or_default()
     }
 
     /// Clears the fields that have their zero value, as Go's `omitempty` does.
@@ -70,13 +67,13 @@ impl Strategy for ReplicaSet {
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = self.validate();
-        let mut error_list = ErrorList::new();
-        error_list.immutable(
+        let mut update_errors = ErrorList::new();
+        update_errors.immutable(
             &FieldPath::Root.child("spec").child("selector"),
             &self.spec.selector,
             &old.spec.selector,
         );
-        errors.extend(error_list.into_errors());
+        errors.extend(update_errors.into_errors());
         errors
     }
 
@@ -111,21 +108,16 @@ impl Strategy for ReplicaSet {
     }
 
     fn warnings(&self, _: Option<&Self>) -> Vec<String> {
-        let spec = self
-            .spec
-            .template
-            .as_ref()
-            .and_then(|template| template.spec.as_ref());
-        spec.map(|spec| {
-            pod::warnings::of_spec(
-                spec,
-                &FieldPath::Root
-                    .child("spec")
-                    .child("template")
-                    .child("spec"),
-            )
-        })
-        .unwrap_or_default()
+        let Some(spec) = pod_spec(self) else {
+            return Vec::new();
+        };
+        pod::warnings::of_spec(
+            spec,
+            &FieldPath::Root
+                .child("spec")
+                .child("template")
+                .child("spec"),
+        )
     }
 
     /// Returns the value of a field for a field selector.
@@ -139,6 +131,10 @@ impl Strategy for ReplicaSet {
     }
 }
 
+fn pod_spec(set: &ReplicaSet) -> Option<&PodSpec> {
+    set.spec.template.as_ref()?.spec.as_ref()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -146,6 +142,8 @@ mod tests {
     use serde_json::{Value, json};
 
     const SETS: Typed<ReplicaSet> = Typed::NEW;
+    /// The message of an empty list of errors.
+    const NO_ERRORS: &str = "[]";
 
     fn replica_set(selector: Value) -> Box<dyn Object> {
         let mut object = SETS
@@ -165,7 +163,7 @@ mod tests {
     #[test]
     fn the_selector_must_match_the_template_and_is_immutable() {
         let good = replica_set(json!({"matchLabels": {"app": "a"}}));
-        assert_eq!(SETS.validate(&*good).message(), "[]");
+        assert_eq!(SETS.validate(&*good).message(), NO_ERRORS);
         assert_eq!(good.to_value()["spec"]["replicas"], json!(1));
         let other = replica_set(
             json!({"matchExpressions": [{"key": "app", "operator": "In", "values": ["b"]}]}),

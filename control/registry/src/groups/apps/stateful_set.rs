@@ -104,7 +104,8 @@ impl Strategy for StatefulSet {
         let mut errors = ErrorList::new();
         let (spec, at) = (&self.spec, FieldPath::Root.child("spec"));
         validate_immutable_fields(&mut errors, spec, &at);
-        validate_spec(&mut errors, spec, true, &at);
+        let with_template = true;
+        validate_spec(&mut errors, spec, with_template, &at);
         errors.into_errors()
     }
 
@@ -184,10 +185,11 @@ impl Strategy for StatefulSet {
     fn warnings(&self, _: Option<&Self>) -> Vec<String> {
         let spec = &self.spec;
         let at = FieldPath::Root.child("spec");
-        let template = at.child("template");
-        let pod = spec.template.spec.as_ref();
-        let pod = pod.map(|pod| pod::warnings::of_spec(pod, &template.child("spec")));
-        let mut warnings = pod.unwrap_or_default();
+        let template_at = at.child("template");
+        let mut warnings = match &spec.template.spec {
+            Some(pod_spec) => pod::warnings::of_spec(pod_spec, &template_at.child("spec")),
+            None => Vec::new(),
+        };
         for (index, template) in spec.volume_claim_templates.iter().flatten().enumerate() {
             let at = format!("spec.volumeClaimTemplates[{index}].spec");
             warnings.extend(

@@ -76,7 +76,7 @@ impl Strategy for HorizontalPodAutoscaler {
         let spec = &mut self.spec;
         spec.min_replicas.get_or_insert(1);
         if spec.metrics.as_ref().is_none_or(Vec::is_empty) {
-            spec.metrics = Some(vec![cpu(DEFAULT_UTILIZATION)]);
+            spec.metrics = Some(vec![cpu_metric(DEFAULT_UTILIZATION)]);
         }
         if let Some(behavior) = &mut spec.behavior {
             let up = behavior.scale_up.get_or_insert_default();
@@ -122,7 +122,7 @@ impl Strategy for HorizontalPodAutoscaler {
 }
 
 /// Returns the default metric, for an autoscaler that has none.
-fn cpu(utilization: i32) -> MetricSpec {
+fn cpu_metric(utilization: i32) -> MetricSpec {
     MetricSpec {
         type_: "Resource".to_owned(),
         resource: Some(ResourceMetricSource {
@@ -173,7 +173,9 @@ fn validate(hpa: &HorizontalPodAutoscaler, old: Option<&HorizontalPodAutoscaler>
         errors.invalid(&at.child("maxReplicas"), max, why);
     }
     let target = &spec.scale_target_ref;
-    let group = match old.map(|old| &old.spec.scale_target_ref) {
+    // `GroupRule` says which API groups a reference may name. An update need not correct the group
+    // of a reference that it leaves unchanged.
+    let target_groups = match old.map(|old| &old.spec.scale_target_ref) {
         Some(old) if old.api_version == target.api_version && old.kind == target.kind => {
             GroupRule::Unchecked
         }
@@ -181,10 +183,16 @@ fn validate(hpa: &HorizontalPodAutoscaler, old: Option<&HorizontalPodAutoscaler>
         _ if target.kind == "ReplicationController" => GroupRule::AnyGroup,
         _ => GroupRule::NonCore,
     };
-    reference(&mut errors, target, &at.child("scaleTargetRef"), group);
+    reference(
+        &mut errors,
+        target,
+        &at.child("scaleTargetRef"),
+        target_groups,
+    );
     let metrics_unchanged = old.and_then(|old| old.spec.metrics.as_ref()) == spec.metrics.as_ref();
     for (index, metric) in spec.metrics.iter().flatten().enumerate() {
-        let group = if metrics_unchanged {
+        // An Object metric has a reference too, `describedObject`.
+        let object_groups = if metrics_unchanged {
             GroupRule::Unchecked
         } else {
             GroupRule::AnyGroup
@@ -193,7 +201,7 @@ fn validate(hpa: &HorizontalPodAutoscaler, old: Option<&HorizontalPodAutoscaler>
             &mut errors,
             metric,
             &at.child("metrics").index(index),
-            group,
+            object_groups,
         );
     }
     let needs_no_pods = |metric: &MetricSpec| matches!(&*metric.type_, "Object" | "External");
@@ -240,10 +248,13 @@ pub(super) fn reference(
             errors.report_problems(&at.child(name), value, names::path_segment(value));
         }
     }
+    if group == GroupRule::Unchecked {
+        return;
+    }
     let version = reference.api_version.as_deref().unwrap_or_default();
     let at = at.child("apiVersion");
+    // `v1` has no slash and is in the core group. `apps/v1` has one, and more are malformed.
     match version.matches('/').count() {
-        _ if group == GroupRule::Unchecked => {}
         0 if group == GroupRule::NonCore => {
             errors.invalid(&at, version, "apiVersion must specify API group")
         }

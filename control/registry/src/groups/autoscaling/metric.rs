@@ -6,7 +6,7 @@
 use caravel_api::names;
 use k8s_openapi::api::autoscaling::v2::{MetricIdentifier, MetricSpec, MetricStatus, MetricTarget};
 
-use super::horizontal_pod_autoscaler::{GroupRule, reference};
+use super::horizontal_pod_autoscaler::{GroupRule, reference as validate_reference};
 use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::validation::quantities;
 
@@ -110,7 +110,7 @@ pub(super) fn validate(
         "Object" => {
             if let Some(source) = &spec.object {
                 let at = at.child("object");
-                reference(
+                validate_reference(
                     errors,
                     &source.described_object,
                     &at.child("describedObject"),

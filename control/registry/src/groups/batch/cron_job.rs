@@ -159,12 +159,12 @@ fn time_zone(errors: &mut ErrorList, zone: &str, at: &FieldPath) {
 
 #[cfg(test)]
 mod tests {
-    // Where a test expects an error message, `[]` means that there is no error.
-
     use super::*;
     use crate::{Object, Resource, Typed};
     use serde_json::{Value, json};
 
+    /// The message of an empty list of errors.
+    const NO_ERRORS: &str = "[]";
     const CRON_JOBS: Typed<CronJob> = Typed::NEW;
 
     fn cron_job(spec: Value) -> Box<dyn Object> {
@@ -183,8 +183,8 @@ mod tests {
     #[test]
     fn a_new_cron_job_is_validated_and_gets_defaults() {
         for (spec, want) in [
-            (json!({"timeZone": "Europe/Berlin"}), "[]"),
-            (json!({"schedule": "@every 1h30m"}), "[]"),
+            (json!({"timeZone": "Europe/Berlin"}), NO_ERRORS),
+            (json!({"schedule": "@every 1h30m"}), NO_ERRORS),
             (json!({"schedule": ""}), "spec.schedule: Required value"),
             (
                 json!({"schedule": "61 * * * *"}),
@@ -213,7 +213,9 @@ mod tests {
         ] {
             let message = CRON_JOBS.validate(&*cron_job(spec.clone())).message();
             assert!(message.contains(want), "{spec}: {message}");
-            assert!(want != "[]" || message == "[]", "{spec}: {message}");
+            if want == NO_ERRORS {
+                assert_eq!(message, NO_ERRORS, "{spec}");
+            }
         }
         let value = cron_job(json!({})).to_value();
         let spec = &value["spec"];

@@ -5,8 +5,11 @@
 /// Returns the first and last index of each interval. It fails if the text is malformed, or an
 /// index is not below `completions`.
 pub(crate) fn parse(text: &str, completions: i32) -> Result<Vec<(i32, i32)>, String> {
+    if text.is_empty() {
+        return Ok(Vec::new());
+    }
     let mut intervals: Vec<(i32, i32)> = Vec::new();
-    for part in text.split(',').filter(|_| !text.is_empty()) {
+    for part in text.split(',') {
         let (first, last) = interval(part, completions)?;
         if let Some((_, previous)) = intervals.last()
             && *previous >= first
@@ -25,11 +28,14 @@ pub fn count(intervals: &[(i32, i32)]) -> i32 {
 /// Returns the lowest index that is in both sets.
 pub fn common(one: &[(i32, i32)], other: &[(i32, i32)]) -> Option<i32> {
     let (mut one, mut other) = (one.iter().peekable(), other.iter().peekable());
-    while let (Some(a), Some(b)) = (one.peek(), other.peek()) {
-        if a.0 <= b.1 && b.0 <= a.1 {
-            return Some(a.0.max(b.0));
+    while let (Some(&&(one_first, one_last)), Some(&&(other_first, other_last))) =
+        (one.peek(), other.peek())
+    {
+        if one_first <= other_last && other_first <= one_last {
+            return Some(one_first.max(other_first));
         }
-        if a.0 <= b.0 {
+        // The intervals are sorted, so the earlier of the two cannot overlap any later one.
+        if one_first <= other_first {
             one.next();
         } else {
             other.next();

@@ -1,6 +1,13 @@
 //! Defaults and validation of Jobs.
 //!
-//! Follows `pkg/registry/batch/job/strategy.go`, `pkg/apis/batch/v1/defaults.go` and `pkg/apis/batch/validation`.
+//! Unless `manualSelector` is true, a new Job's selector and labels are generated in three steps:
+//!
+//! 1. `generate_selector` labels the template with the Job's name and UID, and selects by the UID.
+//! 2. `default_labels` copies the template's labels to the Job, if the Job has none.
+//! 3. `validate_generated_selector` refuses conflicting values that the user has set.
+//!
+//! Follows `pkg/registry/batch/job/strategy.go`, `pkg/apis/batch/v1/defaults.go` and
+//! `pkg/apis/batch/validation`.
 
 use caravel_api::{FieldErrors, ObjectMetaExt, Selector};
 use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};
@@ -252,6 +259,7 @@ fn validate_job(errors: &mut ErrorList, job: &Job) {
     if let Some(completions) = spec.completions.filter(|count| *count > 0)
         && job_spec::is_indexed(spec)
     {
+        // Each pod of an Indexed Job has the hostname `NAME-INDEX`. The last index is the longest.
         let host = format!("{name}-{}", completions - 1);
         if !names::dns_label(&host).is_empty() {
             errors.invalid(
@@ -268,6 +276,7 @@ fn validate_changes(errors: &mut ErrorList, job: &Job, old: &Job) {
     let (new, before) = (spec_of(job), spec_of(old));
     let at = FieldPath::Root.child("spec");
     let completions_at = at.child("completions");
+    // Only an Indexed Job may change `completions`, and only to the value of `parallelism`.
     if !job_spec::is_indexed(new) {
         errors.immutable(&completions_at, &new.completions, &before.completions);
     } else if new.completions != before.completions
@@ -310,23 +319,25 @@ fn validate_changes(errors: &mut ErrorList, job: &Job, old: &Job) {
 /// constraints and the resources.
 fn validate_template_changes(
     errors: &mut ErrorList,
-    new: &PodTemplateSpec,
-    old: &Job,
+    new_template: &PodTemplateSpec,
+    old_job: &Job,
     at: &FieldPath,
 ) {
-    let status = old.status.clone().unwrap_or_default();
+    let status = old_job.status.clone().unwrap_or_default();
     let has_suspended_condition = job_status::is_true(&status, "Suspended");
     let idle =
         status.start_time.is_none() || (status.active.unwrap_or(0) == 0 && has_suspended_condition);
-    let old = spec_of(old);
-    if !(old.suspend == Some(true) && idle) {
-        return errors.immutable(at, new, &old.template);
+    let old_spec = spec_of(old_job);
+    let may_change = old_spec.suspend == Some(true) && idle;
+    if !may_change {
+        return errors.immutable(at, new_template, &old_spec.template);
     }
-    let (Some(new), Some(mut before)) = (&new.spec, old.template.spec.clone()) else {
+    let (Some(new), Some(mut before)) = (&new_template.spec, old_spec.template.spec.clone()) else {
         return;
     };
     // The fields that may change are copied into `before`, so that any remaining difference is an
     // error.
+    // Of the affinity, only `nodeAffinity` may change.
     let node_affinity = new
         .affinity
         .as_ref()
@@ -334,17 +345,19 @@ fn validate_template_changes(
     if before.affinity.is_some() || new.affinity.is_some() {
         before.affinity.get_or_insert_default().node_affinity = node_affinity;
     }
+    // If the update removes an affinity that had only `nodeAffinity`, drop the empty rest too.
     if new.affinity.is_none() && before.affinity == Some(Affinity::default()) {
         before.affinity = None;
     }
     before.node_selector.clone_from(&new.node_selector);
     before.tolerations.clone_from(&new.tolerations);
     before.scheduling_gates.clone_from(&new.scheduling_gates);
-    let init = before.init_containers.iter_mut().flatten();
-    let pairs = before.containers.iter_mut().zip(&new.containers);
-    for (old, new) in pairs.chain(init.zip(new.init_containers.iter().flatten())) {
-        if old.name == new.name {
-            old.resources.clone_from(&new.resources);
+    let old_init = before.init_containers.iter_mut().flatten();
+    let init_pairs = old_init.zip(new.init_containers.iter().flatten());
+    let main_pairs = before.containers.iter_mut().zip(&new.containers);
+    for (old_container, new_container) in main_pairs.chain(init_pairs) {
+        if old_container.name == new_container.name {
+            old_container.resources.clone_from(&new_container.resources);
         }
     }
     errors.immutable(&at.child("spec"), new, &before);

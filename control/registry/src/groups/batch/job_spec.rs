@@ -125,7 +125,7 @@ fn managed_by(errors: &mut ErrorList, manager: &str, at: &FieldPath) {
 fn indexed(errors: &mut ErrorList, spec: &JobSpec, at: &FieldPath) {
     let (parallelism_at, max_failed_at) = (at.child("parallelism"), at.child("maxFailedIndexes"));
     let parallelism = spec.parallelism.unwrap_or(1);
-    let failed = spec.max_failed_indexes;
+    let max_failed = spec.max_failed_indexes;
     let mut at_most = |at: &FieldPath, value: i32, max: i32, when: &str| {
         if value > max {
             errors.invalid(
@@ -141,7 +141,7 @@ fn indexed(errors: &mut ErrorList, spec: &JobSpec, at: &FieldPath) {
         INDEXED_MAX,
         " when completion mode is Indexed",
     );
-    at_most(&max_failed_at, failed.unwrap_or(0), INDEXED_MAX, "");
+    at_most(&max_failed_at, max_failed.unwrap_or(0), INDEXED_MAX, "");
     if spec.completions.unwrap_or(0) > INDEXED_MAX && spec.backoff_limit_per_index.is_some() {
         let when = format!(
             " when completions are above {INDEXED_MAX} and used with backoff limit per index"
@@ -149,25 +149,27 @@ fn indexed(errors: &mut ErrorList, spec: &JobSpec, at: &FieldPath) {
         at_most(&parallelism_at, parallelism, LARGE_INDEXED_MAX, &when);
         at_most(
             &max_failed_at,
-            failed.unwrap_or(0),
+            max_failed.unwrap_or(0),
             LARGE_INDEXED_MAX,
             &when,
         );
-        if failed.is_none() {
+        if max_failed.is_none() {
             let why = format!("must be specified when completions is above {INDEXED_MAX}");
             errors.required(&max_failed_at, why);
         }
     }
-    match (spec.completions, failed) {
+    match (spec.completions, max_failed) {
         (None, _) => errors.required(&at.child("completions"), "when completion mode is Indexed"),
-        (Some(completions), Some(failed)) if failed > completions => errors.invalid(
+        (Some(completions), Some(max_failed)) if max_failed > completions => errors.invalid(
             &max_failed_at,
-            failed,
+            max_failed,
             "must be less than or equal to completions",
         ),
         _ => {}
     }
-    if let (Some(policy), true) = (&spec.success_policy, spec.completions.is_some()) {
+    if let Some(policy) = &spec.success_policy
+        && spec.completions.is_some()
+    {
         policies::success(errors, policy, spec, &at.child("successPolicy"));
     }
 }

@@ -54,7 +54,8 @@ pub fn validate(errors: &mut ErrorList, new: &Job, old: &Job) {
         ("failed", before.failed, after.failed),
         ("succeeded", before.succeeded, after.succeeded),
     ] {
-        if after < before && (name == "failed" || !elastic) {
+        let may_decrease = name == "succeeded" && elastic;
+        if after < before && !may_decrease {
             let why = format!("cannot decrease the {name} counter");
             errors.invalid(&at.child(name), after.unwrap_or(0), why);
         }
@@ -92,6 +93,9 @@ fn validate_counts(errors: &mut ErrorList, status: &JobStatus, at: &FieldPath) {
     }
 }
 
+/// Checks the conditions that record a Job's outcome. A Job takes one of two paths, and may neither
+/// mix them nor go back: `SuccessCriteriaMet` and then `Complete`, or `FailureTarget` and then
+/// `Failed`.
 fn validate_conditions(
     errors: &mut ErrorList,
     before: &JobStatus,
@@ -102,24 +106,25 @@ fn validate_conditions(
     let at = at.child("conditions");
     let is = |kind: &str| is_true(after, kind);
     let was = |kind: &str| is_true(before, kind);
-    // Whether either of two conditions has changed. To check one condition, name it twice.
-    let changed = |kinds: [&str; 2]| kinds.iter().any(|kind| is(kind) != was(kind));
-    let indexes_changed = before.failed_indexes != after.failed_indexes;
+    let changed = |kind: &str| is(kind) != was(kind);
+    let either_changed = |one: &str, other: &str| changed(one) || changed(other);
+    let failed_indexes_changed = before.failed_indexes != after.failed_indexes;
+    // Each row has whether a rule is broken, and that rule's message.
     for (broken, why) in [
         (
-            changed(["Complete", "Failed"]) && is("Complete") && is("Failed"),
+            either_changed("Complete", "Failed") && is("Complete") && is("Failed"),
             "cannot set Complete=True and Failed=true conditions",
         ),
         (
-            changed(["Complete", "FailureTarget"]) && is("Complete") && is("FailureTarget"),
+            either_changed("Complete", "FailureTarget") && is("Complete") && is("FailureTarget"),
             "cannot set Complete=True and FailureTarget=true conditions",
         ),
         (
-            (changed(["Failed"; 2]) || indexes_changed) && is("Failed") && !is("FailureTarget"),
+            (changed("Failed") || failed_indexes_changed) && is("Failed") && !is("FailureTarget"),
             "cannot set Failed=True condition without the FailureTarget=true condition",
         ),
         (
-            changed(["Complete", "SuccessCriteriaMet"])
+            either_changed("Complete", "SuccessCriteriaMet")
                 && is("Complete")
                 && !is("SuccessCriteriaMet"),
             "cannot set Complete=True condition without the SuccessCriteriaMet=true condition",
@@ -169,7 +174,9 @@ fn validate_times(
     let start_time_changed = before.start_time != after.start_time;
     let completion_time_changed = before.completion_time != after.completion_time;
     let complete = is_true(after, "Complete");
-    if complete != is_true(before, "Complete") || completion_time_changed {
+    let complete_changed = complete != is_true(before, "Complete");
+    // `completionTime` must be set exactly if the Job is complete.
+    if complete_changed || completion_time_changed {
         match (&after.completion_time, complete) {
             (Some(time), false) => errors.invalid(
                 &end_at,
@@ -182,11 +189,9 @@ fn validate_times(
             _ => {}
         }
     }
-    if let (Some(start), Some(end), true) = (
-        &after.start_time,
-        &after.completion_time,
-        start_time_changed || completion_time_changed,
-    ) && end.0 < start.0
+    if (start_time_changed || completion_time_changed)
+        && let (Some(start), Some(end)) = (&after.start_time, &after.completion_time)
+        && end.0 < start.0
     {
         errors.invalid(
             &end_at,
@@ -198,19 +203,18 @@ fn validate_times(
         errors.immutable(&end_at, &after.completion_time, &before.completion_time);
     }
     let resumes = is_true(before, "Suspended") && has_condition(after, "Suspended", "False");
-    if before.start_time.is_some() && start_time_changed && !resumes && spec.suspend != Some(true) {
+    let may_reset_start_time = resumes || spec.suspend == Some(true);
+    if before.start_time.is_some() && start_time_changed && !may_reset_start_time {
         errors.invalid(
             &start_at,
             json!(after.start_time),
             "field is immutable for unsuspended job once set",
         );
     }
+    // A suspended Job that needs no completions can finish without having started.
     let never_started = spec.suspend == Some(true) && spec.completions == Some(0);
-    if is_finished(after)
-        && after.start_time.is_none()
-        && !never_started
-        && (!is_finished(before) || start_time_changed)
-    {
+    let lacks_start_time = is_finished(after) && after.start_time.is_none() && !never_started;
+    if lacks_start_time && (!is_finished(before) || start_time_changed) {
         errors.required(&start_at, "startTime is required for finished job");
     }
 }
@@ -255,6 +259,8 @@ fn validate_remaining_pods(
     }
 }
 
+/// Checks that `completedIndexes` and `failedIndexes`, which are sets such as `0,3-5`, are allowed
+/// for this Job, are well-formed, and do not overlap.
 fn validate_index_sets(
     errors: &mut ErrorList,
     before: &JobStatus,
@@ -271,7 +277,10 @@ fn validate_index_sets(
         let why = "cannot set non-empty completedIndexes when non-indexed completion mode";
         errors.invalid(&completed_at, completed, why);
     }
-    if let (true, None, Some(failed)) = (failed_changed, spec.backoff_limit_per_index, failed) {
+    if failed_changed
+        && spec.backoff_limit_per_index.is_none()
+        && let Some(failed) = failed
+    {
         let why = "cannot set non-null failedIndexes when backoffLimitPerIndex is null";
         errors.invalid(&failed_at, failed, why);
     }
@@ -299,7 +308,9 @@ fn validate_index_sets(
             Err(_) => {}
         }
     }
-    if let ([completed, failed], true) = (&sets[..], completed_changed || failed_changed)
+    // `sets` has two items only if both fields could be parsed.
+    if (completed_changed || failed_changed)
+        && let [completed, failed] = &sets[..]
         && let Some(index) = indexes::common(completed, failed)
     {
         errors.invalid(

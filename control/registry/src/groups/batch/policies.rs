@@ -15,7 +15,7 @@ use crate::validation::names;
 const RULES_MAX: usize = 20;
 const PATTERNS_MAX: usize = 20;
 const EXIT_CODES_MAX: usize = 255;
-const MAX_INDEXES_BYTES: usize = 64 * 1024;
+const INDEXES_BYTES_MAX: usize = 64 * 1024;
 
 const ACTIONS: &[&str] = &["Count", "FailIndex", "FailJob", "Ignore"];
 const OPERATORS: &[&str] = &["In", "NotIn"];
@@ -74,7 +74,9 @@ fn failure_rule(
         let status = pattern.status.as_deref().unwrap_or_default();
         one_of(errors, &at.child("status"), status, STATUSES);
     }
-    match (rule.on_exit_codes.is_some(), !patterns.is_empty()) {
+    let has_exit_codes = rule.on_exit_codes.is_some();
+    let has_patterns = !patterns.is_empty();
+    match (has_exit_codes, has_patterns) {
         (true, true) => errors.invalid_without_value(
             at,
             "specifying both OnExitCodes and OnPodConditions is not supported",
@@ -157,8 +159,8 @@ fn success_rule(
     let mut index_count = None;
     if let Some(text) = &rule.succeeded_indexes {
         let at = at.child("succeededIndexes");
-        if text.len() > MAX_INDEXES_BYTES {
-            errors.too_long(&at, MAX_INDEXES_BYTES);
+        if text.len() > INDEXES_BYTES_MAX {
+            errors.too_long(&at, INDEXES_BYTES_MAX);
         }
         match indexes::parse(text, completions) {
             Ok(intervals) => index_count = Some(indexes::count(&intervals)),

@@ -11,6 +11,9 @@ use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::{meta, validation::conditions, validation::names};
 
 const HOUR_SECONDS: i32 = 3600;
+const MAX_CLOCK_SKEW_SECONDS: u64 = 300;
+/// The least time between `beginRefreshAt` and either end of the certificate's lifetime.
+const REFRESH_MARGIN_SECONDS: i64 = 600;
 const MAX_REQUEST_BYTES: usize = 10 * 1024;
 const MAX_CHAIN_BYTES: usize = 100 * 1024;
 
@@ -108,6 +111,7 @@ impl Strategy for PodCertificateRequest {
             conditions: new.conditions.clone(),
             ..Default::default()
         };
+        // A request is pending until it gets its one condition, which is final.
         if old.conditions.is_some() {
             if new != old {
                 errors.invalid_without_value(
@@ -120,6 +124,7 @@ impl Strategy for PodCertificateRequest {
                 errors.invalid_without_value(&at.child(field), why);
             }
         } else if new != only_conditions {
+            // A pending, denied or failed request has no certificate and no times.
             errors.invalid_without_value(&at, "non-condition status fields must be empty unless the PodCertificateRequest is issued");
         }
         errors.into_errors()
@@ -165,24 +170,26 @@ fn validate_issued(
     let leaf = x509::certificates(chain.as_bytes())
         .map_err(|why| (CHAIN, why.to_string()))?
         .swap_remove(0);
-    let [from, until, refresh] = [
+    let [not_before, not_after, begin_refresh_at] = [
         &status.not_before,
         &status.not_after,
         &status.begin_refresh_at,
     ]
     .map(|at| at.as_ref().map(|at| at.0.as_second()));
-    let lifetimes = i64::from(HOUR_SECONDS)..=spec.max_expiration_seconds.unwrap_or(0).into();
-    let refreshes = leaf.not_before + 600..=leaf.not_after - 600;
+    let allowed_lifetimes =
+        i64::from(HOUR_SECONDS)..=spec.max_expiration_seconds.unwrap_or(0).into();
+    let allowed_refresh_times =
+        leaf.not_before + REFRESH_MARGIN_SECONDS..=leaf.not_after - REFRESH_MARGIN_SECONDS;
     // Each row has a condition that must hold, and the field and message of the error if it does
     // not.
     #[rustfmt::skip] // a table
     let rules = [
         (requested_key(spec).is_ok_and(|key| key == leaf.public_key), CHAIN, "leaf certificate was not issued to the requested public key"),
-        (from == Some(leaf.not_before), "notBefore", "must be set to the NotBefore time encoded in the leaf certificate"),
-        (time::now().as_second().abs_diff(leaf.not_before) <= 300, "notBefore", "must be set to within 5 minutes of kube-apiserver's current time"),
-        (until == Some(leaf.not_after), "notAfter", "must be set to the NotAfter time encoded in the leaf certificate"),
-        (lifetimes.contains(&(leaf.not_after - leaf.not_before)), CHAIN, "leaf certificate lifetime must be >= 1 hour and <= spec.maxExpirationSeconds"),
-        (refresh.is_some_and(|at| refreshes.contains(&at)), "beginRefreshAt", "must be in the range [notBefore+10min, notAfter-10min]"),
+        (not_before == Some(leaf.not_before), "notBefore", "must be set to the NotBefore time encoded in the leaf certificate"),
+        (time::now().as_second().abs_diff(leaf.not_before) <= MAX_CLOCK_SKEW_SECONDS, "notBefore", "must be set to within 5 minutes of kube-apiserver's current time"),
+        (not_after == Some(leaf.not_after), "notAfter", "must be set to the NotAfter time encoded in the leaf certificate"),
+        (allowed_lifetimes.contains(&(leaf.not_after - leaf.not_before)), CHAIN, "leaf certificate lifetime must be >= 1 hour and <= spec.maxExpirationSeconds"),
+        (begin_refresh_at.is_some_and(|at| allowed_refresh_times.contains(&at)), "beginRefreshAt", "must be in the range [notBefore+10min, notAfter-10min]"),
     ];
     match rules.into_iter().find(|(holds, ..)| !holds) {
         Some((_, field, why)) => Err((field, why.to_owned())),

@@ -15,6 +15,8 @@ pub const KUBELET_SERVING: &str = "kubernetes.io/kubelet-serving";
 /// The signers that the cluster CA signs for.
 pub const BUILT_IN: [&str; 3] = [CLIENT, KUBELET_CLIENT, KUBELET_SERVING];
 
+/// Upstream's limit for a signer name.
+const MAX_NAME_BYTES: usize = 571;
 const NODE_PREFIX: &str = "system:node:";
 /// The user names and the group of servers start with this prefix.
 const RESERVED_PREFIX: &str = "caravel:server";
@@ -86,22 +88,20 @@ pub fn check(signer: &str, request: &Request, usages: &[String]) -> Result<(), R
         return Ok(());
     }
     let has_address = !request.dns_names.is_empty() || !request.ips.is_empty();
-    let problem = match () {
-        () if !has("digital signature") => "missing required usage: digital signature",
-        () if request.organizations != ["system:nodes"] => {
-            "subject organization is not system:nodes"
-        }
-        () if node_name(request).is_none_or(str::is_empty) => {
-            "subject common name does not begin with system:node:"
-        }
-        () if !request.emails.is_empty() || !request.uris.is_empty() => {
-            "Email and URI subjectAltNames are not allowed"
-        }
-        () if signer == KUBELET_SERVING && !has_address => "DNS or IP subjectAltName is required",
-        () if signer == KUBELET_CLIENT && has_address => {
-            "DNS and IP subjectAltNames are not allowed"
-        }
-        () => return Ok(()),
+    let problem = if !has("digital signature") {
+        "missing required usage: digital signature"
+    } else if request.organizations != ["system:nodes"] {
+        "subject organization is not system:nodes"
+    } else if node_name(request).is_none_or(str::is_empty) {
+        "subject common name does not begin with system:node:"
+    } else if !request.emails.is_empty() || !request.uris.is_empty() {
+        "Email and URI subjectAltNames are not allowed"
+    } else if signer == KUBELET_SERVING && !has_address {
+        "DNS or IP subjectAltName is required"
+    } else if signer == KUBELET_CLIENT && has_address {
+        "DNS and IP subjectAltNames are not allowed"
+    } else {
+        return Ok(());
     };
     Err(Refusal(problem.to_owned()))
 }
@@ -119,9 +119,8 @@ pub(super) fn validate_name(errors: &mut ErrorList, signer: &str, at: &FieldPath
             ]
         });
     };
-    // This is upstream's limit.
-    if signer.len() > 571 {
-        return errors.too_long(at, 571);
+    if signer.len() > MAX_NAME_BYTES {
+        return errors.too_long(at, MAX_NAME_BYTES);
     }
     errors.report_problems(at, domain, names::dns_subdomain(domain));
     if !domain.contains('.') {

@@ -88,10 +88,14 @@ impl Strategy for CertificateSigningRequest {
         {
             new.last_update_time.get_or_insert_with(|| now.clone());
             if new.last_transition_time.is_none() {
-                let mut earlier = old.status.iter().flat_map(|old| &old.conditions).flatten();
+                let mut earlier = old
+                    .status
+                    .iter()
+                    .flat_map(|status| &status.conditions)
+                    .flatten();
                 new.last_transition_time = earlier
-                    .find(|old| old.type_ == new.type_ && old.status == new.status)
-                    .and_then(|old| old.last_transition_time.clone())
+                    .find(|before| before.type_ == new.type_ && before.status == new.status)
+                    .and_then(|before| before.last_transition_time.clone())
                     .or_else(|| Some(now.clone()));
             }
         }
@@ -149,10 +153,7 @@ impl Strategy for CertificateSigningRequest {
             };
             errors.one_of(&at.child("status"), Some(&entry.status), allowed);
         });
-        if condition(self, "Approved")
-            .and(condition(self, "Denied"))
-            .is_some()
-        {
+        if condition(self, "Approved").is_some() && condition(self, "Denied").is_some() {
             errors.invalid_without_value(
                 &list,
                 "Approved and Denied conditions are mutually exclusive",

@@ -22,11 +22,9 @@ impl Strategy for ClusterTrustBundle {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut errors, at, metadata) = (
-            ErrorList::new(),
-            FieldPath::Root.child("spec"),
-            FieldPath::Root.child("metadata"),
-        );
+        let mut errors = ErrorList::new();
+        let at = FieldPath::Root.child("spec");
+        let metadata_at = FieldPath::Root.child("metadata");
         let name = self.metadata.name();
         let problems = match &self.spec.signer_name {
             None => names::dns_subdomain(name),
@@ -42,7 +40,7 @@ impl Strategy for ClusterTrustBundle {
                     .map_or_else(unprefixed, names::dns_subdomain)
             }
         };
-        errors.report_problems(&metadata.child("name"), name, problems);
+        errors.report_problems(&metadata_at.child("name"), name, problems);
         let at = at.child("trustBundle");
         if self.spec.trust_bundle.len() > BUNDLE_MAX {
             errors.too_long(&at, BUNDLE_MAX);

@@ -17,10 +17,8 @@ pub const IMMUTABLE_MESSAGE: &str = "field is immutable when `immutable` is set"
 impl Strategy for ConfigMap {
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        let (data_at, binary_at) = (
-            FieldPath::Root.child("data"),
-            FieldPath::Root.child("binaryData"),
-        );
+        let data_at = FieldPath::Root.child("data");
+        let binary_at = FieldPath::Root.child("binaryData");
         let mut size = 0;
         for (key, value) in self.data.iter().flatten() {
             errors.report_problems(&data_at.key(key), key, names::config_key(key));
@@ -42,13 +40,14 @@ impl Strategy for ConfigMap {
             size += value.0.len();
         }
         if size > DATA_MAX {
+            // The limit applies to both fields together, so the error names no field.
             errors.too_long(&FieldPath::Root.child(""), DATA_MAX);
         }
         errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut error_list = ErrorList::new();
+        let mut immutability_errors = ErrorList::new();
         if old.immutable == Some(true) {
             for (name, changed) in [
                 ("immutable", self.immutable != Some(true)),
@@ -56,11 +55,11 @@ impl Strategy for ConfigMap {
                 ("binaryData", self.binary_data != old.binary_data),
             ] {
                 if changed {
-                    error_list.forbidden(&FieldPath::Root.child(name), IMMUTABLE_MESSAGE);
+                    immutability_errors.forbidden(&FieldPath::Root.child(name), IMMUTABLE_MESSAGE);
                 }
             }
         }
-        let mut errors = error_list.into_errors();
+        let mut errors = immutability_errors.into_errors();
         errors.extend(self.validate());
         errors
     }
@@ -68,16 +67,17 @@ impl Strategy for ConfigMap {
 
 #[cfg(test)]
 mod tests {
-    // Where a test expects an error message, `[]` means that there is no error.
-
     use super::*;
     use serde_json::json;
+
+    /// The message of an empty list of errors.
+    const NO_ERROR: &str = "[]";
 
     #[test]
     fn config_maps() {
         let map = |value| serde_json::from_value::<ConfigMap>(value).unwrap();
         for (given, want) in [
-            (json!({"data": {"a.b": "c"}}), "[]"),
+            (json!({"data": {"a.b": "c"}}), NO_ERROR),
             (
                 json!({"data": {"a b": "c"}}),
                 "data[a b]: Invalid value: \"a b\": a valid config key must consist",

@@ -119,6 +119,7 @@ pub fn non_special_ip(errors: &mut ErrorList, text: &str, at: &FieldPath) {
         std::net::IpAddr::V4(ip) => (ip.is_link_local(), ip.octets()[..3] == [224, 0, 0]),
         std::net::IpAddr::V6(ip) => (
             ip.segments()[0] & 0xffc0 == 0xfe80,
+            // Multicast (`ff`), with any flags, in the link-local scope (`2`).
             ip.segments()[0] & 0xff0f == 0xff02,
         ),
     };

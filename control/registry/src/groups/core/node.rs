@@ -94,8 +94,8 @@ impl Strategy for Node {
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
         let spec = self.spec.clone().unwrap_or_default();
-        taints(&mut errors, &spec);
-        resources(&mut errors, self);
+        validate_taints(&mut errors, &spec);
+        validate_resources(&mut errors, self);
         let at = FieldPath::Root.child("spec");
         let at = at.child("podCIDRs");
         let cidrs = spec.pod_cidrs.as_deref().unwrap_or_default();
@@ -141,7 +141,7 @@ impl Strategy for Node {
 }
 
 fn validate_changes(errors: &mut ErrorList, new: &Node, old: &Node) {
-    resources(errors, new);
+    validate_resources(errors, new);
     let addresses = new
         .status
         .as_ref()
@@ -183,10 +183,10 @@ fn validate_changes(errors: &mut ErrorList, new: &Node, old: &Node) {
     if before.external_id != after.external_id {
         errors.forbidden(&at.child("externalID"), "may not be updated");
     }
-    taints(errors, &after);
+    validate_taints(errors, &after);
 }
 
-fn resources(errors: &mut ErrorList, node: &Node) {
+fn validate_resources(errors: &mut ErrorList, node: &Node) {
     let Some(status) = &node.status else { return };
     let at = FieldPath::Root.child("status");
     for (name, list) in [
@@ -200,7 +200,7 @@ fn resources(errors: &mut ErrorList, node: &Node) {
 }
 
 /// Validates `spec.taints`. The errors have the path `metadata.taints`, as upstream's do.
-fn taints(errors: &mut ErrorList, spec: &NodeSpec) {
+fn validate_taints(errors: &mut ErrorList, spec: &NodeSpec) {
     let at = FieldPath::Root.child("metadata");
     let at = at.child("taints");
     let mut seen: BTreeSet<(&str, &str)> = BTreeSet::new();

@@ -31,6 +31,8 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use crate::strategy::{Grace, Strategy, Subresource, standard_methods};
 use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 
+const DEFAULT_GRACE_SECONDS: i64 = 30;
+
 impl Strategy for Pod {
     const RETURN_DELETED_OBJECT: bool = true;
     const TRACKS_GENERATION: bool = true;
@@ -83,11 +85,7 @@ impl Strategy for Pod {
         label_keys::apply(self);
         let spec = self.spec.get_or_insert_default();
         pod_level::default_requests_without_limit(spec);
-        let gated = spec
-            .scheduling_gates
-            .as_ref()
-            .is_some_and(|gates| !gates.is_empty());
-        let conditions = gated.then(|| {
+        let conditions = has_scheduling_gates(spec).then(|| {
             vec![PodCondition {
                 type_: "PodScheduled".to_owned(),
                 status: "False".to_owned(),
@@ -149,12 +147,7 @@ impl Strategy for Pod {
             errors.forbidden(&at.child("ephemeralContainers"), "cannot be set on create");
         }
         references::validate(&mut errors, spec, &at);
-        if non_empty(&spec.node_name).is_some()
-            && spec
-                .scheduling_gates
-                .as_ref()
-                .is_some_and(|gates| !gates.is_empty())
-        {
+        if non_empty(&spec.node_name).is_some() && has_scheduling_gates(spec) {
             errors.forbidden(
                 &at.child("nodeName"),
                 "cannot be set until all schedulingGates have been cleared",
@@ -189,7 +182,7 @@ impl Strategy for Pod {
         }
         match requested
             .or(spec.termination_grace_period_seconds)
-            .unwrap_or(30)
+            .unwrap_or(DEFAULT_GRACE_SECONDS)
         {
             0 => Grace::Immediate,
             negative if negative < 0 => Grace::After(1),
@@ -208,6 +201,7 @@ impl Strategy for Pod {
             "spec.hostNetwork" => Some(spec.host_network.unwrap_or(false).to_string()),
             "status.phase" => status.and_then(|status| status.phase.clone()),
             "status.podIP" => status.and_then(|status| status.pod_ip.clone()),
+            // A field selector compares one value, so this selects by the primary IP.
             "status.podIPs" => status.and_then(|status| status.pod_ip.clone()),
             "status.nominatedNodeName" => {
                 status.and_then(|status| status.nominated_node_name.clone())
@@ -219,8 +213,14 @@ impl Strategy for Pod {
 }
 
 fn spec_of(pod: &Pod) -> &PodSpec {
-    static NONE: std::sync::LazyLock<PodSpec> = std::sync::LazyLock::new(PodSpec::default);
-    pod.spec.as_ref().unwrap_or(&NONE)
+    static EMPTY: std::sync::LazyLock<PodSpec> = std::sync::LazyLock::new(PodSpec::default);
+    pod.spec.as_ref().unwrap_or(&EMPTY)
+}
+
+fn has_scheduling_gates(spec: &PodSpec) -> bool {
+    spec.scheduling_gates
+        .as_ref()
+        .is_some_and(|gates| !gates.is_empty())
 }
 
 /// Runs the checks that apply to both create and update.
@@ -236,6 +236,14 @@ fn validate_pod(errors: &mut ErrorList, pod: &Pod) {
     }
     let at = FieldPath::Root.child("spec");
     spec::validate(errors, spec, spec::Holder::Pod, &at);
+    require_image_volume_references(errors, spec, &at);
+    if non_empty(&spec.service_account_name).is_none() {
+        forbid_token_volumes(errors, spec, &at);
+    }
+    forbid_whitespace_in_images(errors, spec, &at);
+}
+
+fn require_image_volume_references(errors: &mut ErrorList, spec: &PodSpec, at: &FieldPath) {
     for (index, volume) in spec.volumes.iter().flatten().enumerate() {
         if volume
             .image
@@ -248,27 +256,31 @@ fn validate_pod(errors: &mut ErrorList, pod: &Pod) {
             );
         }
     }
-    if non_empty(&spec.service_account_name).is_none() {
-        for (index, volume) in spec.volumes.iter().flatten().enumerate() {
-            let sources = volume
-                .projected
-                .iter()
-                .flat_map(|projected| projected.sources.iter().flatten());
-            for (source_index, source) in sources.enumerate() {
-                if source.service_account_token.is_some() {
-                    errors.forbidden(
-                        &at.child("volumes")
-                            .index(index)
-                            .child("projected")
-                            .child("sources")
-                            .index(source_index)
-                            .child("serviceAccountToken"),
-                        "must not be specified when serviceAccountName is not set",
-                    );
-                }
+}
+
+fn forbid_token_volumes(errors: &mut ErrorList, spec: &PodSpec, at: &FieldPath) {
+    for (index, volume) in spec.volumes.iter().flatten().enumerate() {
+        let sources = volume
+            .projected
+            .iter()
+            .flat_map(|projected| projected.sources.iter().flatten());
+        for (source_index, source) in sources.enumerate() {
+            if source.service_account_token.is_some() {
+                errors.forbidden(
+                    &at.child("volumes")
+                        .index(index)
+                        .child("projected")
+                        .child("sources")
+                        .index(source_index)
+                        .child("serviceAccountToken"),
+                    "must not be specified when serviceAccountName is not set",
+                );
             }
         }
     }
+}
+
+fn forbid_whitespace_in_images(errors: &mut ErrorList, spec: &PodSpec, at: &FieldPath) {
     for (list, containers) in [
         ("containers", spec.containers.as_slice()),
         (

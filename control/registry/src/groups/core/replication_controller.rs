@@ -18,9 +18,9 @@ use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{ErrorList, FieldPath, omit_empty};
 
 fn spec_of(controller: &ReplicationController) -> &ReplicationControllerSpec {
-    static NONE: std::sync::LazyLock<ReplicationControllerSpec> =
+    static EMPTY: std::sync::LazyLock<ReplicationControllerSpec> =
         std::sync::LazyLock::new(ReplicationControllerSpec::default);
-    controller.spec.as_ref().unwrap_or(&NONE)
+    controller.spec.as_ref().unwrap_or(&EMPTY)
 }
 
 fn labels_of(template: &PodTemplateSpec) -> Option<&BTreeMap<String, String>> {
@@ -35,8 +35,8 @@ impl Strategy for ReplicationController {
 
     fn quantities(&self) -> Vec<&Quantity> {
         let template = spec_of(self).template.as_ref();
-        let pod = template.and_then(|template| template.spec.as_ref());
-        pod.map(pod::normalise::quantities).unwrap_or_default()
+        let pod_spec = template.and_then(|template| template.spec.as_ref());
+        pod_spec.map(pod::normalise::quantities).unwrap_or_default()
     }
 
     fn normalise(&mut self) {
@@ -94,8 +94,8 @@ impl Strategy for ReplicationController {
         ] {
             errors.not_negative(&at.child(name), i64::from(value.unwrap_or(0)));
         }
-        let none = BTreeMap::new();
-        let selector = spec.selector.as_ref().unwrap_or(&none);
+        let empty = BTreeMap::new();
+        let selector = spec.selector.as_ref().unwrap_or(&empty);
         if selector.is_empty() {
             errors.required(&at.child("selector"), "");
         }
@@ -131,8 +131,9 @@ impl Strategy for ReplicationController {
         let at = FieldPath::Root.child("spec");
         let at = at.child("template");
         let template = spec_of(self).template.as_ref();
-        let pod = template.and_then(|template| template.spec.as_ref());
-        pod.map(|pod| pod::warnings::of_spec(pod, &at.child("spec")))
+        let pod_spec = template.and_then(|template| template.spec.as_ref());
+        pod_spec
+            .map(|spec| pod::warnings::of_spec(spec, &at.child("spec")))
             .unwrap_or_default()
     }
 

@@ -305,14 +305,14 @@ fn validate_spec(errors: &mut ErrorList, spec: &ServiceSpec, at: &FieldPath) {
                 format!("may not be set to 'None' for {kind} services"),
             );
         }
-        "ExternalName" => external_name(errors, spec, at),
+        "ExternalName" => validate_external_name(errors, spec, at),
         _ => {}
     }
     validate_ports(errors, ports, kind, &at.child("ports"));
     if let Some(selector) = &spec.selector {
         labels::validate(errors, selector, &at.child("selector"));
     }
-    session_affinity(errors, spec, at);
+    validate_session_affinity(errors, spec, at);
     addresses::validate(errors, spec, at);
     for (index, ip) in spec.external_ips.iter().flatten().enumerate() {
         non_special_ip(errors, ip, &at.child("externalIPs").index(index));
@@ -343,10 +343,10 @@ fn validate_spec(errors: &mut ErrorList, spec: &ServiceSpec, at: &FieldPath) {
             errors.forbidden(&at, LOAD_BALANCER_ONLY);
         }
     }
-    traffic(errors, spec, kind, at);
+    validate_traffic_fields(errors, spec, kind, at);
 }
 
-fn external_name(errors: &mut ErrorList, spec: &ServiceSpec, at: &FieldPath) {
+fn validate_external_name(errors: &mut ErrorList, spec: &ServiceSpec, at: &FieldPath) {
     for (name, is_set) in [
         (
             "clusterIPs",
@@ -417,7 +417,7 @@ fn validate_ports(errors: &mut ErrorList, ports: &[ServicePort], kind: &str, at:
     }
 }
 
-fn session_affinity(errors: &mut ErrorList, spec: &ServiceSpec, at: &FieldPath) {
+fn validate_session_affinity(errors: &mut ErrorList, spec: &ServiceSpec, at: &FieldPath) {
     let affinity = spec.session_affinity.as_deref();
     errors.one_of(
         &at.child("sessionAffinity"),
@@ -456,7 +456,7 @@ fn session_affinity(errors: &mut ErrorList, spec: &ServiceSpec, at: &FieldPath) 
     }
 }
 
-fn traffic(errors: &mut ErrorList, spec: &ServiceSpec, kind: &str, at: &FieldPath) {
+fn validate_traffic_fields(errors: &mut ErrorList, spec: &ServiceSpec, kind: &str, at: &FieldPath) {
     let external_at = at.child("externalTrafficPolicy");
     match (
         externally_accessible(spec),

@@ -13,6 +13,12 @@ use crate::groups::core::pod::placement::validate_node_selector;
 use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::{validation::conditions, validation::names};
 
+const MAX_CONSUMERS: usize = 256;
+const MAX_DEVICE_CONDITIONS: usize = 8;
+const MAX_INTERFACE_NAME_BYTES: usize = 256;
+const MAX_HARDWARE_ADDRESS_BYTES: usize = 128;
+const MAX_IPS: usize = 16;
+
 /// Identifies an allocated device by its driver, pool and name, and by its `shareID` if several
 /// allocations can use it.
 type DeviceId<'a> = (&'a str, &'a str, &'a str, Option<&'a str>);
@@ -26,7 +32,8 @@ fn id(device: &AllocatedDeviceStatus) -> DeviceId<'_> {
     )
 }
 
-fn allocated(status: Option<&ResourceClaimStatus>) -> BTreeSet<DeviceId<'_>> {
+/// Returns the devices in `status.allocation`.
+fn allocated_devices(status: Option<&ResourceClaimStatus>) -> BTreeSet<DeviceId<'_>> {
     let results = status.and_then(|status| {
         status
             .allocation
@@ -54,8 +61,13 @@ fn allocated(status: Option<&ResourceClaimStatus>) -> BTreeSet<DeviceId<'_>> {
 pub fn drop_deallocated(new: &mut ResourceClaim, old: &ResourceClaim) {
     let status = new.status.get_or_insert_default();
     let mut devices = status.devices.take().unwrap_or_default();
-    let (before, now) = (allocated(old.status.as_ref()), allocated(Some(status)));
-    devices.retain(|device| now.contains(&id(device)) || !before.contains(&id(device)));
+    let before = allocated_devices(old.status.as_ref());
+    let now = allocated_devices(Some(status));
+    // The status of a device that is in neither allocation is kept, so that validation rejects it.
+    devices.retain(|device| {
+        let is_deallocated = !now.contains(&id(device)) && before.contains(&id(device));
+        !is_deallocated
+    });
     status.devices = Some(devices).filter(|devices| !devices.is_empty());
 }
 
@@ -65,8 +77,33 @@ pub fn validate(
     old: &ResourceClaim,
     requests: &BTreeSet<String>,
 ) -> FieldErrors {
-    let (mut errors, at) = (ErrorList::new(), FieldPath::Root.child("status"));
-    let [new, old] = [claim, old].map(|claim| claim.status.clone().unwrap_or_default());
+    let mut errors = ErrorList::new();
+    let at = FieldPath::Root.child("status");
+    let new_status = claim.status.clone().unwrap_or_default();
+    let old_status = old.status.clone().unwrap_or_default();
+    let is_deleting = claim.metadata.deletion_timestamp.is_some();
+    validate_reserved_for(&mut errors, &new_status, &old_status, is_deleting, &at);
+    validate_device_statuses(&mut errors, &new_status, &at);
+    // The allocation may be set or removed, but not changed.
+    match (&new_status.allocation, &old_status.allocation) {
+        (Some(new), Some(old)) => errors.immutable(&at.child("allocation"), new, old),
+        (Some(new), None) => {
+            validate_allocation(&mut errors, new, requests, &at.child("allocation"))
+        }
+        (None, _) => {}
+    }
+    errors.into_errors()
+}
+
+/// `reservedFor` lists the claim's consumers. It needs an allocation, and may gain no consumer
+/// while the claim is being deleted.
+fn validate_reserved_for(
+    errors: &mut ErrorList,
+    new: &ResourceClaimStatus,
+    old: &ResourceClaimStatus,
+    is_deleting: bool,
+    at: &FieldPath,
+) {
     let list = at.child("reservedFor");
     errors.no_duplicates(
         &list,
@@ -75,18 +112,23 @@ pub fn validate(
             .flatten()
             .map(|consumer| &consumer.uid),
     );
-    errors.validate_bounded_list(&list, &new.reserved_for, 256, |errors, consumer, at| {
+    errors.validate_bounded_list(&list, &new.reserved_for, MAX_CONSUMERS, |errors, consumer, at| {
         for (field, value) in [("resource", &consumer.resource), ("name", &consumer.name), ("uid", &consumer.uid)] {
             errors.required_name(&at.child(field), value, |_| Vec::new());
         }
         if new.allocation.is_none() {
             errors.forbidden(&list, "may not be specified when `allocated` is not set");
-        } else if claim.metadata.deletion_timestamp.is_some() && !old.reserved_for.iter().flatten().any(|known| known == consumer) {
+        } else if is_deleting && !old.reserved_for.iter().flatten().any(|known| known == consumer) {
             errors.forbidden(&list, "new entries may not be added while `deallocationRequested` or `deletionTimestamp` are set");
         }
     });
-    let (allocated, mut seen) = (allocated(Some(&new)), BTreeSet::new());
-    for (index, device) in new.devices.iter().flatten().enumerate() {
+}
+
+/// `devices` has at most one status for each allocated device.
+fn validate_device_statuses(errors: &mut ErrorList, status: &ResourceClaimStatus, at: &FieldPath) {
+    let allocated = allocated_devices(Some(status));
+    let mut seen = BTreeSet::new();
+    for (index, device) in status.devices.iter().flatten().enumerate() {
         let list = at.child("devices");
         let at = list.index(index);
         if !allocated.contains(&id(device)) {
@@ -98,16 +140,8 @@ pub fn validate(
         } else if !seen.insert(id(device)) {
             errors.duplicate(&at, device.device.as_str());
         }
-        validate_device_status(&mut errors, device, &at);
+        validate_device_status(errors, device, &at);
     }
-    match (&new.allocation, &old.allocation) {
-        (Some(new), Some(old)) => errors.immutable(&at.child("allocation"), new, old),
-        (Some(new), None) => {
-            validate_allocation(&mut errors, new, requests, &at.child("allocation"))
-        }
-        (None, _) => {}
-    }
-    errors.into_errors()
 }
 
 fn validate_allocation(
@@ -119,9 +153,10 @@ fn validate_allocation(
     if let Some(selector) = &allocation.node_selector {
         validate_node_selector(errors, selector, &at.child("nodeSelector"));
     }
-    let (Some(devices), at) = (&allocation.devices, at.child("devices")) else {
+    let Some(devices) = &allocation.devices else {
         return;
     };
+    let at = at.child("devices");
     errors.validate_bounded_list(
         &at.child("results"),
         &devices.results,
@@ -171,26 +206,29 @@ fn validate_allocation(
 }
 
 fn validate_device_status(errors: &mut ErrorList, device: &AllocatedDeviceStatus, at: &FieldPath) {
-    conditions::validate(errors, &device.conditions, 8, &at.child("conditions"));
+    conditions::validate(
+        errors,
+        &device.conditions,
+        MAX_DEVICE_CONDITIONS,
+        &at.child("conditions"),
+    );
     if let Some(data) = &device.data {
         fields::driver_data(errors, &data.0, &at.child("data"));
     }
-    let (network, at) = (
-        device.network_data.clone().unwrap_or_default(),
-        at.child("networkData"),
-    );
+    let network = device.network_data.clone().unwrap_or_default();
+    let at = at.child("networkData");
     errors.at_most_bytes(
         &at.child("interfaceName"),
         &network.interface_name.unwrap_or_default(),
-        256,
+        MAX_INTERFACE_NAME_BYTES,
     );
     errors.at_most_bytes(
         &at.child("hardwareAddress"),
         &network.hardware_address.unwrap_or_default(),
-        128,
+        MAX_HARDWARE_ADDRESS_BYTES,
     );
     errors.no_duplicates(&at.child("ips"), network.ips.iter().flatten());
-    errors.validate_bounded_list(&at.child("ips"), &network.ips, 16, |errors, ip, at| {
+    errors.validate_bounded_list(&at.child("ips"), &network.ips, MAX_IPS, |errors, ip, at| {
         errors.report_problems(at, ip, names::cidr(ip))
     });
 }

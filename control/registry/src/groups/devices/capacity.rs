@@ -1,5 +1,9 @@
 //! Validates the request policy of a device's capacity, which says what amounts a claim may
 //! consume.
+//!
+//! A policy either lists the amounts (`validValues`) or gives a range (`validRange`), and its
+//! `default` must be one of those amounts. For example, a range with `min: 2`, `step: 3` and
+//! `max: 8` allows 2, 5 and 8, and needs a capacity of at least 8.
 
 use k8s_openapi::api::resource::v1::DeviceCapacity;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -7,7 +11,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::validation::quantities::parsed;
 
-/// `at` is the field path of `capacity`.
+/// Validates the request policy, if there is one. `at` is the field path of `capacity`.
 pub fn validate(
     errors: &mut ErrorList,
     capacity: &DeviceCapacity,
@@ -29,6 +33,7 @@ pub fn validate(
         (_, _, None) => errors.required(&at.child("default"), "required when validValues or validRange is defined"),
         (Some(values), None, Some(default)) => {
             let values: Vec<_> = values.iter().map(nanos).collect();
+            // Each rule has a condition that must hold, and the message if it does not.
             let rules = [
                 (values.len() <= 10, "must have at most 10 items"),
                 (values.is_sorted_by(|a, b| a < b), "values must be sorted in ascending order"),
@@ -38,7 +43,10 @@ pub fn validate(
             require(errors, &rules, &at.child("validValues"));
         }
         (None, Some(range), Some(default)) => {
-            let (min, max, step) = (nanos(&range.min), range.max.as_ref().map(nanos), range.step.as_ref().map(nanos));
+            let min = nanos(&range.min);
+            let max = range.max.as_ref().map(nanos);
+            let step = range.step.as_ref().map(nanos);
+            // Steps are counted from `min`. Without a step, every amount passes.
             let is_multiple_of_step = |value: i128| step.is_none_or(|step| step > 0 && value.saturating_sub(min) % step == 0);
             let rules = [
                 (max.unwrap_or(total) <= total, "max is larger than the capacity value"),

@@ -15,6 +15,8 @@ use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{ErrorList, FieldPath, default_if_empty, omit_empty};
 use crate::{meta, validation::labels, validation::names};
 
+const MAX_SUBREQUESTS: usize = 8;
+const MAX_TOLERATIONS: usize = 16;
 const EXACTLY_OR_FIRST_AVAILABLE: &str = "exactly one of `exactly` or `firstAvailable` is required";
 
 impl Strategy for ResourceClaim {
@@ -239,7 +241,8 @@ fn validate_request(errors: &mut ErrorList, request: &DeviceRequest, at: &FieldP
             );
             validate_count(errors, exact.allocation_mode.as_deref(), exact.count, &at);
         }
-        (None, subrequests) => {
+        (None, Some(_)) => {
+            let subrequests = &request.first_available;
             let at = at.child("firstAvailable");
             errors.no_duplicates(
                 &at,
@@ -248,26 +251,31 @@ fn validate_request(errors: &mut ErrorList, request: &DeviceRequest, at: &FieldP
                     .flatten()
                     .map(|subrequest| &subrequest.name),
             );
-            errors.validate_bounded_list(&at, subrequests, 8, |errors, subrequest, at| {
-                errors.report_problems(
-                    &at.child("name"),
-                    &subrequest.name,
-                    names::dns_label(&subrequest.name),
-                );
-                validate_device_selection(
-                    errors,
-                    &subrequest.device_class_name,
-                    &subrequest.selectors,
-                    &subrequest.tolerations,
-                    at,
-                );
-                validate_count(
-                    errors,
-                    subrequest.allocation_mode.as_deref(),
-                    subrequest.count,
-                    at,
-                );
-            });
+            errors.validate_bounded_list(
+                &at,
+                subrequests,
+                MAX_SUBREQUESTS,
+                |errors, subrequest, at| {
+                    errors.report_problems(
+                        &at.child("name"),
+                        &subrequest.name,
+                        names::dns_label(&subrequest.name),
+                    );
+                    validate_device_selection(
+                        errors,
+                        &subrequest.device_class_name,
+                        &subrequest.selectors,
+                        &subrequest.tolerations,
+                        at,
+                    );
+                    validate_count(
+                        errors,
+                        subrequest.allocation_mode.as_deref(),
+                        subrequest.count,
+                        at,
+                    );
+                },
+            );
         }
     }
 }
@@ -281,7 +289,12 @@ fn validate_device_selection(
 ) {
     errors.required_name(&at.child("deviceClassName"), class, names::dns_subdomain);
     fields::selectors(errors, selectors, at);
-    errors.validate_bounded_list(&at.child("tolerations"), tolerations, 16, taint::toleration);
+    errors.validate_bounded_list(
+        &at.child("tolerations"),
+        tolerations,
+        MAX_TOLERATIONS,
+        taint::toleration,
+    );
 }
 
 fn validate_count(errors: &mut ErrorList, mode: Option<&str>, count: Option<i64>, at: &FieldPath) {

@@ -90,21 +90,22 @@ pub fn binding_conditions(
     failed: &Option<Vec<String>>,
     at: &FieldPath,
 ) {
-    let lists = [
-        ("bindingConditions", ready),
-        ("bindingFailureConditions", failed),
-    ];
-    for [(field, list), (other_field, other)] in [lists, [lists[1], lists[0]]] {
+    const MAX_CONDITIONS: usize = 4;
+    let ready_field = ("bindingConditions", ready);
+    let failed_field = ("bindingFailureConditions", failed);
+    for ((field, list), (other_field, other)) in
+        [(ready_field, failed_field), (failed_field, ready_field)]
+    {
         let at = at.child(field);
         errors.no_duplicates(&at, list.iter().flatten());
-        errors.validate_bounded_list(&at, list, 4, |errors, name, at| {
+        errors.validate_bounded_list(&at, list, MAX_CONDITIONS, |errors, name, at| {
             labels::validate_key(errors, name, at)
         });
         if list.is_none() && other.is_some() {
             errors.invalid_without_value(&at, format!("{field} are required to use {other_field}"));
         }
     }
-    let mut failures = failed.iter().flatten().take(4);
+    let mut failures = failed.iter().flatten().take(MAX_CONDITIONS);
     if let Some(both) = failures.find(|name| ready.iter().flatten().any(|other| other == *name)) {
         errors.invalid(
             &at.child("bindingFailureConditions"),

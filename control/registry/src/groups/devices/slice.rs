@@ -1,4 +1,8 @@
 //! Defaults and validation of ResourceSlices, in which a driver publishes its devices.
+//!
+//! The nodes that can reach a device are given by exactly one of `nodeName`, `nodeSelector` and
+//! `allNodes`. The slice sets that field for all its devices, unless it has
+//! `perDeviceNodeSelection`, in which case each device sets its own.
 
 use std::collections::BTreeMap;
 
@@ -12,6 +16,12 @@ use crate::groups::core::pod::placement::validate_node_selector;
 use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::validation::names;
+
+const MAX_DEVICES: usize = 128;
+const MAX_DEVICES_WITH_TAINTS_OR_COUNTERS: usize = 64;
+const MAX_COUNTER_SETS: usize = 8;
+const MAX_COUNTER_SETS_PER_DEVICE: usize = 2;
+const MAX_TAINTS: usize = 16;
 
 impl Strategy for ResourceSlice {
     const RETURN_DELETED_OBJECT: bool = true;
@@ -76,26 +86,33 @@ impl Strategy for ResourceSlice {
             .iter()
             .flatten()
             .any(|device| device.taints.is_some() || device.consumes_counters.is_some());
+        let max_devices = if has_taints_or_counters {
+            MAX_DEVICES_WITH_TAINTS_OR_COUNTERS
+        } else {
+            MAX_DEVICES
+        };
         let list = at.child("devices");
         errors.no_duplicates(
             &list,
             spec.devices.iter().flatten().map(|device| &device.name),
         );
-        errors.validate_bounded_list(
-            &list,
-            &spec.devices,
-            if has_taints_or_counters { 64 } else { 128 },
-            |errors, entry, at| validate_device(errors, entry, per_device, at),
-        );
+        errors.validate_bounded_list(&list, &spec.devices, max_devices, |errors, entry, at| {
+            validate_device(errors, entry, per_device, at)
+        });
         let list = at.child("sharedCounters");
         errors.no_duplicates(
             &list,
             spec.shared_counters.iter().flatten().map(|set| &set.name),
         );
-        errors.validate_bounded_list(&list, &spec.shared_counters, 8, |errors, set, at| {
-            errors.required_name(&at.child("name"), &set.name, names::dns_label);
-            validate_counters(errors, &set.counters, at);
-        });
+        errors.validate_bounded_list(
+            &list,
+            &spec.shared_counters,
+            MAX_COUNTER_SETS,
+            |errors, set, at| {
+                errors.required_name(&at.child("name"), &set.name, names::dns_label);
+                validate_counters(errors, &set.counters, at);
+            },
+        );
         errors.into_errors()
     }
 
@@ -155,6 +172,7 @@ fn validate_node_fields(
     usize::from(name.is_some()) + usize::from(selector.is_some()) + usize::from(all)
 }
 
+/// Validates one device. `per_device` is the slice's `perDeviceNodeSelection`.
 fn validate_device(errors: &mut ErrorList, device: &Device, per_device: bool, at: &FieldPath) {
     errors.report_problems(
         &at.child("name"),
@@ -183,7 +201,12 @@ fn validate_device(errors: &mut ErrorList, device: &Device, per_device: bool, at
             &at.child("capacity").key(name),
         );
     }
-    errors.validate_bounded_list(&at.child("taints"), &device.taints, 16, taint::taint);
+    errors.validate_bounded_list(
+        &at.child("taints"),
+        &device.taints,
+        MAX_TAINTS,
+        taint::taint,
+    );
     let list = at.child("consumesCounters");
     errors.no_duplicates(
         &list,
@@ -193,18 +216,24 @@ fn validate_device(errors: &mut ErrorList, device: &Device, per_device: bool, at
             .flatten()
             .map(|used| &used.counter_set),
     );
-    errors.validate_bounded_list(&list, &device.consumes_counters, 2, |errors, used, at| {
-        errors.required_name(&at.child("counterSet"), &used.counter_set, names::dns_label);
-        validate_counters(errors, &used.counters, at);
-    });
-    if validate_node_fields(
+    errors.validate_bounded_list(
+        &list,
+        &device.consumes_counters,
+        MAX_COUNTER_SETS_PER_DEVICE,
+        |errors, used, at| {
+            errors.required_name(&at.child("counterSet"), &used.counter_set, names::dns_label);
+            validate_counters(errors, &used.counters, at);
+        },
+    );
+    let node_selection_count = validate_node_fields(
         errors,
         &device.node_name,
         &device.node_selector,
         device.all_nodes,
         at,
-    ) != usize::from(per_device)
-    {
+    );
+    let expected_count = if per_device { 1 } else { 0 };
+    if node_selection_count != expected_count {
         errors.invalid_without_value(at, "exactly one of `nodeName`, `nodeSelector` or `allNodes` must be set if `perDeviceNodeSelection` is true in the ResourceSlice spec, and none otherwise");
     }
     fields::binding_conditions(

@@ -14,7 +14,7 @@ use crate::validation::names;
 const ENDPOINTS_MAX: usize = 1000;
 const PORTS_MAX: usize = 20_000;
 const ADDRESSES_MAX: usize = 100;
-const FAMILIES: &[&str] = &["FQDN", "IPv4", "IPv6"];
+const ADDRESS_TYPES: &[&str] = &["FQDN", "IPv4", "IPv6"];
 
 impl Strategy for EndpointSlice {
     const TRACKS_GENERATION: bool = true;
@@ -53,7 +53,7 @@ impl Strategy for EndpointSlice {
         errors.one_of(
             &FieldPath::Root.child("addressType"),
             Some(&self.address_type),
-            FAMILIES,
+            ADDRESS_TYPES,
         );
         let at = FieldPath::Root.child("endpoints");
         let endpoints = self.endpoints.as_deref().unwrap_or_default();
@@ -74,18 +74,23 @@ impl Strategy for EndpointSlice {
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = self.validate();
-        let mut error_list = ErrorList::new();
-        error_list.immutable(
+        let mut update_errors = ErrorList::new();
+        update_errors.immutable(
             &FieldPath::Root.child("addressType"),
             &self.address_type,
             &old.address_type,
         );
-        errors.extend(error_list.into_errors());
+        errors.extend(update_errors.into_errors());
         errors
     }
 }
 
-fn validate_endpoint(errors: &mut ErrorList, endpoint: &Endpoint, family: &str, at: &FieldPath) {
+fn validate_endpoint(
+    errors: &mut ErrorList,
+    endpoint: &Endpoint,
+    address_type: &str,
+    at: &FieldPath,
+) {
     let addresses_at = at.child("addresses");
     if endpoint.addresses.is_empty() {
         errors.required(&addresses_at, "must contain at least 1 address");
@@ -95,7 +100,7 @@ fn validate_endpoint(errors: &mut ErrorList, endpoint: &Endpoint, family: &str, 
     for (index, address) in endpoint.addresses.iter().enumerate() {
         let at = addresses_at.index(index);
         let is_ipv6 = address.contains(':');
-        match family {
+        match address_type {
             "IPv4" if is_ipv6 || address.parse::<std::net::Ipv4Addr>().is_err() => {
                 errors.invalid(&at, address.as_str(), "must be a valid IPv4 address");
             }

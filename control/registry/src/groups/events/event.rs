@@ -41,14 +41,14 @@ impl Strategy for Event {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut error_list = ErrorList::new();
+        let mut own_errors = ErrorList::new();
         if self.event_time.is_none() {
-            error_list.required(&FieldPath::Root.child("eventTime"), "");
+            own_errors.required(&FieldPath::Root.child("eventTime"), "");
         }
         if let Some(series) = &self.series
             && series.count < 2
         {
-            error_list.invalid(
+            own_errors.invalid(
                 &FieldPath::Root.child("series").child("count"),
                 series.count,
                 "should be at least 2",
@@ -56,7 +56,7 @@ impl Strategy for Event {
         }
         let kind = non_empty(&self.type_).unwrap_or_default();
         if !matches!(kind, "Normal" | "Warning") {
-            error_list.invalid(
+            own_errors.invalid(
                 &FieldPath::Root.child("type"),
                 "",
                 format!("has invalid value: {kind}"),
@@ -82,12 +82,12 @@ impl Strategy for Event {
             ),
         ] {
             if set {
-                error_list.invalid(&FieldPath::Root.child(name), "", "needs to be unset");
+                own_errors.invalid(&FieldPath::Root.child(name), "", "needs to be unset");
             }
         }
         // Also apply the rules for core Events, with this version's field names in the errors.
         let mut errors = event::validate(&to_core(self.clone()), FieldNames::EVENTS);
-        errors.extend(error_list.into_errors());
+        errors.extend(own_errors.into_errors());
         errors
     }
 

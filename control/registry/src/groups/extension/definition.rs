@@ -43,8 +43,9 @@ impl Strategy for CustomResourceDefinition {
             omit_empty(&mut version.selectable_fields);
             // In Go, `subresources.status` is a struct without fields, so decoding drops any
             // content. The Rust type holds arbitrary JSON, so the content is dropped here.
-            let subresources = version.subresources.iter_mut();
-            for status in subresources.filter_map(|all| all.status.as_mut()) {
+            if let Some(subresources) = &mut version.subresources
+                && let Some(status) = &mut subresources.status
+            {
                 status.0 = serde_json::json!({});
             }
         }
@@ -86,14 +87,13 @@ impl Strategy for CustomResourceDefinition {
 
     fn prepare_status(&mut self, old: &Self) {
         self.spec.clone_from(&old.spec);
-        let restore_metadata = |new: &mut Self| {
-            let (metadata, old) = (&mut new.metadata, &old.metadata);
-            metadata.labels.clone_from(&old.labels);
-            metadata.annotations.clone_from(&old.annotations);
-            metadata.finalizers.clone_from(&old.finalizers);
-            metadata.owner_references.clone_from(&old.owner_references);
-        };
-        restore_metadata(self);
+        let (metadata, stored) = (&mut self.metadata, &old.metadata);
+        metadata.labels.clone_from(&stored.labels);
+        metadata.annotations.clone_from(&stored.annotations);
+        metadata.finalizers.clone_from(&stored.finalizers);
+        metadata
+            .owner_references
+            .clone_from(&stored.owner_references);
     }
 
     standard_methods!(increments_generation);
@@ -113,14 +113,14 @@ impl Strategy for CustomResourceDefinition {
         spec::validate(&mut errors, &self.spec, Some(&old.spec));
         let at = FieldPath::Root.child("spec");
         let names_at = at.child("names");
-        if condition(old, "Established") {
+        let (names, old_names) = (&self.spec.names, &old.spec.names);
+        let is_established = condition(old, "Established");
+        if is_established {
             errors.immutable(&at.child("scope"), &self.spec.scope, &old.spec.scope);
-            let (new, old) = (&self.spec.names, &old.spec.names);
-            errors.immutable(&names_at.child("kind"), &new.kind, &old.kind);
+            errors.immutable(&names_at.child("kind"), &names.kind, &old_names.kind);
         }
         errors.immutable(&at.child("group"), &self.spec.group, &old.spec.group);
-        let (new, before) = (&self.spec.names, &old.spec.names);
-        errors.immutable(&names_at.child("plural"), &new.plural, &before.plural);
+        errors.immutable(&names_at.child("plural"), &names.plural, &old_names.plural);
         validate_status_fields(&mut errors, self);
         approval::validate(&mut errors, self, Some(old));
         errors.into_errors()
@@ -148,8 +148,8 @@ impl Strategy for CustomResourceDefinition {
         warnings
     }
 
-    /// Whether the CRD's removal is delayed, apart from its finalizers. The first delete request
-    /// never removes a CRD: it only sets the deletion timestamp and adds the cleanup finalizer.
+    /// Keeps the first delete request from removing a CRD that has no finalizer yet. That request
+    /// only sets the deletion timestamp, and `begin_deletion` adds the cleanup finalizer.
     fn held(&self) -> bool {
         self.metadata.deletion_timestamp.is_none()
     }
@@ -186,18 +186,18 @@ fn record_storage_version(definition: &mut CustomResourceDefinition) {
     }
 }
 
-/// Whether the CRD's condition of the type `kind` is `True`.
-pub fn condition(definition: &CustomResourceDefinition, kind: &str) -> bool {
+/// Whether the CRD's condition of this type is `True`.
+pub fn condition(definition: &CustomResourceDefinition, condition_type: &str) -> bool {
     let status = definition.status.iter();
     status
         .flat_map(|status| status.conditions.iter().flatten())
-        .any(|condition| condition.type_ == kind && condition.status == "True")
+        .any(|condition| condition.type_ == condition_type && condition.status == "True")
 }
 
 /// Sets a condition. `lastTransitionTime` changes only if the status does.
 pub fn set_condition(
     definition: &mut CustomResourceDefinition,
-    kind: &str,
+    condition_type: &str,
     is_true: bool,
     reason: &str,
     message: &str,
@@ -208,13 +208,15 @@ pub fn set_condition(
         .get_or_insert_default()
         .conditions
         .get_or_insert_default();
-    let existing_index = conditions.iter().position(|known| known.type_ == kind);
+    let existing_index = conditions
+        .iter()
+        .position(|existing| existing.type_ == condition_type);
     let since = existing_index
-        .map(|at| &conditions[at])
-        .filter(|known| known.status == status)
-        .and_then(|known| known.last_transition_time.clone());
+        .map(|index| &conditions[index])
+        .filter(|existing| existing.status == status)
+        .and_then(|existing| existing.last_transition_time.clone());
     let condition = CustomResourceDefinitionCondition {
-        type_: kind.to_owned(),
+        type_: condition_type.to_owned(),
         status: status.to_owned(),
         reason: Some(reason.to_owned()),
         message: Some(message.to_owned()),
@@ -222,7 +224,7 @@ pub fn set_condition(
         ..CustomResourceDefinitionCondition::default()
     };
     match existing_index {
-        Some(at) => conditions[at] = condition,
+        Some(index) => conditions[index] = condition,
         None => conditions.push(condition),
     }
 }
@@ -250,11 +252,9 @@ fn validate_status_fields(errors: &mut ErrorList, definition: &CustomResourceDef
     let stored = status.stored_versions.unwrap_or_default();
     let versions = &definition.spec.versions;
     if stored.is_empty() {
-        return errors.invalid(
-            &at,
-            serde_json::json!(stored),
-            "must have at least one stored version",
-        );
+        let detail = "must have at least one stored version";
+        errors.invalid(&at, serde_json::json!(stored), detail);
+        return;
     }
     for version in versions.iter().filter(|version| version.storage) {
         if !stored.contains(&version.name) {

@@ -48,7 +48,9 @@ impl Strategy for PriorityLevelConfiguration {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut errors, spec, at) = (ErrorList::new(), &self.spec, FieldPath::Root.child("spec"));
+        let mut errors = ErrorList::new();
+        let spec = &self.spec;
+        let at = FieldPath::Root.child("spec");
         let name = self.metadata.name();
         errors.one_of(&at.child("type"), Some(&spec.type_), &["Exempt", "Limited"]);
         let is_exempt = spec.type_ == "Exempt";

@@ -131,8 +131,8 @@ fn validate_rule(errors: &mut ErrorList, rule: &PolicyRulesWithSubjects, at: &Fi
         &rule.non_resource_rules,
         usize::MAX,
         |errors, rule, at| {
-            values(errors, "verbs", &rule.verbs, verb_problems, at);
-            values(
+            validate_values(errors, "verbs", &rule.verbs, verb_problems, at);
+            validate_values(
                 errors,
                 "nonResourceURLs",
                 &rule.non_resource_urls,
@@ -191,11 +191,11 @@ fn validate_subject(errors: &mut ErrorList, subject: &Subject, at: &FieldPath) {
 }
 
 fn validate_resource_rule(errors: &mut ErrorList, rule: &ResourcePolicyRule, at: &FieldPath) {
-    values(errors, "verbs", &rule.verbs, verb_problems, at);
-    values(errors, "apiGroups", &rule.api_groups, |_| Vec::new(), at);
-    values(errors, "resources", &rule.resources, |_| Vec::new(), at);
+    validate_values(errors, "verbs", &rule.verbs, verb_problems, at);
+    validate_values(errors, "apiGroups", &rule.api_groups, |_| Vec::new(), at);
+    validate_values(errors, "resources", &rule.resources, |_| Vec::new(), at);
     if rule.namespaces.is_some() || rule.cluster_scope != Some(true) {
-        values(
+        validate_values(
             errors,
             "namespaces",
             rule.namespaces.as_deref().unwrap_or_default(),
@@ -207,7 +207,7 @@ fn validate_resource_rule(errors: &mut ErrorList, rule: &ResourcePolicyRule, at:
 
 /// Validates a list that must be either `*` alone, or one or more values for which `check` reports
 /// no problems.
-fn values(
+fn validate_values(
     errors: &mut ErrorList,
     field: &str,
     values: &[String],
@@ -238,12 +238,17 @@ fn verb_problems(verb: &str) -> Problems {
 }
 
 fn url_problems(path: &str) -> Problems {
-    let problem = match path.strip_suffix("/*").unwrap_or(path) {
-        _ if !path.starts_with('/') => "must start with slash",
-        _ if path.contains(' ') => "must not contain white-space",
-        _ if path.contains("//") => "must not contain double slash",
-        stem if stem.contains('*') => "wildcard can only do suffix matching",
-        _ => return Vec::new(),
+    let stem = path.strip_suffix("/*").unwrap_or(path);
+    let problem = if !path.starts_with('/') {
+        "must start with slash"
+    } else if path.contains(' ') {
+        "must not contain white-space"
+    } else if path.contains("//") {
+        "must not contain double slash"
+    } else if stem.contains('*') {
+        "wildcard can only do suffix matching"
+    } else {
+        return Vec::new();
     };
     vec![problem.to_owned()]
 }

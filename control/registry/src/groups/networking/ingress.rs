@@ -144,11 +144,10 @@ fn validate_backend(errors: &mut ErrorList, backend: &IngressBackend, at: &Field
         }
         (None, None) => return errors.invalid(at, "", "resource or service backend is required"),
         (None, Some(resource)) => {
-            for (field, _) in [("kind", &resource.kind), ("name", &resource.name)]
-                .iter()
-                .filter(|(_, text)| text.is_empty())
-            {
-                errors.required(&at.child("resource").child(field), "");
+            for (field, text) in [("kind", &resource.kind), ("name", &resource.name)] {
+                if text.is_empty() {
+                    errors.required(&at.child("resource").child(field), "");
+                }
             }
             return;
         }

@@ -45,11 +45,10 @@ impl Strategy for IngressClass {
         }
         if let Some(parameters) = self.spec.as_ref().and_then(|spec| spec.parameters.as_ref()) {
             let at = spec.child("parameters");
-            for (field, _) in [("kind", &parameters.kind), ("name", &parameters.name)]
-                .iter()
-                .filter(|(_, text)| text.is_empty())
-            {
-                errors.required(&at.child(field), "");
+            for (field, text) in [("kind", &parameters.kind), ("name", &parameters.name)] {
+                if text.is_empty() {
+                    errors.required(&at.child(field), "");
+                }
             }
             errors.one_of(
                 &at.child("scope"),

@@ -22,14 +22,11 @@ impl Strategy for NetworkPolicy {
     fn apply_defaults(&mut self) {
         let spec = self.spec.get_or_insert_default();
         spec.pod_selector.get_or_insert_default();
-        let ingress = spec
-            .ingress
-            .iter_mut()
-            .flatten()
-            .map(|rule| &mut rule.ports);
-        let egress = spec.egress.iter_mut().flatten().map(|rule| &mut rule.ports);
-        for port in ingress.chain(egress).flatten().flatten() {
-            port.protocol.get_or_insert_with(|| "TCP".into());
+        for rule in spec.ingress.iter_mut().flatten() {
+            default_protocols(&mut rule.ports);
+        }
+        for rule in spec.egress.iter_mut().flatten() {
+            default_protocols(&mut rule.ports);
         }
         let types = spec.policy_types.get_or_insert_default();
         if types.is_empty() {
@@ -50,46 +47,62 @@ impl Strategy for NetworkPolicy {
         if let Some(selector) = &spec.pod_selector {
             labels::validate_selector(&mut errors, selector, &at.child("podSelector"));
         }
-        let ingress = spec.ingress.iter().flatten().enumerate();
-        let ingress =
-            ingress.map(|(index, rule)| ("ingress", index, &rule.ports, "from", &rule.from));
-        let egress = spec.egress.iter().flatten().enumerate();
-        let egress = egress.map(|(index, rule)| ("egress", index, &rule.ports, "to", &rule.to));
-        for (direction, index, ports, peers_field, peers) in ingress.chain(egress) {
-            let list = at.child(direction);
-            let at = list.index(index);
-            for (index, port) in ports.iter().flatten().enumerate() {
-                validate_port(&mut errors, port, &at.child("ports").index(index));
-            }
-            for (index, peer) in peers.iter().flatten().enumerate() {
-                validate_peer(&mut errors, peer, &at.child(peers_field).index(index));
-            }
+        let (ingress_at, egress_at) = (at.child("ingress"), at.child("egress"));
+        for (index, rule) in spec.ingress.iter().flatten().enumerate() {
+            let rule_at = ingress_at.index(index);
+            validate_ports(&mut errors, rule.ports.as_deref(), &rule_at.child("ports"));
+            validate_peers(&mut errors, rule.from.as_deref(), &rule_at.child("from"));
         }
-        let at = at.child("policyTypes");
+        for (index, rule) in spec.egress.iter().flatten().enumerate() {
+            let rule_at = egress_at.index(index);
+            validate_ports(&mut errors, rule.ports.as_deref(), &rule_at.child("ports"));
+            validate_peers(&mut errors, rule.to.as_deref(), &rule_at.child("to"));
+        }
+        let types_at = at.child("policyTypes");
         let types = spec.policy_types.as_deref().unwrap_or_default();
         if types.len() > TYPES.len() {
-            errors.invalid(&at, types, "may not specify more than two policyTypes");
+            errors.invalid(
+                &types_at,
+                types,
+                "may not specify more than two policyTypes",
+            );
             return errors.into_errors();
         }
         for (index, name) in types.iter().enumerate() {
             if !TYPES.contains(&name.as_str()) {
-                errors.not_supported(&at.index(index), name.as_str(), TYPES);
+                errors.not_supported(&types_at.index(index), name.as_str(), TYPES);
             }
         }
         errors.into_errors()
     }
 }
 
+fn default_protocols(ports: &mut Option<Vec<NetworkPolicyPort>>) {
+    for port in ports.iter_mut().flatten() {
+        port.protocol.get_or_insert_with(|| "TCP".into());
+    }
+}
+
+fn validate_ports(errors: &mut ErrorList, ports: Option<&[NetworkPolicyPort]>, at: &FieldPath) {
+    for (index, port) in ports.unwrap_or_default().iter().enumerate() {
+        validate_port(errors, port, &at.index(index));
+    }
+}
+
+fn validate_peers(errors: &mut ErrorList, peers: Option<&[NetworkPolicyPeer]>, at: &FieldPath) {
+    for (index, peer) in peers.unwrap_or_default().iter().enumerate() {
+        validate_peer(errors, peer, &at.index(index));
+    }
+}
+
 fn validate_port(errors: &mut ErrorList, port: &NetworkPolicyPort, at: &FieldPath) {
     let protocols = ["TCP", "UDP", "SCTP"];
-    if let Some(other) = (port.protocol.as_deref()).filter(|protocol| !protocols.contains(protocol))
+    if let Some(protocol) = port.protocol.as_deref()
+        && !protocols.contains(&protocol)
     {
-        errors.not_supported(&at.child("protocol"), other, &protocols);
+        errors.not_supported(&at.child("protocol"), protocol, &protocols);
     }
     let (first_at, end_at) = (at.child("port"), at.child("endPort"));
-    let number = |errors: &mut ErrorList, at: &FieldPath, port: i32| {
-        errors.report_number_problems(at, port.into(), names::port_number(port));
-    };
     match (&port.port, port.end_port) {
         (None, None) => {}
         (None, Some(end)) => {
@@ -104,15 +117,20 @@ fn validate_port(errors: &mut ErrorList, port: &NetworkPolicyPort, at: &FieldPat
             errors.report_problems(&first_at, name, names::port_name(name));
         }
         (Some(IntOrString::Int(first)), end) => {
-            number(errors, &first_at, *first);
+            validate_port_number(errors, &first_at, *first);
             if let Some(end) = end {
                 if end < *first {
+                    // Upstream also shows the value of `port` in this error about `endPort`.
                     errors.invalid(&end_at, *first, "must be greater than or equal to `port`");
                 }
-                number(errors, &end_at, end);
+                validate_port_number(errors, &end_at, end);
             }
         }
     }
+}
+
+fn validate_port_number(errors: &mut ErrorList, at: &FieldPath, number: i32) {
+    errors.report_number_problems(at, number.into(), names::port_number(number));
 }
 
 fn validate_peer(errors: &mut ErrorList, peer: &NetworkPolicyPeer, at: &FieldPath) {
@@ -124,13 +142,13 @@ fn validate_peer(errors: &mut ErrorList, peer: &NetworkPolicyPeer, at: &FieldPat
             labels::validate_selector(errors, selector, &at.child(name));
         }
     }
-    let selects = peer.pod_selector.is_some() || peer.namespace_selector.is_some();
+    let has_selector = peer.pod_selector.is_some() || peer.namespace_selector.is_some();
     match &peer.ip_block {
-        None if selects => {}
+        None if has_selector => {}
         None => errors.required(at, "must specify a peer"),
         Some(block) => {
             validate_ip_block(errors, block, &at.child("ipBlock"));
-            if selects {
+            if has_selector {
                 errors.forbidden(at, "may not specify both ipBlock and another peer");
             }
         }
@@ -139,20 +157,23 @@ fn validate_peer(errors: &mut ErrorList, peer: &NetworkPolicyPeer, at: &FieldPat
 
 fn validate_ip_block(errors: &mut ErrorList, block: &IPBlock, at: &FieldPath) {
     if block.cidr.is_empty() {
-        return errors.required(&at.child("cidr"), "");
+        errors.required(&at.child("cidr"), "");
+        return;
     }
     errors.report_problems(&at.child("cidr"), &block.cidr, names::cidr(&block.cidr));
     let Ok(cidr) = block.cidr.parse::<IpNet>() else {
         return;
     };
-    let list = at.child("except");
+    let except_at = at.child("except");
     for (index, text) in block.except.iter().flatten().enumerate() {
-        let at = list.index(index);
-        errors.report_problems(&at, text, names::cidr(text));
-        if let Ok(except) = text.parse::<IpNet>()
-            && (!cidr.contains(&except) || cidr.prefix_len() >= except.prefix_len())
-        {
-            errors.invalid(&at, text.as_str(), "must be a strict subset of `cidr`");
+        let item_at = except_at.index(index);
+        errors.report_problems(&item_at, text, names::cidr(text));
+        let Ok(except) = text.parse::<IpNet>() else {
+            continue;
+        };
+        let is_strict_subset = cidr.contains(&except) && except.prefix_len() > cidr.prefix_len();
+        if !is_strict_subset {
+            errors.invalid(&item_at, text.as_str(), "must be a strict subset of `cidr`");
         }
     }
 }

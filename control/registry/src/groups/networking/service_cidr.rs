@@ -42,7 +42,8 @@ impl Strategy for ServiceCIDR {
             }
         }
         let ipv6_count = cidrs.iter().filter(|cidr| cidr.contains(':')).count();
-        if cidrs.len() > 2 || ipv6_count > 1 || cidrs.len() - ipv6_count > 1 {
+        let ipv4_count = cidrs.len() - ipv6_count;
+        if ipv4_count > 1 || ipv6_count > 1 {
             errors.invalid(&at, json!(cidrs), "may specify no more than one IP for each IP family, i.e 192.168.0.0/24 and 2001:db8::/64");
         }
         errors.into_errors()

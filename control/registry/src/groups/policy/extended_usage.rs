@@ -24,9 +24,9 @@ pub const IMPLICIT: &str = "deviceclass.resource.kubernetes.io/";
 /// resources.
 pub fn backed_pod_uid(claim: &ResourceClaim) -> Option<&str> {
     let annotations = claim.metadata.annotations.as_ref()?;
-    annotations
-        .get(ANNOTATION)
-        .filter(|value| *value == "true")?;
+    if annotations.get(ANNOTATION)? != "true" {
+        return None;
+    }
     let mut owners = claim.metadata.owner_references.iter().flatten();
     Some(&owners.find(|owner| owner.controller == Some(true))?.uid)
 }
@@ -44,6 +44,8 @@ pub fn of_claim(
     for (name, count) in usage::devices(claim) {
         // The quota's resource name is the DeviceClass's name plus this suffix.
         let name = name.trim_end_matches(usage::DEVICES_SUFFIX);
+        // The devices count under the class's `extendedResourceName`, if it has one, and always
+        // under its implicit name.
         let explicit =
             class(name).and_then(|class| class.spec.as_ref()?.extended_resource_name.clone());
         let names = explicit.into_iter().chain([format!("{IMPLICIT}{name}")]);
@@ -54,6 +56,7 @@ pub fn of_claim(
                 .collect(),
         );
     }
+    // Subtract the amounts that the pod is charged, and drop the resources with nothing left.
     let pod = pod.filter(|pod| pod.metadata.namespace == claim.metadata.namespace);
     let charged = pod
         .map(|pod| usage::of_object(Pod::resource_type(), pod, now))

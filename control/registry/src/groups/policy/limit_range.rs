@@ -111,12 +111,11 @@ fn validate_item(errors: &mut ErrorList, item: &LimitRangeItem, at: &FieldPath) 
         for (name, amount) in list.iter().flatten() {
             let low = quantities::parsed(amount);
             for (_, later_label, later) in &lists[index + 1..] {
-                if let Some(high) = later
-                    .as_ref()
-                    .and_then(|later| later.get(name))
-                    .map(quantities::parsed)
-                    .filter(|high| low > *high)
-                {
+                let Some(later_amount) = later.as_ref().and_then(|later| later.get(name)) else {
+                    continue;
+                };
+                let high = quantities::parsed(later_amount);
+                if low > high {
                     errors.invalid(
                         &at.key(name),
                         low.to_string(),

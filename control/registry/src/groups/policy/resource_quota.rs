@@ -64,32 +64,30 @@ impl Strategy for ResourceQuota {
     fn validate(&self) -> FieldErrors {
         let (mut errors, at) = (ErrorList::new(), FieldPath::Root.child("spec"));
         let hard = self.spec.iter().map(|spec| &spec.hard);
-        let standard: Vec<&str> = hard
+        let standard_resources: Vec<&str> = hard
             .flat_map(|hard| validate_amounts(&mut errors, hard, &at.child("hard")))
             .collect();
         // This list has the entries of `spec.scopes` first, and then those of `spec.scopeSelector`.
-        let scopes = scopes(self);
+        let all_scopes = scopes(self);
         let plain_scope_count = self
             .spec
             .iter()
             .flat_map(|spec| spec.scopes.iter().flatten())
             .count();
-        let named: BTreeSet<&str> = scopes
+        let named: BTreeSet<&str> = all_scopes
             .iter()
             .map(|scope| scope.scope_name.as_str())
             .collect();
-        for (index, scope) in scopes.iter().enumerate() {
+        for (index, scope) in all_scopes.iter().enumerate() {
             let at = at.child(if index < plain_scope_count {
                 "scopes"
             } else {
                 "scopeSelector.matchExpressions"
             });
-            validate_scope(&mut errors, scope, &standard, &at);
-            if scope
-                .scope_name
-                .strip_prefix("Not")
-                .is_some_and(|opposite| named.contains(opposite))
-            {
+            validate_scope(&mut errors, scope, &standard_resources, &at);
+            // For example, `NotBestEffort` conflicts with `BestEffort`.
+            let opposite = scope.scope_name.strip_prefix("Not");
+            if opposite.is_some_and(|opposite| named.contains(opposite)) {
                 errors.invalid(&at, scope.scope_name.as_str(), "conflicting scopes");
             }
         }
@@ -98,14 +96,14 @@ impl Strategy for ResourceQuota {
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut error_list = ErrorList::new();
-        let scopes = |quota: &Self| -> BTreeSet<String> {
+        let plain_scopes = |quota: &Self| -> BTreeSet<String> {
             let lists = quota.spec.iter().flat_map(|spec| &spec.scopes);
             lists.flatten().cloned().collect()
         };
         error_list.immutable(
             &FieldPath::Root.child("spec").child("scopes"),
-            &scopes(self),
-            &scopes(old),
+            &plain_scopes(self),
+            &plain_scopes(old),
         );
         let mut errors = self.validate();
         errors.extend(error_list.into_errors());
@@ -125,22 +123,23 @@ pub(crate) fn validate_amounts<'a>(
         let (at, name) = (at.key(name), name.as_str());
         errors.report_problems(&at, name, names::qualified_name(name));
         quantities::validate_amount(errors, name, amount, &at);
+        let is_huge_pages = name
+            .trim_start_matches("requests.")
+            .starts_with("hugepages-");
         if [COMPUTE, COUNTED, OTHER_STANDARD_RESOURCES]
             .iter()
             .any(|names| names.contains(&name))
         {
             standard.push(name);
-        } else if !name.contains('/')
-            && !name
-                .trim_start_matches("requests.")
-                .starts_with("hugepages-")
-        {
+        } else if !name.contains('/') && !is_huge_pages {
             errors.invalid(&at, name, "must be a standard resource for quota");
         }
     }
     standard
 }
 
+/// Validates one scope. `resources` are the standard resources that the quota limits, and the scope
+/// must apply to all of them.
 fn validate_scope(
     errors: &mut ErrorList,
     scope: &ScopedResourceSelectorRequirement,
@@ -156,6 +155,7 @@ fn validate_scope(
         "VolumeAttributesClass" => {
             matches!(*resource, "persistentvolumeclaims" | "requests.storage")
         }
+        // All other scopes select pods.
         _ => {
             *resource == "pods"
                 || COMPUTE.contains(resource)
@@ -165,12 +165,14 @@ fn validate_scope(
     if !resources.iter().all(applies) {
         errors.invalid(at, name, "unsupported scope applied to resource");
     }
+    // Only `PriorityClass` and `VolumeAttributesClass` select by a value, the name of a class.
     let operators: &[&str] = if name.ends_with("Class") {
         &["DoesNotExist", "Exists", "In", "NotIn"]
     } else {
         &["Exists"]
     };
     errors.one_of(&at.child("operator"), Some(&scope.operator), operators);
+    // This matches the operators `In` and `NotIn`.
     let needs_values = scope.operator.ends_with("In");
     let has_values = scope
         .values

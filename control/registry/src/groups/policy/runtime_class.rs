@@ -20,22 +20,20 @@ impl Strategy for RuntimeClass {
     }
 
     fn quantities(&self) -> Vec<&Quantity> {
-        let fixed = self
-            .overhead
-            .iter()
-            .flat_map(|overhead| &overhead.pod_fixed);
-        fixed.flat_map(|list| list.values()).collect()
+        let Some(overhead) = &self.overhead else {
+            return Vec::new();
+        };
+        let pod_fixed = overhead.pod_fixed.iter().flatten();
+        pod_fixed.map(|(_, quantity)| quantity).collect()
     }
 
     fn warnings(&self, _: Option<&Self>) -> Vec<String> {
-        let selector = self
-            .scheduling
-            .iter()
-            .flat_map(|scheduling| &scheduling.node_selector);
-        let reasons = selector
-            .flatten()
-            .filter_map(|(key, _)| node_labels::deprecation(key));
-        reasons
+        let Some(scheduling) = &self.scheduling else {
+            return Vec::new();
+        };
+        let selector = scheduling.node_selector.iter().flatten();
+        selector
+            .filter_map(|(key, _)| node_labels::deprecation(key))
             .map(|why| format!("scheduling.nodeSelector: {why}"))
             .collect()
     }

@@ -1,5 +1,13 @@
 //! Computes an object's usage of a ResourceQuota, for both admission and the quota controller.
 //!
+//! [`covers`] decides whether a quota's scopes select an object. [`of_object`] returns the amounts
+//! that the object is charged, under the names that a quota's `spec.hard` uses. For example, a
+//! running pod that requests 100m of CPU is charged:
+//!
+//! ```text
+//! count/pods: 1    pods: 1    requests.cpu: 100m    cpu: 100m
+//! ```
+//!
 //! Follows `pkg/quota/v1/evaluator/core`.
 
 use std::any::Any;
@@ -141,6 +149,7 @@ impl ScopeFacts {
     }
 }
 
+/// Whether the scope's operator and values select an object with this class, or without any.
 fn selects(scope: &Scope, class: Option<&String>) -> bool {
     let listed = scope
         .values
@@ -151,10 +160,12 @@ fn selects(scope: &Scope, class: Option<&String>) -> bool {
         "In" => listed,
         "NotIn" => !listed,
         "Exists" => class.is_some(),
+        // The remaining operator is `DoesNotExist`.
         _ => class.is_none(),
     }
 }
 
+/// Whether any pod affinity or anti-affinity term names namespaces or has a namespace selector.
 fn crosses_namespaces(pod: &PodSpec) -> bool {
     let Some(affinity) = &pod.affinity else {
         return false;
@@ -206,14 +217,21 @@ pub fn counts_until(pod: &Pod) -> Option<Timestamp> {
     ))
 }
 
+/// Whether the pod is charged more than `count/pods`. It is not once it has terminated, or once its
+/// grace period has expired.
+fn uses_resources(pod: &Pod, now: Timestamp) -> bool {
+    !status::is_terminal(pod) && counts_until(pod).is_none_or(|until| now < until)
+}
+
+/// Returns the amounts that an object is charged. Every object is counted. Pods, Services,
+/// PersistentVolumeClaims and ResourceClaims are also charged for what they request.
 pub fn of_object(resource_type: &ResourceType, object: &dyn Any, now: Timestamp) -> ResourceList {
     let mut used = of_count(resource_type, 1);
     let one = Quantity::from_value(1);
     if let Some(pod) = object.downcast_ref::<Pod>()
         // `reserved` is the spec with the larger amounts of any resize in progress.
         && let Some(spec) = &caravel_pod::resize::reserved(pod)
-        && !status::is_terminal(pod)
-        && counts_until(pod).is_none_or(|until| now < until)
+        && uses_resources(pod, now)
     {
         used.insert("pods".into(), one);
         used.extend(by_quota_names(
@@ -225,13 +243,16 @@ pub fn of_object(resource_type: &ResourceType, object: &dyn Any, now: Timestamp)
         .downcast_ref::<Service>()
         .and_then(|service| service.spec.as_ref())
     {
-        let ports = spec
+        let node_ports = spec
             .ports
             .iter()
             .flatten()
             .map(|port| i64::from(port.node_port.is_some_and(|port| port > 0)))
             .sum();
-        used.insert("services.nodeports".into(), Quantity::from_value(ports));
+        used.insert(
+            "services.nodeports".into(),
+            Quantity::from_value(node_ports),
+        );
         if spec.type_.as_deref() == Some("LoadBalancer") {
             used.insert("services.loadbalancers".into(), one);
         }

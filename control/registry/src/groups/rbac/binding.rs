@@ -24,11 +24,12 @@ impl Strategy for RoleBinding {
     }
 
     fn validate(&self) -> FieldErrors {
+        let namespaced = true;
         validate(
             &self.role_ref,
             self.subjects.as_deref(),
             &["ClusterRole", "Role"],
-            true,
+            namespaced,
         )
     }
 
@@ -47,11 +48,12 @@ impl Strategy for ClusterRoleBinding {
     }
 
     fn validate(&self) -> FieldErrors {
+        let namespaced = false;
         validate(
             &self.role_ref,
             self.subjects.as_deref(),
             &["ClusterRole"],
-            false,
+            namespaced,
         )
     }
 

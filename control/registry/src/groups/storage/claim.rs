@@ -1,8 +1,6 @@
 //! Defaults and validates PersistentVolumeClaims, and the claim templates of StatefulSets and
 //! ephemeral volumes.
 //!
-//! `OLD_CLASS` is the deprecated storage class annotation.
-//!
 //! Follows `pkg/registry/core/persistentvolumeclaim`, `ValidatePersistentVolumeClaim*` of
 //! `pkg/apis/core/validation` and `pkg/api/persistentvolumeclaim`.
 
@@ -176,12 +174,15 @@ pub fn default_spec(spec: &mut PersistentVolumeClaimSpec) {
 /// every `dataSource` that is neither a claim nor a snapshot. Caravel keeps any that has an API
 /// group and a kind, because a volume populator may support that kind.
 fn drop_unknown_source(spec: &mut PersistentVolumeClaimSpec) {
-    if spec.data_source_ref.is_none() {
-        spec.data_source
-            .take_if(|source| match non_empty(&source.api_group) {
-                None => source.kind != "PersistentVolumeClaim",
-                Some(_) => source.kind.is_empty(),
-            });
+    let Some(source) = &spec.data_source else {
+        return;
+    };
+    let is_unknown = match non_empty(&source.api_group) {
+        None => source.kind != "PersistentVolumeClaim",
+        Some(_) => source.kind.is_empty(),
+    };
+    if is_unknown && spec.data_source_ref.is_none() {
+        spec.data_source = None;
     }
 }
 
@@ -281,10 +282,10 @@ pub fn validate_spec(errors: &mut ErrorList, spec: &PersistentVolumeClaimSpec, a
     {
         errors.not_supported(&at.child("volumeMode"), mode, VOLUME_MODES);
     }
-    data_sources(errors, spec, at);
+    validate_data_sources(errors, spec, at);
 }
 
-fn data_sources(errors: &mut ErrorList, spec: &PersistentVolumeClaimSpec, at: &FieldPath) {
+fn validate_data_sources(errors: &mut ErrorList, spec: &PersistentVolumeClaimSpec, at: &FieldPath) {
     let mut check = |at: &FieldPath, group: &Option<String>, kind: &str, name: &str| {
         for (member, value) in [("name", name), ("kind", kind)] {
             if value.is_empty() {
@@ -340,67 +341,93 @@ fn validate_change(
     new: &PersistentVolumeClaim,
     old: &PersistentVolumeClaim,
 ) {
-    let (wanted, mut before) = (spec_of(new), spec_of(old));
-    sync_data_sources(&mut before);
-    let bound = old
-        .status
-        .as_ref()
-        .is_some_and(|status| status.phase.as_deref() == Some("Bound"));
-    // Each change that is allowed is reverted in this copy of the new spec. Any difference that
-    // then remains between the copy and the old spec is forbidden.
-    let mut reverted = wanted.clone();
-    if non_empty(&before.volume_name).is_none() {
-        reverted.volume_name.clone_from(&before.volume_name);
-    }
-    let class = annotation(&old.metadata, OLD_CLASS);
-    let is_moved_to_field = annotation(&new.metadata, OLD_CLASS).is_none()
-        && before.storage_class_name.is_none()
-        && wanted.storage_class_name.as_deref() == class;
-    if annotation(&new.metadata, OLD_CLASS).unwrap_or_default() != class.unwrap_or_default()
-        && !is_moved_to_field
-    {
+    let (new_spec, mut old_spec) = (spec_of(new), spec_of(old));
+    // `prepare_update` has done the same to the new spec, and that must not count as a change.
+    sync_data_sources(&mut old_spec);
+    // The deprecated class annotation is immutable, except that an update may remove it and put its
+    // value into an unset `storageClassName`.
+    let old_annotation = annotation(&old.metadata, OLD_CLASS);
+    let new_annotation = annotation(&new.metadata, OLD_CLASS);
+    let is_moved_to_field = new_annotation.is_none()
+        && old_spec.storage_class_name.is_none()
+        && new_spec.storage_class_name.as_deref() == old_annotation;
+    let is_annotation_changed =
+        new_annotation.unwrap_or_default() != old_annotation.unwrap_or_default();
+    if is_annotation_changed && !is_moved_to_field {
         errors.invalid(
             &FieldPath::Root
                 .child("metadata")
                 .child("annotations")
                 .key(OLD_CLASS),
-            json!(annotation(&new.metadata, OLD_CLASS)),
+            json!(new_annotation),
             "field is immutable",
         );
     }
-    // An unset `storageClassName` may be set once, but only to the value of the deprecated
-    // annotation if the claim has that annotation.
-    if before.storage_class_name.is_none()
-        && wanted.storage_class_name.is_some()
-        && class.is_none_or(|class| wanted.storage_class_name.as_deref() == Some(class))
-    {
-        reverted.storage_class_name = None;
-    }
-    if bound {
-        let size = requested(&before).cloned();
-        if let (Some(resources), Some(size)) = (&mut reverted.resources, size) {
-            let requests = resources.requests.get_or_insert_default();
-            requests.insert("storage".to_owned(), size);
-        }
-        reverted
-            .volume_attributes_class_name
-            .clone_from(&before.volume_attributes_class_name);
-    }
-    if reverted != before {
+    let reverted = revert_allowed_changes(&new_spec, &old_spec, old);
+    if reverted != old_spec {
         let detail = format!(
             "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims\n{}",
-            difference("spec", &json!(before), &json!(reverted))
+            difference("spec", &json!(old_spec), &json!(reverted))
         );
         errors.forbidden(&FieldPath::Root.child("spec"), detail);
     }
+    validate_shrinking(errors, &new_spec, old);
+    errors.immutable(
+        &FieldPath::Root.child("volumeMode"),
+        &new_spec.volume_mode,
+        &old_spec.volume_mode,
+    );
+}
+
+/// Returns `new_spec` with each allowed change reverted, so that only forbidden changes remain.
+fn revert_allowed_changes(
+    new_spec: &PersistentVolumeClaimSpec,
+    old_spec: &PersistentVolumeClaimSpec,
+    old: &PersistentVolumeClaim,
+) -> PersistentVolumeClaimSpec {
+    let mut reverted = new_spec.clone();
+    if non_empty(&old_spec.volume_name).is_none() {
+        reverted.volume_name.clone_from(&old_spec.volume_name);
+    }
+    // An unset `storageClassName` may be set once, but only to the value of the deprecated
+    // annotation if the claim has that annotation.
+    let new_class = new_spec.storage_class_name.as_deref();
+    let agrees_with_annotation =
+        annotation(&old.metadata, OLD_CLASS).is_none_or(|class| new_class == Some(class));
+    if old_spec.storage_class_name.is_none() && agrees_with_annotation {
+        reverted.storage_class_name = None;
+    }
+    // A bound claim may change its size and its attributes class.
+    let is_bound = old
+        .status
+        .as_ref()
+        .is_some_and(|status| status.phase.as_deref() == Some("Bound"));
+    if is_bound {
+        if let (Some(resources), Some(old_size)) = (&mut reverted.resources, requested(old_spec)) {
+            let requests = resources.requests.get_or_insert_default();
+            requests.insert("storage".to_owned(), old_size.clone());
+        }
+        reverted
+            .volume_attributes_class_name
+            .clone_from(&old_spec.volume_attributes_class_name);
+    }
+    reverted
+}
+
+/// The request may shrink only while it stays above the volume's current capacity.
+fn validate_shrinking(
+    errors: &mut ErrorList,
+    new_spec: &PersistentVolumeClaimSpec,
+    old: &PersistentVolumeClaim,
+) {
     let size =
         |amount: Option<&QuantityString>| amount.map_or(Quantity::ZERO, quantities::parsed).nanos();
-    let (new_size, old_size) = (size(requested(&wanted)), size(requested(&before)));
+    let new_size = size(requested(new_spec));
+    let old_size = size(old.spec.as_ref().and_then(requested));
     let capacity = old
         .status
         .as_ref()
         .and_then(|status| status.capacity.as_ref()?.get("storage"));
-    // The request may shrink only while it stays above the volume's current capacity.
     if new_size < old_size && new_size <= size(capacity) {
         let at = FieldPath::Root.child("spec");
         let at = at.child("resources");
@@ -410,11 +437,6 @@ fn validate_change(
             "field can not be less than status.capacity",
         );
     }
-    errors.immutable(
-        &FieldPath::Root.child("volumeMode"),
-        &wanted.volume_mode,
-        &before.volume_mode,
-    );
 }
 
 #[cfg(test)]

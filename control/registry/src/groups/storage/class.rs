@@ -44,15 +44,12 @@ impl Strategy for StorageClass {
 
     fn warnings(&self, _: Option<&Self>) -> Vec<String> {
         let mut warnings = Vec::new();
-        for (term, topology) in self.allowed_topologies.iter().flatten().enumerate() {
-            for (index, rule) in topology
-                .match_label_expressions
-                .iter()
-                .flatten()
-                .enumerate()
-            {
+        for (term_index, term) in self.allowed_topologies.iter().flatten().enumerate() {
+            for (index, rule) in term.match_label_expressions.iter().flatten().enumerate() {
                 warnings.extend(node_labels::deprecation(&rule.key).map(|why| {
-                    format!("allowedTopologies[{term}].matchLabelExpressions[{index}].key: {why}")
+                    format!(
+                        "allowedTopologies[{term_index}].matchLabelExpressions[{index}].key: {why}"
+                    )
                 }));
             }
         }

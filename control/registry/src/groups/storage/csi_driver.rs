@@ -1,7 +1,7 @@
 //! CSIDrivers. Follows `pkg/apis/storage/validation` and `pkg/apis/storage/v1/defaults.go`.
 
 use caravel_api::FieldErrors;
-use k8s_openapi::api::storage::v1::CSIDriver;
+use k8s_openapi::api::storage::v1::{CSIDriver, TokenRequest};
 
 use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{ErrorList, FieldPath, default_if_empty};
@@ -31,7 +31,9 @@ impl Strategy for CSIDriver {
     standard_methods!(increments_generation);
 
     fn validate(&self) -> FieldErrors {
-        let (mut errors, spec, at) = (ErrorList::new(), &self.spec, FieldPath::Root.child("spec"));
+        let mut errors = ErrorList::new();
+        let spec = &self.spec;
+        let at = FieldPath::Root.child("spec");
         errors.one_of(
             &at.child("fsGroupPolicy"),
             spec.fs_group_policy.as_deref(),
@@ -52,27 +54,11 @@ impl Strategy for CSIDriver {
                 .flatten()
                 .map(|token| &token.audience),
         );
-        // The number of token requests is not limited.
-        errors.validate_bounded_list(
-            &tokens_at,
-            &spec.token_requests,
-            usize::MAX,
-            |errors, token, at| {
-                let (seconds, why) = match token.expiration_seconds {
-                    Some(seconds) if seconds < 600 => (seconds, "less than 10 minutes"),
-                    Some(seconds) if seconds > 1 << 32 => (seconds, "larger than 2^32 seconds"),
-                    _ => return,
-                };
-                errors.invalid(
-                    &at.child("expirationSeconds"),
-                    seconds,
-                    format!("may not specify a duration {why}"),
-                );
-            },
-        );
-        if let Some(period) = spec
-            .node_allocatable_update_period_seconds
-            .filter(|period| *period < 10)
+        for (index, token) in spec.token_requests.iter().flatten().enumerate() {
+            validate_expiration(&mut errors, token, &tokens_at.index(index));
+        }
+        if let Some(period) = spec.node_allocatable_update_period_seconds
+            && period < 10
         {
             errors.invalid(
                 &at.child("nodeAllocatableUpdatePeriodSeconds"),
@@ -80,10 +66,12 @@ impl Strategy for CSIDriver {
                 "must be greater than or equal to 10 seconds",
             );
         }
-        if let (Some(set), None) = (spec.service_account_token_in_secrets, &spec.token_requests) {
+        if let Some(in_secrets) = spec.service_account_token_in_secrets
+            && spec.token_requests.is_none()
+        {
             errors.invalid(
                 &at.child("serviceAccountTokenInSecrets"),
-                set,
+                in_secrets,
                 "serviceAccountTokenInSecrets is set but no tokenRequests are specified",
             );
         }
@@ -108,6 +96,19 @@ impl Strategy for CSIDriver {
             errors.into_errors()
         }
     }
+}
+
+fn validate_expiration(errors: &mut ErrorList, token: &TokenRequest, at: &FieldPath) {
+    let (seconds, why) = match token.expiration_seconds {
+        Some(seconds) if seconds < 600 => (seconds, "less than 10 minutes"),
+        Some(seconds) if seconds > 1 << 32 => (seconds, "larger than 2^32 seconds"),
+        _ => return,
+    };
+    errors.invalid(
+        &at.child("expirationSeconds"),
+        seconds,
+        format!("may not specify a duration {why}"),
+    );
 }
 
 #[cfg(test)]

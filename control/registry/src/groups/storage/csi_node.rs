@@ -56,7 +56,7 @@ impl Strategy for CSINode {
             allocatable: None,
             ..driver.clone()
         };
-        let before: BTreeMap<_, _> = old
+        let old_drivers: BTreeMap<_, _> = old
             .spec
             .drivers
             .iter()
@@ -64,7 +64,7 @@ impl Strategy for CSINode {
             .collect();
         let mut errors = ErrorList::new();
         for driver in &self.spec.drivers {
-            if let Some(before) = before.get(&driver.name) {
+            if let Some(before) = old_drivers.get(&driver.name) {
                 errors.immutable(
                     &FieldPath::Root.child("spec").child("drivers"),
                     &immutable_part(driver),

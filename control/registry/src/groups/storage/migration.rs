@@ -20,11 +20,10 @@ impl Strategy for StorageVersionMigration {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut errors, spec) = (ErrorList::new(), FieldPath::Root.child("spec"));
-        let (target, at) = (
-            self.spec.clone().unwrap_or_default().resource,
-            spec.child("resource"),
-        );
+        let mut errors = ErrorList::new();
+        let target = self.spec.clone().unwrap_or_default().resource;
+        let spec_at = FieldPath::Root.child("spec");
+        let at = spec_at.child("resource");
         errors.required_name(
             &at.child("resource"),
             &target.resource,
@@ -47,9 +46,10 @@ impl Strategy for StorageVersionMigration {
     }
 
     fn validate_status(&self, old: &Self) -> FieldErrors {
-        let (mut errors, at) = (ErrorList::new(), FieldPath::Root.child("status"));
+        let mut errors = ErrorList::new();
+        let status_at = FieldPath::Root.child("status");
         let [new, old] = [self, old].map(|migration| migration.status.clone().unwrap_or_default());
-        let version_at = at.child("resourceVersion");
+        let version_at = status_at.child("resourceVersion");
         if non_empty(&old.resource_version).is_some() {
             errors.immutable(&version_at, &new.resource_version, &old.resource_version);
         } else if let Some(version) =
@@ -57,7 +57,7 @@ impl Strategy for StorageVersionMigration {
         {
             errors.invalid(&version_at, version, "must be a resource version");
         }
-        let at = at.child("conditions");
+        let at = status_at.child("conditions");
         let max_conditions = usize::MAX;
         conditions::validate(&mut errors, &new.conditions, max_conditions, &at);
         if is_true(&new.conditions, "Succeeded") && is_true(&new.conditions, "Failed") {

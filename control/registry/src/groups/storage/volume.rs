@@ -84,12 +84,12 @@ impl Strategy for PersistentVolume {
         let mut errors = ErrorList::new();
         let (new, mut old) = (spec_of(self), spec_of(old));
         validate_spec(&mut errors, &new, &FieldPath::Root.child("spec"));
-        let (source, before) = (only_source(&new), only_source(&old));
-        if source != before {
+        let (new_source, old_source) = (only_source(&new), only_source(&old));
+        if new_source != old_source {
             let at = FieldPath::Root.child("spec");
             let detail = format!(
                 "spec.persistentvolumesource is immutable after creation\n{}",
-                difference("spec", &json!(before), &json!(source))
+                difference("spec", &json!(old_source), &json!(new_source))
             );
             errors.forbidden(&at.child("persistentvolumesource"), detail);
         }
@@ -101,8 +101,10 @@ impl Strategy for PersistentVolume {
         // Once set, the node affinity is immutable, except that a beta label may be replaced by its
         // stable equivalent.
         if let Some(affinity) = &mut old.node_affinity {
-            if let Some((old, new)) = affinity.required.as_mut().zip(required_nodes(&new)) {
-                node_labels::rename_beta_labels(old, new);
+            if let Some(old_nodes) = &mut affinity.required
+                && let Some(new_nodes) = required_nodes(&new)
+            {
+                node_labels::rename_beta_labels(old_nodes, new_nodes);
             }
             errors.immutable(
                 &FieldPath::Root.child("nodeAffinity"),

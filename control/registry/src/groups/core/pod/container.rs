@@ -33,6 +33,9 @@ impl PodContext<'_> {
     }
 }
 
+/// Validates the regular, the init and the ephemeral containers, in that order. A name must be
+/// unique across all three lists. Every container goes through `validate_common`, which calls most
+/// other functions of this file.
 pub fn validate_all(errors: &mut ErrorList, pod_context: &PodContext, at: &FieldPath) {
     let spec = pod_context.spec;
     let regular_at = at.child("containers");
@@ -47,12 +50,11 @@ pub fn validate_all(errors: &mut ErrorList, pod_context: &PodContext, at: &Field
             errors.duplicate(&at.child("name"), container.name.as_str());
         }
         validate_hooks_and_probes(errors, container, pod_context, &at);
-        if container.restart_policy.is_some()
-            && container
-                .restart_policy_rules
-                .as_ref()
-                .is_none_or(Vec::is_empty)
-        {
+        let restart_rules = container
+            .restart_policy_rules
+            .as_deref()
+            .unwrap_or_default();
+        if container.restart_policy.is_some() && restart_rules.is_empty() {
             container_restart_policy(errors, container, &at);
         }
     }
@@ -68,6 +70,7 @@ pub fn validate_all(errors: &mut ErrorList, pod_context: &PodContext, at: &Field
         if !container.name.is_empty() && !seen.insert(container.name.as_str()) {
             errors.duplicate(&at.child("name"), container.name.as_str());
         }
+        // Init containers run one at a time, so each one's host ports are checked on their own.
         host_port_conflicts(errors, std::slice::from_ref(container), &init_at);
         if sidecar {
             validate_hooks_and_probes(errors, container, pod_context, &at);
@@ -88,6 +91,7 @@ pub fn validate_all(errors: &mut ErrorList, pod_context: &PodContext, at: &Field
         }
     }
     let ephemeral_at = at.child("ephemeralContainers");
+    // An ephemeral container's `targetContainerName` must be one of these names.
     let non_ephemeral_names = seen.clone();
     for (index, container) in spec.ephemeral_containers.iter().flatten().enumerate() {
         let at = ephemeral_at.index(index);
@@ -287,6 +291,7 @@ fn ports(errors: &mut ErrorList, ports: &[ContainerPort], at: &FieldPath) {
     }
 }
 
+/// Reports a host port that `containers` bind twice, in the form `TCP/10.0.0.1/8080`.
 fn host_port_conflicts(errors: &mut ErrorList, containers: &[Container], at: &FieldPath) {
     let mut seen = BTreeSet::new();
     for (index, container) in containers.iter().enumerate() {
@@ -324,8 +329,8 @@ fn mounts(errors: &mut ErrorList, container: &Container, pod_context: &PodContex
         == Some(true);
     let mut paths = BTreeSet::new();
     for (index, mount) in container.volume_mounts.iter().flatten().enumerate() {
-        let item = at.index(index);
-        let (name_at, path_at) = (item.child("name"), item.child("mountPath"));
+        let mount_at = at.index(index);
+        let (name_at, path_at) = (mount_at.child("name"), mount_at.child("mountPath"));
         if mount.name.is_empty() {
             errors.required(&name_at, "");
         }
@@ -353,7 +358,7 @@ fn mounts(errors: &mut ErrorList, container: &Container, pod_context: &PodContex
                 "must not already exist as a path in volumeDevices",
             );
         }
-        sub_paths(errors, mount, at, &item);
+        sub_paths(errors, mount, at, &mount_at);
         // Upstream omits the mount's index from the paths of these errors.
         if let Some(propagation) = mount.mount_propagation.as_deref() {
             let at = at.child("mountPropagation");
@@ -373,21 +378,25 @@ fn mounts(errors: &mut ErrorList, container: &Container, pod_context: &PodContex
     }
 }
 
-/// Validates `subPath` and `subPathExpr`. `at` is the path of the list of mounts, and `item` is the
-/// path of this mount. Like upstream, most errors omit the mount's index.
-fn sub_paths(errors: &mut ErrorList, mount: &VolumeMount, at: &FieldPath, item: &FieldPath) {
+/// Validates `subPath` and `subPathExpr`. Like upstream, most errors omit the mount's index.
+fn sub_paths(
+    errors: &mut ErrorList,
+    mount: &VolumeMount,
+    list_at: &FieldPath,
+    mount_at: &FieldPath,
+) {
     if let Some(path) = non_empty(&mount.sub_path) {
-        volume::relative_path_without_parent(errors, path, &at.child("subPath"));
+        volume::relative_path_without_parent(errors, path, &list_at.child("subPath"));
     }
     if let Some(expression) = non_empty(&mount.sub_path_expr) {
         if non_empty(&mount.sub_path).is_some() {
             errors.invalid(
-                &item.child("subPathExpr"),
+                &mount_at.child("subPathExpr"),
                 expression,
                 "subPathExpr and subPath are mutually exclusive",
             );
         }
-        volume::relative_path_without_parent(errors, expression, &at.child("subPathExpr"));
+        volume::relative_path_without_parent(errors, expression, &list_at.child("subPathExpr"));
     }
 }
 

@@ -2,8 +2,6 @@
 //!
 //! Some defaults apply only to pods, because a new default in templates would trigger a rollout of
 //! every Deployment. Follows `pkg/apis/core/v1/defaults.go` and the generated code that calls it.
-//!
-//! Most functions are named for the part of a pod whose defaults they set.
 
 use k8s_openapi::api::core::v1::{
     ConfigMapVolumeSource, Container, EnvVar, EphemeralContainer, HTTPGetAction, Lifecycle,
@@ -20,6 +18,7 @@ const FILE_MODE: i32 = 0o644;
 /// The default lifetime of a projected service account token.
 const TOKEN_SECONDS: i64 = 3600;
 
+/// Sets the defaults that only pods get, and then those that templates get too.
 pub fn pod(pod: &mut Pod) {
     let spec = pod.spec.get_or_insert_default();
     for container in spec
@@ -33,7 +32,9 @@ pub fn pod(pod: &mut Pod) {
     super::pod_level::default_requests_with_limit(spec);
     spec.enable_service_links.get_or_insert(true);
     // As in upstream, a negative grace period becomes one second.
-    if let Some(seconds @ ..0) = &mut spec.termination_grace_period_seconds {
+    if let Some(seconds) = &mut spec.termination_grace_period_seconds
+        && *seconds < 0
+    {
         *seconds = 1;
     }
     if spec.host_network == Some(true) {
@@ -47,12 +48,12 @@ pub fn pod(pod: &mut Pod) {
             }
         }
     }
-    self::spec(spec);
+    default_spec(spec);
 }
 
 pub fn template(template: &mut PodTemplateSpec) {
     template.metadata.get_or_insert_default();
-    spec(template.spec.get_or_insert_default());
+    default_spec(template.spec.get_or_insert_default());
 }
 
 fn requests_from_limits(container: &mut Container) {
@@ -67,7 +68,7 @@ fn requests_from_limits(container: &mut Container) {
     }
 }
 
-fn spec(spec: &mut PodSpec) {
+fn default_spec(spec: &mut PodSpec) {
     default_if_empty(&mut spec.dns_policy, "ClusterFirst");
     default_if_empty(&mut spec.restart_policy, "Always");
     spec.security_context
@@ -78,33 +79,31 @@ fn spec(spec: &mut PodSpec) {
     // `serviceAccount` must have the same value.
     spec.service_account.clone_from(&spec.service_account_name);
     quantities::round_up(&mut spec.overhead);
-    spec.volumes.iter_mut().flatten().for_each(volume);
-    spec.containers.iter_mut().for_each(container);
+    spec.volumes.iter_mut().flatten().for_each(default_volume);
+    spec.containers.iter_mut().for_each(default_container);
     spec.init_containers
         .iter_mut()
         .flatten()
-        .for_each(container);
+        .for_each(default_container);
     spec.ephemeral_containers
         .iter_mut()
         .flatten()
-        .for_each(ephemeral);
+        .for_each(default_ephemeral_container);
 }
 
-fn pull_policy(policy: &mut Option<String>, reference: &str) {
+fn default_pull_policy(policy: &mut Option<String>, reference: &str) {
     if policy.as_deref().unwrap_or_default().is_empty() {
-        *policy = Some(
-            if image::is_latest(reference) {
-                "Always"
-            } else {
-                "IfNotPresent"
-            }
-            .to_owned(),
-        );
+        let default = if image::is_latest(reference) {
+            "Always"
+        } else {
+            "IfNotPresent"
+        };
+        *policy = Some(default.to_owned());
     }
 }
 
-fn container(container: &mut Container) {
-    pull_policy(
+fn default_container(container: &mut Container) {
+    default_pull_policy(
         &mut container.image_pull_policy,
         container.image.as_deref().unwrap_or_default(),
     );
@@ -119,7 +118,7 @@ fn container(container: &mut Container) {
     for port in container.ports.iter_mut().flatten() {
         default_if_empty(&mut port.protocol, "TCP");
     }
-    container.env.iter_mut().flatten().for_each(env);
+    container.env.iter_mut().flatten().for_each(default_env_var);
     for probe in [
         &mut container.liveness_probe,
         &mut container.readiness_probe,
@@ -128,7 +127,7 @@ fn container(container: &mut Container) {
     .into_iter()
     .flatten()
     {
-        self::probe(probe);
+        default_probe(probe);
     }
     if let Some(Lifecycle {
         post_start,
@@ -137,7 +136,7 @@ fn container(container: &mut Container) {
     }) = &mut container.lifecycle
     {
         for handler in [post_start, pre_stop].into_iter().flatten() {
-            handler.http_get.iter_mut().for_each(http);
+            handler.http_get.iter_mut().for_each(default_http_get);
         }
     }
     if let Some(context) = &mut container.security_context
@@ -147,8 +146,8 @@ fn container(container: &mut Container) {
     }
 }
 
-fn ephemeral(container: &mut EphemeralContainer) {
-    pull_policy(
+fn default_ephemeral_container(container: &mut EphemeralContainer) {
+    default_pull_policy(
         &mut container.image_pull_policy,
         container.image.as_deref().unwrap_or_default(),
     );
@@ -158,18 +157,18 @@ fn ephemeral(container: &mut EphemeralContainer) {
     );
     default_if_empty(&mut container.termination_message_policy, "File");
     container.resources.get_or_insert_default();
-    container.env.iter_mut().flatten().for_each(env);
+    container.env.iter_mut().flatten().for_each(default_env_var);
 }
 
-fn env(var: &mut EnvVar) {
+fn default_env_var(var: &mut EnvVar) {
     let Some(from) = &mut var.value_from else {
         return;
     };
     if let Some(reference) = &mut from.field_ref {
-        field_ref(reference);
+        default_field_ref(reference);
     }
     if let Some(reference) = &mut from.resource_field_ref {
-        reference.divisor.get_or_insert_with(default_divisor);
+        reference.divisor.get_or_insert_with(unset_divisor);
     }
     if let Some(reference) = &mut from.file_key_ref {
         reference.optional.get_or_insert(false);
@@ -178,37 +177,37 @@ fn env(var: &mut EnvVar) {
 
 /// Returns the default `divisor` of a `resourceFieldRef`. The field is not a pointer in Go, so
 /// upstream always writes it, as `"0"` if it is unset.
-fn default_divisor() -> k8s_openapi::apimachinery::pkg::api::resource::Quantity {
+fn unset_divisor() -> k8s_openapi::apimachinery::pkg::api::resource::Quantity {
     k8s_openapi::apimachinery::pkg::api::resource::Quantity("0".to_owned())
 }
 
-fn field_ref(reference: &mut ObjectFieldSelector) {
+fn default_field_ref(reference: &mut ObjectFieldSelector) {
     default_if_empty(&mut reference.api_version, "v1");
 }
 
-fn probe(probe: &mut Probe) {
-    for (member, value) in [
+fn default_probe(probe: &mut Probe) {
+    for (field, default) in [
         (&mut probe.timeout_seconds, 1),
         (&mut probe.period_seconds, 10),
         (&mut probe.success_threshold, 1),
         (&mut probe.failure_threshold, 3),
     ] {
-        if member.unwrap_or(0) == 0 {
-            *member = Some(value);
+        if matches!(*field, None | Some(0)) {
+            *field = Some(default);
         }
     }
-    probe.http_get.iter_mut().for_each(http);
+    probe.http_get.iter_mut().for_each(default_http_get);
     if let Some(action) = &mut probe.grpc {
         action.service.get_or_insert_with(String::new);
     }
 }
 
-fn http(action: &mut HTTPGetAction) {
+fn default_http_get(action: &mut HTTPGetAction) {
     default_if_empty(&mut action.path, "/");
     default_if_empty(&mut action.scheme, "HTTP");
 }
 
-fn volume(volume: &mut Volume) {
+fn default_volume(volume: &mut Volume) {
     if !has_source(volume) {
         volume.empty_dir = Some(Default::default());
     }
@@ -220,17 +219,25 @@ fn volume(volume: &mut Volume) {
     }
     if let Some(source) = &mut volume.downward_api {
         source.default_mode.get_or_insert(FILE_MODE);
-        source.items.iter_mut().flatten().for_each(downward_file);
+        source
+            .items
+            .iter_mut()
+            .flatten()
+            .for_each(default_downward_file);
     }
     if let Some(source) = &mut volume.host_path {
         source.type_.get_or_insert_with(String::new);
     }
     if let Some(source) = &mut volume.projected {
         source.default_mode.get_or_insert(FILE_MODE);
-        source.sources.iter_mut().flatten().for_each(projection);
+        source
+            .sources
+            .iter_mut()
+            .flatten()
+            .for_each(default_projection);
     }
     if let Some(source) = &mut volume.image {
-        pull_policy(
+        default_pull_policy(
             &mut source.pull_policy,
             source.reference.as_deref().unwrap_or_default(),
         );
@@ -247,19 +254,23 @@ fn volume(volume: &mut Volume) {
     }
 }
 
-fn downward_file(file: &mut k8s_openapi::api::core::v1::DownwardAPIVolumeFile) {
-    file.field_ref.iter_mut().for_each(field_ref);
+fn default_downward_file(file: &mut k8s_openapi::api::core::v1::DownwardAPIVolumeFile) {
+    file.field_ref.iter_mut().for_each(default_field_ref);
     if let Some(reference) = &mut file.resource_field_ref {
-        reference.divisor.get_or_insert_with(default_divisor);
+        reference.divisor.get_or_insert_with(unset_divisor);
     }
 }
 
-fn projection(source: &mut VolumeProjection) {
+fn default_projection(source: &mut VolumeProjection) {
     if let Some(token) = &mut source.service_account_token {
         token.expiration_seconds.get_or_insert(TOKEN_SECONDS);
     }
     if let Some(files) = &mut source.downward_api {
-        files.items.iter_mut().flatten().for_each(downward_file);
+        files
+            .items
+            .iter_mut()
+            .flatten()
+            .for_each(default_downward_file);
     }
 }
 
@@ -337,12 +348,12 @@ mod tests {
             (
                 json!({"containers": [], "volumes": [{"name": "v", "configMap": {"name": "c"}}]}),
                 "/volumes/0/configMap/defaultMode",
-                json!(420),
+                json!(0o644),
             ),
             (
                 json!({"containers": [], "volumes": [{"name": "v", "projected": {"sources": [{"serviceAccountToken": {"path": "t"}}]}}]}),
                 "/volumes/0/projected",
-                json!({"defaultMode": 420, "sources": [{"serviceAccountToken": {"expirationSeconds": 3600, "path": "t"}}]}),
+                json!({"defaultMode": 0o644, "sources": [{"serviceAccountToken": {"expirationSeconds": 3600, "path": "t"}}]}),
             ),
             (
                 json!({"containers": [{"name": "a", "env": [{"name": "X", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}]}]}),

@@ -55,6 +55,7 @@ const RESOURCES: &[&str] = &[
     "requests.ephemeral-storage",
     "requests.memory",
 ];
+const CPU_DIVISORS: &[&str] = &["1m", "1"];
 const BYTE_DIVISORS: &[&str] = &[
     "1", "1k", "1M", "1G", "1T", "1P", "1E", "1Ki", "1Mi", "1Gi", "1Ti", "1Pi", "1Ei",
 ];
@@ -73,17 +74,18 @@ pub fn validate(errors: &mut ErrorList, vars: &[EnvVar], at: &FieldPath) {
 
 fn value_from(errors: &mut ErrorList, var: &EnvVar, at: &FieldPath) {
     let Some(from) = &var.value_from else { return };
-    let mut count = 0;
+    let mut source_count = 0;
     if let Some(reference) = &from.field_ref {
-        count += 1;
+        source_count += 1;
         field_ref(errors, reference, ENV_FIELDS, &at.child("fieldRef"));
     }
     if let Some(reference) = &from.resource_field_ref {
-        count += 1;
-        resource_ref(errors, reference, false, &at.child("resourceFieldRef"));
+        source_count += 1;
+        let in_volume = false;
+        resource_ref(errors, reference, in_volume, &at.child("resourceFieldRef"));
     }
     if let Some(reference) = &from.config_map_key_ref {
-        count += 1;
+        source_count += 1;
         key_ref(
             errors,
             &reference.name,
@@ -92,7 +94,7 @@ fn value_from(errors: &mut ErrorList, var: &EnvVar, at: &FieldPath) {
         );
     }
     if let Some(reference) = &from.secret_key_ref {
-        count += 1;
+        source_count += 1;
         key_ref(
             errors,
             &reference.name,
@@ -101,7 +103,7 @@ fn value_from(errors: &mut ErrorList, var: &EnvVar, at: &FieldPath) {
         );
     }
     if let Some(reference) = &from.file_key_ref {
-        count += 1;
+        source_count += 1;
         let at = at.child("fileKeyRef");
         for (name, value) in [
             ("key", &reference.key),
@@ -113,11 +115,11 @@ fn value_from(errors: &mut ErrorList, var: &EnvVar, at: &FieldPath) {
             }
         }
     }
-    if count == 0 {
+    if source_count == 0 {
         errors.invalid(at, "", "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, `secretKeyRef` or `fileKeyRef`");
     } else if non_empty(&var.value).is_some() {
         errors.invalid(at, "", "may not be specified when `value` is not empty");
-    } else if count > 1 {
+    } else if source_count > 1 {
         errors.invalid(
             at,
             "",
@@ -196,32 +198,27 @@ pub fn resource_ref(
     } else if !RESOURCES.contains(&resource) && !is_huge_pages {
         errors.not_supported(&at.child("resource"), resource, RESOURCES);
     }
-    let Some(divisor) = reference
+    let divisor = reference
         .divisor
         .as_ref()
-        .map(|divisor| divisor.0.as_str())
-        .filter(|divisor| !matches!(*divisor, "" | "0"))
-    else {
+        .map_or("", |quantity| quantity.0.as_str());
+    if matches!(divisor, "" | "0") {
         return;
-    };
-    let (allowed, allowed_text, resource_description): (&[&str], &str, &str) = match resource {
-        "limits.cpu" | "requests.cpu" => (&["1m", "1"], "1m and 1", "cpu"),
-        "limits.memory" | "requests.memory" => (
-            BYTE_DIVISORS,
-            "1, 1k, 1M, 1G, 1T, 1P, 1E, 1Ki, 1Mi, 1Gi, 1Ti, 1Pi, 1Ei",
-            "memory",
-        ),
-        "limits.ephemeral-storage" | "requests.ephemeral-storage" => (
-            BYTE_DIVISORS,
-            "1, 1k, 1M, 1G, 1T, 1P, 1E, 1Ki, 1Mi, 1Gi, 1Ti, 1Pi, 1Ei",
-            "local ephemeral storage",
-        ),
-        _ if is_huge_pages => (
-            BYTE_DIVISORS,
-            "1, 1k, 1M, 1G, 1T, 1P, 1E, 1Ki, 1Mi, 1Gi, 1Ti, 1Pi, 1Ei",
-            "hugepages",
-        ),
+    }
+    let resource_description = match resource {
+        "limits.cpu" | "requests.cpu" => "cpu",
+        "limits.memory" | "requests.memory" => "memory",
+        "limits.ephemeral-storage" | "requests.ephemeral-storage" => "local ephemeral storage",
+        _ if is_huge_pages => "hugepages",
         _ => return,
+    };
+    let (allowed, allowed_text) = if resource_description == "cpu" {
+        (CPU_DIVISORS, "1m and 1")
+    } else {
+        (
+            BYTE_DIVISORS,
+            "1, 1k, 1M, 1G, 1T, 1P, 1E, 1Ki, 1Mi, 1Gi, 1Ti, 1Pi, 1Ei",
+        )
     };
     if !allowed.contains(&divisor) {
         errors.invalid(
@@ -239,40 +236,33 @@ pub fn validate_from(errors: &mut ErrorList, sources: &[EnvFromSource], at: &Fie
         if let Some(prefix) = non_empty(&source.prefix) {
             errors.report_problems(&item.child("prefix"), prefix, names::env_name(prefix));
         }
-        let named = [
-            (
-                "configMapRef",
-                source
-                    .config_map_ref
-                    .as_ref()
-                    .map(|reference| &reference.name),
-            ),
-            (
-                "secretRef",
-                source.secret_ref.as_ref().map(|reference| &reference.name),
-            ),
-        ];
-        for (member, name) in named
-            .iter()
-            .filter_map(|(member, name)| name.map(|name| (member, name)))
-        {
-            let member_at = item.child(member);
-            let name_at = member_at.child("name");
-            if name.is_empty() {
-                errors.required(&name_at, "");
-            } else {
-                errors.report_problems(&name_at, name, names::dns_subdomain(name));
-            }
+        if let Some(reference) = &source.config_map_ref {
+            source_name(errors, &reference.name, &item.child("configMapRef"));
         }
-        match named.iter().filter(|(_, name)| name.is_some()).count() {
-            0 => errors.invalid(at, "", "must specify one of: `configMapRef` or `secretRef`"),
-            1 => {}
-            _ => errors.invalid(
+        if let Some(reference) = &source.secret_ref {
+            source_name(errors, &reference.name, &item.child("secretRef"));
+        }
+        match (&source.config_map_ref, &source.secret_ref) {
+            (None, None) => {
+                errors.invalid(at, "", "must specify one of: `configMapRef` or `secretRef`")
+            }
+            (Some(_), Some(_)) => errors.invalid(
                 at,
                 "",
                 "may not have more than one field specified at a time",
             ),
+            _ => {}
         }
+    }
+}
+
+/// Validates the name of the ConfigMap or Secret in an `envFrom` item.
+fn source_name(errors: &mut ErrorList, name: &str, at: &FieldPath) {
+    let at = at.child("name");
+    if name.is_empty() {
+        errors.required(&at, "");
+    } else {
+        errors.report_problems(&at, name, names::dns_subdomain(name));
     }
 }
 

@@ -81,6 +81,8 @@ fn merge_into_terms(
     }
 }
 
+/// Adds the requirement `KEY OPERATOR (VALUE)` to `selector` for each of the `keys` that has a
+/// value in `labels`, the pod's labels.
 fn merge(
     selector: &mut Option<LabelSelector>,
     keys: &Option<Vec<String>>,
@@ -98,14 +100,14 @@ fn merge(
         .iter()
         .flatten()
         .filter(is_merged);
+    let mut merged_keys = BTreeSet::from_iter(merged.map(|rule| rule.key.clone()));
     // The pod has not been validated yet. Skip repeated keys and overlong values, which could
     // otherwise inflate the pod's size.
-    let mut seen = BTreeSet::from_iter(merged.map(|rule| rule.key.clone()));
-    for key in keys
-        .iter()
-        .flatten()
-        .filter(|key| seen.insert((*key).clone()))
-    {
+    for key in keys.iter().flatten() {
+        let is_new_key = merged_keys.insert(key.clone());
+        if !is_new_key {
+            continue;
+        }
         let Some(value) = labels
             .get(key)
             .filter(|value| value.len() <= MAX_LABEL_VALUE)
@@ -142,11 +144,13 @@ mod tests {
         .unwrap();
         let mut manifest = pod.clone();
         apply(&mut pod);
+        // A second merge, as for an exported manifest, must add nothing.
         apply(&mut pod);
+        // An update with the original manifest must end up with the stored constraints.
         merge_if_unchanged(&mut manifest, &pod);
-        let [repeated, stored] =
+        let [updated, stored] =
             [manifest, pod.clone()].map(|pod| pod.spec.unwrap().topology_spread_constraints);
-        assert_eq!(repeated, stored);
+        assert_eq!(updated, stored);
         let pod = serde_json::to_value(pod).unwrap();
         let want = json!([
             {"key": "version", "operator": "In", "values": ["2"]},

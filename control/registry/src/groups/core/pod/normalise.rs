@@ -323,12 +323,12 @@ fn status(status: &mut PodStatus) {
         quantities::normalise(&mut container.allocated_resources);
         container.resources.iter_mut().for_each(resources);
     }
-    let first = status
+    let first_listed = status
         .pod_ips
         .as_ref()
         .and_then(|ips| ips.first())
         .map(|ip| ip.ip.clone());
-    match (&status.pod_ip, first) {
+    match (&status.pod_ip, first_listed) {
         (Some(ip), first) if first.as_ref() != Some(ip) => {
             status.pod_ips = Some(vec![PodIP { ip: ip.clone() }])
         }

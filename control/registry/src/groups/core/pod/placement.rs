@@ -19,6 +19,14 @@ pub const EFFECTS: &[&str] = &["NoExecute", "NoSchedule", "PreferNoSchedule"];
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 
+/// Whether a node selector term is required or preferred. Only a required term must have valid
+/// label values.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TermKind {
+    Required,
+    Preferred,
+}
+
 pub fn validate_affinity(errors: &mut ErrorList, affinity: &Affinity, at: &FieldPath) {
     if let Some(node) = &affinity.node_affinity {
         let at = at.child("nodeAffinity");
@@ -34,7 +42,12 @@ pub fn validate_affinity(errors: &mut ErrorList, affinity: &Affinity, at: &Field
             let list = at.child(PREFERRED);
             let at = list.index(index);
             validate_weight(errors, term.weight, &at);
-            validate_node_term(errors, &term.preference, false, &at.child("preference"));
+            validate_node_term(
+                errors,
+                &term.preference,
+                TermKind::Preferred,
+                &at.child("preference"),
+            );
         }
     }
     if let Some(pods) = &affinity.pod_affinity {
@@ -81,23 +94,21 @@ pub fn validate_node_selector(errors: &mut ErrorList, selector: &NodeSelector, a
         errors.required(&at, "must have at least one node selector term");
     }
     for (index, term) in selector.node_selector_terms.iter().enumerate() {
-        validate_node_term(errors, term, true, &at.index(index));
+        validate_node_term(errors, term, TermKind::Required, &at.index(index));
     }
 }
 
-/// Validates a node selector term. If `check_values` is set, its values must be valid label values.
-/// The flag is set for required terms, but not for preferred ones.
 fn validate_node_term(
     errors: &mut ErrorList,
     term: &NodeSelectorTerm,
-    check_values: bool,
+    kind: TermKind,
     at: &FieldPath,
 ) {
     for (index, rule) in term.match_expressions.iter().flatten().enumerate() {
         validate_node_requirement(
             errors,
             rule,
-            check_values,
+            kind,
             &at.child("matchExpressions").index(index),
         );
     }
@@ -138,7 +149,7 @@ fn validate_node_term(
 fn validate_node_requirement(
     errors: &mut ErrorList,
     rule: &NodeSelectorRequirement,
-    check_values: bool,
+    kind: TermKind,
     at: &FieldPath,
 ) {
     let values = rule.values.as_deref().unwrap_or_default();
@@ -170,7 +181,7 @@ fn validate_node_requirement(
         ),
     }
     labels::validate_key(errors, &rule.key, &at.child("key"));
-    if check_values {
+    if kind == TermKind::Required {
         for (index, value) in values.iter().enumerate() {
             errors.report_problems(&values_at.index(index), value, names::label_value(value));
         }
@@ -327,10 +338,13 @@ pub fn validate_spread(
 ) {
     const ACTIONS: &[&str] = &["DoNotSchedule", "ScheduleAnyway"];
     const POLICIES: &[&str] = &["Honor", "Ignore"];
-    let keyed = constraints.iter().enumerate();
-    let last_index_of_pair: BTreeMap<_, _> = keyed
-        .map(|(index, spread)| ((&spread.topology_key, &spread.when_unsatisfiable), index))
-        .collect();
+    // No two constraints may have the same pair of `topologyKey` and `whenUnsatisfiable`. Each
+    // occurrence of a pair but the last is reported.
+    let mut last_index_of_pair = BTreeMap::new();
+    for (index, constraint) in constraints.iter().enumerate() {
+        let pair = (&constraint.topology_key, &constraint.when_unsatisfiable);
+        last_index_of_pair.insert(pair, index);
+    }
     for (index, constraint) in constraints.iter().enumerate() {
         let at = at.index(index);
         if constraint.max_skew <= 0 {
@@ -347,7 +361,9 @@ pub fn validate_spread(
         if !ACTIONS.contains(&action) {
             errors.not_supported(&at.child("whenUnsatisfiable"), action, ACTIONS);
         }
-        if last_index_of_pair[&(&constraint.topology_key, &constraint.when_unsatisfiable)] > index {
+        let pair = (&constraint.topology_key, &constraint.when_unsatisfiable);
+        let is_repeated_later = last_index_of_pair[&pair] > index;
+        if is_repeated_later {
             errors.duplicate(
                 &at.child("{topologyKey, whenUnsatisfiable}"),
                 format!("{{{}, {action}}}", constraint.topology_key),

@@ -1,5 +1,14 @@
 //! Defaults the pod-level requests (`spec.resources`) of a pod that has pod-level limits. A request
-//! defaults to the sum of the containers' requests, or else to the limit.
+//! defaults to the sum of the containers' requests, or else to the limit. For a pod whose only
+//! pod-level limit is 1 CPU:
+//!
+//! ```text
+//! sum of containers   pod-level request   set by
+//! no CPU              cpu: 1              default_requests_with_limit
+//! cpu: 80m            cpu: 80m            default_requests_with_limit
+//! cpu: 6              cpu: 1              default_requests_with_limit
+//! memory: 80Mi        memory: 80Mi        default_requests_without_limit
+//! ```
 //!
 //! `resources::read` parses a list of quantities, and `resources::written` formats one.
 
@@ -19,9 +28,10 @@ pub(super) fn default_requests_with_limit(spec: &mut PodSpec) {
     else {
         return;
     };
-    let (mut sums_below_limit, parsed_limits) =
-        (sum_of_containers(spec), resources::read(Some(&limits)));
+    let mut sums_below_limit = sum_of_containers(spec);
+    let parsed_limits = resources::read(Some(&limits));
     sums_below_limit.retain(|name, sum| parsed_limits.get(name).is_some_and(|limit| *sum < *limit));
+    // Start from the limits, and overwrite each one for which the sum is lower.
     let mut defaults = limits;
     defaults.extend(resources::written(&sums_below_limit));
     set_missing_requests(spec, defaults);
@@ -51,6 +61,7 @@ fn sum_of_containers(spec: &PodSpec) -> ResourceList {
 
 fn set_missing_requests(spec: &mut PodSpec, mut defaults: BTreeMap<String, Quantity>) {
     let requests = &mut spec.resources.get_or_insert_default().requests;
+    // The requests that are already set overwrite their defaults.
     defaults.extend(requests.take().unwrap_or_default());
     *requests = Some(defaults);
 }

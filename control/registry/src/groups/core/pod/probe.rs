@@ -115,14 +115,15 @@ impl Handler<'_> {
                     errors.required(&at.child("exec").child("command"), "");
                 }
             }
-            Some("httpGet") => self
-                .http_get
-                .into_iter()
-                .for_each(|action| http_get(errors, action, &at.child("httpGet"))),
+            Some("httpGet") => {
+                if let Some(action) = self.http_get {
+                    http_get(errors, action, &at.child("httpGet"));
+                }
+            }
             Some("tcpSocket") => {
-                self.tcp_socket.into_iter().for_each(|action| {
-                    port(errors, &action.port, &at.child("tcpSocket").child("port"))
-                });
+                if let Some(action) = self.tcp_socket {
+                    port(errors, &action.port, &at.child("tcpSocket").child("port"));
+                }
             }
             Some("grpc") => {
                 let port = self.grpc.unwrap_or_default();

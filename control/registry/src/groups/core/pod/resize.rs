@@ -50,6 +50,7 @@ pub fn validate(new: &Pod, old: &Pod) -> FieldErrors {
         errors.forbidden(&at, "windows pods cannot be resized");
     }
     validate_container_order(&mut errors, after, before);
+    // The checks below pair the new and the old containers by position.
     if !errors.is_empty() {
         return errors.into_errors();
     }
@@ -72,43 +73,52 @@ pub fn validate(new: &Pod, old: &Pod) -> FieldErrors {
             "only cpu and memory resources are mutable at pod-level",
         );
     }
-    for ((list, after), (_, before)) in container_lists(after)
+    for ((list, new_containers), (_, old_containers)) in container_lists(after)
         .into_iter()
         .zip(container_lists(before))
     {
-        let (is_init, list_at) = (list == "initContainers", at.child(list));
-        for (index, (new, old)) in after.iter().zip(before).enumerate() {
-            let (new_resources, old_resources, container_at) = (
-                new.resources.as_ref(),
-                old.resources.as_ref(),
-                list_at.index(index),
-            );
-            forbid_removals(
-                &mut errors,
-                new_resources,
-                old_resources,
-                "resource",
-                &container_at,
-            );
-            if non_resizable(new_resources) != non_resizable(old_resources) {
-                if is_init {
-                    errors.forbidden(
-                        &container_at,
-                        "only cpu and memory resources for init or sidecar containers are mutable",
-                    );
-                } else {
-                    errors.forbidden(&at, "only cpu and memory resources are mutable");
-                }
-            }
-            let mut policies = new.resize_policy.iter().flatten();
-            let restarts = policies.any(|policy| policy.restart_policy == "RestartContainer");
-            if is_init && !is_sidecar(new) && restarts && new != old {
-                let why = "non-sidecar init containers with a resize policy of RestartContainer cannot be resized";
-                errors.forbidden(&container_at, why);
-            }
+        let is_init = list == "initContainers";
+        let list_at = at.child(list);
+        for (index, (new, old)) in new_containers.iter().zip(old_containers).enumerate() {
+            validate_container(&mut errors, new, old, is_init, &at, &list_at.index(index));
         }
     }
     errors.into_errors()
+}
+
+/// Validates the resize of one container.
+fn validate_container(
+    errors: &mut ErrorList,
+    new: &Container,
+    old: &Container,
+    is_init: bool,
+    spec_at: &FieldPath,
+    container_at: &FieldPath,
+) {
+    let (new_resources, old_resources) = (new.resources.as_ref(), old.resources.as_ref());
+    forbid_removals(
+        errors,
+        new_resources,
+        old_resources,
+        "resource",
+        container_at,
+    );
+    if non_resizable(new_resources) != non_resizable(old_resources) {
+        if is_init {
+            errors.forbidden(
+                container_at,
+                "only cpu and memory resources for init or sidecar containers are mutable",
+            );
+        } else {
+            errors.forbidden(spec_at, "only cpu and memory resources are mutable");
+        }
+    }
+    let mut policies = new.resize_policy.iter().flatten();
+    let restarts = policies.any(|policy| policy.restart_policy == "RestartContainer");
+    if is_init && !is_sidecar(new) && restarts && new != old {
+        let why = "non-sidecar init containers with a resize policy of RestartContainer cannot be resized";
+        errors.forbidden(container_at, why);
+    }
 }
 
 fn validate_container_order(errors: &mut ErrorList, new: &PodSpec, old: &PodSpec) {

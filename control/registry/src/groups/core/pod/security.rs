@@ -44,33 +44,28 @@ pub fn validate_pod(errors: &mut ErrorList, spec: &PodSpec, at: &FieldPath) {
     for (index, sysctl) in context.sysctls.iter().flatten().enumerate() {
         let list = context_at.child("sysctls");
         let item = list.index(index);
-        let at = item.child("name");
+        let name_at = item.child("name");
         if sysctl.name.is_empty() {
-            errors.required(&at, "");
+            errors.required(&name_at, "");
         } else if !is_sysctl(&sysctl.name) {
             errors.invalid(
-                &at,
+                &name_at,
                 sysctl.name.as_str(),
                 "must have at most 253 characters and match regex ^([a-z0-9]([-_a-z0-9]*[a-z0-9])?[\\./])*[a-z0-9]([-_a-z0-9]*[a-z0-9])?$",
             );
         } else if !seen.insert(sysctl.name.as_str()) {
-            errors.duplicate(&at, sysctl.name.as_str());
+            errors.duplicate(&name_at, sysctl.name.as_str());
         }
         let name = sysctl.name.replace('/', ".");
         if spec.host_network == Some(true) && name.starts_with("net.") {
             errors.invalid(
-                &at,
+                &name_at,
                 sysctl.name.as_str(),
                 "may not be specified when 'hostNetwork' is true",
             );
-        } else if spec.host_ipc == Some(true)
-            && (["kernel.shm", "kernel.msg", "fs.mqueue."]
-                .iter()
-                .any(|prefix| name.starts_with(prefix))
-                || name == "kernel.sem")
-        {
+        } else if spec.host_ipc == Some(true) && is_ipc_sysctl(&name) {
             errors.invalid(
-                &at,
+                &name_at,
                 sysctl.name.as_str(),
                 "may not be specified when 'hostIPC' is true",
             );
@@ -155,6 +150,11 @@ pub fn validate_linux(errors: &mut ErrorList, spec: &PodSpec, at: &FieldPath) {
             }
         }
     }
+}
+
+fn is_ipc_sysctl(name: &str) -> bool {
+    let prefixes = ["kernel.shm", "kernel.msg", "fs.mqueue."];
+    prefixes.iter().any(|prefix| name.starts_with(prefix)) || name == "kernel.sem"
 }
 
 fn is_sysctl(name: &str) -> bool {

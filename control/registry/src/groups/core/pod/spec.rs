@@ -363,7 +363,9 @@ fn dns_config(
             "must not have more than 32 search paths",
         );
     }
-    if searches.iter().map(String::len).sum::<usize>() + searches.len().saturating_sub(1) > 2048 {
+    let characters: usize = searches.iter().map(String::len).sum();
+    let spaces = searches.len().saturating_sub(1);
+    if characters + spaces > 2048 {
         errors.invalid(
             &searches_at,
             json!(searches),

@@ -20,6 +20,7 @@ const MAX_SEARCHED_CONDITIONS: usize = 100;
 /// Keeps the old `observedGeneration` of the status, and of each condition, if the update has none.
 /// A client that predates the field must not clear it.
 pub(super) fn keep_observed_generations(status: &mut PodStatus, old: &Pod) {
+    // A generation of 0 counts as unset.
     let keep = |new: &mut Option<i64>, old: Option<i64>| *new = new.filter(|new| *new > 0).or(old);
     let old = old.status.as_ref();
     keep(
@@ -99,7 +100,7 @@ pub fn validate(errors: &mut ErrorList, new: &Pod, old: &Pod) {
             continue;
         }
         let statuses = statuses.as_deref().unwrap_or_default();
-        transitions(
+        check_transitions(
             errors,
             statuses,
             earlier.as_deref().unwrap_or_default(),
@@ -113,7 +114,7 @@ pub fn validate(errors: &mut ErrorList, new: &Pod, old: &Pod) {
         .flatten()
         .map(|ip| ip.ip.as_str())
         .collect();
-    addresses(errors, &ips, &at.child("podIPs"));
+    check_addresses(errors, &ips, &at.child("podIPs"));
     let hosts: Vec<&str> = status
         .host_ips
         .iter()
@@ -129,11 +130,12 @@ pub fn validate(errors: &mut ErrorList, new: &Pod, old: &Pod) {
             "must be equal to `hostIP`",
         );
     }
-    addresses(errors, &hosts, &at.child("hostIPs"));
+    check_addresses(errors, &hosts, &at.child("hostIPs"));
 }
 
-/// Checks that a terminated container leaves that state only if it may restart.
-fn transitions(
+/// Checks that a terminated container leaves that state only if it may restart. `new` and `old` are
+/// the same list of container statuses after and before the update, and `pod` is the stored pod.
+fn check_transitions(
     errors: &mut ErrorList,
     new: &[ContainerStatus],
     old: &[ContainerStatus],
@@ -157,11 +159,16 @@ fn transitions(
     }
     let may_restart = |container: &Container, code: i32| {
         let mut policies = container.resize_policy.iter().flatten();
-        should_restart(spec, container, code)
-            || may_be_resized(pod) && policies.any(|policy| policy.restart_policy == "RestartContainer")
-            // After a node reboots, the pod's restart policy applies regardless of the container's
-            // policy.
-            || spec.restart_policy.as_deref().is_none_or(|policy| policy == "Always" || policy == "OnFailure" && code != 0)
+        let restarts_for_resize = may_be_resized(pod)
+            && policies.any(|policy| policy.restart_policy == "RestartContainer");
+        // After a node reboots, the pod's restart policy applies regardless of the container's
+        // policy.
+        let restarts_after_reboot = match spec.restart_policy.as_deref() {
+            None | Some("Always") => true,
+            Some("OnFailure") => code != 0,
+            Some(_) => false,
+        };
+        should_restart(spec, container, code) || restarts_for_resize || restarts_after_reboot
     };
     for (index, before) in old.iter().enumerate() {
         let Some(termination) = before
@@ -186,7 +193,7 @@ fn transitions(
     }
 }
 
-fn addresses(errors: &mut ErrorList, ips: &[&str], at: &FieldPath) {
+fn check_addresses(errors: &mut ErrorList, ips: &[&str], at: &FieldPath) {
     let mut seen = BTreeSet::new();
     for (index, ip) in ips.iter().enumerate() {
         errors.report_problems(&at.index(index), ip, names::ip(ip));
@@ -212,6 +219,8 @@ mod tests {
     #[test]
     fn a_terminated_container_may_restart_if_its_own_policy_or_rules_allow_it() {
         let rules = json!([{"action": "Restart", "exitCodes": {"operator": "In", "values": [42]}}]);
+        // Columns: the container's `restartPolicy`, its rules, its exit code, and whether it may
+        // run again. The pod's own policy is `Never`.
         for (container_policy, rules, code, allowed) in [
             (None, None, 42, false),
             (Some("Never"), Some(&rules), 42, true),

@@ -178,7 +178,9 @@ fn validation_on_create() {
     ] {
         let message = PODS.validate(&*pod(patch.clone())).message();
         assert!(message.contains(want), "{patch}: {message}");
-        assert!(want != "[]" || message == "[]", "{patch}: {message}");
+        if want == "[]" {
+            assert_eq!(message, "[]", "{patch}");
+        }
     }
 }
 
@@ -233,7 +235,9 @@ fn validation_on_update() {
     ] {
         let message = update_errors(patch.clone());
         assert!(message.contains(want), "{patch}: {message}");
-        assert!(want != "[]" || message == "[]", "{patch}: {message}");
+        if want == "[]" {
+            assert_eq!(message, "[]", "{patch}");
+        }
     }
 }
 

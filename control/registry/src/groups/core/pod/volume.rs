@@ -212,9 +212,9 @@ fn claim_template(
         labels: None,
         ..meta
     };
-    for member in json!(rest).as_object().into_iter().flatten() {
+    for (field, _) in json!(rest).as_object().into_iter().flatten() {
         errors.forbidden(
-            &meta_at.child(member.0),
+            &meta_at.child(field),
             "cannot be set for an ephemeral volume",
         );
     }
@@ -298,9 +298,9 @@ fn downward_file(errors: &mut ErrorList, file: &DownwardAPIVolumeFile, at: &Fiel
     mode(errors, file.mode, &at.child("mode"));
 }
 
-fn projected(errors: &mut ErrorList, source: &ProjectedVolumeSource, at: &FieldPath) {
+fn projected(errors: &mut ErrorList, volume: &ProjectedVolumeSource, at: &FieldPath) {
     let mut paths = BTreeSet::new();
-    for (index, source) in source.sources.iter().flatten().enumerate() {
+    for (index, source) in volume.sources.iter().flatten().enumerate() {
         let list = at.child("sources");
         projection(errors, source, &mut paths, at, &list.index(index));
     }

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{Container, ContainerPort, PodSpec};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use crate::validation::error_list::FieldPath;
 use crate::validation::node_labels;
@@ -21,21 +22,21 @@ pub fn of_spec(spec: &PodSpec, at: &FieldPath) -> Vec<String> {
         }
     }
     for (index, volume) in spec.volumes.iter().flatten().enumerate() {
-        let list = at.child("volumes");
-        let at = list.index(index);
+        let volumes_at = at.child("volumes");
+        let volume_at = volumes_at.index(index);
         if volume.git_repo.is_some() {
             warnings.push(format!(
                 "{}: deprecated in v1.11",
-                at.child("gitRepo").path()
+                volume_at.child("gitRepo").path()
             ));
         }
         if volume.glusterfs.is_some() {
-            warnings.push(format!("{}: deprecated in v1.25, this feature will be removed soon after in a subsequent release", at.child("glusterfs").path()));
+            warnings.push(format!("{}: deprecated in v1.25, this feature will be removed soon after in a subsequent release", volume_at.child("glusterfs").path()));
         }
     }
-    let mut seen = BTreeSet::new();
+    let mut alias_ips = BTreeSet::new();
     for (index, alias) in spec.host_aliases.iter().flatten().enumerate() {
-        if !seen.insert(&alias.ip) {
+        if !alias_ips.insert(&alias.ip) {
             warnings.push(format!(
                 "{}: duplicate ip {:?}",
                 at.child("hostAliases").index(index).child("ip").path(),
@@ -43,16 +44,19 @@ pub fn of_spec(spec: &PodSpec, at: &FieldPath) -> Vec<String> {
             ));
         }
     }
-    seen.clear();
+    let mut secret_names = BTreeSet::new();
     for (index, secret) in spec.image_pull_secrets.iter().flatten().enumerate() {
-        let at = at.child("imagePullSecrets").index(index).path();
+        let path = at.child("imagePullSecrets").index(index).path();
         if secret.name.is_empty() {
-            warnings.push(format!("{at}: invalid empty name {:?}", secret.name));
-        } else if !seen.insert(&secret.name) {
-            warnings.push(format!("{at}: duplicate name {:?}", secret.name));
+            warnings.push(format!("{path}: invalid empty name {:?}", secret.name));
+        } else if !secret_names.insert(&secret.name) {
+            warnings.push(format!("{path}: duplicate name {:?}", secret.name));
         }
     }
-    containers(spec, at, &mut warnings);
+    warn_about_containers(&spec.containers, &at.child("containers"), &mut warnings);
+    if let Some(containers) = &spec.init_containers {
+        warn_about_containers(containers, &at.child("initContainers"), &mut warnings);
+    }
     if spec
         .termination_grace_period_seconds
         .is_some_and(|seconds| seconds < 0)
@@ -65,55 +69,64 @@ pub fn of_spec(spec: &PodSpec, at: &FieldPath) -> Vec<String> {
     warnings
 }
 
-fn containers(spec: &PodSpec, at: &FieldPath, warnings: &mut Vec<String>) {
-    let lists = [
-        ("containers", spec.containers.as_slice()),
-        (
-            "initContainers",
-            spec.init_containers.as_deref().unwrap_or_default(),
-        ),
-    ];
-    for (list, containers) in lists {
-        for (index, container) in containers.iter().enumerate() {
-            let list_at = at.child(list);
-            let at = list_at.index(index);
-            let vars = container.env.as_deref().unwrap_or_default();
-            let mut names = BTreeSet::new();
-            for (index, var) in vars.iter().enumerate() {
-                if !names.insert(&var.name) {
-                    let at = at.child("env").index(index).path();
-                    warnings.push(format!("{at}: hides previous definition of {:?}, which may be dropped when using apply", var.name));
-                }
-            }
-            let mut seen: BTreeMap<(i32, &str), usize> = BTreeMap::new();
-            for (index, port) in container.ports.iter().flatten().enumerate() {
-                if let Some(first) = seen.insert(port_key(port), index) {
-                    let list = at.child("ports");
-                    warnings.push(format!(
-                        "{}: duplicate port definition with {}",
-                        list.index(index).path(),
-                        list.index(first).path()
-                    ));
-                }
-            }
-            warnings.extend(prefixed_capability(container, &at));
-            let resources = container.resources.as_ref();
-            let (limits, requests) = (
-                resources.and_then(|list| list.limits.as_ref()),
-                resources.and_then(|list| list.requests.as_ref()),
-            );
-            for (which, amounts) in [("limits", limits), ("requests", requests)] {
-                if let Some(amount) = amounts
-                    .and_then(|amounts| amounts.get("memory"))
-                    .filter(|amount| amount.0.ends_with('m'))
-                {
-                    let at = at.child("resources").child(which).key("memory").path();
-                    warnings.push(format!(
-                        "{at}: fractional byte value {:?} is invalid, must be an integer",
-                        amount.0
-                    ));
-                }
-            }
+fn warn_about_containers(containers: &[Container], at: &FieldPath, warnings: &mut Vec<String>) {
+    for (index, container) in containers.iter().enumerate() {
+        let container_at = at.index(index);
+        warn_about_duplicate_variables(container, &container_at, warnings);
+        warn_about_duplicate_ports(container, &container_at, warnings);
+        warnings.extend(prefixed_capability(container, &container_at));
+        warn_about_fractional_memory(container, &container_at, warnings);
+    }
+}
+
+fn warn_about_duplicate_variables(
+    container: &Container,
+    at: &FieldPath,
+    warnings: &mut Vec<String>,
+) {
+    let mut names = BTreeSet::new();
+    for (index, var) in container.env.iter().flatten().enumerate() {
+        if !names.insert(&var.name) {
+            let path = at.child("env").index(index).path();
+            warnings.push(format!(
+                "{path}: hides previous definition of {:?}, which may be dropped when using apply",
+                var.name
+            ));
+        }
+    }
+}
+
+fn warn_about_duplicate_ports(container: &Container, at: &FieldPath, warnings: &mut Vec<String>) {
+    let ports_at = at.child("ports");
+    let mut index_by_port: BTreeMap<(i32, &str), usize> = BTreeMap::new();
+    for (index, port) in container.ports.iter().flatten().enumerate() {
+        if let Some(earlier_index) = index_by_port.insert(port_key(port), index) {
+            warnings.push(format!(
+                "{}: duplicate port definition with {}",
+                ports_at.index(index).path(),
+                ports_at.index(earlier_index).path()
+            ));
+        }
+    }
+}
+
+/// Warns about memory such as `100m`, whose suffix means thousandths of a byte and not megabytes.
+fn warn_about_fractional_memory(container: &Container, at: &FieldPath, warnings: &mut Vec<String>) {
+    let Some(resources) = &container.resources else {
+        return;
+    };
+    for (field, amounts) in [
+        ("limits", &resources.limits),
+        ("requests", &resources.requests),
+    ] {
+        let memory = amounts.as_ref().and_then(|amounts| amounts.get("memory"));
+        if let Some(Quantity(text)) = memory
+            && text.ends_with('m')
+        {
+            let path = at.child("resources").child(field).key("memory").path();
+            warnings.push(format!(
+                "{path}: fractional byte value {text:?} is invalid, must be an integer"
+            ));
         }
     }
 }

@@ -53,17 +53,23 @@ pub fn prepare_update(new: &mut ServiceSpec, old: &ServiceSpec) {
         return;
     }
     if old.type_.as_deref() == Some("ExternalName") {
-        return sync_cluster_ip_fields(new);
+        // The old Service has no addresses or families to keep.
+        sync_cluster_ip_fields(new);
+        return;
     }
     let is_ip_changed = new.cluster_ip != old.cluster_ip;
     if non_empty(&new.cluster_ip).is_none() && cluster_ips(new).is_empty() {
+        // The client omitted both fields.
         new.cluster_ip.clone_from(&old.cluster_ip);
         new.cluster_ips.clone_from(&old.cluster_ips);
     } else if !is_ip_changed && cluster_ips(new).is_empty() {
+        // The client kept `clusterIP`, and omitted `clusterIPs`.
         new.cluster_ips.clone_from(&old.cluster_ips);
     } else if non_empty(&new.cluster_ip).is_none() && cluster_ips(new) == cluster_ips(old) {
+        // The client kept `clusterIPs`, and omitted `clusterIP`.
         new.cluster_ip.clone_from(&old.cluster_ip);
     } else if is_ip_changed && cluster_ips(new) == cluster_ips(old) {
+        // The client changed only `clusterIP`, so `clusterIPs` follows it.
         new.cluster_ips = non_empty(&new.cluster_ip).map(|ip| vec![ip.to_owned()]);
     }
     sync_cluster_ip_fields(new);
@@ -82,7 +88,8 @@ pub fn prepare_update(new: &mut ServiceSpec, old: &ServiceSpec) {
             (&mut new.cluster_ips, &old.cluster_ips),
             (&mut new.ip_families, &old.ip_families),
         ] {
-            if let Some(list) = new.as_mut().filter(|new| Some(&**new) == old.as_ref()) {
+            let is_unchanged = *new == *old;
+            if is_unchanged && let Some(list) = new {
                 list.truncate(1);
             }
         }
@@ -142,6 +149,7 @@ pub fn validate(errors: &mut ErrorList, spec: &ServiceSpec, at: &FieldPath) {
     if ips.len() > 2 {
         errors.invalid(&ips_at, json!(ips), "may only hold up to 2 values");
     }
+    // The remaining checks compare IP families, which needs valid addresses.
     if errors.len() > earlier_errors {
         return;
     }
@@ -182,16 +190,7 @@ pub fn validate_change(
         return;
     }
     let is_single_stack = new.ip_family_policy.as_deref() == Some("SingleStack");
-    // Each entry has a list's name, the word for one of its items, and its new and old values.
-    let mut lists_to_compare = Vec::new();
-    if !(is_headless(new) && is_headless(old)) {
-        lists_to_compare.push((
-            "clusterIPs",
-            "clusterIP",
-            cluster_ips(new),
-            cluster_ips(old),
-        ));
-    }
+    // The families may change if the Service is headless before or after the update.
     if !is_headless(new) && !is_headless(old) {
         let families = |spec: &'_ ServiceSpec| spec.ip_families.clone().unwrap_or_default();
         let (after, before) = (families(new), families(old));
@@ -205,8 +204,18 @@ pub fn validate_change(
             at,
         );
     }
-    for (name, singular, after, before) in lists_to_compare {
-        validate_list_change(errors, name, singular, after, before, is_single_stack, at);
+    let stays_headless = is_headless(new) && is_headless(old);
+    if !stays_headless {
+        let (after, before) = (cluster_ips(new), cluster_ips(old));
+        validate_list_change(
+            errors,
+            "clusterIPs",
+            "clusterIP",
+            after,
+            before,
+            is_single_stack,
+            at,
+        );
     }
 }
 

@@ -1,5 +1,4 @@
-//! Table tests of the defaults, validation and updates of Services. Where a table expects an error
-//! message, `[]` means that there is no error.
+//! Table tests of the defaults, validation and updates of Services.
 
 use k8s_openapi::api::core::v1::Service;
 use serde_json::{Value, json};
@@ -7,6 +6,17 @@ use serde_json::{Value, json};
 use crate::{Object, Resource, Typed};
 
 const SERVICES: Typed<Service> = Typed::NEW;
+/// The message of an empty list of errors.
+const VALID: &str = "[]";
+
+/// `want` is either `VALID`, or a part of the expected error message.
+fn is_expected(message: &str, want: &str) -> bool {
+    if want == VALID {
+        message == VALID
+    } else {
+        message.contains(want)
+    }
+}
 
 fn service(spec: Value) -> Box<dyn Object> {
     let mut object = SERVICES
@@ -48,9 +58,10 @@ fn defaults() {
 #[test]
 fn new_services() {
     for (spec, want) in [
-        (json!({"ports": [{"port": 80}]}), "[]"),
+        (json!({"ports": [{"port": 80}]}), VALID),
         (json!({}), "spec.ports: Required value"),
-        (json!({"clusterIP": "None"}), "[]"),
+        // A headless Service needs no ports.
+        (json!({"clusterIP": "None"}), VALID),
         (
             json!({"clusterIP": "None", "type": "NodePort"}),
             "may not be set to 'None' for NodePort services",
@@ -113,9 +124,9 @@ fn new_services() {
         ),
     ] {
         let message = SERVICES.validate(&*service(spec.clone())).message();
-        assert!(message.contains(want), "{spec}: {message}");
-        assert!(want != "[]" || message == "[]", "{spec}: {message}");
+        assert!(is_expected(&message, want), "{spec}: {message}");
     }
+    // A name may start with a digit, but must not contain a dot.
     let mut named = service(json!({"ports": [{"port": 80}]}));
     named.meta_mut().name = Some("1st".to_owned());
     assert!(SERVICES.validate(&*named).is_empty());
@@ -132,28 +143,29 @@ fn new_services() {
 fn changed_services() {
     let allocated = json!({"clusterIP": "10.0.0.1", "ipFamilies": ["IPv4"], "ipFamilyPolicy": "SingleStack", "ports": [{"port": 80}]});
     for (old, spec, want) in [
-        (allocated.clone(), json!({"ports": [{"port": 81}]}), "[]"),
+        // An update may leave out the allocated fields.
+        (allocated.clone(), json!({"ports": [{"port": 81}]}), VALID),
         (
             allocated.clone(),
             json!({"clusterIP": "10.0.0.2", "ports": [{"port": 80}]}),
             "spec.clusterIPs[0]: Invalid value: [\"10.0.0.2\"]: may not change once set",
         ),
+        // A change of the type may repeat fields that only the old type allows.
         (
             allocated.clone(),
             json!({"type": "ExternalName", "externalName": "a.b", "clusterIP": "10.0.0.1", "clusterIPs": ["10.0.0.1"], "ipFamilies": ["IPv4"], "ipFamilyPolicy": "SingleStack"}),
-            "[]",
+            VALID,
         ),
         (
             json!({"type": "NodePort", "clusterIP": "10.0.0.1", "ports": [{"port": 80}], "externalTrafficPolicy": "Local"}),
             json!({"type": "ClusterIP", "clusterIP": "10.0.0.1", "ports": [{"port": 80}], "externalTrafficPolicy": "Local"}),
-            "[]",
+            VALID,
         ),
     ] {
         let old = service(old);
         let mut new = service(spec.clone());
         SERVICES.prepare_update(&mut *new, &*old);
         let message = SERVICES.validate_update(&*new, &*old).message();
-        assert!(message.contains(want), "{spec}: {message}");
-        assert!(want != "[]" || message == "[]", "{spec}: {message}");
+        assert!(is_expected(&message, want), "{spec}: {message}");
     }
 }

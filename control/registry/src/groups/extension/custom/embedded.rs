@@ -79,11 +79,11 @@ fn validate_object(value: &Value, path: &Path, errors: &mut Vec<FieldError>) {
         given.clone(),
     )) {
         Err(why) => errors.push(FieldError::invalid(&path, given.clone(), why.to_string())),
-        Ok(mut given) => {
+        Ok(mut metadata) => {
             // An embedded object needs no name, but the validation of metadata requires one.
-            given.name.get_or_insert_with(|| "fakename".to_owned());
-            let namespaced = given.namespace.is_some();
-            for mut error in meta::validate(&given, NameRule::PathSegment, namespaced).0 {
+            metadata.name.get_or_insert_with(|| "fakename".to_owned());
+            let namespaced = metadata.namespace.is_some();
+            for mut error in meta::validate(&metadata, NameRule::PathSegment, namespaced).0 {
                 let rest = error.path.strip_prefix("metadata").unwrap_or_default();
                 error.path = format!("{path}{rest}");
                 errors.push(error);

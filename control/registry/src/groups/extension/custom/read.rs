@@ -127,8 +127,10 @@ impl Custom {
     pub(super) fn apply_defaults(&mut self, schema: &Structural) {
         let mut value = Value::Object(std::mem::take(&mut self.members));
         let mut remaining_bytes = MAX_DEFAULTED;
-        self.defaults_too_large =
-            self.defaults_too_large || schema.fill(&mut value, &mut remaining_bytes).is_err();
+        if !self.defaults_too_large {
+            let filled = schema.fill(&mut value, &mut remaining_bytes);
+            self.defaults_too_large = filled.is_err();
+        }
         if let Value::Object(mut members) = value {
             // The metadata is held in `meta`, so any default for `metadata` is discarded.
             members.remove("metadata");

@@ -2,6 +2,10 @@
 //! built-in kinds do. A `Custom` is one object: its metadata, and its other top-level fields in
 //! `members`.
 //!
+//! A written object is decoded and pruned (`read`), defaulted, and validated (`validate_content`).
+//! `encode_stored` then gives it the storage version's `apiVersion`, and prunes it with that
+//! version's schema. A stored object is pruned and defaulted when it is served (`read_stored`).
+//!
 //! Follows `apiextensions-apiserver/pkg/registry/customresource` (`strategy.go`,
 //! `status_strategy.go`, `validator.go`).
 
@@ -43,7 +47,7 @@ pub struct Rules {
     /// The same schema as a tree of field types, for managedFields and patches.
     shapes: Schema,
     /// The `apiVersion` and schema of the storage version, if that is not this version.
-    stored: Option<(String, Structural)>,
+    storage_version: Option<(String, Structural)>,
     /// The name and the parsed path of each selectable field.
     fields: Vec<(String, JsonPath)>,
     /// The field paths of the `scale` subresource, if there is one.
@@ -51,8 +55,16 @@ pub struct Rules {
     webhook: Option<WebhookConversion>,
 }
 
+/// The part of an object that a write can change.
+#[derive(Clone, Copy, PartialEq)]
+enum Part {
+    Whole,
+    Status,
+}
+
 impl Rules {
     pub(super) fn new(resource_type: &ResourceType) -> Rules {
+        // `custom` has the CRD. `custom.version` is this version's index in `spec.versions`.
         let custom = resource_type.custom.as_deref();
         let version = custom.map(CustomResourceInfo::version);
         let schema = custom
@@ -60,14 +72,19 @@ impl Rules {
             .unwrap_or_default();
         let preserves_unknown = custom
             .is_some_and(|custom| custom.definition.spec.preserve_unknown_fields == Some(true));
-        let stored = custom
-            .filter(|_| !resource_type.is_storage_version())
-            .map(|custom| {
-                let versions = &custom.definition.spec.versions;
-                let at = versions.iter().position(|version| version.storage);
-                let api_version = format!("{}/{}", resource_type.group, custom.storage_version());
-                (api_version, schema_of(custom, at.unwrap_or(custom.version)))
-            });
+        let storage_version =
+            custom
+                .filter(|_| !resource_type.is_storage_version())
+                .map(|custom| {
+                    let versions = &custom.definition.spec.versions;
+                    let storage_index = versions.iter().position(|version| version.storage);
+                    let api_version =
+                        format!("{}/{}", resource_type.group, custom.storage_version());
+                    (
+                        api_version,
+                        schema_of(custom, storage_index.unwrap_or(custom.version)),
+                    )
+                });
         let fields = version.and_then(|version| version.selectable_fields.as_ref());
         let fields = fields.into_iter().flatten().filter_map(|field| {
             let name = field.json_path.trim_start_matches('.').to_owned();
@@ -84,7 +101,7 @@ impl Rules {
             preserves_unknown,
             shapes: schema.shapes(preserves_unknown),
             schema,
-            stored,
+            storage_version,
             fields: fields.collect(),
             replicas: custom
                 .and_then(CustomResourceInfo::scale)
@@ -158,23 +175,24 @@ impl Rules {
         Ok(object)
     }
 
-    /// Validates an object against its schema and CEL rules. If `status_only` is set, the schema is
-    /// checked only for the status.
-    fn validate_content(
-        &self,
-        new: &Custom,
-        old: Option<&Custom>,
-        status_only: bool,
-    ) -> FieldErrors {
+    /// Validates an object's size after defaulting and its `kind`, and then, in this order:
+    ///
+    /// 1. The OpenAPI schema.
+    /// 2. The fields of the `scale` subresource.
+    /// 3. The embedded objects.
+    /// 4. The uniqueness of list items.
+    /// 5. The CEL rules, unless an earlier error prevents them from running.
+    ///
+    /// `Part::Status` limits the first two steps to the status, and skips the third.
+    fn validate_content(&self, new: &Custom, old: Option<&Custom>, part: Part) -> FieldErrors {
         if new.defaults_too_large {
             return FieldErrors(vec![FieldError::forbidden(
                 &Path::root(),
                 TooManyDefaults.to_string(),
             )]);
         }
-        let (value, before) = (new.value(), old.map(Custom::value));
-        let mut error_list = ErrorList::new();
         if new.string_field("kind") != self.identity.kind {
+            let mut error_list = ErrorList::new();
             let detail = format!("must be {}", self.identity.kind);
             error_list.push(FieldError::invalid(
                 &Path::new("kind"),
@@ -183,52 +201,67 @@ impl Rules {
             ));
             return error_list.into_errors();
         }
-        // `judge` validates a value against an OpenAPI schema.
-        let mut errors = if status_only {
-            let part = self.schema.properties.get("status");
-            part.zip(value.get("status"))
-                .map_or_else(Vec::new, |(schema, value)| {
-                    let old = before.as_ref().and_then(|old| old.get("status"));
-                    schema.judge(value, old, &Path::new("status"))
-                })
-        } else {
-            self.schema.judge(&value, before.as_ref(), &Path::root())
-        };
-        if let Some(replicas) = &self.replicas {
-            if !status_only {
-                replicas.validate_spec(&mut error_list, &value);
-            }
-            replicas.validate_status(&mut error_list, &value);
-        }
-        errors.extend(error_list.into_errors().0);
-        if !status_only {
+        let (value, old_value) = (new.value(), old.map(Custom::value));
+        let mut errors = self.schema_errors(&value, old_value.as_ref(), part);
+        errors.extend(self.scale_errors(&value, part));
+        if part == Part::Whole {
             // Validate the objects that are marked `x-kubernetes-embedded-resource`.
             embedded::validate(&self.schema, &value, &Path::root(), &mut errors);
         }
         // Duplicates in lists of the type `set` or `map` are reported only if the old object had
         // none, so that a stored object with duplicates stays writable.
         let find_duplicates = |value: &Value| self.schema.duplicates(value, &Path::root());
-        if before
+        let had_duplicates = old_value
             .as_ref()
-            .is_none_or(|old| find_duplicates(old).is_empty())
-        {
+            .is_some_and(|old| !find_duplicates(old).is_empty());
+        if !had_duplicates {
             errors.extend(find_duplicates(&value));
         }
-        if self.schema.has_rules && errors.iter().any(blocks_rules) {
-            let detail = "some validation rules were not checked because the object was invalid; correct the existing errors to complete validation";
-            errors.push(FieldError::invalid(&Path::root(), Value::Null, detail));
-        } else if self.schema.has_rules {
-            let (value, before) = (reduce_metadata(value), before.map(reduce_metadata));
-            errors.extend(blocking(|| {
-                self.schema.broken_rules(
-                    &value,
-                    before.as_ref(),
-                    &Path::root(),
-                    &mut Budget::default(),
-                )
-            }));
+        if self.schema.has_rules {
+            self.add_cel_errors(value, old_value, &mut errors);
         }
         FieldErrors(errors)
+    }
+
+    /// Validates `part` of an object against the OpenAPI schema.
+    fn schema_errors(&self, value: &Value, old: Option<&Value>, part: Part) -> Vec<FieldError> {
+        if part == Part::Whole {
+            return self.schema.judge(value, old, &Path::root());
+        }
+        let (Some(schema), Some(status)) =
+            (self.schema.properties.get("status"), value.get("status"))
+        else {
+            return Vec::new();
+        };
+        let old_status = old.and_then(|old| old.get("status"));
+        schema.judge(status, old_status, &Path::new("status"))
+    }
+
+    /// Validates the fields of the `scale` subresource that are in `part`.
+    fn scale_errors(&self, value: &Value, part: Part) -> Vec<FieldError> {
+        let mut errors = ErrorList::new();
+        if let Some(replicas) = &self.replicas {
+            if part == Part::Whole {
+                replicas.validate_spec(&mut errors, value);
+            }
+            replicas.validate_status(&mut errors, value);
+        }
+        errors.into_errors().0
+    }
+
+    /// Runs the CEL rules, unless one of the `errors` so far prevents that.
+    fn add_cel_errors(&self, value: Value, old: Option<Value>, errors: &mut Vec<FieldError>) {
+        if errors.iter().any(blocks_rules) {
+            let detail = "some validation rules were not checked because the object was invalid; correct the existing errors to complete validation";
+            errors.push(FieldError::invalid(&Path::root(), Value::Null, detail));
+            return;
+        }
+        let (value, old) = (reduce_metadata(value), old.map(reduce_metadata));
+        // `blocking` provides the large stack that CEL needs.
+        errors.extend(blocking(|| {
+            self.schema
+                .broken_rules(&value, old.as_ref(), &Path::root(), &mut Budget::default())
+        }));
     }
 }
 
@@ -250,6 +283,7 @@ fn reduce_metadata(mut object: Value) -> Value {
     object
 }
 
+/// Reads the conversion webhook from the stored CRD, if its conversion strategy is `Webhook`.
 fn webhook_of(custom: &CustomResourceInfo) -> Option<WebhookConversion> {
     #[derive(Deserialize)]
     struct Stored {
@@ -331,7 +365,8 @@ impl Resource for Rules {
     }
 
     fn encode_stored(&self, object: &dyn Object) -> Vec<u8> {
-        let Some((api_version, schema)) = &self.stored else {
+        let Some((api_version, schema)) = &self.storage_version else {
+            // This version is the storage version.
             return object.to_vec();
         };
         let mut object = downcast(object).clone();
@@ -375,6 +410,7 @@ impl Resource for Rules {
 
     fn prepare_status(&self, new: &mut dyn Object, old: &dyn Object) {
         let (new, old) = (downcast_mut(new), downcast(old));
+        // The result is the old object with the new status.
         let status = new.members.remove("status");
         *new = Custom {
             defaults_too_large: new.defaults_too_large,
@@ -389,21 +425,21 @@ impl Resource for Rules {
     fn validate(&self, object: &dyn Object) -> FieldErrors {
         let object = downcast(object);
         let mut errors = meta::validate(&object.meta, NameRule::DnsSubdomain, self.namespaced);
-        errors.extend(self.validate_content(object, None, false).0);
+        errors.extend(self.validate_content(object, None, Part::Whole).0);
         errors
     }
 
     fn validate_update(&self, new: &dyn Object, old: &dyn Object) -> FieldErrors {
         let (new, old) = (downcast(new), downcast(old));
         let mut errors = meta::validate_update(&new.meta, &old.meta);
-        errors.extend(self.validate_content(new, Some(old), false).0);
+        errors.extend(self.validate_content(new, Some(old), Part::Whole).0);
         errors
     }
 
     fn validate_status(&self, new: &dyn Object, old: &dyn Object) -> FieldErrors {
         let (new, old) = (downcast(new), downcast(old));
         let mut errors = meta::validate_update(&new.meta, &old.meta);
-        errors.extend(self.validate_content(new, Some(old), true).0);
+        errors.extend(self.validate_content(new, Some(old), Part::Status).0);
         errors
     }
 
@@ -411,6 +447,7 @@ impl Resource for Rules {
         meta::validate_update(new.meta(), old.meta())
     }
 
+    /// Warns about each added finalizer whose name is neither qualified nor standard.
     fn warnings(&self, new: &dyn Object, old: Option<&dyn Object>) -> Vec<String> {
         let names = |object: &dyn Object| object.meta().finalizers.clone().unwrap_or_default();
         let known = old.map(names).unwrap_or_default();

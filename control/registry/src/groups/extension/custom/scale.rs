@@ -15,6 +15,7 @@ pub struct Replicas {
     selector: Option<DottedPath>,
 }
 
+/// A path such as `.spec.replicas`, and the field names in it.
 #[derive(Clone, Debug)]
 struct DottedPath {
     text: String,
@@ -27,6 +28,7 @@ struct DottedPath {
 pub struct AccessorError {
     path: String,
     found: String,
+    /// The name of the type in Go, as in upstream's messages.
     expected: &'static str,
 }
 
@@ -60,15 +62,17 @@ impl DottedPath {
     }
 
     fn number(&self, object: &Value) -> Result<Option<i64>, AccessorError> {
-        let field_value = self.get(object)?;
-        let wrong = |value: &Value| AccessorError {
-            path: self.text.clone(),
-            found: value.to_string(),
-            expected: "int64",
+        let Some(value) = self.get(object)? else {
+            return Ok(None);
         };
-        field_value
-            .map(|value| value.as_i64().ok_or_else(|| wrong(value)))
-            .transpose()
+        match value.as_i64() {
+            Some(number) => Ok(Some(number)),
+            None => Err(AccessorError {
+                path: self.text.clone(),
+                found: value.to_string(),
+                expected: "int64",
+            }),
+        }
     }
 }
 
@@ -123,10 +127,9 @@ impl Replicas {
     pub(super) fn validate_status(&self, errors: &mut ErrorList, object: &Value) {
         validate_count(errors, &self.status, object);
         if let Some(field_path) = &self.selector {
-            let is_text = |value: Option<&Value>| value.is_none_or(Value::is_string);
             let at = FieldPath::Root.child(&field_path.text);
             match field_path.get(object) {
-                Ok(value) if is_text(value) => {}
+                Ok(None | Some(Value::String(_))) => {}
                 Ok(_) => errors.invalid(&at, "", "must be a string"),
                 Err(why) => errors.invalid(&at, "", why.to_string()),
             }
@@ -137,6 +140,7 @@ impl Replicas {
 fn validate_count(errors: &mut ErrorList, field_path: &DottedPath, object: &Value) {
     let at = FieldPath::Root.child(&field_path.text);
     match field_path.number(object) {
+        // The field has no number to quote, so the error shows the value 0.
         Err(why) => errors.invalid(&at, 0, why.to_string()),
         Ok(Some(number)) if number < 0 => {
             errors.invalid(&at, number, "should be a non-negative integer");

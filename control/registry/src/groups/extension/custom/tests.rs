@@ -1,12 +1,10 @@
 //! Tests of a custom resource's pruning, defaulting, validation and storage.
-//!
-//! `resource` returns a type's strategy, which implements these steps.
 
 use caravel_api::catalog::{Catalog, Stored};
 use caravel_api::{ResourceTypeRef, Revision};
 use serde_json::{Value, json};
 
-use crate::{Resource, resource};
+use crate::{Resource, resource as strategy_of};
 
 /// Returns a catalog with a CRD of two versions. The first is the storage version.
 fn catalog_with_crd() -> Catalog {
@@ -34,7 +32,7 @@ fn catalog_with_crd() -> Catalog {
     Catalog::with(std::iter::once(stored), None)
 }
 
-fn resource_type(catalog: &Catalog, version: &str) -> ResourceTypeRef {
+fn type_of(catalog: &Catalog, version: &str) -> ResourceTypeRef {
     catalog.by_resource("e.com", version, "xs").unwrap().clone()
 }
 
@@ -44,8 +42,8 @@ fn object(version: &str, spec: Value) -> Value {
 
 #[test]
 fn objects_are_pruned_defaulted_and_validated() {
-    let resource_type = resource_type(&catalog_with_crd(), "v1");
-    let strategy = resource(&resource_type);
+    let resource_type = type_of(&catalog_with_crd(), "v1");
+    let strategy = strategy_of(&resource_type);
     for (spec, expected, expected_errors) in [
         (
             json!({"size": 2, "foo": 1}),
@@ -63,41 +61,42 @@ fn objects_are_pruned_defaulted_and_validated() {
             "spec.size: Invalid value: 0: spec.size in body should be greater than or equal to 1",
         ),
     ] {
-        let mut read = strategy.from_value(object("v1", spec)).unwrap();
-        strategy.apply_defaults(&mut *read);
-        assert_eq!(read.to_value()["spec"], expected);
-        let found = strategy.validate(&*read).0;
-        let found: Vec<String> = found.iter().map(ToString::to_string).collect();
-        assert_eq!(found.join("\n"), expected_errors);
+        let mut decoded = strategy.from_value(object("v1", spec)).unwrap();
+        strategy.apply_defaults(&mut *decoded);
+        assert_eq!(decoded.to_value()["spec"], expected);
+        let errors = strategy.validate(&*decoded).0;
+        let messages: Vec<String> = errors.iter().map(ToString::to_string).collect();
+        assert_eq!(messages.join("\n"), expected_errors);
     }
+    // The CRD has no version v3.
     assert!(strategy.from_value(object("v3", json!({}))).is_err());
 }
 
 #[test]
 fn every_version_serves_the_stored_object() {
     let catalog = catalog_with_crd();
-    let (first, second) = (resource_type(&catalog, "v1"), resource_type(&catalog, "v2"));
-    let written = resource(&second)
+    let (first, second) = (type_of(&catalog, "v1"), type_of(&catalog, "v2"));
+    let written = strategy_of(&second)
         .from_value(object("v2", json!({"size": 1})))
         .unwrap();
-    let stored = resource(&second).encode_stored(&*written);
+    let stored = strategy_of(&second).encode_stored(&*written);
     let value: Value = serde_json::from_slice(&stored).unwrap();
     assert_eq!(value["apiVersion"], "e.com/v1");
     for resource_type in [&first, &second] {
-        let decoded = resource(resource_type).decode_stored(&stored).unwrap();
+        let decoded = strategy_of(resource_type).decode_stored(&stored).unwrap();
         assert_eq!(
             decoded.to_value()["apiVersion"],
             resource_type.api_version()
         );
-        let color = resource(resource_type).field(&*decoded, "spec.color");
+        let color = strategy_of(resource_type).field(&*decoded, "spec.color");
         assert_eq!(color.as_deref(), Some("red"));
     }
 }
 
 #[test]
 fn status_and_spec_are_written_separately() {
-    let resource_type = resource_type(&catalog_with_crd(), "v1");
-    let strategy: &dyn Resource = resource(&resource_type);
+    let resource_type = type_of(&catalog_with_crd(), "v1");
+    let strategy: &dyn Resource = strategy_of(&resource_type);
     let read = |spec: Value, replicas: i64| {
         let mut value = object("v1", spec);
         value["status"] = json!({"replicas": replicas});
@@ -109,24 +108,23 @@ fn status_and_spec_are_written_separately() {
     strategy.prepare_update(&mut *after_update, &*old);
     let mut after_status_update = read(json!({"size": 2}), 2);
     strategy.prepare_status(&mut *after_status_update, &*old);
-    let size_replicas_generation = |object: &dyn crate::Object| {
-        let value = object.to_value();
-        [
-            &value["spec"]["size"],
-            &value["status"]["replicas"],
-            &value["metadata"]["generation"],
-        ]
-        .map(|part| part.as_i64().unwrap())
-    };
-    assert_eq!(size_replicas_generation(&*after_update), [2, 1, 2]);
-    assert_eq!(size_replicas_generation(&*after_status_update), [1, 2, 1]);
+    // An update changes the spec and the generation, and keeps the old status.
+    let updated = after_update.to_value();
+    assert_eq!(updated["spec"]["size"], 2);
+    assert_eq!(updated["metadata"]["generation"], 2);
+    assert_eq!(updated["status"]["replicas"], 1);
+    // An update of the status changes nothing else.
+    let updated = after_status_update.to_value();
+    assert_eq!(updated["spec"]["size"], 1);
+    assert_eq!(updated["metadata"]["generation"], 1);
+    assert_eq!(updated["status"]["replicas"], 2);
 }
 
 #[test]
 fn an_empty_generate_name_is_not_stored() {
-    let resource_type = resource_type(&catalog_with_crd(), "v1");
+    let resource_type = type_of(&catalog_with_crd(), "v1");
     let mut value = object("v1", json!({"size": 1}));
     value["metadata"]["generateName"] = "".into();
-    let decoded = resource(&resource_type).from_value(value).unwrap();
+    let decoded = strategy_of(&resource_type).from_value(value).unwrap();
     assert_eq!(decoded.meta().generate_name, None);
 }

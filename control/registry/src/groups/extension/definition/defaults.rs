@@ -1,4 +1,10 @@
-//! Validates the defaults in a CRD's schema. Each default must be a valid value of its field.
+//! Validates the defaults in a CRD's schema. Each default must be a valid value of its field:
+//!
+//! 1. It has no unknown fields, except within `apiVersion`, `kind` or `metadata`.
+//! 2. It satisfies the field's OpenAPI schema.
+//! 3. It stays within the size limit when the defaults of its own fields are filled in.
+//! 4. The filled-in value satisfies the CEL rules.
+//! 5. Its lists of the type `set` or `map` have no duplicates.
 //!
 //! Follows `apiextensions-apiserver/pkg/apiserver/schema/defaulting/validation.go`.
 
@@ -36,45 +42,17 @@ pub(super) fn validate(
 /// whole Kubernetes object, at the root or embedded. `in_meta` is true within such an object's
 /// `apiVersion`, `kind` or `metadata`.
 fn walk(
-    error_list: &mut ErrorList,
+    errors: &mut ErrorList,
     allowance: &mut Allowance,
     schema: &Structural,
     is_resource: bool,
     in_meta: bool,
     at: &FieldPath,
 ) {
-    if let Some(default) = &schema.default {
-        let at = at.child("default");
-        // `prune_part` removes the unknown fields from the copy, and returns their paths.
-        let mut pruned = default.clone();
-        if !in_meta && !schema.prune_part(&mut pruned).is_empty() {
-            error_list.invalid(&at, default.clone(), "must not have unknown fields");
-        }
-        let path = at.path();
-        // `judge` validates a value against the OpenAPI schema, and `fill` applies nested defaults.
-        let mut errors = schema.judge(default, None, &path);
-        if let Some(remaining_bytes) = &mut allowance.remaining_bytes
-            && let Err(why) = schema.fill(&mut pruned, remaining_bytes)
-        {
-            error_list.forbidden(&at, why.to_string());
-            allowance.remaining_bytes = None;
-        }
-        if errors.is_empty()
-            && allowance.remaining_bytes.is_some()
-            && let Some(budget) = &mut allowance.budget
-        {
-            // Evaluate the CEL rules.
-            errors = schema.broken_rules(&pruned, None, &path, budget);
-            allowance.budget.take_if(|_| !errors.is_empty());
-        }
-        errors.into_iter().for_each(|error| error_list.push(error));
-        for error in schema.duplicates(default, &path) {
-            error_list.push(error);
-        }
-    }
+    validate_own_default(errors, allowance, schema, in_meta, at);
     if let Some(items) = &schema.items {
         walk(
-            error_list,
+            errors,
             allowance,
             items,
             items.embedded,
@@ -86,12 +64,66 @@ fn walk(
     for (name, property) in &schema.properties {
         let in_meta = in_meta || (is_resource && META_FIELDS.contains(&&**name));
         walk(
-            error_list,
+            errors,
             allowance,
             property,
             property.embedded,
             in_meta,
             &properties_at.key(name),
         );
+    }
+}
+
+/// Runs the five checks on the default of `schema` itself, if it has one.
+fn validate_own_default(
+    errors: &mut ErrorList,
+    allowance: &mut Allowance,
+    schema: &Structural,
+    in_meta: bool,
+    schema_at: &FieldPath,
+) {
+    let Some(default) = &schema.default else {
+        return;
+    };
+    let at = schema_at.child("default");
+    let mut filled_in = default.clone();
+    if !in_meta {
+        let unknown_fields = schema.prune_part(&mut filled_in);
+        if !unknown_fields.is_empty() {
+            errors.invalid(&at, default.clone(), "must not have unknown fields");
+        }
+    }
+
+    let path = at.path();
+    let schema_violations = schema.judge(default, None, &path);
+    let satisfies_schema = schema_violations.is_empty();
+
+    if let Some(remaining_bytes) = &mut allowance.remaining_bytes {
+        let fill_result = schema.fill(&mut filled_in, remaining_bytes);
+        if let Err(too_large) = fill_result {
+            errors.forbidden(&at, too_large.to_string());
+            allowance.remaining_bytes = None;
+        }
+    }
+    let is_filled_in = allowance.remaining_bytes.is_some();
+    for violation in schema_violations {
+        errors.push(violation);
+    }
+
+    if satisfies_schema
+        && is_filled_in
+        && let Some(budget) = &mut allowance.budget
+    {
+        let broken_rules = schema.broken_rules(&filled_in, None, &path, budget);
+        if !broken_rules.is_empty() {
+            allowance.budget = None;
+        }
+        for broken_rule in broken_rules {
+            errors.push(broken_rule);
+        }
+    }
+
+    for duplicate in schema.duplicates(default, &path) {
+        errors.push(duplicate);
     }
 }

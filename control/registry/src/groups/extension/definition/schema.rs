@@ -4,6 +4,8 @@
 //! Follows `ValidateCustomResourceDefinitionOpenAPISchema` of
 //! `pkg/apis/apiextensions/validation/validation.go`.
 
+use std::collections::BTreeMap;
+
 use caravel_cel::Patterns;
 use caravel_schema::Structural;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
@@ -37,7 +39,7 @@ pub(super) fn validate(
     patterns: &mut Patterns,
     at: &FieldPath,
 ) {
-    let at = at.child("openAPIV3Schema");
+    let root_at = at.child("openAPIV3Schema");
     // Only the total size of the patterns is checked here. `structure` reports invalid ones.
     visit_all(schema, &mut |node| {
         if let Some(pattern) = non_empty(&node.pattern) {
@@ -45,38 +47,50 @@ pub(super) fn validate(
         }
     });
     if let Err(why) = patterns.fit() {
-        return errors.forbidden(&at, why.to_string());
+        errors.forbidden(&root_at, why.to_string());
+        return;
     }
     if has_status {
-        validate_root_for_status(errors, schema, &at);
+        validate_root_for_status(errors, schema, &root_at);
     }
     if schema.nullable == Some(true) {
-        errors.forbidden(&at.child("nullable"), "nullable cannot be true at the root");
+        errors.forbidden(
+            &root_at.child("nullable"),
+            "nullable cannot be true at the root",
+        );
     }
-    let before = errors.len();
-    let structural = Structural::read(schema);
-    if structural.is_ok() {
-        structure::validate(errors, schema, &at);
+    match Structural::read(schema) {
+        Ok(structural) => {
+            validate_structural(errors, schema, &structural, patterns, &root_at);
+            validate_tree(errors, schema, &Position::ROOT, &root_at);
+        }
+        Err(why) => {
+            // `validate_tree` usually reports more precisely why the schema cannot be read.
+            let count_before = errors.len();
+            validate_tree(errors, schema, &Position::ROOT, &root_at);
+            if errors.len() == count_before {
+                errors.invalid(&root_at, "", why.to_string());
+            }
+        }
     }
-    if errors.len() == before
-        && let Ok(structural) = &structural
-    {
-        validations::validate(errors, structural, patterns, &at);
-        let compiled = errors.len() == before;
-        defaults::validate(errors, structural, compiled, &at);
+}
+
+/// Checks that the schema is structural. If so, compiles its CEL rules and checks its defaults.
+fn validate_structural(
+    errors: &mut ErrorList,
+    schema: &Schema,
+    structural: &Structural,
+    patterns: &mut Patterns,
+    at: &FieldPath,
+) {
+    let count_before = errors.len();
+    structure::validate(errors, schema, at);
+    if errors.len() > count_before {
+        return;
     }
-    let context = SchemaContext {
-        defaults: Ok(()),
-        in_meta: false,
-        root: true,
-    };
-    walk(errors, schema, &context, &at);
-    // The checks above usually report why a schema cannot be read. This is the fallback.
-    if let Err(why) = structural
-        && errors.len() == before
-    {
-        errors.invalid(&at, "", why.to_string());
-    }
+    validations::validate(errors, structural, patterns, at);
+    let rules_compiled = errors.len() == count_before;
+    defaults::validate(errors, structural, rules_compiled, at);
 }
 
 fn validate_root_for_status(errors: &mut ErrorList, schema: &Schema, at: &FieldPath) {
@@ -84,6 +98,7 @@ fn validate_root_for_status(errors: &mut ErrorList, schema: &Schema, at: &FieldP
         let detail = r#"only "object" is allowed as the type at the root of the schema if the status subresource is enabled"#;
         return errors.invalid(&at.child("type"), schema.type_.clone(), detail);
     }
+    // This copy has only the allowed keywords, so it differs if the schema has any other.
     let allowed = Schema {
         description: schema.description.clone(),
         type_: schema.type_.clone(),
@@ -120,87 +135,129 @@ fn validate_root_for_status(errors: &mut ErrorList, schema: &Schema, at: &FieldP
 }
 
 /// The restrictions that follow from a schema's position within the CRD's root schema.
-struct SchemaContext {
-    /// `Ok` if the schema may have a default. Otherwise the error holds the reason why it may not.
-    defaults: Result<(), String>,
+struct Position {
+    /// The reason why the schema may not have a default, if there is one.
+    why_no_default: Option<String>,
     /// Whether the schema is within an object's `apiVersion`, `kind` or `metadata`.
-    in_meta: bool,
-    root: bool,
+    is_in_meta: bool,
+    is_root: bool,
 }
 
-/// Validates `schema` and all schemas below it. `position` describes where `schema` itself is.
-fn walk(errors: &mut ErrorList, schema: &Schema, position: &SchemaContext, at: &FieldPath) {
-    forbid_unsupported(errors, schema, position, at);
-    let child_context = |defaults: Result<(), String>, in_meta| SchemaContext {
-        defaults,
-        in_meta,
-        root: false,
+impl Position {
+    const ROOT: Self = Self {
+        why_no_default: None,
+        is_in_meta: false,
+        is_root: true,
     };
-    let inherited = || child_context(position.defaults.clone(), position.in_meta);
+
+    /// The position of a schema directly below this one.
+    fn below(&self) -> Self {
+        Self {
+            why_no_default: self.why_no_default.clone(),
+            is_in_meta: self.is_in_meta,
+            is_root: false,
+        }
+    }
+
+    fn of_additional_properties(&self) -> Self {
+        let mut position = self.below();
+        if self.is_in_meta {
+            let why = "inside additionalProperties applying to object metadata";
+            position.why_no_default = Some(why.to_owned());
+        }
+        position
+    }
+
+    /// The position of the property `name` of `parent`, which is the schema at this position.
+    fn of_property(&self, parent: &Schema, name: &str) -> Self {
+        let mut position = self.below();
+        if !matches!(name, "metadata" | "kind" | "apiVersion") {
+            return position;
+        }
+        // These three names are special only in a whole object, at the root or embedded.
+        if self.is_root || parent.x_kubernetes_embedded_resource == Some(true) {
+            position.is_in_meta = true;
+        }
+        if self.is_root {
+            position.why_no_default = Some(format!("in top-level {name}"));
+        }
+        position
+    }
+}
+
+/// Validates the keywords of `schema` and of all schemas below it.
+fn validate_tree(errors: &mut ErrorList, schema: &Schema, position: &Position, at: &FieldPath) {
+    forbid_unsupported(errors, schema, position, at);
+    validate_children(errors, schema, position, at);
+    validate_map_type(errors, schema, at);
+    validate_list_type(errors, schema, at);
+    let rules_at = at.child("x-kubernetes-validations");
+    for (index, rule) in schema.x_kubernetes_validations.iter().flatten().enumerate() {
+        validate_rule(errors, rule, &rules_at.index(index));
+    }
+}
+
+fn validate_children(errors: &mut ErrorList, schema: &Schema, position: &Position, at: &FieldPath) {
     if let Some(additional) = &schema.additional_properties {
-        let at = at.child("additionalProperties");
-        let properties = schema.properties.iter().flatten().next().is_some();
-        if properties && *additional != JSONSchemaPropsOrBool::Bool(true) {
-            errors.forbidden(
-                &at,
-                "additionalProperties and properties are mutual exclusive",
-            );
+        let additional_at = at.child("additionalProperties");
+        if has_entries(&schema.properties) && *additional != JSONSchemaPropsOrBool::Bool(true) {
+            let detail = "additionalProperties and properties are mutual exclusive";
+            errors.forbidden(&additional_at, detail);
         }
         if let JSONSchemaPropsOrBool::Schema(values) = additional {
-            let mut context = inherited();
-            if context.in_meta {
-                context.defaults =
-                    Err("inside additionalProperties applying to object metadata".to_owned());
-            }
-            walk(errors, values, &context, &at);
+            validate_tree(
+                errors,
+                values,
+                &position.of_additional_properties(),
+                &additional_at,
+            );
         }
     }
+    let properties_at = at.child("properties");
     for (name, property) in schema.properties.iter().flatten() {
-        let mut context = inherited();
-        let embedded = schema.x_kubernetes_embedded_resource == Some(true);
-        let is_meta = matches!(name.as_str(), "metadata" | "kind" | "apiVersion");
-        let is_root_meta = is_meta && position.root;
-        context.in_meta |= is_root_meta || (is_meta && embedded);
-        if is_root_meta {
-            context.defaults = Err(format!("in top-level {name}"));
-        }
-        let list = at.child("properties");
-        walk(errors, property, &context, &list.key(name));
+        let property_position = position.of_property(schema, name);
+        validate_tree(
+            errors,
+            property,
+            &property_position,
+            &properties_at.key(name),
+        );
     }
+    let below = position.below();
     if let Some(not) = &schema.not {
-        walk(errors, not, &inherited(), &at.child("not"));
+        validate_tree(errors, not, &below, &at.child("not"));
     }
-    for (name, schemas) in [
+    for (keyword, children) in [
         ("allOf", &schema.all_of),
         ("oneOf", &schema.one_of),
         ("anyOf", &schema.any_of),
     ] {
-        for (index, one) in schemas.iter().flatten().enumerate() {
-            walk(errors, one, &inherited(), &at.child(name).index(index));
+        for (index, child) in children.iter().flatten().enumerate() {
+            validate_tree(errors, child, &below, &at.child(keyword).index(index));
         }
     }
     match &schema.items {
         Some(JSONSchemaPropsOrArray::Schema(item)) => {
-            walk(errors, item, &inherited(), &at.child("items"));
+            validate_tree(errors, item, &below, &at.child("items"));
         }
         Some(JSONSchemaPropsOrArray::Schemas(items)) => {
             for (index, item) in items.iter().enumerate() {
-                walk(errors, item, &inherited(), &at.child("items").index(index));
+                validate_tree(errors, item, &below, &at.child("items").index(index));
             }
         }
         None => {}
     }
-    list_and_map_types(errors, schema, at);
-    for (index, rule) in schema.x_kubernetes_validations.iter().flatten().enumerate() {
-        let list = at.child("x-kubernetes-validations");
-        self::rule(errors, rule, &list.index(index));
-    }
 }
 
+fn has_entries(schemas: &Option<BTreeMap<String, Schema>>) -> bool {
+    schemas.as_ref().is_some_and(|schemas| !schemas.is_empty())
+}
+
+/// Reports the keywords of this one schema that a CRD may not use, at all or in this position.
 fn forbid_unsupported(
     errors: &mut ErrorList,
     schema: &Schema,
-    context: &SchemaContext,
+    position: &Position,
     at: &FieldPath,
 ) {
     if let Some(kind) = non_empty(&schema.type_) {
@@ -211,17 +268,16 @@ fn forbid_unsupported(
             errors.not_supported(&at.child("type"), kind, TYPES);
         }
     }
-    if let (Some(_), Err(why)) = (&schema.default, &context.defaults) {
+    if schema.default.is_some()
+        && let Some(why) = &position.why_no_default
+    {
         errors.forbidden(&at.child("default"), format!("must not be set {why}"));
     }
-    let any = |map: &Option<std::collections::BTreeMap<String, Schema>>| {
-        map.iter().flatten().next().is_some()
-    };
     for (used, name) in [
         (non_empty(&schema.id).is_some(), "id"),
         (schema.additional_items.is_some(), "additionalItems"),
-        (any(&schema.pattern_properties), "patternProperties"),
-        (any(&schema.definitions), "definitions"),
+        (has_entries(&schema.pattern_properties), "patternProperties"),
+        (has_entries(&schema.definitions), "definitions"),
         (schema.dependencies.is_some(), "dependencies"),
         (schema.ref_path.is_some(), "$ref"),
     ] {
@@ -233,7 +289,7 @@ fn forbid_unsupported(
         let detail = "items must be a schema object and not an array";
         errors.forbidden(&at.child("items"), detail);
     }
-    if context.in_meta && schema.x_kubernetes_embedded_resource == Some(true) {
+    if position.is_in_meta && schema.x_kubernetes_embedded_resource == Some(true) {
         let detail = "must not be used inside of resource meta";
         errors.forbidden(&at.child("x-kubernetes-embedded-resource"), detail);
     }
@@ -248,6 +304,7 @@ fn forbid_unsupported(
     }
 }
 
+/// Returns the schema of a list's items, unless `items` is absent or is an array of schemas.
 pub(super) fn items(schema: &Schema) -> Option<&Schema> {
     match &schema.items {
         Some(JSONSchemaPropsOrArray::Schema(items)) => Some(items),
@@ -255,91 +312,115 @@ pub(super) fn items(schema: &Schema) -> Option<&Schema> {
     }
 }
 
-/// Validates `x-kubernetes-list-type`, its map keys, and `x-kubernetes-map-type`.
-fn list_and_map_types(errors: &mut ErrorList, schema: &Schema, at: &FieldPath) {
-    let kind = non_empty(&schema.type_);
-    let type_at = at.child("type");
-    let must_be = |wanted: &str, because: &str, errors: &mut ErrorList| {
-        let detail = format!("must be {wanted} if {because} is specified");
-        match kind {
-            Some(kind) if kind == wanted => {}
-            Some(kind) => errors.invalid(&type_at, kind, detail),
-            None => errors.required(&type_at, detail),
-        }
+/// Checks that the schema has the type `wanted`, which its use of `keyword` requires.
+fn require_type(
+    errors: &mut ErrorList,
+    schema: &Schema,
+    wanted: &str,
+    keyword: &str,
+    at: &FieldPath,
+) {
+    let detail = format!("must be {wanted} if {keyword} is specified");
+    match non_empty(&schema.type_) {
+        Some(actual) if actual == wanted => {}
+        Some(actual) => errors.invalid(&at.child("type"), actual, detail),
+        None => errors.required(&at.child("type"), detail),
+    }
+}
+
+fn validate_map_type(errors: &mut ErrorList, schema: &Schema, at: &FieldPath) {
+    let Some(map_type) = schema.x_kubernetes_map_type.as_deref() else {
+        return;
     };
-    if let Some(map) = schema.x_kubernetes_map_type.as_deref() {
-        must_be("object", "x-kubernetes-map-type", errors);
-        if !matches!(map, "atomic" | "granular") {
-            let at = at.child("x-kubernetes-map-type");
-            errors.not_supported(&at, map, &["atomic", "granular"]);
-        }
+    require_type(errors, schema, "object", "x-kubernetes-map-type", at);
+    if !matches!(map_type, "atomic" | "granular") {
+        let map_type_at = at.child("x-kubernetes-map-type");
+        errors.not_supported(&map_type_at, map_type, &["atomic", "granular"]);
     }
-    let list = schema.x_kubernetes_list_type.as_deref();
-    let list_at = at.child("x-kubernetes-list-type");
+}
+
+/// Validates `x-kubernetes-list-type`, and the items and keys that each type requires.
+fn validate_list_type(errors: &mut ErrorList, schema: &Schema, at: &FieldPath) {
+    let list_type = schema.x_kubernetes_list_type.as_deref();
+    let list_type_at = at.child("x-kubernetes-list-type");
     let items_at = at.child("items");
-    let item = items(schema);
-    if let Some(list) = list {
-        must_be("array", "x-kubernetes-list-type", errors);
-        if !matches!(list, "atomic" | "set" | "map") {
-            errors.not_supported(&list_at, list, &["atomic", "set", "map"]);
+    let keys = schema
+        .x_kubernetes_list_map_keys
+        .as_deref()
+        .unwrap_or_default();
+    if let Some(list_type) = list_type {
+        require_type(errors, schema, "array", "x-kubernetes-list-type", at);
+        if !matches!(list_type, "atomic" | "set" | "map") {
+            errors.not_supported(&list_type_at, list_type, &["atomic", "set", "map"]);
         }
     }
-    if let (Some("set"), Some(item)) = (list, item) {
-        let detail = "must be atomic as item of a list with x-kubernetes-list-type=set";
-        let (lists, maps) = (
-            item.x_kubernetes_list_type.as_deref(),
-            item.x_kubernetes_map_type.as_deref(),
-        );
-        match item.type_.as_deref() {
-            Some("array") if lists.is_some_and(|list| list != "atomic") => {
-                errors.invalid(&items_at.child("x-kubernetes-list-type"), lists, detail);
-            }
-            Some("object") if maps != Some("atomic") => {
-                errors.invalid(&items_at.child("x-kubernetes-map-type"), maps, detail);
-            }
-            _ => {}
-        }
+    if list_type == Some("set")
+        && let Some(item) = items(schema)
+    {
+        validate_set_item(errors, item, &items_at);
     }
-    let keys = schema.x_kubernetes_list_map_keys.as_deref();
-    let keys = keys.unwrap_or_default();
     if !keys.is_empty() {
         let detail = "must be map if x-kubernetes-list-map-keys is non-empty";
-        match list {
-            None => errors.required(&list_at, detail),
+        match list_type {
+            None => errors.required(&list_type_at, detail),
             Some("map") => {}
-            Some(other) => errors.invalid(&list_at, other, detail),
+            Some(other) => errors.invalid(&list_type_at, other, detail),
         }
     }
-    if list == Some("map") {
-        let keys_at = at.child("x-kubernetes-list-map-keys");
-        if keys.is_empty() {
-            let detail = "must not be empty if x-kubernetes-list-type is map";
-            errors.required(&keys_at, detail);
-        }
-        match item {
-            None if schema.items.is_none() => {
-                let detail = "must have a schema if x-kubernetes-list-type is map";
-                errors.required(&items_at, detail);
-            }
-            None => {
-                let detail = "must only have a single schema if x-kubernetes-list-type is map";
-                errors.invalid(&items_at, "", detail);
-            }
-            Some(item) if item.type_.as_deref() != Some("object") => {
-                let detail = "must be object if parent array's x-kubernetes-list-type is map";
-                errors.invalid(&items_at.child("type"), item.type_.clone(), detail);
-            }
-            Some(item) => validate_map_keys(errors, keys, item, &items_at, &keys_at),
-        }
+    if list_type == Some("map") {
+        validate_map_list(errors, schema, keys, at);
     }
-    if let (Some(list @ ("set" | "map")), Some(item)) = (list, item)
-        && item.nullable == Some(true)
-    {
-        let detail = format!("cannot be nullable when x-kubernetes-list-type is {list}");
+    let has_nullable_items = items(schema).is_some_and(|item| item.nullable == Some(true));
+    if has_nullable_items && let Some(list_type @ ("set" | "map")) = list_type {
+        let detail = format!("cannot be nullable when x-kubernetes-list-type is {list_type}");
         errors.forbidden(&items_at.child("nullable"), detail);
     }
 }
 
+/// The items of a set must be atomic. A list is atomic by default, but an object is not.
+fn validate_set_item(errors: &mut ErrorList, item: &Schema, at: &FieldPath) {
+    let detail = "must be atomic as item of a list with x-kubernetes-list-type=set";
+    let list_type = item.x_kubernetes_list_type.as_deref();
+    let map_type = item.x_kubernetes_map_type.as_deref();
+    match item.type_.as_deref() {
+        Some("array") if !matches!(list_type, None | Some("atomic")) => {
+            errors.invalid(&at.child("x-kubernetes-list-type"), list_type, detail);
+        }
+        Some("object") if map_type != Some("atomic") => {
+            errors.invalid(&at.child("x-kubernetes-map-type"), map_type, detail);
+        }
+        _ => {}
+    }
+}
+
+/// A list of the type `map` has objects as items, and `keys` name their identifying fields.
+fn validate_map_list(errors: &mut ErrorList, schema: &Schema, keys: &[String], at: &FieldPath) {
+    let keys_at = at.child("x-kubernetes-list-map-keys");
+    let items_at = at.child("items");
+    if keys.is_empty() {
+        let detail = "must not be empty if x-kubernetes-list-type is map";
+        errors.required(&keys_at, detail);
+    }
+    match &schema.items {
+        None => {
+            let detail = "must have a schema if x-kubernetes-list-type is map";
+            errors.required(&items_at, detail);
+        }
+        Some(JSONSchemaPropsOrArray::Schemas(_)) => {
+            let detail = "must only have a single schema if x-kubernetes-list-type is map";
+            errors.invalid(&items_at, "", detail);
+        }
+        Some(JSONSchemaPropsOrArray::Schema(item)) if item.type_.as_deref() != Some("object") => {
+            let detail = "must be object if parent array's x-kubernetes-list-type is map";
+            errors.invalid(&items_at.child("type"), item.type_.clone(), detail);
+        }
+        Some(JSONSchemaPropsOrArray::Schema(item)) => {
+            validate_map_keys(errors, keys, item, &items_at, &keys_at);
+        }
+    }
+}
+
+/// Checks that each key is unique, and names a scalar field of `item` that always has a value.
 fn validate_map_keys(
     errors: &mut ErrorList,
     keys: &[String],
@@ -347,7 +428,7 @@ fn validate_map_keys(
     items_at: &FieldPath,
     keys_at: &FieldPath,
 ) {
-    let list = items_at.child("properties");
+    let properties_at = items_at.child("properties");
     for (index, key) in keys.iter().enumerate() {
         if keys[..index].contains(key) {
             errors.invalid(keys_at, json!(keys), "must not contain duplicate entries");
@@ -358,7 +439,7 @@ fn validate_map_keys(
             errors.invalid(keys_at, json!(keys), detail);
             continue;
         };
-        let at = list.key(key);
+        let at = properties_at.key(key);
         if matches!(property.type_.as_deref(), Some("array" | "object")) {
             let detail = "must be a scalar type if parent array's x-kubernetes-list-type is map";
             errors.invalid(&at.child("type"), item.type_.clone(), detail);
@@ -375,7 +456,7 @@ fn validate_map_keys(
 }
 
 /// Validates a CEL rule's message, reason and field path. `validations` compiles the expression.
-fn rule(errors: &mut ErrorList, rule: &ValidationRule, at: &FieldPath) {
+fn validate_rule(errors: &mut ErrorList, rule: &ValidationRule, at: &FieldPath) {
     let has_line_break = |text: &str| text.contains(['\n', '\r']);
     let message = rule.message.as_deref().unwrap_or_default();
     let message_at = at.child("message");
@@ -393,10 +474,8 @@ fn rule(errors: &mut ErrorList, rule: &ValidationRule, at: &FieldPath) {
         let detail = "messageExpression must be non-empty if specified";
         errors.required(&at.child("messageExpression"), detail);
     }
-    if let Some(reason) = rule
-        .reason
-        .as_deref()
-        .filter(|reason| !REASONS.contains(reason))
+    if let Some(reason) = rule.reason.as_deref()
+        && !REASONS.contains(&reason)
     {
         errors.not_supported(&at.child("reason"), reason, REASONS);
     }
@@ -414,16 +493,19 @@ fn rule(errors: &mut ErrorList, rule: &ValidationRule, at: &FieldPath) {
 /// Visits a schema and everything below it.
 pub(super) fn visit_all(schema: &Schema, visit: &mut impl FnMut(&Schema)) {
     visit(schema);
-    let combined = [&schema.all_of, &schema.any_of, &schema.one_of];
-    let combined = combined.into_iter().flatten().flatten();
-    let maps = [
+    for list in [&schema.all_of, &schema.any_of, &schema.one_of] {
+        for child in list.iter().flatten() {
+            visit_all(child, visit);
+        }
+    }
+    for map in [
         &schema.properties,
         &schema.pattern_properties,
         &schema.definitions,
-    ];
-    let mapped = maps.into_iter().flatten().flat_map(|map| map.values());
-    for below in combined.chain(mapped) {
-        visit_all(below, visit);
+    ] {
+        for child in map.iter().flat_map(BTreeMap::values) {
+            visit_all(child, visit);
+        }
     }
     match &schema.items {
         Some(JSONSchemaPropsOrArray::Schema(items)) => visit_all(items, visit),

@@ -11,7 +11,7 @@ use caravel_schema::Structural;
 use caravel_schema::structural::Type;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
     CustomResourceColumnDefinition, CustomResourceConversion, CustomResourceDefinitionSpec,
-    CustomResourceDefinitionVersion, CustomResourceSubresources, SelectableField,
+    CustomResourceDefinitionVersion, CustomResourceSubresources, JSONSchemaProps,
 };
 use serde_json::json;
 
@@ -19,7 +19,7 @@ use super::{names, schema};
 use crate::groups::admissionregistration::client_config;
 use crate::groups::extension::blocking::blocking;
 use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
-use crate::validation::names as rules;
+use crate::validation::names::{dns_1035_label, dns_subdomain};
 
 const COLUMN_TYPES: &str = "boolean,date,integer,number,string";
 const COLUMN_FORMATS: &[&str] = &[
@@ -39,7 +39,7 @@ type Version = CustomResourceDefinitionVersion;
 
 pub(super) fn validate(errors: &mut ErrorList, spec: &Spec, old: Option<&Spec>) {
     let at = FieldPath::Root.child("spec");
-    group(errors, &spec.group, &at.child("group"));
+    validate_group(errors, &spec.group, &at.child("group"));
     errors.one_of(
         &at.child("scope"),
         Some(&spec.scope),
@@ -52,7 +52,7 @@ pub(super) fn validate(errors: &mut ErrorList, spec: &Spec, old: Option<&Spec>) 
         errors.invalid(&at.child("preserveUnknownFields"), true, detail);
     }
     // Compiling the schemas' CEL rules needs a large stack, which `blocking` provides.
-    blocking(|| versions(errors, spec, old, &at));
+    blocking(|| validate_versions(errors, spec, old, &at));
     let names_at = at.child("names");
     for (name, value) in [
         ("plural", Some(spec.names.plural.as_str())),
@@ -65,13 +65,13 @@ pub(super) fn validate(errors: &mut ErrorList, spec: &Spec, old: Option<&Spec>) 
         }
     }
     names::validate(errors, &spec.names, &names_at);
-    if let Some(wanted) = &spec.conversion {
-        conversion(errors, wanted, &at.child("conversion"));
+    if let Some(conversion) = &spec.conversion {
+        validate_conversion(errors, conversion, &at.child("conversion"));
     }
 }
 
-fn group(errors: &mut ErrorList, group: &str, at: &FieldPath) {
-    let problems = rules::dns_subdomain(group);
+fn validate_group(errors: &mut ErrorList, group: &str, at: &FieldPath) {
+    let problems = dns_subdomain(group);
     if group.is_empty() {
         errors.required(at, "");
     } else if !problems.is_empty() {
@@ -81,111 +81,128 @@ fn group(errors: &mut ErrorList, group: &str, at: &FieldPath) {
     }
 }
 
-/// Whether all versions have the same value for `part`. If so, errors in that value are reported
-/// under `spec`, and not under `spec.versions[i]`.
-fn is_same_in_all<T: PartialEq>(versions: &[Version], part: impl Fn(&Version) -> &T) -> bool {
+/// Says which fields are *shared*, which means that they are the same in all versions.
+struct SharedFields {
+    schema: bool,
+    subresources: bool,
+    columns: bool,
+    selectable_fields: bool,
+}
+
+impl SharedFields {
+    fn of(versions: &[Version]) -> Self {
+        Self {
+            schema: is_shared(versions, |version| &version.schema),
+            subresources: is_shared(versions, |version| &version.subresources),
+            columns: is_shared(versions, |version| &version.additional_printer_columns),
+            selectable_fields: is_shared(versions, |version| &version.selectable_fields),
+        }
+    }
+}
+
+fn is_shared<T: PartialEq>(versions: &[Version], field: impl Fn(&Version) -> &T) -> bool {
     versions
         .split_first()
-        .is_some_and(|(first, others)| others.iter().all(|other| part(other) == part(first)))
+        .is_some_and(|(first, others)| others.iter().all(|other| field(other) == field(first)))
 }
 
-fn versions(errors: &mut ErrorList, spec: &Spec, old: Option<&Spec>, at: &FieldPath) {
-    let (all, list) = (&spec.versions, at.child("versions"));
+/// Validates `spec.versions`. A shared field is validated only with the first version, and its
+/// errors are reported under `spec` instead of `spec.versions[i]`.
+fn validate_versions(errors: &mut ErrorList, spec: &Spec, old: Option<&Spec>, spec_at: &FieldPath) {
+    let versions_at = spec_at.child("versions");
+    let shared = SharedFields::of(&spec.versions);
     // Tracks the total size of the regular expressions in all versions.
     let mut patterns = Patterns::default();
-    let shares_schema = is_same_in_all(all, |version| &version.schema);
-    let shares_subresources = is_same_in_all(all, |version| &version.subresources);
-    let shares_columns = is_same_in_all(all, |version| &version.additional_printer_columns);
-    let shares_selectable = is_same_in_all(all, |version| &version.selectable_fields);
-    for (index, version) in all.iter().enumerate() {
-        let version_at = list.index(index);
-        let is_first = index == 0;
-        let problems = rules::dns_1035_label(&version.name);
-        if !problems.is_empty() {
-            errors.invalid(
-                &version_at.child("name"),
-                version.name.as_str(),
-                problems.join(","),
-            );
-        }
-        deprecation(errors, version, &version_at.child("deprecationWarning"));
-        let given_schema = version.schema.as_ref();
-        let given_schema =
-            given_schema.and_then(|given_schema| given_schema.open_api_v3_schema.as_ref());
-        let before = old.and_then(|old| old.versions.iter().find(|one| one.name == version.name));
-        let (version_path, top_level_path) = (version_at.child("schema"), at.child("validation"));
-        let schema_at = if shares_schema {
-            &top_level_path
-        } else {
-            &version_path
-        };
-        let Some(given_schema) = given_schema else {
-            errors.required(&version_path.child("openAPIV3Schema"), "");
+    for (index, version) in spec.versions.iter().enumerate() {
+        let version_at = versions_at.index(index);
+        validate_version_name(errors, &version.name, &version_at.child("name"));
+        validate_deprecation(errors, version, &version_at.child("deprecationWarning"));
+        let validation = version.schema.as_ref();
+        let Some(root) = validation.and_then(|validation| validation.open_api_v3_schema.as_ref())
+        else {
+            errors.required(&version_at.child("schema").child("openAPIV3Schema"), "");
             continue;
         };
-        // An unchanged schema is not validated again, so that newer checks do not block updates.
-        let is_unchanged = before.is_some_and(|before| before.schema == version.schema);
-        if !is_unchanged && (is_first || !shares_schema) {
-            let status = version.subresources.as_ref();
-            let has_status = status.is_some_and(|parts| parts.status.is_some());
-            schema::validate(errors, given_schema, has_status, &mut patterns, schema_at);
-        }
-        let (version_path, top_level_path) =
-            (version_at.child("subresources"), at.child("subresources"));
-        if is_first || !shares_subresources {
-            let parts_at = if shares_subresources {
-                &top_level_path
+        let must_validate = |field_is_shared: bool| index == 0 || !field_is_shared;
+        let parent_at = |field_is_shared: bool| {
+            if field_is_shared {
+                *spec_at
             } else {
-                &version_path
-            };
-            subresources(errors, version.subresources.as_ref(), parts_at);
-        }
-        let name = "additionalPrinterColumns";
-        let (version_path, top_level_path) = (version_at.child(name), at.child(name));
-        if is_first || !shares_columns {
-            let columns_at = if shares_columns {
-                &top_level_path
-            } else {
-                &version_path
-            };
-            let columns = version.additional_printer_columns.iter().flatten();
-            for (index, one) in columns.enumerate() {
-                column(errors, one, &columns_at.index(index));
+                version_at
             }
-        }
-        let (version_path, top_level_path) = (
-            version_at.child("selectableFields"),
-            at.child("selectableFields"),
-        );
-        if (is_first || !shares_selectable)
-            && let Some(fields) = &version.selectable_fields
-            && let Ok(tree) = Structural::read(given_schema)
-        {
-            let fields_at = if shares_selectable {
-                &top_level_path
+        };
+
+        // An unchanged schema is not validated again, so that newer checks do not block updates.
+        if must_validate(shared.schema) && !has_unchanged_schema(version, old) {
+            let schema_at = if shared.schema {
+                spec_at.child("validation")
             } else {
-                &version_path
+                version_at.child("schema")
             };
-            selectable(errors, fields, &tree, fields_at);
+            let subresources = version.subresources.as_ref();
+            let has_status = subresources.is_some_and(|subresources| subresources.status.is_some());
+            schema::validate(errors, root, has_status, &mut patterns, &schema_at);
+        }
+        if must_validate(shared.subresources) {
+            let at = parent_at(shared.subresources);
+            validate_subresources(
+                errors,
+                version.subresources.as_ref(),
+                &at.child("subresources"),
+            );
+        }
+        if must_validate(shared.columns) {
+            let at = parent_at(shared.columns);
+            validate_columns(errors, version, &at.child("additionalPrinterColumns"));
+        }
+        if must_validate(shared.selectable_fields) {
+            let at = parent_at(shared.selectable_fields);
+            validate_selectable_fields(errors, version, root, &at.child("selectableFields"));
         }
     }
-    let version_names = || json!(all.iter().map(|version| &version.name).collect::<Vec<_>>());
-    let is_duplicate = |version: &Version| {
-        all.iter()
-            .filter(|other| other.name == version.name)
-            .count()
-            > 1
-    };
-    if all.iter().any(is_duplicate) {
-        errors.invalid(&list, version_names(), "must contain unique version names");
-    }
-    if all.iter().filter(|version| version.storage).count() != 1 {
-        let detail = "must have exactly one version marked as storage version";
-        errors.invalid(&list, version_names(), detail);
+    validate_version_list(errors, &spec.versions, &versions_at);
+}
+
+fn validate_version_name(errors: &mut ErrorList, name: &str, at: &FieldPath) {
+    let problems = dns_1035_label(name);
+    if !problems.is_empty() {
+        errors.invalid(at, name, problems.join(","));
     }
 }
 
-fn deprecation(errors: &mut ErrorList, version: &Version, at: &FieldPath) {
+/// Whether the spec before the update has a version with the same name and the same schema.
+fn has_unchanged_schema(version: &Version, old: Option<&Spec>) -> bool {
+    let Some(old) = old else {
+        return false;
+    };
+    let old_version = old.versions.iter().find(|other| other.name == version.name);
+    old_version.is_some_and(|old_version| old_version.schema == version.schema)
+}
+
+/// Checks that the versions have distinct names, and that exactly one is the storage version.
+fn validate_version_list(errors: &mut ErrorList, versions: &[Version], at: &FieldPath) {
+    let version_names = || {
+        json!(
+            versions
+                .iter()
+                .map(|version| &version.name)
+                .collect::<Vec<_>>()
+        )
+    };
+    let is_duplicate = |version: &Version| {
+        let with_same_name = versions.iter().filter(|other| other.name == version.name);
+        with_same_name.count() > 1
+    };
+    if versions.iter().any(is_duplicate) {
+        errors.invalid(at, version_names(), "must contain unique version names");
+    }
+    if versions.iter().filter(|version| version.storage).count() != 1 {
+        let detail = "must have exactly one version marked as storage version";
+        errors.invalid(at, version_names(), detail);
+    }
+}
+
+fn validate_deprecation(errors: &mut ErrorList, version: &Version, at: &FieldPath) {
     let Some(warning) = version.deprecation_warning.as_deref() else {
         return;
     };
@@ -209,21 +226,16 @@ fn deprecation(errors: &mut ErrorList, version: &Version, at: &FieldPath) {
     }
 }
 
-/// Checks only that a JSON path starts with a dot, and returns whether it does.
-fn simple_path(errors: &mut ErrorList, path: &str, at: &FieldPath) -> bool {
-    let good = path.starts_with('.');
-    if !good {
-        errors.invalid(at, path, "must be a simple json path starting with .");
-    }
-    good
+fn report_missing_dot(errors: &mut ErrorList, path: &str, at: &FieldPath) {
+    errors.invalid(at, path, "must be a simple json path starting with .");
 }
 
-fn subresources(
+fn validate_subresources(
     errors: &mut ErrorList,
-    parts: Option<&CustomResourceSubresources>,
+    subresources: Option<&CustomResourceSubresources>,
     at: &FieldPath,
 ) {
-    let Some(scale) = parts.and_then(|parts| parts.scale.as_ref()) else {
+    let Some(scale) = subresources.and_then(|subresources| subresources.scale.as_ref()) else {
         return;
     };
     for (name, path, prefix) in [
@@ -241,7 +253,9 @@ fn subresources(
         let at = at.child(name);
         if path.is_empty() {
             errors.required(&at, "");
-        } else if simple_path(errors, path, &at) && !path.starts_with(prefix) {
+        } else if !path.starts_with('.') {
+            report_missing_dot(errors, path, &at);
+        } else if !path.starts_with(prefix) {
             let prefix = prefix.trim_end_matches('.');
             let detail = format!("should be a json path under {prefix}");
             errors.invalid(&at, path.as_str(), detail);
@@ -249,8 +263,9 @@ fn subresources(
     }
     if let Some(path) = non_empty(&scale.label_selector_path) {
         let at = at.child("scale.labelSelectorPath");
-        let is_under = |part| path.starts_with(part);
-        if simple_path(errors, path, &at) && !is_under(".spec.") && !is_under(".status.") {
+        if !path.starts_with('.') {
+            report_missing_dot(errors, path, &at);
+        } else if !path.starts_with(".spec.") && !path.starts_with(".status.") {
             errors.invalid(
                 &at,
                 path,
@@ -260,19 +275,30 @@ fn subresources(
     }
 }
 
-fn column(errors: &mut ErrorList, column: &CustomResourceColumnDefinition, at: &FieldPath) {
+fn validate_columns(errors: &mut ErrorList, version: &Version, at: &FieldPath) {
+    let columns = version.additional_printer_columns.iter().flatten();
+    for (index, column) in columns.enumerate() {
+        validate_column(errors, column, &at.index(index));
+    }
+}
+
+fn validate_column(
+    errors: &mut ErrorList,
+    column: &CustomResourceColumnDefinition,
+    at: &FieldPath,
+) {
     if column.name.is_empty() {
         errors.required(&at.child("name"), "");
     }
-    let kind_at = at.child("type");
+    let type_at = at.child("type");
     let detail = format!("must be one of {COLUMN_TYPES}");
     if column.type_.is_empty() {
-        errors.required(&kind_at, detail);
-    } else if !COLUMN_TYPES.split(',').any(|kind| kind == column.type_) {
-        errors.invalid(&kind_at, column.type_.as_str(), detail);
+        errors.required(&type_at, detail);
+    } else if !COLUMN_TYPES.split(',').any(|known| known == column.type_) {
+        errors.invalid(&type_at, column.type_.as_str(), detail);
     }
-    if let Some(format) =
-        non_empty(&column.format).filter(|format| !COLUMN_FORMATS.contains(format))
+    if let Some(format) = non_empty(&column.format)
+        && !COLUMN_FORMATS.contains(&format)
     {
         let detail = format!("must be one of {}", COLUMN_FORMATS.join(","));
         errors.invalid(&at.child("format"), format, detail);
@@ -280,28 +306,36 @@ fn column(errors: &mut ErrorList, column: &CustomResourceColumnDefinition, at: &
     let path_at = at.child("JSONPath");
     if column.json_path.is_empty() {
         errors.required(&path_at, "");
-    } else {
-        simple_path(errors, &column.json_path, &path_at);
+    } else if !column.json_path.starts_with('.') {
+        report_missing_dot(errors, &column.json_path, &path_at);
     }
 }
 
-fn selectable(
+/// `root` is the version's schema, to which the selectable fields refer.
+fn validate_selectable_fields(
     errors: &mut ErrorList,
-    fields: &[SelectableField],
-    schema: &Structural,
+    version: &Version,
+    root: &JSONSchemaProps,
     at: &FieldPath,
 ) {
+    let Some(fields) = &version.selectable_fields else {
+        return;
+    };
+    // `schema::validate` reports a schema that cannot be read.
+    let Ok(structural) = Structural::read(root) else {
+        return;
+    };
     let mut seen: Vec<&str> = Vec::new();
     for (index, field) in fields.iter().enumerate() {
-        let path_at = at.index(index);
-        let path_at = path_at.child("jsonPath");
+        let field_at = at.index(index);
+        let path_at = field_at.child("jsonPath");
         let path = field.json_path.as_str();
         if path.is_empty() {
             errors.required(&path_at, "");
             continue;
         }
-        // `false` disallows the notation `['a.b']`.
-        let node = match schema.field(path, false, &Path::root()) {
+        let allows_brackets = false;
+        let node = match structural.field(path, allows_brackets, &Path::root()) {
             Ok((node, _)) => node,
             Err(why) => {
                 errors.invalid(&path_at, path, format!("is an invalid path: {why}"));
@@ -326,11 +360,15 @@ fn selectable(
     }
 }
 
-fn conversion(errors: &mut ErrorList, settings: &CustomResourceConversion, at: &FieldPath) {
+fn validate_conversion(
+    errors: &mut ErrorList,
+    conversion: &CustomResourceConversion,
+    at: &FieldPath,
+) {
     let strategy_at = at.child("strategy");
-    match settings.strategy.as_str() {
+    match conversion.strategy.as_str() {
         "Webhook" => {
-            let webhook = settings.webhook.clone().unwrap_or_default();
+            let webhook = conversion.webhook.clone().unwrap_or_default();
             let config_at = at.child("webhookClientConfig");
             match &webhook.client_config {
                 None => errors.required(&config_at, "required when strategy is set to Webhook"),
@@ -345,7 +383,7 @@ fn conversion(errors: &mut ErrorList, settings: &CustomResourceConversion, at: &
         }
         other => errors.one_of(&strategy_at, Some(other), &["None", "Webhook"]),
     }
-    if settings.webhook.is_some() && settings.strategy == "None" {
+    if conversion.webhook.is_some() && conversion.strategy == "None" {
         let detail = "should not be set when strategy is not set to Webhook";
         errors.forbidden(&at.child("webhookClientConfig"), detail);
     }

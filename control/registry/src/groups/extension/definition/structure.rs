@@ -1,6 +1,13 @@
 //! Checks that a CRD's schema is structural: every field has a type, which is declared outside of
 //! `allOf`, `anyOf`, `oneOf` and `not`. A schema within one of those four keywords is called
-//! *nested* here.
+//! *nested* here, and any other schema is *outer*.
+//!
+//! [`validate`] walks the schema twice:
+//!
+//! 1. [`check_outer`] checks that each outer schema has a suitable type. It passes the nested
+//!    schemas, through [`check_constraints`], to [`check_nested`], which forbids declarations.
+//! 2. [`check_declared`] checks that each field that the root's nested schemas mention is also
+//!    declared by an outer schema.
 //!
 //! Follows `apiextensions-apiserver/pkg/apiserver/schema` (`validation.go`, `complete.go`).
 
@@ -26,37 +33,40 @@ enum Level {
 /// Reports why a schema is not structural. The errors are sorted by their text.
 pub(super) fn validate(error_list: &mut ErrorList, schema: &Schema, at: &FieldPath) {
     let mut unsorted = ErrorList::new();
-    invariants(&mut unsorted, schema, Level::Root, at);
-    check_declared(&mut unsorted, schema, Some(schema), at, at);
+    check_outer(&mut unsorted, schema, Level::Root, at);
+    check_declared(&mut unsorted, schema, schema, at, at);
     let FieldErrors(mut errors) = unsorted.into_errors();
     errors.sort_by_key(ToString::to_string);
     errors.into_iter().for_each(|error| error_list.push(error));
 }
 
-/// Checks a schema that is not nested, and recursively its items and properties. Follows upstream's
+/// Checks an outer schema, and recursively its items and properties. Follows upstream's
 /// `validateStructuralInvariants`.
-fn invariants(errors: &mut ErrorList, schema: &Schema, level: Level, at: &FieldPath) {
-    let kind = non_empty(&schema.type_);
+fn check_outer(errors: &mut ErrorList, schema: &Schema, level: Level, at: &FieldPath) {
+    let declared_type = non_empty(&schema.type_);
     let embedded = schema.x_kubernetes_embedded_resource == Some(true);
     let preserve = schema.x_kubernetes_preserve_unknown_fields == Some(true);
     let int_or_string = schema.x_kubernetes_int_or_string == Some(true);
     let properties = schema.properties.as_ref();
-    let (type_at, list) = (at.child("type"), at.child("properties"));
+    let properties_at = at.child("properties");
+    // Check the outer schemas below this one.
     match items(schema) {
-        Some(item) => invariants(errors, item, Level::Item, &at.child("items")),
-        None if kind == Some("array") => errors.required(&at.child("items"), "must be specified"),
+        Some(item) => check_outer(errors, item, Level::Item, &at.child("items")),
+        None if declared_type == Some("array") => {
+            errors.required(&at.child("items"), "must be specified")
+        }
         None => {}
     }
     for (name, property) in properties.into_iter().flatten() {
-        invariants(errors, property, Level::Field, &list.key(name));
+        check_outer(errors, property, Level::Field, &properties_at.key(name));
     }
     if let Some(additional) = &schema.additional_properties {
         let at = at.child("additionalProperties");
         if level == Level::Root {
             errors.forbidden(&at, "must not be used at the root");
         }
-        if let JSONSchemaPropsOrBool::Schema(values) = additional {
-            invariants(errors, values, Level::Field, &at);
+        if let JSONSchemaPropsOrBool::Schema(map_value) = additional {
+            check_outer(errors, map_value, Level::Field, &at);
         }
         if embedded {
             let detail = "must not be used if x-kubernetes-embedded-resource is set";
@@ -72,20 +82,35 @@ fn invariants(errors: &mut ErrorList, schema: &Schema, level: Level, at: &FieldP
             errors.invalid(&at.child(name), true, detail);
         }
     }
-    let first = schema.all_of.iter().flatten().next();
+    // Check the nested schemas.
+    let first_all_of = schema.all_of.iter().flatten().next();
     let skip = Skip {
         any_of: is_int_or_string_form(schema),
-        first_all_of: first.is_some_and(is_int_or_string_form),
+        first_all_of: first_all_of.is_some_and(is_int_or_string_form),
     };
-    values(errors, schema, skip, level, at);
-    match kind {
+    check_constraints(errors, schema, skip, at);
+    check_type(errors, schema, level, at);
+    check_resource_fields(errors, schema, level, at);
+    if embedded && !preserve && properties.is_none_or(|properties| properties.is_empty()) {
+        let detail = "must not be empty if x-kubernetes-embedded-resource is true without x-kubernetes-preserve-unknown-fields";
+        errors.required(&properties_at, detail);
+    }
+}
+
+/// Checks an outer schema's own type. Only int-or-string and preserve-unknown-fields may omit it.
+fn check_type(errors: &mut ErrorList, schema: &Schema, level: Level, at: &FieldPath) {
+    let embedded = schema.x_kubernetes_embedded_resource == Some(true);
+    let preserve = schema.x_kubernetes_preserve_unknown_fields == Some(true);
+    let int_or_string = schema.x_kubernetes_int_or_string == Some(true);
+    let type_at = at.child("type");
+    match non_empty(&schema.type_) {
         None if embedded => {
             let detail = "must be object if x-kubernetes-embedded-resource is true";
             errors.required(&type_at, detail);
         }
-        Some(kind) if embedded && kind != "object" => {
+        Some(declared_type) if embedded && declared_type != "object" => {
             let detail = "must be object if x-kubernetes-embedded-resource is true";
-            errors.invalid(&type_at, kind, detail);
+            errors.invalid(&type_at, declared_type, detail);
         }
         None if !int_or_string && !preserve => errors.required(
             &type_at,
@@ -95,39 +120,53 @@ fn invariants(errors: &mut ErrorList, schema: &Schema, level: Level, at: &FieldP
                 Level::Field => "must not be empty for specified object fields",
             },
         ),
-        Some(kind) if level == Level::Root && kind != "object" => {
-            errors.invalid(&type_at, kind, "must be object at the root");
+        Some(declared_type) if level == Level::Root && declared_type != "object" => {
+            errors.invalid(&type_at, declared_type, "must be object at the root");
         }
         _ => {}
     }
-    let is_resource = level == Level::Root || embedded;
-    let property = |name: &str| properties.and_then(|properties| properties.get(name));
+}
+
+/// Checks `kind`, `apiVersion` and `metadata`, whose types are fixed in a whole Kubernetes object,
+/// at the root or embedded.
+fn check_resource_fields(errors: &mut ErrorList, schema: &Schema, level: Level, at: &FieldPath) {
+    let embedded = schema.x_kubernetes_embedded_resource == Some(true);
+    if level != Level::Root && !embedded {
+        return;
+    }
+    let Some(properties) = &schema.properties else {
+        return;
+    };
+    let properties_at = at.child("properties");
     for name in ["kind", "apiVersion"] {
-        let kind = property(name).map(|property| non_empty(&property.type_).unwrap_or_default());
-        if let Some(kind) = kind.filter(|kind| is_resource && *kind != "string") {
-            errors.invalid(&list.key(name).child("type"), kind, "must be string");
+        let Some(property) = properties.get(name) else {
+            continue;
+        };
+        let declared_type = non_empty(&property.type_).unwrap_or_default();
+        if declared_type != "string" {
+            errors.invalid(
+                &properties_at.key(name).child("type"),
+                declared_type,
+                "must be string",
+            );
         }
     }
-    if let Some(metadata) = property("metadata") {
-        let at = list.key("metadata");
-        let kind = non_empty(&metadata.type_).unwrap_or_default();
-        if is_resource && kind != "object" {
-            errors.invalid(&at.child("type"), kind, "must be object");
+    if let Some(metadata) = properties.get("metadata") {
+        let at = properties_at.key("metadata");
+        let declared_type = non_empty(&metadata.type_).unwrap_or_default();
+        if declared_type != "object" {
+            errors.invalid(&at.child("type"), declared_type, "must be object");
         }
-        if level == Level::Root && !only_names(metadata) {
+        if level == Level::Root && !restricts_only_names(metadata) {
             let detail = "must not specify anything other than name and generateName, but metadata is implicitly specified";
             errors.forbidden(&at, detail);
         }
-    }
-    if embedded && !preserve && properties.is_none_or(|properties| properties.is_empty()) {
-        let detail = "must not be empty if x-kubernetes-embedded-resource is true without x-kubernetes-preserve-unknown-fields";
-        errors.required(&list, detail);
     }
 }
 
 /// Whether the schema of `metadata` restricts only `name` and `generateName`. A CRD may not
 /// restrict any other metadata.
-fn only_names(metadata: &Schema) -> bool {
+fn restricts_only_names(metadata: &Schema) -> bool {
     let named = metadata
         .properties
         .iter()
@@ -161,43 +200,39 @@ fn is_int_or_string_form(schema: &Schema) -> bool {
 /// Says which `anyOf` lists are not validated, because they are the int-or-string form
 /// `anyOf: [{type: integer}, {type: string}]`. That form may appear in the schema's own `anyOf`, or
 /// in the `anyOf` of its first `allOf` entry.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy)]
 struct Skip {
     any_of: bool,
     first_all_of: bool,
 }
 
+impl Skip {
+    const NOTHING: Skip = Skip {
+        any_of: false,
+        first_all_of: false,
+    };
+}
+
 /// Validates the keywords that constrain a value: the nested schemas, and `pattern`.
-fn values(errors: &mut ErrorList, schema: &Schema, skip: Skip, level: Level, at: &FieldPath) {
+fn check_constraints(errors: &mut ErrorList, schema: &Schema, skip: Skip, at: &FieldPath) {
     if !skip.any_of {
         for (index, one) in schema.any_of.iter().flatten().enumerate() {
-            nested(
-                errors,
-                one,
-                Skip::default(),
-                level,
-                &at.child("anyOf").index(index),
-            );
+            check_nested(errors, one, Skip::NOTHING, &at.child("anyOf").index(index));
         }
     }
     for (index, one) in schema.all_of.iter().flatten().enumerate() {
+        // The first entry is still checked. Only its own `anyOf` may be skipped.
         let skip = Skip {
             any_of: skip.first_all_of && index == 0,
             first_all_of: false,
         };
-        nested(errors, one, skip, level, &at.child("allOf").index(index));
+        check_nested(errors, one, skip, &at.child("allOf").index(index));
     }
     for (index, one) in schema.one_of.iter().flatten().enumerate() {
-        nested(
-            errors,
-            one,
-            Skip::default(),
-            level,
-            &at.child("oneOf").index(index),
-        );
+        check_nested(errors, one, Skip::NOTHING, &at.child("oneOf").index(index));
     }
     if let Some(not) = &schema.not {
-        nested(errors, not, Skip::default(), level, &at.child("not"));
+        check_nested(errors, not, Skip::NOTHING, &at.child("not"));
     }
     if let Some(pattern) = non_empty(&schema.pattern)
         && let Err(why) = Pattern::check(pattern)
@@ -209,23 +244,17 @@ fn values(errors: &mut ErrorList, schema: &Schema, skip: Skip, level: Level, at:
 
 /// Validates a schema within `allOf`, `anyOf`, `oneOf` or `not`. It may constrain values, but may
 /// not declare types, defaults or extensions.
-fn nested(errors: &mut ErrorList, schema: &Schema, skip: Skip, level: Level, at: &FieldPath) {
-    values(errors, schema, skip, level, at);
+fn check_nested(errors: &mut ErrorList, schema: &Schema, skip: Skip, at: &FieldPath) {
+    check_constraints(errors, schema, skip, at);
     if let Some(item) = items(schema) {
-        nested(errors, item, Skip::default(), level, &at.child("items"));
+        check_nested(errors, item, Skip::NOTHING, &at.child("items"));
     }
-    let list = at.child("properties");
+    let properties_at = at.child("properties");
     for (name, property) in schema.properties.iter().flatten() {
-        nested(
-            errors,
-            property,
-            Skip::default(),
-            Level::Field,
-            &list.key(name),
-        );
+        check_nested(errors, property, Skip::NOTHING, &properties_at.key(name));
         if name == "metadata" {
             let detail = "must not be specified in a nested context";
-            errors.forbidden(&list.key(name), detail);
+            errors.forbidden(&properties_at.key(name), detail);
         }
     }
     forbid_declarations(errors, schema, at);
@@ -322,20 +351,29 @@ fn forbid_declarations(errors: &mut ErrorList, schema: &Schema, at: &FieldPath) 
     }
 }
 
-/// Checks that `schema` declares every field that the nested schemas of `constraints` mention. `at`
-/// is the path of `schema`, and `mentioned_at` is the path of `constraints`.
+/// Checks that `outer` declares every field that the nested schemas of `constraints` mention.
+/// `outer` is not nested, and describes the same value as `constraints`. An error names both paths:
+///
+/// ```text
+/// schema:          {type: object, anyOf: [{properties: {a: {minimum: 1}}}]}
+/// outer_at:        properties[a]             (where the declaration is missing)
+/// constraints_at:  anyOf[0].properties[a]    (where the field is mentioned)
+/// ```
 fn check_declared(
     errors: &mut ErrorList,
     constraints: &Schema,
-    schema: Option<&Schema>,
-    at: &FieldPath,
-    mentioned_at: &FieldPath,
+    outer: &Schema,
+    outer_at: &FieldPath,
+    constraints_at: &FieldPath,
 ) {
-    let Some(schema) = schema else {
-        return report_undeclared(errors, at, mentioned_at);
-    };
     if let Some(not) = &constraints.not {
-        check_declared_in_nested(errors, not, Some(schema), at, &mentioned_at.child("not"));
+        check_declared_in_nested(
+            errors,
+            not,
+            Some(outer),
+            outer_at,
+            &constraints_at.child("not"),
+        );
     }
     for (name, list) in [
         ("allOf", &constraints.all_of),
@@ -343,44 +381,40 @@ fn check_declared(
         ("oneOf", &constraints.one_of),
     ] {
         for (index, one) in list.iter().flatten().enumerate() {
-            let mentioned_at = mentioned_at.child(name);
-            check_declared_in_nested(errors, one, Some(schema), at, &mentioned_at.index(index));
+            let list_at = constraints_at.child(name);
+            check_declared_in_nested(errors, one, Some(outer), outer_at, &list_at.index(index));
         }
     }
 }
 
-/// Like [`check_declared`], but `constraints` is itself a nested schema, so `schema` must also
-/// declare its `items` and `properties`.
+/// Like [`check_declared`], but descends into the `items` and `properties` of a nested schema and
+/// of `outer` side by side. `outer` is `None` if the value that `nested` mentions is not declared.
 fn check_declared_in_nested(
     errors: &mut ErrorList,
-    constraints: &Schema,
-    schema: Option<&Schema>,
-    at: &FieldPath,
-    mentioned_at: &FieldPath,
+    nested: &Schema,
+    outer: Option<&Schema>,
+    outer_at: &FieldPath,
+    nested_at: &FieldPath,
 ) {
-    let Some(schema) = schema else {
-        return report_undeclared(errors, at, mentioned_at);
+    let Some(outer) = outer else {
+        let detail = format!("because it is defined in {}", nested_at.path());
+        return errors.required(outer_at, detail);
     };
-    check_declared(errors, constraints, Some(schema), at, mentioned_at);
-    if let Some(item) = items(constraints) {
-        let (at, mentioned_at) = (at.child("items"), mentioned_at.child("items"));
-        check_declared_in_nested(errors, item, items(schema), &at, &mentioned_at);
+    check_declared(errors, nested, outer, outer_at, nested_at);
+    if let Some(item) = items(nested) {
+        let (outer_at, nested_at) = (outer_at.child("items"), nested_at.child("items"));
+        check_declared_in_nested(errors, item, items(outer), &outer_at, &nested_at);
     }
-    let (list, mentioned_at) = (at.child("properties"), mentioned_at.child("properties"));
-    for (name, property) in constraints.properties.iter().flatten() {
-        let known = schema.properties.as_ref();
-        let known = known.and_then(|properties| properties.get(name));
+    let (outer_at, nested_at) = (outer_at.child("properties"), nested_at.child("properties"));
+    for (name, property) in nested.properties.iter().flatten() {
+        let declared = outer.properties.as_ref();
+        let declared = declared.and_then(|properties| properties.get(name));
         check_declared_in_nested(
             errors,
             property,
-            known,
-            &list.key(name),
-            &mentioned_at.key(name),
+            declared,
+            &outer_at.key(name),
+            &nested_at.key(name),
         );
     }
-}
-
-fn report_undeclared(errors: &mut ErrorList, at: &FieldPath, mentioned_at: &FieldPath) {
-    let detail = format!("because it is defined in {}", mentioned_at.path());
-    errors.required(at, detail);
 }

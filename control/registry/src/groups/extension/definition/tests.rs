@@ -6,22 +6,22 @@ use serde_json::{Value, json};
 
 use crate::resource;
 
-/// A CRD with this schema. The members of `spec` replace those of its default spec.
-fn definition(schema: Value, spec: Value) -> Value {
+/// A CRD with this schema. The members of `overrides` replace those of its default spec.
+fn definition(schema: Value, overrides: Value) -> Value {
     let mut crd = json!({
         "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": "xs.e.com"},
         "spec": {"group": "e.com", "scope": "Namespaced", "names": {"plural": "xs", "kind": "X"},
             "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}}]},
     });
-    for (name, value) in spec.as_object().unwrap() {
+    for (name, value) in overrides.as_object().unwrap() {
         crd["spec"][name] = value.clone();
     }
     crd
 }
 
-fn validation_errors(definition: Value) -> String {
+fn validation_errors(crd: Value) -> String {
     let strategy = resource(CustomResourceDefinition::resource_type());
-    let mut object = strategy.from_value(definition).unwrap();
+    let mut object = strategy.from_value(crd).unwrap();
     strategy.prepare_create(&mut *object);
     strategy.apply_defaults(&mut *object);
     let errors = strategy.validate(&*object).0;
@@ -111,17 +111,21 @@ status.storedVersions: Invalid value: ["v1"]: must have the storage version v2"#
 }
 
 /// Returns the errors of a CRD whose objects have this schema for their `spec`.
-fn errors_of_spec_schema(spec: Value) -> String {
+fn errors_of_spec_schema(schema: Value) -> String {
     validation_errors(definition(
-        json!({"type": "object", "properties": {"spec": spec}}),
+        json!({"type": "object", "properties": {"spec": schema}}),
         json!({}),
     ))
 }
 
 #[test]
 fn rules_must_compile_and_stay_within_the_cost_budget() {
-    // In the schema below, `few` is a list with size limits, and `many` is a list without any. `n`
-    // is an integer with the default 1.
+    let properties = json!({
+        "n": {"type": "integer", "default": 1},
+        "many": {"type": "array", "items": {"type": "string"}},
+        "few": {"type": "array", "maxItems": 25, "items": {"type": "string", "maxLength": 10}},
+    });
+    // Each row has a rule and a part of its error, which is empty for a valid rule.
     for (rule, expected) in [
         (json!({"rule": "self.few.all(x, x.contains('a'))"}), ""),
         (
@@ -131,6 +135,7 @@ fn rules_must_compile_and_stay_within_the_cost_budget() {
         (json!({"rule": " "}), "rule is not specified"),
         (json!({"rule": "has(self.none)"}), "undefined field 'none'"),
         (json!({"rule": "self.n"}), "must evaluate to a bool"),
+        // The default of `n` breaks this rule.
         (
             json!({"rule": "self.n > 1"}),
             "default: Invalid value: failed rule",
@@ -149,14 +154,13 @@ fn rules_must_compile_and_stay_within_the_cost_budget() {
         ),
     ] {
         let got = errors_of_spec_schema(
-            json!({"type": "object", "default": {"few": []}, "x-kubernetes-validations": [rule], "properties": {
-            "n": {"type": "integer", "default": 1}, "many": {"type": "array", "items": {"type": "string"}},
-            "few": {"type": "array", "maxItems": 25, "items": {"type": "string", "maxLength": 10}}}}),
+            json!({"type": "object", "default": {"few": []}, "x-kubernetes-validations": [rule], "properties": properties}),
         );
-        assert!(
-            got.contains(expected) && got.is_empty() == expected.is_empty(),
-            "{rule}: {got}"
-        );
+        if expected.is_empty() {
+            assert_eq!(got, "", "{rule}");
+        } else {
+            assert!(got.contains(expected), "{rule}: {got}");
+        }
     }
     // `oldSelf` is not allowed in a list whose items cannot be matched with their old versions.
     let item =
@@ -173,6 +177,7 @@ fn crd_default_expansion_and_compiled_regex_size_are_limited() {
         json!({"type": "array", "default": vec![json!({}); 1000], "items": {"type": "object", "properties": {"a": inner}}})
     });
     assert!(errors_of_spec_schema(nested).contains("defaults must not expand"));
+    // Each pattern is different, and repeats `a` 50,000 times.
     let patterns: Vec<_> = (0..100)
         .map(|n| json!({"pattern": format!("{n}(a{{1000}}){{50}}")}))
         .collect();
