@@ -131,15 +131,15 @@ impl Config {
             file.percentage_of_nodes_to_score,
             0..=100,
         )?;
-        let first = check_range(
+        let initial_seconds = check_range(
             "podInitialBackoffSeconds",
             file.pod_initial_backoff_seconds.unwrap_or(1),
             1..=MAX_BACK_OFF_SECONDS,
         )?;
-        let last = check_range(
+        let max_seconds = check_range(
             "podMaxBackoffSeconds",
             file.pod_max_backoff_seconds.unwrap_or(10),
-            first..=MAX_BACK_OFF_SECONDS,
+            initial_seconds..=MAX_BACK_OFF_SECONDS,
         )?;
         if file.profiles.is_empty() {
             file.profiles.push(ProfileSpec::default());
@@ -162,8 +162,8 @@ impl Config {
             profiles,
             extenders: extenders::read(&file.extenders)?,
             back_off: BackOff {
-                first: Duration::from_secs(first as u64),
-                last: Duration::from_secs(last as u64),
+                first: Duration::from_secs(initial_seconds as u64),
+                last: Duration::from_secs(max_seconds as u64),
             },
         })
     }

@@ -3,6 +3,9 @@
 //!
 //! Upstream: `pkg/scheduler/schedule_one.go`. In large clusters only some of the nodes are
 //! evaluated, and each search starts where the previous one stopped.
+//!
+//! The scheduler calls [`search`] to find feasible nodes, and then [`best`] to choose one of them.
+//! If extenders are configured, it passes their response to both as an [`ExtenderResult`].
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
@@ -51,13 +54,16 @@ pub struct ExtenderResult {
 
 impl ExtenderResult {
     fn evaluate(&self, node: &str) -> Option<Unfit> {
-        let refusal = || {
-            self.refused
-                .get(node)
-                .cloned()
-                .unwrap_or_else(|| Unfit::by_extender(None, true))
-        };
-        (!self.scores.contains_key(node)).then(refusal)
+        if self.scores.contains_key(node) {
+            return None;
+        }
+        match self.refused.get(node) {
+            Some(unfit) => Some(unfit.clone()),
+            None => {
+                let unresolvable = true;
+                Some(Unfit::by_extender(None, unresolvable))
+            }
+        }
     }
 }
 
@@ -88,7 +94,11 @@ pub struct Filters<'a>(Vec<(&'static Plugin, Filter<'a>)>);
 impl<'a> Filters<'a> {
     pub fn new(profile: &Profile, pod: &'a PodView, cluster: &'a Cluster) -> Self {
         // A plugin is skipped if it has no filter, or if its filter does not apply to this pod.
-        let prepare = |plugin: &&'static Plugin| Some((*plugin, plugin.filter?(pod, cluster)?));
+        let prepare = |plugin: &&'static Plugin| {
+            let build_filter = plugin.filter?;
+            let filter = build_filter(pod, cluster)?;
+            Some((*plugin, filter))
+        };
         Filters(profile.filters.iter().filter_map(prepare).collect())
     }
 
@@ -130,14 +140,8 @@ pub fn search<'a>(
         nodes: cluster.nodes().len(),
         ..Refusal::default()
     };
-    if let Some(why) = &pod.volumes.refusal
-        && profile.filters_by("VolumeBinding")
-    {
-        refusal.pod_reason = Some(Cow::Owned(why.clone()));
-        return Err(refusal);
-    }
-    if let Some(why) = &pod.devices.refusal {
-        refusal.pod_reason = Some(Cow::Owned(why.clone()));
+    if let Some(why) = unusable_claim(profile, pod) {
+        refusal.pod_reason = Some(Cow::Owned(why));
         return Err(refusal);
     }
     // If the pod's node affinity lists nodes by name, only those nodes are candidates. `named` then
@@ -158,29 +162,28 @@ pub fn search<'a>(
     }
     let count = named.as_ref().map_or(refusal.nodes, Vec::len);
     refusal.skipped_by_affinity = refusal.nodes - count;
-    let candidate =
-        |index: usize| cluster.node_at(named.as_ref().map_or(index, |named| named[index]));
-    let enough = enough(count, profile.percentage);
+    // From here on, an index counts the candidates: the named nodes, or else all nodes.
+    let candidate = |index: usize| match &named {
+        Some(positions) => cluster.node_at(positions[index]),
+        None => cluster.node_at(index),
+    };
+    let wanted_count = enough(count, profile.percentage);
     let filters = Filters::new(profile, pod, cluster);
     let nominated = cluster
         .nomination(&pod.name)
         .and_then(|name| (0..count).find(|index| candidate(*index).name == name));
     let first = nominated.unwrap_or(start) % count.max(1);
+    // Evaluate the candidates from `first` to the end, and then wrap around.
     let (mut nodes, mut refused) = (Vec::new(), Vec::new());
     for node in pod
         .deadline
         .batched_until_expired((first..count).chain(0..first).map(candidate))
     {
-        // The pod must also fit after the pods that are nominated to the node have been added.
-        let unfit = filters
-            .evaluate(node)
-            .or_else(|| filters.evaluate(&cluster.with_nominated(node, pod)?))
-            .or_else(|| extender_result?.evaluate(&node.name));
-        match unfit {
+        match first_rejection(&filters, pod, cluster, node, extender_result) {
             None => nodes.push(node),
             Some(unfit) => refused.push((&node.name, unfit)),
         }
-        if nodes.len() >= enough {
+        if nodes.len() >= wanted_count {
             break;
         }
     }
@@ -195,6 +198,34 @@ pub fn search<'a>(
         evaluated: nodes.len() + refused.len(),
         nodes,
     })
+}
+
+/// Says why a PersistentVolumeClaim or a ResourceClaim of the pod rules out every node.
+fn unusable_claim(profile: &Profile, pod: &PodView) -> Option<String> {
+    if pod.volumes.refusal.is_some() && profile.filters_by("VolumeBinding") {
+        return pod.volumes.refusal.clone();
+    }
+    pod.devices.refusal.clone()
+}
+
+/// Says why the pod cannot run on `node`, or returns `None` if the node is feasible.
+fn first_rejection(
+    filters: &Filters<'_>,
+    pod: &PodView,
+    cluster: &Cluster,
+    node: &NodeView,
+    extender_result: Option<&ExtenderResult>,
+) -> Option<Unfit> {
+    if let Some(unfit) = filters.evaluate(node) {
+        return Some(unfit);
+    }
+    // The pod must also fit after the pods that are nominated to the node have been added.
+    if let Some(with_nominated) = cluster.with_nominated(node, pod)
+        && let Some(unfit) = filters.evaluate(&with_nominated)
+    {
+        return Some(unfit);
+    }
+    extender_result.and_then(|result| result.evaluate(&node.name))
 }
 
 /// The number of feasible nodes at which the search stops. A percentage of 0 selects upstream's
@@ -216,19 +247,20 @@ pub fn best<'a>(
     profile: &Profile,
     pod: &'a PodView,
     cluster: &'a Cluster,
-    fitting: &[&'a NodeView],
+    feasible: &[&'a NodeView],
     extender_result: Option<&ExtenderResult>,
     pick: &mut dyn FnMut(usize) -> usize,
 ) -> &'a NodeView {
     let nominated = cluster.nomination(&pod.name);
-    if let Some(node) = fitting
+    if let Some(node) = feasible
         .iter()
-        .find(|node| fitting.len() == 1 || nominated == Some(&node.name))
+        .find(|node| feasible.len() == 1 || nominated == Some(&node.name))
     {
         return node;
     }
+    // A node's total is the extenders' score, plus each plugin's normalized score times its weight.
     let extender_score = |node: &NodeView| extender_result?.scores.get(&node.name).copied();
-    let mut totals: Vec<i64> = fitting
+    let mut totals: Vec<i64> = feasible
         .iter()
         .map(|node| extender_score(node).unwrap_or(0))
         .collect();
@@ -236,12 +268,12 @@ pub fn best<'a>(
         let Some(scoring) = &plugin.score else {
             continue;
         };
-        let Some(score) = (scoring.prepare)(pod, cluster, fitting) else {
+        let Some(score) = (scoring.prepare)(pod, cluster, feasible) else {
             continue;
         };
         let mut scores: Vec<i64> = pod
             .deadline
-            .batched_until_expired(fitting)
+            .batched_until_expired(feasible)
             .map(|node| score(node))
             .collect();
         (scoring.normalise)(&mut scores);
@@ -250,10 +282,12 @@ pub fn best<'a>(
         }
     }
     let highest = totals.iter().copied().max().unwrap_or(0);
-    let tied: Vec<usize> = (0..fitting.len())
+    let tied: Vec<usize> = (0..feasible.len())
         .filter(|index| totals[*index] == highest)
         .collect();
-    fitting[tied[pick(tied.len()).min(tied.len() - 1)]]
+    let picked = pick(tied.len()).min(tied.len() - 1);
+    let winner = tied[picked];
+    feasible[winner]
 }
 
 #[cfg(test)]

@@ -1,10 +1,16 @@
 //! Dynamic resource allocation (DRA): whether a node can satisfy a pod's ResourceClaims, and with
 //! which devices. This module does no I/O.
 //!
-//! Each scheduling attempt reads the pod's claims into a [`Demand`]. The filter searches each node
-//! for devices that satisfy the demand, and remembers the devices that it has *picked* there. The
-//! picks on the chosen node become *grants*: the allocations and reservations that are written
-//! before the pod is bound.
+//! A scheduling attempt makes these calls:
+//!
+//! 1. [`Devices::read`] reads the pod's claims into a [`Demand`].
+//! 2. `Demand::evaluate` searches one node for devices, and remembers those that it has *picked*.
+//! 3. [`Demand::score`] scores the picks on each feasible node.
+//! 4. `Demand::grants` turns the picks on the chosen node into *grants*: the allocations and
+//!    reservations that are written before the pod is bound.
+//!
+//! A pod may also request an extended resource, such as `example.com/gpu`, that a DeviceClass
+//! provides. On a node that does not advertise the resource, the pod gets a generated claim for it.
 //!
 //! Upstream: `pkg/scheduler/framework/plugins/dynamicresources`.
 
@@ -69,8 +75,7 @@ pub struct Demand {
     pod: Arc<Pod>,
     classes: extended::Classes,
     allocated: Vec<Allocated>,
-    /// The claims that are not allocated yet.
-    wanted: Vec<Arc<ClaimRequests>>,
+    unallocated: Vec<Arc<ClaimRequests>>,
     taint_rules: Vec<Arc<DeviceTaintRule>>,
     progress: Mutex<Progress>,
 }
@@ -99,7 +104,7 @@ struct Progress {
     /// The search budget that this attempt has used, and its cache of selector results.
     search_state: SearchState,
     /// The plans, by the set of extended resources that a node does not advertise itself.
-    plans: HashMap<Vec<String>, Arc<Plan>>,
+    plans: BTreeMap<Vec<String>, Arc<Plan>>,
     /// The plan and the picked devices of each feasible node.
     nodes: HashMap<String, (Arc<Plan>, Vec<Pick>)>,
     /// The indexes of the allocated claims that made a node infeasible.
@@ -160,7 +165,7 @@ impl Demand {
         objects: &Snapshot,
         is_pending: &dyn Fn(&ObjectName) -> bool,
     ) -> Result<Demand, String> {
-        let (mut allocated, mut wanted) = (Vec::new(), Vec::new());
+        let (mut allocated, mut unallocated) = (Vec::new(), Vec::new());
         for claim in claims_of(pod, objects)? {
             let name = name_of(&*claim);
             if let Some(allocation) = claims::allocation(&claim) {
@@ -180,12 +185,12 @@ impl Demand {
                 return Err(format!(
                     "resource claim {name} is in the process of being allocated"
                 ));
-            } else if wanted.len() == MAX_CLAIMS {
+            } else if unallocated.len() == MAX_CLAIMS {
                 return Err(format!(
                     "pod has more than {MAX_CLAIMS} unallocated resource claims"
                 ));
             } else {
-                wanted.push(Arc::new(ClaimRequests::read(claim, objects)?));
+                unallocated.push(Arc::new(ClaimRequests::read(claim, objects)?));
             }
         }
         let taint_rules = objects.all::<DeviceTaintRule>(None);
@@ -193,7 +198,7 @@ impl Demand {
             pod: pod.clone(),
             classes,
             allocated,
-            wanted,
+            unallocated,
             taint_rules: taint_rules
                 .collect::<Result<_, _>>()
                 .map_err(|error| error.to_string())?,
@@ -216,6 +221,7 @@ impl Demand {
         if progress.nodes.contains_key(node.name) {
             return Ok(());
         }
+        // The claims that are already allocated must be usable on this node.
         let is_usable = |allocated: &Allocated| {
             !allocated.has_failed
                 && allocated
@@ -230,25 +236,35 @@ impl Demand {
             progress.unavailable.extend(unusable);
             return Err("resourceclaim not available on the node".to_owned());
         }
+        // Search for devices for the other claims.
         let plan = self.plan(allocatable, progress)?;
-        let picks = match plan.wanted.is_empty() {
-            true => Ok(Vec::new()),
-            false => search::allocate(
+        let picks = if plan.wanted.is_empty() {
+            Ok(Vec::new())
+        } else {
+            search::allocate(
                 &plan.wanted,
                 &self.taint_rules,
                 node,
                 inventory,
                 &mut progress.search_state,
-            ),
+            )
         };
         match picks {
-            Ok(picks) => drop(progress.nodes.insert(node.name.to_owned(), (plan, picks))),
-            Err(SearchError::Unfit(why)) => return Err(why),
-            Err(SearchError::Error(why)) => return Err(progress.error.insert(why).clone()),
+            Ok(picks) => {
+                progress.nodes.insert(node.name.to_owned(), (plan, picks));
+                Ok(())
+            }
+            Err(SearchError::Unfit(why)) => Err(why),
+            // A CEL error is remembered, so that every other node fails too.
+            Err(SearchError::Error(why)) => {
+                progress.error = Some(why.clone());
+                Err(why)
+            }
         }
-        Ok(())
     }
 
+    /// Returns the claims to allocate on a node with this `allocatable`. Nodes that lack the same
+    /// extended resources share one plan.
     fn plan(&self, allocatable: &Amounts, progress: &mut Progress) -> Result<Arc<Plan>, String> {
         let mut classes = self.classes.clone();
         classes.retain(|resource, _| allocatable.get(resource) == 0);
@@ -256,17 +272,18 @@ impl Demand {
         if let Some(plan) = progress.plans.get(&resources) {
             return Ok(plan.clone());
         }
-        let (mut wanted, mut mappings) = (self.wanted.clone(), Vec::new());
+        let (mut wanted, mut mappings) = (self.unallocated.clone(), Vec::new());
         if !classes.is_empty() {
-            let claim;
-            (claim, mappings) = extended::claim(&self.pod, &classes);
-            let class = |name: &str| {
+            let (claim, claim_mappings) = extended::claim(&self.pod, &classes);
+            mappings = claim_mappings;
+            let find_class = |name: &str| {
                 classes
                     .values()
-                    .find(|class| name_of(&***class).name == name)
+                    .find(|class| class.metadata.name() == name)
                     .cloned()
             };
-            wanted.push(Arc::new(ClaimRequests::with_classes(claim.into(), &class)?));
+            let requests = ClaimRequests::with_classes(claim.into(), &find_class)?;
+            wanted.push(Arc::new(requests));
         }
         let plan = Arc::new(Plan { wanted, mappings });
         progress.plans.insert(resources, plan.clone());
@@ -284,11 +301,12 @@ impl Demand {
             .iter()
             .map(|pick| (pick.claim, pick.request))
             .collect();
-        // These are the indexes of a claim, of its request, and of the chosen alternative.
-        let score = |(claim, (request, choice)): (usize, (usize, usize))| {
-            plan.wanted[claim].requests[request][choice].score
-        };
-        chosen.into_iter().map(score).sum()
+        let mut score = 0;
+        for (claim_index, (request_index, alternative_index)) in chosen {
+            let alternatives = &plan.wanted[claim_index].requests[request_index];
+            score += alternatives[alternative_index].score;
+        }
+        score
     }
 
     /// Returns the allocations that the pod gets on a node that has passed `evaluate`.
@@ -337,8 +355,9 @@ impl Demand {
 /// Returns the pod's ResourceClaims in the order of its spec, without duplicates.
 fn claims_of(pod: &Pod, objects: &Snapshot) -> Result<Vec<Arc<ResourceClaim>>, String> {
     let (pod_name, generated) = (name_of(pod), claims::generated_names(pod));
-    let mut all = BTreeMap::new();
-    for (index, entry) in claims::entries(pod).iter().enumerate() {
+    let mut seen_names = BTreeSet::new();
+    let mut found = Vec::new();
+    for entry in claims::entries(pod) {
         let name = match (
             &entry.resource_claim_name,
             generated.get(entry.name.as_str()),
@@ -365,10 +384,11 @@ fn claims_of(pod: &Pod, objects: &Snapshot) -> Result<Vec<Arc<ResourceClaim>>, S
                 name_of(&*claim)
             ));
         }
-        all.entry(name).or_insert((index, claim));
+        if seen_names.insert(name) {
+            found.push(claim);
+        }
     }
-    let ordered: BTreeMap<_, _> = all.into_values().collect();
-    Ok(ordered.into_values().collect())
+    Ok(found)
 }
 
 #[cfg(test)]

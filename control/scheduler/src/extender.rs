@@ -47,10 +47,11 @@ pub(crate) async fn rank(
     extenders: &[Extender],
     pod: &Pod,
     mut nodes: Vec<String>,
-    objects: &Snapshot,
+    snapshot: &Snapshot,
 ) -> Result<ExtenderResult, String> {
     let interested = || extenders.iter().filter(|extender| extender.manages(pod));
     let mut refused = HashMap::new();
+    // A failed filter call fails the attempt, unless the extender is ignorable.
     for extender in interested() {
         if extender.filter_verb.is_empty() || nodes.is_empty() {
             continue;
@@ -58,7 +59,7 @@ pub(crate) async fn rank(
         let reply = extender
             .call(
                 &extender.filter_verb,
-                extender.arguments(pod, &nodes, objects),
+                extender.node_arguments(pod, &nodes, snapshot),
             )
             .await;
         if let Some(reply) = extender.unless_ignorable(reply)? {
@@ -67,6 +68,7 @@ pub(crate) async fn rank(
         }
     }
     let mut scores: HashMap<String, i64> = nodes.iter().map(|node| (node.clone(), 0)).collect();
+    // A failed prioritize call is only logged. A single node needs no score.
     for extender in interested() {
         if extender.prioritize_verb.is_empty() || nodes.len() < 2 {
             continue;
@@ -74,7 +76,7 @@ pub(crate) async fn rank(
         let reply = extender
             .call(
                 &extender.prioritize_verb,
-                extender.arguments(pod, &nodes, objects),
+                extender.node_arguments(pod, &nodes, snapshot),
             )
             .await;
         let reply =
@@ -92,9 +94,9 @@ pub(crate) async fn rank(
 /// Returns the offered nodes that a filter's response does not keep, with their reasons.
 fn refusals(reply: &Value, offered: &[String]) -> Vec<(String, Unfit)> {
     let names = items(field(reply, "NodeNames")).filter_map(Value::as_str);
-    let objects =
+    let names_of_objects =
         items(field(field(reply, "Nodes"), "items")).map(|node| text(&node["metadata"], "name"));
-    let kept: std::collections::HashSet<&str> = names.chain(objects).collect();
+    let kept: std::collections::HashSet<&str> = names.chain(names_of_objects).collect();
     let refusal = |node: &String| {
         let unresolvable = field(reply, "FailedAndUnresolvableNodes")[node].as_str();
         let reason = unresolvable.or(field(reply, "FailedNodes")[node].as_str());
@@ -116,49 +118,36 @@ pub(crate) async fn review(
     extenders: &[Extender],
     pod: &Pod,
     mut proposal: Proposal,
-    objects: &Snapshot,
+    snapshot: &Snapshot,
 ) -> Result<Proposal, String> {
     for extender in extenders {
         if extender.preempt_verb.is_empty() || !extender.manages(pod) || proposal.is_empty() {
             continue;
         }
-        let victim = |uid: &String| match extender.node_cache_capable {
-            true => Some(json!({"UID": uid})),
-            false => serde_json::from_slice(&objects.by_uid(uid)?.json).ok(),
-        };
-        let nodes: Map<_, _> = proposal
-            .iter()
-            .map(|(node, (uids, violations))| {
-                let pods: Vec<Value> = uids.iter().filter_map(victim).collect();
-                (
-                    node.clone(),
-                    json!({"Pods": pods, "NumPDBViolations": violations}),
-                )
-            })
-            .collect();
-        let key = if extender.node_cache_capable {
-            "NodeNameToMetaVictims"
-        } else {
-            "NodeNameToVictims"
-        };
-        let reply = extender
-            .call(&extender.preempt_verb, json!({"Pod": pod, key: nodes}))
-            .await;
-        let Some(reply) = extender.unless_ignorable(reply)? else {
-            continue;
-        };
-        proposal = members(field(&reply, "NodeNameToMetaVictims"))
-            .filter_map(|(node, victims)| {
-                let uids = items(field(victims, "Pods")).map(|pod| text(pod, "UID").to_owned());
-                let proposed = proposal.get(node)?.1;
-                let violations = field(victims, "NumPDBViolations")
-                    .as_u64()
-                    .map_or(proposed, |count| count as usize);
-                Some((node.clone(), (uids.collect(), violations)))
-            })
-            .collect();
+        let arguments = extender.preempt_arguments(pod, &proposal, snapshot);
+        let reply = extender.call(&extender.preempt_verb, arguments).await;
+        if let Some(reply) = extender.unless_ignorable(reply)? {
+            proposal = revised_proposal(&reply, &proposal);
+        }
     }
     Ok(proposal)
+}
+
+/// Reads the proposal in an extender's reply, which always names the victims by UID. A node that is
+/// not in `original` is ignored.
+fn revised_proposal(reply: &Value, original: &Proposal) -> Proposal {
+    let mut revised = Proposal::new();
+    for (node, victims) in members(field(reply, "NodeNameToMetaVictims")) {
+        let Some(&(_, original_violations)) = original.get(node) else {
+            continue;
+        };
+        let uids = items(field(victims, "Pods")).map(|pod| text(pod, "UID").to_owned());
+        let violations = field(victims, "NumPDBViolations")
+            .as_u64()
+            .map_or(original_violations, |count| count as usize);
+        revised.insert(node.clone(), (uids.collect(), violations));
+    }
+    revised
 }
 
 impl Extender {
@@ -169,7 +158,7 @@ impl Extender {
             .flat_map(containers)
             .flat_map(|container| &container.resources);
         let mut used = resources
-            .flat_map(|used| used.requests.iter().chain(&used.limits))
+            .flat_map(|amounts| amounts.requests.iter().chain(&amounts.limits))
             .flatten();
         self.managed_resources.is_empty()
             || used.any(|(name, _)| self.managed_resources.contains(name))
@@ -187,11 +176,33 @@ impl Extender {
         self.unless_ignorable(self.call(&self.bind_verb, arguments).await.map(drop))
     }
 
-    fn arguments(&self, pod: &Pod, nodes: &[String], objects: &Snapshot) -> Value {
+    /// Builds the body of a preempt call. The victims are UIDs with `node_cache_capable`, and
+    /// otherwise whole pods.
+    fn preempt_arguments(&self, pod: &Pod, proposal: &Proposal, snapshot: &Snapshot) -> Value {
+        let victim = |uid: &String| match self.node_cache_capable {
+            true => Some(json!({"UID": uid})),
+            false => serde_json::from_slice(&snapshot.by_uid(uid)?.json).ok(),
+        };
+        let mut victims_by_node = Map::new();
+        for (node, (uids, violations)) in proposal {
+            let pods: Vec<Value> = uids.iter().filter_map(victim).collect();
+            let victims = json!({"Pods": pods, "NumPDBViolations": violations});
+            victims_by_node.insert(node.clone(), victims);
+        }
+        let key = if self.node_cache_capable {
+            "NodeNameToMetaVictims"
+        } else {
+            "NodeNameToVictims"
+        };
+        json!({"Pod": pod, key: victims_by_node})
+    }
+
+    /// Builds the body of a filter or prioritize call.
+    fn node_arguments(&self, pod: &Pod, nodes: &[String], snapshot: &Snapshot) -> Value {
         if self.node_cache_capable {
             return json!({"Pod": pod, "Nodes": null, "NodeNames": nodes});
         }
-        let whole = |name: &String| objects.get::<Node>(&ObjectName::cluster(name)).ok()?;
+        let whole = |name: &String| snapshot.get::<Node>(&ObjectName::cluster(name)).ok()?;
         let nodes: Vec<_> = nodes.iter().filter_map(whole).collect();
         json!({"Pod": pod, "Nodes": {"metadata": {}, "items": nodes}, "NodeNames": null})
     }

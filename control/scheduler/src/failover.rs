@@ -84,10 +84,11 @@ impl<'a> Simulation<'a> {
                 fenced(),
             ]);
         self.cluster.set_node(&failed);
+        // Remove the node's pods. A lingering pod is put back as terminating.
         for displaced in pods {
-            if let Some(old) = self
-                .remove(&name_of(displaced.pod))
-                .filter(|_| displaced.lingers)
+            let removed = self.remove(&name_of(displaced.pod));
+            if displaced.lingers
+                && let Some(old) = removed
             {
                 self.cluster.set_pod(PodInfo {
                     terminating: true,
@@ -95,6 +96,7 @@ impl<'a> Simulation<'a> {
                 });
             }
         }
+        // Schedule the replacements, highest priority first.
         let mut order = Vec::from_iter(0..pods.len());
         order.sort_by_key(|index| {
             Reverse(
@@ -108,18 +110,24 @@ impl<'a> Simulation<'a> {
         let mut placements = vec![OUT_OF_TIME; pods.len()];
         for index in self.deadline.until_expired(order) {
             let placement = self.replace(pods[index].pod);
+            // A search that the deadline has interrupted has an incomplete result.
             if !self.deadline.has_passed() {
                 placements[index] = placement;
             }
         }
+        self.restore_pods();
+        self.cluster.set_node(node);
+        placements
+    }
+
+    /// Undoes the changes of pods in the cache, the latest change first.
+    fn restore_pods(&mut self) {
         while let Some((name, old)) = self.undo.pop() {
             match old {
                 Some(old) => self.cluster.set_pod((*old).clone()),
                 None => self.cluster.remove_pod(&name),
             }
         }
-        self.cluster.set_node(node);
-        placements
     }
 
     fn remove(&mut self, name: &ObjectName) -> Option<Arc<PodInfo>> {
@@ -137,50 +145,55 @@ impl<'a> Simulation<'a> {
         let pod = Arc::new(replacement(old));
         let mut view = profile.view(&pod, self.objects);
         view.deadline = self.deadline;
+        // The simulation has no writes in flight that would reserve a claim or a volume.
+        let is_claim_pending = |_: &ObjectName| false;
+        let is_volume_taken = |_: &str| false;
         let devices = Devices::read(
             &pod,
             &view.requests,
             view.args.binding_timeout,
             self.objects,
-            &|_| false,
+            &is_claim_pending,
         );
         // The pod needs devices from ResourceClaims, or has a claim that no node can satisfy.
         if devices.demand.is_some() || devices.refusal.is_some() {
             return Placement::Unknown("resource claims are not simulated");
         }
-        let Ok(volumes) = Volumes::read(&pod, self.objects, &|_| false) else {
+        let Ok(volumes) = Volumes::read(&pod, self.objects, &is_volume_taken) else {
             return Placement::Unknown("its claims cannot be decoded");
         };
         view.volumes = volumes;
-        // Start the search at the first node, without extenders, and break a tie by taking the
-        // first.
-        let (node, victims) = match decide::search(profile, &view, &self.cluster, 0, None) {
-            Ok(feasible) => {
-                let best = decide::best(
-                    profile,
-                    &view,
-                    &self.cluster,
-                    &feasible.nodes,
-                    None,
-                    &mut |_| 0,
-                );
-                (best.name.clone(), Vec::new())
-            }
-            Err(refusal) => {
-                let candidates = preemption::candidates(
-                    profile,
-                    &view,
-                    &self.cluster,
-                    &refusal,
-                    &self.budgets,
-                    0,
-                );
-                match candidates.ok().and_then(preemption::cheapest) {
-                    Some(victims) => (victims.node, victims.pods),
-                    None => return Placement::Unschedulable(explain::explain(&refusal, "")),
+        let first_node = 0;
+        let no_extenders = None;
+        let mut pick_first_of_tied = |_count: usize| 0;
+        let (node, victims) =
+            match decide::search(profile, &view, &self.cluster, first_node, no_extenders) {
+                Ok(feasible) => {
+                    let best = decide::best(
+                        profile,
+                        &view,
+                        &self.cluster,
+                        &feasible.nodes,
+                        no_extenders,
+                        &mut pick_first_of_tied,
+                    );
+                    (best.name.clone(), Vec::new())
                 }
-            }
-        };
+                Err(refusal) => {
+                    let candidates = preemption::candidates(
+                        profile,
+                        &view,
+                        &self.cluster,
+                        &refusal,
+                        &self.budgets,
+                        first_node,
+                    );
+                    match candidates.ok().and_then(preemption::cheapest) {
+                        Some(cheapest) => (cheapest.node, cheapest.pods),
+                        None => return Placement::Unschedulable(explain::explain(&refusal, "")),
+                    }
+                }
+            };
         let preempted = Vec::from_iter(victims.iter().map(|victim| victim.name.clone()));
         for name in &preempted {
             self.remove(name);

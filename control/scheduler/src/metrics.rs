@@ -147,13 +147,13 @@ impl Tracker {
     /// Records the start of an attempt. An attempt that continues after the extenders have
     /// responded is not counted again.
     pub fn begin(&mut self, pod: &ObjectName, profile: &Arc<Profile>) {
-        if let Some(progress) = self
+        if let Some(tracked) = self
             .pods
             .get_mut(pod)
-            .filter(|progress| progress.current.is_none())
+            .filter(|tracked| tracked.current.is_none())
         {
-            progress.attempts += 1;
-            progress.current = Some((profile.clone(), Instant::now()));
+            tracked.attempts += 1;
+            tracked.current = Some((profile.clone(), Instant::now()));
         }
     }
 
@@ -162,7 +162,7 @@ impl Tracker {
         if let Some((profile, began)) = self
             .pods
             .get_mut(pod)
-            .and_then(|progress| progress.current.take())
+            .and_then(|tracked| tracked.current.take())
         {
             let labels = [profile.name.as_str(), result];
             self.metrics.attempts.with_label_values(&labels).inc();
@@ -172,20 +172,20 @@ impl Tracker {
     }
 
     pub fn bound(&mut self, pod: &ObjectName) {
-        let Some(progress) = self
+        let Some(tracked) = self
             .pods
             .get(pod)
-            .filter(|progress| progress.current.is_some())
+            .filter(|tracked| tracked.current.is_some())
         else {
             return;
         };
-        let attempts = match progress.attempts {
+        let attempts = match tracked.attempts {
             MANY_ATTEMPTS.. => format!("{MANY_ATTEMPTS}+"),
             few => few.to_string(),
         };
         let duration = self.metrics.pod_duration.with_label_values(&[attempts]);
-        duration.observe(progress.queued.elapsed().as_secs_f64());
-        self.metrics.pod_attempts.observe(progress.attempts.into());
+        duration.observe(tracked.queued.elapsed().as_secs_f64());
+        self.metrics.pod_attempts.observe(tracked.attempts.into());
         self.finish(pod, "scheduled");
     }
 

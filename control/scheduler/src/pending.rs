@@ -2,6 +2,7 @@
 //! every filter plugin's result on every node, and advice on what would help. This module does no
 //! I/O.
 
+use caravel_api::ObjectName;
 use caravel_controllers::devices::claims;
 use caravel_controllers::engine::writes::action::name_of;
 use caravel_pod::status::{condition, is_terminal, phase};
@@ -53,7 +54,7 @@ pub fn explain(pod: &Pod, config: &Config, objects: &Snapshot) -> Result<Report,
     };
     let profile = config.profile(pod).cloned().unwrap_or_default();
     let mut view = profile.view(pod, objects);
-    if view.node.is_some() || view.terminating || is_terminal(pod) {
+    if view.info.node.is_some() || view.terminating || is_terminal(pod) {
         let state = if view.terminating {
             "being deleted"
         } else {
@@ -69,10 +70,12 @@ pub fn explain(pod: &Pod, config: &Config, objects: &Snapshot) -> Result<Report,
         ));
         return Ok(report);
     }
-    report.notes = notes(pod, config);
-    // The closures here and for `Devices::read` say that no volume or claim is held for another
-    // pod, since only the running scheduler knows of such holds.
-    view.volumes = Volumes::read(pod, objects, &|_| false)?;
+    report.notes = general_notes(pod, config);
+    // Only the running scheduler knows which volumes and claims it has just chosen for other pods.
+    // This report assumes that there are none.
+    let is_volume_taken = |_volume: &str| false;
+    let is_claim_being_allocated = |_claim: &ObjectName| false;
+    view.volumes = Volumes::read(pod, objects, &is_volume_taken)?;
     if let Some(why) = &view.volumes.refusal
         && profile.filters_by("VolumeBinding")
     {
@@ -89,7 +92,7 @@ pub fn explain(pod: &Pod, config: &Config, objects: &Snapshot) -> Result<Report,
             &view.requests,
             view.args.binding_timeout,
             objects,
-            &|_| false,
+            &is_claim_being_allocated,
         );
     }
     if let Some(why) = &view.devices.refusal {
@@ -98,12 +101,12 @@ pub fn explain(pod: &Pod, config: &Config, objects: &Snapshot) -> Result<Report,
             "no node can take it until its resource claims are usable: {why}; see kubectl describe pod"
         ));
     }
-    let cluster = cluster(objects, Deadline::default())?;
-    let filters = Filters::new(&profile, &view, &cluster);
-    for node in cluster.nodes() {
+    let cache = cluster(objects, Deadline::default())?;
+    let filters = Filters::new(&profile, &view, &cache);
+    for node in cache.nodes() {
         // As in the scheduler, pods of equal or higher priority that are nominated for the node
         // count as running on it.
-        let with_nominated = cluster.with_nominated(node, &view);
+        let with_nominated = cache.with_nominated(node, &view);
         report.nodes.push(node_report(
             &view,
             with_nominated.as_ref().unwrap_or(node),
@@ -119,7 +122,7 @@ pub fn explain(pod: &Pod, config: &Config, objects: &Snapshot) -> Result<Report,
     Ok(report)
 }
 
-fn notes(pod: &Pod, config: &Config) -> Vec<String> {
+fn general_notes(pod: &Pod, config: &Config) -> Vec<String> {
     let mut notes = Vec::new();
     for gate in pod
         .spec
@@ -155,7 +158,8 @@ fn notes(pod: &Pod, config: &Config) -> Vec<String> {
     notes
 }
 
-/// Builds the scheduler's cache from a snapshot. The result is incomplete if `deadline` passes.
+/// Builds the scheduler's cache from a snapshot. The result is incomplete if `deadline` passes,
+/// which the default one never does.
 pub(crate) fn cluster(objects: &Snapshot, deadline: Deadline) -> Result<Cluster, Undecodable> {
     let mut cluster = Cluster::default();
     for node in deadline.until_expired(objects.all::<Node>(None)) {
@@ -191,6 +195,7 @@ fn node_report(pod: &PodView, node: &NodeView, filters: &Filters<'_>) -> NodeRep
     let mut seen_advice = std::collections::HashSet::new();
     let refusals = filters.refusals(node).map(|(plugin, unfit)| {
         let mut advice = (plugin.advice)(pod, node);
+        // Several plugins may give the same advice. `insert` is false for a line that was seen.
         advice.retain(|line| seen_advice.insert(line.clone()));
         Finding {
             plugin: plugin.name,

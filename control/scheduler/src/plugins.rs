@@ -1,6 +1,7 @@
 //! The filter and score plugins, as one list in the order in which they run.
 //!
-//! Order and weights are those of upstream's default profile (`pkg/scheduler/apis/config/v1/default_plugins.go`).
+//! Order and weights are those of upstream's default profile
+//! (`pkg/scheduler/apis/config/v1/default_plugins.go`).
 //! `ImageLocality` is absent, because nodes here share images with each other.
 
 use std::borrow::Cow;
@@ -88,15 +89,17 @@ pub struct Scoring {
     pub normalise: fn(&mut [i64]),
 }
 
-/// A plugin that does nothing. It supplies the defaults for the entries of `PLUGINS`.
-const fn plugin(name: &'static str) -> Plugin {
-    Plugin {
-        name,
-        filter: None,
-        score: None,
-        helps: |_, _| false,
-        hint_input: |_| HintInput::Nothing,
-        advice: |_, _| Vec::new(),
+impl Plugin {
+    /// A plugin that does nothing. It supplies the defaults for the entries of `PLUGINS`.
+    const fn named(name: &'static str) -> Plugin {
+        Plugin {
+            name,
+            filter: None,
+            score: None,
+            helps: |_, _| false,
+            hint_input: |_| HintInput::Nothing,
+            advice: |_, _| Vec::new(),
+        }
     }
 }
 
@@ -105,11 +108,11 @@ pub static PLUGINS: &[Plugin] = &[
         filter: Some(node_unschedulable::filter),
         helps: hints::uncordoned,
         advice: advice::uncordon,
-        ..plugin("NodeUnschedulable")
+        ..Plugin::named("NodeUnschedulable")
     },
     Plugin {
         filter: Some(node_name::filter),
-        ..plugin("NodeName")
+        ..Plugin::named("NodeName")
     },
     Plugin {
         filter: Some(taint_toleration::filter),
@@ -120,7 +123,7 @@ pub static PLUGINS: &[Plugin] = &[
         }),
         helps: hints::taints,
         advice: advice::taints,
-        ..plugin("TaintToleration")
+        ..Plugin::named("TaintToleration")
     },
     Plugin {
         filter: Some(node_affinity::filter),
@@ -131,14 +134,14 @@ pub static PLUGINS: &[Plugin] = &[
         }),
         helps: hints::labels,
         advice: advice::labels,
-        ..plugin("NodeAffinity")
+        ..Plugin::named("NodeAffinity")
     },
     Plugin {
         filter: Some(node_ports::filter),
         helps: hints::ports,
         hint_input: |pod| HintInput::Ports(pod.ports.clone()),
         advice: advice::ports,
-        ..plugin("NodePorts")
+        ..Plugin::named("NodePorts")
     },
     Plugin {
         filter: Some(node_resources::filter),
@@ -150,25 +153,25 @@ pub static PLUGINS: &[Plugin] = &[
         helps: hints::resources,
         hint_input: HintInput::resources,
         advice: advice::resources,
-        ..plugin("NodeResourcesFit")
+        ..Plugin::named("NodeResourcesFit")
     },
     Plugin {
         filter: Some(volume_restrictions::filter),
         helps: hints::claims,
         hint_input: |pod| HintInput::Pod(pod.name.clone()),
         advice: advice::claims,
-        ..plugin("VolumeRestrictions")
+        ..Plugin::named("VolumeRestrictions")
     },
     Plugin {
         filter: Some(volume_limits::filter),
         helps: volume_limits::helps,
-        ..plugin("NodeVolumeLimits")
+        ..Plugin::named("NodeVolumeLimits")
     },
     Plugin {
         filter: Some(volume_binding::filter),
         helps: hints::labels,
         advice: advice::volumes,
-        ..plugin("VolumeBinding")
+        ..Plugin::named("VolumeBinding")
     },
     Plugin {
         filter: Some(topology_spread::filter),
@@ -180,7 +183,7 @@ pub static PLUGINS: &[Plugin] = &[
         helps: hints::spread,
         hint_input: HintInput::spread,
         advice: advice::spread,
-        ..plugin("PodTopologySpread")
+        ..Plugin::named("PodTopologySpread")
     },
     Plugin {
         filter: Some(inter_pod_affinity::filter),
@@ -192,7 +195,7 @@ pub static PLUGINS: &[Plugin] = &[
         helps: hints::affinity,
         hint_input: |pod| HintInput::Affinity(pod.group()),
         advice: advice::affinity,
-        ..plugin("InterPodAffinity")
+        ..Plugin::named("InterPodAffinity")
     },
     Plugin {
         filter: Some(dynamic_resources::filter),
@@ -203,7 +206,7 @@ pub static PLUGINS: &[Plugin] = &[
         }),
         helps: dynamic_resources::helps,
         advice: dynamic_resources::advice,
-        ..plugin(crate::devices::PLUGIN)
+        ..Plugin::named(crate::devices::PLUGIN)
     },
     Plugin {
         score: Some(Scoring {
@@ -211,7 +214,7 @@ pub static PLUGINS: &[Plugin] = &[
             prepare: balanced_allocation::score,
             normalise: keep_scores,
         }),
-        ..plugin("NodeResourcesBalancedAllocation")
+        ..Plugin::named("NodeResourcesBalancedAllocation")
     },
 ];
 
@@ -221,20 +224,21 @@ fn keep_scores(_: &mut [i64]) {}
 fn normalise_highest_best(scores: &mut [i64]) {
     let max = scores.iter().copied().max().unwrap_or(0);
     if max > 0 {
-        scores
-            .iter_mut()
-            .for_each(|score| *score = *score * MAX_SCORE / max);
+        for score in scores {
+            *score = *score * MAX_SCORE / max;
+        }
     }
 }
 
 /// The reverse of `normalise_highest_best`: a score of 0 becomes 100, and the highest becomes 0.
 fn normalise_lowest_best(scores: &mut [i64]) {
     let max = scores.iter().copied().max().unwrap_or(0);
-    scores.iter_mut().for_each(|score| {
-        *score = if max == 0 {
-            MAX_SCORE
+    for score in scores {
+        let scaled = if max == 0 {
+            0
         } else {
-            MAX_SCORE - *score * MAX_SCORE / max
-        }
-    });
+            *score * MAX_SCORE / max
+        };
+        *score = MAX_SCORE - scaled;
+    }
 }

@@ -43,6 +43,7 @@ pub(crate) fn candidates(
     start: usize,
 ) -> Result<Vec<Victims>, String> {
     if refusal.nodes == 0 || !profile.preempts {
+        // Preemption is not attempted, so there is nothing to report about it.
         return Err(String::new());
     }
     if !pod.preempts {
@@ -66,7 +67,7 @@ pub(crate) fn candidates(
         .deadline
         .until_expired(from_start.iter().chain(before_start))
     {
-        match victims(pod, node, cluster, &filters, budgets) {
+        match select_victims(pod, node, cluster, &filters, budgets) {
             Ok(victims) => {
                 within_budget |= victims.violations == 0;
                 found.push(victims);
@@ -93,19 +94,20 @@ pub(crate) fn candidates(
 }
 
 /// Selects the victims on one node, or returns the reasons why preemption does not help there.
-fn victims(
+///
+/// ```text
+/// a node with 4 CPUs runs a (priority 2, 1 CPU), b (priority 1, 2 CPUs) and c (priority 0, 1 CPU)
+/// a pod of priority 9 needs 2 CPUs: a is put back, b does not fit and is the victim, c is put back
+/// ```
+fn select_victims(
     pod: &PodView,
     node: &NodeView,
     cluster: &Cluster,
     filters: &Filters<'_>,
     budgets: &Budgets,
 ) -> Result<Victims, Vec<Cow<'static, str>>> {
-    if node
-        .pod_count_by_priority
-        .keys()
-        .next()
-        .is_none_or(|lowest| *lowest >= pod.priority)
-    {
+    let lowest_priority = node.pod_count_by_priority.keys().next();
+    if lowest_priority.is_none_or(|lowest| *lowest >= pod.priority) {
         return Err(vec![NO_VICTIMS.into()]);
     }
     let mut lower: Vec<_> = node
@@ -122,6 +124,7 @@ fn victims(
     for other in &lower {
         trial.trial_remove(&other.name);
     }
+    // Preemption cannot help if a filter rejects the node even without all those pods.
     if let Some(unfit) = filters.evaluate(&trial) {
         return Err(unfit.reasons);
     }
@@ -130,20 +133,18 @@ fn victims(
     // protected. A pod that is already terminating spends no disruption.
     lower.sort_by_key(|other| (other.terminating, Reverse(other.priority), other.created));
     lower.reverse();
-    let mut lower: Vec<_> = budgets
-        .violations(&lower)
-        .into_iter()
-        .zip(lower)
-        .rev()
-        .collect();
+    // Pair each pod with whether it is protected. `rev` puts the most important pods first again.
+    let is_protected = budgets.violations(&lower);
+    let mut to_restore: Vec<_> = is_protected.into_iter().zip(lower).rev().collect();
     // Put back the protected pods, and then the others. Within each group, the most important pods
     // come first.
-    lower.sort_by_key(|(protected, _)| !protected);
-    for (_, other) in lower {
+    to_restore.sort_by_key(|(protected, _)| Reverse(*protected));
+    for (_, other) in to_restore {
         if pod.deadline.has_passed() {
             return Err(vec![TIMED_OUT.into()]);
         }
         trial.trial_restore(other.clone());
+        // If the incoming pod no longer fits, the restored pod is a victim.
         if filters.evaluate(&trial).is_some() {
             trial.trial_remove(&other.name);
         }

@@ -22,6 +22,7 @@ use std::time::Duration;
 use caravel_api::{ObjectName, time};
 use caravel_controllers::Action;
 use caravel_store::{Entry, Snapshot};
+use k8s_openapi::api::core::v1::Pod;
 use tokio::time::Instant;
 
 use crate::cache::cluster::Cluster;
@@ -29,6 +30,7 @@ use crate::cache::deadline::Deadline;
 use crate::cache::pod::{self, PodView};
 use crate::cache::pod_info::PodInfo;
 use crate::config::Config;
+use crate::config::profile::Profile;
 use crate::decide::{ExtenderResult, best, search};
 use crate::devices::{self, Devices};
 use crate::engine::held_pod::StoredPod;
@@ -62,7 +64,7 @@ pub struct Scheduler {
     /// Pods whose affinity terms select namespaces by label, as they were last seen.
     selecting_namespaces: HashMap<ObjectName, Arc<Entry>>,
     /// The position of the node at which the next search starts.
-    start: usize,
+    search_start: usize,
     /// The pods that have a node, and wait for their volumes.
     reservations: Reservations,
     /// The pods that have a node, and wait for their devices.
@@ -146,8 +148,8 @@ impl Scheduler {
     /// Attempts the next pod, if one is ready. The caller then passes the time that this took to
     /// [`Self::charge`].
     pub fn attempt_next(&mut self, snapshot: &Snapshot, now: Instant) -> Option<ObjectName> {
-        // While an extender call is in flight, skip the pods that need an extender.
-        let name = self.queue.take(!self.is_calling_extender)?;
+        let may_need_extender = !self.is_calling_extender;
+        let name = self.queue.take(may_need_extender)?;
         self.parked.remove(&name);
         let began = Instant::now();
         self.blame_panics_on(name.clone(), |scheduler| {
@@ -175,7 +177,8 @@ impl Scheduler {
         self.next_step()
     }
 
-    /// Processes the outcome of a step.
+    /// Processes the outcome of a step. The first `match` does the bookkeeping that is needed even
+    /// if the pod has been deleted. The second decides what happens next to a pod that is pending.
     pub fn process_outcome(
         &mut self,
         pod: &StoredPod,
@@ -200,14 +203,17 @@ impl Scheduler {
         match outcome {
             // A successful binding is processed when the watch reports it.
             Outcome::Bound(Ok(())) | Outcome::Reported(Ok(())) | Outcome::Allocated(_) => {}
+            // The binding failed, or deleting victims or allocations has made room for the pod.
             Outcome::Bound(Err(_)) | Outcome::Preempted | Outcome::Released => {
                 self.retry(&name, now)
             }
+            // The reason for a failed attempt was not written. A new attempt reports it again.
             Outcome::Reported(Err(_)) => self.queue.requeue(&name, ATTEMPT_FAILURE, now),
             Outcome::Reserved(result) => self.volume_writes_finished(&name, &result, snapshot, now),
             Outcome::Ranked(Ok(extender_result)) => {
                 self.attempt(&name, Some(&extender_result), snapshot, now)
             }
+            // The extenders have reviewed the victims of a preemption.
             Outcome::Reviewed(Ok(proposal), message) => {
                 self.review_finished(pod, proposal, message, snapshot, now)
             }
@@ -222,8 +228,14 @@ impl Scheduler {
             .is_some_and(|view| view.uid == pod.uid())
     }
 
-    /// Runs one scheduling attempt. If extenders must be called, the attempt runs a second time
-    /// with their result, because other pods may have been placed on the nodes in the meantime.
+    /// Runs one scheduling attempt:
+    ///
+    /// 1. Read the pod, its volumes and its device claims from `snapshot`.
+    /// 2. Filter the nodes (`search`). If no node is feasible, `post_filter` takes over.
+    /// 3. If extenders rank nodes for the pod, queue their call and stop. The attempt then runs a
+    ///    second time with `extender_result`, because other pods may have been placed meanwhile.
+    /// 4. Score the feasible nodes, and pick one (`best`).
+    /// 5. Hold the pod's volumes, devices and resources on that node, and queue the first write.
     fn attempt(
         &mut self,
         name: &ObjectName,
@@ -231,21 +243,17 @@ impl Scheduler {
         snapshot: &Snapshot,
         now: Instant,
     ) {
-        let pod = StoredPod::get(snapshot, name);
-        let pod = pod.filter(|(stored, pod)| pod::needs_node(pod) && self.is_waiting(name, stored));
-        let profile = pod
-            .as_ref()
-            .and_then(|(_, pod)| self.config.profile(pod).cloned());
-        let (Some((stored, pod)), Some(profile)) = (pod, profile) else {
+        let Some((stored, pod, profile)) = self.read_pending_pod(name, snapshot) else {
             // The pod was bound, deleted or replaced, and the watch has not reported that yet.
             return self.retry(name, now);
         };
         self.pod_metrics.begin(name, &profile);
         let mut view = profile.view(&pod, snapshot);
         view.deadline = Deadline::for_attempt();
-        match Volumes::read(&pod, snapshot, &|volume| {
+        let volumes = Volumes::read(&pod, snapshot, &|volume| {
             self.reservations.is_promised(volume)
-        }) {
+        });
+        match volumes {
             Ok(volumes) => view.volumes = volumes,
             Err(error) => return self.fail(&stored, &error.to_string(), now),
         }
@@ -264,16 +272,22 @@ impl Scheduler {
             view.devices.limit_time(view.deadline);
         }
         let began = Instant::now();
-        let found = search(&profile, &view, &self.cluster, self.start, extender_result);
+        let filtered = search(
+            &profile,
+            &view,
+            &self.cluster,
+            self.search_start,
+            extender_result,
+        );
         self.pod_metrics
             .metrics
             .extension_point("Filter", &profile.name, "Success", began);
-        if found.is_err() && view.devices.demand.is_some() {
-            // The pod needs devices, and no node fits. Searching for devices can be slow, so queue
-            // the pod as if it were created 60 seconds from now, behind newer pods. The search also
-            // gives up after a few nodes, so move `start` on to other nodes.
+        if filtered.is_err() && view.devices.demand.is_some() {
+            // The pod needs devices, and no node fits. Searching for devices can be slow, so the
+            // pod is queued as if it were created 60 seconds from now, behind newer pods. The
+            // search also gives up after a few nodes, so the next one starts at other nodes.
             self.queue.demote(name, time::after(time::now(), 60));
-            self.start = self.start.wrapping_add(devices::NODES_PER_ATTEMPT);
+            self.search_start = self.search_start.wrapping_add(devices::NODES_PER_ATTEMPT);
         }
         if view.deadline.has_passed() {
             return self.fail(&stored, TIMED_OUT, now);
@@ -281,33 +295,38 @@ impl Scheduler {
         if let Some(error) = view.devices.error() {
             return self.selector_failed(&stored, view, &error, now);
         }
-        let found = match found {
-            Ok(found) => found,
+        let feasible = match filtered {
+            Ok(feasible) => feasible,
             Err(why) => return self.post_filter(&stored, &profile, view, &why, snapshot, now),
         };
         if extender_result.is_none() {
-            self.start = self.start.wrapping_add(found.evaluated);
+            // The next search starts after the nodes that this one has evaluated.
+            self.search_start = self.search_start.wrapping_add(feasible.evaluated);
             if self.config.extenders_of(&pod).any(Extender::ranks) {
-                let nodes = found.nodes.iter().map(|node| node.name.clone()).collect();
+                let nodes = feasible
+                    .nodes
+                    .iter()
+                    .map(|node| node.name.clone())
+                    .collect();
                 return self.push_step(&stored, Work::RankByExtenders(nodes));
             }
         }
-        let pick = &mut |tied_nodes| caravel_host::random::range(0..tied_nodes);
+        let break_tie = &mut |tied_nodes| caravel_host::random::range(0..tied_nodes);
         let began = Instant::now();
         let node = best(
             &profile,
             &view,
             &self.cluster,
-            &found.nodes,
+            &feasible.nodes,
             extender_result,
-            pick,
+            break_tie,
         );
         self.pod_metrics
             .metrics
             .extension_point("Score", &profile.name, "Success", began);
         // Unbound `WaitForFirstConsumer` claims must be bound to volumes on this node before the
         // pod is bound.
-        let work = if view.volumes.need_binding() && profile.filters_by("VolumeBinding") {
+        let volume_work = if view.volumes.need_binding() && profile.filters_by("VolumeBinding") {
             let (actions, promised) = view.volumes.reserve(node.location());
             let until = now + view.args.volume_timeout;
             self.reservations.begin(
@@ -321,19 +340,34 @@ impl Scheduler {
         } else {
             None
         };
-        let node = node.name.clone();
-        self.hold_devices(&view, &node);
-        let work = work.unwrap_or_else(|| self.step_after_volumes(&pod, node.clone()));
+        let node_name = node.name.clone();
+        self.hold_devices(&view, &node_name);
+        let work = volume_work.unwrap_or_else(|| self.step_after_volumes(&pod, node_name.clone()));
         // Assume the pod in the cache, and requeue the pods that its placement can help.
-        self.update_cached_pod(name, now, |cluster| cluster.assume(&view, &node));
+        self.update_cached_pod(name, now, |cluster| cluster.assume(&view, &node_name));
         #[cfg(test)]
         crate::engine::quarantine::inject_panic("attempt", name);
         self.push_step(&stored, work);
     }
 
+    /// Reads a pod that still needs a node, with the profile that schedules it.
+    fn read_pending_pod(
+        &self,
+        name: &ObjectName,
+        snapshot: &Snapshot,
+    ) -> Option<(StoredPod, Arc<Pod>, Arc<Profile>)> {
+        let (stored, decoded) = StoredPod::get(snapshot, name)?;
+        if !pod::needs_node(&decoded) || !self.is_waiting(name, &stored) {
+            return None;
+        }
+        let profile = self.config.profile(&decoded)?.clone();
+        Some((stored, decoded, profile))
+    }
+
     fn push_step(&mut self, pod: &StoredPod, work: Work) {
-        self.is_calling_extender |=
-            matches!(work, Work::RankByExtenders(_) | Work::ReviewByExtenders(..));
+        if matches!(work, Work::RankByExtenders(_) | Work::ReviewByExtenders(..)) {
+            self.is_calling_extender = true;
+        }
         self.queued_steps.push_back(Step {
             pod: pod.clone(),
             work,

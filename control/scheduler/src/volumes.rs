@@ -4,8 +4,12 @@
 //! claim whose StorageClass has `WaitForFirstConsumer`. It needs a matching free volume on the
 //! node, or its class must be able to provision a volume there.
 //!
-//! This module also builds the writes that must precede the pod's binding. The PersistentVolume
-//! controller does the rest. Upstream: `plugins/volumebinding/binder.go`.
+//! The scheduler uses this module in four steps (upstream: `plugins/volumebinding/binder.go`):
+//!
+//! 1. `Volumes::read` collects the pod's claims, and the volumes that could serve them.
+//! 2. `refusals` filters each node. `choose` picks a volume on it for each delayed claim.
+//! 3. `reserve` builds the writes that record those choices for the selected node.
+//! 4. `binding_outcome` says whether the PersistentVolume controller has since bound the claims.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,8 +43,7 @@ const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 pub struct Volumes {
     /// A reason that makes every node infeasible, such as a missing claim.
     pub refusal: Option<String>,
-    /// The node affinities of the bound volumes.
-    bound: Vec<Bound>,
+    bound: Vec<BoundClaim>,
     /// Whether a claim is bound to a volume that does not exist.
     has_missing_volume: bool,
     /// The delayed claims, smallest first.
@@ -65,8 +68,9 @@ pub struct Location<'a> {
 type VolumeTopology = Vec<NodeTerm>;
 
 #[derive(Clone, Debug, PartialEq)]
-struct Bound {
-    claim: String,
+struct BoundClaim {
+    name: String,
+    /// The node affinity of the claim's volume.
     topology: VolumeTopology,
     /// The node that holds the volume, if its node affinity names only one.
     node: Option<String>,
@@ -76,15 +80,16 @@ struct Bound {
 struct DelayedClaim {
     claim: Arc<PersistentVolumeClaim>,
     /// The node for which a volume is already being provisioned.
-    selected: Option<String>,
+    selected_node: Option<String>,
     /// The existing volumes that match the claim, best first, each with its node affinity.
-    volumes: Vec<(Arc<PersistentVolume>, VolumeTopology)>,
-    class: Option<Arc<StorageClass>>,
+    candidates: Vec<(Arc<PersistentVolume>, VolumeTopology)>,
+    class: Arc<StorageClass>,
     /// Selects the nodes whose CSIStorageCapacity suffices for a new volume. `None` stands for
     /// every node.
     nodes_with_capacity: Option<Vec<Selector>>,
-    /// The space that the built-in provisioner needs. Set only until a node is selected.
-    request: Option<Request>,
+    /// The disk space that the built-in local-path provisioner needs for a new volume. Set only
+    /// until a node is selected.
+    space_request: Option<Request>,
 }
 
 /// How a delayed claim gets its volume on a node: an existing one, or a newly provisioned one.
@@ -93,51 +98,118 @@ enum Choice<'a> {
     Provision,
 }
 
+/// Each delayed claim of a pod, with its choice on one node.
+type Choices<'a> = Vec<(&'a DelayedClaim, Choice<'a>)>;
+
+impl DelayedClaim {
+    fn read(
+        claim: Arc<PersistentVolumeClaim>,
+        class: Arc<StorageClass>,
+        snapshot: &Snapshot,
+        is_taken: &dyn Fn(&str) -> bool,
+    ) -> Result<Self, Undecodable> {
+        // The claim can take a volume whose `claimRef` names it, or else a free one.
+        let cluster = Cluster::from(snapshot.clone());
+        let reserved = indexes::volumes_of(&cluster, &name_of(&*claim))
+            .filter(|volume| volume_class(volume) == claim_class(&claim));
+        let available = reserved
+            .chain(indexes::free_volumes(&cluster, claim_class(&claim)))
+            .filter(|volume| !is_taken(volume.metadata.name()));
+        let only_reserved = false;
+        let mut candidates = matching::candidates(available, &claim, only_reserved);
+        // Prefer the smallest volume. Upstream's PersistentVolume controller prefers fewer access
+        // modes first, but its scheduler does not.
+        candidates.sort_by_cached_key(|volume| matching::capacity(volume));
+
+        let nodes_with_capacity = csi::nodes_with_capacity(&claim, &class, snapshot)?;
+        let selected_node = annotation(&claim.metadata, SELECTED_NODE).map(str::to_owned);
+        let space_request = if selected_node.is_none() {
+            Request::of(&claim, &class)
+        } else {
+            None
+        };
+        Ok(Self {
+            candidates: candidates
+                .into_iter()
+                .map(|volume| (volume.clone(), topology_of(&volume)))
+                .collect(),
+            claim,
+            selected_node,
+            class,
+            nodes_with_capacity,
+            space_request,
+        })
+    }
+
+    /// Whether the node's CSIStorageCapacity is too small for this choice. The capacity matters
+    /// only for a new volume whose provisioning has not begun.
+    fn lacks_csi_capacity(&self, choice: &Choice<'_>, node: Location<'_>) -> bool {
+        if matches!(choice, Choice::Existing(_)) || self.selected_node.is_some() {
+            return false;
+        }
+        let Some(selectors) = &self.nodes_with_capacity else {
+            return false;
+        };
+        !selectors
+            .iter()
+            .any(|selector| selector.matches(node.labels))
+    }
+
+    /// Whether the write of [`Volumes::reserve`] for this node is still in effect: a volume is
+    /// reserved for the claim, or the claim has the node selected.
+    fn is_reserved_on(&self, node: Location<'_>) -> bool {
+        let has_reserved_volume = self
+            .candidates
+            .first()
+            .is_some_and(|(volume, _)| matching::is_reserved(volume, &self.claim));
+        has_reserved_volume || self.selected_node.as_deref() == Some(node.name)
+    }
+}
+
 impl Volumes {
     /// Reads the pod's claims from the snapshot. `is_taken` says whether a volume was already
     /// chosen for another pod.
     pub fn read(
         pod: &Pod,
-        cluster: &Snapshot,
+        snapshot: &Snapshot,
         is_taken: &dyn Fn(&str) -> bool,
     ) -> Result<Volumes, Undecodable> {
-        let (mut found, mut claims) = (Volumes::default(), Vec::new());
-        let volumes = pod
+        let mut found = Volumes::default();
+        let mut claim_names = Vec::new();
+        let pod_volumes = pod
             .spec
             .iter()
             .flat_map(|spec| spec.volumes.iter().flatten());
-        for volume in volumes {
-            let Some(name) = claim_of(&pod.metadata, volume) else {
+        for pod_volume in pod_volumes {
+            let Some(name) = claim_of(&pod.metadata, pod_volume) else {
                 continue;
             };
             let namespace = pod.metadata.namespace().to_owned();
-            let claim =
-                cluster.get::<PersistentVolumeClaim>(&ObjectName::new(namespace, name.clone()))?;
-            let claim = match usable(pod, volume, &name, claim) {
+            let stored =
+                snapshot.get::<PersistentVolumeClaim>(&ObjectName::new(namespace, name.clone()))?;
+            let claim = match usable(pod, pod_volume, &name, stored) {
                 Ok(claim) => claim,
                 Err(why) => {
                     found.refusal = Some(why);
                     return Ok(found);
                 }
             };
-            let modes = matching::claim_spec(&claim).access_modes.as_deref();
-            if modes
-                .unwrap_or_default()
-                .iter()
-                .any(|mode| mode == "ReadWriteOncePod")
-            {
+            if is_exclusive(&claim) {
                 found.exclusive_claims.push(name);
             }
-            claims.push(name_of(&*claim));
-            found.add(claim, cluster, is_taken)?;
+            claim_names.push(name_of(&*claim));
+            if binding::is_bound(&claim) {
+                found.add_bound(&claim, snapshot)?;
+            } else {
+                found.add_unbound(claim, snapshot, is_taken)?;
+            }
         }
-        found.limits = csi::Limits::read(&claims, cluster);
-        if found
-            .delayed
-            .iter()
-            .any(|delayed| delayed.request.is_some())
-        {
-            found.disk_space = Some(Arc::new(Ledger::read(&cluster.clone().into(), |_| true)));
+        found.limits = csi::Limits::read(&claim_names, snapshot);
+        let requests_space = |delayed: &DelayedClaim| delayed.space_request.is_some();
+        if found.delayed.iter().any(requests_space) {
+            let cluster = Cluster::from(snapshot.clone());
+            // Every pending claim counts against its node's disk.
+            found.disk_space = Some(Arc::new(Ledger::read(&cluster, |_pending_claim| true)));
         }
         found
             .delayed
@@ -145,59 +217,44 @@ impl Volumes {
         Ok(found)
     }
 
-    fn add(
+    /// Records where the claim's volume is, or why it cannot be used.
+    fn add_bound(
+        &mut self,
+        claim: &PersistentVolumeClaim,
+        snapshot: &Snapshot,
+    ) -> Result<(), Undecodable> {
+        let volume_name = ObjectName::cluster(binding::volume_of(claim).unwrap_or_default());
+        match snapshot.get::<PersistentVolume>(&volume_name)? {
+            Some(volume) if caravel_backup::operation::is_held(&volume) => {
+                self.refusal = Some("a volume is being moved or restored".to_owned());
+            }
+            Some(volume) => self.bound.push(BoundClaim {
+                name: claim.metadata.name().to_owned(),
+                topology: topology_of(&volume),
+                node: only_node(&volume),
+            }),
+            None => self.has_missing_volume = true,
+        }
+        Ok(())
+    }
+
+    /// Records the claim as delayed, or as a reason to refuse every node.
+    fn add_unbound(
         &mut self,
         claim: Arc<PersistentVolumeClaim>,
-        cluster: &Snapshot,
+        snapshot: &Snapshot,
         is_taken: &dyn Fn(&str) -> bool,
     ) -> Result<(), Undecodable> {
-        if binding::is_bound(&claim) {
-            let name = ObjectName::cluster(binding::volume_of(&claim).unwrap_or_default());
-            match cluster.get::<PersistentVolume>(&name)? {
-                Some(volume) if caravel_backup::operation::is_held(&volume) => {
-                    self.refusal = Some("a volume is being moved or restored".to_owned());
-                }
-                Some(volume) => self.bound.push(Bound {
-                    claim: claim.metadata.name().to_owned(),
-                    topology: topology_of(&volume),
-                    node: only_node(&volume),
-                }),
-                None => self.has_missing_volume = true,
+        let class = snapshot.get::<StorageClass>(&ObjectName::cluster(claim_class(&claim)))?;
+        let names_a_volume = binding::volume_of(&claim).is_some();
+        match class {
+            Some(class) if !names_a_volume && waits_for_consumer(&class) => {
+                let delayed = DelayedClaim::read(claim, class, snapshot, is_taken)?;
+                self.delayed.push(delayed);
             }
-            return Ok(());
+            // Any other claim is bound without the scheduler, so the pod must wait for that.
+            _ => self.refusal = Some("pod has unbound immediate PersistentVolumeClaims".to_owned()),
         }
-        let class = cluster.get::<StorageClass>(&ObjectName::cluster(claim_class(&claim)))?;
-        if binding::volume_of(&claim).is_some() || !class.as_deref().is_some_and(waits_for_consumer)
-        {
-            self.refusal = Some("pod has unbound immediate PersistentVolumeClaims".to_owned());
-            return Ok(());
-        }
-        let indexed = Cluster::from(cluster.clone());
-        let reserved = indexes::volumes_of(&indexed, &name_of(&*claim))
-            .filter(|volume| volume_class(volume) == claim_class(&claim));
-        let volumes = reserved
-            .chain(indexes::free_volumes(&indexed, claim_class(&claim)))
-            .filter(|volume| !is_taken(volume.metadata.name()));
-        // The argument `false` means that volumes which are not reserved for this claim match too.
-        let mut volumes = matching::candidates(volumes, &claim, false);
-        // Prefer the smallest volume. Upstream's PersistentVolume controller prefers fewer access
-        // modes first, but its scheduler does not.
-        volumes.sort_by_cached_key(|volume| matching::capacity(volume));
-        let nodes_with_capacity = class
-            .as_ref()
-            .map(|class| csi::nodes_with_capacity(&claim, class, cluster));
-        let request = class.as_ref().and_then(|class| Request::of(&claim, class));
-        self.delayed.push(DelayedClaim {
-            request: request.filter(|_| annotation(&claim.metadata, SELECTED_NODE).is_none()),
-            nodes_with_capacity: nodes_with_capacity.transpose()?.flatten(),
-            selected: annotation(&claim.metadata, SELECTED_NODE).map(str::to_owned),
-            volumes: volumes
-                .into_iter()
-                .map(|volume| (volume.clone(), topology_of(&volume)))
-                .collect(),
-            claim,
-            class,
-        });
         Ok(())
     }
 
@@ -223,8 +280,8 @@ impl Volumes {
     pub fn unreachable(&self, node: Location<'_>) -> impl Iterator<Item = (&str, Option<&str>)> {
         let bound = self.bound.iter();
         bound
-            .filter(move |volume| !reaches(&volume.topology, node))
-            .map(|volume| (volume.claim.as_str(), volume.node.as_deref()))
+            .filter(move |claim| !reaches(&claim.topology, node))
+            .map(|claim| (claim.name.as_str(), claim.node.as_deref()))
     }
 
     /// The reasons why the node is infeasible. Empty if it fits.
@@ -233,33 +290,31 @@ impl Volumes {
         if self.unreachable(node).next().is_some() {
             reasons.push(AFFINITY_CONFLICT);
         }
-        let lacks_capacity = |(delayed, choice): &(&DelayedClaim, Choice<'_>)| {
-            let is_new = matches!(choice, Choice::Provision) && delayed.selected.is_none();
-            let nodes_with_capacity = delayed.nodes_with_capacity.as_ref().filter(|_| is_new);
-            nodes_with_capacity
-                .is_some_and(|all| !all.iter().any(|selector| selector.matches(node.labels)))
-        };
         match self.choose(node) {
             None => reasons.push(NONE_TO_BIND),
-            Some(chosen) => {
-                // For local-path volumes, reject the node only if the volumes' sizes would add up
-                // to more than its disk. The provisioner checks the actual free space. The
-                // scheduler does not, because a change of free space does not requeue an
-                // unschedulable pod.
-                let refuses = |(request, fit): &(&Request, Fit)| {
-                    !request.overcommit && *fit == Fit::Overcommitted
-                };
-                if chosen.iter().any(lacks_capacity)
-                    || self.fit_of_each_request(node, &chosen).iter().any(refuses)
-                {
-                    reasons.push(NO_ROOM);
-                }
-            }
+            Some(chosen) if self.lacks_room(node, &chosen) => reasons.push(NO_ROOM),
+            Some(_) => {}
         }
         if self.has_missing_volume {
             reasons.push(MISSING_VOLUME);
         }
         reasons
+    }
+
+    /// Whether the node lacks the room for the new volumes among `chosen`.
+    fn lacks_room(&self, node: Location<'_>, chosen: &[(&DelayedClaim, Choice<'_>)]) -> bool {
+        let lacks_csi_capacity = chosen
+            .iter()
+            .any(|(delayed, choice)| delayed.lacks_csi_capacity(choice, node));
+        if lacks_csi_capacity {
+            return true;
+        }
+        // For local-path volumes, reject the node only if the volumes' sizes would add up to more
+        // than its disk. The provisioner checks the actual free space. The scheduler does not,
+        // because a change of free space does not requeue an unschedulable pod.
+        let fits = self.fit_of_each_request(node, chosen);
+        fits.iter()
+            .any(|(request, fit)| *fit == Fit::Overcommitted && !request.overcommit)
     }
 
     /// Whether the pod needs a new local-path volume.
@@ -274,6 +329,7 @@ impl Volumes {
         fits.iter().map(|(_, fit)| *fit).max().unwrap_or(Fit::Fits)
     }
 
+    /// Pairs each new local-path volume among `chosen` with how well it fits on the node's disks.
     fn fit_of_each_request<'a>(
         &self,
         node: Location<'_>,
@@ -282,38 +338,36 @@ impl Volumes {
         let new = chosen
             .iter()
             .filter(|(_, choice)| matches!(choice, Choice::Provision));
-        let requests = Vec::from_iter(new.filter_map(|(delayed, _)| delayed.request.as_ref()));
-        let fits = self
-            .disk_space
-            .as_ref()
-            .map(|disk_space| disk_space.fits(node.name, &requests));
-        requests.into_iter().zip(fits.unwrap_or_default()).collect()
+        let requests =
+            Vec::from_iter(new.filter_map(|(delayed, _)| delayed.space_request.as_ref()));
+        let Some(disk_space) = &self.disk_space else {
+            return Vec::new();
+        };
+        let fits = disk_space.fits(node.name, &requests);
+        requests.into_iter().zip(fits).collect()
     }
 
     /// Chooses a volume for every delayed claim on this node, or returns `None` if one cannot be
     /// satisfied.
-    fn choose(&self, node: Location<'_>) -> Option<Vec<(&DelayedClaim, Choice<'_>)>> {
-        let mut chosen: Vec<(&DelayedClaim, Choice<'_>)> = Vec::new();
+    fn choose(&self, node: Location<'_>) -> Option<Choices<'_>> {
+        let mut chosen: Choices<'_> = Vec::new();
         for delayed in &self.delayed {
-            if let Some(selected) = &delayed.selected {
-                if *selected != node.name {
+            // Provisioning has begun, so only the node that was selected for it will do.
+            if let Some(selected_node) = &delayed.selected_node {
+                if *selected_node != node.name {
                     return None;
                 }
                 chosen.push((delayed, Choice::Provision));
                 continue;
             }
-            let taken = |volume: &PersistentVolume| {
-                chosen.iter().any(|(_, choice)| {
-                    matches!(choice, Choice::Existing(other) if other.metadata.name == volume.metadata.name)
-                })
-            };
+            // Two claims of the pod must not get the same volume.
             let existing = delayed
-                .volumes
+                .candidates
                 .iter()
-                .find(|(volume, topology)| reaches(topology, node) && !taken(volume));
+                .find(|(volume, topology)| reaches(topology, node) && !is_among(volume, &chosen));
             let choice = match existing {
                 Some((volume, _)) => Choice::Existing(volume),
-                None if can_provision(delayed.class.as_deref()?, node) => Choice::Provision,
+                None if can_provision(&delayed.class, node) => Choice::Provision,
                 None => return None,
             };
             chosen.push((delayed, choice));
@@ -324,15 +378,17 @@ impl Volumes {
     /// Returns the writes that give the delayed claims their volumes on this node, and the names of
     /// the existing volumes that they take.
     pub fn reserve(&self, node: Location<'_>) -> (Vec<Action>, Vec<String>) {
-        let (mut actions, mut promised) = (Vec::new(), Vec::new());
+        let (mut actions, mut taken) = (Vec::new(), Vec::new());
         for (delayed, choice) in self.choose(node).unwrap_or_default() {
             match choice {
+                // Set the volume's `claimRef`.
                 Choice::Existing(volume) => {
-                    promised.extend(volume.metadata.name.clone());
+                    taken.extend(volume.metadata.name.clone());
                     let bound_volume = binding::volume_to_claim(volume, &delayed.claim);
                     actions.extend(bound_volume.iter().map(Action::update));
                 }
-                Choice::Provision if delayed.selected.is_none() => {
+                // The annotation tells the provisioner to create a volume for this node.
+                Choice::Provision if delayed.selected_node.is_none() => {
                     let mut claim = (*delayed.claim).clone();
                     binding::annotate(&mut claim.metadata, SELECTED_NODE, node.name);
                     actions.push(Action::update(&claim));
@@ -340,18 +396,30 @@ impl Volumes {
                 Choice::Provision => {}
             }
         }
-        (actions, promised)
+        (actions, taken)
     }
+}
+
+fn is_among(volume: &PersistentVolume, chosen: &[(&DelayedClaim, Choice<'_>)]) -> bool {
+    chosen.iter().any(|(_, choice)| match choice {
+        Choice::Existing(other) => other.metadata.name == volume.metadata.name,
+        Choice::Provision => false,
+    })
+}
+
+fn is_exclusive(claim: &PersistentVolumeClaim) -> bool {
+    let mut modes = matching::claim_spec(claim).access_modes.iter().flatten();
+    modes.any(|mode| mode == "ReadWriteOncePod")
 }
 
 /// Returns the claim if the pod may use it, and otherwise the reason why not.
 fn usable(
     pod: &Pod,
-    volume: &Volume,
+    pod_volume: &Volume,
     name: &str,
     claim: Option<Arc<PersistentVolumeClaim>>,
 ) -> Result<Arc<PersistentVolumeClaim>, String> {
-    let ephemeral = volume.ephemeral.is_some();
+    let ephemeral = pod_volume.ephemeral.is_some();
     let claim = claim.ok_or_else(|| {
         if ephemeral {
             format!(
@@ -436,9 +504,11 @@ fn can_provision(class: &StorageClass, node: Location<'_>) -> bool {
 pub(crate) fn binding_outcome(
     pod: &Pod,
     node: Location<'_>,
-    cluster: &Snapshot,
+    snapshot: &Snapshot,
 ) -> Option<Result<(), String>> {
-    let volumes = match Volumes::read(pod, cluster, &|_| false) {
+    // No volume counts as taken, or the claims would not find the volumes chosen for them.
+    let is_taken = |_: &str| false;
+    let volumes = match Volumes::read(pod, snapshot, &is_taken) {
         Ok(volumes) => volumes,
         Err(error) => return Some(Err(error.to_string())),
     };
@@ -452,11 +522,8 @@ pub(crate) fn binding_outcome(
         )));
     }
     for delayed in &volumes.delayed {
-        let reserved = delayed
-            .volumes
-            .first()
-            .is_some_and(|(volume, _)| matching::is_reserved(volume, &delayed.claim));
-        if !reserved && delayed.selected.as_deref() != Some(node.name) {
+        // A provisioner that fails removes the claim's selected node.
+        if !delayed.is_reserved_on(node) {
             let name = delayed.claim.metadata.name();
             return Some(Err(format!("provisioning failed for PVC {name:?}")));
         }

@@ -179,13 +179,10 @@ impl SpreadRule {
                     .unwrap_or_else(|_| Selector::nothing());
                 // Narrow the selector to this pod's values of `matchLabelKeys`. The whole list is
                 // ignored if one of its keys is empty.
-                if !rule
-                    .match_label_keys
-                    .iter()
-                    .flatten()
-                    .any(|key| key.is_empty())
-                {
-                    for key in rule.match_label_keys.iter().flatten() {
+                let keys = rule.match_label_keys.as_deref().unwrap_or_default();
+                let has_empty_key = keys.iter().any(String::is_empty);
+                if !has_empty_key {
+                    for key in keys {
                         if let Some(value) = labels.get(key) {
                             let values = BTreeSet::from([value.clone()]);
                             selector.requirements.push(Requirement {

@@ -42,8 +42,10 @@ impl Budgets {
             labels: (*pod.labels).clone().into(),
             ..Meta::default()
         };
-        let covers = |name: ObjectName| {
-            let budget = cluster.get::<PodDisruptionBudget>(&name).ok()??;
+        let with_allowed_disruptions = |name: ObjectName| {
+            let Ok(Some(budget)) = cluster.get::<PodDisruptionBudget>(&name) else {
+                return None;
+            };
             let status = budget.status.as_ref();
             let disrupted = status.and_then(|status| status.disrupted_pods.as_ref());
             let is_counted = disrupted.is_some_and(|pods| pods.contains_key(&pod.name.name))
@@ -55,7 +57,10 @@ impl Budgets {
             (!is_counted).then(|| (name, allowed.unwrap_or(0)))
         };
         let names = selecting::<PodDisruptionBudget>(cluster, &meta);
-        names.into_iter().filter_map(covers).collect()
+        names
+            .into_iter()
+            .filter_map(with_allowed_disruptions)
+            .collect()
     }
 
     /// Accounts for a victim whose deletion is still being written.
@@ -72,7 +77,7 @@ impl Budgets {
     /// violates a budget.
     pub fn violations(&self, pods: &[Arc<PodInfo>]) -> Vec<bool> {
         let mut disruptions = BTreeMap::<ObjectName, usize>::new();
-        let violates = |pod: &Arc<PodInfo>| {
+        let count_deletion = |pod: &Arc<PodInfo>| {
             let mut violates = false;
             for (budget, allowed) in self.covering(pod) {
                 let spent = self.spent.get(&budget).map_or(0, BTreeSet::len);
@@ -82,6 +87,6 @@ impl Budgets {
             }
             violates
         };
-        pods.iter().map(violates).collect()
+        pods.iter().map(count_deletion).collect()
     }
 }

@@ -69,7 +69,7 @@ pub enum Change<'a> {
 impl NodeView {
     fn update_from(&mut self, node: &Node) {
         let spec = node.spec.as_ref();
-        let list = node
+        let resources = node
             .status
             .as_ref()
             .and_then(|status| status.allocatable.as_ref().or(status.capacity.as_ref()));
@@ -79,9 +79,9 @@ impl NodeView {
             .and_then(|spec| spec.taints.clone())
             .unwrap_or_default();
         self.unschedulable = spec.and_then(|spec| spec.unschedulable).unwrap_or(false);
-        self.allocatable = Amounts::read(list);
-        let pods = list
-            .and_then(|list| list.get("pods"))
+        self.allocatable = Amounts::read(resources);
+        let pods = resources
+            .and_then(|resources| resources.get("pods"))
             .and_then(|pods| Quantity::try_from(pods).ok());
         self.max_pods = pods.map_or(0, |pods| pods.value());
     }
@@ -144,7 +144,9 @@ impl NodeView {
         let pod = self.pods.remove(name)?;
         match self.pod_count_by_priority.get_mut(&pod.priority) {
             Some(count) if *count > 1 => *count -= 1,
-            _ => _ = self.pod_count_by_priority.remove(&pod.priority),
+            _ => {
+                self.pod_count_by_priority.remove(&pod.priority);
+            }
         }
         // A sum that has hit the largest integer has lost its true value, and must be recomputed.
         if self.requested.is_saturated() || self.scoring_requested.is_saturated() {
@@ -256,6 +258,7 @@ impl Cluster {
     pub fn set_node(&mut self, node: &Node) -> Option<NodeView> {
         let mut index = self.index_of(node.metadata.name());
         if index >= self.existing_nodes {
+            // The Node is new, so move its entry to the end of the existing nodes.
             self.nodes.swap_indices(index, self.existing_nodes);
             index = self.existing_nodes;
             self.existing_nodes += 1;
@@ -281,6 +284,7 @@ impl Cluster {
         let Some(index) = self.position(name) else {
             return;
         };
+        // Move the entry behind the existing nodes. It is kept for as long as pods are bound to it.
         self.existing_nodes -= 1;
         self.nodes.swap_indices(index, self.existing_nodes);
         self.nodes[self.existing_nodes].exists = false;
@@ -301,6 +305,7 @@ impl Cluster {
                     self.put(pod, &node);
                 }
             }
+            // The store does not show the binding of this assumed pod yet.
             None if self.assumed.get(&pod.name) == Some(&pod.uid) => {}
             None => self.remove_pod(&pod.name),
         }
@@ -378,6 +383,7 @@ impl Cluster {
             .nominees(&node.name)
             .filter(|other| other.priority >= pod.priority && other.name != pod.name)
             .peekable();
+        // Return before the node is cloned if there is no such pod.
         nominees_to_add.peek()?;
         let mut trial = node.clone();
         for other in nominees_to_add {
@@ -391,6 +397,7 @@ impl Cluster {
         self.placed_pods.get(name)
     }
 
+    /// Adds a placed pod to all three places that track it: its group, its node and `placed_pods`.
     fn put(&mut self, mut pod: PodInfo, node: &str) {
         if let Some(group) = self.groups.add(pod.group(), node) {
             // Share the group's equal copies of these values, to save memory.
@@ -403,6 +410,7 @@ impl Cluster {
         self.placed_pods.insert(name, pod);
     }
 
+    /// Undoes [`Self::put`].
     fn take(&mut self, name: &ObjectName) -> Option<Arc<PodInfo>> {
         let pod = self.placed_pods.remove(name)?;
         let node = pod.node.as_deref()?;

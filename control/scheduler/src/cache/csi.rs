@@ -3,8 +3,15 @@
 //!
 //! Follows `plugins/nodevolumelimits/csi.go` and `hasEnoughCapacity` of `plugins/volumebinding`.
 //!
-//! A [`Summary`] holds the few fields of an object that are needed here. The store keeps a map of
-//! them, [`Summaries`], up to date. That map is a [`View`], as is `Attached`.
+//! [`Limits`] counts a node's volumes by resolving each PVC to a driver and a handle:
+//!
+//! ```text
+//! bound PVC    -> PersistentVolume -> its driver and volume handle
+//! unbound PVC  -> StorageClass     -> its provisioner, and the PVC's name as the handle
+//! ```
+//!
+//! These lookups read [`View`]s, which are maps that the store keeps up to date. Most of them hold
+//! a [`Summary`] of each object, with only the fields that are needed here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -133,7 +140,7 @@ impl View for Attached {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Limits {
     /// The pod's volumes whose driver has a limit on some node.
-    own: BTreeSet<Volume>,
+    pod_volumes: BTreeSet<Volume>,
     nodes: Arc<Summaries<NodeLimits>>,
     claims: Arc<Summaries<ClaimSource>>,
     volumes: Arc<Summaries<Volume>>,
@@ -154,7 +161,7 @@ impl Limits {
             return None;
         }
         let mut limits = Limits {
-            own: BTreeSet::new(),
+            pod_volumes: BTreeSet::new(),
             nodes: snapshot.view(),
             claims: snapshot.view(),
             volumes: snapshot.view(),
@@ -165,9 +172,9 @@ impl Limits {
             let mut nodes = snapshot.lookup(&NODES_BY_LIMITED_DRIVER, None, &volume.driver);
             nodes.next().is_some()
         };
-        let own = claims.iter().filter_map(|claim| limits.volume_of(claim));
-        limits.own = own.filter(is_limited).collect();
-        (!limits.own.is_empty()).then_some(limits)
+        let volumes = claims.iter().filter_map(|claim| limits.volume_of(claim));
+        limits.pod_volumes = volumes.filter(is_limited).collect();
+        (!limits.pod_volumes.is_empty()).then_some(limits)
     }
 
     fn volume_of(&self, claim: &ObjectName) -> Option<Volume> {
@@ -194,7 +201,12 @@ impl Limits {
         );
         limits.0.iter().all(|(driver, limit)| {
             let is_of_driver = |volume: &&Volume| volume.driver == *driver;
-            let new = self.own.difference(&used).filter(is_of_driver).count();
+            // A pod that needs no further attachment fits even if the node is over its limit.
+            let new = self
+                .pod_volumes
+                .difference(&used)
+                .filter(is_of_driver)
+                .count();
             new == 0 || new + used.iter().filter(is_of_driver).count() <= *limit
         })
     }
@@ -222,7 +234,9 @@ pub fn nodes_with_capacity(
             .as_ref()
             .or(capacity.capacity.as_ref());
         let max_size = max_size.and_then(|max_size| Quantity::try_from(max_size).ok());
-        if max_size.is_some() && max_size >= size {
+        let fits =
+            max_size.is_some_and(|max_size| size.as_ref().is_none_or(|size| max_size >= *size));
+        if fits {
             selectors.extend(Selector::from_label_selector(capacity.node_topology.as_ref()).ok());
         }
     }

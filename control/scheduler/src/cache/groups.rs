@@ -8,6 +8,13 @@
 //! ```text
 //! 100 replicas with app=web  ->  one group: {node-a: 60, node-b: 40}
 //! ```
+//!
+//! Two indexes serve the two directions of affinity:
+//!
+//! - [`Groups::candidates`] finds the groups that a new pod's selector may match. It reads
+//!   `by_label`, which lists the group above under `app=web` and under the wildcard `ANY`.
+//! - [`Groups::groups_that_may_select`] finds the groups whose terms may match a new pod. It reads
+//!   `by_term`, which lists a group with anti-affinity to `app=db` under `app=db`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
@@ -17,6 +24,10 @@ use caravel_api::selector::{Operator, Requirement, Selector};
 use indexmap::IndexMap;
 
 use crate::cache::affinity::{PodRules, PodTerm};
+
+type LabelHash = u64;
+type NamespaceHash = u64;
+type GroupId = u64;
 
 /// The wildcard in an index key, which stands for any label or any namespace.
 const ANY: u64 = 0;
@@ -41,16 +52,22 @@ pub struct Placed {
     pub group: Arc<Group>,
     /// The number of the group's pods on each node.
     pub nodes: IndexMap<String, i64>,
-    /// The group's keys in `Groups::by_term`, as hashes of label and namespace.
-    term_keys: Vec<(u64, u64)>,
+    /// The group's keys in `Groups::by_term`.
+    term_keys: Vec<(LabelHash, NamespaceHash)>,
 }
 
-/// An index of (label hash, namespace hash, group ID). A hash collision only adds a candidate.
+/// An index of groups by label and namespace. A hash collision only adds a candidate.
 #[derive(Clone, Debug, Default)]
-struct Postings(BTreeSet<(u64, u64, u64)>);
+struct Index(BTreeSet<(LabelHash, NamespaceHash, GroupId)>);
 
-impl Postings {
-    fn get(&self, label: u64, namespace: Option<u64>) -> impl Iterator<Item = u64> {
+impl Index {
+    /// Returns the groups under `label` and `namespace`. `None` reads all namespaces, whereas
+    /// `Some(ANY)` reads only the entries that were inserted with the wildcard.
+    fn get(
+        &self,
+        label: LabelHash,
+        namespace: Option<NamespaceHash>,
+    ) -> impl Iterator<Item = GroupId> {
         let first = (label, namespace.unwrap_or(u64::MIN), u64::MIN);
         let last = (label, namespace.unwrap_or(u64::MAX), u64::MAX);
         self.0.range(first..=last).map(|(_, _, id)| *id)
@@ -59,14 +76,14 @@ impl Postings {
 
 #[derive(Clone, Debug, Default)]
 pub struct Groups {
-    ids: HashMap<Arc<Group>, u64>,
-    placed: HashMap<u64, Placed>,
-    next_id: u64,
+    ids: HashMap<Arc<Group>, GroupId>,
+    placed: HashMap<GroupId, Placed>,
+    next_id: GroupId,
     /// Indexes the groups by their own labels.
-    by_label: Postings,
+    by_label: Index,
     /// Indexes the groups by their affinity terms. Each term is listed under the labels of one of
     /// its selector's requirements.
-    by_term: Postings,
+    by_term: Index,
     hasher: RandomState,
 }
 
@@ -81,7 +98,7 @@ impl Groups {
         Some(&placed.group)
     }
 
-    fn insert(&mut self, group: Group) -> u64 {
+    fn insert(&mut self, group: Group) -> GroupId {
         let id = self.next_id;
         self.next_id += 1;
         let namespace = self.hasher.hash_one(&group.namespace);
@@ -136,22 +153,24 @@ impl Groups {
         namespace: Option<&str>,
     ) -> impl Iterator<Item = &Placed> + use<'_> {
         let namespace = namespace.map(|name| self.hasher.hash_one(name));
-        let mut choices: Vec<_> = equalities(selector)
+        // A matching group satisfies every requirement, so any one requirement finds all matches.
+        let mut labels_by_requirement: Vec<_> = equalities(selector)
             .map(|requirement| self.requirement_hashes(requirement))
             .collect();
-        if choices.is_empty() {
-            choices.push(vec![ANY]);
+        if labels_by_requirement.is_empty() {
+            // Every group is indexed under `ANY`.
+            labels_by_requirement.push(vec![ANY]);
         }
         // Use the requirement that matches the fewest groups. To find it without reading a long
         // list to its end, read at most `limit` entries of each list, and raise the limit until one
         // list ends.
         let mut limit = 8;
         loop {
-            for labels in &choices {
+            for labels in &labels_by_requirement {
                 let ids = labels
                     .iter()
                     .flat_map(|label| self.by_label.get(*label, namespace));
-                let ids: Vec<u64> = ids.take(limit).collect();
+                let ids: Vec<GroupId> = ids.take(limit).collect();
                 if ids.len() < limit {
                     return self.resolve(ids);
                 }
@@ -176,7 +195,8 @@ impl Groups {
         self.resolve(ids)
     }
 
-    fn resolve(&self, mut ids: Vec<u64>) -> impl Iterator<Item = &Placed> + use<'_> {
+    /// Returns the groups with these IDs, each of them once.
+    fn resolve(&self, mut ids: Vec<GroupId>) -> impl Iterator<Item = &Placed> + use<'_> {
         ids.sort_unstable();
         ids.dedup();
         ids.into_iter().filter_map(|id| self.placed.get(&id))
@@ -185,10 +205,10 @@ impl Groups {
     /// Returns the index keys of a term, as hashes of label and namespace. Every pod that the term
     /// selects matches one of these keys. The keys come from a single requirement of the term's
     /// selector: the requirement whose labels have the fewest entries in `by_term` so far.
-    fn term_keys(&self, term: &PodTerm) -> Vec<(u64, u64)> {
+    fn term_keys(&self, term: &PodTerm) -> Vec<(LabelHash, NamespaceHash)> {
         let namespace = term.only_namespace();
         let namespace = namespace.map_or(ANY, |name| self.hasher.hash_one(name));
-        let indexed_terms = |labels: &Vec<u64>| {
+        let count_entries = |labels: &Vec<LabelHash>| {
             let labels = labels.iter();
             let ids = labels.flat_map(|label| self.by_term.get(*label, Some(namespace)));
             ids.take(MAX_COUNTED).count()
@@ -196,19 +216,19 @@ impl Groups {
         let rarest = equalities(&term.selector)
             .filter(|requirement| requirement.values.len() <= MAX_INDEXED_VALUES)
             .map(|requirement| self.requirement_hashes(requirement))
-            .min_by_key(indexed_terms);
+            .min_by_key(count_entries);
         let labels = rarest.unwrap_or_else(|| vec![ANY]).into_iter();
         labels.map(|label| (label, namespace)).collect()
     }
 
     /// The hash of each label, and the wildcard `ANY`.
-    fn label_hashes(&self, labels: &BTreeMap<String, String>) -> Vec<u64> {
+    fn label_hashes(&self, labels: &BTreeMap<String, String>) -> Vec<LabelHash> {
         let hashes = labels.iter().map(|label| self.hasher.hash_one(label));
         hashes.chain([ANY]).collect()
     }
 
     /// The hash of each label that satisfies the requirement.
-    fn requirement_hashes(&self, requirement: &Requirement) -> Vec<u64> {
+    fn requirement_hashes(&self, requirement: &Requirement) -> Vec<LabelHash> {
         let values = requirement.values.iter();
         values
             .map(|value| self.hasher.hash_one((&requirement.key, value)))
@@ -216,6 +236,7 @@ impl Groups {
     }
 }
 
+/// The requirements that list the values which a label must have. Only these can use an index.
 fn equalities(selector: &Selector) -> impl Iterator<Item = &Requirement> {
     let requirements = selector.requirements.iter();
     requirements
@@ -314,6 +335,7 @@ mod tests {
         let incoming = self_avoiding_group("a", "t7");
         let selector = &incoming.rules.required_anti_affinity[0].selector;
         assert_eq!(groups.candidates(selector, Some("a")).count(), 1);
+        // The first group was indexed under `app=web`, which had no entries yet.
         assert!(groups.groups_that_may_select("a", &incoming.labels).count() <= 2);
     }
 }

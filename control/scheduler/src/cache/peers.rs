@@ -21,7 +21,7 @@ use crate::cache::pod::PodView;
 /// selectors.
 pub fn resolve_selectors(view: &mut PodView, pod: &Pod, cluster: &Snapshot) {
     if view.spread.is_empty() {
-        view.peer_selector = peers(pod, cluster);
+        view.peer_selector = peer_selector(pod, cluster);
         // If the scheduler's configuration has default constraints, apply them to the peers.
         // Otherwise `view.peer_selector` stays set, and the built-in defaults use it.
         if let Some(rules) = &view.args.default_spread
@@ -46,7 +46,7 @@ pub fn namespaces(selector: &Selector, cluster: &Snapshot) -> Vec<String> {
 
 /// Returns the selector of the pod's peers, or `None` if the pod has neither a Service nor a
 /// controller.
-fn peers(pod: &Pod, cluster: &Snapshot) -> Option<Selector> {
+fn peer_selector(pod: &Pod, cluster: &Snapshot) -> Option<Selector> {
     let meta = Meta {
         namespace: pod.metadata.namespace().to_owned(),
         labels: pod.metadata.labels.clone().unwrap_or_default().into(),
@@ -77,16 +77,18 @@ fn controller_selector(pod: &Pod, cluster: &Snapshot) -> Option<Selector> {
     let name = ObjectName::new(pod.metadata.namespace.clone()?, owner.name.clone());
     match owner.kind.as_str() {
         "ReplicaSet" => {
-            let owner = cluster.get::<ReplicaSet>(&name).ok()??;
-            Selector::from_label_selector(Some(&owner.spec.selector)).ok()
+            let controller = cluster.get::<ReplicaSet>(&name).ok().flatten()?;
+            Selector::from_label_selector(Some(&controller.spec.selector)).ok()
         }
         "StatefulSet" => {
-            let owner = cluster.get::<StatefulSet>(&name).ok()??;
-            Selector::from_label_selector(Some(&owner.spec.selector)).ok()
+            let controller = cluster.get::<StatefulSet>(&name).ok().flatten()?;
+            Selector::from_label_selector(Some(&controller.spec.selector)).ok()
         }
         "ReplicationController" => {
-            let owner = cluster.get::<ReplicationController>(&name).ok()??;
-            Some(Selector::from_map(owner.spec.as_ref()?.selector.as_ref()?))
+            let controller = cluster.get::<ReplicationController>(&name).ok().flatten()?;
+            Some(Selector::from_map(
+                controller.spec.as_ref()?.selector.as_ref()?,
+            ))
         }
         _ => None,
     }

@@ -13,7 +13,7 @@ use caravel_controllers::devices::claims;
 use caravel_pod::placement::NodeRules;
 use caravel_pod::spec::{long_running, priority};
 use caravel_pod::status::is_active;
-use k8s_openapi::api::core::v1::{Pod, Toleration};
+use k8s_openapi::api::core::v1::{Pod, PodSpec, Toleration};
 
 use crate::cache::affinity::{PodRules, SpreadRule};
 use crate::cache::deadline::Deadline;
@@ -61,20 +61,21 @@ impl Deref for PodView {
 impl PodView {
     pub fn read(pod: &Pod) -> PodView {
         let metadata = &pod.metadata;
-        let empty = Default::default();
+        let empty_spec = PodSpec::default();
         // During an in-place resize, this spec has the largest of the desired, allocated and actual
         // resources.
         let reserved = caravel_pod::resize::reserved(pod);
-        let spec = reserved.as_deref().unwrap_or(&empty);
+        let spec = reserved.as_deref().unwrap_or(&empty_spec);
         let namespace = metadata.namespace().to_owned();
         let labels = metadata.labels.clone().unwrap_or_default();
         let ports = long_running(spec)
             .flat_map(|container| container.ports.iter().flatten())
             .filter_map(|port| {
+                let host_port = port.host_port.filter(|number| *number > 0)?;
                 Some(HostPort {
                     ip: port.host_ip.clone().unwrap_or_default(),
                     protocol: port.protocol.clone().unwrap_or_else(|| "TCP".to_owned()),
-                    port: port.host_port.filter(|port| *port > 0)?,
+                    port: host_port,
                 })
             })
             .collect();
@@ -123,6 +124,7 @@ impl PodView {
             .filter(|(_, wanted)| *wanted > 0)
     }
 
+    /// Whether the pod uses this ResourceClaim.
     pub fn has_claim(&self, claim: &ObjectName) -> bool {
         self.name.namespace == claim.namespace && self.resource_claims.contains(&claim.name)
     }
@@ -130,8 +132,8 @@ impl PodView {
     /// Whether the pod may need devices from DRA: it has a ResourceClaim, or it requests an
     /// extended resource, which a DeviceClass can provide.
     pub fn may_need_devices(&self) -> bool {
-        !self.resource_claims.is_empty()
-            || self.requests.extended.keys().any(|name| name.contains('/'))
+        let has_domain_prefix = |name: &String| name.contains('/');
+        !self.resource_claims.is_empty() || self.requests.extended.keys().any(has_domain_prefix)
     }
 
     /// Whether `other` uses one of this pod's `ReadWriteOncePod` claims.
@@ -199,8 +201,7 @@ mod tests {
                 false,
             ),
         ];
-        for (pod, expected) in cases {
-            let mut pod = pod;
+        for (mut pod, expected) in cases {
             pod["apiVersion"] = "v1".into();
             pod["kind"] = "Pod".into();
             let read: Pod = serde_json::from_value(pod.clone()).unwrap();

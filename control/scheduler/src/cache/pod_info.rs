@@ -15,8 +15,8 @@ use crate::cache::resources::Amounts;
 pub struct PodInfo {
     pub name: ObjectName,
     pub uid: String,
-    /// The pod's labels. To save memory, pods on nodes share one copy of `labels` and
-    /// `pod_affinity` with the other pods of their [`Group`], in which both values are equal.
+    /// The pod's labels. To save memory, the bound pods of one [`Group`] share one copy of `labels`
+    /// and of `pod_affinity`.
     pub labels: Arc<BTreeMap<String, String>>,
     pub pod_affinity: Arc<PodRules>,
     pub created: Option<Timestamp>,
@@ -43,10 +43,10 @@ impl HostPort {
     /// Whether the two ports cannot be used on one node. An empty address, or 0.0.0.0, stands for
     /// every address.
     pub fn conflicts(&self, other: &HostPort) -> bool {
-        let any = |ip: &str| ip.is_empty() || ip == "0.0.0.0";
+        let is_wildcard = |ip: &str| ip.is_empty() || ip == "0.0.0.0";
         self.port == other.port
             && self.protocol == other.protocol
-            && (any(&self.ip) || any(&other.ip) || self.ip == other.ip)
+            && (is_wildcard(&self.ip) || is_wildcard(&other.ip) || self.ip == other.ip)
     }
 }
 

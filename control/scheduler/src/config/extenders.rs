@@ -102,7 +102,11 @@ impl ExtenderSpec {
             );
         }
         // An extender that prioritizes nodes needs a weight of at least 1.
-        let min_weight = i64::from(!self.prioritize_verb.is_empty());
+        let min_weight = if self.prioritize_verb.is_empty() {
+            0
+        } else {
+            1
+        };
         Ok(Extender {
             weight: check_range("weight", self.weight, min_weight..=i64::from(i32::MAX))?,
             client: self

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use caravel_pod::placement::NodeRules;
-use k8s_openapi::api::core::v1::{Affinity, NodeAffinity, PodSpec, TopologySpreadConstraint};
+use k8s_openapi::api::core::v1::{
+    Affinity, NodeAffinity, NodeSelectorRequirement, PodSpec, TopologySpreadConstraint,
+};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -60,7 +62,7 @@ pub fn read(configs: &[PluginConfig]) -> Result<Args> {
         let known = name == "DefaultPreemption" || PLUGINS.iter().any(|plugin| plugin.name == name);
         ensure!(known, "pluginConfig: plugin {name:?} is not supported");
         for (field, value) in &config.args {
-            set(&mut args, config, field, value)
+            set_field(&mut args, config, field, value)
                 .with_context(|| format!("pluginConfig of {name}"))?;
         }
     }
@@ -71,7 +73,7 @@ pub fn read(configs: &[PluginConfig]) -> Result<Args> {
     Ok(args)
 }
 
-fn set(args: &mut Args, config: &PluginConfig, field: &str, value: &Value) -> Result<()> {
+fn set_field(args: &mut Args, config: &PluginConfig, field: &str, value: &Value) -> Result<()> {
     let number = |range| check_range(field, deserialize_strictly(field, value)?, range);
     match (config.name.as_str(), field) {
         (_, "apiVersion") => ensure!(
@@ -80,10 +82,12 @@ fn set(args: &mut Args, config: &PluginConfig, field: &str, value: &Value) -> Re
         ),
         (name, "kind") => ensure!(*value == format!("{name}Args"), "kind: must be {name}Args"),
         ("DefaultPreemption", "minCandidateNodesPercentage") => {
-            args.min_candidate_nodes.0 = number(0..=100)? as usize
+            let (percentage, _) = &mut args.min_candidate_nodes;
+            *percentage = number(0..=100)? as usize
         }
         ("DefaultPreemption", "minCandidateNodesAbsolute") => {
-            args.min_candidate_nodes.1 = deserialize_strictly(field, value)?
+            let (_, absolute) = &mut args.min_candidate_nodes;
+            *absolute = deserialize_strictly(field, value)?
         }
         ("DynamicResources", "bindingTimeout") => {
             let text: String = deserialize_strictly(field, value)?;
@@ -99,12 +103,14 @@ fn set(args: &mut Args, config: &PluginConfig, field: &str, value: &Value) -> Re
         ("InterPodAffinity", "ignorePreferredTermsOfExistingPods") => {
             // A YAML boolean that was parsed as a string, such as `yes`, is accepted too.
             let from_text = value.as_str().and_then(caravel_yaml::boolean);
-            args.ignore_existing_preferences =
-                from_text.map_or_else(|| deserialize_strictly(field, value), Ok)?
+            args.ignore_existing_preferences = match from_text {
+                Some(boolean) => boolean,
+                None => deserialize_strictly(field, value)?,
+            }
         }
         ("NodeAffinity", "addedAffinity") => {
             args.added_affinity =
-                affinity(deserialize_strictly(field, value)?).context("addedAffinity")?
+                read_node_rules(deserialize_strictly(field, value)?).context("addedAffinity")?
         }
         ("NodeResourcesFit", "ignoredResources") => {
             args.ignored_resources = deserialize_strictly(field, value)?
@@ -113,17 +119,20 @@ fn set(args: &mut Args, config: &PluginConfig, field: &str, value: &Value) -> Re
             args.ignored_groups = deserialize_strictly(field, value)?
         }
         ("NodeResourcesFit", "scoringStrategy") => {
-            strategy(args, value).context("scoringStrategy")?
+            set_strategy(args, value).context("scoringStrategy")?
         }
         ("PodTopologySpread", "defaultingType") if value == "List" => {
-            args.default_spread.get_or_insert_default();
+            // `None` selects the system's defaults. `defaultConstraints` may have set a list.
+            if args.default_spread.is_none() {
+                args.default_spread = Some(Vec::new());
+            }
         }
         ("PodTopologySpread", "defaultingType") => {
             ensure!(value == "System", "defaultingType: must be System or List")
         }
         ("PodTopologySpread", "defaultConstraints") => {
-            let rules =
-                spread(deserialize_strictly(field, value)?).context("defaultConstraints")?;
+            let rules = read_spread_rules(deserialize_strictly(field, value)?)
+                .context("defaultConstraints")?;
             let listed = config
                 .args
                 .get("defaultingType")
@@ -142,14 +151,15 @@ fn set(args: &mut Args, config: &PluginConfig, field: &str, value: &Value) -> Re
     Ok(())
 }
 
-fn strategy(args: &mut Args, value: &Value) -> Result<()> {
+fn set_strategy(args: &mut Args, value: &Value) -> Result<()> {
     let spec = ScoringStrategy::deserialize(value)?;
     if !spec.resources.is_empty() {
         args.scored_resources.clear();
     }
     for Resource { name, weight } in spec.resources {
-        args.scored_resources
-            .push((name, check_range("weight", weight, 0..=100)?.max(1)));
+        // An omitted weight is 0, and counts as 1.
+        let weight = check_range("weight", weight, 0..=100)?.max(1);
+        args.scored_resources.push((name, weight));
     }
     args.strategy = match (spec.r#type.as_str(), spec.requested_to_capacity_ratio) {
         ("LeastAllocated", None) => Strategy::LeastAllocated,
@@ -161,13 +171,13 @@ fn strategy(args: &mut Args, value: &Value) -> Result<()> {
                 "shape: needs points of rising utilization"
             );
             // The configuration has scores from 0 to 10, and the scheduler uses 0 to 100.
-            let point = |point: &Point| {
+            let read_point = |point: &Point| {
                 Ok((
                     check_range("utilization", point.utilization, 0..=100)?,
                     check_range("score", point.score, 0..=10)? * 10,
                 ))
             };
-            Strategy::Shape(shape.iter().map(point).collect::<Result<_>>()?)
+            Strategy::Shape(shape.iter().map(read_point).collect::<Result<_>>()?)
         }
         _ => bail!(
             "type: must be LeastAllocated, MostAllocated or, with requestedToCapacityRatio, RequestedToCapacityRatio"
@@ -176,37 +186,22 @@ fn strategy(args: &mut Args, value: &Value) -> Result<()> {
     Ok(())
 }
 
-fn affinity(added: NodeAffinity) -> Result<NodeRules> {
-    let required = added
-        .required_during_scheduling_ignored_during_execution
-        .iter();
-    let mut terms: Vec<_> = required
-        .flat_map(|required| &required.node_selector_terms)
-        .collect();
-    for preferred in added
-        .preferred_during_scheduling_ignored_during_execution
-        .iter()
-        .flatten()
-    {
-        check_range("weight", preferred.weight.into(), 1..=100)?;
-        terms.push(&preferred.preference);
+fn read_node_rules(added: NodeAffinity) -> Result<NodeRules> {
+    let required = &added.required_during_scheduling_ignored_during_execution;
+    let preferred = &added.preferred_during_scheduling_ignored_during_execution;
+    let mut terms = Vec::new();
+    if let Some(selector) = required {
+        terms.extend(selector.node_selector_terms.iter());
     }
-    for rule in terms
-        .iter()
-        .flat_map(|term| term.match_expressions.iter().chain(&term.match_fields))
-        .flatten()
-    {
-        let values = rule.values.as_deref().unwrap_or_default();
-        let valid = match (rule.operator.as_str(), values) {
-            ("In" | "NotIn", [_, ..]) | ("Exists" | "DoesNotExist", []) => true,
-            ("Gt" | "Lt", [number]) => number.parse::<i64>().is_ok(),
-            _ => false,
-        };
-        ensure!(
-            valid,
-            "operator {:?} with values {values:?} is not valid",
-            rule.operator
-        );
+    for weighted in preferred.iter().flatten() {
+        check_range("weight", weighted.weight.into(), 1..=100)?;
+        terms.push(&weighted.preference);
+    }
+    for term in terms {
+        let lists = term.match_expressions.iter().chain(&term.match_fields);
+        for requirement in lists.flatten() {
+            check_requirement(requirement)?;
+        }
     }
     // `NodeRules::read` takes a pod spec, so wrap the affinity in one.
     let affinity = Some(Affinity {
@@ -219,25 +214,40 @@ fn affinity(added: NodeAffinity) -> Result<NodeRules> {
     }))
 }
 
-fn spread(constraints: Vec<TopologySpreadConstraint>) -> Result<Vec<SpreadRule>> {
-    for rule in &constraints {
-        ensure!(rule.max_skew > 0, "maxSkew: must be at least 1");
-        ensure!(!rule.topology_key.is_empty(), "topologyKey: required");
+fn check_requirement(requirement: &NodeSelectorRequirement) -> Result<()> {
+    let values = requirement.values.as_deref().unwrap_or_default();
+    let is_valid = match (requirement.operator.as_str(), values) {
+        ("In" | "NotIn", [_, ..]) | ("Exists" | "DoesNotExist", []) => true,
+        ("Gt" | "Lt", [number]) => number.parse::<i64>().is_ok(),
+        _ => false,
+    };
+    ensure!(
+        is_valid,
+        "operator {:?} with values {values:?} is not valid",
+        requirement.operator
+    );
+    Ok(())
+}
+
+fn read_spread_rules(constraints: Vec<TopologySpreadConstraint>) -> Result<Vec<SpreadRule>> {
+    for constraint in &constraints {
+        ensure!(constraint.max_skew > 0, "maxSkew: must be at least 1");
+        ensure!(!constraint.topology_key.is_empty(), "topologyKey: required");
         ensure!(
             matches!(
-                &*rule.when_unsatisfiable,
+                &*constraint.when_unsatisfiable,
                 "DoNotSchedule" | "ScheduleAnyway"
             ),
             "whenUnsatisfiable: must be DoNotSchedule or ScheduleAnyway"
         );
         ensure!(
-            rule.label_selector.is_none() && rule.match_label_keys.is_none(),
+            constraint.label_selector.is_none() && constraint.match_label_keys.is_none(),
             "labelSelector, matchLabelKeys: not allowed; a pod's services and owner select its peers"
         );
-        let mut policies = rule
+        let mut policies = constraint
             .node_affinity_policy
             .iter()
-            .chain(&rule.node_taints_policy);
+            .chain(&constraint.node_taints_policy);
         ensure!(
             policies.all(|policy| policy == "Honor" || policy == "Ignore"),
             "nodeAffinityPolicy, nodeTaintsPolicy: must be Honor or Ignore"

@@ -1,5 +1,10 @@
 //! Computes the enabled plugins of a scheduler profile from its field `plugins`. The default list
 //! is changed first by `multiPoint`, and then by the entry of each extension point.
+//!
+//! ```text
+//! multiPoint: {disabled: [{name: NodeAffinity}]}        removes its filter and its score
+//! score: {enabled: [{name: NodeAffinity, weight: 7}]}   adds its score again, with weight 7
+//! ```
 
 use std::collections::BTreeMap;
 
@@ -38,32 +43,18 @@ struct Named {
     weight: i64,
 }
 
-/// Plugin names with their weights.
-type List = Vec<(&'static str, i64)>;
+/// Plugin names with their weights. A weight matters only for scores, and is otherwise 1.
+type Weighted = Vec<(&'static str, i64)>;
 
+/// Validates `sets`, whose keys are extension points, and builds the profile's filters and scores.
 pub fn read(sets: &BTreeMap<String, PluginSet>) -> Result<Profile> {
     for (point, set) in sets {
-        check(point, set).with_context(|| format!("plugins.{point}"))?;
+        check_entry(point, set).with_context(|| format!("plugins.{point}"))?;
     }
-    let (filters, scores) = (enabled(sets, "filter")?, enabled(sets, "score")?);
-    // In this scheduler, a plugin's `preFilter` step is part of its filter, and its `preScore` step
-    // is part of its score. So these steps cannot be disabled separately.
-    for (point, running) in [("preFilter", &filters), ("preScore", &scores)] {
-        // DynamicResources (`devices::PLUGIN`) is exempt, because earlier releases accepted files
-        // that disable only its `preFilter` or `preScore` step.
-        for (name, _) in running
-            .iter()
-            .filter(|(name, _)| *name != crate::devices::PLUGIN)
-        {
-            let is_disabled = sets.get(point).is_some_and(|set| {
-                set.disables(name) && !set.enabled.iter().any(|on| on.name == *name)
-            });
-            ensure!(
-                !is_disabled,
-                "plugins.{point}: {name} cannot be disabled here alone; disable its filter or score too"
-            );
-        }
-    }
+    let filters = running_at(sets, "filter")?;
+    let scores = running_at(sets, "score")?;
+    check_not_disabled_alone(sets, "preFilter", &filters)?;
+    check_not_disabled_alone(sets, "preScore", &scores)?;
     let plugin = |name: &str| PLUGINS.iter().find(|plugin| plugin.name == name);
     let profile = Profile {
         filters: filters
@@ -74,24 +65,58 @@ pub fn read(sets: &BTreeMap<String, PluginSet>) -> Result<Profile> {
             .iter()
             .filter_map(|(name, weight)| Some((plugin(name)?, *weight)))
             .collect(),
-        preempts: !enabled(sets, "postFilter")?.is_empty(),
+        preempts: !running_at(sets, "postFilter")?.is_empty(),
         ..Profile::default()
     };
-    // Built-in work cannot be disabled, with two exceptions: preemption, and VolumeBinding if its
-    // filter is disabled too.
-    for (point, name) in BUILT_IN {
-        let optional =
-            point == "postFilter" || (name == "VolumeBinding" && !profile.filters_by(name));
-        ensure!(
-            optional || !enabled(sets, point)?.is_empty(),
-            "plugins.{point}: {name} must stay enabled"
-        );
-    }
+    check_built_in_stay_enabled(sets, &profile)?;
     Ok(profile)
 }
 
+/// Checks that `point`, which is `preFilter` or `preScore`, disables none of the `running` filters
+/// or scores. In this scheduler, these steps are part of a plugin's filter and score, so they
+/// cannot be disabled separately.
+fn check_not_disabled_alone(
+    sets: &BTreeMap<String, PluginSet>,
+    point: &str,
+    running: &Weighted,
+) -> Result<()> {
+    let Some(set) = sets.get(point) else {
+        return Ok(());
+    };
+    for &(name, _) in running {
+        // DynamicResources is exempt, because earlier releases accepted files that disable only its
+        // `preFilter` or `preScore` step.
+        if name == crate::devices::PLUGIN {
+            continue;
+        }
+        let is_disabled = set.disables(name) && !set.enables(name);
+        ensure!(
+            !is_disabled,
+            "plugins.{point}: {name} cannot be disabled here alone; disable its filter or score too"
+        );
+    }
+    Ok(())
+}
+
+/// Built-in work cannot be disabled, with two exceptions: preemption, and VolumeBinding if its
+/// filter is disabled too.
+fn check_built_in_stay_enabled(
+    sets: &BTreeMap<String, PluginSet>,
+    profile: &Profile,
+) -> Result<()> {
+    for (point, name) in BUILT_IN {
+        let is_optional =
+            point == "postFilter" || (name == "VolumeBinding" && !profile.filters_by(name));
+        ensure!(
+            is_optional || !running_at(sets, point)?.is_empty(),
+            "plugins.{point}: {name} must stay enabled"
+        );
+    }
+    Ok(())
+}
+
 /// Returns all plugins of an extension point. Each of them is enabled by default.
-fn defaults(point: &str) -> Result<List> {
+fn defaults(point: &str) -> Result<Weighted> {
     let profile = Profile::default();
     let filters = profile.filters.iter().map(|plugin| (plugin.name, 1));
     let scores = profile
@@ -113,9 +138,10 @@ fn defaults(point: &str) -> Result<List> {
     })
 }
 
-fn check(point: &str, set: &PluginSet) -> Result<()> {
+/// Checks the names and weights in the entry of one extension point.
+fn check_entry(point: &str, set: &PluginSet) -> Result<()> {
     let (at_this_point, at_any_point) = (defaults(point)?, defaults("multiPoint")?);
-    let has = |list: &List, name: &str| list.iter().any(|(known, _)| *known == name);
+    let has = |list: &Weighted, name: &str| list.iter().any(|(known, _)| *known == name);
     for Named { name, weight } in &set.enabled {
         ensure!(
             has(&at_this_point, name),
@@ -132,28 +158,37 @@ fn check(point: &str, set: &PluginSet) -> Result<()> {
     check_unique("enabled", set.enabled.iter().map(|plugin| &plugin.name))
 }
 
-fn enabled(sets: &BTreeMap<String, PluginSet>, point: &str) -> Result<List> {
-    let all = defaults(point)?;
-    let mut list = all.clone();
-    for set in [sets.get("multiPoint"), sets.get(point)]
-        .into_iter()
-        .flatten()
-    {
-        list.retain(|(name, _)| !set.disables(name));
+/// Returns the plugins that run at an extension point. It starts with the defaults, and applies
+/// `multiPoint` and then the point's own entry. In each, `disabled` applies before `enabled`.
+fn running_at(sets: &BTreeMap<String, PluginSet>, point: &str) -> Result<Weighted> {
+    let available = defaults(point)?;
+    let mut running = available.clone();
+    for key in ["multiPoint", point] {
+        let Some(set) = sets.get(key) else {
+            continue;
+        };
+        running.retain(|(name, _)| !set.disables(name));
         for plugin in &set.enabled {
-            let Some((name, _)) = all.iter().find(|(name, _)| *name == plugin.name) else {
+            // `multiPoint` may enable plugins that do not run at this extension point.
+            let Some(&(name, _)) = available.iter().find(|(name, _)| *name == plugin.name) else {
                 continue;
             };
-            match list.iter_mut().find(|(present, _)| present == name) {
-                Some((_, weight)) => *weight = plugin.weight.max(1),
-                None => list.push((name, plugin.weight.max(1))),
+            // An omitted weight is 0, and stands for 1.
+            let new_weight = plugin.weight.max(1);
+            match running.iter_mut().find(|(present, _)| *present == name) {
+                Some((_, weight)) => *weight = new_weight,
+                None => running.push((name, new_weight)),
             }
         }
     }
-    Ok(list)
+    Ok(running)
 }
 
 impl PluginSet {
+    fn enables(&self, name: &str) -> bool {
+        self.enabled.iter().any(|on| on.name == name)
+    }
+
     fn disables(&self, name: &str) -> bool {
         self.disabled
             .iter()

@@ -12,8 +12,8 @@ use crate::preemption::{candidates, cheapest};
 fn merged(mut base: Value, overrides: &Value) -> Value {
     if let (Some(base), Some(overrides)) = (base.as_object_mut(), overrides.as_object()) {
         for (key, value) in overrides {
-            let merged = merged(base.remove(key).unwrap_or(Value::Null), value);
-            base.insert(key.clone(), merged);
+            let member = merged(base.remove(key).unwrap_or(Value::Null), value);
+            base.insert(key.clone(), member);
         }
         return Value::Object(base.clone());
     }
@@ -54,16 +54,31 @@ fn cluster(nodes: &[Node], placed: &[PodView]) -> Cluster {
 }
 
 /// Returns the name of the node that is chosen for the pod. If there is none, returns why the pod
-/// is unschedulable, and which pods it would preempt. The search starts at the first node, uses no
-/// extenders, and breaks a tie by taking the first node.
+/// is unschedulable, and which pods it would preempt.
 fn decided(pod: &PodView, cluster: &Cluster) -> String {
     let profile = Profile::default();
-    match search(&profile, pod, cluster, 0, None) {
-        Ok(found) => best(&profile, pod, cluster, &found.nodes, None, &mut |_| 0)
-            .name
-            .clone(),
+    let (first_node, no_extenders) = (0, None);
+    let mut first_of_tied = |_: usize| 0;
+    match search(&profile, pod, cluster, first_node, no_extenders) {
+        Ok(found) => best(
+            &profile,
+            pod,
+            cluster,
+            &found.nodes,
+            no_extenders,
+            &mut first_of_tied,
+        )
+        .name
+        .clone(),
         Err(refusal) => {
-            match candidates(&profile, pod, cluster, &refusal, &Budgets::default(), 0) {
+            match candidates(
+                &profile,
+                pod,
+                cluster,
+                &refusal,
+                &Budgets::default(),
+                first_node,
+            ) {
                 Ok(found) => {
                     let victims = cheapest(found).unwrap();
                     let names: Vec<&str> = victims.pods.iter().map(|pod| &*pod.name.name).collect();

@@ -39,6 +39,9 @@ pub fn consumption(
 
 /// Rounds the requested amount up to an amount that the request policy allows. If no amount is
 /// requested, returns the policy's default, or else the whole capacity.
+///
+/// For example, with a `validRange` from 1Gi to 4Gi in steps of 1Gi, 1Mi becomes 1Gi, 2500Mi
+/// becomes 3Gi, and 5Gi is refused with `None`.
 fn rounded(requested: Option<&ApiQuantity>, capacity: &DeviceCapacity) -> Option<Quantity> {
     let policy = capacity.request_policy.as_ref();
     let Some(requested) = requested.map(amount) else {
@@ -59,6 +62,7 @@ fn rounded(requested: Option<&ApiQuantity>, capacity: &DeviceCapacity) -> Option
     let consumed = match range.step.as_ref().map(|step| amount(step).value()) {
         _ if requested <= min => min,
         Some(step @ 1..) => {
+            // The padding is the distance up to the next amount of the form `min + n * step`.
             let padding = min.value().checked_sub(requested.value())?.rem_euclid(step);
             Quantity::from_bytes(requested.value().checked_add(padding)?)
         }

@@ -21,7 +21,8 @@ use super::capacity::amount;
 pub type Classes = BTreeMap<String, Arc<DeviceClass>>;
 
 /// Returns the DeviceClass that provides `resource`. If several classes have that
-/// `extendedResourceName`, the newest wins. Ties are broken by name.
+/// `extendedResourceName`, the newest wins. The classes are listed by name, so the first name wins
+/// a tie.
 pub fn class_of(resource: &str, objects: &Snapshot) -> Option<Arc<DeviceClass>> {
     // Each class also provides an implicit resource: a fixed prefix followed by the class's name.
     if let Some(name) = resource.strip_prefix(IMPLICIT) {
@@ -41,24 +42,25 @@ pub fn claim(
     pod: &Pod,
     classes: &Classes,
 ) -> (ResourceClaim, Vec<ContainerExtendedResourceRequest>) {
-    let (mut requests, mut mappings) = (Vec::new(), Vec::new());
+    let mut requests = Vec::new();
+    let mut mappings = Vec::new();
     for (resource, class) in classes {
-        for (name, count, containers) in split(pod, resource) {
-            mappings.extend(containers.into_iter().map(|container| {
-                ContainerExtendedResourceRequest {
+        for demand in demands(pod, resource) {
+            for container in demand.containers {
+                mappings.push(ContainerExtendedResourceRequest {
                     container_name: container.to_owned(),
-                    request_name: name.clone(),
+                    request_name: demand.request_name.clone(),
                     resource_name: resource.clone(),
-                }
-            }));
+                });
+            }
             let exactly = ExactDeviceRequest {
                 device_class_name: class.metadata.name().to_owned(),
                 allocation_mode: Some("ExactCount".to_owned()),
-                count: Some(count),
+                count: Some(demand.count),
                 ..ExactDeviceRequest::default()
             };
             requests.push(DeviceRequest {
-                name,
+                name: demand.request_name,
                 exactly: Some(exactly),
                 first_available: None,
             });
@@ -81,62 +83,99 @@ pub fn claim(
     (claim, mappings)
 }
 
-/// One device request: its name, its number of devices, and the containers that use it.
-type Part<'a> = (String, i64, Vec<&'a str>);
+/// A number of devices that becomes one request in the claim.
+#[derive(Default)]
+struct Demand<'a> {
+    request_name: String,
+    count: i64,
+    /// The names of the containers that use the devices.
+    containers: Vec<&'a str>,
+    /// The position in the start order of the container that the request is named after.
+    start_position: usize,
+}
 
-/// Splits the pod's need for `resource` into device requests. Each container and sidecar has its
-/// own request. An init container reuses the devices of the containers and sidecars that start
-/// after it, since it has exited by then. The init containers that need more devices share one
-/// further request.
-fn split<'a>(pod: &'a Pod, resource: &str) -> Vec<Part<'a>> {
+/// Splits the pod's need for `resource` into demands. Each regular container and sidecar has its
+/// own demand. An init container reuses the devices of the containers and sidecars that start after
+/// it, since it has exited by then. The init containers that need more devices share one further
+/// demand.
+///
+/// ```text
+/// init container a needs 5, init container b needs 3, container c needs 2
+/// a demand for 2 devices, used by c, a and b
+/// a demand for 3 devices, used by a (which lacks 3) and b (which lacks 1)
+/// ```
+fn demands<'a>(pod: &'a Pod, resource: &str) -> Vec<Demand<'a>> {
     let Some(spec) = &pod.spec else {
         return Vec::new();
     };
-    let init = spec
-        .init_containers
-        .iter()
-        .flatten()
-        .map(|container| (container, is_sidecar(container)));
-    let all = init
-        .chain(spec.containers.iter().map(|container| (container, true)))
-        .enumerate();
-    let all = all.filter_map(|(index, (container, is_long_running))| {
-        Some((index, is_long_running, part(index, container, resource)?))
-    });
-    let (mut long_running, init_containers): (Vec<_>, Vec<_>) =
-        all.partition(|(_, is_long_running, _)| *is_long_running);
-    let mut shared: Option<Part<'a>> = None;
-    for (index, _, (name, mut missing, container)) in init_containers {
-        let started_later = long_running
-            .iter_mut()
-            .filter(|(position, ..)| *position > index);
-        for (_, _, (_, count, users)) in started_later {
-            if missing <= 0 {
-                break;
-            }
-            missing -= *count;
-            users.extend(&container);
-        }
-        if missing > 0 {
-            let (shared_name, shared_count, shared_users) = shared.get_or_insert_default();
-            shared_users.extend(container);
-            if missing > *shared_count {
-                (*shared_name, *shared_count) = (name, missing);
-            }
+    let init_containers = spec.init_containers.as_deref().unwrap_or_default();
+    let in_start_order = init_containers.iter().chain(&spec.containers);
+    let mut long_running = Vec::new();
+    let mut short_lived = Vec::new();
+    for (start_position, container) in in_start_order.enumerate() {
+        let Some(demand) = demand_of(container, start_position, resource) else {
+            continue;
+        };
+        let is_regular = start_position >= init_containers.len();
+        if is_regular || is_sidecar(container) {
+            long_running.push(demand);
+        } else {
+            short_lived.push(demand);
         }
     }
-    long_running
-        .into_iter()
-        .map(|(_, _, request)| request)
-        .chain(shared)
-        .collect()
+
+    let mut shared = Demand::default();
+    for init in short_lived {
+        let missing = reuse_devices(&init, &mut long_running);
+        if missing > 0 {
+            shared.containers.extend(init.containers);
+        }
+        // Init containers run one at a time, so they need only the largest shortfall.
+        if missing > shared.count {
+            shared.count = missing;
+            shared.request_name = init.request_name;
+            shared.start_position = init.start_position;
+        }
+    }
+    let mut all = long_running;
+    if shared.count > 0 {
+        all.push(shared);
+    }
+    all
 }
 
-/// The device request of one container, if it requests `resource`.
-fn part<'a>(index: usize, container: &'a Container, resource: &str) -> Option<Part<'a>> {
+/// Adds an init container to the demands of the containers that start after it, until it has enough
+/// devices. Returns the number of devices that it still lacks.
+fn reuse_devices<'a>(init: &Demand<'a>, long_running: &mut [Demand<'a>]) -> i64 {
+    let mut missing = init.count;
+    for other in long_running {
+        if other.start_position > init.start_position {
+            other.containers.extend(&init.containers);
+            missing -= other.count;
+        }
+        if missing <= 0 {
+            return 0;
+        }
+    }
+    missing
+}
+
+/// The demand of one container, if it requests `resource`.
+fn demand_of<'a>(
+    container: &'a Container,
+    start_position: usize,
+    resource: &str,
+) -> Option<Demand<'a>> {
     let requests = container.resources.as_ref()?.requests.as_ref()?;
-    let count = Some(amount(requests.get(resource)?).value()).filter(|count| *count > 0)?;
-    let position = requests.keys().position(|name| name == resource)?;
-    let name = format!("container-{index}-request-{position}");
-    Some((name, count, vec![&container.name]))
+    let count = amount(requests.get(resource)?).value();
+    if count <= 0 {
+        return None;
+    }
+    let resource_index = requests.keys().position(|name| name == resource)?;
+    Some(Demand {
+        request_name: format!("container-{start_position}-request-{resource_index}"),
+        count,
+        containers: vec![container.name.as_str()],
+        start_position,
+    })
 }

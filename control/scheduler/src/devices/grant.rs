@@ -57,8 +57,11 @@ impl Grant {
         match allocation(stored) {
             Some(other) if !is_same(other, &self.allocation) => meanwhile("allocated elsewhere"),
             Some(_) if is_reserved_for(stored, pod.metadata.uid()) => Ok(None),
+            // The claim has the right devices, and only lacks the reservation for this pod.
             Some(_) => Ok(Some(Action::update_status(&reserved_for(stored, pod)))),
             None if !self.is_new => meanwhile("deallocated elsewhere"),
+            // A new allocation takes two writes. The first adds the finalizer, and the second
+            // stores the allocation and the reservation in the status.
             None if !has_finalizer(stored) => {
                 let mut claim = stored.clone();
                 claim
@@ -93,11 +96,11 @@ fn is_same(a: &AllocationResult, b: &AllocationResult) -> bool {
     a.node_selector == b.node_selector && devices(a).eq(devices(b))
 }
 
-/// Removes the reservation of the pod with the UID `pod`, and deallocates the claim if it has no
-/// other consumer. Returns `None` if nothing changes.
-pub fn unreserve(claim: &ResourceClaim, pod: &str) -> Option<Action> {
+/// Removes the reservation of a pod, and deallocates the claim if it has no other consumer.
+/// Returns `None` if nothing changes.
+pub fn unreserve(claim: &ResourceClaim, pod_uid: &str) -> Option<Action> {
     let mut others = consumers(claim).to_vec();
-    others.retain(|consumer| consumer.uid != pod);
+    others.retain(|consumer| consumer.uid != pod_uid);
     let mut changed = claim.clone();
     let status = changed.status.get_or_insert_default();
     if others.is_empty() {

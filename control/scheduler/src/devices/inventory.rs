@@ -44,7 +44,7 @@ impl Inventory {
         *on_node.or_default().entry(pool_id(&slice)).or_default() += 1;
         let published = self.pools.entry(pool_id(&slice)).or_default();
         published.slices.insert(name.to_owned(), slice.clone());
-        published.pool.take();
+        published.pool = OnceLock::new();
         self.slices.insert(name.to_owned(), slice);
     }
 
@@ -52,7 +52,7 @@ impl Inventory {
         let id = pool_id(slice);
         if let Some(published) = self.pools.get_mut(&id) {
             published.slices.remove(name);
-            published.pool.take();
+            published.pool = OnceLock::new();
             if published.slices.is_empty() {
                 self.pools.remove(&id);
             }
@@ -77,7 +77,8 @@ impl Inventory {
             }
             None => self.allocations.remove(claim),
         };
-        old.is_some_and(|old| self.usage.remove(&old))
+        let Some(old) = old else { return false };
+        self.usage.remove(&old)
     }
 
     /// The pools that may have devices for a node, sorted by name. An incomplete or invalid pool

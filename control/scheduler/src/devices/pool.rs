@@ -121,13 +121,8 @@ fn consumption(device: &Device, sets: &Sets<'_>) -> Result<Vec<(usize, i128)>, S
         let name = consumed.counter_set.as_str();
         let set = sets.get(name);
         let set = set.ok_or_else(|| format!("counter set {name} not found"))?;
-        if consumed
-            .compatibility_groups
-            .iter()
-            .flatten()
-            .next()
-            .is_some()
-        {
+        let groups = consumed.compatibility_groups.as_ref();
+        if groups.is_some_and(|groups| !groups.is_empty()) {
             return Err("compatibilityGroups is not supported".to_owned());
         }
         for (counter, wanted) in &consumed.counters {

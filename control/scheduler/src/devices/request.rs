@@ -54,10 +54,10 @@ impl ClaimRequests {
         ClaimRequests::with_classes(claim, &class)
     }
 
-    /// Like [`Self::read`], but `class` looks up a DeviceClass by name.
+    /// Like [`Self::read`], but `find_class` looks up a DeviceClass by name.
     pub fn with_classes(
         claim: Arc<ResourceClaim>,
-        class: &dyn Fn(&str) -> Option<Arc<DeviceClass>>,
+        find_class: &dyn Fn(&str) -> Option<Arc<DeviceClass>>,
     ) -> Result<ClaimRequests, String> {
         let mut resolved = ClaimRequests {
             claim: claim.clone(),
@@ -74,15 +74,23 @@ impl ClaimRequests {
                     .exactly
                     .as_ref()
                     .and_then(|exact| exact.admin_access);
-                resolved.resolve_alternative(name, spec, score, admin_access == Some(true), class)
+                resolved.resolve_alternative(
+                    name,
+                    spec,
+                    score,
+                    admin_access == Some(true),
+                    find_class,
+                )
             });
             let choices = choices.collect::<Result<_, _>>()?;
             resolved.requests.push(choices);
         }
-        match resolved.fewest(|_| true) {
-            ..=MAX_DEVICES => Ok(resolved),
-            fewest => Err(too_many(&claim, fewest)),
+        let every_request = |_: &Request| true;
+        let fewest = resolved.fewest(every_request);
+        if fewest > MAX_DEVICES {
+            return Err(too_many(&claim, fewest));
         }
+        Ok(resolved)
     }
 
     fn resolve_alternative(
@@ -91,7 +99,7 @@ impl ClaimRequests {
         spec: DeviceSubRequest,
         score: i64,
         admin_access: bool,
-        class: &dyn Fn(&str) -> Option<Arc<DeviceClass>>,
+        find_class: &dyn Fn(&str) -> Option<Arc<DeviceClass>>,
     ) -> Result<Request, String> {
         if spec.derived_attributes.iter().flatten().next().is_some() {
             return Err(format!(
@@ -99,7 +107,7 @@ impl ClaimRequests {
             ));
         }
         let class_name = &spec.device_class_name;
-        let class = class(class_name)
+        let class = find_class(class_name)
             .ok_or_else(|| format!("request {name}: device class {class_name} does not exist"))?;
         let count = usize::try_from(spec.count.unwrap_or(1)).unwrap_or(usize::MAX);
         let mut request = Request {

@@ -13,18 +13,21 @@ use super::search::Pick;
 
 /// `wanted` is the claim with its parsed requests, and `picks` are the picks for that claim.
 pub fn allocation(wanted: &ClaimRequests, picks: &[&Pick], node: &str) -> AllocationResult {
-    // `pick.request` has the index of the request, and of its chosen `firstAvailable` alternative.
-    let request = |pick: &Pick| &wanted.requests[pick.request.0][pick.request.1];
-    let mut chosen: Vec<&Request> = picks.iter().map(|pick| request(pick)).collect();
+    let request_of = |pick: &Pick| {
+        // The alternative is the chosen subrequest of `firstAvailable`.
+        let (index, alternative) = pick.request;
+        &wanted.requests[index][alternative]
+    };
+    let mut chosen: Vec<&Request> = picks.iter().map(|pick| request_of(pick)).collect();
     chosen.dedup_by_key(|request| request.name.clone());
     AllocationResult {
         allocation_timestamp: Some(time::time(time::now())),
         devices: Some(DeviceAllocationResult {
-            config: non_empty(config(wanted, &chosen)),
+            config: non_empty(configurations(wanted, &chosen)),
             results: non_empty(
                 picks
                     .iter()
-                    .map(|pick| result(request(pick), pick))
+                    .map(|pick| result(request_of(pick), pick))
                     .collect(),
             ),
         }),
@@ -57,19 +60,30 @@ fn result(request: &Request, pick: &Pick) -> DeviceRequestAllocationResult {
     }
 }
 
-/// Collects the device configuration. The configuration of each DeviceClass is listed once. The
-/// claim's own configuration comes last, because drivers give it precedence.
-fn config(wanted: &ClaimRequests, chosen: &[&Request]) -> Vec<DeviceAllocationConfiguration> {
+/// Collects the device configuration. The claim's own comes last, because drivers give it
+/// precedence.
+fn configurations(
+    wanted: &ClaimRequests,
+    chosen: &[&Request],
+) -> Vec<DeviceAllocationConfiguration> {
+    let mut all = class_configurations(chosen);
+    all.extend(claim_configurations(wanted, chosen));
+    all
+}
+
+/// Lists the configuration of each DeviceClass once, for all the requests that use the class.
+fn class_configurations(chosen: &[&Request]) -> Vec<DeviceAllocationConfiguration> {
     let mut all = Vec::new();
     for (index, request) in chosen.iter().enumerate() {
-        let same_class =
-            |other: &&&Request| other.spec.device_class_name == request.spec.device_class_name;
-        if chosen[..index].iter().any(|other| same_class(&other)) {
+        let has_same_class =
+            |other: &Request| other.spec.device_class_name == request.spec.device_class_name;
+        let is_already_listed = chosen[..index].iter().copied().any(has_same_class);
+        if is_already_listed {
             continue;
         }
         let names: Vec<_> = chosen
             .iter()
-            .filter(same_class)
+            .filter(|other| has_same_class(other))
             .map(|other| other.name.clone())
             .collect();
         let of_class = request
@@ -84,6 +98,14 @@ fn config(wanted: &ClaimRequests, chosen: &[&Request]) -> Vec<DeviceAllocationCo
             opaque: config.opaque.clone(),
         }));
     }
+    all
+}
+
+/// Lists the parts of the claim's own configuration that apply to a chosen request.
+fn claim_configurations(
+    wanted: &ClaimRequests,
+    chosen: &[&Request],
+) -> Vec<DeviceAllocationConfiguration> {
     let of_claim = spec(&wanted.claim)
         .into_iter()
         .flat_map(|devices| &devices.config)
@@ -94,12 +116,13 @@ fn config(wanted: &ClaimRequests, chosen: &[&Request]) -> Vec<DeviceAllocationCo
                 .iter()
                 .any(|request| request.is_among(config.requests.as_ref()))
     });
-    all.extend(applying.map(|config| DeviceAllocationConfiguration {
-        source: "FromClaim".to_owned(),
-        requests: config.requests.clone(),
-        opaque: config.opaque.clone(),
-    }));
-    all
+    applying
+        .map(|config| DeviceAllocationConfiguration {
+            source: "FromClaim".to_owned(),
+            requests: config.requests.clone(),
+            opaque: config.opaque.clone(),
+        })
+        .collect()
 }
 
 /// The nodes from which all of the devices can be used; `None` for every node.
@@ -107,6 +130,7 @@ fn node_selector(picks: &[&Pick], node: &str) -> Option<NodeSelector> {
     let (mut fields, mut expressions) = (Vec::new(), Vec::new());
     for Pick { published, .. } in picks {
         if published.node_name().is_some() || published.device().binds_to_node == Some(true) {
+            // This device ties the claim to one node, which replaces all other requirements.
             expressions.clear();
             fields = vec![NodeSelectorRequirement {
                 key: "metadata.name".to_owned(),

@@ -89,6 +89,13 @@ struct RequestRef<'a> {
     request: &'a Request,
 }
 
+impl RequestRef<'_> {
+    /// The index of the request in its claim.
+    fn request_index(self) -> usize {
+        self.index.0
+    }
+}
+
 struct Candidate<'a> {
     published: &'a Arc<PublishedDevice>,
     /// An index into the search's pools.
@@ -115,6 +122,15 @@ struct Search<'a> {
     constrained: HashMap<(usize, usize), Vec<&'a DeviceAttribute>>,
 }
 
+/// Returns the picks that satisfy all `claims` on the node.
+///
+/// 1. `gather` lists the candidates.
+/// 2. `has_enough` and `has_enough_for` reject a hopeless node without backtracking.
+/// 3. `satisfy` takes one request, and tries its alternatives in order of preference.
+/// 4. For each alternative, `pick_count` or `pick_all` picks devices, and calls `satisfy` for the
+///    next request. If that fails, it undoes its picks. `pick_count` then tries other devices.
+///
+/// The checks of a single device (`is_free`, `matches` and `fits`) are in the module `candidate`.
 pub fn allocate(
     claims: &[Arc<ClaimRequests>],
     taint_rules: &[Arc<DeviceTaintRule>],
@@ -138,6 +154,7 @@ pub fn allocate(
     if search.has_enough() && caravel_cel::with_stack(|| search.run())? {
         return Ok(search.picks);
     }
+    // There is no allocation. An invalid pool may be the cause, so report it if there is one.
     let invalid = search
         .pools
         .iter()
@@ -169,8 +186,8 @@ impl<'a> Search<'a> {
     /// take time to become ready.
     fn gather(&mut self, node: Location<'_>) -> Result<(), SearchError> {
         let mut with_binding_conditions = Vec::new();
-        for index in 0..self.pools.len() {
-            let pool = self.pools[index].1;
+        for pool_index in 0..self.pools.len() {
+            let (_, pool) = self.pools[pool_index];
             self.step(1 + pool.devices.len() / 4)?;
             let available = pool
                 .devices
@@ -178,7 +195,7 @@ impl<'a> Search<'a> {
                 .filter(|published| published.is_available_on(node));
             let available = available.map(|published| Candidate {
                 published,
-                pool: index,
+                pool: pool_index,
                 existing_use: self.usage.of(&published.id),
                 picks: Vec::new(),
             });
@@ -205,6 +222,8 @@ impl<'a> Search<'a> {
             .candidates
             .iter()
             .filter(|candidate| candidate.existing_use.is_none());
+        // One shared device can satisfy several requests, so the count proves nothing if there is
+        // such a device.
         free.count() >= self.claims.iter().map(min_devices).sum()
             || self
                 .candidates
@@ -217,27 +236,39 @@ impl<'a> Search<'a> {
     fn run(&mut self) -> Result<bool, SearchError> {
         let claims = self.claims;
         for (claim, wanted) in claims.iter().enumerate() {
-            'requests: for index in 0..wanted.requests.len() {
-                for current in alternatives(claims, claim, index) {
-                    let (mut found, count) = (VecDeque::new(), current.request.count.unwrap_or(0));
-                    if self.fill(current, &mut found, count, &mut 0)? {
-                        continue 'requests;
-                    }
+            for request_index in 0..wanted.requests.len() {
+                if !self.has_enough_for(claim, request_index)? {
+                    return Ok(false);
                 }
-                return Ok(false);
             }
         }
         self.satisfy(0, 0)
     }
 
-    /// Picks devices for the request `index` of `claim`, and for all later requests. If that is
+    /// Whether some alternative of the request has enough devices, regardless of other requests.
+    fn has_enough_for(&mut self, claim: usize, request_index: usize) -> Result<bool, SearchError> {
+        let claims = self.claims;
+        for current in alternatives(claims, claim, request_index) {
+            // A request for all devices has no count, and always passes this check.
+            let count = current.request.count.unwrap_or(0);
+            let mut usable = VecDeque::new();
+            let mut next = 0;
+            if self.fill(current, &mut usable, count, &mut next)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Picks devices for one request of `claim`, and for all later requests. If that is
     /// impossible, returns false and leaves the picks as they were.
-    fn satisfy(&mut self, claim: usize, index: usize) -> Result<bool, SearchError> {
+    fn satisfy(&mut self, claim: usize, request_index: usize) -> Result<bool, SearchError> {
         self.step(1)?;
         let Some(wanted) = self.claims.get(claim) else {
+            // All claims are satisfied.
             return Ok(true);
         };
-        if index == wanted.requests.len() {
+        if request_index == wanted.requests.len() {
             return self.satisfy(claim + 1, 0);
         }
         let picked = self
@@ -246,7 +277,7 @@ impl<'a> Search<'a> {
             .rev()
             .take_while(|pick| pick.claim == claim);
         let room = MAX_DEVICES - picked.count();
-        for current in alternatives(self.claims, claim, index) {
+        for current in alternatives(self.claims, claim, request_index) {
             let found = match current.request.count {
                 Some(count) => count <= room && self.pick_count(current, count, 0)?,
                 None => self.pick_all(current, room)?,
@@ -290,8 +321,11 @@ impl<'a> Search<'a> {
         mut next: usize,
     ) -> Result<bool, SearchError> {
         if count == 0 {
-            return self.satisfy(current.claim, current.index.0 + 1);
+            return self.satisfy(current.claim, current.request_index() + 1);
         }
+        // `usable` is a sliding window of the next `count` usable candidates. Each iteration tries
+        // to pick its first one. Once the window cannot be filled, too few devices remain, and the
+        // loop gives up early.
         let mut usable = VecDeque::new();
         while self.fill(current, &mut usable, count, &mut next)?
             && let Some(first) = usable.pop_front()
@@ -309,8 +343,9 @@ impl<'a> Search<'a> {
     /// requests. `room` is the number of devices that the claim may still get.
     fn pick_all(&mut self, current: RequestRef<'a>, room: usize) -> Result<bool, SearchError> {
         let wanted = &self.claims[current.claim];
+        // "All devices" is not defined while a pool is incomplete or invalid.
         if let Some(((driver, name), pool)) =
-            self.pools.iter().find(|entry| entry.1.fault.is_some())
+            self.pools.iter().find(|(_, pool)| pool.fault.is_some())
         {
             let state = match pool.fault {
                 Some(Fault::Incomplete) => "being updated",
@@ -329,12 +364,14 @@ impl<'a> Search<'a> {
                 matching.push(index);
             }
         }
-        if matching.len() > MAX_DEVICES && wanted.requests[current.index.0].len() == 1 {
+        // Too many devices are reported as such only if the request has no other alternative.
+        if matching.len() > MAX_DEVICES && wanted.requests[current.request_index()].len() == 1 {
             return Err(SearchError::Unfit(too_many(&wanted.claim, matching.len())));
         }
         if matching.is_empty() || matching.len() > room {
             return Ok(false);
         }
+        // Every matching device must be picked. If one cannot be, all picks are undone.
         let mut picked = 0;
         while let Some(&index) = matching.get(picked)
             && self.is_free(current, index)
@@ -343,7 +380,7 @@ impl<'a> Search<'a> {
             self.pick(current, index);
             picked += 1;
         }
-        if picked == matching.len() && self.satisfy(current.claim, current.index.0 + 1)? {
+        if picked == matching.len() && self.satisfy(current.claim, current.request_index() + 1)? {
             return Ok(true);
         }
         for &index in matching[..picked].iter().rev() {
@@ -356,12 +393,12 @@ impl<'a> Search<'a> {
 fn alternatives(
     claims: &[Arc<ClaimRequests>],
     claim: usize,
-    index: usize,
+    request_index: usize,
 ) -> impl Iterator<Item = RequestRef<'_>> {
-    let choices = claims[claim].requests[index].iter().enumerate();
+    let choices = claims[claim].requests[request_index].iter().enumerate();
     choices.map(move |(choice, request)| RequestRef {
         claim,
-        index: (index, choice),
+        index: (request_index, choice),
         request,
     })
 }

@@ -11,9 +11,9 @@ use crate::cache::listed::Listed;
 
 /// An object whose spec is `base`, overridden by the YAML fields in `spec`.
 fn object<K: Kind + serde::de::DeserializeOwned>(name: &str, mut base: Value, spec: &str) -> K {
-    for (key, value) in
-        caravel_yaml::from_str::<BTreeMap<String, Value>>(&format!("{{{spec}}}")).unwrap()
-    {
+    let flow_mapping = format!("{{{spec}}}");
+    let overrides: BTreeMap<String, Value> = caravel_yaml::from_str(&flow_mapping).unwrap();
+    for (key, value) in overrides {
         base[key] = value;
     }
     let namespace =
@@ -28,7 +28,8 @@ fn object<K: Kind + serde::de::DeserializeOwned>(name: &str, mut base: Value, sp
     .unwrap()
 }
 
-/// Runs a script, and returns all allocations that were made. Each line is one of:
+/// Runs a script, asserts its expected results, and returns all allocations that were made. Each
+/// line is one of:
 ///
 /// - `slice SPEC`, `rule SPEC` or `class NAME SPEC`, which adds a ResourceSlice, a DeviceTaintRule
 ///   or a DeviceClass. A slice is on the node `n1` unless it says otherwise.
@@ -40,9 +41,10 @@ fn object<K: Kind + serde::de::DeserializeOwned>(name: &str, mut base: Value, sp
 /// that selects all devices. All devices have the driver `d.io`. By default, each slice is a pool
 /// of its own, named `o` and the index of its line.
 fn play(script: &str) -> Vec<AllocationResult> {
-    // `objects` holds the API objects, and `inventory` the published devices and their usage.
-    let (mut objects, mut inventory, mut all) =
-        (Listed::default(), Inventory::default(), Vec::new());
+    let mut objects = Listed::default();
+    // The inventory has the published devices and their usage.
+    let mut inventory = Inventory::default();
+    let mut allocations = Vec::new();
     objects
         .add::<DeviceClass>(&object("any", json!({}), ""))
         .unwrap();
@@ -52,10 +54,8 @@ fn play(script: &str) -> Vec<AllocationResult> {
         match verb {
             "slice" => {
                 let mut base = json!({"driver": "d.io", "pool": {"name": name, "generation": 1, "resourceSliceCount": 1}});
-                if !["allNodes", "nodeSelector", "perDevice"]
-                    .iter()
-                    .any(|field| rest.contains(field))
-                {
+                let placement_fields = ["allNodes", "nodeSelector", "perDevice"];
+                if !placement_fields.iter().any(|field| rest.contains(field)) {
                     base["nodeName"] = "n1".into();
                 }
                 inventory.set_slice(
@@ -74,24 +74,23 @@ fn play(script: &str) -> Vec<AllocationResult> {
             }
             node => {
                 let (claims, expected) = rest.split_once(" => ").unwrap();
-                let got = allocate(node, claims, &mut objects, &inventory).map(|grants| {
-                    all.extend(grants.new_allocations().cloned());
-                    grants
-                        .new_allocations()
-                        .for_each(|allocation| inventory.usage.add(allocation));
-                    grants
-                        .new_allocations()
-                        .map(show)
-                        .collect::<Vec<_>>()
-                        .join(" & ")
-                });
-                let got =
-                    got.unwrap_or_else(|why| why.replace("cannot allocate all claims", "none"));
+                let got = match allocate(node, claims, &mut objects, &inventory) {
+                    Ok(grants) => {
+                        let mut shown = Vec::new();
+                        for allocation in grants.new_allocations() {
+                            inventory.usage.add(allocation);
+                            allocations.push(allocation.clone());
+                            shown.push(show(allocation));
+                        }
+                        shown.join(" & ")
+                    }
+                    Err(why) => why.replace("cannot allocate all claims", "none"),
+                };
                 assert_eq!(got, expected, "line {} of\n{script}", number + 1);
             }
         }
     }
-    all
+    allocations
 }
 
 /// Allocates the claims of one line of a script.
@@ -121,15 +120,19 @@ fn allocate(
         json!({"containers": [], "resourceClaims": entries}),
         "",
     ));
-    // The pod has no other resource requests, and no claim is being allocated for another pod.
+    let no_other_requests = Amounts::default();
+    let binding_timeout = Duration::ZERO;
+    let no_claim_is_pending = |_: &ObjectName| false;
     let devices = Devices::read(
         &pod,
-        &Amounts::default(),
-        Duration::ZERO,
+        &no_other_requests,
+        binding_timeout,
         &objects.snapshot(),
-        &|_| false,
+        &no_claim_is_pending,
     );
-    let demand = devices.demand.ok_or(devices.refusal.unwrap_or_default())?;
+    let Some(demand) = devices.demand else {
+        return Err(devices.refusal.unwrap_or_default());
+    };
     let node = NodeView {
         name: node.to_owned(),
         labels: [("rack".to_owned(), node.to_owned())].into(),
@@ -139,6 +142,7 @@ fn allocate(
     Ok(demand.grants(&node.name).unwrap())
 }
 
+/// Formats an allocation as a list of `REQUEST=DEVICE[:CAPACITY]`.
 fn show(allocation: &AllocationResult) -> String {
     let each = claims::results(allocation).iter().map(|result| {
         let consumed = result.consumed_capacity.iter().flatten();
@@ -152,6 +156,8 @@ fn show(allocation: &AllocationResult) -> String {
 
 #[test]
 fn counts_selectors_and_admin_access() {
+    // The first allocation leaves `b` to the claim that needs a big device. After it, only admin
+    // access can get all devices, and that access does not use up `d`.
     play(
         "slice devices: [{name: a}, {name: b, attributes: {big: {bool: true}}}, {name: c}, {name: d}]
         class big selectors: [{cel: {expression: \"has(device.attributes['d.io'].big)\"}}]
@@ -172,6 +178,8 @@ fn counts_selectors_and_admin_access() {
 
 #[test]
 fn constraints_and_alternatives() {
+    // Only the NUMA node 1 has three devices, so the third attempt gets those, with its second
+    // alternative. That leaves `a`, `x` and `d`, of which no two are on distinct NUMA nodes.
     play(
         "slice devices: [{name: a, attributes: {numa: {int: 0}}}, {name: x}, {name: b, attributes: {numa: {int: 1}}}, {name: c, attributes: {d.io/numa: {int: 1}}}, {name: d, attributes: {numa: {int: 0}}}, {name: e, attributes: {numa: {int: 1}}}]
         n1 requests: [{name: r, exactly: {ANY, count: 3}}], constraints: [{distinctAttribute: d.io/numa}] => none
@@ -183,6 +191,8 @@ fn constraints_and_alternatives() {
 
 #[test]
 fn only_complete_and_valid_pools_are_used() {
+    // The pool `p` is incomplete until both slices of generation 2 exist. The pool `q` is invalid,
+    // which is reported only on its own node, `n1`.
     play(
         "slice pool: {name: p, generation: 1, resourceSliceCount: 1}, devices: [{name: old}]
         slice pool: {name: p, generation: 2, resourceSliceCount: 2}, devices: [{name: a}]
@@ -201,6 +211,8 @@ fn only_complete_and_valid_pools_are_used() {
 
 #[test]
 fn taints() {
+    // The effect `None` does not block `c`, and a rule without a selector taints nothing. A
+    // toleration must also match the taint's value and effect.
     play(
         "slice devices: [{name: a, taints: [{key: k, value: v, effect: NoSchedule}]}, {name: b}, {name: c, taints: [{key: k, effect: None}]}]
         rule deviceSelector: {device: b}, taint: {key: l, effect: NoExecute}
@@ -214,6 +226,7 @@ fn taints() {
 
 #[test]
 fn partitions_share_counters_across_nodes() {
+    // All devices draw on one counter of 4Gi. After `half` and `quarter`, only `last` still fits.
     let part = |name, node, size| {
         format!(
             "{{name: {name}, nodeName: {node}, consumesCounters: [{{counterSet: gpu, counters: {{memory: {{value: {size}}}}}}}]}}"
@@ -253,7 +266,7 @@ fn consumable_capacity() {
         n1 {large} & {small} => none
         n1 ONE & ONE => r=a:2Gi & r=a:2Gi
         n1 {small} => none
-        slice devices: [{{name: none}}, {{name: little, capacity: {{memory: {{value: 1Gi}}}}}}, {{name: whole, capacity: {{memory: {{value: 6Gi}}}}}}]
+        slice devices: [{{name: no-memory}}, {{name: little, capacity: {{memory: {{value: 1Gi}}}}}}, {{name: whole, capacity: {{memory: {{value: 6Gi}}}}}}]
         n1 {large} => r=whole
         slice devices: [{{name: b, allowMultipleAllocations: true, capacity: {{memory: {{value: 9Gi, requestPolicy: {{default: 1Gi, validValues: [1Gi, 4Gi]}}}}}}}}]
         n1 {huge} => none
@@ -275,7 +288,7 @@ fn device_search_has_a_step_limit_and_prunes_infeasible_combinations() {
         )
     });
     let devices = devices.collect::<Vec<_>>().join(", ");
-    let last_half = (31..63)
+    let first_32_not_in_half = (31..63)
         .map(|n| format!("r=d{n}"))
         .collect::<Vec<_>>()
         .join(" ");
@@ -283,14 +296,14 @@ fn device_search_has_a_step_limit_and_prunes_infeasible_combinations() {
         "slice devices: [{devices}]
         n1 requests: [{{name: r, exactly: {{ANY, count: 21}}}}], constraints: [{{distinctAttribute: d.io/pair}}] => timed out trying to allocate devices
         n1 requests: [{{name: r, exactly: {{ANY, count: 16}}}}, {{name: s, exactly: {{ANY, selectors: [{{cel: {{expression: 'false'}}}}]}}}}] => none
-        n1 requests: [{{name: r, exactly: {{ANY, count: 32}}}}], constraints: [{{matchAttribute: d.io/half}}] => {last_half}
+        n1 requests: [{{name: r, exactly: {{ANY, count: 32}}}}], constraints: [{{matchAttribute: d.io/half}}] => {first_32_not_in_half}
         n1 requests: [{{name: r, exactly: {{ANY, count: 16}}}}] & requests: [{{name: r, exactly: {{ANY, count: 17}}}}] => none"
     ));
 }
 
 #[test]
 fn an_allocation_records_its_node_selector_and_configuration() {
-    let all = play(
+    let allocations = play(
         "class tuned config: [{opaque: {driver: d.io, parameters: {from: class}}}]
         slice devices: [{name: slow, bindingConditions: [Up], bindingFailureConditions: [Down], bindsToNode: true}], allNodes: true
         slice devices: [{name: a}], allNodes: true
@@ -300,7 +313,7 @@ fn an_allocation_records_its_node_selector_and_configuration() {
         n2 ONE => r=slow",
     );
     let [everywhere, rack, slow] =
-        [0, 1, 2].map(|index| serde_json::to_value(&all[index]).unwrap());
+        [0, 1, 2].map(|index| serde_json::to_value(&allocations[index]).unwrap());
     assert_eq!(everywhere["nodeSelector"], Value::Null);
     let terms = |allocation: &Value| allocation["nodeSelector"]["nodeSelectorTerms"].clone();
     assert_eq!(
@@ -321,7 +334,7 @@ fn an_allocation_records_its_node_selector_and_configuration() {
     // The device `slow` has binding conditions, and a timeout of 10 seconds. Each case is the
     // condition that its driver reports, the seconds since the allocation, and the expected result:
     // the time left to wait, `None` if the device is ready, or an error.
-    let since = all[2].allocation_timestamp.clone().unwrap().0;
+    let since = allocations[2].allocation_timestamp.clone().unwrap().0;
     for (condition, seconds, expected) in [
         ("Other", 4, Ok(Some(Duration::from_secs(6)))),
         ("Other", 10, Err("device binding timeout: claim=c")),
@@ -333,6 +346,7 @@ fn an_allocation_records_its_node_selector_and_configuration() {
         ),
     ] {
         let conditions = json!([{"type": condition, "status": "True", "reason": "R", "message": "m", "lastTransitionTime": time::rfc3339(since)}]);
+        // The pool `o1` is the slice on the second line of the script.
         let devices =
             json!([{"driver": "d.io", "pool": "o1", "device": "slow", "conditions": conditions}]);
         let claim =
@@ -348,9 +362,9 @@ fn an_allocation_records_its_node_selector_and_configuration() {
 
 #[test]
 fn init_containers_reuse_the_devices_of_other_containers_for_an_extended_resource() {
-    let container = |name, count, more| {
+    let container = |name, gpus, other_fields| {
         format!(
-            "{{name: {name}, resources: {{requests: {{cpu: '1', e.com/gpu: '{count}'}}}}, {more}}}"
+            "{{name: {name}, resources: {{requests: {{cpu: '1', e.com/gpu: '{gpus}'}}}}, {other_fields}}}"
         )
     };
     let init = [

@@ -31,14 +31,16 @@ const LOCAL_STORE_TIMEOUT: Duration = Duration::from_secs(30);
 /// webhook's failure policy applies and its error is reported.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(65);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The `retry_after_seconds` of a timeout error that suggests no delay.
+const NO_RETRY_AFTER: i32 = 0;
 
-/// Makes every write as the user of the default scheduler. Events need this wrapper: their source
-/// is the pod's scheduler profile, and a profile has no user of its own.
+/// Makes every write as the user of the default scheduler, whichever user the caller names. An
+/// Event would otherwise be written as its source, a scheduler profile, which has no user.
 pub struct AsScheduler(pub Arc<dyn Executor>);
 
 #[async_trait]
 impl Executor for AsScheduler {
-    async fn apply(&self, epoch: Epoch, _: &str, action: Action) -> Result<Applied, ApiError> {
+    async fn apply(&self, epoch: Epoch, _user: &str, action: Action) -> Result<Applied, ApiError> {
         self.0.apply(epoch, SCHEDULER, action).await
     }
 }
@@ -46,6 +48,7 @@ impl Executor for AsScheduler {
 #[derive(Clone)]
 pub struct StepExecutor {
     pub store: Store,
+    /// Makes the API writes.
     pub executor: Arc<dyn Executor>,
     pub config: Arc<Config>,
     pub metrics: Arc<Metrics>,
@@ -53,8 +56,8 @@ pub struct StepExecutor {
     pub epoch: Epoch,
     pub events: mpsc::Sender<EventRecord>,
     pub claim_locks: Arc<claims::ClaimLocks>,
-    /// Limits the concurrent steps of pods whose objects are of medium size. Each namespace gets a
-    /// fair share.
+    /// Limits the concurrent steps of pods whose objects are neither small nor large. Each
+    /// namespace gets a fair share.
     pub medium_pod_permits: Arc<FairSemaphore<String>>,
 }
 
@@ -68,42 +71,30 @@ impl StepExecutor {
         // A decoded pod can take much memory. A step with a large pod object waits for a permit
         // that the whole server shares. A step with a medium one waits for one of the scheduler's
         // own permits. Small pod objects need no permit.
-        let (_large_permit, _medium_permit);
-        if victims.iter().chain([&pod]).any(|pod| pod.entry.is_large()) {
-            _large_permit = large_object_turn("scheduler", namespace).await;
-        } else if !pod.is_small() {
-            _medium_permit = self.medium_pod_permits.acquire(namespace).await;
-        }
+        let has_large_pod =
+            victims.iter().any(|victim| victim.entry.is_large()) || pod.entry.is_large();
+        let _large_permit = if has_large_pod {
+            Some(large_object_turn("scheduler", namespace).await)
+        } else {
+            None
+        };
+        let _medium_permit = if !has_large_pod && !pod.is_small() {
+            Some(self.medium_pod_permits.acquire(namespace).await)
+        } else {
+            None
+        };
         let pod = pod.decode();
         #[cfg(test)]
         crate::engine::quarantine::inject_panic("step", &name_of(&*pod));
         let extenders = &self.config.extenders;
         match work {
-            Work::Bind(node) => {
-                let began = Instant::now();
-                let result = self.bind(&pod, &node).await;
-                let status = if result.is_ok() { "Success" } else { "Error" };
-                self.metrics
-                    .extension_point("Bind", scheduler_of(&pod), status, began);
-                match &result {
-                    Ok(()) => self.emit(reporting::scheduled(&pod, &node)),
-                    Err(error) if error.is_not_found() || error.is_conflict() => {}
-                    Err(error) => {
-                        tracing::warn!(pod = %name_of(&*pod), %error, "not bound");
-                        self.emit(reporting::failed(
-                            &pod,
-                            &format!("binding rejected: {error}"),
-                        ));
-                    }
-                }
-                Outcome::Bound(result)
-            }
+            Work::Bind(node) => Outcome::Bound(self.bind_and_report(&pod, &node).await),
             Work::ReserveVolumes(actions) => Outcome::Reserved(self.write_all(actions).await),
             Work::AllocateDevices(grants) => Outcome::Allocated(self.claim(&pod, grants).await),
             Work::ReleaseDevices(actions) => {
-                if let Err(error) = self.write_all(actions).await
-                    && !error.is_conflict()
-                    && !error.is_not_found()
+                let result = self.write_all(actions).await;
+                if let Err(error) = result
+                    && !is_outdated(&error)
                 {
                     self.emit(reporting::failed(
                         &pod,
@@ -116,9 +107,9 @@ impl StepExecutor {
                 self.emit(*event);
                 Outcome::Reported(Ok(()))
             }
-            Work::ReportFailure(event, status) => {
+            Work::ReportFailure(event, status_writes) => {
                 self.emit(*event);
-                Outcome::Reported(self.write_all(status).await)
+                Outcome::Reported(self.write_all(status_writes).await)
             }
             Work::Preempt {
                 node,
@@ -126,9 +117,9 @@ impl StepExecutor {
                 victims,
             } => {
                 self.emit(reporting::failed(&pod, &message));
-                if let Err(error) = self.preempt(&pod, &node, &message, &victims).await
-                    && !error.is_conflict()
-                    && !error.is_not_found()
+                let result = self.preempt(&pod, &node, &message, &victims).await;
+                if let Err(error) = result
+                    && !is_outdated(&error)
                 {
                     self.emit(reporting::failed(&pod, &format!("{PREEMPTION}{error}")));
                 }
@@ -144,21 +135,39 @@ impl StepExecutor {
         }
     }
 
+    /// Binds the pod, and reports the result as a metric and an Event.
+    async fn bind_and_report(&self, pod: &Pod, node: &str) -> Result<(), ApiError> {
+        let began = Instant::now();
+        let result = self.bind(pod, node).await;
+        let status = if result.is_ok() { "Success" } else { "Error" };
+        self.metrics
+            .extension_point("Bind", scheduler_of(pod), status, began);
+        match &result {
+            Ok(()) => self.emit(reporting::scheduled(pod, node)),
+            Err(error) if is_outdated(error) => {}
+            Err(error) => {
+                tracing::warn!(pod = %name_of(pod), %error, "not bound");
+                self.emit(reporting::failed(
+                    pod,
+                    &format!("binding rejected: {error}"),
+                ));
+            }
+        }
+        result
+    }
+
     async fn bind(&self, pod: &Pod, node: &str) -> Result<(), ApiError> {
         let binder = self
             .config
             .extenders_of(pod)
             .find(|extender| !extender.bind_verb.is_empty());
-        // The extender's `bind` returns `None` if the call failed and the extender is ignorable.
-        // The scheduler then binds the pod itself.
-        if let Some(binder) = binder
-            && binder
-                .bind(pod, node)
-                .await
-                .map_err(ApiError::internal)?
-                .is_some()
-        {
-            return self.wait_until_bound(pod).await;
+        if let Some(binder) = binder {
+            match binder.bind(pod, node).await {
+                Ok(Some(())) => return self.wait_until_bound(pod).await,
+                // The call failed, but the extender is ignorable, so bind the pod without it.
+                Ok(None) => {}
+                Err(error) => return Err(ApiError::internal(error)),
+            }
         }
         let action = Action::Bind {
             pod: name_of(pod),
@@ -189,7 +198,7 @@ impl StepExecutor {
             if Instant::now() >= deadline {
                 return Err(ApiError::timeout(
                     "the extender reported success but did not bind the pod",
-                    0,
+                    NO_RETRY_AFTER,
                 ));
             }
             sleep(POLL_INTERVAL).await;
@@ -197,6 +206,7 @@ impl StepExecutor {
         Ok(())
     }
 
+    /// Nominates `node` for the pod, and then marks each victim as disrupted and deletes it.
     async fn preempt(
         &self,
         pod: &Pod,
@@ -211,7 +221,8 @@ impl StepExecutor {
             Some(node),
             time::now(),
         );
-        if let Some(action) = nominated.map(|pod| Action::update_status(&pod)) {
+        // `nominated` is `None` if the pod's status needs no change.
+        if let Some(action) = nominated.map(|updated| Action::update_status(&updated)) {
             self.write(action).await?;
         }
         for victim in victims {
@@ -220,7 +231,8 @@ impl StepExecutor {
             let Some(victim) = stored.and_then(|entry| entry.decode::<Pod>().ok()) else {
                 continue;
             };
-            let mark = Action::update_status(&reporting::disrupted(&victim, pod, time::now()));
+            let mark_disrupted =
+                Action::update_status(&reporting::disrupted(&victim, pod, time::now()));
             let how = Deletion {
                 uid: uid_of(&victim).into(),
                 ..Deletion::default()
@@ -231,7 +243,7 @@ impl StepExecutor {
                 how,
                 note: None,
             };
-            match self.write_all(vec![mark, delete]).await {
+            match self.write_all(vec![mark_disrupted, delete]).await {
                 Ok(()) => self.emit(reporting::preempted(&victim, pod, node)),
                 Err(error) if error.is_not_found() => {}
                 Err(error) => return Err(error),
@@ -245,7 +257,8 @@ impl StepExecutor {
     async fn write_all(&self, actions: Vec<Action>) -> Result<(), ApiError> {
         let mut newest = Revision(0);
         for action in actions {
-            newest = newest.max(self.write(action).await?);
+            let revision = self.write(action).await?;
+            newest = newest.max(revision);
         }
         let _ = self
             .store
@@ -254,10 +267,12 @@ impl StepExecutor {
         Ok(())
     }
 
+    /// Like [`Self::apply`], but returns only the revision of the write.
     async fn write(&self, action: Action) -> Result<Revision, ApiError> {
         self.apply(action).await.map(|applied| applied.revision)
     }
 
+    /// Makes one API write, within [`WRITE_TIMEOUT`].
     async fn apply(&self, mut action: Action) -> Result<Applied, ApiError> {
         if let Action::Deferred(deferred) = &action {
             action = caravel_host::blocking(|| deferred.build());
@@ -271,7 +286,7 @@ impl StepExecutor {
             Ok(result) => result,
             Err(_) => Err(ApiError::timeout(
                 "the write took too long; it may have been committed",
-                0,
+                NO_RETRY_AFTER,
             )),
         }
     }
@@ -282,4 +297,9 @@ impl StepExecutor {
             tracing::debug!("an event was dropped");
         }
     }
+}
+
+/// Whether a write failed because its object has changed or is gone, which needs no Event.
+fn is_outdated(error: &ApiError) -> bool {
+    error.is_conflict() || error.is_not_found()
 }

@@ -22,50 +22,59 @@ use crate::plugins::{PLUGINS, Plugin};
 /// The time spent on hints does not, so hints must stay cheap.
 const MAX_HINTED_TERMS: usize = 64;
 
-/// The plugins that rejected a pod, each with the pod's fields that its hint reads. It is `None`
-/// for a pod with more than [`MAX_HINTED_TERMS`] terms.
-type Class = Option<Vec<(&'static str, HintInput)>>;
-type Classes = HashMap<Class, BTreeSet<ObjectName>>;
-
-/// A parked pod, with the plugins that rejected it.
-struct Refused {
-    pod: PodView,
-    plugins: Vec<&'static Plugin>,
+#[derive(PartialEq, Eq, Hash)]
+enum Class {
+    /// The pods with more than [`MAX_HINTED_TERMS`] terms.
+    Unhinted,
+    /// The name of each plugin that rejected the pods, with the pods' fields that its hint reads.
+    Hinted(Vec<(&'static str, HintInput)>),
 }
 
-impl Refused {
+/// The members of each class.
+type Classes = HashMap<Class, BTreeSet<ObjectName>>;
+
+struct ParkedPod {
+    pod: PodView,
+    rejected_by: Vec<&'static Plugin>,
+}
+
+impl ParkedPod {
     fn is_hinted(&self) -> bool {
-        self.pod.pod_affinity.required_affinity.len()
+        let terms = self.pod.pod_affinity.required_affinity.len()
             + self.pod.pod_affinity.required_anti_affinity.len()
-            + self.pod.spread.len()
-            <= MAX_HINTED_TERMS
+            + self.pod.spread.len();
+        terms <= MAX_HINTED_TERMS
     }
 
     fn class(&self) -> Class {
+        if !self.is_hinted() {
+            return Class::Unhinted;
+        }
         let inputs = self
-            .plugins
+            .rejected_by
             .iter()
             .map(|plugin| (plugin.name, (plugin.hint_input)(&self.pod)));
-        self.is_hinted().then(|| inputs.collect())
+        Class::Hinted(inputs.collect())
     }
 
     fn is_helped(&self, change: Change<'_>) -> bool {
         #[cfg(test)]
         HINT_CHECKS.set(HINT_CHECKS.get() + 1);
-        !self.is_hinted()
-            || self
-                .plugins
-                .iter()
-                .any(|plugin| (plugin.helps)(&self.pod, change))
+        if !self.is_hinted() {
+            return true;
+        }
+        self.rejected_by
+            .iter()
+            .any(|plugin| (plugin.helps)(&self.pod, change))
     }
 }
 
 #[derive(Default)]
 pub struct Parked {
-    pods: HashMap<ObjectName, Refused>,
-    /// The pods with required affinity or spread constraints, which the binding of another pod (an
-    /// *arrival*) can help. They are kept apart, since arrivals are the most frequent change.
-    dependent: Classes,
+    pods: HashMap<ObjectName, ParkedPod>,
+    /// The pods with required affinity or spread constraints. Only these can be helped by the
+    /// arrival of another pod on a node, which is the most frequent change.
+    helped_by_arrivals: Classes,
     /// All other pods.
     others: Classes,
 }
@@ -80,42 +89,46 @@ impl Parked {
             refusal
                 .verdicts
                 .values()
-                .any(|unfit| unfit.plugin == plugin.name)
+                .any(|verdict| verdict.plugin == plugin.name)
         };
-        let plugins = PLUGINS.iter().filter(has_rejected).collect();
+        let rejected_by = PLUGINS.iter().filter(has_rejected).collect();
         let name = pod.name.clone();
         self.remove(&name);
-        let refused = Refused { pod, plugins };
-        let class = self.classes_of(&refused.pod).entry(refused.class());
-        class.or_default().insert(name.clone());
-        self.pods.insert(name, refused);
+        let parked = ParkedPod { pod, rejected_by };
+        let classes = self.classes_for(&parked.pod);
+        let members = classes.entry(parked.class()).or_default();
+        members.insert(name.clone());
+        self.pods.insert(name, parked);
     }
 
-    fn classes_of(&mut self, pod: &PodView) -> &mut Classes {
+    fn classes_for(&mut self, pod: &PodView) -> &mut Classes {
         if pod.pod_affinity.required_affinity.is_empty() && pod.spread.is_empty() {
             &mut self.others
         } else {
-            &mut self.dependent
+            &mut self.helped_by_arrivals
         }
     }
 
     pub fn remove(&mut self, name: &ObjectName) {
-        if let Some(refused) = self.pods.remove(name)
-            && let Entry::Occupied(mut class) = self.classes_of(&refused.pod).entry(refused.class())
-        {
-            class.get_mut().remove(name);
-            if class.get().is_empty() {
-                class.remove();
+        let Some(parked) = self.pods.remove(name) else {
+            return;
+        };
+        let classes = self.classes_for(&parked.pod);
+        if let Entry::Occupied(mut members) = classes.entry(parked.class()) {
+            members.get_mut().remove(name);
+            if members.get().is_empty() {
+                members.remove();
             }
         }
     }
 
+    /// Removes and returns the pods that are `wanted`.
     pub fn take_if(&mut self, wanted: impl Fn(&PodView) -> bool) -> Vec<ObjectName> {
-        self.take_refused(|refused| wanted(&refused.pod))
+        self.take_parked_if(|parked| wanted(&parked.pod))
     }
 
-    fn take_refused(&mut self, wanted: impl Fn(&Refused) -> bool) -> Vec<ObjectName> {
-        let taken = self.pods.iter().filter(|(_, refused)| wanted(refused));
+    fn take_parked_if(&mut self, wanted: impl Fn(&ParkedPod) -> bool) -> Vec<ObjectName> {
+        let taken = self.pods.iter().filter(|(_, parked)| wanted(parked));
         let names = Vec::from_iter(taken.map(|(name, _)| name.clone()));
         names.iter().for_each(|name| self.remove(name));
         names
@@ -129,29 +142,39 @@ impl Parked {
             after,
         } = change
         else {
-            return self.take_refused(|refused| {
-                always_helps(&refused.pod, change, cluster) || refused.is_helped(change)
+            // A change of a node or of storage is checked for each parked pod.
+            return self.take_parked_if(|parked| {
+                always_helps(&parked.pod, change, cluster) || parked.is_helped(change)
             });
         };
-        // The arrival of a pod (`before` is `None`) cannot help the pods in `others`.
-        let others = before.iter().flat_map(|_| self.others.values());
-        let helped = self.dependent.values().chain(others).filter(|class| {
-            class
-                .first()
-                .is_some_and(|name| self.pods[name].is_helped(change))
-        });
-        let mut names = Vec::from_iter(helped.flatten().cloned());
-        // A pod has left the node, which may make room for the pods that are nominated for it.
-        if after.is_none() {
-            let nominees = cluster.nominees(&node.name).map(|pod| &pod.name);
-            names.extend(
-                nominees
-                    .filter(|name| self.pods.contains_key(name))
-                    .cloned(),
-            );
+        let (is_arrival, is_departure) = (before.is_none(), after.is_none());
+        let mut names = Vec::new();
+        self.collect_helped(&self.helped_by_arrivals, change, &mut names);
+        if !is_arrival {
+            self.collect_helped(&self.others, change, &mut names);
+        }
+        // A departure may make room for the pods that are nominated for the node.
+        if is_departure {
+            for nominee in cluster.nominees(&node.name) {
+                if self.pods.contains_key(&nominee.name) {
+                    names.push(nominee.name.clone());
+                }
+            }
         }
         names.iter().for_each(|name| self.remove(name));
         names
+    }
+
+    /// Adds the members of each class that the change can help to `names`. The first member stands
+    /// for its whole class.
+    fn collect_helped(&self, classes: &Classes, change: Change<'_>, names: &mut Vec<ObjectName>) {
+        for members in classes.values() {
+            if let Some(first) = members.first()
+                && self.pods[first].is_helped(change)
+            {
+                names.extend(members.iter().cloned());
+            }
+        }
     }
 }
 

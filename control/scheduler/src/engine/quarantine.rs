@@ -1,5 +1,10 @@
 //! Quarantines the pods on which the scheduler has panicked. Changes of such a pod are hidden from
 //! the scheduler until a back-off expires. This module does no I/O, and the caller passes the time.
+//!
+//! The scheduler calls [`Quarantine::record_panic`] after a panic, and [`Quarantine::hold_back`]
+//! for each change of a pod. At [`Quarantine::next_due`], it processes the pods from
+//! [`Quarantine::release`] again. A pending pod that always causes a panic is tried after 0, 10, 30
+//! and 70 seconds, and at last every five minutes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +33,8 @@ pub struct Quarantine {
 
 struct Offender {
     namespace: String,
-    is_bound: bool,
+    /// Whether the pod was bound to a node at the time of the panic.
+    was_bound: bool,
     backoff: Backoff,
     until: Instant,
 }
@@ -42,11 +48,13 @@ fn is_bound(pod: &Entry) -> bool {
 
 impl Quarantine {
     pub fn record_panic(&mut self, pod: &Entry, snapshot: &Snapshot, now: Instant) {
+        // Forget deleted pods and expired pauses.
         self.offenders
             .retain(|uid, _| snapshot.by_uid(uid).is_some());
         self.paused_namespaces.retain(|_, until| *until > now);
         let namespace = pod.meta.namespace.clone();
         let earlier = self.offenders.remove(pod.meta.uid.as_str());
+        // Pause the namespace if another of its pods has caused a panic too.
         if self
             .offenders
             .values()
@@ -55,10 +63,10 @@ impl Quarantine {
             self.paused_namespaces
                 .insert(namespace.clone(), now + NAMESPACE_PAUSE);
         }
-        let is_bound = is_bound(pod);
+        let was_bound = is_bound(pod);
         // If a bound pod is hidden, the scheduler considers its resources free. Such a pod is
         // therefore quarantined only after a second panic.
-        let is_spared = is_bound && earlier.is_none();
+        let is_spared = was_bound && earlier.is_none();
         let mut backoff = earlier.map_or(BACKOFF, |earlier| earlier.backoff);
         let until = if is_spared {
             now
@@ -67,7 +75,7 @@ impl Quarantine {
         };
         let offender = Offender {
             namespace,
-            is_bound,
+            was_bound,
             backoff,
             until,
         };
@@ -82,15 +90,18 @@ impl Quarantine {
         }
         let offender = self.offenders.get(pod.meta.uid.as_str());
         // A back-off no longer applies if the pod has been bound since the panic.
-        let own = offender
-            .filter(|offender| offender.is_bound == is_bound(pod))
+        let own_backoff = offender
+            .filter(|offender| offender.was_bound == is_bound(pod))
             .map(|offender| offender.until);
-        let pause = self
+        // The pause of a namespace applies only to its pending pods.
+        let namespace_pause = self
             .paused_namespaces
             .get(&pod.meta.namespace)
             .copied()
             .filter(|_| !is_bound(pod));
-        let Some(until) = own.max(pause).filter(|until| *until > now && !deleted) else {
+        // The later of the two times applies. A deletion is never held back.
+        let later = own_backoff.max(namespace_pause);
+        let Some(until) = later.filter(|until| *until > now && !deleted) else {
             self.held.remove(&pod.key.object());
             return false;
         };

@@ -86,12 +86,11 @@ impl Queue {
         now: Instant,
     ) {
         // Keep the later creation time that `demote` may have put into the pod's sort key.
-        let age = created.max(
-            self.waiting
-                .get(name)
-                .and_then(|waiting| waiting.sort_key.1),
-        );
-        let sort_key = (Reverse(priority), age, name.clone());
+        let queued_time = self.waiting.get(name).and_then(|waiting| {
+            let (_priority, time, _name) = &waiting.sort_key;
+            *time
+        });
+        let sort_key = (Reverse(priority), created.max(queued_time), name.clone());
         let (attempts, event) = match self.waiting.get(name) {
             Some(Waiting {
                 state: QueueState::InFlight,
@@ -176,7 +175,8 @@ impl Queue {
         if let Some(waiting) = self.waiting.get_mut(name)
             && matches!(waiting.state, QueueState::InFlight)
         {
-            waiting.sort_key.1 = Some(to);
+            let (_priority, time, _name) = &mut waiting.sort_key;
+            *time = Some(to);
         }
     }
 
@@ -345,7 +345,9 @@ mod tests {
         let mut queue = Queue::default();
         let now = Instant::now();
         for (pod, priority, created) in [("late", 0, 9), ("b", 0, 5), ("a", 0, 5), ("high", 7, 9)] {
-            queue.add(&name(pod), priority, second(created), priority > 0, now);
+            // The order also holds between pods with and without extenders.
+            let uses_extenders = pod == "high";
+            queue.add(&name(pod), priority, second(created), uses_extenders, now);
         }
         assert_eq!(drain(&mut queue), "high a b late");
     }

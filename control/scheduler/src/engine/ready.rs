@@ -8,6 +8,11 @@
 //! Any tenant may use any PriorityClass, so priority alone would let one namespace starve the
 //! others. Once a namespace has used [`MAX_LEAD`] more time than another waiting namespace, the
 //! namespace with the least time goes first, regardless of priority.
+//!
+//! ```text
+//! namespace a: priority 9, has used 3.0 s     namespace b: priority 0, has used 2.5 s
+//! a goes first until it has used more than 3.5 s; then b gets an attempt
+//! ```
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
@@ -28,27 +33,54 @@ const LONG_ATTEMPT: Duration =
 const PAUSE_FACTOR: u32 = 4;
 const LONGEST_PAUSE: Duration = Duration::from_secs(8);
 
+/// The indexes of the two lanes. Pods that need a scheduler extender have a lane of their own, so
+/// that [`ActiveQueue::take`] can skip them.
+const WITHOUT_EXTENDERS: usize = 0;
+const WITH_EXTENDERS: usize = 1;
+
+fn lane_index(uses_extenders: bool) -> usize {
+    if uses_extenders {
+        WITH_EXTENDERS
+    } else {
+        WITHOUT_EXTENDERS
+    }
+}
+
 /// A pod's sort key: higher priority first, then older, then by name.
 pub type SortKey = (Reverse<i32>, Option<Timestamp>, ObjectName);
 
 #[derive(Debug, Default)]
 struct Namespace {
-    /// The namespace's queued pods. Index 0 has those that need no scheduler extender, and index 1
-    /// those that need one.
+    /// The namespace's queued pods, by lane.
     pods: [BTreeSet<SortKey>; 2],
     /// The time that the scheduler has spent on its pods.
     used: Duration,
     is_paused: bool,
 }
 
-/// The first pod of each namespace that is not paused, in two orders. There is one lane for pods
-/// that need no extender, and one for the other pods.
+/// The first pod of each namespace that is not paused, in two orders.
 #[derive(Debug, Default)]
 struct Lane {
     /// Sorted by the pod's priority, and then by the namespace's used time.
     by_priority: BTreeSet<(Reverse<i32>, Duration, SortKey)>,
     /// Sorted by the namespace's used time.
     by_time: BTreeSet<(Duration, SortKey)>,
+}
+
+impl Lane {
+    fn insert(&mut self, first_pod: &SortKey, used: Duration) {
+        let (priority, _, _) = first_pod;
+        self.by_priority
+            .insert((*priority, used, first_pod.clone()));
+        self.by_time.insert((used, first_pod.clone()));
+    }
+
+    fn remove(&mut self, first_pod: &SortKey, used: Duration) {
+        let (priority, _, _) = first_pod;
+        self.by_priority
+            .remove(&(*priority, used, first_pod.clone()));
+        self.by_time.remove(&(used, first_pod.clone()));
+    }
 }
 
 #[derive(Debug, Default)]
@@ -67,48 +99,56 @@ pub struct ActiveQueue {
 
 impl ActiveQueue {
     pub fn insert(&mut self, sort_key: &SortKey, uses_extenders: bool) {
+        let (_, _, pod) = sort_key;
         let floor = self.floor;
-        self.update(&sort_key.2.namespace, |namespace| {
+        self.update(&pod.namespace, |namespace| {
             namespace.used = namespace.used.max(floor);
-            namespace.pods[usize::from(uses_extenders)].insert(sort_key.clone());
+            namespace.pods[lane_index(uses_extenders)].insert(sort_key.clone());
         });
     }
 
     pub fn remove(&mut self, sort_key: &SortKey, uses_extenders: bool) {
-        self.update(&sort_key.2.namespace, |namespace| {
-            namespace.pods[usize::from(uses_extenders)].remove(sort_key);
+        let (_, _, pod) = sort_key;
+        self.update(&pod.namespace, |namespace| {
+            namespace.pods[lane_index(uses_extenders)].remove(sort_key);
         });
     }
 
     /// Removes and returns the next pod. Pods that need an extender are skipped unless
     /// `with_extenders` is set.
     pub fn take(&mut self, with_extenders: bool) -> Option<ObjectName> {
-        let lanes = || {
-            self.lanes
-                .iter()
-                .zip([false, true])
-                .take(1 + usize::from(with_extenders))
+        // Find two pods in the usable lanes: the one with the highest priority, and the first pod
+        // of the namespace that has used the least time.
+        let usable_lanes: &[usize] = if with_extenders {
+            &[WITHOUT_EXTENDERS, WITH_EXTENDERS]
+        } else {
+            &[WITHOUT_EXTENDERS]
         };
-        let highest = lanes()
-            .filter_map(|(lane, uses_extenders)| Some((lane.by_priority.first()?, uses_extenders)));
-        let least = lanes()
-            .filter_map(|(lane, uses_extenders)| Some((lane.by_time.first()?, uses_extenders)));
-        let (Some(((_, used, highest), highest_lane)), Some(((floor, least), least_lane))) =
-            (highest.min(), least.min())
-        else {
+        let highest = usable_lanes
+            .iter()
+            .filter_map(|&lane| Some((self.lanes[lane].by_priority.first()?, lane)));
+        let least = usable_lanes
+            .iter()
+            .filter_map(|&lane| Some((self.lanes[lane].by_time.first()?, lane)));
+        let (Some(highest), Some(least)) = (highest.min(), least.min()) else {
             // No pod is waiting, so the used times can be forgotten.
             self.forget_idle(Duration::MAX);
             return None;
         };
-        let (sort_key, uses_extenders) = if *used > *floor + MAX_LEAD {
-            (least.clone(), least_lane)
+        let ((_, used_by_highest, highest_pod), highest_lane) = highest;
+        let ((least_used, least_pod), least_lane) = least;
+        let is_too_far_ahead = *used_by_highest > *least_used + MAX_LEAD;
+        let (sort_key, lane) = if is_too_far_ahead {
+            (least_pod.clone(), least_lane)
         } else {
-            (highest.clone(), highest_lane)
+            (highest_pod.clone(), highest_lane)
         };
-        self.floor = self.floor.max(*floor);
+        self.floor = self.floor.max(*least_used);
         self.forget_idle(self.floor);
+        let uses_extenders = lane == WITH_EXTENDERS;
         self.remove(&sort_key, uses_extenders);
-        Some(sort_key.2)
+        let (_, _, pod) = sort_key;
+        Some(pod)
     }
 
     /// Adds the duration of an attempt to the used time of the namespace `name`, and pauses the
@@ -151,23 +191,22 @@ impl ActiveQueue {
     /// Applies `change` to a namespace, and updates its entries in the lanes or in `idle`.
     fn update(&mut self, name: &str, change: impl FnOnce(&mut Namespace)) {
         let namespace = self.namespaces.entry(name.to_owned()).or_default();
+        // The entries are sorted by values that `change` may alter, so remove them first, and
+        // insert them again afterwards.
         self.idle.remove(&(namespace.used, name.to_owned()));
         for (lane, pods) in self.lanes.iter_mut().zip(&namespace.pods) {
             if let Some(first) = pods.first() {
-                lane.by_priority
-                    .remove(&(first.0, namespace.used, first.clone()));
-                lane.by_time.remove(&(namespace.used, first.clone()));
+                lane.remove(first, namespace.used);
             }
         }
         change(namespace);
+        // A paused namespace has no entries, so `take` does not see its pods.
         if namespace.is_paused {
             return;
         }
         for (lane, pods) in self.lanes.iter_mut().zip(&namespace.pods) {
             if let Some(first) = pods.first() {
-                lane.by_priority
-                    .insert((first.0, namespace.used, first.clone()));
-                lane.by_time.insert((namespace.used, first.clone()));
+                lane.insert(first, namespace.used);
             }
         }
         if namespace.pods.iter().all(BTreeSet::is_empty) {

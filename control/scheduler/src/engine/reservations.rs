@@ -17,9 +17,9 @@ pub struct Reservation {
     pub volumes: Vec<String>,
     /// Whether the scheduler's writes for the pod have succeeded. They bind a chosen volume to its
     /// claim, or tell a provisioner which node was selected.
-    written: bool,
+    writes_succeeded: bool,
     /// When the wait for the volumes times out.
-    until: Instant,
+    deadline: Instant,
 }
 
 #[derive(Default)]
@@ -32,21 +32,21 @@ impl Reservations {
         pod: StoredPod,
         node: String,
         volumes: Vec<String>,
-        until: Instant,
+        deadline: Instant,
     ) {
         let reservation = Reservation {
             pod,
             node,
             volumes,
-            written: false,
-            until,
+            writes_succeeded: false,
+            deadline,
         };
         self.0.insert(name, reservation);
     }
 
     pub fn mark_written(&mut self, name: &ObjectName) {
         if let Some(reservation) = self.0.get_mut(name) {
-            reservation.written = true;
+            reservation.writes_succeeded = true;
         }
     }
 
@@ -67,19 +67,25 @@ impl Reservations {
 
     /// The pods whose writes have succeeded, and which now wait for their claims to be bound.
     pub fn waiting(&self) -> Vec<ObjectName> {
-        let written = self.0.iter().filter(|(_, reservation)| reservation.written);
-        written.map(|(name, _)| name.clone()).collect()
+        let waiting = self
+            .0
+            .iter()
+            .filter(|(_, reservation)| reservation.writes_succeeded);
+        waiting.map(|(name, _)| name.clone()).collect()
     }
 
     pub fn overdue(&self, now: Instant) -> Vec<ObjectName> {
         let late = self
             .0
             .iter()
-            .filter(|(_, reservation)| reservation.until <= now);
+            .filter(|(_, reservation)| reservation.deadline <= now);
         late.map(|(name, _)| name.clone()).collect()
     }
 
     pub fn next_due(&self) -> Option<Instant> {
-        self.0.values().map(|reservation| reservation.until).min()
+        self.0
+            .values()
+            .map(|reservation| reservation.deadline)
+            .min()
     }
 }

@@ -3,9 +3,8 @@
 //! crate that spawns tasks.
 //!
 //! An *attempt* filters and scores the nodes for one pod. A *step* is the API write or the extender
-//! call that follows an attempt. Each step runs as a task in the set `writes`. In each *round*, the
-//! loop processes the watch events and the finished steps, and then makes a limited number of
-//! attempts. The [`Window`] limits the steps in flight.
+//! call that follows an attempt, and runs as a task of its own. The [`Window`] limits the steps in
+//! flight. A *round* is one iteration of the loop.
 
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::Arc;
@@ -42,12 +41,16 @@ const MAX_MEDIUM_POD_STEPS: usize = 16;
 /// processed again.
 const MAX_ROUND_STEPS: usize = 128;
 const MAX_ROUND_DURATION: Duration = Duration::from_millis(10);
-/// Under sustained load, changes and finished writes are collected for this long between two
+/// Under sustained load, changes and finished steps are collected for this long between two
 /// rounds.
 const ROUND_INTERVAL: Duration = Duration::from_millis(4);
 const WATCH_RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// How long other pods' writes may take to finish after a panic.
-const WRITE_GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// How long other pods' steps may take to finish after a panic.
+const STEP_GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// How long the loop sleeps if no timer is set. An event or a finished step still wakes it.
+const IDLE_SLEEP: Duration = Duration::from_secs(3600);
+/// The argument `deleted` of the scheduler's `*_changed` methods, for an object that exists.
+const NOT_DELETED: bool = false;
 
 /// The inputs of the scheduler.
 #[derive(Clone)]
@@ -61,6 +64,12 @@ pub struct Runner {
 impl Runner {
     /// Runs the scheduler for one term of leadership. It returns only if one of its loops has
     /// failed.
+    ///
+    /// The work is done in layers:
+    ///
+    /// 1. `schedule` starts over after an expired watch or a panic.
+    /// 2. `until_watch_expires` loads the cluster's state.
+    /// 3. `run_rounds` is the main loop.
     pub async fn run(self, epoch: Epoch) -> TaskEnded {
         let mut tasks = Tasks::default();
         let as_scheduler = Arc::new(AsScheduler(self.executor.clone()));
@@ -82,6 +91,15 @@ impl Runner {
 /// A pod, and the outcome or the panic of its step.
 type StepResult = (StoredPod, std::thread::Result<Outcome>);
 
+/// Why a round stopped making attempts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RoundEnd {
+    NoPodReady,
+    /// The round reached one of its limits, or the window is full. More pods may be ready.
+    LimitReached,
+}
+
+/// The group of kinds that a watch belongs to.
 #[derive(Clone, Copy)]
 enum Source {
     Nodes,
@@ -99,50 +117,55 @@ async fn schedule(context: StepExecutor) {
         // An earlier write that timed out may still be committed. Wait for its outcome before
         // loading the state.
         context.store.await_undecided_writes().await;
-        let mut writes = JoinSet::new();
-        let scheduling = until_watch_expires(&context, &mut scheduler, &mut writes);
+        let mut steps = JoinSet::new();
+        let scheduling = until_watch_expires(&context, &mut scheduler, &mut steps);
         let result = AssertUnwindSafe(scheduling).catch_unwind().await;
-        // Wait for the writes of ResourceClaims that are in flight. Otherwise an allocation could
-        // be committed after the next snapshot is taken, and its devices could be chosen for a
-        // second pod.
-        let mut pending_claims = scheduler.claim_writes();
-        while pending_claims > 0
-            && let Some(ended) = writes.join_next().await
-        {
-            pending_claims -= usize::from(matches!(ended, Ok((_, Ok(Outcome::Allocated(_))))));
-        }
+        await_claim_writes(&mut steps, scheduler.claim_writes()).await;
         if let Err(panic) = result {
             context.metrics.progress.record_panic();
+            // `pod_in_progress` is the pod that was being processed at the time of the panic.
             let Some(pod) = scheduler.pod_in_progress.take() else {
                 resume_unwind(panic);
             };
-            let finished = async { while writes.join_next().await.is_some() {} };
-            _ = timeout(WRITE_GRACE_PERIOD, finished).await;
+            let all_finished = async { while steps.join_next().await.is_some() {} };
+            _ = timeout(STEP_GRACE_PERIOD, all_finished).await;
             quarantine(&context, &mut scheduler, &pod);
         }
-        drop(writes);
+        // This aborts the steps that are still running.
+        drop(steps);
         scheduler.reset();
         tokio::task::yield_now().await;
+    }
+}
+
+/// Waits for the `pending` steps that write ResourceClaims. Otherwise an allocation could be
+/// committed after the next snapshot is taken, and its devices could be chosen for a second pod.
+async fn await_claim_writes(steps: &mut JoinSet<StepResult>, mut pending: usize) {
+    while pending > 0 {
+        match steps.join_next().await {
+            Some(Ok((_pod, Ok(Outcome::Allocated(_))))) => pending -= 1,
+            Some(_other_step) => {}
+            None => return,
+        }
     }
 }
 
 async fn until_watch_expires(
     context: &StepExecutor,
     scheduler: &mut Scheduler,
-    writes: &mut JoinSet<StepResult>,
+    steps: &mut JoinSet<StepResult>,
 ) {
     let mut watches = match load_and_watch(context, scheduler).await {
         Ok(watches) => watches,
         Err(error) => {
             tracing::debug!(?error, "the scheduler cannot watch yet");
-            return sleep(WATCH_RETRY_PAUSE).await;
+            sleep(WATCH_RETRY_PAUSE).await;
+            return;
         }
     };
     context.metrics.progress.record_run();
-    if work(context, scheduler, &mut watches, writes)
-        .await
-        .is_err()
-    {
+    let result = run_rounds(context, scheduler, &mut watches, steps).await;
+    if result.is_err() {
         tracing::warn!("the scheduler's watch fell behind the store: relisting");
     }
 }
@@ -173,8 +196,7 @@ fn retry_quarantined(context: &StepExecutor, scheduler: &mut Scheduler) {
     {
         let snapshot = context.store.snapshot();
         for pod in scheduler.quarantine.release() {
-            // `false` means that the pod was not deleted.
-            scheduler.pod_changed(&pod, false, &snapshot, now);
+            scheduler.pod_changed(&pod, NOT_DELETED, &snapshot, now);
         }
     }
 }
@@ -212,7 +234,7 @@ async fn load_and_watch(
     ] {
         watches.push((Source::Devices, watch(resource_type.prefix(None)).await?));
         for entry in snapshot.list(&resource_type.prefix(None)) {
-            scheduler.devices_changed(entry, false, &snapshot, now);
+            scheduler.devices_changed(entry, NOT_DELETED, &snapshot, now);
         }
     }
     watches.push((
@@ -225,57 +247,72 @@ async fn load_and_watch(
     ));
     caravel_host::blocking(|| {
         for entry in snapshot.list(&Node::resource_type().prefix(None)) {
-            scheduler.node_changed(entry, false, now);
+            scheduler.node_changed(entry, NOT_DELETED, now);
         }
         for entry in snapshot.list(&Pod::resource_type().prefix(None)) {
-            scheduler.pod_changed(entry, false, &snapshot, now);
+            scheduler.pod_changed(entry, NOT_DELETED, &snapshot, now);
         }
     });
     Ok(watches)
 }
 
-/// The main loop. It waits asynchronously, but runs each round as blocking work, because the
-/// objects that users write determine how long a round takes.
-async fn work(
+/// The main loop. Each round processes the watch events and the finished steps, and then makes a
+/// limited number of attempts. A round runs as blocking work, because the objects that users write
+/// determine how long it takes. The loop ends only when a watch has expired.
+async fn run_rounds(
     context: &StepExecutor,
     scheduler: &mut Scheduler,
     watches: &mut [(Source, Watch)],
-    writes: &mut JoinSet<StepResult>,
+    steps: &mut JoinSet<StepResult>,
 ) -> Result<(), Gone> {
     let mut window = Window::new();
     let mut pacer = Pacer::new(ROUND_INTERVAL);
+    // These hold the watch event or the finished step that has woken the loop, for the next round.
     let (mut change, mut finished_step) = (None, None);
     loop {
-        let idle = caravel_host::blocking(|| {
+        let round_end = caravel_host::blocking(|| {
             // Process a received outcome first, so that it is not lost if a watch has expired.
             if let Some(result) = finished_step.take() {
                 step_finished(context, scheduler, &mut window, result);
             }
             catch_up(context, scheduler, change.take(), watches)?;
-            while let Some(result) = writes.try_join_next_with_id() {
+            while let Some(result) = steps.try_join_next_with_id() {
                 step_finished(context, scheduler, &mut window, result);
             }
             retry_quarantined(context, scheduler);
             // Fail the pods that have waited too long, and requeue the pods whose back-off has
             // expired.
             scheduler.flush(Instant::now());
-            Ok::<_, Gone>(schedule_some(context, scheduler, writes, &mut window))
+            Ok::<_, Gone>(schedule_some(context, scheduler, steps, &mut window))
         })?;
         scheduler.publish_metrics();
-        if !idle && !window.is_full(Instant::now()) {
+        // More pods may be ready and more steps may start, so begin the next round at once.
+        if round_end == RoundEnd::LimitReached && !window.is_full(Instant::now()) {
             tokio::task::yield_now().await;
             continue;
         }
         pacer.pause().await;
-        let window_opens = window.opens_at().filter(|_| !idle);
-        let due = (scheduler.next_due().into_iter().chain(window_opens).min())
-            .unwrap_or_else(|| Instant::now() + Duration::from_secs(3600));
+        let wake_at = next_wake_up(scheduler, &window, round_end);
         tokio::select! {
             next = next_change(watches) => change = Some(next?),
-            Some(result) = writes.join_next_with_id() => finished_step = Some(result),
-            () = sleep_until(due) => {}
+            Some(result) = steps.join_next_with_id() => finished_step = Some(result),
+            () = sleep_until(wake_at) => {}
         }
     }
+}
+
+/// The time of the scheduler's next timer or, if that is sooner and pods may be waiting, the time
+/// at which the window has room again.
+fn next_wake_up(scheduler: &Scheduler, window: &Window<Id>, round_end: RoundEnd) -> Instant {
+    let window_opens = match round_end {
+        RoundEnd::LimitReached => window.opens_at(),
+        RoundEnd::NoPodReady => None,
+    };
+    let earliest = [scheduler.next_due(), window_opens]
+        .into_iter()
+        .flatten()
+        .min();
+    earliest.unwrap_or_else(|| Instant::now() + IDLE_SLEEP)
 }
 
 async fn next_change(watches: &mut [(Source, Watch)]) -> Result<(Source, Arc<Event>), Gone> {
@@ -326,35 +363,35 @@ fn catch_up(
     Ok(())
 }
 
-/// Runs attempts and starts their steps, up to the limits of one round. Returns true if no pod is
-/// ready.
+/// Makes attempts and starts their steps, up to the limits of one round.
 fn schedule_some(
     context: &StepExecutor,
     scheduler: &mut Scheduler,
-    writes: &mut JoinSet<StepResult>,
+    steps: &mut JoinSet<StepResult>,
     window: &mut Window<Id>,
-) -> bool {
+) -> RoundEnd {
     let snapshot = context.store.snapshot();
-    let until = Instant::now() + MAX_ROUND_DURATION;
-    let mut steps = 0;
-    while steps < MAX_ROUND_STEPS && !window.is_full(Instant::now()) {
+    let deadline = Instant::now() + MAX_ROUND_DURATION;
+    let mut started_steps = 0;
+    while started_steps < MAX_ROUND_STEPS && !window.is_full(Instant::now()) {
         let began = Instant::now();
+        // Start the steps that earlier attempts have queued, before making another attempt.
         if let Some(step) = scheduler.next_step() {
             let pod = step.pod.clone();
-            let write = AssertUnwindSafe(context.clone().execute(step)).catch_unwind();
-            let write = writes.spawn(write.map(|result| (pod, result)));
-            window.start(write.id(), began);
-            steps += 1;
-        } else if began > until {
+            let execution = AssertUnwindSafe(context.clone().execute(step)).catch_unwind();
+            let task = steps.spawn(execution.map(|result| (pod, result)));
+            window.start(task.id(), began);
+            started_steps += 1;
+        } else if began > deadline {
             break;
         } else if let Some(pod) = scheduler.attempt_next(&snapshot, began) {
             // Count the attempt's duration against the namespace's share of the scheduler's time.
             scheduler.charge(&pod.namespace, began.elapsed(), Instant::now());
         } else {
-            return true;
+            return RoundEnd::NoPodReady;
         }
     }
-    false
+    RoundEnd::LimitReached
 }
 
 fn step_finished(
@@ -363,11 +400,11 @@ fn step_finished(
     window: &mut Window<Id>,
     finished_step: Result<(Id, StepResult), JoinError>,
 ) {
-    window.finish(
-        &finished_step
-            .as_ref()
-            .map_or_else(JoinError::id, |(id, _)| *id),
-    );
+    let task_id = match &finished_step {
+        Ok((id, _)) => *id,
+        Err(error) => error.id(),
+    };
+    window.finish(&task_id);
     match finished_step {
         Ok((_, (pod, outcome))) => scheduler.blame_panics_on(pod.name(), |scheduler| {
             // A step that panicked has no outcome. Pass the panic on, since only rebuilding the

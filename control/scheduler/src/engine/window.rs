@@ -18,6 +18,7 @@ const STALLED_AFTER: Duration = Duration::from_millis(500);
 pub(crate) struct Window<Id> {
     /// The most recently started writes, oldest first.
     recent: VecDeque<(Id, Instant)>,
+    /// The number of writes in flight.
     total: usize,
 }
 
@@ -38,11 +39,16 @@ impl<Id: PartialEq> Window<Id> {
     /// total limit is reached too.
     pub fn opens_at(&self) -> Option<Instant> {
         let (_, oldest) = self.recent.front()?;
-        (self.recent.len() >= MAX_RECENT && self.total < MAX_TOTAL).then(|| *oldest + STALLED_AFTER)
+        if self.recent.len() < MAX_RECENT || self.total >= MAX_TOTAL {
+            return None;
+        }
+        Some(*oldest + STALLED_AFTER)
     }
 
+    /// Records the start of a write. The window must not be full.
     pub fn start(&mut self, id: Id, now: Instant) {
         if self.recent.len() >= MAX_RECENT {
+            // The oldest write has stalled, or the window would be full.
             self.recent.pop_front();
         }
         self.recent.push_back((id, now));
@@ -71,8 +77,11 @@ mod tests {
             started
         };
         assert_eq!(fill(&mut window, now), MAX_RECENT);
-        window.finish(&7);
+        // A finished write makes room for one more. It adds 1 to all counts below.
+        let any_recent_write = 7;
+        window.finish(&any_recent_write);
         assert_eq!(fill(&mut window, now), MAX_RECENT + 1);
+        // All writes so far stall at the same time.
         now = window.opens_at().unwrap();
         assert_eq!(fill(&mut window, now), 2 * MAX_RECENT + 1);
         while let Some(at) = window.opens_at() {
@@ -80,7 +89,9 @@ mod tests {
             fill(&mut window, now);
         }
         assert_eq!(fill(&mut window, now + STALLED_AFTER), MAX_TOTAL + 1);
-        window.finish(&0);
+        // At the total limit, waiting does not help, but finishing a stalled write does.
+        let oldest_write = 0;
+        window.finish(&oldest_write);
         assert!(!window.is_full(now + STALLED_AFTER));
     }
 }

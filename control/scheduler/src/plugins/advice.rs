@@ -174,17 +174,18 @@ pub fn affinity(pod: &PodView, node: &NodeView) -> Vec<String> {
     {
         return vec![format!("label the node with {}", term.topology_key)];
     }
-    let near = pod
+    // Each term is paired with a word for the message: "have a pod" or "have no pod".
+    let affinity_terms = pod
         .pod_affinity
         .required_affinity
         .iter()
         .map(|term| ("a", term));
-    let far = pod
+    let anti_affinity_terms = pod
         .pod_affinity
         .required_anti_affinity
         .iter()
         .map(|term| ("no", term));
-    let mut advice: Vec<_> = near.chain(far).map(|(how_many, term)| {
+    let mut advice: Vec<_> = affinity_terms.chain(anti_affinity_terms).map(|(how_many, term)| {
         let (selector, key) = (&term.selector, &term.topology_key);
         format!("have {how_many} pod with {selector} in this node's {key}, or make the rule preferred")
     }).collect();

@@ -3,6 +3,8 @@
 //!
 //! A [`Group`] stands for all placed pods that look the same to affinity rules.
 //!
+//! Counting stops early once the pod's `deadline` has passed.
+//!
 //! Upstream: `interpodaffinity/{filtering,scoring}.go`.
 
 use std::collections::{BTreeMap, HashMap};
@@ -13,11 +15,15 @@ use crate::cache::cluster::{Cluster, NodeView};
 use crate::cache::groups::Group;
 use crate::cache::pod::PodView;
 
-/// Weighted counts of pods, by topology key and topology value.
+/// The weight with which the filter counts pods.
+const UNWEIGHTED: i64 = 1;
+
+/// Weighted counts of pods, by topology key and topology value, such as `{zone: {a: 2, b: 1}}`.
 #[derive(Default)]
 struct TopologyCounts<'a>(BTreeMap<&'a str, HashMap<&'a str, i64>>);
 
 impl<'a> TopologyCounts<'a> {
+    /// Adds `weight` for each pod to its node's domain. `nodes` has each node's number of pods.
     fn add(
         &mut self,
         term: &'a PodTerm,
@@ -62,43 +68,54 @@ fn count_present<'a>(node: &NodeView, keys: impl Iterator<Item = &'a str>) -> i6
     keys.filter(|key| node.labels.contains_key(*key)).count() as i64
 }
 
-pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> {
-    let [
-        mut affinity_counts,
-        mut anti_affinity_counts,
-        mut existing_anti_affinity_counts,
-    ] = <[TopologyCounts<'a>; 3]>::default();
+/// Counts the placed pods that match all of the pod's required affinity terms.
+fn count_affinity<'a>(pod: &'a PodView, cluster: &'a Cluster) -> TopologyCounts<'a> {
+    let mut counts = TopologyCounts::default();
+    let terms = &pod.pod_affinity.required_affinity;
+    for term in pod.deadline.until_expired(terms) {
+        // Terms with the same topology key would count the same pods, so count each key once.
+        if counts.0.contains_key(term.topology_key.as_str()) {
+            continue;
+        }
+        let nodes = cluster.selected(&term.selector, term.only_namespace(), |group| {
+            !pod.deadline.has_passed() && terms.iter().all(|term| selects(term, group))
+        });
+        counts.add(term, UNWEIGHTED, nodes);
+    }
+    counts
+}
+
+/// Counts the placed pods that the pod's required anti-affinity selects.
+fn count_anti_affinity<'a>(pod: &'a PodView, cluster: &'a Cluster) -> TopologyCounts<'a> {
+    let mut counts = TopologyCounts::default();
+    let terms = &pod.pod_affinity.required_anti_affinity;
+    for term in pod.deadline.until_expired(terms) {
+        counts.add(term, UNWEIGHTED, selected(term, cluster));
+    }
+    counts
+}
+
+/// Counts the placed pods whose required anti-affinity selects the pod.
+fn count_existing_anti_affinity<'a>(pod: &'a PodView, cluster: &'a Cluster) -> TopologyCounts<'a> {
+    let mut counts = TopologyCounts::default();
     for (group, nodes) in cluster.groups_that_may_select(pod) {
-        for term in group
-            .rules
-            .required_anti_affinity
-            .iter()
-            .filter(|term| pod.matches(term))
-        {
-            existing_anti_affinity_counts.add(term, 1, nodes.clone());
+        let terms = group.rules.required_anti_affinity.iter();
+        for term in terms.filter(|term| pod.matches(term)) {
+            counts.add(term, UNWEIGHTED, nodes.clone());
         }
     }
-    for term in pod
-        .deadline
-        .until_expired(&pod.pod_affinity.required_anti_affinity)
-    {
-        anti_affinity_counts.add(term, 1, selected(term, cluster));
-    }
-    let affinity_terms = &pod.pod_affinity.required_affinity;
-    for term in pod.deadline.until_expired(affinity_terms) {
-        if !affinity_counts.0.contains_key(term.topology_key.as_str()) {
-            // A pod counts only if it matches all required affinity terms.
-            affinity_counts.add(
-                term,
-                1,
-                cluster.selected(&term.selector, term.only_namespace(), |group| {
-                    !pod.deadline.has_passed()
-                        && affinity_terms.iter().all(|term| selects(term, group))
-                }),
-            );
-        }
-    }
+    counts
+}
+
+/// Counts the relevant pods in each topology domain once. The returned filter accepts a node if
+/// each of its domains has a pod that affinity requires, and none that anti-affinity forbids.
+pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> {
+    let existing_anti_affinity_counts = count_existing_anti_affinity(pod, cluster);
+    let anti_affinity_counts = count_anti_affinity(pod, cluster);
+    let affinity_counts = count_affinity(pod, cluster);
+    // This total counts a pod once for each topology key.
     let total_matches: i64 = affinity_counts.0.values().flat_map(HashMap::values).sum();
+    let topology_keys = affinity_counts.0.len() as i64;
     let matches_itself = pod.affinity_selects(pod);
     Some(Box::new(move |node| {
         // During preemption, `node` is a copy with victims removed and nominated pods added. The
@@ -109,10 +126,10 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
             .iter()
             .filter(|other| pod.affinity_selects(other))
             .count() as i64;
-        // A pod that matches its own affinity may go to any node while no other pod matches that
-        // affinity. `total_matches` counts each pod once for each topology key.
-        let is_first_match =
-            matches_itself && total_matches == victims * affinity_counts.0.len() as i64;
+        // The first of several pods with affinity to each other could never be scheduled. So a pod
+        // that matches its own affinity may go to any node while no other pod matches.
+        let only_victims_match = total_matches == victims * topology_keys;
+        let is_first_match = matches_itself && only_victims_match;
         let satisfied = |key: &&str| {
             node.labels.contains_key(*key)
                 && (is_first_match || affinity_counts.get(key, node) > victims)
@@ -122,16 +139,14 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
         }
         // For anti-affinity, both victims and nominated pods matter. `trial_delta` is the change
         // that they make to the count.
-        if anti_affinity_counts.sum_for(node)
-            + node.trial_delta(|other| count_present(node, pod.anti_affinity_keys(other)))
-            > 0
-        {
+        let avoided_pods = anti_affinity_counts.sum_for(node)
+            + node.trial_delta(|other| count_present(node, pod.anti_affinity_keys(other)));
+        if avoided_pods > 0 {
             return Verdict::unschedulable("node(s) didn't match pod anti-affinity rules");
         }
-        if existing_anti_affinity_counts.sum_for(node)
-            + node.trial_delta(|other| count_present(node, other.anti_affinity_keys(pod)))
-            > 0
-        {
+        let objecting_pods = existing_anti_affinity_counts.sum_for(node)
+            + node.trial_delta(|other| count_present(node, other.anti_affinity_keys(pod)));
+        if objecting_pods > 0 {
             return Verdict::unschedulable(
                 "node(s) didn't satisfy existing pods anti-affinity rules",
             );
@@ -140,6 +155,9 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
     }))
 }
 
+/// Scores a node by the weighted counts in its topology domains. The counts come from the incoming
+/// pod's preferred terms, and from the terms of placed pods that select the incoming pod.
+/// Anti-affinity has negative weights.
 pub fn score<'a>(pod: &'a PodView, cluster: &'a Cluster, _: &[&'a NodeView]) -> Option<Score<'a>> {
     if pod.args.ignore_existing_preferences && pod.pod_affinity.preferred.is_empty() {
         return None;

@@ -18,7 +18,7 @@ const IGNORED: i64 = -1;
 
 /// Returns the nodes that run pods which match a constraint, each with the number of those pods. As
 /// upstream, an empty selector matches no pod.
-fn peers<'a>(
+fn matching_pods_by_node<'a>(
     rule: &SpreadRule,
     pod: &PodView,
     cluster: &'a Cluster,
@@ -37,16 +37,32 @@ fn includes_node(rule: &SpreadRule, pod: &PodView, node: &NodeView) -> bool {
         && (!rule.honor_taints || node.untolerated(pod).next().is_none())
 }
 
-/// The matching pods in each topology domain of one constraint.
-struct Domains<'a> {
+/// A `DoNotSchedule` constraint, with the numbers of pods that match it.
+struct HardConstraint<'a> {
     rule: &'a SpreadRule,
-    pods: HashMap<&'a str, i64>,
-    /// The two lowest numbers of matching pods in any domain.
-    fewest: [i64; 2],
+    pods_by_domain: HashMap<&'a str, i64>,
+    /// The lowest number of matching pods in any domain.
+    lowest: i64,
+    second_lowest: i64,
     /// 1 if the incoming pod matches the constraint's selector, and otherwise 0.
     self_match: i64,
 }
 
+/// A `ScheduleAnyway` or default constraint, with the numbers of pods that match it.
+struct SoftConstraint<'a> {
+    rule: SpreadRule,
+    pods_by_domain: HashMap<&'a str, i64>,
+    /// The amount that each matching pod adds to a node's score.
+    weight: f64,
+}
+
+/// Rejects a node if the pod would raise the skew of a `DoNotSchedule` constraint above `maxSkew`.
+/// The skew is the number of matching pods in the node's domain, minus the fewest in any domain.
+///
+/// ```text
+/// zones a, b and c have 2, 1 and 1 matching pods, and maxSkew is 1
+/// zone a: 2 + 1 - 1 = 2, rejected       zones b and c: 1 + 1 - 1 = 1, accepted
+/// ```
 pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> {
     let rules: Vec<&SpreadRule> = pod
         .spread
@@ -56,58 +72,66 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
     if rules.is_empty() {
         return None;
     }
-    let mut domains = Vec::new();
+    let mut constraints = Vec::new();
     for rule in pod.deadline.until_expired(&rules) {
+        // A node is in a domain only if it has the topology labels of all these constraints.
         let domain_of = |node: &'a NodeView| {
             let has_all_keys =
                 rules.len() == 1 || rules.iter().all(|rule| node.labels.contains_key(&rule.key));
-            node.labels
-                .get(&rule.key)
-                .filter(|_| has_all_keys && includes_node(rule, pod, node))
+            let domain = node.labels.get(&rule.key)?;
+            (has_all_keys && includes_node(rule, pod, node)).then_some(domain)
         };
         let mut pods: HashMap<&str, i64> = HashMap::new();
+        // Add every node with a count of zero, so that a domain without matching pods is counted.
         let nodes = cluster.nodes().map(|node| (node, 0));
         for (node, count) in pod
             .deadline
-            .batched_until_expired(nodes.chain(peers(rule, pod, cluster)))
+            .batched_until_expired(nodes.chain(matching_pods_by_node(rule, pod, cluster)))
         {
             if let Some(domain_name) = domain_of(node) {
                 *pods.entry(domain_name).or_default() += count;
             }
         }
         // With fewer domains than `minDomains`, the minimum counts as zero.
-        let enough = rule
+        let has_enough_domains = rule
             .min_domains
             .is_none_or(|least| pods.len() as i64 >= least);
-        let fewest = if enough {
-            pods.values().fold([i64::MAX; 2], |[a, b], count| {
-                [a.min(*count), b.min(a.max(*count))]
-            })
+        let (lowest, second_lowest) = if has_enough_domains {
+            two_lowest(&pods)
         } else {
-            [0; 2]
+            (0, 0)
         };
-        domains.push(Domains {
+        constraints.push(HardConstraint {
             rule,
-            pods,
-            fewest,
+            pods_by_domain: pods,
+            lowest,
+            second_lowest,
             self_match: i64::from(rule.selector.matches(&pod.labels)),
         });
     }
     Some(Box::new(move |node| {
-        for domain in &domains {
-            let Some(domain_name) = node.labels.get(&domain.rule.key) else {
+        for constraint in &constraints {
+            let Some(domain_name) = node.labels.get(&constraint.rule.key) else {
                 return Verdict::unresolvable(
                     "node(s) didn't match pod topology spread constraints (missing required label)",
                 );
             };
-            let here = domain.pods.get(domain_name.as_str()).copied().unwrap_or(0);
-            // The lowest count among the other domains is the second lowest if this domain has the
-            // lowest.
-            let elsewhere = domain.fewest[usize::from(here == domain.fewest[0])];
-            // During preemption, victims are removed from `node`, and nominated pods are added.
+            let counted = constraint
+                .pods_by_domain
+                .get(domain_name.as_str())
+                .copied()
+                .unwrap_or(0);
+            let lowest_elsewhere = if counted == constraint.lowest {
+                constraint.second_lowest
+            } else {
+                constraint.lowest
+            };
+            // Preemption tries out removing victims from `node`, and adding nominated pods.
             // `trial_delta` is the resulting change in the number of matching pods.
-            let here = here + node.trial_delta(|other| pod.spreads_with(domain.rule, other).into());
-            if here + domain.self_match - elsewhere.min(here) > domain.rule.max_skew {
+            let change = node.trial_delta(|other| pod.spreads_with(constraint.rule, other).into());
+            let here = counted + change;
+            let skew = here + constraint.self_match - lowest_elsewhere.min(here);
+            if skew > constraint.rule.max_skew {
                 return Verdict::unschedulable(
                     "node(s) didn't match pod topology spread constraints",
                 );
@@ -117,6 +141,23 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
     }))
 }
 
+/// Returns the lowest and the second lowest count. A missing one is `i64::MAX`.
+fn two_lowest(pods_by_domain: &HashMap<&str, i64>) -> (i64, i64) {
+    let (mut lowest, mut second_lowest) = (i64::MAX, i64::MAX);
+    for &count in pods_by_domain.values() {
+        if count < lowest {
+            second_lowest = lowest;
+            lowest = count;
+        } else if count < second_lowest {
+            second_lowest = count;
+        }
+    }
+    (lowest, second_lowest)
+}
+
+/// Scores nodes by the `ScheduleAnyway` constraints, or by the default ones. As in upstream, each
+/// constraint adds `matching pods in the domain * ln(domains + 2) + maxSkew - 1`. A lower sum is
+/// better, and [`normalise`] reverses the order.
 pub fn score<'a>(
     pod: &'a PodView,
     cluster: &'a Cluster,
@@ -140,8 +181,7 @@ pub fn score<'a>(
     let is_scored = move |rules: &[SpreadRule], node: &NodeView| {
         !has_own_constraints || rules.iter().all(|rule| node.labels.contains_key(&rule.key))
     };
-    // Each constraint, with its weight and the matching pods in each domain.
-    let mut prepared: Vec<(SpreadRule, f64, HashMap<&'a str, i64>)> = Vec::new();
+    let mut constraints: Vec<SoftConstraint<'a>> = Vec::new();
     for rule in pod.deadline.until_expired(&rules) {
         let scored_nodes = fitting.iter().filter(|node| is_scored(&rules, node));
         let domain_count = if rule.key == HOSTNAME {
@@ -155,7 +195,7 @@ pub fn score<'a>(
         let mut pods: HashMap<&'a str, i64> = HashMap::new();
         for (node, count) in pod
             .deadline
-            .batched_until_expired(peers(rule, pod, cluster))
+            .batched_until_expired(matching_pods_by_node(rule, pod, cluster))
         {
             if let Some(domain_name) = node.labels.get(&rule.key)
                 && is_scored(&rules, node)
@@ -164,18 +204,30 @@ pub fn score<'a>(
                 *pods.entry(domain_name).or_default() += count;
             }
         }
-        prepared.push((rule.clone(), (domain_count as f64 + 2.0).ln(), pods));
+        constraints.push(SoftConstraint {
+            rule: rule.clone(),
+            pods_by_domain: pods,
+            weight: (domain_count as f64 + 2.0).ln(),
+        });
     }
     Some(Box::new(move |node| {
         if !is_scored(&rules, node) {
             return IGNORED;
         }
         let mut score = 0.0;
-        for (rule, weight, pods) in &prepared {
+        for SoftConstraint {
+            rule,
+            pods_by_domain,
+            weight,
+        } in &constraints
+        {
             let Some(domain_name) = node.labels.get(&rule.key) else {
                 continue;
             };
-            let here = pods.get(domain_name.as_str()).copied().unwrap_or(0);
+            let here = pods_by_domain
+                .get(domain_name.as_str())
+                .copied()
+                .unwrap_or(0);
             score += here as f64 * weight + (rule.max_skew - 1) as f64;
         }
         score.round() as i64
@@ -210,7 +262,7 @@ pub fn normalise(scores: &mut [i64]) {
         *score = match *score {
             IGNORED => 0,
             _ if max == 0 => MAX_SCORE,
-            some => MAX_SCORE * (max + min - some) / max,
+            raw => MAX_SCORE * (max + min - raw) / max,
         };
     }
 }

@@ -28,40 +28,38 @@ impl Scheduler {
     /// Handles a change of a PersistentVolumeClaim, a PersistentVolume, a StorageClass or a CSI
     /// object.
     pub fn storage_changed(&mut self, entry: &Arc<Entry>, snapshot: &Snapshot, now: Instant) {
-        let claims = PersistentVolumeClaim::resource_type().prefix(None);
-        let claim = claims.contains(&entry.key).then(|| entry.key.object());
-        self.requeue(Change::Storage(claim.as_ref()), now);
-        // The rest rechecks the pods with reservations. If a volume with a `claimRef` has changed,
-        // only two kinds of pods are affected: the users of that claim, and a pod that has reserved
-        // the volume.
-        let is_volume = PersistentVolume::resource_type()
-            .prefix(None)
-            .contains(&entry.key);
-        let volume = is_volume
-            .then(|| entry.decode::<PersistentVolume>().ok())
-            .flatten();
-        let claim = claim.or_else(|| claim_name(&*volume?));
-        let is_unrelated_to_binding = [
-            VolumeAttachment::resource_type(),
-            CSINode::resource_type(),
-            CSIStorageCapacity::resource_type(),
-        ]
-        .iter()
-        .any(|resource_type| resource_type.prefix(None).contains(&entry.key));
-        if is_unrelated_to_binding {
-            return;
+        let changed_claim = is_of_kind::<PersistentVolumeClaim>(entry).then(|| entry.key.object());
+        self.requeue(Change::Storage(changed_claim.as_ref()), now);
+        let is_unrelated_to_binding = is_of_kind::<VolumeAttachment>(entry)
+            || is_of_kind::<CSINode>(entry)
+            || is_of_kind::<CSIStorageCapacity>(entry);
+        if !is_unrelated_to_binding {
+            let affected_claim = changed_claim.or_else(|| claim_of_volume(entry));
+            self.recheck_reservations(entry, affected_claim, snapshot, now);
         }
+    }
+
+    /// Checks the volumes of the pods with a reservation again, if the change of `entry` affects
+    /// them.
+    fn recheck_reservations(
+        &mut self,
+        entry: &Entry,
+        affected_claim: Option<ObjectName>,
+        snapshot: &Snapshot,
+        now: Instant,
+    ) {
+        let is_volume = is_of_kind::<PersistentVolume>(entry);
         for name in self.reservations.waiting() {
-            // If `claim` is `None`, any pod with a claim counts.
-            let is_used = self
+            // If the change names no claim, as for a StorageClass, any pod with a claim counts.
+            let uses_claim = self
                 .pending_pods
                 .get(&name)
-                .is_some_and(|view| view.uses_claim(claim.as_ref()));
-            let reservation = self.reservations.get(&name).filter(|_| is_volume);
-            if is_used
-                || reservation
-                    .is_some_and(|reservation| reservation.volumes.contains(&entry.meta.name))
-            {
+                .is_some_and(|view| view.uses_claim(affected_claim.as_ref()));
+            let reservation = self.reservations.get(&name);
+            let has_reserved_volume = is_volume
+                && reservation
+                    .is_some_and(|reservation| reservation.volumes.contains(&entry.meta.name));
+            if uses_claim || has_reserved_volume {
                 self.blame_panics_on(name.clone(), |scheduler| {
                     scheduler.check_volumes(&name, snapshot, now)
                 });
@@ -90,7 +88,8 @@ impl Scheduler {
         };
         // `set_node` returns the previous state only if the change matters to scheduling.
         // `before.exists` is false if the Node object did not exist before.
-        if let Some(before) = &self.cluster.set_node(&node)
+        let previous = self.cluster.set_node(&node);
+        if let Some(before) = &previous
             && let Some(after) = &self.cluster.node(name).cloned()
         {
             let change = if before.exists {
@@ -125,28 +124,35 @@ impl Scheduler {
         }
     }
 
+    /// Applies a pod's change, according to the first of these cases that holds:
+    ///
+    /// 1. The pod is deleted or has terminated: it is forgotten.
+    /// 2. The pod has a node: the cache counts it there (`pod_bound`).
+    /// 3. The pod is terminating, belongs to another scheduler or is gated: it is not pending.
+    /// 4. Otherwise the pod is pending, and is queued unless its `PodView` is unchanged.
     fn update_pod(&mut self, entry: &Arc<Entry>, deleted: bool, snapshot: &Snapshot, now: Instant) {
         let name = entry.key.object();
         #[cfg(test)]
         crate::engine::quarantine::inject_panic("change", &name);
         self.selecting_namespaces.remove(&name);
         self.pod_metrics.gated.remove(&name);
-        if !deleted {
-            if let Some(info) = self.placed_as_before(&name, entry) {
-                return self.pod_bound(&name, info, now);
-            }
-            if self.awaits_another_scheduler(entry) {
-                return self.remove_pending(&name, now);
-            }
+        if deleted {
+            return self.pod_ended(&name, now);
         }
-        let pod = match (!deleted).then(|| entry.decode::<Pod>()) {
-            Some(Err(error)) => return tracing::error!(%error, "a pod cannot be read"),
-            Some(Ok(pod)) if !is_terminal(&pod) => pod,
-            _ => {
-                self.update_cached_pod(&name, now, |cluster| cluster.remove_pod(&name));
-                return self.remove_pending(&name, now);
-            }
+        // Two shortcuts recognize cases 2 and 3 without the cost of decoding the pod.
+        if let Some(info) = self.info_without_decoding(&name, entry) {
+            return self.pod_bound(&name, info, now);
+        }
+        if self.awaits_another_scheduler(entry) {
+            return self.remove_pending(&name, now);
+        }
+        let pod = match entry.decode::<Pod>() {
+            Ok(pod) => pod,
+            Err(error) => return tracing::error!(%error, "a pod cannot be read"),
         };
+        if is_terminal(&pod) {
+            return self.pod_ended(&name, now);
+        }
         let mut view = PodView::read(&pod);
         if view.pod_affinity.selects_namespaces_by_label() {
             self.selecting_namespaces
@@ -166,6 +172,7 @@ impl Scheduler {
             return self.remove_pending(&name, now);
         }
         match (self.pending_pods.get(&name), pod::nominated_node(&pod)) {
+            // Nothing that scheduling depends on has changed.
             (Some(old), _) if **old == view => return,
             // The pod is new to this scheduler but has a nominated node, which an earlier leader
             // must have set. Copy that nomination into the cache. From now on the cache is the
@@ -184,7 +191,7 @@ impl Scheduler {
     /// updated cache entry without decoding the pod. Returns `None` if the pod must be decoded.
     /// The fast path applies only at `metadata.generation` 1, which shows that the spec has not
     /// changed and that the pod is not being resized.
-    fn placed_as_before(&self, name: &ObjectName, entry: &Entry) -> Option<PodInfo> {
+    fn info_without_decoding(&self, name: &ObjectName, entry: &Entry) -> Option<PodInfo> {
         let meta = &entry.meta;
         let before = self.cluster.placed_pod(name)?;
         // The functions in `mentions` search the pod's JSON text.
@@ -194,7 +201,10 @@ impl Scheduler {
             && meta.is_terminating() == before.terminating
             && !before.pod_affinity.selects_namespaces_by_label()
             && !mentions::terminal_phase(entry);
-        let mut info = is_same.then(|| PodInfo::clone(before))?;
+        if !is_same {
+            return None;
+        }
+        let mut info = PodInfo::clone(before);
         if *meta.labels != *info.labels {
             info.labels = Arc::new((*meta.labels).clone());
         }
@@ -218,6 +228,12 @@ impl Scheduler {
         })
     }
 
+    /// Forgets a pod that is deleted or has terminated.
+    fn pod_ended(&mut self, name: &ObjectName, now: Instant) {
+        self.update_cached_pod(name, now, |cluster| cluster.remove_pod(name));
+        self.remove_pending(name, now);
+    }
+
     fn pod_bound(&mut self, name: &ObjectName, info: PodInfo, now: Instant) {
         self.pod_metrics.bound(name);
         self.update_cached_pod(name, now, |cluster| cluster.set_pod(info));
@@ -238,11 +254,9 @@ impl Scheduler {
     /// Frees the node's resources, the volumes and the devices that are held for a pod that is not
     /// bound.
     pub(super) fn release(&mut self, name: &ObjectName, now: Instant) {
-        if self
-            .reservations
-            .end(name)
-            .is_some_and(|reservation| !reservation.volumes.is_empty())
-        {
+        // Existing volumes that were reserved for this pod may now suit a parked pod.
+        let ended = self.reservations.end(name);
+        if ended.is_some_and(|reservation| !reservation.volumes.is_empty()) {
             self.requeue(Change::Storage(None), now);
         }
         self.release_devices(name, now);
@@ -276,7 +290,9 @@ impl Scheduler {
         change(&mut self.cluster);
         let after = self.cluster.placed_pod(name).cloned();
         match (before.as_deref(), after.as_deref()) {
+            // `change` has left the pod's cache entry alone.
             (Some(before), Some(after)) if std::ptr::eq(before, after) => {}
+            // A change of node counts as a removal from one node and an arrival on another.
             (Some(before), Some(after)) if before.node != after.node => {
                 self.requeue_for_pod(Some(before), None, now);
                 self.requeue_for_pod(None, Some(after), now);
@@ -298,19 +314,31 @@ impl Scheduler {
             after,
         };
         for name in self.parked.take_helped_by(change, &self.cluster) {
-            self.queue.requeue(&name, event(change), now);
+            self.queue.requeue(&name, metric_label(change), now);
         }
     }
 
     fn requeue(&mut self, change: Change<'_>, now: Instant) {
         for name in self.parked.take_helped_by(change, &self.cluster) {
-            self.queue.requeue(&name, event(change), now);
+            self.queue.requeue(&name, metric_label(change), now);
         }
     }
 }
 
-/// The change's name in metrics.
-fn event(change: Change<'_>) -> &'static str {
+fn is_of_kind<K: Kind>(entry: &Entry) -> bool {
+    K::resource_type().prefix(None).contains(&entry.key)
+}
+
+/// Returns the claim in the `claimRef` of `entry`, if `entry` is a PersistentVolume.
+fn claim_of_volume(entry: &Arc<Entry>) -> Option<ObjectName> {
+    if !is_of_kind::<PersistentVolume>(entry) {
+        return None;
+    }
+    let volume = entry.decode::<PersistentVolume>().ok()?;
+    claim_name(&volume)
+}
+
+fn metric_label(change: Change<'_>) -> &'static str {
     match change {
         Change::NodeAdded(_) => "NodeAdd",
         Change::NodeRemoved(_) => "NodeDelete",

@@ -5,7 +5,13 @@
 //! are *held*: they count as allocated from the decision until the watch shows the outcome of the
 //! write, so that they are never chosen twice.
 //!
-//! A *step* is a `Work` item, such as an API write, that runs asynchronously.
+//! A pod goes through these stages. The names in parentheses are fields of [`Claiming`].
+//!
+//! 1. `hold_devices` holds the devices, while the pod may still wait for its volumes (`decided`).
+//! 2. `step_after_volumes` returns the *step*, an asynchronous `Work` item, that writes the claims.
+//! 3. `allocation_finished` gets the write's result. If the write had revision 17, the devices stay
+//!    held (`written`) until the watch reports a claim at revision 17 or later (`watched`).
+//! 4. The pod waits for its devices to be ready (`unready`). `check_conditions` then binds it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -35,7 +41,7 @@ use crate::explain::explain;
 pub struct Claiming {
     /// The chosen devices of pods that still wait for their volumes.
     decided: HashMap<ObjectName, Grants>,
-    /// Claims whose allocation is decided and not yet stored.
+    /// Claims whose allocation is decided, and whose write has not finished.
     pending: HashSet<ObjectName>,
     /// The allocations that were written, by the store revision of the write. Their devices are
     /// held until the watch reaches that revision.
@@ -53,8 +59,33 @@ struct Unready {
     pod: StoredPod,
     node: String,
     claims: BTreeSet<String>,
+    /// The profile's time limit for the devices to become ready.
     timeout: Duration,
+    /// The time at which the pod stops waiting. `check_conditions` computes it.
     until: Instant,
+}
+
+impl Unready {
+    /// Returns the time until the first claim that is not ready times out, or `None` if all claims
+    /// are ready.
+    fn shortest_wait(
+        &self,
+        pod: &ObjectName,
+        snapshot: &Snapshot,
+    ) -> Result<Option<Duration>, String> {
+        let mut waits = Vec::new();
+        for claim in &self.claims {
+            let claim_name = ObjectName::new(pod.namespace.clone(), claim);
+            let stored = match snapshot.get::<ResourceClaim>(&claim_name) {
+                Ok(Some(stored)) if claims::is_reserved_for(&stored, self.pod.uid()) => stored,
+                _ => return Err(format!("claim {claim} is no longer reserved for the pod")),
+            };
+            if let Some(wait) = binding::remaining_wait(&stored, self.timeout, time::now())? {
+                waits.push(wait);
+            }
+        }
+        Ok(waits.into_iter().min())
+    }
 }
 
 impl Claiming {
@@ -111,13 +142,15 @@ impl Scheduler {
         let name = entry.key.object();
         let allocation = claims::allocation(&claim).filter(|_| !deleted);
         let freed = self.cluster.devices.set_claim(&name, allocation);
+        // A freed device can help any pod that needs devices. Other changes help only the claim's
+        // own pods.
         self.requeue_if(now, |pod| {
             (freed && pod.may_need_devices()) || pod.has_claim(&name)
         });
         self.claiming.watched = self.claiming.watched.max(entry.revision);
         self.stop_holding_watched(now);
-        let unready = self.claiming.unready.iter();
-        let concerned = unready.filter(|(pod, unready)| {
+        // The change may have met a binding condition of the pods that wait for this claim.
+        let concerned = self.claiming.unready.iter().filter(|(pod, unready)| {
             pod.namespace == name.namespace && unready.claims.contains(&name.name)
         });
         for pod in concerned.map(|(pod, _)| pod.clone()).collect::<Vec<_>>() {
@@ -173,6 +206,7 @@ impl Scheduler {
         }
     }
 
+    /// Takes the claims out of `pending`, and requeues the parked pods that use them.
     fn end_pending(&mut self, grants: &Grants, now: Instant) {
         for claim in new_claims(grants) {
             self.claiming.pending.remove(&claim);
@@ -182,13 +216,12 @@ impl Scheduler {
 
     fn stop_holding(&mut self, grants: &Grants, now: Instant) {
         let usage = &mut self.cluster.devices.usage;
-        // `remove` returns true if a device has become free.
-        if grants
-            .new_allocations()
-            .filter(|allocation| usage.remove(allocation))
-            .count()
-            > 0
-        {
+        let mut has_freed_any = false;
+        for allocation in grants.new_allocations() {
+            let has_freed_device = usage.remove(allocation);
+            has_freed_any |= has_freed_device;
+        }
+        if has_freed_any {
             self.requeue_if(now, PodView::may_need_devices);
         }
     }
@@ -199,10 +232,9 @@ impl Scheduler {
         while let Some(first) = self.claiming.written.first_entry()
             && *first.key() <= self.claiming.watched
         {
-            first
-                .remove()
-                .iter()
-                .for_each(|grants| self.stop_holding(grants, now));
+            for grants in first.remove() {
+                self.stop_holding(&grants, now);
+            }
         }
     }
 
@@ -222,6 +254,7 @@ impl Scheduler {
         let (name, node) = (pod.name(), grants.node.clone());
         self.claiming.writing -= 1;
         self.end_pending(&grants, now);
+        // Even a failed step may have written some claims, so its devices stay held too.
         self.claiming
             .written
             .entry(revision)
@@ -249,6 +282,7 @@ impl Scheduler {
         };
         self.claiming.unready.insert(name.clone(), unready);
         self.check_conditions(&name, snapshot, now);
+        // If the check has neither bound nor failed the pod, an Event says that the pod waits.
         if self.claiming.unready.contains_key(&name) {
             self.push_step(
                 pod,
@@ -263,21 +297,7 @@ impl Scheduler {
         let Some(mut unready) = self.claiming.unready.remove(name) else {
             return;
         };
-        let remaining_wait = unready.claims.iter().map(|claim| {
-            let stored =
-                snapshot.get::<ResourceClaim>(&ObjectName::new(name.namespace.clone(), claim));
-            let stored = stored
-                .ok()
-                .flatten()
-                .filter(|stored| claims::is_reserved_for(stored, unready.pod.uid()));
-            let stored =
-                stored.ok_or_else(|| format!("claim {claim} is no longer reserved for the pod"))?;
-            binding::remaining_wait(&stored, unready.timeout, time::now())
-        });
-        match remaining_wait
-            .collect::<Result<Vec<_>, _>>()
-            .map(|all| all.into_iter().flatten().min())
-        {
+        match unready.shortest_wait(name, snapshot) {
             Ok(None) => self.push_step(&unready.pod, Work::Bind(unready.node)),
             Ok(Some(left)) => {
                 unready.until = now + left;
@@ -301,17 +321,18 @@ impl Scheduler {
     /// Deletes any claim that an earlier scheduling attempt created for the pod's extended
     /// resources. Returns true if there is such a claim.
     pub(super) fn discard_leftovers(&mut self, pod: &StoredPod, snapshot: &Snapshot) -> bool {
-        let all = ResourceClaim::resource_type().prefix(None);
+        let claim_keys = ResourceClaim::resource_type().prefix(None);
         let owned = snapshot.owned_by(pod.uid());
         let owned = owned.filter(|entry| {
-            all.contains(&entry.key) && entry.meta.namespace == pod.entry.meta.namespace
+            claim_keys.contains(&entry.key) && entry.meta.namespace == pod.entry.meta.namespace
         });
         let mut actions = Vec::new();
         for claim in owned.filter_map(|entry| entry.decode::<ResourceClaim>().ok()) {
             if backed_pod_uid(&claim) == Some(pod.uid()) {
                 actions.extend(unreserve(&claim, pod.uid()));
-                let exists = claim.metadata.deletion_timestamp.is_none();
-                actions.extend(exists.then(|| Action::delete(&*claim)));
+                if claim.metadata.deletion_timestamp.is_none() {
+                    actions.push(Action::delete(&*claim));
+                }
             }
         }
         let found = !actions.is_empty();

@@ -114,6 +114,6 @@ async fn scheduling_reads_no_unrelated_objects() {
             costs.push(cost);
         }
     }
-    let (few, many) = costs.split_at(cases.len());
-    assert_eq!(few, many);
+    let (with_few_tenants, with_many_tenants) = costs.split_at(cases.len());
+    assert_eq!(with_few_tenants, with_many_tenants);
 }

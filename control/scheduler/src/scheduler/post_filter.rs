@@ -24,7 +24,11 @@ use crate::extender::Proposal;
 use crate::preemption::{Victims, candidates, cheapest};
 
 impl Scheduler {
-    /// Handles a pod for which every node was rejected.
+    /// Handles a pod for which every node was rejected. `refusal` has the reason for each node.
+    ///
+    /// It searches for *candidates*: nodes on which the pod would fit after deleting some pods of
+    /// lower priority, the *victims*. If there are candidates, `preempt` chooses one. Extenders may
+    /// review the candidates first, and `review_finished` then calls `preempt`.
     pub(super) fn post_filter(
         &mut self,
         pod: &StoredPod,
@@ -40,21 +44,24 @@ impl Scheduler {
             return;
         }
         let began = Instant::now();
-        let found = if self.waits_for_victims(&view, refusal) {
+        let search = if self.waits_for_victims(&view, refusal) {
             Err("not eligible due to a terminating pod on the nominated node.".to_owned())
         } else {
+            // The PodDisruptionBudgets do not yet count the victims that are being deleted.
             let mut budgets = Budgets::read(snapshot);
-            self.victims_in_flight
-                .values()
-                .flatten()
-                .for_each(|victim| budgets.spend(victim));
+            for victim in self.victims_in_flight.values().flatten() {
+                budgets.spend(victim);
+            }
             // Start the search for candidate nodes at a random position.
             let start = caravel_host::random::range(0..=refusal.nodes);
-            candidates(profile, &view, &self.cluster, refusal, &budgets, start)
-                .inspect_err(|_| self.drop_nomination(&view.name, now))
+            let search = candidates(profile, &view, &self.cluster, refusal, &budgets, start);
+            if search.is_err() {
+                self.drop_nomination(&view.name, now);
+            }
+            search
         };
         if profile.preempts {
-            let status = if found.is_ok() {
+            let status = if search.is_ok() {
                 "Success"
             } else {
                 "Unschedulable"
@@ -68,7 +75,7 @@ impl Scheduler {
             .config
             .extenders_of(&pod.decode())
             .any(|extender| !extender.preempt_verb.is_empty());
-        match found {
+        match search {
             Ok(found) if extenders_review_victims => {
                 let proposal = found.into_iter().map(|victims| {
                     let uids = victims.pods.iter().map(|pod| pod.uid.clone()).collect();
@@ -79,18 +86,21 @@ impl Scheduler {
                     Work::ReviewByExtenders(proposal.collect(), explain(refusal, "")),
                 );
             }
+            // `explain` builds the message that says why no node is feasible.
             Ok(found) => self.preempt(pod, found, explain(refusal, ""), snapshot, now),
             Err(_) if view.deadline.has_passed() => self.fail(pod, TIMED_OUT, now),
+            // Preemption cannot help.
             Err(why) => {
                 self.report(pod, UNSCHEDULABLE, &explain(refusal, &why));
                 // No event announces that an extender would now accept a node, so the pod is
                 // retried after its back-off.
-                if refusal
+                let is_refused_by_extender = refusal
                     .verdicts
                     .values()
-                    .any(|unfit| unfit.plugin == EXTENDER)
-                {
-                    return self.retry(&view.name, now);
+                    .any(|unfit| unfit.plugin == EXTENDER);
+                if is_refused_by_extender {
+                    self.retry(&view.name, now);
+                    return;
                 }
                 self.queue.unschedulable(&view.name, now);
                 self.parked.add(view, refusal);
@@ -114,7 +124,8 @@ impl Scheduler {
             .spec
             .as_ref()
             .map_or(0, caravel_pod::spec::priority);
-        let found = proposal
+        // `violations` is the number of victims whose deletion violates a PodDisruptionBudget.
+        let reviewed = proposal
             .into_iter()
             .filter_map(|(node, (uids, violations))| {
                 let placed = self.cluster.node(&node)?.pods.values();
@@ -128,7 +139,7 @@ impl Scheduler {
                     violations,
                 })
             });
-        self.preempt(pod, found.collect(), message, snapshot, now);
+        self.preempt(pod, reviewed.collect(), message, snapshot, now);
     }
 
     /// Nominates the pod for the cheapest candidate, and preempts its victims. The pod stays out of
@@ -146,6 +157,7 @@ impl Scheduler {
         let (Some(view), Some(Victims { node, mut pods, .. })) =
             (self.pending_pods.get(&name).cloned(), cheapest(found))
         else {
+            // The extenders' review has left no candidate.
             self.report(
                 pod,
                 UNSCHEDULABLE,
@@ -166,14 +178,12 @@ impl Scheduler {
         self.pod_metrics.finish(&name, "unschedulable");
         self.pod_metrics.metrics.victims.observe(pods.len() as f64);
         // Do not delete a victim twice.
-        pods.retain(|victim| {
-            !victim.terminating
-                && !self
-                    .victims_in_flight
-                    .values()
-                    .flatten()
-                    .any(|other| other.uid == victim.uid)
-        });
+        let is_being_deleted = |victim: &PodInfo| {
+            let mut in_flight = self.victims_in_flight.values().flatten();
+            victim.terminating || in_flight.any(|other| other.uid == victim.uid)
+        };
+        pods.retain(|victim| !is_being_deleted(victim));
+        // Skip a victim that is already gone, or whose name a new pod has taken.
         let stored = |victim: &Arc<PodInfo>| {
             let (stored_pod, _) = StoredPod::get(snapshot, &victim.name)?;
             (stored_pod.uid() == victim.uid).then_some(stored_pod)
@@ -193,17 +203,18 @@ impl Scheduler {
     /// Whether pods of lower priority are still terminating on the nominated node, and preemption
     /// can still make that node feasible.
     fn waits_for_victims(&self, view: &PodView, refusal: &Refusal) -> bool {
-        let node = self.cluster.nomination(&view.name);
-        let node = node.filter(|node| {
-            refusal
-                .verdicts
-                .get(*node)
-                .is_some_and(|unfit| !unfit.unresolvable)
-        });
-        let mut placed = node
-            .and_then(|node| self.cluster.node(node))
-            .into_iter()
-            .flat_map(|node| node.pods.values());
+        let Some(nominated) = self.cluster.nomination(&view.name) else {
+            return false;
+        };
+        let verdict = refusal.verdicts.get(nominated);
+        let preemption_can_help = verdict.is_some_and(|unfit| !unfit.unresolvable);
+        if !preemption_can_help {
+            return false;
+        }
+        let Some(node) = self.cluster.node(nominated) else {
+            return false;
+        };
+        let mut placed = node.pods.values();
         placed.any(|other| other.terminating && other.priority < view.priority)
     }
 }

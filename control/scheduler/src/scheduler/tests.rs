@@ -1,6 +1,15 @@
 //! Tests the scheduler's state machine with scripts that change objects and expect *steps*: the
 //! writes or extender calls that the scheduler decides on. No step is executed, and the test
-//! controls the clock.
+//! controls the clock. `Fixture::play` defines the scripts' syntax. For example:
+//!
+//! ```text
+//! node a 2               a node with 2 CPUs
+//! pod x 2 nodeName: a    a pod that runs there, and requests 2 CPUs
+//! pod p 1                a pending pod that requests 1 CPU
+//! = p waits              the scheduler attempts p, and finds no node
+//! delete x
+//! = p on a               the scheduler binds p to a
+//! ```
 
 use std::time::Duration;
 
@@ -42,45 +51,50 @@ impl Fixture {
     ///   binding, or `p waits` for a failed attempt. A bare `=` expects that no pod is attempted.
     async fn play(&mut self, script: &str) {
         for (index, line) in script.lines().enumerate() {
-            let mut words = line.trim().splitn(4, ' ');
-            let [verb, name, amount, more] =
-                std::array::from_fn(|_| words.next().unwrap_or_default());
-            if verb == "=" {
-                assert_eq!(
+            let line = line.trim();
+            match line.strip_prefix('=') {
+                Some(expected) => assert_eq!(
                     self.steps(),
-                    line.trim()[1..].trim(),
+                    expected.trim(),
                     "line {} of\n{script}",
                     index + 1
-                );
-                continue;
+                ),
+                None => self.apply_change(line).await,
             }
-            if verb != "delete" {
-                FakeExecutor::new(self.store.clone())
-                    .put(&object(verb, name, amount, more))
-                    .await
+        }
+    }
+
+    /// Carries out a line that changes an object, and notifies the scheduler.
+    async fn apply_change(&mut self, line: &str) {
+        let mut words = line.splitn(4, ' ');
+        let [keyword, name, argument, yaml] =
+            std::array::from_fn(|_| words.next().unwrap_or_default());
+        // A deleted pod stays in the store. Only the scheduler learns of the deletion.
+        let is_deleted = keyword == "delete";
+        if !is_deleted {
+            FakeExecutor::new(self.store.clone())
+                .put(&object(keyword, name, argument, yaml))
+                .await
+                .unwrap();
+        }
+        let snapshot = self.store.snapshot();
+        match keyword {
+            "budget" => {}
+            "namespace" => self.scheduler.namespaces_changed(&snapshot, self.now),
+            "node" => {
+                let node = snapshot
+                    .entry(&Node::resource_type().key("", name))
                     .unwrap();
+                self.scheduler.node_changed(&node, is_deleted, self.now);
             }
-            let snapshot = self.store.snapshot();
-            match verb {
-                "budget" => {}
-                "namespace" => self.scheduler.namespaces_changed(&snapshot, self.now),
-                // The flag of `node_changed` and `pod_changed` says whether the object was deleted.
-                "node" => self.scheduler.node_changed(
-                    &snapshot
-                        .entry(&Node::resource_type().key("", name))
-                        .unwrap(),
-                    false,
-                    self.now,
-                ),
-                _ => self.scheduler.pod_changed(
-                    &snapshot
-                        .entry(&Pod::resource_type().key("ns", name))
-                        .unwrap(),
-                    verb == "delete",
-                    &snapshot,
-                    self.now,
-                ),
+            "pod" | "delete" => {
+                let pod = snapshot
+                    .entry(&Pod::resource_type().key("ns", name))
+                    .unwrap();
+                self.scheduler
+                    .pod_changed(&pod, is_deleted, &snapshot, self.now);
             }
+            _ => panic!("unknown keyword in {line:?}"),
         }
     }
 
@@ -118,31 +132,32 @@ impl Fixture {
 /// Builds the object of a script's line. A pod's label `app` is its name without digits, and a
 /// node's label `host` is its name. In the YAML, `REQUIRED` abbreviates the field of required
 /// affinity terms, and `DB` selects the pods with `app=db` on the same host.
-fn object(kind: &str, name: &str, amount: &str, more: &str) -> Value {
-    let mut object = match kind {
+fn object(keyword: &str, name: &str, argument: &str, yaml: &str) -> Value {
+    let mut object = match keyword {
         "node" => {
             json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "labels": {"host": name}},
-            "status": {"allocatable": {"cpu": amount, "pods": "9"}}})
+            "status": {"allocatable": {"cpu": argument, "pods": "9"}}})
         }
         "namespace" => {
-            json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": {"team": amount}}})
+            json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": {"team": argument}}})
         }
         "pod" => json!({"apiVersion": "v1", "kind": "Pod",
             "metadata": {"name": name, "namespace": "ns", "uid": name, "labels": {"app": name.trim_end_matches(char::is_numeric)}},
-            "spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": amount}}}]}}),
-        _ => {
+            "spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": argument}}}]}}),
+        "budget" => {
             json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": {"name": name, "namespace": "ns"},
-            "spec": {"selector": {"matchLabels": {"app": name}}}, "status": {"disruptionsAllowed": amount.parse::<i32>().unwrap()}})
+            "spec": {"selector": {"matchLabels": {"app": name}}}, "status": {"disruptionsAllowed": argument.parse::<i32>().unwrap()}})
         }
+        _ => panic!("unknown keyword {keyword:?}"),
     };
-    let more = more
+    let yaml = yaml
         .replace("REQUIRED", "requiredDuringSchedulingIgnoredDuringExecution")
         .replace(
             "DB",
             "topologyKey: host, labelSelector: {matchLabels: {app: db}}",
         );
     for (key, value) in
-        caravel_yaml::from_str::<HashMap<String, Value>>(&format!("{{{more}}}")).unwrap()
+        caravel_yaml::from_str::<HashMap<String, Value>>(&format!("{{{yaml}}}")).unwrap()
     {
         let part = match key.as_str() {
             "labels" | "deletionTimestamp" | "generation" => "metadata",
@@ -155,7 +170,7 @@ fn object(kind: &str, name: &str, amount: &str, more: &str) -> Value {
 }
 
 /// Runs several scripts, which are separated by blank lines, each on a new scheduler.
-async fn play(config: &str, scripts: &str) {
+async fn play_each(config: &str, scripts: &str) {
     for script in scripts.trim().split("\n\n") {
         Fixture::new(config).await.play(script).await;
     }
@@ -163,6 +178,9 @@ async fn play(config: &str, scripts: &str) {
 
 #[tokio::test]
 async fn only_a_change_that_can_help_requeues_a_pod() {
+    // A bare `=` fails if the lines before it have requeued a pod in vain. The five scripts cover
+    // resources and node labels, cordons and taints, pod affinity, topology spread, and pods that
+    // must not be attempted at all.
     let scripts = "
         node a 2
         pod x 2 nodeName: a
@@ -220,11 +238,13 @@ async fn only_a_change_that_can_help_requeues_a_pod() {
         =
         pod gated 1
         = gated on a";
-    play("", scripts).await;
+    play_each("", scripts).await;
 }
 
 #[tokio::test]
 async fn preemption_violates_a_disruption_budget_only_as_a_last_resort() {
+    // The `db` pods have the lowest priority, so only their budget can make `x` the victim. In the
+    // second script, `p1` uses up the one allowed disruption before the budget's status shows it.
     let scripts = "
         node a 2
         budget db 0
@@ -245,7 +265,7 @@ async fn preemption_violates_a_disruption_budget_only_as_a_last_resort() {
         pod p1 1 priority: 9
         pod p2 1 priority: 9
         = never waits, p1 evicts db1, p2 evicts x";
-    play("", scripts).await;
+    play_each("", scripts).await;
 }
 
 #[tokio::test]
@@ -266,11 +286,15 @@ async fn affinity_follows_the_labels_of_namespaces() {
         namespace ns red
         = p on a
     ";
-    play("", scripts).await;
+    play_each("", scripts).await;
 }
 
 #[tokio::test]
 async fn preemption_sees_affinity_and_spreading() {
+    // 1. The pod's own anti-affinity is resolved by evicting only the pod that it selects.
+    // 2. A running pod's anti-affinity is resolved by evicting that pod.
+    // 3. Evicting `db` would free the CPU, but `p` must run beside `db`, so nothing is evicted.
+    // 4. Only `a` has a CPU, and evicting `db1` keeps the skew within its limit there.
     let scripts = "
         node a 1
         pod db 0 nodeName: a
@@ -293,11 +317,14 @@ async fn preemption_sees_affinity_and_spreading() {
         pod db1 0 nodeName: a
         pod db2 1 priority: 9, topologySpreadConstraints: [{maxSkew: 1, whenUnsatisfiable: DoNotSchedule, DB}]
         = db2 evicts db1";
-    play("", scripts).await;
+    play_each("", scripts).await;
 }
 
 #[tokio::test]
 async fn a_stored_nomination_reserves_its_node_and_preempts_no_more_pods() {
+    // `p` was nominated for `a`, where its victim is still terminating. So `p` must not evict `x`,
+    // and `small` must not take the free CPU of `a`. Then the victim exits, `p` is deleted, or `a`
+    // is cordoned.
     let start = "
         node a 2
         node b 2
@@ -311,7 +338,7 @@ async fn a_stored_nomination_reserves_its_node_and_preempts_no_more_pods() {
         "delete p\n= small on a",
         "node a 2 unschedulable: true\n= p evicts x, small waits",
     ] {
-        play("", &format!("{start}\n{end}")).await;
+        play_each("", &format!("{start}\n{end}")).await;
     }
 }
 
@@ -335,6 +362,7 @@ async fn each_profile_has_its_own_settings() {
       addedAffinity:
         requiredDuringSchedulingIgnoredDuringExecution:
           nodeSelectorTerms: [{matchExpressions: [{key: host, operator: In, values: [b]}]}]";
+    // The default profile prefers the empty node `a`. Each other profile must choose `b`.
     let script = "
         node a 9
         node b 9
@@ -344,7 +372,7 @@ async fn each_profile_has_its_own_settings() {
         pod p3 1 schedulerName: shape
         pod p4 1 schedulerName: pin
         = p1 on a, p2 on b, p3 on b, p4 on b";
-    play(config, script).await;
+    play_each(config, script).await;
 }
 
 #[tokio::test]
@@ -364,6 +392,7 @@ async fn a_failed_bind_frees_the_pods_resources() {
 async fn a_slow_extender_delays_only_its_own_pods() {
     let mut fixture = Fixture::new("extenders: [{urlPrefix: 'http://a.invalid', filterVerb: f, managedResources: [{name: a/gpu, ignoredByScheduler: true}]}]").await;
     let gpu = "containers: [{name: c, resources: {requests: {cpu: '1', a/gpu: '1'}}}]";
+    // `g2` is not attempted during the call for `g1`. `p` needs no extender, and takes the CPU.
     fixture
         .play(&format!(
             "node a 1\npod g1 1 {gpu}\npod g2 1 {gpu}\npod p 1\n= g1 calls extenders, p on a"
@@ -373,6 +402,7 @@ async fn a_slow_extender_delays_only_its_own_pods() {
         scores: [("a".to_owned(), 0)].into(),
         ..ExtenderResult::default()
     };
+    // The extender accepts `a`, but the second attempt must notice that `a` has become full.
     fixture.finish_step("g1", Outcome::Ranked(Ok(extender_result)));
     fixture
         .play("= g1 waits, g2 waits\ndelete p\n= g1 calls extenders")
@@ -429,6 +459,8 @@ async fn metrics_follow_the_attempts_and_the_queues() {
     fixture.play(script).await;
     fixture.finish_step("high", Outcome::Preempted);
     fixture.scheduler.publish_metrics();
+    // Each queue now has one pod: `new` is active, `high` is backing off, `gated` is gated, and
+    // `big` is unschedulable. Only `a` was scheduled, at its second attempt.
     let text = || String::from_utf8(registry.text().unwrap()).unwrap();
     for line in [
         r#"pending_pods{queue="active"} 1"#,
@@ -454,7 +486,8 @@ async fn metrics_follow_the_attempts_and_the_queues() {
 #[tokio::test]
 async fn a_bound_pod_at_generation_1_is_updated_without_reading_its_spec() {
     // A pod at generation 1 has an unchanged spec, so the scheduler need not decode the spec again.
-    // The first script proves this by lowering a request without raising the generation.
+    // The first script proves this by lowering a request without raising the generation. The other
+    // two show that a new phase and new labels are still noticed.
     let scripts = "
         node a 2
         pod db 2 generation: 1
@@ -477,7 +510,7 @@ async fn a_bound_pod_at_generation_1_is_updated_without_reading_its_spec() {
         = web waits
         pod db 1 generation: 1, nodeName: a, labels: {app: other}
         = web on a";
-    play("", scripts).await;
+    play_each("", scripts).await;
 }
 
 #[tokio::test]

@@ -9,13 +9,18 @@ use serde_json::json;
 
 use super::*;
 
+// There are few names, so that the changes often hit an existing object.
+const NODE_NAMES: i32 = 6;
+const POD_NAMES: i32 = 10;
+
 #[test]
 fn the_cache_tracks_nodes_and_priorities_and_stores_equal_labels_once() {
     let random = &mut StdRng::seed_from_u64(1);
     let mut cluster = Cluster::default();
-    let mut nodes = BTreeSet::new();
+    let mut expected_nodes = BTreeSet::new();
     for _ in 0..2000 {
-        let [node, pod] = [6, 10].map(|count| format!("x{}", random.random_range(0..count)));
+        let node = format!("x{}", random.random_range(0..NODE_NAMES));
+        let pod = format!("x{}", random.random_range(0..POD_NAMES));
         let object = json!({
             "metadata": {"name": pod, "namespace": "a", "labels": {"app": "web"}},
             "spec": {"containers": [], "nodeName": node, "priority": random.random_range(0..3)},
@@ -27,20 +32,20 @@ fn the_cache_tracks_nodes_and_priorities_and_stores_equal_labels_once() {
                 cluster.set_node(
                     &caravel_codec::from_value(&json!({"metadata": {"name": node}})).unwrap(),
                 );
-                nodes.insert(node);
+                expected_nodes.insert(node);
             }
             _ => {
                 cluster.remove_node(&node);
-                nodes.remove(&node);
+                expected_nodes.remove(&node);
             }
         }
         assert_eq!(
             BTreeSet::from_iter(cluster.nodes().map(|node| node.name.clone())),
-            nodes
+            expected_nodes
         );
-        // The map also has entries for absent Nodes to which pods are bound.
+        // Unlike the method `nodes`, the field also has absent Nodes to which pods are bound.
         for node in cluster.nodes.values() {
-            assert_eq!(node.exists, nodes.contains(&node.name));
+            assert_eq!(node.exists, expected_nodes.contains(&node.name));
             assert!(node.exists || !node.pods.is_empty());
             let priorities = BTreeSet::from_iter(node.pods.values().map(|pod| pod.priority));
             assert!(node.pod_count_by_priority.keys().eq(&priorities));

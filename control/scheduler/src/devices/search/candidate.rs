@@ -1,10 +1,14 @@
-//! The checks of the depth-first search that allocates DRA devices on one node. A *candidate* is a
-//! device that a ResourceSlice publishes for the node. A *pick* assigns a candidate to a request,
-//! and is undone when the search backtracks.
+//! The checks of the depth-first search that allocates DRA devices on one node. The search *picks*
+//! a candidate device for a request, and undoes that pick when it backtracks.
 //!
-//! In these methods, `current` is the request that is being satisfied, and `index` is a position in
-//! `Search::candidates`. A candidate's `picks` are positions in `Search::picks`. A *shared* device
-//! allows multiple allocations.
+//! In these methods, `current` is the request that is being satisfied, and `index` is the device's
+//! position in `Search::candidates`.
+//!
+//! The search may pick a candidate that passes three checks:
+//!
+//! 1. `is_free`: no other allocation or pick excludes this one.
+//! 2. `matches`: the request's selectors accept the device. This does not depend on other picks.
+//! 3. `fits`: its taints, the claim's constraints, its capacity and its pool's counters allow it.
 
 use std::ptr;
 
@@ -16,23 +20,40 @@ use k8s_openapi::api::resource::v1::DeviceAttribute;
 use super::{Pick, RequestRef, Search, SearchError};
 use crate::devices::capacity::{amount, consumption};
 
+/// The object that a CEL selector is written in.
+#[derive(Clone, Copy)]
+enum SelectorOwner {
+    Class,
+    Claim,
+}
+
+#[derive(Clone, Copy)]
+enum CounterChange {
+    Consume,
+    Release,
+}
+
 impl<'a> Search<'a> {
     /// Whether the device is available to this request: not taken by another claim or by an earlier
     /// pick.
     pub(super) fn is_free(&self, current: RequestRef<'a>, index: usize) -> bool {
         let candidate = &self.candidates[index];
-        match (
-            current.request.admin_access,
-            candidate.published.is_shared(),
-        ) {
+        // A shared device is one that allows multiple allocations.
+        let is_shared = candidate.published.is_shared();
+        match (current.request.admin_access, is_shared) {
+            // Admin access ignores other claims. Without sharing, one claim still cannot get the
+            // same device twice.
             (true, true) => true,
             (true, false) => candidate
                 .picks
                 .last()
                 .is_none_or(|pick| self.picks[*pick].claim != current.claim),
+            // A shared device is free unless it is allocated as a whole. `fits` checks its
+            // capacity.
             (false, true) => candidate
                 .existing_use
                 .is_none_or(|used| !used.is_exclusive()),
+            // Any other device must be unused.
             (false, false) => candidate.existing_use.is_none() && candidate.picks.is_empty(),
         }
     }
@@ -45,6 +66,7 @@ impl<'a> Search<'a> {
         index: usize,
     ) -> Result<bool, SearchError> {
         let published = self.candidates[index].published;
+        // The addresses of the request and of the device identify them in the cache.
         let key = (
             ptr::from_ref(current.request).addr(),
             ptr::from_ref(&**published).addr(),
@@ -53,34 +75,38 @@ impl<'a> Search<'a> {
             return Ok(*known);
         }
         let capacity = current.request.spec.capacity.as_ref();
-        let matches = self.is_selected(current, index)?
+        let is_match = self.is_selected(current, index)?
             && (capacity.is_none() || consumption(capacity, published.device()).is_some());
-        self.search_state.matches.insert(key, matches);
-        Ok(matches)
+        self.search_state.matches.insert(key, is_match);
+        Ok(is_match)
     }
 
+    /// Whether all CEL selectors of the DeviceClass and of the request accept the device.
     fn is_selected(&mut self, current: RequestRef<'a>, index: usize) -> Result<bool, SearchError> {
         let (published, class) = (self.candidates[index].published, &current.request.class);
         let of_class = class.spec.as_ref().and_then(|spec| spec.selectors.as_ref());
-        for (selectors, is_class) in [
-            (of_class, true),
-            (current.request.spec.selectors.as_ref(), false),
+        let of_claim = current.request.spec.selectors.as_ref();
+        for (selectors, owner) in [
+            (of_class, SelectorOwner::Class),
+            (of_claim, SelectorOwner::Claim),
         ] {
             for (number, selector) in selectors.into_iter().flatten().enumerate() {
                 let expression = selector.cel.as_ref().map_or("", |cel| &cel.expression);
-                let matches = device::matches(
+                let evaluated = device::matches(
                     expression,
                     published.variable(),
                     &mut self.search_state.selectors,
                 );
-                let matches = matches.map_err(|why| {
-                    let owner = match is_class {
-                        true => format!("class {}", name_of(&**class).name),
-                        false => format!("claim {}", name_of(&*self.claims[current.claim].claim)),
+                let is_accepted = evaluated.map_err(|why| {
+                    let source = match owner {
+                        SelectorOwner::Class => format!("class {}", name_of(&**class).name),
+                        SelectorOwner::Claim => {
+                            format!("claim {}", name_of(&*self.claims[current.claim].claim))
+                        }
                     };
-                    SearchError::Error(format!("{owner}: selector #{number}: {why}"))
-                });
-                if !matches? {
+                    SearchError::Error(format!("{source}: selector #{number}: {why}"))
+                })?;
+                if !is_accepted {
                     return Ok(false);
                 }
             }
@@ -96,18 +122,17 @@ impl<'a> Search<'a> {
         index: usize,
     ) -> Result<bool, SearchError> {
         let candidate = &self.candidates[index];
-        let capacities = candidate
-            .published
-            .device()
-            .capacity
-            .as_ref()
-            .filter(|_| candidate.published.is_shared());
-        let capacities = capacities.map_or(0, |all| all.len() * (1 + candidate.picks.len()));
-        let checks = current.request.constraints.len()
+        let capacity_checks = match &candidate.published.device().capacity {
+            Some(capacities) if candidate.published.is_shared() => {
+                capacities.len() * (1 + candidate.picks.len())
+            }
+            _ => 0,
+        };
+        let other_checks = current.request.constraints.len()
             + candidate.published.consumes.len()
             + self.taint_rules.len();
         // Charge the search's budget in proportion to the work of the checks below.
-        self.step(capacities + checks / 2)?;
+        self.step(capacity_checks + other_checks / 2)?;
         Ok(self.is_tolerated(current, index)
             && self.meets_constraints(current, index)
             && self.has_capacity(current, index)
@@ -160,12 +185,16 @@ impl<'a> Search<'a> {
             let others = self.constrained.get(&(current.claim, constraint));
             let others = others.map_or(&[][..], Vec::as_slice);
             match self.claims[current.claim].constraints()[constraint].match_attribute {
+                // `matchAttribute` needs equal values, and `distinctAttribute` needs different
+                // ones.
                 Some(_) => others.first().is_none_or(|first| *first == value),
                 None => !others.contains(&value),
             }
         })
     }
 
+    /// Whether each capacity of a shared device covers its existing allocations, its earlier picks
+    /// and this request together.
     fn has_capacity(&self, current: RequestRef<'a>, index: usize) -> bool {
         let candidate = &self.candidates[index];
         if !candidate.published.is_shared() || current.request.admin_access {
@@ -197,22 +226,27 @@ impl<'a> Search<'a> {
 
     /// Whether picking the device consumes its pool's shared counters. A device consumes them only
     /// once, however many claims share it.
-    fn charges_counters(&self, index: usize) -> bool {
+    fn pick_consumes_counters(&self, index: usize) -> bool {
         let candidate = &self.candidates[index];
         !candidate.published.consumes.is_empty()
             && candidate.existing_use.is_none()
             && candidate.picks.is_empty()
     }
 
+    /// Whether the pool's shared counters have enough left for the device.
+    ///
+    /// Counters model devices that overlap, such as the partitions of one GPU. With a counter of
+    /// 4Gi, the partition that consumes 4Gi cannot be picked once a partition of 1Gi is in use.
     fn has_counters(&mut self, index: usize) -> Result<bool, SearchError> {
-        if !self.charges_counters(index) {
+        if !self.pick_consumes_counters(index) {
             return Ok(true);
         }
         let (published, pool_index) = (
             self.candidates[index].published,
             self.candidates[index].pool,
         );
-        let pool = self.pools[pool_index].1;
+        let (_, pool) = self.pools[pool_index];
+        // The remaining counters are computed once per pool, at a cost to the search's budget.
         if !self.remaining_counters.contains_key(&pool_index) {
             self.step(pool.devices.len() + pool.counters.len() / 16)?;
         }
@@ -237,11 +271,14 @@ impl<'a> Search<'a> {
             .all(|&(counter, wanted)| wanted <= left[counter]))
     }
 
-    /// Subtracts the device's consumption from its pool's counters if `sign` is 1, and gives it
-    /// back if `sign` is -1.
-    fn charge_counters(&mut self, index: usize, sign: i128) {
+    /// Subtracts the device's consumption from its pool's counters, or gives it back.
+    fn update_counters(&mut self, index: usize, change: CounterChange) {
+        let sign: i128 = match change {
+            CounterChange::Consume => 1,
+            CounterChange::Release => -1,
+        };
         let candidate = &self.candidates[index];
-        if self.charges_counters(index)
+        if self.pick_consumes_counters(index)
             && let Some(left) = self.remaining_counters.get_mut(&candidate.pool)
         {
             for &(counter, consumed) in &candidate.published.consumes {
@@ -252,7 +289,7 @@ impl<'a> Search<'a> {
 
     /// Picks a candidate. The caller has checked that the candidate fits.
     pub(super) fn pick(&mut self, current: RequestRef<'a>, index: usize) {
-        self.charge_counters(index, 1);
+        self.update_counters(index, CounterChange::Consume);
         for &constraint in &current.request.constraints {
             let value = self.attribute(current, constraint, index);
             self.constrained
@@ -261,14 +298,18 @@ impl<'a> Search<'a> {
                 .extend(value);
         }
         let published = self.candidates[index].published;
-        let consumed = (published.is_shared() && !current.request.admin_access)
-            .then(|| consumption(current.request.spec.capacity.as_ref(), published.device()));
+        let consumed = if published.is_shared() && !current.request.admin_access {
+            consumption(current.request.spec.capacity.as_ref(), published.device())
+                .unwrap_or_default()
+        } else {
+            Default::default()
+        };
         self.candidates[index].picks.push(self.picks.len());
         self.picks.push(Pick {
             claim: current.claim,
             request: current.index,
             published: published.clone(),
-            consumed: consumed.flatten().unwrap_or_default(),
+            consumed,
         });
     }
 
@@ -282,6 +323,7 @@ impl<'a> Search<'a> {
                 .or_default()
                 .pop();
         }
-        self.charge_counters(index, -1);
+        // This comes last, because `pick_consumes_counters` must not see the undone pick.
+        self.update_counters(index, CounterChange::Release);
     }
 }

@@ -1,6 +1,12 @@
 //! Allocates a pod's ResourceClaims and reserves them for the pod. The scheduler has already chosen
 //! the devices, and [`Grants`] holds that decision. [`StepExecutor`] performs the writes. Other
 //! clients change these claims too, so each write is computed from the currently stored claim.
+//!
+//! `claim` is the entry point, and each layer calls the next:
+//!
+//! 1. `grant` handles the pod's claims one by one, and then the pod's status.
+//! 2. `converge` writes one object until it has the wanted state, and retries conflicts.
+//! 3. `write_until_decided` makes one write, and repeats it if it times out.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
@@ -55,15 +61,16 @@ impl StepExecutor {
         }
     }
 
-    /// Allocates and reserves each of the pod's claims, and returns their names. `seen` is raised
+    /// Allocates and reserves each of the pod's claims, and returns their names. `newest` is raised
     /// to the newest revision of those claims.
     async fn grant(
         &self,
         pod: &Pod,
         grants: &Grants,
-        seen: &mut Revision,
+        newest: &mut Revision,
     ) -> Result<BTreeSet<String>, String> {
-        let (mut names, mut extended) = (BTreeSet::new(), None);
+        let mut names = BTreeSet::new();
+        let mut extended = None;
         for grant in &grants.claims {
             let mut name = name_of(&*grant.claim);
             // A claim without a name is the one for the pod's extended resources, which must be
@@ -75,15 +82,17 @@ impl StepExecutor {
                     request_mappings: grants.mappings.clone(),
                 });
             }
+            // Compute the next write from the stored claim, or `None` once no write is needed.
             let next = |snapshot: &Snapshot| {
                 let entry = snapshot
                     .entry(&ResourceClaim::resource_type().key(&name.namespace, &name.name));
                 let entry =
                     entry.ok_or_else(|| format!("claim {name} got deleted in the meantime"))?;
-                *seen = entry.revision.max(*seen);
+                *newest = entry.revision.max(*newest);
                 let stored = entry
                     .decode::<ResourceClaim>()
                     .map_err(|error| error.to_string())?;
+                // Fail if the pod has been bound or deleted meanwhile.
                 pending_pod(pod, snapshot)?;
                 grant.next_write(&stored, pod)
             };
@@ -98,8 +107,11 @@ impl StepExecutor {
                 .status
                 .get_or_insert_default()
                 .extended_resource_claim_status;
-            let differs = std::mem::replace(status, extended.clone()) != extended;
-            Ok(differs.then(|| Action::update_status(&pod)))
+            if *status == extended {
+                return Ok(None);
+            }
+            status.clone_from(&extended);
+            Ok(Some(Action::update_status(&pod)))
         };
         self.converge(&name_of(pod), next).await?;
         Ok(names)
@@ -124,7 +136,10 @@ impl StepExecutor {
         mut next: impl FnMut(&Snapshot) -> Result<Option<Action>, String>,
     ) -> Result<(), String> {
         let mut writes = 0;
-        while let Some(action) = { next(&self.store.snapshot())? } {
+        loop {
+            let Some(action) = next(&self.store.snapshot())? else {
+                return Ok(());
+            };
             if writes == MAX_WRITES {
                 return Err(format!("{name} keeps being modified"));
             }
@@ -143,6 +158,7 @@ impl StepExecutor {
                         sleep(POLL_INTERVAL).await;
                     }
                 }
+                // Another client has changed the object. Pause, and let the local store catch up.
                 Err(error) if error.is_conflict() => {
                     let pause = caravel_host::random::range(0..10 * u64::from(writes));
                     sleep(Duration::from_millis(pause)).await;
@@ -151,7 +167,6 @@ impl StepExecutor {
                 Err(error) => return Err(format!("{description}: {error}")),
             }
         }
-        Ok(())
     }
 
     /// Writes `action`, and repeats it after a timeout. A write that timed out may still be
@@ -165,10 +180,11 @@ impl StepExecutor {
         for _ in 0..MAX_TIMEOUT_RETRIES {
             sleep(Duration::from_secs(1)).await;
             result = self.write(action.clone()).await;
-            // Success, Not Found and Conflict all decide the outcome.
-            let is_decided = !result
-                .as_ref()
-                .is_err_and(|error| ![404, 409].contains(&error.code));
+            let is_decided = match &result {
+                Ok(_) => true,
+                // Not Found and Conflict decide the outcome too.
+                Err(error) => matches!(error.code, 404 | 409),
+            };
             if is_decided && self.store.fresh_snapshot().await.is_ok() {
                 break;
             }

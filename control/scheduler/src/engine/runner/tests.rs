@@ -8,6 +8,12 @@ use serde_json::{Value, json};
 
 use super::*;
 
+const ONE_CPU: &str = "1";
+const FOUR_CPUS: &str = "4";
+const DEFAULT_PRIORITY: i32 = 0;
+const LOW_PRIORITY: i32 = 1;
+const HIGH_PRIORITY: i32 = 9;
+
 struct TestCluster {
     store: Store,
     executor: Arc<FakeExecutor>,
@@ -55,6 +61,14 @@ impl TestCluster {
         })
     }
 
+    /// Returns an object that must exist.
+    fn stored_json<K: Kind>(&self, namespace: &str, name: &str) -> Value {
+        let key = <K as Kind>::resource_type().key(namespace, name);
+        let entry = self.store.snapshot().entry(&key).unwrap();
+        serde_json::from_slice(&entry.json).unwrap()
+    }
+
+    /// Fails the test unless `condition` holds within 30 seconds.
     async fn wait_until(&self, what: &str, condition: impl Fn() -> bool) {
         let deadline = Instant::now() + Duration::from_secs(30);
         while !condition() {
@@ -67,10 +81,11 @@ impl TestCluster {
         }
     }
 
+    /// Returns each Event as `REASON MESSAGE`.
     fn events(&self) -> Vec<String> {
         let range = k8s_openapi::api::core::v1::Event::resource_type().prefix(None);
-        let events = self.store.snapshot();
-        events
+        let snapshot = self.store.snapshot();
+        snapshot
             .list(&range)
             .map(|entry| serde_json::from_slice::<Value>(&entry.json).unwrap())
             .map(|event| {
@@ -92,14 +107,14 @@ impl TestCluster {
 #[tokio::test]
 async fn a_pending_pod_is_bound_once_a_node_exists() {
     let cluster = TestCluster::start().await;
-    cluster.create_pod("p", "1", 0).await;
+    cluster.create_pod("p", ONE_CPU, DEFAULT_PRIORITY).await;
     cluster
         .wait_until("the pod's condition has the reason", || {
             cluster.pod_json("p")["status"]["conditions"][0]["message"]
                 == "no nodes available to schedule pods"
         })
         .await;
-    cluster.create_node("n", "4").await;
+    cluster.create_node("n", FOUR_CPUS).await;
     cluster
         .wait_until("it is bound", || {
             cluster.pod_json("p")["spec"]["nodeName"] == "n"
@@ -118,10 +133,10 @@ async fn a_pending_pod_is_bound_once_a_node_exists() {
 #[tokio::test]
 async fn pods_that_do_not_fit_together_are_not_bound_together() {
     let cluster = TestCluster::start().await;
-    cluster.create_node("a", "1").await;
-    cluster.create_node("b", "1").await;
+    cluster.create_node("a", ONE_CPU).await;
+    cluster.create_node("b", ONE_CPU).await;
     for name in ["p1", "p2", "p3"] {
-        cluster.create_pod(name, "1", 0).await;
+        cluster.create_pod(name, ONE_CPU, DEFAULT_PRIORITY).await;
     }
     let placed = || {
         ["p1", "p2", "p3"]
@@ -148,14 +163,14 @@ async fn pods_that_do_not_fit_together_are_not_bound_together() {
 #[tokio::test]
 async fn a_pod_of_higher_priority_preempts_another() {
     let cluster = TestCluster::start().await;
-    cluster.create_node("n", "1").await;
-    cluster.create_pod("low", "1", 1).await;
+    cluster.create_node("n", ONE_CPU).await;
+    cluster.create_pod("low", ONE_CPU, LOW_PRIORITY).await;
     cluster
         .wait_until("low is bound", || {
             cluster.pod_json("low")["spec"]["nodeName"] == "n"
         })
         .await;
-    cluster.create_pod("high", "1", 9).await;
+    cluster.create_pod("high", ONE_CPU, HIGH_PRIORITY).await;
     cluster
         .wait_until("high is bound", || {
             cluster.pod_json("high")["spec"]["nodeName"] == "n"
@@ -210,15 +225,6 @@ async fn each_pod_is_bound_to_the_node_of_its_volume() {
         });
         cluster.executor.put(&pod).await.unwrap();
     }
-    let claim = |name: &str| -> Value {
-        let resource_type = k8s_openapi::api::core::v1::PersistentVolumeClaim::resource_type();
-        let entry = cluster
-            .store
-            .snapshot()
-            .entry(&resource_type.key("ns", name))
-            .unwrap();
-        serde_json::from_slice(&entry.json).unwrap()
-    };
     cluster
         .wait_until("all are bound", || {
             names
@@ -228,19 +234,11 @@ async fn each_pod_is_bound_to_the_node_of_its_volume() {
         .await;
     for name in names {
         // The volume is bound before the pod, and both are on the same node.
-        let (claim, node) = (
-            claim(name),
-            cluster.pod_json(name)["spec"]["nodeName"].clone(),
-        );
+        let claim = cluster.stored_json::<PersistentVolumeClaim>("ns", name);
+        let node = cluster.pod_json(name)["spec"]["nodeName"].clone();
         assert_eq!(claim["status"]["phase"], "Bound", "{name}");
-        let volume = claim["spec"]["volumeName"].as_str().unwrap();
-        let resource_type = k8s_openapi::api::core::v1::PersistentVolume::resource_type();
-        let volume = cluster
-            .store
-            .snapshot()
-            .entry(&resource_type.key("", volume))
-            .unwrap();
-        let volume: Value = serde_json::from_slice(&volume.json).unwrap();
+        let volume_name = claim["spec"]["volumeName"].as_str().unwrap();
+        let volume = cluster.stored_json::<PersistentVolume>("", volume_name);
         let affinity_term = &volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"][0];
         assert_eq!(
             affinity_term["matchExpressions"][0]["values"][0], node,
@@ -255,7 +253,7 @@ async fn each_pod_is_bound_to_the_node_of_its_volume() {
 #[tokio::test]
 async fn a_claim_gets_the_smallest_volume_even_if_that_has_extra_access_modes() {
     let cluster = TestCluster::start().await;
-    cluster.create_node("n", "1").await;
+    cluster.create_node("n", ONE_CPU).await;
     let volume = |name: &str, size: &str, modes: &[&str]| {
         json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name, "uid": name},
             "spec": {"storageClassName": "s", "capacity": {"storage": size}, "accessModes": modes}, "status": {"phase": "Available"}})
@@ -302,12 +300,12 @@ fn panics(cluster: &TestCluster) -> i32 {
 async fn a_pod_that_causes_a_panic_backs_off_and_holds_no_resources() {
     for name in ["panic-in-change", "panic-in-attempt", "panic-in-step"] {
         let cluster = TestCluster::start().await;
-        cluster.create_node("n", "1").await;
-        cluster.create_pod(name, "1", 0).await;
+        cluster.create_node("n", ONE_CPU).await;
+        cluster.create_pod(name, ONE_CPU, DEFAULT_PRIORITY).await;
         // The pod is tried after 0, 10 and 30 seconds.
         sleep(Duration::from_secs(45)).await;
         assert_eq!(panics(&cluster), 3, "{name}");
-        cluster.create_pod("good", "1", 0).await;
+        cluster.create_pod("good", ONE_CPU, DEFAULT_PRIORITY).await;
         sleep(Duration::from_secs(1)).await;
         assert_eq!(cluster.pod_json("good")["spec"]["nodeName"], "n", "{name}");
         cluster.stop().await;
@@ -318,7 +316,7 @@ async fn a_pod_that_causes_a_panic_backs_off_and_holds_no_resources() {
 #[tokio::test(start_paused = true)]
 async fn many_panicking_pods_delay_only_their_namespace() {
     let cluster = TestCluster::start().await;
-    cluster.create_node("n", "1").await;
+    cluster.create_node("n", ONE_CPU).await;
     let put = async |name: String, node: Option<&str>| {
         let pod = json!({
             "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": "bad", "uid": name},
@@ -330,7 +328,7 @@ async fn many_panicking_pods_delay_only_their_namespace() {
     for number in 0..20 {
         put(format!("panic-in-attempt-{number}"), None).await;
     }
-    cluster.create_pod("good", "1", 0).await;
+    cluster.create_pod("good", ONE_CPU, DEFAULT_PRIORITY).await;
     sleep(Duration::from_secs(2)).await;
     assert_eq!(cluster.pod_json("good")["spec"]["nodeName"], "n");
     assert_eq!(

@@ -9,6 +9,10 @@ use serde_json::{Value, json};
 use super::*;
 use crate::engine::step::{Outcome, Step};
 
+/// The values of the argument that tells the scheduler whether an object was deleted.
+const DELETED: bool = true;
+const NOT_DELETED: bool = false;
+
 struct Fixture {
     store: Store,
     scheduler: Scheduler,
@@ -26,7 +30,9 @@ impl Fixture {
         };
         let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n"}, "status": {"allocatable": {"pods": "9"}}});
         let node = fixture.put(node).await;
-        fixture.scheduler.node_changed(&node, false, fixture.now);
+        fixture
+            .scheduler
+            .node_changed(&node, NOT_DELETED, fixture.now);
         let slice = json!({"driver": "d", "nodeName": "n", "pool": {"name": "p", "generation": 1, "resourceSliceCount": 1}, "devices": [{"name": "only"}]});
         for (kind, spec) in [("DeviceClass", json!({})), ("ResourceSlice", slice)] {
             let entry = fixture.put(json!({"apiVersion": "resource.k8s.io/v1", "kind": kind, "metadata": {"name": "x"}, "spec": spec})).await;
@@ -38,9 +44,12 @@ impl Fixture {
             let spec = json!({"containers": [], "resourceClaims": [{"name": "c", "resourceClaimName": name}]});
             let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": "ns", "uid": format!("pod-{name}")}, "spec": spec});
             let pod = fixture.put(pod).await;
-            fixture
-                .scheduler
-                .pod_changed(&pod, false, &fixture.store.snapshot(), fixture.now);
+            fixture.scheduler.pod_changed(
+                &pod,
+                NOT_DELETED,
+                &fixture.store.snapshot(),
+                fixture.now,
+            );
         }
         let Some(Step {
             pod,
@@ -67,11 +76,10 @@ impl Fixture {
             .clone()
     }
 
-    /// Passes a watch event about `entry` to the scheduler. In such calls, the `bool` argument says
-    /// whether the object was deleted.
+    /// Passes a watch event about `entry` to the scheduler.
     fn deliver_event(&mut self, entry: &Arc<Entry>) {
         self.scheduler
-            .devices_changed(entry, false, &self.store.snapshot(), self.now);
+            .devices_changed(entry, NOT_DELETED, &self.store.snapshot(), self.now);
     }
 
     /// Tells the scheduler the result of writing the pod's allocation.
@@ -139,10 +147,9 @@ async fn a_device_is_held_until_the_watch_shows_its_allocation() {
 async fn a_deleted_pod_holds_its_device_until_the_write_has_failed() {
     let (mut fixture, pod, grants) = Fixture::new().await;
     let snapshot = fixture.store.snapshot();
-    // Report that pod `a` was deleted.
     fixture.scheduler.pod_changed(
         &snapshot.by_uid("pod-a").unwrap(),
-        true,
+        DELETED,
         &snapshot,
         fixture.now,
     );
@@ -185,11 +192,11 @@ async fn the_next_write_depends_on_the_stored_claim() {
     ] {
         let stored =
             serde_json::from_value(json!({"metadata": metadata, "status": status})).unwrap();
-        let got = grants.claims[0].next_write(&stored, &pod.decode());
-        let got = got.map_or_else(
-            |why| why,
-            |write| write.map_or("done".to_owned(), |action| action.to_string()),
-        );
+        let got = match grants.claims[0].next_write(&stored, &pod.decode()) {
+            Ok(Some(action)) => action.to_string(),
+            Ok(None) => "done".to_owned(),
+            Err(why) => why,
+        };
         assert!(got.contains(expected), "{got}, not {expected}");
     }
 }
