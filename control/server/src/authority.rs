@@ -99,7 +99,7 @@ pub(crate) fn issue_peer_tls(authority: &Authority, id: u64) -> Result<PeerTls> 
 /// Loads the authority, or creates it in an empty cluster.
 pub(crate) async fn load_or_create(store: &Store) -> Result<Authority> {
     let key = Key::from(KEY);
-    for _ in 0..2 {
+    for _attempt in 0..2 {
         // Wait until this replica has caught up with the leader.
         store.fresh_snapshot().await?;
         if let Some(known) = local(store)? {

@@ -252,15 +252,15 @@ impl ServerConfig {
         for (cluster, service) in pods.iter().zip(services.iter()) {
             // These are prefix lengths: that of one node's pod CIDR, and the shortest and the
             // longest for the Service CIDR.
-            let (node_bits, least, most) = match cluster {
+            let (node_bits, shortest, longest) = match cluster {
                 IpNet::V4(_) => (24, 8, 28),
                 IpNet::V6(_) => (64, 48, 124),
             };
             if cluster.contains(&service) || service.contains(&cluster) {
                 return Err(ServerConfigError::Overlap { cluster, service });
             }
-            if !(least..=most).contains(&service.prefix_len()) {
-                return Err(ServerConfigError::ServiceSize(service, least, most));
+            if !(shortest..=longest).contains(&service.prefix_len()) {
+                return Err(ServerConfigError::ServiceSize(service, shortest, longest));
             }
             if cluster.prefix_len() >= node_bits {
                 return Err(ServerConfigError::ClusterSize(cluster, node_bits));

@@ -2,16 +2,21 @@
 //! The result is a new cluster with one member, so the server's *enrollment* is replaced too. The
 //! enrollment is the set of files that identify this server as a member of a cluster.
 //!
-//! The new store is written to `db.part` and opened. Renaming `db.part` to `db.committed` commits
-//! the replacement. After a crash from then on, whoever locks the directory next completes the
-//! remaining steps. After an error, all steps are undone instead. The old store is never deleted.
+//! [`Datastore::replace`] takes these steps in the data directory. If `db` is an empty mount point
+//! or symlink, it cannot be renamed, so the steps happen *inside* it:
 //!
 //! ```text
-//! write db.part -> rename it to db.committed -> rename db to db.before-TIME -> rename db.committed to db
+//!             normally                          inside `db`
+//! write       db.part                           db/restore.part
+//! commit      rename it to db.committed         rename it to db/restore.committed
+//!                                               move its files into db (`move_up`)
+//! complete    replace the enrollment            replace the enrollment
+//!             rename db to db.before-TIME       remove the empty db/restore.committed
+//!             rename db.committed to db
 //! ```
 //!
-//! If `db` is an empty mount point or symlink, the new store is written to `db/restore.part`, committed as
-//! `db/restore.committed`, and its files are then moved into `db`.
+//! After an error, `undo` reverses all steps. After a crash, the next [`Datastore::lock`] deletes
+//! an uncommitted store, or completes a committed one (`resume`). The old store is never deleted.
 
 pub mod datastore_quota;
 pub mod import;
@@ -60,10 +65,16 @@ pub(crate) fn excluded_ranges() -> [KeyRange; 2] {
 pub(crate) struct Datastore<'a> {
     config: &'a ServerConfig,
     directory: File,
-    /// The old and the new name of each rename since a replacement began.
-    renames: RefCell<Vec<(String, String)>>,
+    /// The renames since a replacement began, for `undo`.
+    renames: RefCell<Vec<Rename>>,
     #[cfg(test)]
     steps_before_failure: std::cell::Cell<Option<u32>>,
+}
+
+/// The old and the new path of a rename, both relative to the data directory.
+struct Rename {
+    from: String,
+    to: String,
 }
 
 impl<'a> Datastore<'a> {
@@ -109,17 +120,18 @@ impl<'a> Datastore<'a> {
         Ok(())
     }
 
+    /// The configuration of the store in `db`.
     pub fn current(&self) -> StoreConfig {
         self.store(CURRENT)
     }
 
     /// Replaces the store with the contents of `backup`, and returns the new path of the old store,
-    /// if there was one. `keys` is a directory of encryption keys, which this machine adopts.
+    /// if there was one. This machine adopts the encryption keys in `new_keys_dir`.
     /// `progress` is called with the number of objects that have been written.
     pub fn replace(
         &self,
         backup: Backup<'_>,
-        keys: Option<&Path>,
+        new_keys_dir: Option<&Path>,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Option<PathBuf>> {
         self.ensure_stopped()?;
@@ -138,17 +150,21 @@ impl<'a> Datastore<'a> {
         } else {
             (PARTIAL, COMMITTED)
         };
-        let own_keys = self.current().keys_dir;
-        if let Some(keys) = keys {
-            keys::check(keys, &own_keys)?;
+        let own_keys_dir = self.current().keys_dir;
+        if let Some(new_keys_dir) = new_keys_dir {
+            keys::check(new_keys_dir, &own_keys_dir)?;
         }
-        let old_keys = SavedFiles::read(&own_keys)?;
+        // Prepare for `undo`: copy the keys and the enrollment into memory.
+        let old_keys = SavedFiles::read(&own_keys_dir)?;
         let old_enrollment = SavedFiles::read(&self.config.etc_dir.join(enrollment::DIR))?;
-        // Start a new list of renames for `undo`.
-        self.renames.take();
+        self.renames.borrow_mut().clear();
         let attempt = || {
-            let cluster = self.write(partial, backup, keys, progress)?;
-            self.step(|| keys.map_or(Ok(()), |keys| keys::adopt(keys, &own_keys)))?;
+            let cluster = self.write(partial, backup, new_keys_dir, progress)?;
+            if let Some(new_keys_dir) = new_keys_dir {
+                keys::adopt(new_keys_dir, &own_keys_dir)?;
+            }
+            self.failpoint()?;
+            // This rename is the commit.
             self.rename(partial, committed)?;
             if is_inside {
                 self.move_up()?;
@@ -157,9 +173,9 @@ impl<'a> Datastore<'a> {
         };
         attempt().map_err(|error| match self.undo(&old_enrollment, &old_keys) {
             Ok(()) => error.context("nothing was changed"),
-            Err(undo) => error.context(format!(
+            Err(undo_error) => error.context(format!(
                 "the changes could not be undone ({}). Correct that, and run the command again",
-                describe(&undo)
+                describe(&undo_error)
             )),
         })
     }
@@ -167,7 +183,8 @@ impl<'a> Datastore<'a> {
     /// After the cluster has refused to let this server join, moves the store aside and deletes the
     /// enrollment. Returns the store's new path.
     pub fn abandon(&self) -> Result<PathBuf> {
-        let old = if self.is_mount()? || self.path(CURRENT).is_symlink() {
+        // A mount point or symlink must stay in place, so its files move into a subdirectory.
+        let moved_to = if self.is_mount()? || self.path(CURRENT).is_symlink() {
             let name = self.free_name("db/before")?;
             self.move_down(&name)?;
             name
@@ -177,7 +194,7 @@ impl<'a> Datastore<'a> {
             name
         };
         enrollment::forget(&self.config.etc_dir)?;
-        Ok(self.path(&old))
+        Ok(self.path(&moved_to))
     }
 
     /// Writes and opens the new store, and returns its cluster's ID.
@@ -185,23 +202,23 @@ impl<'a> Datastore<'a> {
         &self,
         name: &str,
         mut backup: Backup<'_>,
-        keys: Option<&Path>,
+        keys_dir: Option<&Path>,
         progress: &mut dyn FnMut(u64),
     ) -> Result<String> {
         // A restored cluster gets a higher *generation* number than the original, which shows which
         // one is newer. Using the current time as the minimum also orders two restores of the same
         // snapshot.
         backup.min_generation = u64::try_from(caravel_api::time::now().as_second()).unwrap_or(0);
+        // The new cluster must not reuse a revision of an earlier cluster.
         backup.first_revision = Some(revision::first(
             backup.head.revision,
             caravel_api::clock::system(),
         ));
-        // Have the restore return the record of the cluster's settings, which this server caches in
-        // a file below.
+        // `restored` will then include the cluster's settings, which are cached in a file below.
         backup.capture.push(Cache::datastore_key());
         let mut store = self.store(name);
-        if let Some(keys) = keys {
-            keys.clone_into(&mut store.keys_dir);
+        if let Some(keys_dir) = keys_dir {
+            store.keys_dir = keys_dir.to_owned();
         }
         let restored =
             backup::restore(&store, backup, &excluded_ranges(), progress).map_err(|error| {
@@ -214,8 +231,10 @@ impl<'a> Datastore<'a> {
                 };
                 anyhow::Error::new(error).context(operation)
             })?;
-        let settings = Cache::of_restored(&restored, self.config);
-        self.step(|| settings.map_or(Ok(()), |cache| cache.save(&store.dir)))?;
+        if let Some(settings) = Cache::of_restored(&restored, self.config) {
+            settings.save(&store.dir)?;
+        }
+        self.failpoint()?;
         Ok(restored.cluster)
     }
 
@@ -227,20 +246,22 @@ impl<'a> Datastore<'a> {
         if is_inside {
             self.move_up()?;
         }
-        let new = self.store(if is_inside { CURRENT } else { committed });
-        let error = match backup::open_restored(&new) {
+        let new_store = self.store(if is_inside { CURRENT } else { committed });
+        match backup::open_restored(&new_store) {
             Ok(cluster) => {
                 tracing::warn!("completing an interrupted restore or reset");
-                return self.complete(committed, cluster).map(drop);
+                self.complete(committed, cluster)?;
             }
-            Err(error) => error,
-        };
-        if is_inside {
-            self.move_down(committed)?;
+            Err(error) => {
+                // Reverse `move_up`, and rename the store to `*.failed-TIME`.
+                if is_inside {
+                    self.move_down(committed)?;
+                }
+                let failed = self.free_name(&committed.replace("committed", "failed"))?;
+                self.rename(committed, &failed)?;
+                tracing::warn!(%error, path = %self.path(&failed).display(), "an unfinished restore or reset was set aside, because its result cannot be opened");
+            }
         }
-        let failed = self.free_name(&committed.replace("committed", "failed"))?;
-        self.rename(committed, &failed)?;
-        tracing::warn!(%error, path = %self.path(&failed).display(), "an unfinished restore or reset was set aside, because its result cannot be opened");
         Ok(())
     }
 
@@ -248,35 +269,35 @@ impl<'a> Datastore<'a> {
     fn complete(&self, committed: &str, cluster: String) -> Result<Option<PathBuf>> {
         self.enroll(cluster)?;
         if committed == COMMITTED_INSIDE {
-            let committed = self.path(committed);
-            self.step(|| {
-                fs::remove_dir(&committed)
-                    .and_then(|()| File::open(self.path(CURRENT))?.sync_all())
-                    .with_context(|| format!("remove {}", committed.display()))
-            })?;
+            let emptied_dir = self.path(COMMITTED_INSIDE);
+            fs::remove_dir(&emptied_dir)
+                .and_then(|()| sync_dir(&self.path(CURRENT)))
+                .with_context(|| format!("remove {}", emptied_dir.display()))?;
+            self.failpoint()?;
             return Ok(None);
         }
-        let old = self.move_aside()?;
+        let old_store = self.move_aside()?;
         self.rename(COMMITTED, CURRENT)?;
-        Ok(old)
+        Ok(old_store)
     }
 
     /// Undoes the steps in reverse order, so that a crash during the undo leaves the same state as
     /// a crash during the replacement.
-    fn undo(&self, enrollment: &SavedFiles, keys: &SavedFiles) -> Result<()> {
+    fn undo(&self, old_enrollment: &SavedFiles, old_keys: &SavedFiles) -> Result<()> {
         let renames = self.renames.take();
-        // The first rename is the commit, so it is undone last.
-        if let Some(((partial, committed), later)) = renames.split_first() {
-            for (from, to) in later.iter().rev() {
-                create_dir(&self.path(from).with_file_name(""))?;
+        if let Some((commit, after_commit)) = renames.split_first() {
+            for Rename { from, to } in after_commit.iter().rev() {
+                // The parent may be `db/restore.committed`, which `complete` has removed.
+                let parent = self.path(from).with_file_name("");
+                create_dir(&parent)?;
                 self.rename(to, from)?;
             }
-            enrollment.put_back()?;
-            self.rename(committed, partial)?;
+            old_enrollment.put_back()?;
+            self.rename(&commit.to, &commit.from)?;
         }
         // Delete the new store first, because writing the old keys back may need its disk space.
         self.remove_partial()?;
-        keys.put_back()
+        old_keys.put_back()
     }
 
     fn remove_partial(&self) -> Result<()> {
@@ -291,11 +312,12 @@ impl<'a> Datastore<'a> {
 
     /// Moves the files of `db/restore.committed` into `db`.
     fn move_up(&self) -> Result<()> {
-        let committed = self.path(COMMITTED_INSIDE);
-        let names = fs::read_dir(&committed)
+        let source_dir = self.path(COMMITTED_INSIDE);
+        let listed = fs::read_dir(&source_dir)
             .and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect());
         let names: Vec<OsString> =
-            names.with_context(|| format!("list {}", committed.display()))?;
+            listed.with_context(|| format!("list {}", source_dir.display()))?;
+        // Never overwrite the files of another store. Only the cached settings may be replaced.
         let taken = names
             .iter()
             .map(|name| self.path(CURRENT).join(name))
@@ -304,7 +326,7 @@ impl<'a> Datastore<'a> {
             bail!(
                 "an interrupted restore would replace {}: remove either that store or {}",
                 taken.display(),
-                committed.display()
+                source_dir.display()
             );
         }
         for name in names.iter().map(|name| name.display()) {
@@ -341,13 +363,14 @@ impl<'a> Datastore<'a> {
             created_by: enrollment::creator(&self.config.etc_dir),
         };
         let etc = &self.config.etc_dir;
-        self.step(|| enrollment::forget(etc))?;
-        self.step(|| founder.save(etc))?;
-        File::open(etc)
-            .and_then(|dir| dir.sync_all())
-            .with_context(|| format!("sync {}", etc.display()))
+        enrollment::forget(etc)?;
+        self.failpoint()?;
+        founder.save(etc)?;
+        self.failpoint()?;
+        sync_dir(etc).with_context(|| format!("sync {}", etc.display()))
     }
 
+    /// Renames `db`, if it exists, to `db.before-TIME`, and returns that path.
     fn move_aside(&self) -> Result<Option<PathBuf>> {
         if !self.path(CURRENT).exists() {
             return Ok(None);
@@ -357,7 +380,7 @@ impl<'a> Datastore<'a> {
         Ok(Some(self.path(&name)))
     }
 
-    /// An unused name of the form `PREFIX-TIME`.
+    /// An unused name of the form `PREFIX-TIME`. If the current second is taken, it tries the next.
     fn free_name(&self, prefix: &str) -> Result<String> {
         let seconds = caravel_api::time::now().as_second()..i64::MAX;
         let mut names = seconds.map(|second| format!("{prefix}-{second}"));
@@ -366,28 +389,30 @@ impl<'a> Datastore<'a> {
             .context("no name is free for the old datastore")
     }
 
+    /// Renames a path below the data directory durably, and records the rename for `undo`.
     fn rename(&self, from: &str, to: &str) -> Result<()> {
         let renaming = || format!("rename {} to {to}", self.path(from).display());
         caravel_host::files::rename(self.path(from), self.path(to)).with_context(renaming)?;
-        self.renames.borrow_mut().push((from.into(), to.into()));
-        self.step(|| {
-            File::open(self.path(to).with_file_name("."))
-                .and_then(|dir| dir.sync_all())
-                .with_context(renaming)
-        })
+        self.renames.borrow_mut().push(Rename {
+            from: from.into(),
+            to: to.into(),
+        });
+        let parent = self.path(to).with_file_name(".");
+        sync_dir(&parent).with_context(renaming)?;
+        self.failpoint()
     }
 
-    /// Runs `change`. A test can inject a failure after any such step.
-    fn step(&self, change: impl FnOnce() -> Result<()>) -> Result<()> {
-        change()?;
+    /// Marks the end of a step, where a test can inject a failure. It does nothing outside tests.
+    fn failpoint(&self) -> Result<()> {
         #[cfg(test)]
         if let Some(steps) = self.steps_before_failure.take() {
-            self.steps_before_failure.set(steps.checked_sub(1));
             ensure!(steps > 0, "an injected failure");
+            self.steps_before_failure.set(Some(steps - 1));
         }
         Ok(())
     }
 
+    /// Whether `db` is on another file system than the data directory.
     fn is_mount(&self) -> Result<bool> {
         let device = self.directory.metadata()?.dev();
         let db = self.path(CURRENT).symlink_metadata();
@@ -404,6 +429,10 @@ impl<'a> Datastore<'a> {
     fn path(&self, name: &str) -> PathBuf {
         self.config.data_dir.join(name)
     }
+}
+
+fn sync_dir(dir: &Path) -> std::io::Result<()> {
+    File::open(dir)?.sync_all()
 }
 
 fn create_dir(dir: &Path) -> std::io::Result<()> {

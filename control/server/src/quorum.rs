@@ -2,8 +2,7 @@
 //! or returns to its cluster after a restart. At shutdown, a leader transfers the leadership.
 //!
 //! The [`Enrollment`] is a file outside the data directory that says which member of which cluster
-//! this server is. It also says whether the server is the *founder*, which created the cluster, and
-//! whether it is *admitted*, which means that its first start has finished.
+//! this server is. The server is *admitted* once its first start has finished.
 //!
 //! [`open`] chooses the [`Start`] from the data directory and the enrollment, and opens the store
 //! accordingly. Raft itself is in the store's crate. The usual cases:
@@ -55,7 +54,9 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
 
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The wait for another server's clock is short, so that one that is down does not delay the start.
+const CLOCK_TIMEOUT: Duration = Duration::from_millis(500);
 /// The error for when the store has no CA to issue a peer certificate, and no saved one exists.
 const NO_TLS: &str = "the certificate for the other servers is lost: its files are not in the directory peer beside the keys. \
                       Put them back from a backup of the machine, or move the data directory away and join again with --join URL --token TOKEN";
@@ -99,29 +100,34 @@ impl Disk {
     }
 }
 
-/// Chooses the kind of start. `join` is whether `--join` is set.
-pub(crate) fn decide(disk: Disk, enrolled: Option<Enrollment>, join: bool) -> Result<Start> {
-    Ok(match (disk == Disk::HasStore, enrolled) {
+/// Chooses the kind of start.
+pub(crate) fn decide(
+    disk: Disk,
+    enrollment: Option<Enrollment>,
+    has_join_flag: bool,
+) -> Result<Start> {
+    Ok(match (disk, enrollment) {
+        (Disk::HasStore, enrollment) => Start::Return(enrollment),
         // The data directory is missing, so request a new ID even if an enrollment exists. The old
         // ID may have been removed, be bound to the old disk, or belong to a cluster from before a
         // restore.
-        (false, _) if join && disk == Disk::Absent => Start::RequestId,
-        (true, enrolled) => Start::Return(enrolled),
-        (false, Some(enrolled)) if enrolled.admitted && !join => bail!(
+        (Disk::Absent, _) if has_join_flag => Start::RequestId,
+        // A member has lost its store.
+        (_, Some(enrollment)) if enrollment.admitted && !has_join_flag => bail!(
             "this machine is server {} of cluster {}, but its data directory is empty. A server without its disk must not come \
              back under its old ID. With other servers left: remove it there (`caravel member remove {}`), then start this one \
              with --join URL --token TOKEN. With none left: restore a backup. To create a new cluster: remove the directory peer beside the keys",
-            enrolled.id,
-            enrolled.cluster,
-            enrolled.id
+            enrollment.id,
+            enrollment.cluster,
+            enrollment.id
         ),
-        (false, Some(enrolled)) if !enrolled.admitted && !enrolled.founder => Start::Join(enrolled),
-        (false, Some(enrolled)) if !enrolled.admitted && !join => {
-            debug_assert!(enrolled.founder);
-            Start::Create
+        // The server has received its ID, but has not created its store yet.
+        (_, Some(enrollment)) if !enrollment.admitted && !enrollment.founder => {
+            Start::Join(enrollment)
         }
-        (false, _) if join => Start::RequestId,
-        (false, _) => Start::Create,
+        _ if has_join_flag => Start::RequestId,
+        // This is a new machine, or one that did not finish creating a cluster.
+        _ => Start::Create,
     })
 }
 
@@ -132,7 +138,7 @@ pub(crate) struct Quorum {
     pub authority: Arc<Authority>,
     transport: Arc<GrpcTransport>,
     /// Accepts the connections of the other servers.
-    served: PeerServer,
+    peer_server: PeerServer,
     /// Runs Raft, its heartbeats and all connections between servers.
     _raft: DedicatedThread,
 }
@@ -140,7 +146,8 @@ pub(crate) struct Quorum {
 /// Opens the store and registers this server. Returns once a majority has confirmed its membership.
 ///
 /// # Errors
-/// A failure that waiting cannot fix: a damaged or foreign disk, a refused token, or a server that was removed.
+/// A failure that waiting cannot fix: a damaged or foreign disk, a refused token, or a
+/// server that was removed.
 pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result<Quorum> {
     let etc = &config.etc_dir;
     let data_dir_lock = caravel_host::blocking(|| Datastore::lock(config))?;
@@ -151,81 +158,98 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
     )?;
     let raft = DedicatedThread::start("raft").context("start Raft's thread")?;
     let transport = GrpcTransport::on(&raft);
-    let enrolled = match start {
+    let enrollment = match start {
         Start::Create => None,
-        Start::Return(enrolled) => enrolled,
-        Start::Join(enrolled) => Some(enrolled),
+        Start::Return(enrollment) => enrollment,
+        Start::Join(enrollment) => Some(enrollment),
         Start::RequestId => {
+            // The server restarts, so that the cluster's settings take effect.
             request_id(config, &transport).await?;
             return Err(RestartNeeded.into());
         }
     };
     // Open the store on Raft's thread, because the store's tasks run on the thread that opens it.
-    let opening = open_store(config.clone(), enrolled.clone(), transport.clone());
+    let opening = open_store(config.clone(), enrollment.clone(), transport.clone());
     let store = raft.run(opening.boxed()).await?;
     drop(data_dir_lock);
-    let tls = peer_certificate(&config.etc_dir, &store, enrolled.as_ref()).await?;
+    let tls = peer_certificate(&config.etc_dir, &store, enrollment.as_ref()).await?;
     // `speak_as` sets the identity and the certificate that this server presents to its peers.
     transport.speak_as(store.identity(), tls.clone());
-    let served = caravel_peers::serve(listener, &tls, &store, transport.clone())
+    let peer_server = caravel_peers::serve(listener, &tls, &store, transport.clone())
         .context("serve the peer port")?;
+
     let renewal = PeerCertificate {
         store: store.clone(),
         transport: transport.clone(),
-        port: served.certificate(),
+        port: peer_server.certificate(),
         etc: etc.clone(),
     };
-    let me = member(config, &store);
-    let peers = enrolled.as_ref().map(|enrolled| enrolled.peers.clone());
-    let peers = peers.unwrap_or_default();
+    let me = this_member(config, &store);
+    // The other servers are found through the members at the time of the join, and `--join`.
+    let peers = peers_at_join(enrollment.as_ref());
     let join = config.join.as_deref().unwrap_or_default();
     let registration = Box::pin(registration::run(&store, &transport, &me, &peers, join));
-    // The registration may wait a long time for a quorum.
+    // The registration makes this server a voter. It may wait a long time for a quorum.
     if let Err(error) = renewal.keep_valid_during(registration).await {
-        // If the cluster has refused an unfinished join and the server now has a different token,
-        // move the store aside and restart to join again.
-        let token = config.join.as_ref().and(config.join_token.as_deref());
-        let token = token.and_then(|token| JoinToken::from_setting(token).ok());
-        let has_new_token = enrolled
-            .zip(token)
-            .is_some_and(|(enrolled, token)| enrolled.may_rejoin_with(&token.id));
-        if !(has_new_token && error.is::<Refused>()) {
+        let may_join_again = error.is::<Refused>() && has_new_token(config, enrollment.as_ref());
+        if !may_join_again {
             return Err(error);
         }
         store.shutdown().await;
-        served.stop().await;
+        peer_server.stop().await;
         let old = caravel_host::blocking(|| Datastore::lock(config)?.abandon())?;
         tracing::warn!(old = %old.display(), "the unfinished join was refused: its data was moved away, and the server joins with its new token");
         return Err(RestartNeeded.into());
     }
-    // Compare clocks with the other servers before any further certificate is issued. The timeout
-    // is short, so that a server that is down does not delay the start.
-    Box::pin(renewal.clocks().compare(RETRY / 2)).await;
+
+    // Compare clocks with the other servers before any further certificate is issued.
+    Box::pin(renewal.clocks().compare(CLOCK_TIMEOUT)).await;
     // Load the CA (`Authority`) only now that the replica has caught up, because the CA may have
     // been rotated while this server was down.
     let authority = match authority::local(&store)? {
         Some(authority) => authority,
         None => authority::load_or_create(&store).await?,
     };
-    let identity = store.identity();
-    let enrolled = Enrollment {
-        cluster: format!("{:032x}", identity.cluster),
-        id: identity.node,
-        founder: enrolled.as_ref().is_none_or(|enrolled| enrolled.founder),
-        admitted: true,
-        peers: enrolled.map(|enrolled| enrolled.peers).unwrap_or_default(),
-        token: None,
-        created_by: enrollment::creator(etc),
-    };
-    enrolled.save(etc)?;
+    save_as_admitted(etc, &store, enrollment.as_ref())?;
     Ok(Quorum {
         membership: Membership::new(store.clone(), transport.clone()),
         store,
         authority: Arc::new(authority),
         transport,
-        served,
+        peer_server,
         _raft: raft,
     })
+}
+
+/// The ID and the address of each server that was a member when this one joined.
+fn peers_at_join(enrollment: Option<&Enrollment>) -> Vec<(u64, String)> {
+    enrollment
+        .map(|enrollment| enrollment.peers.clone())
+        .unwrap_or_default()
+}
+
+/// Whether this server's join is unfinished, and the server now has a different token to join with.
+fn has_new_token(config: &ServerConfig, enrollment: Option<&Enrollment>) -> bool {
+    let (Some(enrollment), Some(setting)) = (enrollment, config.join_token.as_deref()) else {
+        return false;
+    };
+    config.join.is_some()
+        && JoinToken::from_setting(setting).is_ok_and(|token| enrollment.may_rejoin_with(&token.id))
+}
+
+fn save_as_admitted(etc: &Path, store: &Store, earlier: Option<&Enrollment>) -> Result<()> {
+    let identity = store.identity();
+    let admitted = Enrollment {
+        cluster: format!("{:032x}", identity.cluster),
+        id: identity.node,
+        // A server that started without an enrollment has created the cluster.
+        founder: earlier.is_none_or(|earlier| earlier.founder),
+        admitted: true,
+        peers: peers_at_join(earlier),
+        token: None,
+        created_by: enrollment::creator(etc),
+    };
+    admitted.save(etc)
 }
 
 /// Why this server can no longer take part in the quorum.
@@ -252,7 +276,7 @@ pub(crate) async fn until_removed(transport: Arc<GrpcTransport>) -> Result<(), Q
 
 impl Quorum {
     pub fn until_listener_stops(&self) -> impl Future<Output = ()> + use<> {
-        self.served.stopped()
+        self.peer_server.stopped()
     }
 
     pub fn transport(&self) -> Arc<GrpcTransport> {
@@ -260,7 +284,7 @@ impl Quorum {
     }
 
     pub fn port(&self) -> PortCertificate {
-        self.served.certificate()
+        self.peer_server.certificate()
     }
 
     /// Transfers the leadership, if there is another voter, and closes the store.
@@ -278,11 +302,11 @@ impl Quorum {
             }
         }
         self.store.shutdown().await;
-        self.served.stop().await;
+        self.peer_server.stop().await;
     }
 }
 
-fn member(config: &ServerConfig, store: &Store) -> Member {
+fn this_member(config: &ServerConfig, store: &Store) -> Member {
     let identity = store.identity();
     Member {
         id: identity.node,
@@ -299,10 +323,10 @@ fn member(config: &ServerConfig, store: &Store) -> Member {
 
 async fn open_store(
     config: ServerConfig,
-    enrolled: Option<Enrollment>,
+    enrollment: Option<Enrollment>,
     transport: Arc<GrpcTransport>,
 ) -> Result<Store> {
-    let enrolled = enrolled.as_ref();
+    let enrollment = enrollment.as_ref();
     let dir = config.data_dir.join("db");
     let mut store_config = StoreConfig::single(&dir, config.etc_dir.join("keys"));
     store_config.address = config.peer_address();
@@ -313,18 +337,19 @@ async fn open_store(
         store_config.supports = store_config.supports.min(caravel_store::Level(trial.level));
         store_config.is_on_trial = true;
     }
-    if let Some(enrolled) = enrolled {
-        store_config.node_id = enrolled.id;
-        store_config.cluster = Some(enrolled.cluster()?);
-        store_config.bootstrap = enrolled.founder;
+    if let Some(enrollment) = enrollment {
+        store_config.node_id = enrollment.id;
+        store_config.cluster = Some(enrollment.cluster()?);
+        store_config.bootstrap = enrollment.founder;
     }
     let opened = match Store::open_with(store_config.clone(), transport.clone()).await {
+        // The stored objects are unreadable, but another server may have a copy.
         Err(OpenError::Lost(lost)) => {
             Box::pin(open_from_peer(
                 &config,
                 store_config,
                 &lost,
-                enrolled,
+                enrollment,
                 transport,
             ))
             .await
@@ -340,14 +365,11 @@ async fn open_from_peer(
     config: &ServerConfig,
     store_config: StoreConfig,
     lost: &Lost,
-    enrolled: Option<&Enrollment>,
+    enrollment: Option<&Enrollment>,
     transport: Arc<GrpcTransport>,
 ) -> Result<Store> {
-    let enrolled_peers = enrolled
-        .map(|enrolled| enrolled.peers.clone())
-        .unwrap_or_default();
     let mut targets = lost.members.clone();
-    for (id, address) in enrolled_peers {
+    for (id, address) in peers_at_join(enrollment) {
         if id != lost.identity.node && !targets.iter().any(|target| target.id == id) {
             targets.push(Target { id, address });
         }
@@ -373,7 +395,7 @@ async fn open_from_peer(
                 opened => return Ok(opened?),
             }
         }
-        sleep(RETRY).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
@@ -382,29 +404,24 @@ async fn open_from_peer(
 async fn peer_certificate(
     etc: &Path,
     store: &Store,
-    enrolled: Option<&Enrollment>,
+    enrollment: Option<&Enrollment>,
 ) -> Result<PeerTls> {
-    let is_founder = enrolled.is_none_or(|enrolled| enrolled.founder);
-    let saved =
-        || Ok::<_, anyhow::Error>(enrollment::load_tls(etc)?.filter(|_| enrolled.is_some()));
+    let is_founder = enrollment.is_none_or(|enrollment| enrollment.founder);
     let authority = match authority::local(store)? {
         Some(authority) => authority,
         // The replica has no CA, for example because it lost its newest entries in a power failure.
-        // Even a founder then prefers the saved certificate, because other servers may have joined
-        // and would reject a certificate from a new CA.
-        None => match saved()? {
+        // Even the cluster's founder then prefers the saved certificate, because other servers may
+        // have joined and would reject a certificate from a new CA.
+        None => match saved_certificate(etc, enrollment)? {
             Some(tls) => return Ok(tls),
             None if is_founder => authority::load_or_create(store).await?,
             None => bail!(NO_TLS),
         },
     };
     // This replica may have lost the entries of a CA rotation, and so have an outdated CA that the
-    // other servers no longer trust. Keep the saved certificate if it comes from a rotated CA (it
-    // has a chain) that this replica does not know.
-    if let Ok(Some(tls)) = saved()
-        && certificate::parse_pem(&tls.certificate).len() > 1
-        && certificate::hash_of_first(&tls.ca)
-            .is_some_and(|ca| !certificate::hashes(&authority.ca_pem()).contains(&ca))
+    // other servers no longer trust.
+    if let Ok(Some(tls)) = saved_certificate(etc, enrollment)
+        && is_from_unknown_rotation(&tls, &authority)
     {
         return Ok(tls);
     }
@@ -413,20 +430,26 @@ async fn peer_certificate(
     Ok(tls)
 }
 
+/// A server without an enrollment ignores a certificate that an earlier cluster has left.
+fn saved_certificate(etc: &Path, enrollment: Option<&Enrollment>) -> Result<Option<PeerTls>> {
+    let saved = enrollment::load_tls(etc)?;
+    Ok(if enrollment.is_some() { saved } else { None })
+}
+
+/// Whether the certificate comes from a rotated CA that `authority` does not include.
+fn is_from_unknown_rotation(tls: &PeerTls, authority: &Authority) -> bool {
+    // Only a rotated CA issues certificates with a chain.
+    let has_chain = certificate::parse_pem(&tls.certificate).len() > 1;
+    has_chain
+        && certificate::hash_of_first(&tls.ca)
+            .is_some_and(|ca| !certificate::hashes(&authority.ca_pem()).contains(&ca))
+}
+
 /// Gets a server ID, a certificate, the settings and the encryption keys from a cluster.
 async fn request_id(config: &ServerConfig, transport: &GrpcTransport) -> Result<()> {
     let servers = config.join.clone().unwrap_or_default();
-    let token = config.join_token.as_deref().context(
-        "joining needs --token: `caravel token create --role server` on a server prints one",
-    )?;
-    let mut token = JoinToken::from_setting(token).context("--token")?;
     let mut throttle = LogThrottle::new();
-    while token.ca_hash.is_empty() {
-        match caravel_client::join::ca_hash(&servers, &token.secret).await {
-            Ok(hash) => token.ca_hash = hash,
-            Err(error) => wait_to_retry(error, &mut throttle).await?,
-        }
-    }
+    let token = complete_token(config, &servers, &mut throttle).await?;
     let (key, csr) = certificate::signing_request(&config.name)?;
     let target = JoinTarget {
         servers: servers.clone(),
@@ -448,12 +471,12 @@ async fn request_id(config: &ServerConfig, transport: &GrpcTransport) -> Result<
             Err(error) => wait_to_retry(error, &mut throttle).await?,
         }
     };
-    let cluster: [u8; 16] = response
+    let cluster_bytes: [u8; 16] = response
         .cluster
         .try_into()
         .map_err(|_| anyhow::anyhow!("the server's response has no cluster ID"))?;
-    let cluster = u128::from_be_bytes(cluster);
-    let enrolled = Enrollment {
+    let cluster = u128::from_be_bytes(cluster_bytes);
+    let enrollment = Enrollment {
         cluster: format!("{cluster:032x}"),
         id: response.id,
         founder: false,
@@ -467,7 +490,7 @@ async fn request_id(config: &ServerConfig, transport: &GrpcTransport) -> Result<
         token: Some(token.id.clone()),
     };
     ensure!(
-        !enrolled.peers.is_empty(),
+        !enrollment.peers.is_empty(),
         "the server's response lists no peers"
     );
     let tls = PeerTls {
@@ -475,16 +498,19 @@ async fn request_id(config: &ServerConfig, transport: &GrpcTransport) -> Result<
         certificate: response.certificate,
         key,
     };
+    // Use the new certificate to fetch the encryption keys. The incarnation, which is the ID of the
+    // data directory, is 0 because there is no store yet.
     let joining = Identity {
         cluster,
-        node: enrolled.id,
+        node: enrollment.id,
         incarnation: 0,
     };
     transport.speak_as(joining, tls.clone());
-    copy_keys(transport, &enrolled.peers, &config.etc_dir.join("keys")).await?;
+    copy_keys(transport, &enrollment.peers, &config.etc_dir.join("keys")).await?;
     enrollment::save_tls(&config.etc_dir, &tls)?;
-    enrolled.save(&config.etc_dir)?;
-    // Create the directory last: while it is absent, a start requests a new ID instead of resuming an older join.
+    enrollment.save(&config.etc_dir)?;
+    // Create the directory last: while it is absent, a start requests a new ID instead of resuming
+    // an older join.
     let dir = config.data_dir.join("db");
     let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
     created.with_context(|| format!("create {}", dir.display()))?;
@@ -495,8 +521,28 @@ async fn request_id(config: &ServerConfig, transport: &GrpcTransport) -> Result<
         };
         cache.save(&dir)?;
     }
-    tracing::info!(id = enrolled.id, cluster = %enrolled.cluster, "received a server ID from the cluster");
+    tracing::info!(id = enrollment.id, cluster = %enrollment.cluster, "received a server ID from the cluster");
     Ok(())
+}
+
+/// Parses `--token`. A token that is only a secret lacks the CA's hash, which is then requested
+/// from `servers`.
+async fn complete_token(
+    config: &ServerConfig,
+    servers: &[String],
+    throttle: &mut LogThrottle,
+) -> Result<JoinToken> {
+    let setting = config.join_token.as_deref().context(
+        "joining needs --token: `caravel token create --role server` on a server prints one",
+    )?;
+    let mut token = JoinToken::from_setting(setting).context("--token")?;
+    while token.ca_hash.is_empty() {
+        match caravel_client::join::ca_hash(servers, &token.secret).await {
+            Ok(hash) => token.ca_hash = hash,
+            Err(error) => wait_to_retry(error, throttle).await?,
+        }
+    }
+    Ok(token)
 }
 
 /// Sleeps before a retry if `error` is temporary. Otherwise it fails with `error`.
@@ -505,7 +551,7 @@ async fn wait_to_retry(error: JoinError, throttle: &mut LogThrottle) -> Result<(
         return Err(error).context("join the cluster");
     }
     throttle.log_if_due(|| tracing::warn!("cannot join yet: {error}: {}", error.remedy()));
-    sleep(RETRY).await;
+    sleep(RETRY_DELAY).await;
     Ok(())
 }
 

@@ -74,16 +74,16 @@ async fn serve(
     started: Instant,
 ) -> Result<()> {
     let (store, authority) = (quorum.store.clone(), quorum.authority.clone());
-    let inherited = crate::config::settings::reconcile(&store, config).boxed_local();
-    let inherited = unless_removed(quorum, inherited).boxed_local();
-    let Some(inherited) = shutdown.run_until_cancelled(inherited).await else {
+    let inheriting = crate::config::settings::reconcile(&store, config).boxed_local();
+    let inheriting = unless_removed(quorum, inheriting).boxed_local();
+    let Some(inherited) = shutdown.run_until_cancelled(inheriting).await else {
         return Ok(());
     };
     let config = &inherited?;
     let tls = authority::serving(&authority, config)?;
     let dialer = Dialer::new(authority::kubelet_client(&authority)?);
     let cluster = ClusterService::new(quorum.membership.clone(), config, shutdown.clone());
-    let server = Box::new(Assembly::new(
+    let assembly = Box::new(Assembly::new(
         config.clone(),
         &store,
         authority,
@@ -93,8 +93,8 @@ async fn serve(
     let creating = async {
         // Store the join secrets that the administrator has configured.
         retry_temporary(|| secrets::record(&store, config).boxed_local()).await?;
-        server.create_built_in_objects().await?;
-        retry_temporary(|| node_token::reconcile(&server.api, config).boxed_local()).await
+        assembly.create_built_in_objects().await?;
+        retry_temporary(|| node_token::reconcile(&assembly.api, config).boxed_local()).await
     };
     let creating = unless_removed(quorum, creating.boxed_local()).boxed_local();
     match shutdown.run_until_cancelled(creating).await {
@@ -102,16 +102,16 @@ async fn serve(
         None => return Ok(()),
     }
     let listener = listen(socket)?;
-    let kubeconfig = kubeconfig::write(&server.authority, config, &store)?;
+    let kubeconfig = kubeconfig::write(&assembly.authority, config, &store)?;
     let stop = shutdown.child_token();
     let executor = Arc::new(ApiExecutor {
-        api: server.api.clone(),
+        api: assembly.api.clone(),
     });
     // The components come in two groups: those that need only the store and the API, and those that
     // need sockets or files.
-    let mut list = components::in_memory(&server, executor)?;
+    let mut list = components::in_memory(&assembly, executor)?;
     list.extend(components::with_io(
-        &server, quorum, listener, tls, kubeconfig, &stop,
+        &assembly, quorum, listener, tls, kubeconfig, &stop,
     ));
     tracing::info!(listen = %config.listen, took = ?started.elapsed(), "the server is up");
     // While this guard lives, `preflight` can use the open store.

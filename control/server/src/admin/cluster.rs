@@ -1,6 +1,11 @@
 //! The `Cluster` gRPC service, which the CLI calls: members, health, events, snapshots, join tokens
 //! and key rotations. The leader carries out membership changes. In the names of the protocol's
 //! messages, *sealing* means encryption at rest.
+//!
+//! Most methods only delegate to another module. Those that report on the cluster first get each
+//! server's progress from the leader (`replication`). They then combine it with this server's own
+//! state into a [`View`], which has the members, the leader and the alarms. A watch of events
+//! builds such a view every [`POLL_INTERVAL`], and sends the differences from the previous view.
 
 mod diagnosis;
 mod events;
@@ -136,12 +141,13 @@ impl ClusterService {
         }
     }
 
-    /// The current state of the cluster. `lags` is the result of [`Self::replication`].
-    fn view(&self, lags: &[Replication]) -> Result<View, Status> {
+    /// The current state of the cluster.
+    fn view(&self, replication: &[Replication]) -> Result<View, Status> {
         let snapshot = self.store().snapshot();
         // The roster records every server that has ever joined, including removed ones.
-        let known = roster::all(&snapshot).map_err(|error| Status::internal(error.to_string()))?;
-        let members = view::members(known, &self.store().members().list(), lags);
+        let ever_joined =
+            roster::all(&snapshot).map_err(|error| Status::internal(error.to_string()))?;
+        let members = view::members(ever_joined, &self.store().members().list(), replication);
         let cluster_keys = rotation::cluster_keys(&snapshot)
             .map_err(|error| Status::internal(error.to_string()))?;
         let cluster_keys = cluster_keys.map(|(keys, _)| keys);
@@ -152,6 +158,7 @@ impl ClusterService {
             id: status.node_id,
             stopped: !status.healthy,
             full: status.full.clone(),
+            // A server that is out of contact with a quorum reports 0, which means no leader.
             leader: status.leader.filter(|_| has_quorum_contact).unwrap_or(0),
             flush: self.flushes.mean(&status.flushes),
             disk_busy: status.disk_busy,
@@ -225,7 +232,9 @@ fn grpc_status(error: &MembershipError) -> Status {
 /// The state of one watch of cluster events.
 struct EventWatch {
     service: ClusterService,
+    /// The view from the previous poll.
     last: View,
+    /// The events that have not been sent yet.
     waiting: VecDeque<WatchEventsResponse>,
     tick: tokio::time::Interval,
     _permit: tokio::sync::OwnedSemaphorePermit,
@@ -243,18 +252,18 @@ impl EventWatch {
                 let message = "this server is shutting down; watch another server";
                 return Some((Err(Status::unavailable(message)), self));
             }
-            let lags = self.service.replication().await;
-            let now = match self.service.view(&lags) {
-                Ok(now) => now,
+            let replication = self.service.replication().await;
+            let current = match self.service.view(&replication) {
+                Ok(view) => view,
                 Err(status) => return Some((Err(status), self)),
             };
             let unix_ms = now_ms();
-            let events = events::between(&self.last, &now).into_iter();
+            let events = events::between(&self.last, &current).into_iter();
             self.waiting.extend(events.map(|event| WatchEventsResponse {
                 unix_ms,
                 event: Some(event),
             }));
-            self.last = now;
+            self.last = current;
         }
     }
 }
@@ -317,6 +326,7 @@ impl Cluster for ClusterService {
 
     type SaveSnapshotStream = BoxStream<'static, Result<SaveSnapshotResponse, Status>>;
 
+    /// Streams a backup of the datastore in pieces. Only the first message has the `SnapshotInfo`.
     async fn save_snapshot(
         &self,
         _: Request<SaveSnapshotRequest>,
@@ -343,7 +353,8 @@ impl Cluster for ClusterService {
         }));
         let store = self.store().clone();
         // Record the time of the last backup only after the client has received the whole snapshot.
-        let noted = async move {
+        // This step is chained to the end of the stream, and yields no message.
+        let record_time = async move {
             if let Err(error) = last_backup::record(&store, &head).await {
                 tracing::warn!(
                     "the snapshot was saved, but its time was not recorded: {}",
@@ -352,8 +363,8 @@ impl Cluster for ClusterService {
             }
             None
         };
-        let noted = noted.into_stream().filter_map(std::future::ready);
-        Ok(Response::new(messages.chain(noted).boxed()))
+        let record_time = record_time.into_stream().filter_map(std::future::ready);
+        Ok(Response::new(messages.chain(record_time).boxed()))
     }
 
     async fn health(&self, _: Request<HealthRequest>) -> Result<Response<HealthResponse>, Status> {
@@ -511,10 +522,13 @@ impl Cluster for ClusterService {
         Ok(Response::new(DeleteJoinTokenResponse {}))
     }
 
+    /// Reports the cluster's current encryption key, the key that a rotation is distributing (or
+    /// 0), and the keys of each member.
     async fn sealing(
         &self,
         _: Request<SealingRequest>,
     ) -> Result<Response<SealingResponse>, Status> {
+        // The replication progress is not needed here.
         let view = self.view(&[])?;
         let cluster_keys = rotation::cluster_keys(&self.store().snapshot())
             .map_err(|error| Status::internal(error.to_string()))?;

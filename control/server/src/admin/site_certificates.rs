@@ -28,6 +28,8 @@ pub(crate) struct Site {
     pub overdue_at: i64,
 }
 
+/// Returns when a certificate's renewal becomes overdue. That is day 72 of a 90-day certificate,
+/// and day 335 of a 365-day one.
 fn overdue_at(not_before: i64, not_after: i64) -> i64 {
     not_after - ((not_after - not_before) / OVERDUE_DIVISOR).clamp(0, MAX_OVERDUE_SECONDS)
 }
@@ -49,6 +51,7 @@ pub(crate) fn served(snapshot: &Snapshot, now: i64) -> Vec<Site> {
 /// from the namespaces, so that a namespace with many cannot crowd out the others.
 fn most_urgent(mut sites: Vec<Site>, now: i64) -> Vec<Site> {
     sites.sort_by_cached_key(|site| (site.overdue_at, site.namespace.clone(), site.secret.clone()));
+    // A site's *turn* is its position within its own namespace, by urgency.
     let mut turns = HashMap::<String, usize>::new();
     let mut ranked = Vec::new();
     for site in sites {
@@ -56,7 +59,12 @@ fn most_urgent(mut sites: Vec<Site>, now: i64) -> Vec<Site> {
         *turn += 1;
         ranked.push((*turn, site));
     }
-    ranked.sort_by_key(|(turn, site)| (site.overdue_at > now, *turn));
+    // `false` sorts first. So the overdue sites come first: each namespace's first one, then each
+    // namespace's second one, and so on. The other sites follow, also by turn.
+    ranked.sort_by_key(|(turn, site)| {
+        let has_time_left = site.overdue_at > now;
+        (has_time_left, *turn)
+    });
     ranked
         .into_iter()
         .take(MAX_REPORTED)
@@ -64,7 +72,8 @@ fn most_urgent(mut sites: Vec<Site>, now: i64) -> Vec<Site> {
         .collect()
 }
 
-/// The failing orders, by the key of the ConfigMap in which the ACME controller records a namespace's orders.
+/// The failing orders, by the key of the ConfigMap in which the ACME controller records a
+/// namespace's orders. This is a [`View`]: the store keeps it up to date as ConfigMaps change.
 #[derive(Clone, Default)]
 struct FailingOrders(imbl::OrdMap<Key, Arc<[FailingOrder]>>);
 
@@ -87,9 +96,10 @@ impl View for FailingOrders {
 /// namespace with many cannot crowd out the others.
 pub(crate) fn failing_orders(snapshot: &Snapshot) -> Vec<FailingOrder> {
     let view = snapshot.view::<FailingOrders>();
-    let turn = |turn: usize| view.0.values().filter_map(move |orders| orders.get(turn));
+    // Turn `n` yields the order at index `n` of each namespace that has one.
+    let orders_of_turn = |turn: usize| view.0.values().filter_map(move |orders| orders.get(turn));
     (0..MAX_REPORTED)
-        .flat_map(turn)
+        .flat_map(orders_of_turn)
         .take(MAX_REPORTED)
         .cloned()
         .collect()
@@ -115,7 +125,7 @@ mod tests {
     #[test]
     fn when_a_renewal_is_overdue() {
         // The columns: a certificate's lifetime in days, and the day from which its renewal is
-        // overdue.
+        // overdue. A certificate with a negative lifetime is overdue when it expires.
         for (days, expected) in [(5, 4), (90, 72), (365, 335), (-1, -1)] {
             assert_eq!(overdue_at(0, days * 86_400), expected * 86_400);
         }
@@ -164,6 +174,8 @@ mod tests {
             not_after: 0,
             overdue_at,
         };
+        // At time 10, `quiet` has 2 overdue sites, and `loud` has 600 more urgent ones. Another 600
+        // namespaces each have a site that is not overdue. Neither group may displace `quiet`.
         let mut sites = vec![site("quiet", 5), site("quiet", 6)];
         for index in 0..600 {
             sites.extend([site("loud", 0), site(&format!("healthy-{index}"), 99)]);

@@ -29,7 +29,8 @@ pub(crate) struct Certificate {
 }
 
 /// The certificates, by the Secret's namespace and name. A Secret is parsed once for each revision,
-/// and is left out if it has no readable certificate.
+/// and is left out if it has no readable certificate. This is a [`View`]: the store keeps it up to
+/// date as Secrets change.
 #[derive(Clone, Default)]
 struct Certificates(imbl::OrdMap<(String, String), Certificate>);
 
@@ -56,7 +57,10 @@ impl Certificates {
         );
     }
 
+    /// Returns the certificates of `kubernetes.io/tls` Secrets that expire first. `None` means all
+    /// namespaces.
     fn first_to_expire(&self, namespace: Option<&str>) -> Vec<Certificate> {
+        // The map is sorted by namespace, so the certificates of one namespace are adjacent.
         let start = (namespace.unwrap_or_default().to_owned(), String::new());
         let from_start = self.0.range(start..).map(|(_, certificate)| certificate);
         let mut all =
@@ -64,7 +68,11 @@ impl Certificates {
                 namespace.is_none_or(|name| certificate.namespace == name)
             }));
         all.retain(|certificate| certificate.has_tls_type);
-        let per_namespace = namespace.map_or(MAX_PER_NAMESPACE, |_| MAX_REPORTED);
+        // Keep the earliest expiries of each namespace, and then the earliest of those overall.
+        let per_namespace = match namespace {
+            Some(_) => MAX_REPORTED,
+            None => MAX_PER_NAMESPACE,
+        };
         let mut reported = Vec::new();
         for in_namespace in all.chunk_by_mut(|a, b| a.namespace == b.namespace) {
             in_namespace.sort_by_key(|certificate| certificate.not_after);

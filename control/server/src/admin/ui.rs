@@ -130,7 +130,8 @@ impl Reports {
         }
         let value = check(self.config.kubeconfig_path()).await;
         let value = value.map_err(|error| ApiError::unavailable(describe(&error)))?;
-        Ok(cached.insert((Instant::now(), value)).1.clone())
+        *cached = Some((Instant::now(), value.clone()));
+        Ok(value)
     }
 
     async fn scheduling(&self, name: &ObjectName) -> Result<Value, ApiError> {
@@ -138,17 +139,17 @@ impl Reports {
         let (snapshot, config) = (self.store.snapshot(), self.config.scheduler.clone());
         let pod = snapshot.get::<Pod>(name).map_err(ApiError::internal)?;
         let pod = pod.ok_or_else(|| ApiError::not_found_in("", "pods", &name.name))?;
-        let report = spawn::blocking(move || {
+        let task = spawn::blocking(move || {
             let _permit = permit;
             caravel_scheduler::pending::explain(&pod, &config, &snapshot)
         });
-        let report = report.await.map_err(ApiError::internal)?;
-        serde_json::to_value(report.map_err(ApiError::internal)?).map_err(ApiError::internal)
+        let explained = task.await.map_err(ApiError::internal)?;
+        serde_json::to_value(explained.map_err(ApiError::internal)?).map_err(ApiError::internal)
     }
 
     async fn certificates(&self, namespace: Option<String>) -> Result<Value, ApiError> {
         let snapshot = self.store.snapshot();
-        let report = spawn::blocking(move || {
+        let task = spawn::blocking(move || {
             let certificates = tls_secrets::report(&snapshot, namespace.as_deref());
             let mut report = json!({ "certificates": certificates });
             if namespace.is_none() {
@@ -160,7 +161,7 @@ impl Reports {
             }
             report
         });
-        report.await.map_err(ApiError::internal)
+        task.await.map_err(ApiError::internal)
     }
 
     async fn traffic(&self, namespace: &str) -> Result<Value, ApiError> {

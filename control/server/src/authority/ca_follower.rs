@@ -44,6 +44,8 @@ pub(crate) struct CaReloader {
 }
 
 impl CaReloader {
+    /// Runs `reconcile` and renews the peer certificate if it is due, every [`PERIOD`] and whenever
+    /// the stored CAs change. An error is shown as a warning, and the next iteration retries.
     pub async fn run(self) {
         let (mut adopted, mut published) = (None, None);
         let mut clock_warning = None;
@@ -53,6 +55,7 @@ impl CaReloader {
             renewal::check_clock(&mut clock_warning);
             self.refusals.expire();
             let reconciled = Box::pin(self.reconcile(&mut adopted, &mut published)).await;
+            // The supervisor reports this task as stalled if the guard is held for too long.
             let stall_guard = caravel_supervisor::busy();
             let renewed = self.peer.renew_if_due().await;
             drop(stall_guard);
@@ -69,8 +72,11 @@ impl CaReloader {
         }
     }
 
+    /// Adopts the stored CAs if they have changed. The leader then renews the CA's certificate if
+    /// it is due, and publishes the CAs.
+    ///
     /// `adopted` is the revision of the stored CAs that this server uses. `published` is when this
-    /// server last published the CAs.
+    /// server last published the CAs, or `None` if it has not published that revision yet.
     async fn reconcile(
         &self,
         adopted: &mut Option<Revision>,
@@ -83,13 +89,14 @@ impl CaReloader {
             (*adopted, *published) = (revision, None);
         }
         let is_leader = store.leadership().borrow().is_some();
-        if is_leader {
-            renewal::renew_ca_if_due(store).await?;
+        if !is_leader {
+            return Ok(());
         }
-        if is_leader
-            && (self.authority.was_rotated() || self.authority.tokens().rotated_key_id().is_some())
-            && published.is_none_or(|at| at.elapsed() > REPUBLISH_INTERVAL)
-        {
+        renewal::renew_ca_if_due(store).await?;
+        // This loop publishes only if the CA or the token key has been rotated.
+        let was_rotated =
+            self.authority.was_rotated() || self.authority.tokens().rotated_key_id().is_some();
+        if was_rotated && published.is_none_or(|at| at.elapsed() > REPUBLISH_INTERVAL) {
             bootstrap::publish_cas(&self.api, &self.authority).await?;
             *published = Some(Instant::now());
         }
@@ -111,23 +118,27 @@ impl CaReloader {
         }
         let old = self.peer.transport.tls().context("no peer certificate")?;
         let ca = self.authority.ca_pem();
-        let tls = match old.ca == ca {
-            true => None,
+        // `tls` is the peer's new certificate, key and CA bundle, or `None` if they do not change.
+        let tls = if old.ca == ca {
+            None
+        } else if hash_of_first(&old.ca) == hash_of_first(&ca) {
             // The signing CA, which is the first in the bundle, is unchanged. Keep the certificate
             // and its key, so that only the bundle's file changes, and a power failure cannot leave
             // a certificate without its key.
-            false if hash_of_first(&old.ca) == hash_of_first(&ca) => Some(PeerTls { ca, ..old }),
+            Some(PeerTls { ca, ..old })
+        } else {
             // Issue a new peer certificate from the new signing CA.
-            false => Some(authority::issue_peer_tls(
+            Some(authority::issue_peer_tls(
                 &self.authority,
                 store.identity().node,
-            )?),
+            )?)
         };
-        let (token, etc) = (self.node_token.clone(), self.peer.etc.clone());
-        let (hash, saved) = (self.authority.ca_hash(), tls.clone());
+        // Save to disk first, and only then switch the Raft listener and the Raft client.
+        let (token_file, etc) = (self.node_token.clone(), self.peer.etc.clone());
+        let (hash, tls_to_save) = (self.authority.ca_hash(), tls.clone());
         let save = move || {
-            node_token::update_ca_hash(&token, hash)?;
-            saved.map_or(Ok(()), |tls| enrollment::save_tls(&etc, &tls))
+            node_token::update_ca_hash(&token_file, hash)?;
+            tls_to_save.map_or(Ok(()), |tls| enrollment::save_tls(&etc, &tls))
         };
         caravel_host::try_spawn_blocking(save).await??;
         if let Some(tls) = tls {

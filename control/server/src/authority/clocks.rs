@@ -1,11 +1,12 @@
 //! Compares this server's clock with the other servers' clocks (docs/adr/058). If this server's
-//! clock differs from the median, it is *overruled*: the process uses the median instead. The
-//! machine's clock is never changed.
+//! clock differs from the median, it is *overruled*: the process uses the median instead. For
+//! example, if the other two servers show 09:00 and this machine shows 17:00, the process uses
+//! 09:00, and shows a warning. The machine's clock is never changed.
 //!
-//! `clock::machine()` is the machine's own clock, and `clock::system()` is the time in use, which
-//! `clock::expect` overrides. The *signing time* is the latest time that a server has seen. The
-//! server dates the certificates that it signs with that time. A clock is *not set* if it shows an
-//! impossibly early date, as it does on a machine without a real-time clock.
+//! `clock::machine()` is the machine's own clock, and `clock::system()` is the time in use. A clock
+//! is *not set* if it shows an impossibly early date, as on a machine without a real-time clock.
+//! The servers also exchange their *signing time*: the latest time that a server has seen, with
+//! which it dates the certificates that it signs.
 
 mod median;
 
@@ -31,6 +32,14 @@ const PERIOD: Duration = Duration::from_secs(10);
 const ISOLATION_TIMEOUT: Duration = Duration::from_secs(15);
 const REMEDY: &str = "synchronize the clocks with NTP (systemd-timesyncd or chrony)";
 
+/// Why the calls to a server fail.
+enum Cause {
+    /// A certificate has expired. The field is the warning's text.
+    Expired(String),
+    /// The TLS error does not always reveal an expired certificate.
+    Unexplained,
+}
+
 /// Whether any other server had a clock that is set, at the last comparison. `PerHost` gives each
 /// simulated host its own value.
 static PEER_HAS_DATE: PerHost<AtomicBool> = PerHost::new(AtomicBool::default);
@@ -41,13 +50,20 @@ pub(crate) fn knows_date() -> bool {
     !signing_time::is_impossible(clock::machine()) || PEER_HAS_DATE.load(Ordering::Relaxed)
 }
 
+/// The times that another server has reported. A `Reading` keeps advancing after it is taken.
+struct PeerTimes {
+    machine: Reading,
+    signing_time: Reading,
+}
+
 pub(crate) struct Clocks {
     store: Store,
     transport: Arc<GrpcTransport>,
+    /// When any other server last responded.
     last_response: Instant,
-    /// The servers whose port is open but whose last call failed, each with a message if an expired certificate was the
-    /// cause. The TLS error does not always reveal that cause.
-    failing: BTreeMap<u64, Option<String>>,
+    /// The servers whose port is open but whose last call failed, by ID.
+    failing: BTreeMap<u64, Cause>,
+    /// The current warnings, by their message. Each is shown until it is dropped.
     warnings: BTreeMap<String, Warning>,
 }
 
@@ -62,7 +78,8 @@ impl Clocks {
         }
     }
 
-    /// Compares the clocks every `PERIOD`, or every `TICK` while something is wrong.
+    /// Compares the clocks every `PERIOD`, or every `TICK` while this server's clock is overruled
+    /// or a failure is unexplained.
     pub async fn follow(mut self) -> std::convert::Infallible {
         loop {
             // The supervisor reports this task as stalled if the guard is held for too long.
@@ -78,7 +95,11 @@ impl Clocks {
         }
     }
 
-    /// Compares the clocks once, leaving out the servers that do not respond within the timeout.
+    /// Compares the clocks once, leaving out the servers that do not respond within the timeout:
+    ///
+    /// 1. [`read`] fetches the times of every other server.
+    /// 2. [`adopt`] makes their median the time in use.
+    /// 3. `report` updates the warnings.
     pub async fn compare(&mut self, within: Duration) {
         let me = self.store.identity().node;
         let mut others = self.store.members().list();
@@ -94,34 +115,50 @@ impl Clocks {
         let previous_response = self.last_response;
         for (member, response) in others.iter().zip(responses) {
             match response {
-                Ok(Ok(readings)) => {
+                Ok(Ok(times)) => {
                     self.last_response = Instant::now();
-                    peers.extend(readings.map(|(machine, latest)| Clock {
-                        machine: machine.now(),
-                        latest: latest.now(),
-                    }));
+                    if let Some(times) = times {
+                        peers.push(Clock {
+                            machine: times.machine.now(),
+                            latest: times.signing_time.now(),
+                        });
+                    }
                 }
+                // The port is open, but the call failed. If this failure does not reveal its cause,
+                // keep the cause from the previous comparison.
                 Ok(Err(failure)) if failure != CallFailure::NotConnected => {
-                    let cause = expiry_warning(&self.name(member.id), failure);
-                    let known = failed_before.remove(&member.id).flatten();
-                    self.failing.insert(member.id, cause.or(known));
+                    let previous_cause = failed_before.remove(&member.id);
+                    let cause = match expiry_warning(&self.name(member.id), failure) {
+                        Some(message) => Cause::Expired(message),
+                        None => previous_cause.unwrap_or(Cause::Unexplained),
+                    };
+                    self.failing.insert(member.id, cause);
                 }
+                // The server is unreachable or timed out, which says nothing about its clock.
                 Ok(Err(_)) | Err(_) => {}
             }
         }
-        if others.is_empty()
-            || self.last_response > previous_response
-            || previous_response.elapsed() > ISOLATION_TIMEOUT
-        {
+        // During a short loss of contact, the time in use stays as it is. After a long one, `peers`
+        // is empty, so `adopt` falls back on this server's own clock.
+        let has_response = self.last_response > previous_response;
+        let is_isolated = previous_response.elapsed() > ISOLATION_TIMEOUT;
+        if others.is_empty() || has_response || is_isolated {
             adopt(&peers, others.len() + 1);
         }
-        let mut problems = Vec::from_iter(self.failing.values().flatten().cloned());
+        let mut problems = Vec::new();
+        for cause in self.failing.values() {
+            if let Cause::Expired(message) = cause {
+                problems.push(message.clone());
+            }
+        }
         problems.extend(own_problem(!peers.is_empty()).map(str::to_owned));
         self.report(problems);
     }
 
     fn has_unexplained_failure(&self) -> bool {
-        self.failing.values().any(Option::is_none)
+        self.failing
+            .values()
+            .any(|cause| matches!(cause, Cause::Unexplained))
     }
 
     fn name(&self, id: u64) -> String {
@@ -142,19 +179,21 @@ impl Clocks {
     }
 }
 
-/// Fetches a server's machine clock and signing time. A `Reading` keeps advancing after it is
-/// taken. Returns `None` if the server's release does not report these times.
-async fn read(
-    transport: &GrpcTransport,
-    target: Target,
-) -> Result<Option<(Reading, Reading)>, CallFailure> {
+/// Fetches a server's times. Returns `None` if the server's release does not report them.
+async fn read(transport: &GrpcTransport, target: Target) -> Result<Option<PeerTimes>, CallFailure> {
     let response = transport.observe(&target).await;
     let response = response.map_err(|status| CallFailure::of(&status))?;
     let reading = |ms: Option<u64>| {
         let time = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(ms?));
         time.map(Reading::new)
     };
-    Ok(reading(response.clock_ms).zip(reading(response.latest_ms)))
+    match (reading(response.clock_ms), reading(response.latest_ms)) {
+        (Some(machine), Some(signing_time)) => Ok(Some(PeerTimes {
+            machine,
+            signing_time,
+        })),
+        _ => Ok(None),
+    }
 }
 
 /// Makes the median of all clocks the time in use. `servers` is the number of members.
@@ -164,6 +203,7 @@ fn adopt(peers: &[Clock], servers: usize) {
         latest: signing_time::now(),
     };
     let time = median::time(own, peers, clock::system());
+    // From now on, `clock::system()` follows this time unless the machine's clock agrees.
     clock::expect(time);
     let has_date = |peer: &Clock| !signing_time::is_impossible(peer.machine);
     PEER_HAS_DATE.store(peers.iter().any(has_date), Ordering::Relaxed);
@@ -177,6 +217,7 @@ fn is_overruled() -> bool {
     !clock::agree(clock::machine(), clock::system())
 }
 
+/// The warning's text, if this server's own clock is not set or is overruled.
 fn own_problem(has_peers: bool) -> Option<&'static str> {
     if signing_time::is_impossible(clock::machine()) {
         Some(
@@ -224,11 +265,9 @@ mod tests {
         ] {
             let found = expiry_warning("two", failure);
             assert_eq!(found.is_some(), expected.is_some(), "{failure:?}");
-            assert!(
-                found
-                    .zip(expected)
-                    .is_none_or(|(message, part)| message.contains(part))
-            );
+            if let (Some(message), Some(part)) = (found, expected) {
+                assert!(message.contains(part), "{message}");
+            }
         }
     }
 }

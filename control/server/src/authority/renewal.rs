@@ -74,11 +74,12 @@ impl PeerCertificate {
         // The replica's data may be older than the certificate, for example just after a join. The
         // replica then has no CA yet, or a CA from before a rotation. In that case, do nothing
         // until the replica has caught up.
-        let Some(authority) = local(&self.store)?
-            .filter(|authority| old.ca.contains(authority.cluster_ca().cert_pem()))
-        else {
+        let Some(authority) = local(&self.store)? else {
             return Ok(());
         };
+        if !old.ca.contains(authority.cluster_ca().cert_pem()) {
+            return Ok(());
+        }
         let tls = issue_peer_tls(&authority, self.store.identity().node)?;
         // Use the new certificate before saving it. Otherwise a full disk would leave the old
         // certificate in use until it expires.
@@ -137,7 +138,9 @@ pub(crate) async fn renew_ca_if_due(store: &Store) -> Result<()> {
 /// The CA is renewed three years before it expires, because some clients read the CA's certificate
 /// only when they start.
 fn is_ca_due(not_after: SystemTime, now: SystemTime) -> bool {
-    now + CA_VALIDITY / 10 * 3 >= not_after
+    // A CA is valid for ten years.
+    let year = CA_VALIDITY / 10;
+    now + year * 3 >= not_after
 }
 
 #[cfg(test)]

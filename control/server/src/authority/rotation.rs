@@ -4,8 +4,10 @@
 //! CAs. `start` adds a new CA, which signs from then on, while the old one stays trusted. Servers
 //! and nodes then renew their certificates by themselves. `finish` drops the old CA.
 //!
-//! A [`CaHolder`] is one server or node with its progress. A *stock kubelet* is upstream's kubelet
-//! on a node that does not run Caravel.
+//! Both steps first call `observe`, which finds the progress ([`State`]) of each server and node
+//! ([`CaHolder`]). `may_start` or `may_finish` then refuses the step if one of them is not ready.
+//!
+//! A *stock kubelet* is upstream's kubelet on a node that does not run Caravel.
 
 use super::{KEY, encoded, stored};
 use caravel_api::storage::annotation;
@@ -141,7 +143,14 @@ fn names_where(holders: &[CaHolder], pick: impl Fn(State) -> bool) -> Option<Str
 
 /// A server's or node's progress, given the CAs that it trusts and those that it should trust. Both
 /// lists hold hashes of CAs, with the signing CA first.
-fn state(trusted: &[String], wanted: &[String]) -> State {
+///
+/// ```text
+/// trusted     wanted      state
+/// old         new, old    OldCertificates: it has not noticed the start
+/// new, old    new, old    Current
+/// new, old    new         TrustsOldCa: it has not noticed the finish
+/// ```
+fn progress(trusted: &[String], wanted: &[String]) -> State {
     if trusted.first() != wanted.first() {
         State::OldCertificates
     } else if trusted.iter().all(|ca| wanted.contains(ca)) {
@@ -156,17 +165,16 @@ fn state(trusted: &[String], wanted: &[String]) -> State {
 /// kubelet, the administrator sets it.
 fn node_state(node: &Node, wanted: &[String]) -> State {
     let trusted = annotation(&node.metadata, TRUSTED_CAS).unwrap_or_default();
-    let state = state(
-        &Vec::from_iter(trusted.split(',').map(str::to_owned)),
-        wanted,
-    );
-    if state == State::Current || is_caravel(node) {
-        state
-    } else if wanted.len() == 1 && is_alive(node) {
-        // The old CA has been dropped and the node still sends heartbeats, so its certificate must
-        // be from the new CA.
+    let trusted = Vec::from_iter(trusted.split(',').map(str::to_owned));
+    let annotated_state = progress(&trusted, wanted);
+    let is_old_ca_dropped = wanted.len() == 1;
+    if annotated_state == State::Current || is_caravel(node) {
+        annotated_state
+    } else if is_old_ca_dropped && is_alive(node) {
+        // This stock kubelet still sends heartbeats, so its certificate must be from the new CA.
         State::Current
     } else {
+        // A stock kubelet does not change its CA by itself.
         State::MustRejoin
     }
 }
@@ -178,11 +186,13 @@ async fn observe(membership: &Membership) -> Result<Observed, Status> {
     let record = stored(&snapshot).map_err(internal)?;
     let (pem, revision) = record.ok_or_else(|| Status::internal("the cluster has no CA"))?;
     let previous = pem.cluster_predecessors.trusted.as_deref();
+    // Everyone should trust the signing CA and, during a rotation, the previous CA too.
     let wanted = [hashes(&pem.cluster_cert), hashes(previous.unwrap_or(""))].concat();
     let servers = store.members().list().into_iter();
     let servers =
         join_all(servers.map(|replica| server_progress(membership, &snapshot, replica, &wanted)))
             .await;
+    // Until the first rotation there is only one CA, so every node is current.
     let was_rotated = !pem.cluster_predecessors.cross_certificates.is_empty();
     let nodes = snapshot.all::<Node>(None).map(|node| {
         let node = node.map_err(internal)?;
@@ -224,8 +234,9 @@ async fn server_progress(
     };
     let state = match trusted {
         Err(_) => State::Unreachable,
+        // A release that cannot rotate the CA reports no CAs.
         Ok(trusted) if trusted.is_empty() => State::OlderRelease,
-        Ok(trusted) => state(&trusted, wanted),
+        Ok(trusted) => progress(&trusted, wanted),
     };
     let member = roster::find(snapshot, id).ok().flatten();
     CaHolder {
@@ -234,6 +245,7 @@ async fn server_progress(
     }
 }
 
+/// Stores the record of the CAs, unless that record has changed since `revision`.
 pub(super) async fn write(
     store: &Store,
     pem: AuthorityPem,
@@ -277,7 +289,7 @@ mod tests {
         }
     }
 
-    fn check(result: Result<(), String>, refusal: Option<&str>) {
+    fn assert_refusal(result: Result<(), String>, refusal: Option<&str>) {
         match (result, refusal) {
             (Ok(()), None) => {}
             (Err(why), Some(part)) if why.contains(part) => {}
@@ -294,7 +306,7 @@ mod tests {
             ("", Unreachable, Some("unreachable")),
             ("", TrustsOldCa, Some("not switched")),
         ] {
-            check(may_start(&status(previous, server, Current)), refusal);
+            assert_refusal(may_start(&status(previous, server, Current)), refusal);
         }
     }
 
@@ -318,7 +330,7 @@ mod tests {
             ),
         ] {
             let status = status(previous, server, node);
-            check(may_finish(&status, locks_out_caller, force), refusal);
+            assert_refusal(may_finish(&status, locks_out_caller, force), refusal);
         }
     }
 
@@ -332,7 +344,11 @@ mod tests {
             ("new,old", "new", TrustsOldCa),
             ("", "new", OldCertificates),
         ] {
-            assert_eq!(state(&list(trusted), &list(wanted)), expected, "{trusted}");
+            assert_eq!(
+                progress(&list(trusted), &list(wanted)),
+                expected,
+                "{trusted}"
+            );
         }
     }
 

@@ -108,18 +108,21 @@ mod tests {
     fn the_steps_alternate_and_the_old_key_stays_for_an_hour() {
         let stored = include_str!("../../../../tests/upgrade/formats/token-rotation.json");
         let [started, finished]: [KeyRotation; 2] = serde_json::from_str(stored).unwrap();
-        for (last, finish, force, elapsed, allowed) in [
-            (None, false, false, 0, true),
-            (None, true, true, 0, false),
-            (Some(&started), false, true, 9000, false),
-            (Some(&started), true, false, 3599, false),
-            (Some(&started), true, false, -9000, false),
-            (Some(&started), true, false, 3600, true),
-            (Some(&started), true, true, 0, true),
-            (Some(&finished), true, true, 9000, false),
-            (Some(&finished), false, false, 0, true),
+        let request = |finish, force| RotateTokenKeyRequest { finish, force };
+        let (start, forced_start) = (request(false, false), request(false, true));
+        let (finish, forced_finish) = (request(true, false), request(true, true));
+        for (last, request, elapsed, allowed) in [
+            (None, start, 0, true),
+            (None, forced_finish, 0, false),
+            (Some(&started), forced_start, 9000, false),
+            (Some(&started), finish, 3599, false),
+            // The clock was set back.
+            (Some(&started), finish, -9000, false),
+            (Some(&started), finish, 3600, true),
+            (Some(&started), forced_finish, 0, true),
+            (Some(&finished), forced_finish, 9000, false),
+            (Some(&finished), start, 0, true),
         ] {
-            let request = RotateTokenKeyRequest { finish, force };
             let result = check_step(last, request, started.started + elapsed);
             assert_eq!(result.is_ok(), allowed, "{last:?} {request:?} {elapsed}");
         }

@@ -62,7 +62,10 @@ impl Proof {
 
 /// Deletes the records of snapshots that were deleted or renamed.
 pub(super) fn remove_orphans(dir: &Path) {
-    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+    let Ok(entries) = fs::read_dir(dir) else {
+        return;
+    };
+    for entry in entries.flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         let snapshot = name
             .strip_prefix('.')

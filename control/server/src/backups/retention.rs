@@ -28,7 +28,14 @@ pub(super) fn apply(dir: &Path, newest: &BackupHead, is_proven: bool, keep: usiz
 /// snapshots from the schedule of the same server and cluster are considered. A renamed file is
 /// never deleted.
 ///
-/// A snapshot's age is judged by its revision, since the clock may have been wrong.
+/// A snapshot's age is judged by its revision, since the clock may have been wrong. In these
+/// examples, `keep` is 2, and the last snapshot is `newest`:
+///
+/// ```text
+/// snapshots, oldest first                   deleted
+/// 1 proven, 2 proven, 3 failed, 4 failed    3
+/// 1 proven, 2 proven, 3 failed, 4 proven    3 and 1
+/// ```
 fn surplus<'a>(
     found: &'a [BackupFile],
     newest: &BackupHead,
@@ -43,15 +50,16 @@ fn surplus<'a>(
                 && file.path.ends_with(file_name(head))
         })
     };
-    let (mut surplus, mut others): (Vec<_>, Vec<_>) = found
+    // Earlier snapshots whose trial failed are always surplus.
+    let (mut surplus, mut possibly_good): (Vec<_>, Vec<_>) = found
         .iter()
         .filter(is_candidate)
         .partition(|file| matches!(file.proof, Proof::Failed(_)));
     if is_proven {
-        others.sort_by_key(|file| file.head.as_ref().map(|head| head.revision));
-        // Keep the oldest ones in the list, to be deleted. The 1 counts `newest`.
-        others.truncate((others.len() + 1).saturating_sub(keep));
-        surplus.extend(others);
+        possibly_good.sort_by_key(|file| file.head.as_ref().map(|head| head.revision));
+        // The 1 counts `newest`.
+        let excess = (possibly_good.len() + 1).saturating_sub(keep);
+        surplus.extend(possibly_good.into_iter().take(excess));
     }
     surplus
         .into_iter()
@@ -78,7 +86,10 @@ fn unmanaged(found: &[BackupFile], cluster: &str) -> Vec<u64> {
 pub(super) async fn unmanaged_notice(dir: PathBuf, cluster: &str) -> Option<Warning> {
     let shown = dir.display().to_string();
     let found = caravel_host::try_spawn_blocking(move || list(&dir)).await;
-    let sizes = unmanaged(&found.ok()?.ok()?, cluster);
+    let Ok(Ok(files)) = found else {
+        return None;
+    };
+    let sizes = unmanaged(&files, cluster);
     let (count, mib) = (sizes.len(), sizes.iter().sum::<u64>().div_ceil(1 << 20));
     let message =
         format!("snapshot-retention does not apply to {count} snapshots ({mib} MiB) in {shown}");

@@ -80,12 +80,12 @@ impl Remote {
         let key = self.config.key(&name);
         let upload = async {
             let sent = self.client.put(&key, file).await?;
-            let stored = self.client.size(&key).await?;
-            if stored != sent {
+            let kept = self.client.size(&key).await?;
+            if kept != sent {
                 // Delete the truncated object, so that nobody takes it for a backup.
                 let _ = self.client.delete(&key).await;
             }
-            ensure!(stored == sent, "the store kept {stored} of {sent} bytes");
+            ensure!(kept == sent, "the store kept {kept} of {sent} bytes");
             Ok(())
         };
         upload
@@ -132,7 +132,8 @@ impl Remote {
 /// name. `name` must be ASCII. Only its end is used, because a long server name could make the file
 /// name too long.
 fn temporary_file(name: &str) -> Result<NamedTempFile> {
-    let end = &name[name.len().saturating_sub(200)..];
+    const MAX_END_BYTES: usize = 200;
+    let end = &name[name.len().saturating_sub(MAX_END_BYTES)..];
     let file = NamedTempFile::with_suffix(format!("-{}", end.replace('/', "-")));
     file.context("create a temporary file; TMPDIR sets its directory")
 }

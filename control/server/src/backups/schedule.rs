@@ -4,6 +4,9 @@
 //! The test is a *trial restore*: the snapshot is restored into a scratch directory, and the result
 //! is opened. A snapshot that passes is *proven*, and a [`Proof`] is the recorded outcome. Older
 //! snapshots that may be good are deleted only after a newer snapshot has been proven.
+//!
+//! [`follow`] runs two loops. `keep_saving` calls `save` at each interval, and publishes the new
+//! snapshot on a channel. If there is an S3 bucket, `upload::follow` uploads what is published.
 
 use super::upload::{self, Saved};
 use super::{Proof, S3Config, file_name, open, retention, scratch, verify};
@@ -50,6 +53,7 @@ pub(crate) struct Schedule {
 
 /// Saves the scheduled backups, and uploads them if there is a bucket. Never returns.
 pub(crate) async fn follow(api: Arc<ApiServer>, schedule: Schedule) {
+    // Delete the scratch directories of trial restores that a crash interrupted.
     let parents = schedule.scratch.clone();
     let clean = move || {
         parents
@@ -66,8 +70,8 @@ pub(crate) async fn follow(api: Arc<ApiServer>, schedule: Schedule) {
         return std::future::pending().await;
     }
     let (dir, cluster) = (schedule.dir.clone(), api.store().identity().cluster);
-    let earlier = caravel_host::try_spawn_blocking(move || upload::newest(&dir, cluster));
-    let mut earlier = earlier.await.unwrap_or_default();
+    let search = caravel_host::try_spawn_blocking(move || upload::newest(&dir, cluster));
+    let mut earlier = search.await.unwrap_or_default();
     // The newest snapshot from before this restart may not be uploaded yet. A snapshot's name in
     // the bucket says whether it is proven, so an unchecked snapshot needs its trial restore before
     // the upload.
@@ -77,15 +81,18 @@ pub(crate) async fn follow(api: Arc<ApiServer>, schedule: Schedule) {
     {
         earlier.proof = schedule.prove(&earlier.path).await;
     }
-    let (newest, saved) = watch::channel(earlier);
+    let (sender, receiver) = watch::channel(earlier);
     let events = Recorder {
         api,
         server: schedule.server.clone(),
         kind: "Snapshot",
     };
-    let saving = Box::pin(schedule.keep_saving(&events, newest));
+    let saving = Box::pin(schedule.keep_saving(&events, sender));
     match &schedule.bucket {
-        Some(bucket) => tokio::join!(saving, Box::pin(upload::follow(bucket, &events, saved))).0,
+        Some(bucket) => {
+            let uploading = Box::pin(upload::follow(bucket, &events, receiver));
+            tokio::join!(saving, uploading);
+        }
         None => saving.await,
     }
 }
@@ -106,8 +113,10 @@ impl Schedule {
     /// Saves snapshots for ever, and publishes each in `newest`. The first snapshot is saved after
     /// a tenth of the interval, so that a server that restarts often still saves snapshots.
     async fn keep_saving(&self, events: &Recorder, newest: watch::Sender<Option<Saved>>) {
-        let earlier = newest.borrow().as_ref().and_then(unproven_message);
-        let mut warnings = Vec::from_iter(earlier.map(unproven_warning));
+        // A `Warning` is shown to operators until it is dropped. Each attempt replaces the list,
+        // which at first reports a failed trial from before this restart.
+        let earlier_failure = newest.borrow().as_ref().and_then(unproven_message);
+        let mut warnings = Vec::from_iter(earlier_failure.map(unproven_warning));
         let mut wait = self.interval / 10;
         loop {
             tokio::time::sleep(wait).await;
@@ -151,14 +160,21 @@ impl Schedule {
     }
 
     /// Saves and proves a snapshot now, and deletes the older ones that are no longer needed.
+    ///
+    /// 1. Write the file.
+    /// 2. Delete the earlier snapshots whose trial failed. Without this step, snapshots would
+    ///    accumulate if no trial ever finished.
+    /// 3. Run the trial restore.
+    /// 4. If it succeeds, delete the snapshots beyond the retention count.
     pub(super) async fn save(&self, store: &Store) -> Result<Saved> {
         let created = caravel_api::time::now().as_second().unsigned_abs();
         let (head, pieces) = store.backup(created, Some(store.identity().node)).await?;
         let path = self.dir.join(file_name(&head));
         let (dir, newest, keep) = (self.dir.clone(), head.clone(), self.retention);
         let apply_retention = move |is_proven| retention::apply(&dir, &newest, is_proven, keep);
-        let (dir, file, apply_early_retention) =
-            (self.dir.clone(), path.clone(), apply_retention.clone());
+        // These copies move to the blocking thread.
+        let (dir, file) = (self.dir.clone(), path.clone());
+        let apply_early_retention = apply_retention.clone();
         on_disk(move || {
             fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
             retention::remove_partial(&dir);
@@ -170,14 +186,15 @@ impl Schedule {
                 out.commit()
             };
             write().with_context(|| format!("write {}", file.display()))?;
-            // Apply the retention before the trial too, with this snapshot as not proven. Otherwise
-            // snapshots would accumulate if no trial ever finished.
-            apply_early_retention(false)
+            // This is step 2.
+            let is_proven = false;
+            apply_early_retention(is_proven)
         })
         .await?;
         let proof = self.prove(&path).await;
         if proof == Proof::Proven {
-            on_disk(move || apply_retention(true)).await?;
+            let is_proven = true;
+            on_disk(move || apply_retention(is_proven)).await?;
         }
         Ok(Saved { head, path, proof })
     }
@@ -186,48 +203,60 @@ impl Schedule {
     async fn prove(&self, file: &Path) -> Proof {
         let (file, keys, parents) = (file.to_owned(), self.keys.clone(), self.scratch.clone());
         let stopped = CancellationToken::new();
-        let _stop = stopped.clone().drop_guard();
+        let _stop_on_drop = stopped.clone().drop_guard();
+        // The supervisor reports a stall if this guard outlives the given time.
         let _stall_guard = caravel_supervisor::busy_for(TRIAL_TIMEOUT + SAVE_TIMEOUT);
-        let proof = caravel_host::try_spawn_blocking(move || {
-            let record = |proof: &Proof| {
-                if let Err(error) = proof.save(&file) {
-                    tracing::warn!(path = %file.display(), %error, "the proof of a snapshot cannot be recorded");
-                }
-            };
-            // Record a failure in advance. If the trial crashes the server, the next start then
-            // does not repeat the trial.
-            record(&Proof::Failed(
-                "its trial restore has not finished".to_owned(),
-            ));
-            let began = Instant::now();
-            let mut may_continue = |_| {
-                ensure!(
-                    !stopped.is_cancelled(),
-                    "the server stopped during its trial restore"
-                );
-                ensure!(
-                    began.elapsed() < TRIAL_TIMEOUT,
-                    "its trial restore took over an hour"
-                );
-                Ok(())
-            };
-            let verified = open(&file, &keys).and_then(|backup| {
-                verify::run_trial_restore(&file, backup, &parents, &mut may_continue)
-            });
-            let proof = match verified {
-                // `unproven` has a reason if no trial was possible, for example for lack of disk
-                // space.
-                Ok(verified) => verified.unproven.map_or(Proof::Proven, Proof::Failed),
-                Err(_) if stopped.is_cancelled() => Proof::Unchecked,
-                Err(error) => Proof::Failed(describe(&error)),
-            };
-            record(&proof);
-            proof
+        let trial = caravel_host::try_spawn_blocking(move || {
+            run_and_record_trial(&file, &keys, &parents, &stopped)
         });
-        proof
+        trial
             .await
             .unwrap_or_else(|error| Proof::Failed(error.to_string()))
     }
+}
+
+/// Restores the snapshot `file` into one of the `scratch_parents`, and records the outcome. Blocks.
+fn run_and_record_trial(
+    file: &Path,
+    keys: &Path,
+    scratch_parents: &[PathBuf],
+    stopped: &CancellationToken,
+) -> Proof {
+    let record = |proof: &Proof| {
+        if let Err(error) = proof.save(file) {
+            tracing::warn!(path = %file.display(), %error, "the proof of a snapshot cannot be recorded");
+        }
+    };
+    // Record a failure in advance. If the trial crashes the server, the next start then
+    // does not repeat the trial.
+    record(&Proof::Failed(
+        "its trial restore has not finished".to_owned(),
+    ));
+    let began = Instant::now();
+    let mut may_continue = |_| {
+        ensure!(
+            !stopped.is_cancelled(),
+            "the server stopped during its trial restore"
+        );
+        ensure!(
+            began.elapsed() < TRIAL_TIMEOUT,
+            "its trial restore took over an hour"
+        );
+        Ok(())
+    };
+    let verified = open(file, keys).and_then(|backup| {
+        verify::run_trial_restore(file, backup, scratch_parents, &mut may_continue)
+    });
+    let proof = match verified {
+        // `unproven` has a reason if no trial was possible, for example for lack of disk
+        // space.
+        Ok(verified) => verified.unproven.map_or(Proof::Proven, Proof::Failed),
+        // A shutdown says nothing about the snapshot, so withdraw the recorded failure.
+        Err(_) if stopped.is_cancelled() => Proof::Unchecked,
+        Err(error) => Proof::Failed(describe(&error)),
+    };
+    record(&proof);
+    proof
 }
 
 async fn on_disk(work: impl FnOnce() -> Result<()> + Send + 'static) -> Result<()> {

@@ -5,7 +5,7 @@
 //! was left by a crash, and is deleted by the next trial or when the server starts.
 
 use anyhow::{Context as _, Result, ensure};
-use std::fs::{self, File, Permissions};
+use std::fs::{self, DirEntry, File, Permissions};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 use tempfile::TempDir;
@@ -52,10 +52,12 @@ impl Scratch {
         let free = disk.blocks_available().saturating_mul(disk.fragment_size());
         let needed = bytes.saturating_add(RESERVE_BYTES);
         // Some file systems report no size.
+        let is_size_unknown = disk.blocks() == 0;
+        let parent = self.path().with_file_name("");
         ensure!(
-            disk.blocks() == 0 || free >= needed,
+            is_size_unknown || free >= needed,
             "{} has {} MiB free, but needs {} MiB",
-            self.path().with_file_name("").display(),
+            parent.display(),
             free >> 20,
             needed.div_ceil(1 << 20)
         );
@@ -66,20 +68,38 @@ impl Scratch {
 /// Deletes this user's scratch directories in `parent` whose processes have exited.
 pub(super) fn remove_abandoned(parent: &Path) {
     let user = nix::unistd::geteuid().as_raw();
-    for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
-        let name = entry.file_name().to_string_lossy().into_owned();
-        if name.starts_with(PREFIX)
-            && name.ends_with(SUFFIX)
-            && entry.metadata().is_ok_and(|metadata| metadata.is_dir() && metadata.uid() == user)
-            && let Ok(lock) = File::open(entry.path())
-            && lock.try_lock().is_ok()
-            // Keep an empty directory: another process may have created it and not locked it yet.
-            && fs::read_dir(entry.path()).is_ok_and(|mut files| files.next().is_some())
-            && let Err(error) = fs::remove_dir_all(entry.path())
-        {
-            tracing::warn!(path = %entry.path().display(), %error, "an abandoned trial restore cannot be deleted");
+    let Ok(entries) = fs::read_dir(parent) else {
+        return;
+    };
+    for entry in entries.flatten() {
+        if !is_scratch_of(user, &entry) {
+            continue;
+        }
+        let path = entry.path();
+        let Ok(lock) = File::open(&path) else {
+            continue;
+        };
+        if lock.try_lock().is_err() {
+            continue;
+        }
+        // Keep an empty directory: another process may have created it and not locked it yet.
+        let has_files = fs::read_dir(&path).is_ok_and(|mut files| files.next().is_some());
+        if !has_files {
+            continue;
+        }
+        if let Err(error) = fs::remove_dir_all(&path) {
+            tracing::warn!(path = %path.display(), %error, "an abandoned trial restore cannot be deleted");
         }
     }
+}
+
+fn is_scratch_of(user: u32, entry: &DirEntry) -> bool {
+    let name = entry.file_name().to_string_lossy().into_owned();
+    name.starts_with(PREFIX)
+        && name.ends_with(SUFFIX)
+        && entry
+            .metadata()
+            .is_ok_and(|metadata| metadata.is_dir() && metadata.uid() == user)
 }
 
 #[cfg(test)]
@@ -94,9 +114,11 @@ mod tests {
         for dir in [live.path(), &abandoned, &parent.path().join("db")] {
             fs::create_dir_all(dir.join("sled")).unwrap();
         }
+        // This fails for lack of space, but deletes the abandoned directories first.
         assert!(Scratch::new(parent.path(), u64::MAX).is_err());
         assert!(live.path().exists() && !abandoned.exists());
         drop(live);
+        // Only `db` is left.
         assert_eq!(fs::read_dir(parent.path()).unwrap().count(), 1);
     }
 }

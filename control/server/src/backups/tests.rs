@@ -21,7 +21,7 @@ fn config(dir: &Path) -> ServerConfig {
     }
 }
 
-async fn store(config: &ServerConfig) -> Store {
+async fn open_store(config: &ServerConfig) -> Store {
     let current = Datastore::lock(config).unwrap().current();
     Store::open(current).await.unwrap()
 }
@@ -54,7 +54,7 @@ fn without_keys(config: &ServerConfig) -> ServerConfig {
 async fn retention_keeps_the_newest_proven_snapshot_when_later_proofs_fail() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
-    let store = store(&config).await;
+    let store = open_store(&config).await;
     let proven = save(&config, &store).await;
     assert_eq!(Proof::load(&proven.path), Proof::Proven);
     save(&without_keys(&config), &store).await;
@@ -79,7 +79,7 @@ async fn only_a_proven_snapshot_counts_as_the_last_backup_and_an_unproven_one_is
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path());
     config.snapshot_interval = Duration::from_millis(50);
-    let store = store(&config).await;
+    let store = open_store(&config).await;
     let server = Server::start(store.clone(), Nodes::default());
     let api = server.await.unwrap().api();
     // Runs the scheduled backups (`follow`) until `is_done`.
@@ -115,7 +115,7 @@ async fn only_a_proven_snapshot_counts_as_the_last_backup_and_an_unproven_one_is
 async fn without_scratch_space_a_snapshot_is_read_but_not_proven() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
-    let store = store(&config).await;
+    let store = open_store(&config).await;
     let file = save(&config, &store).await.path;
     store.shutdown().await;
     let trial_restore = || {
@@ -132,13 +132,13 @@ async fn without_scratch_space_a_snapshot_is_read_but_not_proven() {
 async fn retention_spares_renamed_and_manual_snapshots() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
-    let store = store(&config).await;
+    let store = open_store(&config).await;
     let path_of = |name: &str| config.snapshots().join(name);
     let first = save(&config, &store).await.path;
     caravel_host::files::rename(first, path_of("before-upgrade.snapshot")).unwrap();
-    // The arguments are the creation time, and the ID of the scheduling server, which a manual
-    // snapshot lacks.
-    let (manual, pieces) = store.backup(7, None).await.unwrap();
+    // No server has scheduled a manual snapshot.
+    let (created, scheduled_by) = (7, None);
+    let (manual, pieces) = store.backup(created, scheduled_by).await.unwrap();
     fs::write(
         path_of(&file_name(&manual)),
         Vec::from_iter(pieces.flatten()),
@@ -153,7 +153,7 @@ async fn retention_spares_renamed_and_manual_snapshots() {
 async fn a_restore_on_a_new_machine_needs_the_old_keys() {
     let dir = tempfile::tempdir().unwrap();
     let old = config(&dir.path().join("old"));
-    let store = store(&old).await;
+    let store = open_store(&old).await;
     let saved = save(&old, &store).await;
     store.shutdown().await;
     let config = config(dir.path());

@@ -16,6 +16,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
+const CHECKSUM_BYTES: u64 = 32;
 
 /// A backup on this server's disk.
 #[derive(Clone)]
@@ -97,8 +98,8 @@ async fn sync(config: &S3Config, events: &Recorder, newest: Option<Saved>) -> Re
         .iter()
         .any(|object| object.name == name && Some(object.bytes) == bytes)
     {
-        let checked = path.clone();
-        let checked = caravel_host::try_spawn_blocking(move || check(&checked)).await?;
+        let owned_path = path.clone();
+        let checked = caravel_host::try_spawn_blocking(move || check(&owned_path)).await?;
         checked.with_context(|| format!("{} is not uploaded", path.display()))?;
         remote.upload(&name, &path).await?;
         let message = format!("Uploaded {}", config.url(&name.to_string()));
@@ -114,13 +115,14 @@ async fn sync(config: &S3Config, events: &Recorder, newest: Option<Saved>) -> Re
 fn check(path: &Path) -> Result<()> {
     let file = std::fs::File::open(path)?;
     let (mut sum, mut stored) = (Sha256::new(), Vec::new());
-    let length = file.metadata()?.len().saturating_sub(32);
+    let length = file.metadata()?.len().saturating_sub(CHECKSUM_BYTES);
     let mut content = BufReader::new((&file).take(length));
-    while let read @ 1.. = content.fill_buf()?.len() {
+    while !content.fill_buf()?.is_empty() {
+        let buffered = content.buffer().len();
         sum.update(content.buffer());
-        content.consume(read);
+        content.consume(buffered);
     }
-    file.take(32).read_to_end(&mut stored)?;
+    file.take(CHECKSUM_BYTES).read_to_end(&mut stored)?;
     ensure!(sum.finalize()[..] == stored, "it is damaged");
     Ok(())
 }

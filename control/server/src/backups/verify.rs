@@ -28,11 +28,7 @@ pub fn verify(file: &Path, keys: &Path, progress: Progress<'_>) -> Result<Verifi
     let backup = open(file, keys)?;
     let is_scheduled =
         backup.head.scheduled_by.is_some() && file.ends_with(file_name(&backup.head));
-    // List the places for the scratch directory. `/tmp` is often in memory, so it is the last
-    // choice.
-    let chosen = std::env::var_os("TMPDIR").filter(|dir| !dir.is_empty());
-    let usual = ["/var/tmp".into(), file.with_file_name("."), "/tmp".into()];
-    let parents = Vec::from_iter(chosen.map(PathBuf::from).into_iter().chain(usual));
+    let parents = scratch_parents(file);
     let total = backup.head.objects;
     let verified = run_trial_restore(file, backup, &parents, &mut |objects| {
         progress(objects, total);
@@ -52,9 +48,33 @@ pub fn verify(file: &Path, keys: &Path, progress: Progress<'_>) -> Result<Verifi
     verified
 }
 
+/// Lists the places for the scratch directory, the preferred one first. `/tmp` is often in memory,
+/// so it is the last choice.
+fn scratch_parents(file: &Path) -> Vec<PathBuf> {
+    let mut parents = Vec::new();
+    if let Some(dir) = std::env::var_os("TMPDIR")
+        && !dir.is_empty()
+    {
+        parents.push(PathBuf::from(dir));
+    }
+    let snapshot_dir = file.with_file_name(".");
+    parents.extend([
+        PathBuf::from("/var/tmp"),
+        snapshot_dir,
+        PathBuf::from("/tmp"),
+    ]);
+    parents
+}
+
 /// Runs a trial restore in the first of the directories `parents` that has enough space. If none
 /// has enough, `backup` is only read through to check for damage. An error from `progress` stops
 /// the trial.
+///
+/// ```text
+/// the trial succeeds                   Ok, and `unproven` is None
+/// no space, before or during it        Ok, and `unproven` has the reason
+/// the snapshot is damaged or unusable  Err
+/// ```
 pub(super) fn run_trial_restore(
     file: &Path,
     mut backup: Backup<'_>,
@@ -65,14 +85,11 @@ pub(super) fn run_trial_restore(
     let head = backup.head.clone();
     let bytes = std::fs::metadata(file).with_context(verifying)?.len();
     let mut obstacles = Vec::new();
-    let scratch = parents.iter().find_map(|parent| {
-        let scratch = Scratch::new(parent, bytes);
-        scratch
-            .map_err(|error| obstacles.push(describe(&error)))
-            .ok()
-    });
+    let scratch = create_scratch(parents, bytes, &mut obstacles);
     if let Some(scratch) = scratch {
-        let (mut space, mut may_continue) = (Ok(()), Ok(()));
+        // The callback can only return `false` to stop the restore, so it leaves the reason here.
+        let mut space_check = Ok(());
+        let mut progress_result = Ok(());
         // Skip the same key ranges that a real restore skips.
         let excluded_ranges = datastore::excluded_ranges();
         let result = backup::rehearse(
@@ -81,27 +98,31 @@ pub(super) fn run_trial_restore(
             &excluded_ranges,
             &mut |objects| {
                 // Stop before the trial fills the disk.
-                space = scratch.ensure_space(0);
-                may_continue = progress(objects);
-                space.is_ok() && may_continue.is_ok()
+                space_check = scratch.ensure_space(0);
+                progress_result = progress(objects);
+                space_check.is_ok() && progress_result.is_ok()
             },
         );
-        may_continue?;
-        let obstacle = match (result, space) {
+        progress_result?;
+        let obstacle = match (result, space_check) {
             (Ok(()), _) => {
                 return Ok(Verified {
                     head,
                     unproven: None,
                 });
             }
+            // The callback stopped the trial, because the disk is nearly full.
             (_, Err(error)) => error,
+            // The disk filled up between two calls of the callback.
             (Err(BackupError::Write(error)), _) if is_full(error.kind()) => {
                 anyhow!("write {}: {error}", scratch.path().display())
             }
+            // Any other error is a failed trial.
             (Err(error), _) => return Err(error).with_context(verifying),
         };
         obstacles.push(describe(&obstacle));
     }
+    // No trial could finish. Check the part of the file that no trial has read.
     backup.read_to_end().with_context(verifying)?;
     let reason = format!(
         "there is no space for a trial restore: {}",
@@ -111,6 +132,18 @@ pub(super) fn run_trial_restore(
         head,
         unproven: Some(reason),
     })
+}
+
+/// Creates a scratch directory in the first of `parents` that allows it. For each one that does
+/// not, adds the reason to `obstacles`.
+fn create_scratch(parents: &[PathBuf], bytes: u64, obstacles: &mut Vec<String>) -> Option<Scratch> {
+    for parent in parents {
+        match Scratch::new(parent, bytes) {
+            Ok(scratch) => return Some(scratch),
+            Err(error) => obstacles.push(describe(&error)),
+        }
+    }
+    None
 }
 
 fn is_full(kind: ErrorKind) -> bool {

@@ -15,7 +15,7 @@
 //! - `Early`: like `Changeable`, but the value is needed before the datastore opens, so it is
 //!   cached in a file.
 //! - `Fixed`: the value cannot change while existing objects depend on it.
-//! - `Annotation`: the value is stored in an annotation that nodes watch.
+//! - `Annotation`: the value is stored in an annotation, so that nodes can watch it.
 //! - `Node`: nodes inherit the value, unless they have their own.
 
 use super::declare::{Declaration, InvalidValue, Kind, Values, declare, parsed};
@@ -208,11 +208,15 @@ impl ClusterSettings {
     }
 
     pub(crate) fn admission(&self) -> AdmissionSettings {
+        // The timing of `FailureProfile::Fast`.
+        const FAST_TOLERATION_SECONDS: i64 = 2;
+        const FAST_NODE_GRACE_SECONDS: i64 = 10;
         let is_fast = self.node_failure_profile == FailureProfile::Fast;
+        let profile_grace_seconds = is_fast.then_some(FAST_NODE_GRACE_SECONDS);
         let plugins = &self.enable_admission_plugins;
         AdmissionSettings {
-            toleration_seconds: is_fast.then_some(2),
-            node_grace_seconds: self.node_monitor_grace_period.or(is_fast.then_some(10)),
+            toleration_seconds: is_fast.then_some(FAST_TOLERATION_SECONDS),
+            node_grace_seconds: self.node_monitor_grace_period.or(profile_grace_seconds),
             legacy_token_secrets: self.legacy_token_secrets,
             deny_service_external_ips: plugins.contains(&AdmissionPlugin::DenyServiceExternalIps),
             cluster_cidr: Some(self.cluster_cidr),
@@ -250,8 +254,7 @@ mod tests {
     #[test]
     fn values_are_stored_as_earlier_releases_stored_them() {
         let delay = "horizontal-pod-autoscaler-initial-readiness-delay";
-        // `stored` is `None` if the value is refused. An unknown item of a list is dropped, because
-        // a later release may have stored it.
+        // `stored` is `None` if the value is refused.
         for (name, given, stored) in [
             ("election-timeout", "1s", Some("1000")),
             ("node-monitor-grace-period", "1m", Some("60")),
@@ -260,20 +263,24 @@ mod tests {
                 "servicelb,ingress",
                 Some("ingress,load-balancer"),
             ),
+            // An unknown item of a list is dropped, because a later release may have stored it.
             ("disable", "of-a-later-release,ingress", Some("ingress")),
             ("service-node-port-range", "1 - 2", Some("1-2")),
             ("service-node-port-range", "2-1", None),
             (delay, "5m0s", Some("300s")),
             (delay, "500ms", Some("0.5s")),
+            // The rounding error of a floating-point number is kept as it is.
             (delay, "1.1400000000000001s", Some("1.1400000000000001s")),
             (delay, "-5s", None),
+            // This setting needs a unit.
             (delay, "5", None),
             ("horizontal-pod-autoscaler-sync-period", "0s", None),
             ("horizontal-pod-autoscaler-tolerance", "NaN", None),
             ("horizontal-pod-autoscaler-tolerance", "-1", None),
         ] {
             let declared = DECLARATIONS.iter().find(|declared| declared.name == name);
-            let found = (declared.unwrap().canonical)(given).ok();
+            let to_stored_form = declared.unwrap().canonical;
+            let found = to_stored_form(given).ok();
             assert_eq!(found.as_deref(), stored, "{name}: {given}");
         }
     }

@@ -107,8 +107,18 @@ pub(super) fn parsed<T>(
 }
 
 /// A declaration is the help text as a doc comment, followed by
-/// `field: Type = default, Kind, "PLACEHOLDER"` and optionally by a parsing function.
+/// `field: Type = default, Kind, "PLACEHOLDER"` and optionally by a parsing function. For example:
+///
+/// ```text
+/// /// DNS domain of the cluster.
+/// cluster_domain: String = "cluster.local", Fixed, "DOMAIN";
+/// ```
+///
+/// This yields the field `ClusterSettings::cluster_domain`, and a [`Declaration`] for the flag
+/// `--cluster-domain` and the variable `CARAVEL_CLUSTER_DOMAIN`.
 macro_rules! declare {
+    // The two `@parser` rules choose a setting's parser: the one of its type, unless the
+    // declaration names a function.
     (@parser $value:ty) => { <$value as Value>::parse };
     (@parser $value:ty, $parse:path) => { |text| $parse(text).map_err(|error| error.to_string()) };
     ($(
@@ -143,6 +153,7 @@ macro_rules! declare {
                 $default,
                 Kind::$kind,
                 $placeholder,
+                // Parsing and printing again gives the stored text: `5m0s` becomes `300s`.
                 |text| {
                     let parse: Parser<$value> = declare!(@parser $value $(, $parse)?);
                     parse(text).map(|value| Value::text(&value))

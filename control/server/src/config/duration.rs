@@ -38,17 +38,17 @@ pub fn or_hours(text: &str) -> Result<Duration, DurationError> {
 
 /// Whole seconds, from a duration or a bare number.
 pub fn seconds<T: TryFrom<i128>>(text: &str) -> Result<T, DurationError> {
-    count(text, Duration::from_secs(1), "seconds")
+    whole_units(text, Duration::from_secs(1), "seconds")
 }
 
 /// Whole milliseconds, from a duration or a bare number.
 pub fn milliseconds(text: &str) -> Result<u64, DurationError> {
-    count(text, Duration::from_millis(1), "milliseconds")
+    whole_units(text, Duration::from_millis(1), "milliseconds")
 }
 
 /// Parses a duration or a bare number as a whole number of `unit`. `name` is the unit's name, for
 /// errors.
-fn count<T: TryFrom<i128>>(
+fn whole_units<T: TryFrom<i128>>(
     text: &str,
     unit: Duration,
     name: &'static str,

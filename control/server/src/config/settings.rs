@@ -1,16 +1,13 @@
 //! Cluster-wide settings, which are stored once and inherited by every server (ADR 70).
 //!
-//! A server's *given* settings are those in its own flags, environment or file. Its *running*
-//! settings are the values in effect. An *edit* is a given setting that differs from the server's
-//! last start. Only an edit changes the stored value.
+//! A server changes a stored value only by an *edit*: its flags, environment or file give a value
+//! that differs from the one given at its last start. A starting server takes two steps:
 //!
-//! A *fixed* setting, such as the Service CIDR, cannot change while objects depend on it. An
-//! *early* setting is needed before the server has a quorum, so each server keeps a *cache* of the
-//! stored values in a file.
-//!
-//! The stored [`Record`] has the cluster's values, and a `Report` of each server's given settings.
-//! `config/cluster.rs` declares the settings, `merge` decides what a starting server changes, and
-//! `drift` finds the differences that `caravel doctor` reports.
+//! 1. [`ServerConfig::inheriting`] applies the edits to the [`Cache`], a file with a copy of the
+//!    stored values. Some settings, such as the election timeout, are needed before there is a
+//!    quorum.
+//! 2. Once there is a quorum, [`reconcile`] writes the edits to the stored [`Record`], and takes
+//!    the cluster's current values from that record.
 
 pub(crate) mod cache;
 pub(crate) mod drift;
@@ -82,6 +79,7 @@ impl ServerConfig {
         let given = table::canonical(flags)?;
         self.apply(&given)?;
         self.settings.given = given;
+        // Without a cache, or if its values do not work here, only the given settings apply.
         let cache = Cache::load(&self.data_dir);
         let inherited = cache.and_then(|cache| {
             self.with_usable_values(&cache.edited(&self.settings.given))
@@ -108,11 +106,13 @@ impl ServerConfig {
         if self.with_usable_values(&edited).is_ok() {
             return Ok(());
         }
-        // A start may ignore the edits of fixed settings and continue, so check again without them.
+        // A start ignores an edit of a fixed setting, such as the Service CIDR, while objects
+        // depend on the old value. So check again without those edits.
         for setting in table::of_kind(Kind::Fixed) {
             setting.set(&mut edited, setting.value(&cache.values));
         }
-        if edited != table::with_defaults(&cache.values) {
+        let has_other_edits = edited != table::with_defaults(&cache.values);
+        if has_other_edits {
             self.with_usable_values(&edited).context(CONTRADICTION)?;
         }
         Ok(())
@@ -123,15 +123,20 @@ impl ServerConfig {
     pub fn shared_flags(&self) -> Vec<String> {
         let flags = table::inherited().filter_map(|setting| {
             let value = setting.value(&self.settings.running);
-            match setting.default() {
-                default if default == value => None,
-                default if default == "false" => Some(format!("--{}", setting.name)),
-                _ => Some(format!("--{}={value}", setting.name)),
+            let default = setting.default();
+            if value == default {
+                None
+            } else if default == "false" {
+                // A boolean flag is written without a value.
+                Some(format!("--{}", setting.name))
+            } else {
+                Some(format!("--{}={value}", setting.name))
             }
         });
         flags.collect()
     }
 
+    /// Puts `values` into effect. A setting that is absent gets its default.
     fn apply(&mut self, values: &Values) -> Result<(), InvalidValue> {
         self.cluster = ClusterSettings::from_values(values)?;
         self.settings.running = table::with_defaults(values);
@@ -142,6 +147,7 @@ impl ServerConfig {
         Ok(())
     }
 
+    /// Returns a copy of the configuration with `values` applied, if that copy is valid.
     fn with_values(&self, values: &Values) -> Result<Self, SettingsError> {
         let mut config = self.clone();
         config.apply(values)?;
@@ -152,9 +158,10 @@ impl ServerConfig {
     /// The configuration with `values` applied. If this server cannot serve an inherited API
     /// address, for example because `bind-address` is set, that address is left out.
     fn with_usable_values(&self, values: &Values) -> Result<Self, SettingsError> {
+        let is_address_inherited = self.settings.given.get(API_ADDRESS) != values.get(API_ADDRESS);
         match self.with_values(values) {
             Err(SettingsError::Config(ServerConfigError::ApiAddress(..)))
-                if self.settings.given.get(API_ADDRESS) != values.get(API_ADDRESS) =>
+                if is_address_inherited =>
             {
                 let mut values = values.clone();
                 values.remove(API_ADDRESS);
@@ -192,7 +199,9 @@ fn is_temporary(error: &anyhow::Error) -> bool {
 async fn try_reconcile(store: &Store, config: &ServerConfig) -> anyhow::Result<ServerConfig> {
     let snapshot = store.fresh_snapshot().await?;
     let before = Record::load(&snapshot)?;
-    let own = Report {
+    // The record keeps a report of each server's given settings. Comparing this server's new report
+    // with its previous one reveals the edits.
+    let own_report = Report {
         name: config.name.clone(),
         incarnation: store.identity().incarnation,
         given: config.settings.given.clone(),
@@ -200,21 +209,22 @@ async fn try_reconcile(store: &Store, config: &ServerConfig) -> anyhow::Result<S
     };
     // `usage` describes the network settings that existing objects depend on.
     let usage = caravel_host::blocking(|| network::Usage::of(&snapshot));
-    let mut merged = merge::merge(&before, own, &record::members(&snapshot)?, &usage);
+    let mut merged = merge::merge(&before, own_report, &record::members(&snapshot)?, &usage);
+    // Refuse edits that do not work together with the cluster's other values.
     if !merged.changes.is_empty() {
         let checked = config.with_usable_values(&merged.running);
         checked.context(CONTRADICTION)?;
     }
     if merged.record != before {
         let mut txn = merged.record.replacing(&snapshot)?;
-        // Change the annotation of `pod-encryption` in the same transaction as the record. Once the
-        // record has this server's given settings, a later start sees no edit. With two
-        // transactions, a crash between them would leave the annotation unchanged for good.
+        // Nodes learn `pod-encryption` from an annotation, which must change in the same
+        // transaction as the record. Otherwise a crash between the two writes would leave the
+        // annotation unchanged for good, because the next start would see no edit.
         if config.settings.given.contains_key(POD_ENCRYPTION)
             && let Some(value) = merged.running.get(POD_ENCRYPTION)
-            && let Some(switch) = network::switch_encryption(&snapshot, value)?
+            && let Some(annotation_change) = network::switch_encryption(&snapshot, value)?
         {
-            txn = txn.with(switch);
+            txn = txn.with(annotation_change);
         }
         store.commit(txn).await?;
     }
@@ -225,7 +235,8 @@ async fn try_reconcile(store: &Store, config: &ServerConfig) -> anyhow::Result<S
     if merged.record.values.is_none() {
         return Ok(config.clone());
     }
-    // The early settings are already in use, and keep their values until the next restart.
+    // Early settings are those that were needed before the quorum. They are already in use, and
+    // keep their values until the next restart.
     for setting in table::of_kind(Kind::Early) {
         setting.set(&mut merged.running, setting.value(&config.settings.running));
     }

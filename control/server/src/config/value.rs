@@ -106,11 +106,13 @@ impl Value for Duration {
     fn parse(text: &str) -> Result<Self, String> {
         // First try the stored form, such as `1.5s`. It may have more decimal places than
         // `duration::parse`, which reads Go's duration format, allows.
-        let seconds = text.strip_suffix('s').map(f64::from_str);
-        match seconds.map(|seconds| seconds.map(Self::try_from_secs_f64)) {
-            Some(Ok(Ok(stored))) => Ok(stored),
-            _ => duration::parse(text).map_err(|error| error.to_string()),
+        if let Some(number) = text.strip_suffix('s')
+            && let Ok(seconds) = f64::from_str(number)
+            && let Ok(stored) = Self::try_from_secs_f64(seconds)
+        {
+            return Ok(stored);
         }
+        duration::parse(text).map_err(|error| error.to_string())
     }
 
     fn text(&self) -> String {

@@ -105,11 +105,11 @@ impl Gathering {
     /// The metrics endpoints that every round scrapes on each node.
     fn readings(&self) -> Vec<Arc<dyn Reading>> {
         let mut readings: Vec<Arc<dyn Reading>> = vec![self.usages.clone()];
-        let cluster = Arc::new(inventory::StoreInventory(
-            self.store.clone(),
-            Default::default(),
-        ));
-        if let Some(series) = PodSeries::of(&self.adapter, cluster) {
+        let store_inventory = Arc::new(inventory::StoreInventory {
+            store: self.store.clone(),
+            cache: Default::default(),
+        });
+        if let Some(series) = PodSeries::of(&self.adapter, store_inventory) {
             readings.push(Arc::new(series));
         }
         readings
@@ -148,7 +148,7 @@ impl Gathering {
         // The gatherer runs in this future and not in its own task, so it has certainly stopped
         // before the next term starts a new gatherer.
         tokio::select! {
-            never = gatherer.run(nodes(&self.store)) => match never {},
+            never = gatherer.run(node_lister(&self.store)) => match never {},
             ended = tasks.first_end() => ended,
         }
     }
@@ -166,9 +166,9 @@ pub(crate) fn adapter(config: &MetricsConfig, extra_round: Arc<Notify>) -> Resul
     let rules = match &config.rules {
         None => Rules::defaults(source),
         Some(file) => {
-            let shown = || format!("read the metrics rules {}", file.display());
-            let text = caravel_yaml::read_file(file).with_context(shown)?;
-            let rules = Rules::parse(&text, source).with_context(shown)?;
+            let operation = || format!("read the metrics rules {}", file.display());
+            let text = caravel_yaml::read_file(file).with_context(operation)?;
+            let rules = Rules::parse(&text, source).with_context(operation)?;
             if rules.selectors().is_empty() {
                 let message = format!(
                     "{} has no rules, so no custom metrics are served",
@@ -196,22 +196,25 @@ impl MetricsConfig {
     }
 }
 
-/// A function that lists the nodes to scrape, with their addresses. It decodes only the Nodes that have changed.
-fn nodes(store: &Store) -> impl FnMut() -> Vec<Node> + Send + use<> {
+/// Returns a function that lists the nodes to scrape. Each `Node` is a scrape target with its
+/// address. The function decodes only the `NodeObject`s that have changed since its last call.
+fn node_lister(store: &Store) -> impl FnMut() -> Vec<Node> + Send + use<> {
     let store = store.clone();
     let mut known: BTreeMap<String, (Revision, Option<Node>)> = BTreeMap::new();
     move || {
         let snapshot = store.snapshot();
         let entries = snapshot.list(&NodeObject::resource_type().prefix(None));
-        let current = entries.map(|entry| {
-            let name = entry.meta.name.clone();
-            let node = match known.remove(&name) {
-                Some((revision, node)) if revision == entry.revision => node,
-                _ => scrape_target(entry),
-            };
-            (name, (entry.revision, node))
+        let mut previous = std::mem::take(&mut known);
+        caravel_host::blocking(|| {
+            for entry in entries {
+                let name = entry.meta.name.clone();
+                let node = match previous.remove(&name) {
+                    Some((revision, node)) if revision == entry.revision => node,
+                    _ => scrape_target(entry),
+                };
+                known.insert(name, (entry.revision, node));
+            }
         });
-        known = caravel_host::blocking(|| current.collect());
         known
             .values()
             .filter_map(|(_, node)| node.clone())

@@ -1,4 +1,5 @@
-//! Applies the files in the server's `manifests/` directory, at start and whenever one changes. See docs/operate/cluster.md.
+//! Applies the files in the server's `manifests/` directory, at start and whenever one changes.
+//! See docs/operate/cluster.md.
 //!
 //! It follows k3s's `pkg/deploy`. After a file is applied, the objects that were removed from it
 //! are *pruned*, which means deleted.
@@ -25,7 +26,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The interval between scans of a directory that has files. A change counts once two scans in a row have seen it.
+/// The interval between scans of a directory that has files. A change counts once two scans in a
+/// row have seen it.
 const POLL: Duration = Duration::from_secs(1);
 const IDLE_POLL: Duration = Duration::from_secs(5);
 /// Pruning waits until two scans in a row find the same directory, but for at most this many scans.
@@ -41,14 +43,16 @@ const REPORT_AGAIN_AFTER: Duration = Duration::from_secs(600);
 
 /// Progress with one version of one file.
 struct Tracked {
+    /// The scan's result for the file, which identifies the version.
     found: Scanned,
-    /// When the next attempt is due. `None` if there is nothing left to do.
+    /// When the next attempt is due: to apply the file or, once it is applied, to prune it.
+    /// `None` if there is nothing left to do.
     due: Option<Instant>,
     /// When this version was first tracked.
     since: Instant,
     progress: Progress,
     /// The checksum of the file's content, once all objects are applied and only pruning is left.
-    applied: Option<String>,
+    applied_checksum: Option<String>,
     /// The file cannot be read or parsed.
     broken: bool,
     failures: u32,
@@ -65,7 +69,16 @@ struct Watcher {
     has_stale_inventories: bool,
 }
 
-/// Polls `dir`, and applies and prunes its files. It never returns.
+/// Polls `dir`, and applies and prunes its files. It never returns. An edited file goes through
+/// these steps:
+///
+/// ```text
+///  0 s    a scan sees the change: `track` forgets the old version
+///  1 s    the next scan sees the same file: `track` adds it, and `apply_due` applies it
+/// 16 s    `prune_due` deletes the objects that were removed from the file
+/// ```
+///
+/// If applying or pruning fails, `Tracked::handle_failure` schedules a retry.
 pub(crate) async fn follow(api: Arc<ApiServer>, server: String, dir: PathBuf) {
     let mut watcher = Watcher {
         dir,
@@ -78,7 +91,9 @@ pub(crate) async fn follow(api: Arc<ApiServer>, server: String, dir: PathBuf) {
         has_stale_inventories: true,
     };
     caravel_host::blocking(|| warn_if_world_writable(&watcher.dir));
-    let (mut previous, mut unsettled) = (Listing::new(), 0);
+    let mut previous = Listing::new();
+    // The number of scans in a row that differed from the scan before them.
+    let mut unsettled = 0;
     loop {
         let dir = watcher.dir.clone();
         // The supervisor reports this loop as stalled if the scan hangs.
@@ -86,11 +101,14 @@ pub(crate) async fn follow(api: Arc<ApiServer>, server: String, dir: PathBuf) {
         let listing = caravel_host::try_spawn_blocking(move || scan::scan(&dir)).await;
         let listing = listing.ok().flatten();
         drop(stall_guard);
+        // There is no listing if the directory does not exist.
         if let Some(listing) = &listing {
             watcher.track(&previous, listing);
             let settled = *listing == previous;
             if settled && watcher.has_stale_inventories {
-                watcher.has_stale_inventories = watcher.forget_deleted(listing).await.is_err();
+                // After an error, the next scan tries again.
+                let result = watcher.forget_deleted(listing).await;
+                watcher.has_stale_inventories = result.is_err();
             }
             // Do not prune while the directory is changing: an object that was removed from one
             // file may be moving to another that is still being written.
@@ -114,7 +132,9 @@ impl Watcher {
     /// Stops tracking files that have changed or were deleted. Starts tracking those that are the
     /// same in both scans.
     fn track(&mut self, previous: &Listing, listing: &Listing) {
-        self.has_stale_inventories |= previous.keys().any(|name| !listing.contains_key(name));
+        if previous.keys().any(|name| !listing.contains_key(name)) {
+            self.has_stale_inventories = true;
+        }
         self.files
             .retain(|name, file| listing.get(name) == Some(&file.found));
         for (name, found) in listing {
@@ -124,7 +144,7 @@ impl Watcher {
                     due: Some(Instant::now()),
                     since: Instant::now(),
                     progress: Progress::default(),
-                    applied: None,
+                    applied_checksum: None,
                     broken: false,
                     failures: 0,
                     reported: None,
@@ -146,8 +166,8 @@ impl Watcher {
         for stored in inventory::all(&store.snapshot())? {
             let path = Path::new(&stored.path);
             // A file below an unreadable directory may still exist.
-            let hidden = |name: &&String| *name == "." || path.starts_with(name);
-            if listing.contains_key(&stored.path) || unreadable.iter().any(hidden) {
+            let hides_file = |name: &&String| *name == "." || path.starts_with(name);
+            if listing.contains_key(&stored.path) || unreadable.iter().any(hides_file) {
                 continue;
             }
             let members = caravel_peers::roster::living(&store.snapshot())?;
@@ -164,29 +184,38 @@ impl Watcher {
         let (events, now) = (&self.events, Instant::now());
         let (api, server) = (&events.api, events.server.as_str());
         for (name, file) in &mut self.files {
-            if file.applied.is_some() || file.due.is_none_or(|due| due > now) {
+            let is_due = file.due.is_some_and(|due| due <= now);
+            if file.applied_checksum.is_some() || !is_due {
                 continue;
             }
             let deploy = Deploy { api, server, name };
             let outcome = match &file.found {
                 Scanned::File(path, stamp) => deploy.apply(path, *stamp, &mut file.progress).await,
+                // A `.skip` file disables this manifest.
                 Scanned::Skipped => Ok(Outcome::Incomplete),
                 Scanned::Unreadable(why) => Err(Failure::unreadable(why)),
             };
             file.broken = outcome
                 .as_ref()
                 .is_err_and(Failure::is_unreadable_or_invalid);
-            let file_label = file_label(&self.dir, name, server);
-            file.warning.take_if(|_| outcome.is_ok());
+            let file_label = describe_file(&self.dir, name, server);
+            if outcome.is_ok() {
+                file.warning = None;
+            }
             match outcome {
                 Ok(Outcome::Applied(checksum)) => {
-                    (file.applied, file.failures) = (Some(checksum), 0);
+                    file.applied_checksum = Some(checksum);
+                    file.failures = 0;
                     file.due = Some(file.since + PRUNE_AFTER);
                     let message = format!("Applied {file_label}");
                     events.normal(name, "AppliedManifest", &message).await;
                 }
+                // The file is skipped, empty or being written. Wait for its next version.
                 Ok(Outcome::Incomplete) => file.due = None,
-                Err(failure) => file.failed(events, name, &file_label, &failure).await,
+                Err(failure) => {
+                    file.handle_failure(events, name, &file_label, &failure)
+                        .await
+                }
             }
         }
     }
@@ -194,20 +223,22 @@ impl Watcher {
     async fn prune_due(&mut self) {
         let (events, now) = (&self.events, Instant::now());
         let (api, server) = (&events.api, events.server.as_str());
-        let broken = self.files.iter().find(|(_, file)| file.broken);
-        let broken = broken.map(|(name, _)| name.clone());
+        // A broken file postpones all pruning, because the removed objects may have moved into it.
+        let broken_file = self.files.iter().find(|(_, file)| file.broken);
+        let broken_name = broken_file.map(|(name, _)| name.clone());
         let mut finished = Vec::new();
         for (name, file) in &mut self.files {
             let is_due = file.due.is_some_and(|due| due <= now);
-            let Some(checksum) = file.applied.as_deref().filter(|_| is_due) else {
+            if !is_due {
+                continue;
+            }
+            let Some(checksum) = file.applied_checksum.as_deref() else {
                 continue;
             };
-            let (deploy, file_label) = (
-                Deploy { api, server, name },
-                file_label(&self.dir, name, server),
-            );
+            let deploy = Deploy { api, server, name };
+            let file_label = describe_file(&self.dir, name, server);
             match deploy
-                .prune(checksum, broken.as_deref(), &mut file.progress)
+                .prune(checksum, broken_name.as_deref(), &mut file.progress)
                 .await
             {
                 Ok(()) => {
@@ -215,17 +246,21 @@ impl Watcher {
                     file.warning = None;
                     finished.push((name, file_label));
                 }
-                Err(failure) => file.failed(events, name, &file_label, &failure).await,
+                Err(failure) => {
+                    file.handle_failure(events, name, &file_label, &failure)
+                        .await
+                }
             }
         }
         if finished.is_empty() {
             return;
         }
-        // Check for duplicates only after pruning, when an object that moved is no longer listed for its old file.
+        // Check for duplicates only after pruning, when an object that moved is no longer listed
+        // for its old file.
         let all = inventory::all(&api.store().snapshot()).unwrap_or_default();
-        let shared = inventory::duplicates(&all);
+        let duplicates = inventory::duplicates(&all);
         for (name, file_label) in finished {
-            if let Some((object, other)) = shared.get(name.as_str()) {
+            if let Some((object, other)) = duplicates.get(name.as_str()) {
                 let message = format!(
                     "{file_label}: {} {:?} is also in {other}; the file that is applied last replaces the other's fields",
                     object.kind, object.name
@@ -254,23 +289,30 @@ fn warn_if_world_writable(dir: &Path) {
     }
 }
 
-fn file_label(dir: &Path, name: &str, server: &str) -> String {
+fn describe_file(dir: &Path, name: &str, server: &str) -> String {
     format!("{} on {server}", dir.join(name).display())
 }
 
 impl Tracked {
-    async fn failed(&mut self, events: &Recorder, name: &str, file_label: &str, failure: &Failure) {
+    /// Schedules a retry, and reports the failure as a warning and as an Event.
+    async fn handle_failure(
+        &mut self,
+        events: &Recorder,
+        name: &str,
+        file_label: &str,
+        failure: &Failure,
+    ) {
         self.failures = self.failures.saturating_add(1);
         self.due = Some(Instant::now() + BACKOFF.delay(self.failures));
-        if !failure.transient || self.failures >= FAILURES_BEFORE_REPORT {
-            let message = format!("the manifest {file_label} is not applied: {}", failure.why);
-            self.warning = Some(Warning::problem(message, "correct or remove the file"));
+        if failure.transient && self.failures < FAILURES_BEFORE_REPORT {
+            return;
         }
+        let message = format!("the manifest {file_label} is not applied: {}", failure.why);
+        self.warning = Some(Warning::problem(message, "correct or remove the file"));
         let is_recently_reported = |(why, at): &(String, Instant)| {
             *why == failure.why && at.elapsed() < REPORT_AGAIN_AFTER
         };
-        let is_too_early = failure.transient && self.failures < FAILURES_BEFORE_REPORT;
-        if is_too_early || self.reported.as_ref().is_some_and(is_recently_reported) {
+        if self.reported.as_ref().is_some_and(is_recently_reported) {
             return;
         }
         self.reported = Some((failure.why.clone(), Instant::now()));

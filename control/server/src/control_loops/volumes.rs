@@ -29,8 +29,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::{Kind as _, ObjectMetaExt as _};
-use caravel_apiserver::ApiServer;
+use caravel_apiserver::{ApiServer, Internal};
 use caravel_auth::UserInfo;
+use caravel_backup::operation::Operation;
 use caravel_controllers::Cluster;
 use caravel_store::Epoch;
 use caravel_supervisor::{busy, restart_on_panic};
@@ -52,8 +53,7 @@ pub(crate) async fn run(api: Arc<ApiServer>, epoch: Epoch) {
     let store = api.store();
     let client = api.internal(UserInfo::apiserver(), Some(epoch));
     let mut revisions = store.revisions();
-    let mut tasks = JoinSet::new();
-    let mut running = BTreeMap::<_, AbortHandle>::new();
+    let mut tasks = Tasks::default();
     // A backup pauses pods. Backups wait for their turn in this queue, which keeps two replicas of
     // a workload from being paused at once.
     let turns = Turns::default();
@@ -61,52 +61,81 @@ pub(crate) async fn run(api: Arc<ApiServer>, epoch: Epoch) {
     loop {
         let cluster = Cluster::from(store.snapshot());
         let active = caravel_host::blocking(|| schedule::active(&cluster));
-        while tasks.try_join_next().is_some() {}
-        let mut previous_tasks = std::mem::take(&mut running);
-        for (volume, operation) in &active {
-            let record = Record {
-                store: store.clone(),
-                client: client.clone(),
-                volume: volume.clone(),
-                annotation: operation.request.annotation(),
-                id: operation.id,
-            };
-            let key = (volume.clone(), record.annotation, record.id);
-            let inputs = (record, turns.clone());
-            let task = previous_tasks
-                .remove(&key)
-                .filter(|task| !task.is_finished());
-            running.insert(
-                key,
-                task.unwrap_or_else(|| tasks.spawn(restart_on_panic(inputs, driver::run))),
-            );
-        }
-        // The remaining tasks belong to operations that are no longer active.
-        previous_tasks.values().for_each(AbortHandle::abort);
+        tasks.reconcile(&active, &api, &client, &turns);
         if Instant::now() >= next_schedule {
             next_schedule = Instant::now() + SCHEDULE_INTERVAL;
             let now = caravel_api::time::now();
-            // Each of these volumes carries the record of a new backup. Writing the volume starts
-            // that backup.
-            for volume in caravel_host::blocking(|| {
+            let due = caravel_host::blocking(|| {
                 schedule::due_backups(&cluster, &active, &turns.waiting(), now)
-            }) {
-                // The supervisor reports a stall if this guard is held for too long.
-                let _stall_guard = busy();
-                if let Err(error) = client
-                    .update(
-                        PersistentVolume::resource_type(),
-                        "",
-                        caravel_codec::to_value(&volume),
-                    )
-                    .await
-                {
-                    tracing::warn!(volume = volume.metadata.name(), %error, "cannot start a scheduled backup");
-                }
+            });
+            for volume in &due {
+                start_backup(&client, volume).await;
             }
         }
         drop(cluster);
         sleep(DEBOUNCE).await;
         let _ = timeout_at(next_schedule, revisions.changed()).await;
+    }
+}
+
+/// Identifies an operation by its volume's name, its annotation's key, and its random ID.
+type OperationKey = (String, &'static str, u32);
+
+/// The tasks of the active operations. Dropping this value aborts them.
+#[derive(Default)]
+struct Tasks {
+    join_set: JoinSet<()>,
+    by_operation: BTreeMap<OperationKey, AbortHandle>,
+}
+
+impl Tasks {
+    /// Starts a task for each active operation that has none, and aborts the tasks of all others.
+    /// Each operation comes with its volume's name.
+    fn reconcile(
+        &mut self,
+        active: &[(String, Operation)],
+        api: &ApiServer,
+        client: &Internal,
+        turns: &Turns,
+    ) {
+        while self.join_set.try_join_next().is_some() {
+            // A finished task stays in the set until it is joined.
+        }
+        let mut previous = std::mem::take(&mut self.by_operation);
+        for (volume, operation) in active {
+            let annotation = operation.request.annotation();
+            let key = (volume.clone(), annotation, operation.id);
+            let task = match previous.remove(&key) {
+                Some(task) if !task.is_finished() => task,
+                _ => {
+                    let record = Record {
+                        store: api.store().clone(),
+                        client: client.clone(),
+                        volume: volume.clone(),
+                        annotation,
+                        id: operation.id,
+                    };
+                    let arguments = (record, turns.clone());
+                    self.join_set
+                        .spawn(restart_on_panic(arguments, driver::run))
+                }
+            };
+            self.by_operation.insert(key, task);
+        }
+        // The remaining tasks belong to operations that are no longer active.
+        previous.values().for_each(AbortHandle::abort);
+    }
+}
+
+/// Writes `volume`, which carries the record of a new backup. That write starts the backup.
+async fn start_backup(client: &Internal, volume: &PersistentVolume) {
+    // The supervisor reports a stall if this guard is held for too long.
+    let _stall_guard = busy();
+    let json = caravel_codec::to_value(volume);
+    if let Err(error) = client
+        .update(PersistentVolume::resource_type(), "", json)
+        .await
+    {
+        tracing::warn!(volume = volume.metadata.name(), %error, "cannot start a scheduled backup");
     }
 }

@@ -58,10 +58,18 @@ impl Record {
 
     /// Returns this server's record, given the stored one and the bytes in use.
     ///
-    /// `range` holds the allowed quotas. With little data, the quota is the smallest of them.
-    /// Otherwise the stored record stays, unless `range` has changed or the usage is far above the
-    /// stored limit. A new quota is one and a half times the usage, clamped to `range`, so that the
-    /// existing data can still grow.
+    /// `range` holds the allowed quotas. A new quota is one and a half times the usage, clamped to
+    /// `range`, so that the existing data can still grow. With the range 100..=160, and records
+    /// written as (quota, baseline):
+    ///
+    /// ```text
+    /// stored      used    result
+    /// any         50      (100, 0)      little data gets the smallest quota
+    /// none        100     (150, 100)    a new quota
+    /// (100, 0)    105     (100, 0)      being full does not raise the quota
+    /// (100, 0)    130     (160, 130)    the quota was bypassed, so it is chosen again
+    /// (400, 0)    200     (160, 200)    the range has changed, so it is chosen again
+    /// ```
     fn next(stored: Option<Self>, range: RangeInclusive<u64>, used: u64) -> Self {
         let (min, max) = range.into_inner();
         let with_baseline = |baseline: u64| Self {
@@ -72,7 +80,8 @@ impl Record {
         // after a release without the quota has run. It ignores the number of servers, which is
         // given as 1.
         let is_current = |stored: &Self| {
-            *stored == with_baseline(stored.baseline) && !stored.limit(1).was_bypassed(used)
+            let fits_range = *stored == with_baseline(stored.baseline);
+            fits_range && !stored.limit(1).was_bypassed(used)
         };
         if used < min / 100 * WARN_PERCENT {
             return with_baseline(0);
@@ -88,6 +97,7 @@ fn smallest(own: Record, others: &[u64], snapshot: &Snapshot) -> Limit {
     let records = others
         .iter()
         .filter_map(|server| Record::load(snapshot, *server));
+    // Records are ordered by `bytes`, their first field.
     records
         .fold(own, Record::min)
         .limit(1 + others.len() as u64)
@@ -150,7 +160,8 @@ impl QuotaMonitor {
 
     pub async fn run(&mut self) {
         loop {
-            if let Some(record) = self.apply()
+            let unpublished = self.apply();
+            if let Some(record) = unpublished
                 && let Err(error) = self.publish(record).await
             {
                 tracing::debug!(%error, "this server's datastore quota is not stored yet");

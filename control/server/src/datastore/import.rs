@@ -56,7 +56,9 @@ pub fn run(
     crate::start::directories(config)?;
     records.push(crate::authority::record(authority)?);
     let backup = Backup::of_objects(records, revision);
-    Datastore::lock(config)?.replace(backup, None, &mut |_| ())?;
+    let new_keys_dir = None;
+    let mut ignore_progress = |_: u64| ();
+    Datastore::lock(config)?.replace(backup, new_keys_dir, &mut ignore_progress)?;
     Ok(())
 }
 

@@ -399,9 +399,7 @@ fn caravel_build() -> MetricFamily {
 fn kubernetes_build() -> MetricFamily {
     let mut metric = value(1.0);
     let labels = caravel_api::release::BUILD_LABELS;
-    // `labelled` is used only to build the label, so its value does not matter.
-    let labels = labels.map(|(name, text)| labelled(name, text, 1.0).take_label());
-    metric.set_label(labels.concat());
+    metric.set_label(Vec::from(labels.map(|(name, text)| label(name, text))));
     family(
         "kubernetes_build_info",
         "The Kubernetes version. Always 1.",
@@ -419,28 +417,30 @@ fn family(name: &str, help: &str, kind: MetricType, metrics: Vec<Metric>) -> Met
     family
 }
 
-fn value(value: f64) -> Metric {
+fn value(number: f64) -> Metric {
     let mut gauge = Gauge::default();
-    gauge.set_value(value);
+    gauge.set_value(number);
     let mut metric = Metric::default();
     metric.set_gauge(gauge);
     metric
 }
 
+fn label(name: &str, text: &str) -> LabelPair {
+    let mut pair = LabelPair::default();
+    pair.set_name(name.to_owned());
+    pair.set_value(text.to_owned());
+    pair
+}
+
 fn labelled(name: &str, text: &str, number: f64) -> Metric {
-    let mut label = LabelPair::default();
-    label.set_name(name.to_owned());
-    label.set_value(text.to_owned());
     let mut metric = value(number);
-    metric.set_label(vec![label]);
+    metric.set_label(vec![label(name, text)]);
     metric
 }
 
 fn with_labels(labels: &[(&str, &str)], number: i64) -> Metric {
     let mut metric = value(number as f64);
-    let pairs = labels
-        .iter()
-        .flat_map(|(name, text)| labelled(name, text, 1.0).take_label());
+    let pairs = labels.iter().map(|(name, text)| label(name, text));
     metric.set_label(pairs.collect());
     metric
 }

@@ -91,18 +91,14 @@ pub(crate) async fn begin(store: &Store) -> Result<u32, BeginError> {
         .fresh_snapshot()
         .await
         .map_err(|error| failed(error.into()))?;
-    let known = cluster_keys(&snapshot).map_err(failed)?;
-    let (current, expect, min_id) = match known {
-        Some((
-            ClusterKeys {
-                next: Some(next), ..
-            },
-            _,
-        )) => return Err(BeginError::UnderWay(next.id)),
-        Some((cluster_keys, revision)) => {
-            let min_id = cluster_keys.current.id + 1;
-            (cluster_keys.current, Expect::At(revision), min_id)
+    let (current, expect) = match cluster_keys(&snapshot).map_err(failed)? {
+        Some((stored, revision)) => {
+            if let Some(next) = &stored.next {
+                return Err(BeginError::UnderWay(next.id));
+            }
+            (stored.current, Expect::At(revision))
         }
+        // Before the first rotation there is no record, so describe the key that this server uses.
         None => {
             let (keys, current) = store.keys();
             let key = keys
@@ -113,10 +109,10 @@ pub(crate) async fn begin(store: &Store) -> Result<u32, BeginError> {
                 id: current,
                 fingerprint,
             };
-            (key_ref, Expect::Absent, current + 1)
+            (key_ref, Expect::Absent)
         }
     };
-    let next = new_key(store, min_id).await.map_err(failed)?;
+    let next = new_key(store, current.id + 1).await.map_err(failed)?;
     record_next(store, current, next, expect).await
 }
 
@@ -182,13 +178,18 @@ enum KeyAction {
 }
 
 /// Whether this server's key with some ID matches the cluster's.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LocalKey {
     Same,
     Other,
     None,
 }
 
+/// Chooses this server's next step, which `reconcile` carries out. In order of priority:
+///
+/// 1. Switch to the cluster's current key.
+/// 2. During a rotation, the leader distributes the next key, and followers wait.
+/// 3. Retire an old key, once all data is re-encrypted.
 fn decide(
     cluster_keys: Option<&ClusterKeys>,
     encryption: &EncryptionStatus,
@@ -205,8 +206,10 @@ fn decide(
             };
         }
         if let Some(next) = &cluster_keys.next {
+            if !leads {
+                return KeyAction::Nothing;
+            }
             return match local_key(next) {
-                _ if !leads => KeyAction::Nothing,
                 LocalKey::Same => KeyAction::Distribute(next.clone()),
                 LocalKey::None => KeyAction::Fetch(next.clone()),
                 LocalKey::Other => KeyAction::Replace(next.clone()),
@@ -247,13 +250,18 @@ pub(crate) async fn follow(membership: Membership) {
     }
 }
 
+/// The stored record, as read by the leader. An update fails once `revision` or `epoch` is outdated.
+struct LeaderRecord {
+    keys: ClusterKeys,
+    revision: Revision,
+    epoch: Epoch,
+}
+
 async fn reconcile(membership: &Membership) -> Result<Failures> {
     let store = membership.store();
     let snapshot = store.snapshot();
-    let known = cluster_keys(&snapshot)?;
-    let cluster_keys = known.as_ref().map(|(cluster_keys, _)| cluster_keys);
-    // This is `Some` only on the leader. It identifies the leader's term, and `commit_under` fails
-    // once that term is over.
+    let stored = cluster_keys(&snapshot)?;
+    // The epoch identifies the leader's term. It is `Some` only on the leader.
     let epoch = *store.leadership().borrow();
     let (held, _) = store.keys();
     let local_key = |key_ref: &KeyRef| match held.get(&key_ref.id) {
@@ -261,66 +269,74 @@ async fn reconcile(membership: &Membership) -> Result<Failures> {
         Some(_) => LocalKey::Other,
         None => LocalKey::None,
     };
-    let step = decide(
-        cluster_keys,
+    let action = decide(
+        stored.as_ref().map(|(keys, _)| keys),
         &store.encryption_status(),
         local_key,
         epoch.is_some(),
     );
-    let mut failures = Failures::default();
-    match (step, known, epoch) {
-        (KeyAction::Nothing, ..) => {}
-        (KeyAction::Use(id), ..) => {
+    let leader_record = match (stored, epoch) {
+        (Some((keys, revision)), Some(epoch)) => Some(LeaderRecord {
+            keys,
+            revision,
+            epoch,
+        }),
+        _ => None,
+    };
+    match (action, leader_record) {
+        (KeyAction::Nothing, _) => {}
+        (KeyAction::Use(id), _) => {
             let _stall_guard = caravel_supervisor::busy();
             store.use_key(id).await?;
         }
-        (KeyAction::Retire(id), ..) => {
+        (KeyAction::Retire(id), _) => {
             let _stall_guard = caravel_supervisor::busy();
             let store = store.clone();
             caravel_host::try_spawn_blocking(move || store.retire_key(id)).await??;
             tracing::info!(key = id, "no record needs this key any more: it is retired");
         }
-        (KeyAction::Fetch(key_ref), known, epoch) => {
-            let (found, responses) = fetch(membership, &key_ref).await;
+        (KeyAction::Fetch(key_ref), leader_record) => {
+            let (found, failures) = fetch(membership, &key_ref).await;
             if let Some(key) = found {
                 save_key(store, key_ref.id, key).await?;
-            } else if responses.silent.is_empty()
-                && let (Some((cluster_keys, revision)), Some(epoch)) = (&known, epoch)
-                && cluster_keys.next.as_ref() == Some(&key_ref)
+            } else if failures.silent.is_empty()
+                && let Some(record) = &leader_record
+                && record.keys.next.as_ref() == Some(&key_ref)
             {
                 // No member has the key: the server that generated it has left the cluster.
-                replace(store, cluster_keys, *revision, epoch).await?;
+                replace_next_key(store, record).await?;
             }
-            failures = responses;
+            return Ok(failures);
         }
-        (KeyAction::Distribute(next), Some((cluster_keys, revision)), Some(epoch)) => {
+        (KeyAction::Distribute(next), Some(record)) => {
             let key = held
                 .get(&next.id)
                 .copied()
                 .context("store the new encryption key")?;
-            failures = distribute(membership, next.id, key).await;
+            let failures = distribute(membership, next.id, key).await;
             if !failures.refused.is_empty() {
-                replace(store, &cluster_keys, revision, epoch).await?;
+                // A member uses this ID for another key.
+                replace_next_key(store, &record).await?;
             } else if failures.silent.is_empty() {
+                // Every member has the key, so it becomes current.
                 let settled = ClusterKeys {
                     current: next,
                     next: None,
                 };
-                let txn = put_record(&settled, Expect::At(revision))?;
-                store.commit_under(epoch, txn).await?;
+                let txn = put_record(&settled, Expect::At(record.revision))?;
+                store.commit_under(record.epoch, txn).await?;
                 tracing::info!(
                     key = settled.current.id,
                     "every server holds the new key: it is used from now on"
                 );
             }
+            return Ok(failures);
         }
-        (KeyAction::Replace(_), Some((cluster_keys, revision)), Some(epoch)) => {
-            replace(store, &cluster_keys, revision, epoch).await?;
-        }
+        (KeyAction::Replace(_), Some(record)) => replace_next_key(store, &record).await?,
         // `decide` returns these actions only on the leader, and only if there is a record.
-        (KeyAction::Distribute(_) | KeyAction::Replace(_), ..) => {}
+        (KeyAction::Distribute(_) | KeyAction::Replace(_), None) => {}
     }
-    Ok(failures)
+    Ok(Failures::default())
 }
 
 /// Saves a key on this server's disk, without using it yet.
@@ -332,13 +348,8 @@ async fn save_key(store: &Store, id: u32, key: [u8; 32]) -> Result<(), KeyError>
 }
 
 /// Replaces a next key that no member has, or whose ID some member uses for another key.
-async fn replace(
-    store: &Store,
-    cluster_keys: &ClusterKeys,
-    revision: Revision,
-    epoch: Epoch,
-) -> Result<()> {
-    let min_id = cluster_keys.next.as_ref().map_or(0, |next| next.id) + 1;
+async fn replace_next_key(store: &Store, record: &LeaderRecord) -> Result<()> {
+    let min_id = record.keys.next.as_ref().map_or(0, |next| next.id) + 1;
     let next = new_key(store, min_id).await?;
     tracing::warn!(
         key = next.id,
@@ -346,10 +357,10 @@ async fn replace(
     );
     let cluster_keys = ClusterKeys {
         next: Some(next),
-        ..cluster_keys.clone()
+        ..record.keys.clone()
     };
-    let txn = put_record(&cluster_keys, Expect::At(revision))?;
-    store.commit_under(epoch, txn).await?;
+    let txn = put_record(&cluster_keys, Expect::At(record.revision))?;
+    store.commit_under(record.epoch, txn).await?;
     Ok(())
 }
 
@@ -505,13 +516,8 @@ mod tests {
             ),
         ];
         for (name, record, encryption, local_key, leads, expected) in cases {
-            let seen = match local_key {
-                LocalKey::Same => || LocalKey::Same,
-                LocalKey::Other => || LocalKey::Other,
-                LocalKey::None => (|| LocalKey::None) as fn() -> LocalKey,
-            };
-            let step = decide(record.as_ref(), &encryption, |_| seen(), leads);
-            assert_eq!(step, expected, "{name}");
+            let action = decide(record.as_ref(), &encryption, |_| local_key, leads);
+            assert_eq!(action, expected, "{name}");
         }
     }
 
@@ -524,6 +530,7 @@ mod tests {
         // If two rotations begin at once, the one that loses reports the other's key.
         let lost = record_next(&store, named(1), named(9), Expect::Absent).await;
         assert!(matches!(lost, Err(BeginError::UnderWay(2))));
+        // Each reconcile performs one step of the rotation.
         for _ in 0..4 {
             reconcile(&membership).await.unwrap();
         }

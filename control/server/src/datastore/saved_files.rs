@@ -86,14 +86,15 @@ fn walk(path: &Path, entries: &mut BTreeMap<PathBuf, Entry>) -> io::Result<()> {
     let mode = metadata.mode() & 0o7777;
     // A symlink to a directory is followed only at the top, where `entries` is still empty, because
     // symlinks may form a loop.
-    let entry = if metadata.is_dir() && (entries.is_empty() || !path.is_symlink()) {
+    if metadata.is_dir() && (entries.is_empty() || !path.is_symlink()) {
         entries.insert(path.to_owned(), Entry::Directory { mode });
         return match fs::read_dir(path) {
             // Skip a directory that this user cannot read, such as `lost+found`.
             Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
             children => children?.try_for_each(|child| walk(&child?.path(), entries)),
         };
-    } else if metadata.is_file() && metadata.len() <= MAX_FILE_BYTES {
+    }
+    let entry = if metadata.is_file() && metadata.len() <= MAX_FILE_BYTES {
         let bytes = fs::read(path)?;
         Entry::File { mode, bytes }
     } else {

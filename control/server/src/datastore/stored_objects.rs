@@ -112,10 +112,12 @@ pub fn delete(config: &ServerConfig, selection: &Selection, may_reset: bool) -> 
     let services = keys().filter(|key| key.starts_with(SERVICES));
     let services: BTreeSet<_> = services.map(Key::object).collect();
     survivor.remove(|entry| allocated_to(entry).is_some_and(|service| services.contains(&service)));
+    let new_keys_dir = None;
+    let mut ignore_progress = |_: u64| ();
     Ok(Deleted {
         objects: objects.len(),
         bytes: objects.iter().map(|(_, bytes)| bytes).sum(),
-        old: datastore.replace(survivor.backup, None, &mut |_| ())?,
+        old: datastore.replace(survivor.backup, new_keys_dir, &mut ignore_progress)?,
     })
 }
 

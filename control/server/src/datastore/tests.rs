@@ -1,11 +1,8 @@
 //! Tests how a restore replaces the datastore, with a crash or a failure at each step.
 //!
 //! The new store is written to the directory `PARTIAL`, renamed to `COMMITTED`, and then takes the
-//! place of `CURRENT`. If `CURRENT` is a link to another disk, the directories `PARTIAL_INSIDE` and
-//! `COMMITTED_INSIDE` on that disk are used instead. The server's *enrollment*, which says which
-//! cluster it belongs to, must always match the store. A store consists of the file `guard` and the
-//! directory `sled`. `Datastore::lock` completes or discards an interrupted replacement, so locking
-//! again simulates a restart.
+//! place of `CURRENT`. `Datastore::lock` completes or discards an interrupted replacement, so
+//! locking again simulates a restart.
 
 use super::*;
 use caravel_api::{Encoded, Key};
@@ -21,12 +18,17 @@ fn write(datastore: &Datastore<'_>, name: &str, from: &str) -> Result<()> {
     datastore.write(name, backup, None, &mut |_| ()).map(drop)
 }
 
+/// Records that the server belongs to the cluster of the store in the directory `name`.
 fn enroll(datastore: &Datastore<'_>, name: &str) -> Result<()> {
     datastore.enroll(backup::open_restored(&datastore.store(name))?)
 }
 
+/// A replacement is committed once this many steps have run.
+const STEPS_TO_COMMIT: usize = 2;
+
 type Step = fn(&Datastore<'_>) -> Result<()>;
 
+/// The steps of a replacement, in order. The tests simulate a crash by running only the first few.
 const STEPS: [Step; 6] = [
     |datastore| write(datastore, PARTIAL, CURRENT),
     |datastore| datastore.rename(PARTIAL, COMMITTED),
@@ -40,13 +42,10 @@ const STEPS: [Step; 6] = [
 async fn a_crash_after_any_step_leaves_the_old_cluster_or_the_new_one() {
     for done in 1..=STEPS.len() {
         let dir = tempfile::tempdir().unwrap();
-        let config = ServerConfig {
-            data_dir: dir.path().join("data"),
-            etc_dir: dir.path().join("etc"),
-            ..ServerConfig::default()
-        };
+        let config = config_in(dir.path());
         let locked = Datastore::lock(&config).unwrap();
         assert!(Datastore::lock(&config).is_err());
+        // Set up the old cluster: a store with one object, and a matching enrollment.
         let old = Store::open(locked.current()).await.unwrap();
         let key = Key::from("/registry/core/secrets/kept");
         let object = Encoded::new(r#"{"metadata":{"name":"kept"}}"#).unwrap();
@@ -64,12 +63,13 @@ async fn a_crash_after_any_step_leaves_the_old_cluster_or_the_new_one() {
         let locked = Datastore::lock(&config).unwrap();
         let store = Store::open(locked.current()).await.unwrap();
         let enrolled = Enrollment::load(&config.etc_dir).unwrap().unwrap();
-        let is_committed = done > 1;
+        let is_committed = done >= STEPS_TO_COMMIT;
         assert!(store.snapshot().entry(&key).is_some(), "step {done}");
         assert_eq!(enrolled.cluster().unwrap(), store.identity().cluster);
         assert_eq!(store.identity() != old.identity(), is_committed);
         // Each restore increases the cluster's generation.
         assert_eq!(store.generation() > 0, is_committed);
+        // The old store is kept beside the new one, and no partial store is left.
         let stores = fs::read_dir(&config.data_dir).unwrap().count();
         assert_eq!(stores, 1 + usize::from(is_committed), "step {done}");
         store.shutdown().await;
@@ -78,6 +78,8 @@ async fn a_crash_after_any_step_leaves_the_old_cluster_or_the_new_one() {
 
 #[tokio::test]
 async fn a_restore_to_another_disk_can_be_repeated_or_is_completed() {
+    // `CURRENT` (`db`) is a link to another disk, so the new store is written inside it. After the
+    // commit, the two entries of the store, `guard` and `sled`, move up into `db`.
     let steps: [Step; 4] = [
         |datastore| write(datastore, PARTIAL_INSIDE, "source"),
         |datastore| datastore.rename(PARTIAL_INSIDE, COMMITTED_INSIDE),
@@ -86,11 +88,7 @@ async fn a_restore_to_another_disk_can_be_repeated_or_is_completed() {
     ];
     for done in 1..=steps.len() {
         let (dir, disk) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let config = ServerConfig {
-            data_dir: dir.path().join("data"),
-            etc_dir: dir.path().join("etc"),
-            ..ServerConfig::default()
-        };
+        let config = config_in(dir.path());
         let locked = Datastore::lock(&config).unwrap();
         std::os::unix::fs::symlink(disk.path(), locked.path(CURRENT)).unwrap();
         let source = Store::open(locked.store("source")).await.unwrap();
@@ -107,8 +105,12 @@ async fn a_restore_to_another_disk_can_be_repeated_or_is_completed() {
         drop(locked);
 
         let locked = Datastore::lock(&config).unwrap();
-        assert_eq!(caravel_store::contains_datastore(disk.path()), done > 1);
-        if done == 1 {
+        assert_eq!(
+            caravel_store::contains_datastore(disk.path()),
+            done >= STEPS_TO_COMMIT
+        );
+        if done < STEPS_TO_COMMIT {
+            // The uncommitted store was discarded, so the restore can run again.
             let backup = Survivor::read(&locked.store("source")).unwrap().backup;
             assert_eq!(locked.replace(backup, None, &mut |_| ()).unwrap(), None);
         }
@@ -116,12 +118,13 @@ async fn a_restore_to_another_disk_can_be_repeated_or_is_completed() {
         let enrolled = Enrollment::load(&config.etc_dir).unwrap().unwrap();
         assert!(store.snapshot().entry(&key).is_some(), "step {done}");
         assert_eq!(enrolled.cluster().unwrap(), store.identity().cluster);
+        // Only `guard` and `sled` are left.
         assert_eq!(fs::read_dir(disk.path()).unwrap().count(), 2, "step {done}");
         store.shutdown().await;
     }
 }
 
-fn config(dir: &Path) -> ServerConfig {
+fn config_in(dir: &Path) -> ServerConfig {
     ServerConfig {
         data_dir: dir.join("data"),
         etc_dir: dir.join("etc"),
@@ -130,12 +133,14 @@ fn config(dir: &Path) -> ServerConfig {
 }
 
 /// Creates a store with one object, and returns a snapshot of it.
-async fn filled(config: StoreConfig) -> Vec<u8> {
+async fn snapshot_of_new_store(config: StoreConfig) -> Vec<u8> {
     let store = Store::open(config).await.unwrap();
     let object = Encoded::new(r#"{"metadata":{"name":"kept"}}"#).unwrap();
     let txn = Txn::create(Key::from("/registry/core/secrets/kept"), object);
     store.commit(txn).await.unwrap();
-    let snapshot = store.backup(7, None).await.unwrap().1.flatten().collect();
+    let created_at = 7;
+    let (_, pieces) = store.backup(created_at, None).await.unwrap();
+    let snapshot = pieces.flatten().collect();
     store.shutdown().await;
     snapshot
 }
@@ -165,14 +170,16 @@ async fn a_failure_at_any_step_changes_nothing() {
     // machine's keys.
     ring.hold(2, [2; 32]).unwrap();
     ring.choose(2).unwrap();
-    let snapshot = filled(StoreConfig::single(source.path().join("db"), &keys)).await;
+    let snapshot =
+        snapshot_of_new_store(StoreConfig::single(source.path().join("db"), &keys)).await;
     // In the three cases, the machine already has a store, has no data, or has `db` as a link to
     // another disk.
     for machine in ["used", "new", "another disk"] {
         let dir = tempfile::tempdir().unwrap();
-        let config = config(dir.path());
+        let config = config_in(dir.path());
         let locked = Datastore::lock(&config).unwrap();
         if machine == "used" {
+            // This machine has only key 1, a placeholder for a store, and an enrollment.
             let first = [(1, ring.bytes()[&1])].into();
             caravel_store::keys::take_over(&config.etc_dir.join("keys"), &first, 1).unwrap();
             fs::create_dir_all(config.data_dir.join("db/sled")).unwrap();
@@ -188,6 +195,7 @@ async fn a_failure_at_any_step_changes_nothing() {
             |bytes: &[u8]| locked.replace(backup::read(bytes, &keys)?, Some(&keys), &mut |_| ());
         replace(&snapshot[..snapshot.len() - 1]).unwrap_err();
         assert_eq!(tree(dir.path()), before, "{machine}: a truncated snapshot");
+        // Inject a failure one step later each time, until the replacement runs to its end.
         for step in 0.. {
             locked.steps_before_failure.set(Some(step));
             let Err(error) = replace(&snapshot) else {
@@ -208,10 +216,11 @@ async fn a_committed_store_that_cannot_be_opened_does_not_block_another_restore(
     // before it had checked that they can be opened.
     for (name, is_written) in [(COMMITTED, true), (COMMITTED, false), (CURRENT, true)] {
         let dir = tempfile::tempdir().unwrap();
-        let config = config(dir.path());
+        let config = config_in(dir.path());
         let locked = Datastore::lock(&config).unwrap();
+        // `old` is the directory of the intact store.
         let old = if name == CURRENT { "source" } else { CURRENT };
-        let snapshot = filled(locked.store(old)).await;
+        let snapshot = snapshot_of_new_store(locked.store(old)).await;
         fs::create_dir(locked.path(name)).unwrap();
         if is_written {
             write(&locked, name, old).unwrap();
@@ -224,6 +233,8 @@ async fn a_committed_store_that_cannot_be_opened_does_not_block_another_restore(
         drop(locked);
 
         let locked = Datastore::lock(&config).unwrap();
+        // The restart has set the unusable store aside, without touching the enrollment, the keys
+        // or the intact store. Another restore then succeeds.
         assert_eq!(tree(&config.etc_dir), before);
         assert_eq!(
             caravel_store::contains_datastore(&locked.path(CURRENT)),

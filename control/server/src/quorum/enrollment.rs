@@ -86,8 +86,10 @@ pub(crate) fn load_tls(etc: &Path) -> Result<Option<PeerTls>> {
             Err(error) => Err(error).with_context(|| format!("read {}", path.display())),
         }
     });
-    let all = ca?.zip(certificate?).zip(key?);
-    Ok(all.map(|((ca, certificate), key)| PeerTls {
+    let (Some(ca), Some(certificate), Some(key)) = (ca?, certificate?, key?) else {
+        return Ok(None);
+    };
+    Ok(Some(PeerTls {
         ca,
         certificate,
         key,

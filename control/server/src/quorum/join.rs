@@ -106,7 +106,10 @@ impl JoinService {
     ) -> Option<(UserInfo, Validity)> {
         let user = certificate_user(connection.certificates.first()?).ok()?;
         let validity = Validity::of_signed(&connection.certificates, &self.authority.ca_pem());
-        is_node(&user, node).then_some(user).zip(validity)
+        if !is_node(&user, node) {
+            return None;
+        }
+        Some((user, validity?))
     }
 
     /// Authenticates the caller, and returns the node name and the machine UID for its
@@ -176,7 +179,9 @@ impl JoinService {
         addresses: &[IpAddr],
     ) -> InUse {
         let snapshot = self.store.snapshot();
-        let (mut names, mut servers) = (self.names.clone(), Vec::from_iter(self.api_address));
+        // Collect the servers' names and addresses. The names include TLS SANs, which may be IPs.
+        let mut server_names = self.names.clone();
+        let mut servers = Vec::from_iter(self.api_address);
         for member in roster::living(&snapshot).unwrap_or_default() {
             let api = member.api_url.strip_prefix("https://").unwrap_or_default();
             let sockets = [api, &member.peer_address];
@@ -186,16 +191,25 @@ impl JoinService {
                     .filter_map(|s| s.parse::<SocketAddr>().ok())
                     .map(|s| s.ip()),
             );
-            names.push(member.name);
+            server_names.push(member.name);
         }
-        let aliases = Vec::from_iter(names.iter().filter_map(|name| name.parse::<IpAddr>().ok()));
+        let aliases = Vec::from_iter(
+            server_names
+                .iter()
+                .filter_map(|name| name.parse::<IpAddr>().ok()),
+        );
         // An IP among the TLS SANs may be a router's, so it is only an *alias* of a server. The IP
         // counts as a server's own address if the request comes from it and it is on this machine.
         let from = from.map(|from| from.to_canonical());
-        servers.extend(from.filter(|from| aliases.contains(from) && in_use::is_local(*from)));
+        if let Some(from) = from
+            && aliases.contains(&from)
+            && in_use::is_local(from)
+        {
+            servers.push(from);
+        }
         let networks = [&self.cluster.cluster_cidr, &self.cluster.service_cidr];
         let mut others = InUse {
-            names,
+            names: server_names,
             servers,
             aliases,
             networks: networks
@@ -248,8 +262,11 @@ impl JoinService {
         outcome.map_err(|error| Status::unavailable(error.to_string()))
     }
 
-    /// Checks a token, and returns an up-to-date snapshot in which it is valid. The local replica is not enough: a
-    /// server that is cut off may have missed the token's deletion.
+    /// Checks a token for the role `scope`, and returns a current snapshot in which it is valid.
+    ///
+    /// The token is checked twice. The first check uses the local replica, so that a wrong token
+    /// causes no request to the leader. The second uses a linearizable read, because a server that
+    /// is cut off may have missed the token's deletion.
     async fn admit(
         &self,
         from: Option<IpAddr>,
@@ -271,7 +288,6 @@ impl JoinService {
             stored_token(snapshot, id)
                 .is_some_and(|token| token.scope.covers(scope) && token.admits(secret, now))
         };
-        // Check the local replica first, so that a wrong token causes no request to the leader.
         let local = self.store.snapshot();
         let check = || is_valid(&local).then_some(());
         // Rate-limit guesses only for a secret that a person picked. The only stored token that a
@@ -286,7 +302,7 @@ impl JoinService {
         }
         let snapshot = self.store.fresh_snapshot().await;
         let snapshot = snapshot.map_err(|error| Status::unavailable(error.to_string()))?;
-        Ok(Some(snapshot).filter(is_valid))
+        Ok(is_valid(&snapshot).then_some(snapshot))
     }
 }
 
@@ -300,7 +316,20 @@ fn pake_session<T>(request: &Request<T>) -> Result<Arc<Session>, Status> {
     session.ok_or_else(|| Status::failed_precondition("a chosen secret needs TLS 1.3"))
 }
 
-fn refused(refusal: &Refusal) -> Status {
+fn parse_addresses(texts: &[String]) -> Result<Vec<IpAddr>, Status> {
+    if texts.len() > MAX_ADDRESSES {
+        return Err(Status::invalid_argument(format!(
+            "more than {MAX_ADDRESSES} addresses"
+        )));
+    }
+    let parse = |text: &String| {
+        text.parse::<IpAddr>()
+            .map_err(|_| Status::invalid_argument(format!("{text:?} is not a valid IP address")))
+    };
+    texts.iter().map(parse).collect()
+}
+
+fn refusal_status(refusal: &Refusal) -> Status {
     match refusal.is_temporary() {
         // The node retries until the conflicting node is NotReady.
         true => Status::unavailable(refusal.to_string()),
@@ -316,11 +345,13 @@ fn is_node(caller: &UserInfo, node: &str) -> bool {
 
 #[tonic::async_trait]
 impl Join for JoinService {
+    /// Begins the key exchange, with one offer for each chosen secret that this server accepts.
     async fn offer_secrets(
         &self,
         request: Request<OfferSecretsRequest>,
     ) -> Result<Response<OfferSecretsResponse>, Status> {
         let snapshot = self.store.snapshot();
+        // A secret is in effect if it would admit a node that presents it.
         let in_effect =
             |secret: &&ChosenSecret| secret.admits(&snapshot, secret.text(), Scope::Node);
         let secrets = Vec::from_iter(
@@ -340,6 +371,7 @@ impl Join for JoinService {
         Ok(Response::new(OfferSecretsResponse { offers }))
     }
 
+    /// Ends the key exchange. A caller that proves its knowledge of a secret gets the CA's hash.
     async fn prove_secret(
         &self,
         request: Request<ProveSecretRequest>,
@@ -361,6 +393,13 @@ impl Join for JoinService {
         Ok(Response::new(ProveSecretResponse { proof, ca_hash }))
     }
 
+    /// Signs a node's certificates. The node presents a join token, or renews with a certificate,
+    /// which may have expired.
+    ///
+    /// 1. `authenticate_machine` checks the token, or that the certificate is not revoked.
+    /// 2. For a renewal, `may_renew` refuses a deleted Node, an outdated certificate or a clone.
+    /// 3. `claims::granted` checks that the name and the addresses belong to no other machine.
+    /// 4. The CA signs the certificates.
     async fn sign_node(
         &self,
         request: Request<SignNodeRequest>,
@@ -373,12 +412,16 @@ impl Join for JoinService {
         // The API server has authenticated `caller` only if its certificate is valid now. Otherwise
         // look for an expired certificate of this node on the connection.
         let has_valid_certificate = caller.is_some();
-        let (presented, expired) = connection
-            .filter(|_| !has_valid_certificate)
-            .and_then(|connection| self.node_certificate(connection, name))
-            .unzip();
+        let expired_certificate = match connection {
+            Some(connection) if !has_valid_certificate => self.node_certificate(connection, name),
+            _ => None,
+        };
+        let (expired_user, expired_validity) = expired_certificate.unzip();
         let request = request.into_inner();
-        let renewing = caller.or(presented).filter(|_| request.token_id.is_empty());
+        // A request with a token is a join, even if the caller also has a certificate.
+        let renewing = caller
+            .or(expired_user)
+            .filter(|_| request.token_id.is_empty());
         let renews = renewing.is_some();
         let machine = self.authenticate_machine(&request, renewing, from).await?;
         let node = &request.node_name;
@@ -387,23 +430,10 @@ impl Join for JoinService {
                 "node name {node:?}: {fault}"
             )));
         }
-        if request.addresses.len() > MAX_ADDRESSES {
-            return Err(Status::invalid_argument(format!(
-                "more than {MAX_ADDRESSES} addresses"
-            )));
-        }
-        let addresses = request
-            .addresses
-            .iter()
-            .map(|text| {
-                text.parse::<IpAddr>().map_err(|_| {
-                    Status::invalid_argument(format!("{text:?} is not a valid IP address"))
-                })
-            })
-            .collect::<Result<Vec<_>, _>>()?;
+        let addresses = parse_addresses(&request.addresses)?;
         if renews {
             let holder = Caller {
-                expired,
+                expired: expired_validity,
                 // Compare only the node's own address, which comes first. A clone of the machine
                 // would have the same external addresses.
                 addresses: addresses.get(..1).unwrap_or_default(),
@@ -411,7 +441,6 @@ impl Join for JoinService {
             };
             self.may_renew(node, &holder)?;
         }
-        // Check the requested name and addresses against those that the cluster already uses.
         let claim = Claim {
             node,
             addresses: &addresses,
@@ -422,10 +451,11 @@ impl Join for JoinService {
         let others = self.names_in_use(from, &[claim.node.to_owned()], &addresses);
         let addresses = claims::granted(&claim, &others).map_err(|refusal| {
             tracing::warn!(node, ?from, %refusal, "a join was refused");
-            refused(&refusal)
+            refusal_status(&refusal)
         })?;
         let unusable =
             |error: caravel_auth::CertificateError| Status::invalid_argument(error.to_string());
+        // The certificates for the node's DNS server and Ingress proxy are optional.
         let sign_service = |service, csr: &str| match csr {
             "" => Ok(String::new()),
             csr => self
@@ -438,6 +468,7 @@ impl Join for JoinService {
         } else {
             NotBefore::Recent
         };
+        // The node gets the cluster's stored network settings, or else this server's own.
         let stored = settings::for_node(&self.store.snapshot(), Some(node));
         let response = SignNodeResponse {
             dns_certificate: sign_service(user::DNS_SERVER, &request.dns_csr)?,
@@ -457,7 +488,7 @@ impl Join for JoinService {
             }),
         };
         self.refusals.clear(node);
-        tracing::info!(node = %request.node_name, renews, expired = expired.is_some(), "signed the certificates of a node");
+        tracing::info!(node = %request.node_name, renews, expired = expired_validity.is_some(), "signed the certificates of a node");
         Ok(self.response(response))
     }
 

@@ -25,11 +25,13 @@ pub(crate) async fn follow(membership: Membership) {
     let mut logged = None;
     loop {
         match try_raise(&membership).await {
-            Ok(why) => {
-                if let Some(why) = why.as_ref().filter(|why| logged.as_ref() != Some(*why)) {
+            Ok(obstacle) => {
+                if obstacle != logged
+                    && let Some(why) = &obstacle
+                {
                     tracing::warn!("{why}");
                 }
-                logged = why;
+                logged = obstacle;
             }
             Err(error) => tracing::warn!("cannot raise the cluster's level: {error}"),
         }
@@ -80,7 +82,7 @@ async fn try_raise(membership: &Membership) -> Result<Option<RaiseError>, Roster
     Ok(match store.raise(epoch, &reports).await {
         // After a lost leadership or an unknown outcome, the leader's next check tries again.
         Ok(_) | Err(RaiseError::Deposed | RaiseError::Unknown) => None,
-        Err(held) => Some(held),
+        Err(obstacle) => Some(obstacle),
     })
 }
 

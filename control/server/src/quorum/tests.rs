@@ -9,21 +9,28 @@ use super::*;
 
 #[test]
 fn the_kind_of_start_follows_from_disk_and_enrollment() {
-    let enrolled = |founder: bool, admitted: bool| Enrollment {
+    let member = Enrollment {
         cluster: String::new(),
         id: 2,
-        founder,
-        admitted,
+        founder: false,
+        admitted: true,
         peers: Vec::new(),
         token: None,
         created_by: None,
+    };
+    let not_admitted = Enrollment {
+        admitted: false,
+        ..member.clone()
+    };
+    let founder = Enrollment {
+        founder: true,
+        ..member.clone()
     };
     // `join` is whether `--join` is set. `None` means that the start is refused.
     let start_for = |disk, enrolled, join| decide(disk, enrolled, join).ok();
     assert_eq!(start_for(Disk::Empty, None, false), Some(Start::Create));
     assert_eq!(start_for(Disk::Empty, None, true), Some(Start::RequestId));
     // The server had received its ID, and was interrupted before it created its store.
-    let not_admitted = enrolled(false, false);
     assert_eq!(
         start_for(Disk::Empty, Some(not_admitted.clone()), true),
         Some(Start::Join(not_admitted.clone()))
@@ -35,7 +42,6 @@ fn the_kind_of_start_follows_from_disk_and_enrollment() {
         Some(Start::RequestId)
     );
     // A leftover `join` setting never makes a server abandon its store.
-    let member = enrolled(false, true);
     assert_eq!(
         start_for(Disk::HasStore, Some(member.clone()), true),
         Some(Start::Return(Some(member.clone())))
@@ -46,10 +52,7 @@ fn the_kind_of_start_follows_from_disk_and_enrollment() {
         start_for(Disk::Empty, Some(member), true),
         Some(Start::RequestId)
     );
-    assert_eq!(
-        start_for(Disk::Empty, Some(enrolled(true, true)), false),
-        None
-    );
+    assert_eq!(start_for(Disk::Empty, Some(founder), false), None);
 }
 
 #[tokio::test]

@@ -40,9 +40,9 @@ enum Step {
     Fail(TrialError),
 }
 
-/// Decides the next step. `led` is how long this server has been the leader, and `statuses`
-/// describes all of its supervised loops.
-fn next(led: Option<Duration>, components: &Components, statuses: &[Status]) -> Step {
+/// Decides the next step. `leader_for` is how long this server has been the leader, and
+/// `statuses` describes all of its supervised loops.
+fn next(leader_for: Option<Duration>, components: &Components, statuses: &[Status]) -> Step {
     if let Some((name, _)) = components
         .iter()
         .find(|(_, progress)| progress.has_panicked())
@@ -56,9 +56,9 @@ fn next(led: Option<Duration>, components: &Components, statuses: &[Status]) -> 
         return Step::Fail(TrialError::Failed(status.name.clone()));
     }
     let have_run = components.iter().all(|(_, progress)| progress.has_run());
-    match led {
+    match leader_for {
         None => Step::RequestLeadership,
-        Some(led) if led >= MIN_LEADERSHIP && have_run => Step::Pass,
+        Some(leader_for) if leader_for >= MIN_LEADERSHIP && have_run => Step::Pass,
         Some(_) => Step::Wait,
     }
 }
@@ -71,15 +71,17 @@ pub(crate) async fn run(
 ) -> Result<(), TrialError> {
     let store = membership.store();
     let mut leadership = store.leadership();
-    let mut since = Instant::now();
-    let mut next_request = since;
+    let mut last_change = Instant::now();
+    let mut next_request = last_change;
     let mut has_passed = false;
     loop {
         if leadership.has_changed().unwrap_or(true) {
-            since = Instant::now();
+            last_change = Instant::now();
         }
-        let led = leadership.borrow_and_update().map(|_| since.elapsed());
-        match next(led, &components, &statuses.list()) {
+        let leader_for = leadership
+            .borrow_and_update()
+            .map(|_| last_change.elapsed());
+        match next(leader_for, &components, &statuses.list()) {
             Step::Fail(error) => return Err(error),
             Step::Pass if !has_passed => {
                 tracing::info!("the new binary has passed its trial as the leader");

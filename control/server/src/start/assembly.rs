@@ -29,7 +29,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A server whose parts are built, but not started yet.
 pub(crate) struct Assembly {
@@ -50,20 +50,20 @@ pub(crate) struct Assembly {
 }
 
 impl Assembly {
-    /// `dialer` connects to nodes. `cluster` is the gRPC service for cluster administration. If it
-    /// is `None`, the API server serves no gRPC at all.
+    /// `dialer` connects to nodes. `admin_service` is the gRPC service for cluster administration.
+    /// If it is `None`, the API server serves no gRPC at all.
     pub fn new(
         config: ServerConfig,
         store: &Store,
         authority: Arc<Authority>,
         dialer: Dialer,
-        cluster: Option<ClusterService>,
+        admin_service: Option<ClusterService>,
     ) -> Result<Self> {
         authority.set_issuer(&config.cluster.service_accounts())?;
         let gathering = Gathering::new(store.clone(), &config.metrics)?;
         let registry = Registry::new();
         let refusals = Arc::new(Refusals::default());
-        let join_service = || join_service(&config, store, &authority, &refusals);
+        let new_join_service = || join_service(&config, store, &authority, &refusals);
         warn_of_weak_ingress_selector(&config);
         let node_feed = Arc::new(NodeFeed::new(store.clone(), &registry)?);
         let api = ApiServer::new(Config {
@@ -82,7 +82,8 @@ impl Assembly {
             ],
             dialer,
             components: config.components.clone(),
-            grpc: cluster.map(|cluster| join_service().routes().add_service(cluster.into_server())),
+            grpc: admin_service
+                .map(|admin| new_join_service().routes().add_service(admin.into_server())),
             metrics: registry.clone(),
             advertise: SocketAddr::new(config.advertise, config.listen.port()).to_string(),
             audit: config.audit_log.clone(),
@@ -105,16 +106,15 @@ impl Assembly {
         })?;
         let mut settings = controller_settings(&config, store, &authority);
         settings.issuer = Some(Arc::new(ClusterIssuer {
-            join: join_service(),
+            join: new_join_service(),
             api: api.clone(),
         }));
         settings.busy_pods = gathering.signals().busy_pods.clone();
-        // Tell the controllers which API groups this server answers itself.
-        for group in gathering.apis(&config.cluster) {
-            let versions = group.versions().iter();
-            settings
-                .answered
-                .extend(versions.map(|version| (group.group(), *version)));
+        // Tell the controllers which API groups this server computes on request.
+        for computed in gathering.apis(&config.cluster) {
+            for version in computed.versions() {
+                settings.answered.push((computed.group(), *version));
+            }
         }
         let assembly = Self {
             config,
@@ -140,8 +140,8 @@ impl Assembly {
         registry.register(controllers.metrics.families.clone())?;
         controllers.queues.register(registry)?;
         for controller in CONTROLLERS {
-            // Create each work queue's metrics now, so that a follower, which runs no controllers,
-            // exports them too.
+            // Looking up a work queue's metrics creates them. Do so now, so that a follower, which
+            // runs no controllers, exports them too.
             drop(controllers.queues.of(controller.name));
         }
         Ok(())
@@ -168,7 +168,7 @@ pub(crate) async fn retry_temporary<F: Future<Output = Result<()>>>(
             }
             result => return result,
         }
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
@@ -190,6 +190,10 @@ fn join_service(
     authority: &Arc<Authority>,
     refusals: &Arc<Refusals>,
 ) -> JoinService {
+    let mut names = config.tls_sans.clone();
+    if let Some(address) = config.cluster.api_address {
+        names.push(address.to_string());
+    }
     JoinService {
         refusals: refusals.clone(),
         secrets: crate::quorum::join::secrets::configured(config),
@@ -207,14 +211,7 @@ fn join_service(
             network: None,
         },
         settings: config.settings.running.clone(),
-        names: (config.tls_sans.iter().cloned())
-            .chain(
-                config
-                    .cluster
-                    .api_address
-                    .map(|address| address.to_string()),
-            )
-            .collect(),
+        names,
         api_address: config.cluster.api_address,
     }
 }
@@ -222,8 +219,8 @@ fn join_service(
 /// Returns a function that locates the current leader's API address among the cluster's members.
 fn leader_locator(store: Store) -> Arc<dyn Fn() -> LeaderLocation + Send + Sync> {
     Arc::new(move || {
-        // `leadership` holds a value only while this server is the leader.
-        if store.leadership().borrow().is_some() {
+        let is_leader = store.leadership().borrow().is_some();
+        if is_leader {
             return LeaderLocation::Here;
         }
         let own = store.identity().node;
@@ -239,10 +236,10 @@ fn controller_settings(
     authority: &Arc<Authority>,
 ) -> Settings {
     let defaults = Settings::default();
-    let (store, signing) = (store.clone(), authority.clone());
+    let (store, authority) = (store.clone(), authority.clone());
     let sign = move |spec: &TokenSpec| {
         let now = caravel_api::time::now().as_second();
-        let issued = signing
+        let issued = authority
             .tokens()
             .issue(spec, u64::try_from(now).unwrap_or_default());
         let issued = issued.inspect_err(|error| tracing::error!(%error, "sign a token"));

@@ -1,8 +1,10 @@
-//! Creates the built-in objects: namespaces, default RBAC policy, the ServiceCIDR, the `kubernetes` and `kube-dns`
-//! Services, the StorageClass and PriorityClasses, and the CAs that extension API servers must trust.
+//! Creates the built-in objects: namespaces, default RBAC policy, the ServiceCIDR, the `kubernetes`
+//! and `kube-dns` Services, the StorageClass and PriorityClasses, and the CAs that extension API
+//! servers must trust.
 //!
-//! It runs at every start and creates what is missing. The only existing objects that it updates
-//! are the default RBAC policy, as upstream does, and the ServiceCIDR.
+//! `bootstrap` runs at every start and creates what is missing. Of the existing objects, it updates
+//! only the default RBAC policy, as upstream does, and the ServiceCIDR. `publish_cas` runs during a
+//! CA rotation.
 
 mod disabled;
 
@@ -15,7 +17,7 @@ use caravel_auth::certificate::SERVING_SIGNER;
 use caravel_auth::{Authority, UserInfo, policy};
 use caravel_exporter::warnings::Warning;
 use caravel_host::PerHost;
-use caravel_store::{NoQuorum, Store};
+use caravel_store::{NoQuorum, Snapshot, Store};
 use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
 use k8s_openapi::api::core::v1::{ConfigMap, Service};
 use k8s_openapi::api::networking::v1::ServiceCIDR;
@@ -85,12 +87,13 @@ pub(crate) async fn bootstrap(
     let_nodes_read_storage_classes(&client).await
 }
 
-/// The prefix of the ClusterTrustBundle's name. The first 24 digits of the CA's hash follow it.
+/// The prefix of the ClusterTrustBundle's name. The first digits of the CA's hash follow it.
 const TRUST_BUNDLE_PREFIX: &str = "kubernetes.io:kube-apiserver-serving:";
+const HASH_DIGITS: usize = 24;
 
 fn trust_bundle(authority: &Authority) -> Value {
     json!({
-        "metadata": { "name": format!("{TRUST_BUNDLE_PREFIX}{}", &authority.ca_hash()[..24]) },
+        "metadata": { "name": format!("{TRUST_BUNDLE_PREFIX}{}", &authority.ca_hash()[..HASH_DIGITS]) },
         "spec": { "signerName": SERVING_SIGNER, "trustBundle": authority.ca_pem() },
     })
 }
@@ -100,17 +103,38 @@ fn trust_bundle(authority: &Authority) -> Value {
 pub(crate) async fn publish_cas(api: &Arc<ApiServer>, authority: &Authority) -> Result<()> {
     let client = api.internal(UserInfo::apiserver(), None).manager(MANAGER);
     let snapshot = api.store().snapshot();
+    update_extension_cas(&client, &snapshot, authority).await?;
+    let current = publish_trust_bundle(&client, &snapshot, authority).await?;
+    delete_earlier_trust_bundles(&client, &snapshot, &current).await
+}
+
+/// Updates the CAs in the ConfigMap that aggregated API servers read, and leaves its other keys.
+async fn update_extension_cas(
+    client: &Internal,
+    snapshot: &Snapshot,
+    authority: &Authority,
+) -> Result<()> {
     let mut wanted: ConfigMap = caravel_codec::from_value(&extension_authentication(authority))?;
     wanted.metadata.namespace = Some("kube-system".to_owned());
-    let found = snapshot.get::<ConfigMap>(&name(&wanted))?;
-    create_or_update(&client, &wanted, found.as_deref(), |found| {
-        let (before, data) = (found.data.clone(), found.data.get_or_insert_default());
-        let all = wanted.data.clone().into_iter().flatten();
-        data.extend(all.filter(|(key, _)| key.ends_with("ca-file")));
-        found.data != before
+    let found = snapshot.get::<ConfigMap>(&name_of(&wanted))?;
+    create_or_update(client, &wanted, found.as_deref(), |copy| {
+        let before = copy.data.clone();
+        let wanted_data = wanted.data.clone().unwrap_or_default();
+        let cas = wanted_data
+            .into_iter()
+            .filter(|(key, _)| key.ends_with("ca-file"));
+        copy.data.get_or_insert_default().extend(cas);
+        copy.data != before
     })
-    .await?;
+    .await
+}
 
+/// Creates or updates the ClusterTrustBundle of the current CA, and returns its name.
+async fn publish_trust_bundle(
+    client: &Internal,
+    snapshot: &Snapshot,
+    authority: &Authority,
+) -> Result<ObjectName> {
     let mut wanted: ClusterTrustBundle = caravel_codec::from_value(&trust_bundle(authority))?;
     // After a rotation of the service account signing key, the bundle also carries that key's ID.
     let tokens = authority.tokens();
@@ -121,27 +145,32 @@ pub(crate) async fn publish_cas(api: &Arc<ApiServer>, authority: &Authority) -> 
         }
     };
     annotate(&mut wanted);
-    let found = snapshot.get::<ClusterTrustBundle>(&name(&wanted))?;
-    create_or_update(&client, &wanted, found.as_deref(), |found| {
-        let before = found.clone();
-        found.spec = wanted.spec.clone();
-        annotate(found);
-        *found != before
+    let found = snapshot.get::<ClusterTrustBundle>(&name_of(&wanted))?;
+    create_or_update(client, &wanted, found.as_deref(), |copy| {
+        let before = copy.clone();
+        copy.spec = wanted.spec.clone();
+        annotate(copy);
+        *copy != before
     })
     .await?;
-    // Delete the bundles of earlier CAs.
+    Ok(name_of(&wanted))
+}
+
+async fn delete_earlier_trust_bundles(
+    client: &Internal,
+    snapshot: &Snapshot,
+    current: &ObjectName,
+) -> Result<()> {
+    let resource_type = <ClusterTrustBundle as Kind>::resource_type();
     for bundle in snapshot.all::<ClusterTrustBundle>(None) {
-        let other = name(&*bundle?);
-        let hash = other
-            .name
-            .strip_prefix(TRUST_BUNDLE_PREFIX)
-            .unwrap_or_default();
-        let is_ours = hash.len() == 24 && hash.bytes().all(|byte| byte.is_ascii_hexdigit());
-        if is_ours && other != name(&wanted) {
-            let (resource_type, options) = (
-                <ClusterTrustBundle as Kind>::resource_type(),
-                DeleteOptions::default(),
-            );
+        let other = name_of(&*bundle?);
+        let Some(hash) = other.name.strip_prefix(TRUST_BUNDLE_PREFIX) else {
+            continue;
+        };
+        let is_ours =
+            hash.len() == HASH_DIGITS && hash.bytes().all(|byte| byte.is_ascii_hexdigit());
+        if is_ours && other != *current {
+            let options = DeleteOptions::default();
             client
                 .delete(resource_type, "", &other.name, &options)
                 .await?;
@@ -153,62 +182,75 @@ pub(crate) async fn publish_cas(api: &Arc<ApiServer>, authority: &Authority) -> 
 /// Reconciles the default ServiceCIDR. A second IP family may be added, but the first cannot
 /// change. The ServiceCIDR's annotations carry cluster-wide settings to the nodes, such as pod
 /// encryption.
+///
+/// ```text
+/// stored          this server's setting         result
+/// 10.43.0.0/16    10.43.0.0/16,fd00:43::/112    the second range is added
+/// 10.43.0.0/16    10.53.0.0/16                  the stored range stays, with a warning
+/// 10.43.0.0/16    fd00:43::/112,10.43.0.0/16    an error
+/// ```
 async fn service_cidr(client: &Internal, store: &Store, config: &ServerConfig) -> Result<()> {
-    let wanted = Vec::from_iter(
-        config
-            .cluster
-            .service_cidr
-            .iter()
-            .map(|range| range.to_string()),
-    );
-    let stored = (store.snapshot()).get::<ServiceCIDR>(&ObjectName::cluster("kubernetes"))?;
-    let stored_cidrs = stored
-        .as_ref()
-        .and_then(|object| object.spec.as_ref()?.cidrs.clone());
-    let families = |all: &[String]| Vec::from_iter(all.iter().map(|cidr| cidr.contains(':')));
-    if let Some(existing) = stored_cidrs.filter(|existing| !wanted.starts_with(existing)) {
-        anyhow::ensure!(
-            families(&existing[..1]) == families(&wanted[..1]),
-            "this cluster's service-cidr is {}, and its primary IP family cannot change: give every server the same cluster-cidr and service-cidr",
-            existing.join(",")
-        );
-        let message = format!(
-            "this server's service-cidr {} is not the cluster's, {}",
-            config.cluster.service_cidr,
-            existing.join(",")
-        );
-        caravel_exporter::warnings::Warning::problem(
-            message,
-            "give this server the cluster's service-cidr, and restart it",
-        )
-        .until_restart();
+    let configured = config.cluster.service_cidr.iter();
+    let wanted_ranges = Vec::from_iter(configured.map(|range| range.to_string()));
+    let name = ObjectName::cluster("kubernetes");
+    let found = store.snapshot().get::<ServiceCIDR>(&name)?;
+    let stored_spec = found.as_ref().and_then(|object| object.spec.as_ref());
+    if let Some(stored_ranges) = stored_spec.and_then(|spec| spec.cidrs.as_deref()) {
+        check_service_ranges(stored_ranges, &wanted_ranges, config)?;
     }
-    let object = json!({"metadata": {"name": "kubernetes"}, "spec": {"cidrs": wanted}});
-    let mut object: ServiceCIDR = caravel_codec::from_value(&object)?;
-    set_embedded_registry(&mut object, config.cluster.embedded_registry);
-    let set_encryption = |object: &mut ServiceCIDR| {
-        config.pod_encryption().is_some_and(|value| {
-            let annotations = object.metadata.annotations.get_or_insert_default();
-            let key = caravel_net::node::POD_ENCRYPTION.to_owned();
-            annotations.insert(key, value.clone()) != Some(value)
-        })
-    };
-    set_encryption(&mut object);
-    set_node_settings(&mut object, store);
-    create_or_update(client, &object, stored.as_deref(), |found| {
-        let registry_changed = set_embedded_registry(found, config.cluster.embedded_registry);
-        let encryption_changed = set_encryption(found);
-        let node_settings_changed = set_node_settings(found, store);
-        let cidrs = found
-            .spec
-            .get_or_insert_default()
-            .cidrs
-            .get_or_insert_default();
-        let has_grown =
-            wanted.starts_with(cidrs) && std::mem::replace(cidrs, wanted.clone()) != wanted;
-        has_grown || encryption_changed || registry_changed || node_settings_changed
+    let wanted = json!({"metadata": {"name": "kubernetes"}, "spec": {"cidrs": wanted_ranges}});
+    let mut wanted: ServiceCIDR = caravel_codec::from_value(&wanted)?;
+    set_annotations(&mut wanted, store, config);
+    create_or_update(client, &wanted, found.as_deref(), |copy| {
+        let annotations_changed = set_annotations(copy, store, config);
+        let spec = copy.spec.get_or_insert_default();
+        let ranges = spec.cidrs.get_or_insert_default();
+        let adds_range = wanted_ranges.starts_with(ranges) && wanted_ranges.len() > ranges.len();
+        if adds_range {
+            ranges.clone_from(&wanted_ranges);
+        }
+        adds_range || annotations_changed
     })
     .await
+}
+
+/// Fails if the primary IP families differ. Warns if the `wanted` ranges lack a `stored` one.
+fn check_service_ranges(stored: &[String], wanted: &[String], config: &ServerConfig) -> Result<()> {
+    if wanted.starts_with(stored) {
+        return Ok(());
+    }
+    let is_primary_ipv6 = |ranges: &[String]| ranges[0].contains(':');
+    anyhow::ensure!(
+        is_primary_ipv6(stored) == is_primary_ipv6(wanted),
+        "this cluster's service-cidr is {}, and its primary IP family cannot change: give every server the same cluster-cidr and service-cidr",
+        stored.join(",")
+    );
+    let message = format!(
+        "this server's service-cidr {} is not the cluster's, {}",
+        config.cluster.service_cidr,
+        stored.join(",")
+    );
+    let remedy = "give this server the cluster's service-cidr, and restart it";
+    Warning::problem(message, remedy).until_restart();
+    Ok(())
+}
+
+/// Sets the annotations that carry settings to the nodes. Returns whether that changed the object.
+fn set_annotations(object: &mut ServiceCIDR, store: &Store, config: &ServerConfig) -> bool {
+    let registry_changed = set_embedded_registry(object, config.cluster.embedded_registry);
+    let encryption_changed = set_pod_encryption(object, config);
+    let node_settings_changed = set_node_settings(object, store);
+    registry_changed || encryption_changed || node_settings_changed
+}
+
+fn set_pod_encryption(object: &mut ServiceCIDR, config: &ServerConfig) -> bool {
+    let Some(value) = config.pod_encryption() else {
+        return false;
+    };
+    let annotations = object.metadata.annotations.get_or_insert_default();
+    let key = caravel_net::node::POD_ENCRYPTION.to_owned();
+    let previous = annotations.insert(key, value.clone());
+    previous != Some(value)
 }
 
 /// Annotates the ServiceCIDR with the cluster's stored network settings. A node refreshes its own
@@ -236,24 +278,26 @@ fn set_embedded_registry(object: &mut ServiceCIDR, is_on: bool) -> bool {
     let annotations = &mut object.metadata.annotations;
     if is_on {
         let annotations = annotations.get_or_insert_default();
-        return annotations.insert(key.into(), "true".into()).is_none();
+        let previous = annotations.insert(key.into(), "true".into());
+        return previous.is_none();
     }
-    let annotations = annotations.as_mut();
-    annotations.is_some_and(|all| all.remove(key).is_some())
+    let removed = annotations.as_mut().and_then(|all| all.remove(key));
+    removed.is_some()
 }
 
 /// Creates the `local-path` StorageClass, as the default class unless the cluster already has a
 /// default.
 async fn local_path(client: &Internal, store: &Store) -> Result<()> {
-    let mut default = true;
+    let mut has_default = false;
     for class in store.snapshot().all::<StorageClass>(None) {
-        default &= !is_default(&class?.metadata);
+        has_default |= is_default(&class?.metadata);
     }
+    let becomes_default = !has_default;
     let class = json!({
         "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass",
         "metadata": {
             "name": LOCAL_PATH_CLASS,
-            "annotations": { "storageclass.kubernetes.io/is-default-class": default.to_string() },
+            "annotations": { "storageclass.kubernetes.io/is-default-class": becomes_default.to_string() },
         },
         "provisioner": LOCAL_PATH, "reclaimPolicy": "Delete", "volumeBindingMode": "WaitForFirstConsumer",
         "allowVolumeExpansion": true,
@@ -336,7 +380,8 @@ pub(crate) fn is_temporary(error: &anyhow::Error) -> bool {
             .is_some_and(|error| matches!(error.code, 409 | 429 | 503 | 504))
 }
 
-/// Creates an object unless it exists.
+/// Creates an object unless it exists. `group` is empty for the core group, and `namespace` for a
+/// cluster-scoped object.
 pub(crate) async fn ensure(
     client: &Internal,
     group: &str,
@@ -359,6 +404,7 @@ pub(crate) async fn ensure(
     }
 }
 
+/// Returns the `kubernetes` Service and the `kube-dns` Service.
 fn services(config: &ServerConfig) -> (Value, Value) {
     let port = config.listen.port();
     let api = json!({
@@ -394,37 +440,39 @@ fn services(config: &ServerConfig) -> (Value, Value) {
 async fn default_policy(client: &Internal, store: &Store) -> Result<()> {
     let wanted = policy::bootstrap();
     for role in &wanted.cluster_roles {
-        let found = store.snapshot().get::<ClusterRole>(&name(role))?;
-        create_or_update(client, role, found.as_deref(), |found| {
-            add_rules(&mut found.rules, &role.rules)
+        let found = store.snapshot().get::<ClusterRole>(&name_of(role))?;
+        create_or_update(client, role, found.as_deref(), |copy| {
+            add_rules(&mut copy.rules, &role.rules)
         })
         .await?;
     }
     for role in &wanted.roles {
-        let found = store.snapshot().get::<Role>(&name(role))?;
-        create_or_update(client, role, found.as_deref(), |found| {
-            add_rules(&mut found.rules, &role.rules)
+        let found = store.snapshot().get::<Role>(&name_of(role))?;
+        create_or_update(client, role, found.as_deref(), |copy| {
+            add_rules(&mut copy.rules, &role.rules)
         })
         .await?;
     }
     for binding in &wanted.cluster_role_bindings {
-        let found = store.snapshot().get::<ClusterRoleBinding>(&name(binding))?;
-        create_or_update(client, binding, found.as_deref(), |found| {
-            add_subjects(&mut found.subjects, &binding.subjects)
+        let found = store
+            .snapshot()
+            .get::<ClusterRoleBinding>(&name_of(binding))?;
+        create_or_update(client, binding, found.as_deref(), |copy| {
+            add_subjects(&mut copy.subjects, &binding.subjects)
         })
         .await?;
     }
     for binding in &wanted.role_bindings {
-        let found = store.snapshot().get::<RoleBinding>(&name(binding))?;
-        create_or_update(client, binding, found.as_deref(), |found| {
-            add_subjects(&mut found.subjects, &binding.subjects)
+        let found = store.snapshot().get::<RoleBinding>(&name_of(binding))?;
+        create_or_update(client, binding, found.as_deref(), |copy| {
+            add_subjects(&mut copy.subjects, &binding.subjects)
         })
         .await?;
     }
     Ok(())
 }
 
-fn name<K: Kind>(object: &K) -> ObjectName {
+fn name_of<K: Kind>(object: &K) -> ObjectName {
     let meta = object.metadata();
     ObjectName::new(meta.namespace().to_owned(), meta.name().to_owned())
 }
@@ -437,7 +485,7 @@ async fn create_or_update<K: Kind>(
     found: Option<&K>,
     change: impl FnOnce(&mut K) -> bool,
 ) -> Result<()> {
-    let name = name(wanted);
+    let name = name_of(wanted);
     let resource_type = <K as Kind>::resource_type();
     let outcome: Result<_, ApiError> = match found {
         None => {
@@ -456,15 +504,19 @@ async fn create_or_update<K: Kind>(
                 .as_ref()
                 .and_then(|all| all.get(AUTOUPDATE))
                 .is_some_and(|value| value == "false");
-            let mut found = found.clone();
-            if is_opted_out || !change(&mut found) {
+            if is_opted_out {
+                return Ok(());
+            }
+            let mut copy = found.clone();
+            let has_changed = change(&mut copy);
+            if !has_changed {
                 return Ok(());
             }
             client
                 .update(
                     resource_type,
                     &name.namespace,
-                    caravel_codec::to_value(&found),
+                    caravel_codec::to_value(&copy),
                 )
                 .await
         }
@@ -485,6 +537,7 @@ fn add_subjects(found: &mut Option<Vec<Subject>>, wanted: &Option<Vec<Subject>>)
     add_missing(found, wanted.as_deref().unwrap_or_default())
 }
 
+/// Returns whether anything was added.
 fn add_missing<T: PartialEq + Clone>(found: &mut Option<Vec<T>>, wanted: &[T]) -> bool {
     let missing: Vec<T> = wanted
         .iter()

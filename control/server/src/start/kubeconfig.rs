@@ -92,7 +92,8 @@ pub(crate) async fn follow(
         }
         let result = caravel_host::blocking(|| {
             let renewed = written.renew(&authority);
-            renewed.and(written.set_fallback_urls(others))
+            let urls_updated = written.set_fallback_urls(others);
+            renewed.and(urls_updated)
         });
         drop(warning.take());
         if let Err(error) = result {

@@ -46,7 +46,14 @@ impl Server {
                 ..ServerConfig::default()
             };
             let dialer = Dialer::new(authority::kubelet_client(&authority)?).with_fake(nodes);
-            let server = Box::new(Assembly::new(config, &store, authority, dialer, None)?);
+            let admin_service = None;
+            let server = Box::new(Assembly::new(
+                config,
+                &store,
+                authority,
+                dialer,
+                admin_service,
+            )?);
             server.create_built_in_objects().await?;
             Ok(Self(server))
         })

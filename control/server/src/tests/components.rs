@@ -41,7 +41,7 @@ async fn a_panic_fails_only_healthz_until_the_component_has_restarted() {
         assert!(statuses.inject_panic(name));
         sleep(Duration::from_millis(1)).await;
         let withheld = format!("[-]{name} failed: reason withheld\n");
-        for (user, path, code, text) in [
+        for (user, path, expected_status, expected_text) in [
             (&anonymous, "/healthz", 500, withheld.as_str()),
             (&anonymous, &format!("/healthz?exclude={name}"), 200, "ok"),
             (&anonymous, "/readyz", 200, "ok"),
@@ -57,7 +57,7 @@ async fn a_panic_fails_only_healthz_until_the_component_has_restarted() {
         ] {
             let (status, body) = get(&api, user, path).await;
             assert!(
-                status == code && body.contains(text),
+                status == expected_status && body.contains(expected_text),
                 "{path}: {status} {body}"
             );
         }

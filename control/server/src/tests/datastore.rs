@@ -24,7 +24,7 @@ async fn a_namespace_that_fills_the_quota_cannot_create_objects_but_can_delete_t
         .api();
     // Creating a monitor applies its quota. The monitor's warning lasts until the monitor is
     // dropped.
-    let monitor = |bytes| {
+    let set_quota = |bytes| {
         let config = ServerConfig {
             datastore_quota: Some(bytes),
             ..ServerConfig::default()
@@ -41,7 +41,7 @@ async fn a_namespace_that_fills_the_quota_cannot_create_objects_but_can_delete_t
             .await
     };
     // Fill the namespace with objects of 100 kB until a create is refused.
-    monitor(2 << 20);
+    set_quota(2 << 20);
     let mut stored = 0;
     while create("default", stored).await.is_ok() {
         stored += 1;
@@ -50,12 +50,13 @@ async fn a_namespace_that_fills_the_quota_cannot_create_objects_but_can_delete_t
     let refusal = create("default", stored).await.unwrap_err();
     assert_eq!(refusal.code, 507);
     assert!(refusal.message.contains("namespace default"), "{refusal}");
+    // A name that exists gets AlreadyExists, not the quota's error.
     assert_eq!(create("default", 0).await.unwrap_err().code, 409);
     create("kube-public", 0).await.unwrap();
 
     // Lower the quota far below the usage. Deleting an object and removing its finalizer still
     // work.
-    let _far_exceeded = monitor(1 << 19);
+    let _far_exceeded = set_quota(1 << 19);
     let names_the_namespace =
         |entry: &warnings::Entry| entry.message.contains("namespace default take the most");
     let warning = warnings::active()

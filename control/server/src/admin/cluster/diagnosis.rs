@@ -41,7 +41,9 @@ impl Doctor {
         }
         let document = check(self.kubeconfig.clone()).await;
         let document = document.map_err(|error| Status::unavailable(describe(&error)))?;
-        Ok(last.insert((Instant::now(), response(&document))).1.clone())
+        let diagnosis = response(&document);
+        *last = Some((Instant::now(), diagnosis.clone()));
+        Ok(diagnosis)
     }
 }
 

@@ -27,14 +27,14 @@ pub(crate) fn between(before: &View, now: &View) -> Vec<Event> {
         }));
     }
     for member in &now.members {
-        let was = before.members.iter().find(|was| was.id == member.id);
+        let old = before.members.iter().find(|old| old.id == member.id);
         // An invited server has reserved an ID, but is not a Raft member yet. A server that is
         // missing from `before` counts as invited too.
-        let was = was.map_or(Role::Invited, |was| was.role());
+        let old_role = old.map_or(Role::Invited, |old| old.role());
         let changed = || MemberChanged {
             member: Some(member.clone()),
         };
-        match (was, member.role()) {
+        match (old_role, member.role()) {
             (Role::Invited, Role::Learner) => events.push(Event::MemberJoined(changed())),
             (Role::Invited, Role::Voter) => {
                 events.push(Event::MemberJoined(changed()));

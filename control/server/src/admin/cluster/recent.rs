@@ -1,7 +1,15 @@
 //! The recent mean of a duration, computed from a cumulative count and sum.
 //!
 //! A *mark* is a copy of both counters. Two marks are kept, and once the newer mark is a minute
-//! old, it replaces the older one. The mean covers the time since the older mark.
+//! old, it replaces the older one. The mean covers the time since the older mark:
+//!
+//! ```text
+//! call at   older mark   newer mark   the mean covers
+//!   0 s     zero         0 s          all samples so far
+//!  60 s     0 s          60 s         the last 60 s
+//!  90 s     0 s          60 s         the last 90 s
+//! 120 s     60 s         120 s        the last 60 s
+//! ```
 
 use caravel_store::latency::Counted;
 use parking_lot::Mutex;
@@ -17,30 +25,32 @@ const MIN_SAMPLES: u64 = 10;
 #[derive(Default)]
 pub(crate) struct RecentMean(Mutex<Option<Marks>>);
 
-/// Each mark is `(count, sum)`. `at` is when the newer one was taken.
+/// Each mark is `(count, sum)`.
 struct Marks {
     older: (u64, Duration),
     newer: (u64, Duration),
-    at: Instant,
+    newer_taken_at: Instant,
 }
 
 impl RecentMean {
     /// The mean since the older mark, or `None` with too few samples. `current` is the histogram
     /// that holds the current count and sum.
     pub fn mean(&self, current: &Counted) -> Option<Duration> {
-        let seen = (current.count, current.sum);
+        let current_mark = (current.count, current.sum);
         let mut marks = self.0.lock();
         let marks = marks.get_or_insert(Marks {
             older: (0, Duration::ZERO),
-            newer: seen,
-            at: Instant::now(),
+            newer: current_mark,
+            newer_taken_at: Instant::now(),
         });
-        if marks.at.elapsed() >= SPAN {
-            marks.older = std::mem::replace(&mut marks.newer, seen);
-            marks.at = Instant::now();
+        if marks.newer_taken_at.elapsed() >= SPAN {
+            marks.older = marks.newer;
+            marks.newer = current_mark;
+            marks.newer_taken_at = Instant::now();
         }
-        let count = seen.0.saturating_sub(marks.older.0);
-        let sum = seen.1.saturating_sub(marks.older.1);
+        let (older_count, older_sum) = marks.older;
+        let count = current.count.saturating_sub(older_count);
+        let sum = current.sum.saturating_sub(older_sum);
         (count >= MIN_SAMPLES).then(|| sum / u32::try_from(count).unwrap_or(u32::MAX))
     }
 }
@@ -58,8 +68,10 @@ mod tests {
         };
         let recent = RecentMean::default();
         assert_eq!(recent.mean(&counted(5, 5)), None);
+        // The first 100 samples take 200 ms on average.
         let slow = recent.mean(&counted(100, 20_000));
         assert_eq!(slow, Some(Duration::from_millis(200)));
+        // Each later minute adds 100 samples of 1 ms, and the slow ones drop out of the mean.
         for n in 1..=3 {
             tokio::time::advance(SPAN).await;
             recent.mean(&counted(100 + n * 100, 20_000 + n * 100));

@@ -27,9 +27,11 @@ pub(super) struct Tokens {
 impl Tokens {
     pub fn of<T>(request: &Request<T>) -> Result<Self, Status> {
         let unknown = || Status::internal("the caller is not known");
-        let api = request.extensions().get::<Arc<ApiServer>>();
-        let user = request.extensions().get::<UserInfo>();
-        let (api, user) = api.zip(user).ok_or_else(unknown)?;
+        let api = request
+            .extensions()
+            .get::<Arc<ApiServer>>()
+            .ok_or_else(unknown)?;
+        let user = request.extensions().get::<UserInfo>().ok_or_else(unknown)?;
         Ok(Self {
             api: api.clone(),
             client: api.internal(user.clone(), None).manager("caravel"),

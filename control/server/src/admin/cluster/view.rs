@@ -71,7 +71,7 @@ pub(crate) fn members(
         .into_iter()
         .map(|known| {
             let replica = replicas.iter().find(|replica| replica.id == known.id);
-            let lag = lags.iter().find(|lag| lag.id == known.id);
+            let progress = lags.iter().find(|progress| progress.id == known.id);
             let role = match replica {
                 Some(replica) if replica.voter => Role::Voter,
                 Some(_) => Role::Learner,
@@ -87,8 +87,8 @@ pub(crate) fn members(
                 role: role.into(),
                 peer_address: known.peer_address,
                 api_url: known.api_url,
-                lag: lag.and_then(|lag| lag.lag),
-                silent_ms: lag.and_then(|lag| lag.silent_ms),
+                lag: progress.and_then(|progress| progress.lag),
+                silent_ms: progress.and_then(|progress| progress.silent_ms),
             }
         })
         .collect()
@@ -160,7 +160,9 @@ pub(crate) fn alarms(members: &[Member], own: &LocalStatus) -> Vec<Alarm> {
         } else if let Some(lag) = member.lag.filter(|lag| *lag > MAX_LAG) {
             let message = format!("server {id} ({name}) is {lag} log entries behind the leader");
             raise(Kind::MemberLags, id, message);
-        } else if let Some(round_trip) = own.distant.get(&id).filter(|_| silent.is_some()) {
+        } else if silent.is_some()
+            && let Some(round_trip) = own.distant.get(&id)
+        {
             let millis = round_trip.as_millis();
             let message =
                 format!("a round trip from the leader to server {id} ({name}) takes {millis} ms");
@@ -226,10 +228,11 @@ mod tests {
                 known(1, false),
                 known(2, false),
                 known(3, false),
-                known(4, true),
+                known(4, true), // This server was removed.
                 known(5, false),
             ],
             &[replica(1, true), replica(2, true), replica(3, false)],
+            // Server 2 has been silent for 9 s, and server 3 is 20,000 entries behind.
             &[lag(1, 0, 0), lag(2, 10, 9_000), lag(3, 20_000, 0)],
         );
         let roles: Vec<Role> = members.iter().map(|member| member.role()).collect();

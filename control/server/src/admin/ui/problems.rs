@@ -1,6 +1,6 @@
 //! Serves the report that lists the problems with the cluster's objects (ADR 88). A *diagnosis* is
 //! one scan of the objects for that report. Diagnoses run one at a time, and use at most a quarter
-//! of a CPU core.
+//! of a CPU core. For example, after a diagnosis that took 1 s, the next one waits for 3 s.
 
 use super::spawn;
 use crate::admin::tls_secrets;
@@ -49,6 +49,8 @@ impl Problems {
         may_list: MayList,
         failing_services: impl Future<Output = Result<BTreeSet<ObjectName>, ApiError>>,
     ) -> Result<Value, ApiError> {
+        // Without routes, no request can fail, so the query is skipped. `failing` is `None` if the
+        // query failed or timed out, and the report is then marked as incomplete.
         let failing = if has_routes(&store.snapshot(), namespace.as_deref(), &may_list) {
             timeout(RATES_TIMEOUT, failing_services)
                 .await
@@ -58,7 +60,7 @@ impl Problems {
             Some(BTreeSet::new())
         };
         let built_ins = self.built_ins;
-        let report = self.run_throttled(store, namespace.clone(), move |snapshot| {
+        let diagnosis = self.run_throttled(store, namespace.clone(), move |snapshot| {
             let started = Instant::now();
             let certificates = tls_secrets::report(&snapshot, namespace.as_deref())
                 .into_iter()
@@ -85,7 +87,7 @@ impl Problems {
             }
             serde_json::to_value(report)
         });
-        report.await
+        diagnosis.await
     }
 
     /// Runs `diagnose` on a blocking thread, once the previous diagnosis and its pause are over.
@@ -100,20 +102,21 @@ impl Problems {
         let start = *next_start.lock();
         sleep_until(start).await;
         let snapshot = store.snapshot();
-        let report = spawn::blocking(move || {
+        let task = spawn::blocking(move || {
+            // The thread holds the permit, because it keeps running if the request is cancelled.
             let _permit = permit;
             let started = Instant::now();
             let report = diagnose(snapshot);
             *next_start.lock() = Instant::now() + PAUSE_FACTOR * started.elapsed();
             report
         });
-        report
-            .await
+        task.await
             .map_err(ApiError::internal)?
             .map_err(ApiError::internal)
     }
 }
 
+/// Whether there is an Ingress, HTTPRoute or GRPCRoute of a kind that the user may list.
 fn has_routes(snapshot: &Snapshot, namespace: Option<&str>, may_list: &MayList) -> bool {
     let catalog = snapshot.catalog();
     let mut routes = catalog

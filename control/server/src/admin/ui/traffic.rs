@@ -51,7 +51,10 @@ pub(super) async fn failing_services(
     for rate in query(adapter, namespace, "namespace,service,code").await? {
         let label = |name: &str| rate.labels.get(name).map_or("", String::as_str);
         let service = ObjectName::new(label("namespace"), label("service"));
-        *only_errors.entry(service).or_insert(true) &= label("code").starts_with('5');
+        let is_failing = only_errors.entry(service).or_insert(true);
+        if !label("code").starts_with('5') {
+            *is_failing = false;
+        }
     }
     only_errors.retain(|_, is_failing| *is_failing);
     Ok(only_errors.into_keys().collect())

@@ -21,18 +21,31 @@ pub(super) struct Clock {
 /// `in_use` is the time that this server has used until now. With an even number of clocks, the
 /// median is whichever of the middle two is nearer to `in_use`. A jump of one clock then changes
 /// nothing. If no clock is set, the result is the latest time that any server has seen.
+///
+/// ```text
+/// own     peers          in_use   result
+/// 17:00   09:00, 09:00   09:00    09:00    one clock jumped, and is overruled
+/// 17:00   09:00          09:00    09:00    of two clocks, the one that did not jump wins
+/// 09:00   17:00, 17:00   09:00    17:00    the majority jumped, and is followed
+/// ```
 pub(super) fn time(own: Clock, peers: &[Clock], in_use: SystemTime) -> SystemTime {
     let all = || peers.iter().chain([&own]);
-    let mut set: Vec<SystemTime> = all().map(|clock| clock.machine).collect();
-    set.retain(|time| !is_impossible(*time));
-    set.sort();
-    let middle = set.get(set.len().saturating_sub(1) / 2..=set.len() / 2);
-    let nearest = middle.and_then(|times| times.iter().min_by_key(|time| distance(**time, in_use)));
+    let mut times: Vec<SystemTime> = all().map(|clock| clock.machine).collect();
+    times.retain(|time| !is_impossible(*time));
+    times.sort();
+    let half = times.len() / 2;
+    let middle: &[SystemTime] = match times.len() {
+        0 => &[],
+        count if count.is_multiple_of(2) => &times[half - 1..=half],
+        _ => &times[half..=half],
+    };
+    let nearest = middle.iter().min_by_key(|time| distance(**time, in_use));
     match nearest {
         Some(time) if agree(*time, own.machine) => own.machine,
         Some(time) => *time,
-        // Ignore the times that agree with this server's. Otherwise the servers would keep adopting
-        // each other's measurement errors, and their time would drift ahead.
+        // No clock is set, so take the maximum of `latest`. Ignore the times that agree with this
+        // server's. Otherwise the servers would keep adopting each other's measurement errors, and
+        // their time would drift ahead.
         None => all()
             .map(|clock| clock.latest)
             .filter(|latest| !agree(*latest, own.latest))
@@ -42,6 +55,7 @@ pub(super) fn time(own: Clock, peers: &[Clock], in_use: SystemTime) -> SystemTim
 
 /// Whether a majority of all `servers` confirms `time`. A peer confirms it if the peer's clock
 /// shows that time and has never shown a later time. This server may then lower its own `latest`.
+/// This server counts in `servers`, but does not confirm: of three servers, both peers must.
 pub(super) fn is_confirmed(time: SystemTime, peers: &[Clock], servers: usize) -> bool {
     let confirms = |clock: &&Clock| agree(clock.machine, time) && agree(clock.latest, time);
     peers.iter().filter(confirms).count() > servers / 2

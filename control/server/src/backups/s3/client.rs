@@ -21,6 +21,8 @@ use url::Url;
 const SIGNATURE_MARGIN_SECONDS: u64 = 900;
 const CHUNK_BYTES: usize = 256 << 10;
 const MAX_XML_BYTES: usize = 4 << 20;
+/// S3's own limit for a key.
+const MAX_KEY_BYTES: usize = 1024;
 const MAX_PAGES: usize = 100;
 const MAX_OBJECTS: usize = 100_000;
 
@@ -125,7 +127,9 @@ impl Client {
                 self.text(self.send(self.http.get(url.clone())).await?)
                     .await
             });
-            token = page(&xml.await?, &mut objects).context("the response is not an S3 listing")?;
+            let end =
+                page(&xml.await?, &mut objects).context("the response is not an S3 listing")?;
+            token = end.continuation_token;
             if token.is_none() {
                 return Ok(objects);
             }
@@ -209,22 +213,26 @@ impl Client {
 }
 
 async fn retry<T, F: Future<Output = Result<T>>>(request: impl Fn() -> F) -> Result<T> {
-    let mut retry = Retry::new();
+    let mut backoff = Retry::new();
     loop {
         let error = match request().await {
             Ok(value) => return Ok(value),
             Err(error) => error,
         };
         match error.downcast_ref() {
-            Some(Transient(_, delay)) if retry.wait(*delay).await => {}
+            Some(Transient(_, delay)) if backoff.wait(*delay).await => {}
             _ => return Err(error),
         }
     }
 }
 
-/// Adds the objects of one page of a listing to `objects`. Returns `None` if the XML is invalid,
-/// and otherwise the continuation token, which the last page does not have.
-fn page(xml: &str, objects: &mut Vec<(String, u64)>) -> Option<Option<String>> {
+struct PageEnd {
+    /// The last page has no token.
+    continuation_token: Option<String>,
+}
+
+/// Adds the objects of one page of a listing to `objects`. Returns `None` if the XML is invalid.
+fn page(xml: &str, objects: &mut Vec<(String, u64)>) -> Option<PageEnd> {
     let document = roxmltree::Document::parse(xml).ok()?;
     let root =
         Some(document.root_element()).filter(|element| element.has_tag_name("ListBucketResult"))?;
@@ -233,21 +241,21 @@ fn page(xml: &str, objects: &mut Vec<(String, u64)>) -> Option<Option<String>> {
         .filter(|element| element.has_tag_name("Contents"))
     {
         let size = child(object, "Size")?.parse().ok()?;
-        // S3's own limit for a key.
-        let key = child(object, "Key").filter(|key| key.len() <= 1024)?;
+        let key = child(object, "Key").filter(|key| key.len() <= MAX_KEY_BYTES)?;
         objects.push((key.to_owned(), size));
     }
     for folder in root
         .children()
         .filter(|element| element.has_tag_name("CommonPrefixes"))
     {
-        let key = child(folder, "Prefix").filter(|key| key.len() <= 1024)?;
+        let key = child(folder, "Prefix").filter(|key| key.len() <= MAX_KEY_BYTES)?;
         objects.push((key.to_owned(), 0));
     }
-    match child(root, "IsTruncated") {
-        Some("true") => Some(Some(child(root, "NextContinuationToken")?.to_owned())),
-        _ => Some(None),
-    }
+    let continuation_token = match child(root, "IsTruncated") {
+        Some("true") => Some(child(root, "NextContinuationToken")?.to_owned()),
+        _ => None,
+    };
+    Some(PageEnd { continuation_token })
 }
 
 fn child<'a>(node: roxmltree::Node<'a, '_>, name: &str) -> Option<&'a str> {
@@ -268,7 +276,8 @@ mod tests {
             <IsTruncated>true</IsTruncated><NextContinuationToken>t</NextContinuationToken>\
             </ListBucketResult>";
         let mut entries = Vec::new();
-        assert_eq!(super::page(xml, &mut entries), Some(Some("t".to_owned())));
+        let end = super::page(xml, &mut entries).unwrap();
+        assert_eq!(end.continuation_token.as_deref(), Some("t"));
         assert_eq!(
             entries,
             [("a/file".to_owned(), 3), ("a/shop/".to_owned(), 0)]

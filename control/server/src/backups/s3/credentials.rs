@@ -20,7 +20,7 @@ pub(super) struct Credentials {
 impl Credentials {
     pub(super) fn load(file: Option<&Path>) -> Result<Self> {
         let Some(file) = file else {
-            return Self::from(|name| std::env::var(name).ok()).context(
+            return Self::from_variables(|name| std::env::var(name).ok()).context(
                 "no S3 credentials: set --s3-credentials-file, or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
             );
         };
@@ -39,12 +39,12 @@ impl Credentials {
     /// Reads the keys of the section `[profile]`. Lines before the first section count too, so that
     /// a file of environment variables works.
     fn parse(text: &str, profile: &str) -> Option<Self> {
-        let (mut values, mut wanted) = (BTreeMap::new(), true);
+        let (mut values, mut is_in_profile) = (BTreeMap::new(), true);
         for line in text.lines().map(str::trim) {
             if let Some((section, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']'))
             {
-                wanted = section.trim() == profile;
-            } else if let Some((key, value)) = line.split_once('=').filter(|_| wanted) {
+                is_in_profile = section.trim() == profile;
+            } else if let Some((key, value)) = line.split_once('=').filter(|_| is_in_profile) {
                 let key = key.trim_start_matches("export ").trim();
                 // As in AWS's own reader, `#` or `;` starts a comment only after white space.
                 let comment = [" #", " ;", "\t#", "\t;"]
@@ -55,10 +55,10 @@ impl Credentials {
                 values.insert(key.to_ascii_uppercase(), value);
             }
         }
-        Self::from(|name| values.get(name).map(|value| (*value).to_owned()))
+        Self::from_variables(|name| values.get(name).map(|value| (*value).to_owned()))
     }
 
-    fn from(lookup: impl Fn(&str) -> Option<String>) -> Option<Self> {
+    fn from_variables(lookup: impl Fn(&str) -> Option<String>) -> Option<Self> {
         let get = |name: &str| {
             let value = lookup(name)?.trim().trim_matches(['"', '\'']).to_owned();
             (!value.is_empty()).then_some(value)

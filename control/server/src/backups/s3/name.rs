@@ -72,12 +72,16 @@ impl fmt::Display for Name {
 /// Returns the names to delete so that `keep` scheduled snapshots of `newest`'s cluster and server
 /// remain. `newest` is never deleted, even if the clock was set back.
 ///
-/// Proven and unproven snapshots are counted separately. If `newest` is unproven, only unproven
-/// snapshots expire. If `newest` is proven, all earlier unproven snapshots expire too.
+/// Proven and unproven snapshots are counted separately, so an unproven snapshot never displaces a
+/// proven one. In these examples, `keep` is 2, and the last snapshot is `newest`:
 ///
-/// The bucket may have a higher revision than `newest`, if a restarted server has lost its latest
-/// local file and uploads an older one. The snapshot with the highest revision is then kept too.
+/// ```text
+/// revisions in the bucket                         deleted
+/// 1 proven, 2 unproven, 3 unproven, 4 unproven    2
+/// 1 proven, 2 proven, 3 unproven, 4 proven        1 and 3
+/// ```
 pub(super) fn expired(mut names: Vec<Name>, newest: &Name, keep: usize) -> Vec<Name> {
+    // A retention of 0 keeps everything, and an on-demand snapshot makes nothing expire.
     if keep == 0 || newest.server.is_none() {
         return Vec::new();
     }
@@ -85,21 +89,22 @@ pub(super) fn expired(mut names: Vec<Name>, newest: &Name, keep: usize) -> Vec<N
         name.cluster == newest.cluster && name.server == newest.server && name != newest
     });
     names.sort_by_key(|name| (name.revision, name.created));
-    // `same` has the snapshots that are proven or unproven as `newest` is. It is then cut down to
-    // the oldest ones, which expire.
-    let (mut same, others): (Vec<_>, Vec<_>) = names
+    // The two kinds are proven and unproven. `same_kind` is the kind of `newest`.
+    let (same_kind, other_kind): (Vec<_>, Vec<_>) = names
         .into_iter()
         .partition(|name| name.is_unproven == newest.is_unproven);
-    let is_ahead = same
+    // The bucket has a higher revision than `newest` if a restarted server has lost its latest
+    // local file, and uploads an older one. The highest revision then stays even if `keep` is 1.
+    let has_higher_revision = same_kind
         .last()
         .is_some_and(|name| name.revision > newest.revision);
-    same.truncate(
-        same.len()
-            .saturating_sub((keep - 1).max(usize::from(is_ahead))),
-    );
+    let kept_besides_newest = (keep - 1).max(usize::from(has_higher_revision));
+    let excess = same_kind.len().saturating_sub(kept_besides_newest);
+    let oldest = same_kind.into_iter().take(excess);
+    // If `newest` is proven, all unproven snapshots up to its revision expire too.
     let is_obsolete = |name: &Name| name.is_unproven && name.revision <= newest.revision;
-    same.extend(others.into_iter().filter(is_obsolete));
-    same
+    let obsolete = other_kind.into_iter().filter(is_obsolete);
+    oldest.chain(obsolete).collect()
 }
 
 #[cfg(test)]
@@ -108,12 +113,22 @@ mod tests {
 
     #[test]
     fn only_the_scheduled_snapshots_of_the_same_cluster_and_server_expire() {
-        // The first three are of cluster `c` and server `s-1`, and were created at 10, 9 and 30.
-        // The last three are not valid names.
-        let all = "scheduled-c-s-1-10-1 scheduled-c-s-1-9-1 scheduled-c-s-1-30-1 on-demand-c-1-1 scheduled-d-s-1-1-1 scheduled-c-s-1-1 \
-                   scheduled-c-s-1-01-1 old/scheduled-c-s-1-1-1 notes";
+        let all = [
+            // These three are of cluster `c` and server `s-1`, and were created at 10, 9 and 30.
+            "scheduled-c-s-1-10-1",
+            "scheduled-c-s-1-9-1",
+            "scheduled-c-s-1-30-1",
+            // These are on demand, of another cluster, and of the server `s`.
+            "on-demand-c-1-1",
+            "scheduled-d-s-1-1-1",
+            "scheduled-c-s-1-1",
+            // These are not valid names.
+            "scheduled-c-s-1-01-1",
+            "old/scheduled-c-s-1-1-1",
+            "notes",
+        ];
         let parse = |stem: &str| Name::parse(&format!("{stem}.snapshot"));
-        let names: Vec<Name> = all.split(' ').filter_map(parse).collect();
+        let names: Vec<Name> = all.into_iter().filter_map(parse).collect();
         assert_eq!(names.len(), 6);
         // `expected` has the creation times of the deleted snapshots.
         for (newest, keep, expected) in [
@@ -142,9 +157,12 @@ mod tests {
         // The bucket has the first `stored` of `names`. `newest` and `deleted` are indexes into
         // `names`, which are in the order of their revisions.
         for (stored, newest, keep, deleted) in [
+            // An unproven snapshot displaces only unproven ones.
             (4, 3, 1, &[2][..]),
             (4, 3, 2, &[]),
+            // A proven snapshot also makes the older unproven ones expire.
             (5, 4, 2, &[0, 2, 3]),
+            // The highest revision stays, although `newest` has a lower one.
             (5, 0, 1, &[1]),
         ] {
             let expected = Vec::from_iter(deleted.iter().map(|at: &usize| names[*at].clone()));

@@ -1,7 +1,7 @@
 //! Refuses a joining server whose own configuration contradicts the cluster-wide settings, as k3s
 //! does. Unlike in k3s, the server may leave a setting out, and then inherits the cluster's value.
 
-use super::table::{self, Kind, shown};
+use super::table::{self, Kind, Setting, shown};
 use super::{Record, Values};
 use crate::quorum::enrollment::Enrollment;
 use crate::quorum::{Disk, Start, decide};
@@ -14,27 +14,38 @@ pub(crate) struct Contradiction {
     remedy: &'static str,
 }
 
-/// Runs on the server that receives a join request. Fails if the joining server's `given` values
-/// differ from the cluster's values in `record`. During an upgrade, `record` has no values yet, and
-/// none are inherited. `given` is then compared with this server's own `running` values.
+/// Runs on the server that receives a join request. Fails if `given`, the joining server's own
+/// configuration, differs from the cluster's values.
+///
+/// The cluster's values are normally in `record`. During an upgrade from an earlier release,
+/// `record` has none yet, and nothing is inherited. The receiving server's `running` values then
+/// stand for the cluster's. For a cluster whose `cluster-cidr` is not the default:
+///
+/// ```text
+/// the joining server        normally    during an upgrade
+/// gives the same value      admitted    admitted
+/// gives another value       refused     refused
+/// leaves the setting out    admitted    refused: it would run with the default
+/// ```
 pub(crate) fn check(
     record: &Record,
     running: &Values,
     given: &Values,
 ) -> Result<(), Contradiction> {
     let inherits = record.values.is_some();
-    let cluster = record.values.as_ref().unwrap_or(running);
-    // Servers may differ in a setting of `Kind::Node`. If nothing is inherited, an omitted setting
-    // is compared by its default, unless the cluster keeps that setting in an annotation.
-    let differences: Vec<String> = table::inherited()
-        .filter(|setting| setting.kind != Kind::Node)
-        .filter(|setting| {
-            given.contains_key(setting.name) || (!inherits && setting.kind != Kind::Annotation)
-        })
-        .map(|setting| (setting.name, setting.value(given), setting.value(cluster)))
-        .filter(|(_, own, stored)| own != stored)
-        .map(|(name, own, stored)| difference(name, &own, &stored))
-        .collect();
+    let cluster_values = record.values.as_ref().unwrap_or(running);
+    let mut differences = Vec::new();
+    for setting in table::inherited() {
+        let is_given = given.contains_key(setting.name);
+        if !must_match(setting, is_given, inherits) {
+            continue;
+        }
+        // `value` returns the default for a setting that is left out.
+        let (joining_value, cluster_value) = (setting.value(given), setting.value(cluster_values));
+        if joining_value != cluster_value {
+            differences.push(difference(setting.name, &joining_value, &cluster_value));
+        }
+    }
     if differences.is_empty() {
         return Ok(());
     }
@@ -49,6 +60,19 @@ pub(crate) fn check(
     })
 }
 
+/// Whether the joining server's value of `setting` must equal the cluster's.
+fn must_match(setting: &Setting, is_given: bool, inherits: bool) -> bool {
+    let would_run_with_default = !is_given && !inherits;
+    match setting.kind {
+        // Servers may differ in a setting that only their own nodes use.
+        Kind::Node => false,
+        // The cluster keeps this setting (`pod-encryption`) in an annotation. A server that leaves
+        // the setting out does not write the annotation, so its default cannot conflict.
+        Kind::Annotation => is_given,
+        _ => is_given || would_run_with_default,
+    }
+}
+
 /// The start of the message about a setting that differs. It is public because a joining server
 /// gets the refusal only as text, and finds the setting by this prefix.
 #[must_use]
@@ -56,12 +80,12 @@ pub fn difference_prefix(name: &str) -> String {
     format!("{name} is ")
 }
 
-pub(super) fn difference(name: &str, own: &str, stored: &str) -> String {
+pub(super) fn difference(name: &str, joining_value: &str, cluster_value: &str) -> String {
     format!(
         "{}{} in this server's configuration, but {} in the cluster",
         difference_prefix(name),
-        shown(own),
-        shown(stored)
+        shown(joining_value),
+        shown(cluster_value)
     )
 }
 
@@ -70,6 +94,8 @@ pub(super) fn difference(name: &str, own: &str, stored: &str) -> String {
 #[must_use]
 pub fn is_first_join(data_dir: &Path, etc_dir: &Path) -> bool {
     let disk = Disk::of(data_dir);
-    let start = Enrollment::load(etc_dir).and_then(|enrollment| decide(disk, enrollment, true));
+    let has_join_flag = true;
+    let start =
+        Enrollment::load(etc_dir).and_then(|enrollment| decide(disk, enrollment, has_join_flag));
     matches!(start, Ok(Start::RequestId))
 }

@@ -10,10 +10,7 @@
 //! ```
 //!
 //! The stored [`Record`] has the cluster's values, and for each server a [`Report`] of what it was
-//! given. Servers are identified by their *incarnation*, the random ID of their data directory. A
-//! *fixed* setting, such as the Service CIDR, may change only if the existing objects allow it,
-//! which [`Usage`] decides. An *inherited* setting has one value for the cluster, which every
-//! server uses.
+//! given. Servers are identified by their *incarnation*, the random ID of their data directory.
 
 use super::Values;
 use super::network::Usage;
@@ -30,56 +27,27 @@ pub(super) struct Merged {
 
 /// Adds the starting server's report, `own`, to the record, and applies its edits. `members` has
 /// the incarnations of all members, oldest first.
+///
+/// A new or upgraded cluster has no values yet. They are chosen once every member has reported.
 pub(super) fn merge(before: &Record, mut own: Report, members: &[u64], usage: &Usage) -> Merged {
     let mut record = before.clone();
+    // Drop this server's previous report, and the reports of former members.
     record.servers.retain(|report| {
         report.incarnation != own.incarnation && members.contains(&report.incarnation)
     });
     let mut running = table::with_defaults(&own.given);
     let mut changes = Vec::new();
     if let Some(values) = &mut record.values {
-        let mut previous = match before.report(own.incarnation) {
-            Some(report) => report.given.clone(),
-            // A lone server without a report has just been restored or reset.
-            None if members.len() == 1 => before.before_restore(&own.name, &own.given),
-            None => own.given.clone(),
-        };
-        // Earlier releases left the settings that nodes inherit out of a server's report. At the
-        // first start after an upgrade, these settings must not count as edits. Otherwise, values
-        // that were meant for this server's own node would reach all nodes.
-        let is_upgraded = |report: &Report| report.name == own.name && !report.has_node_settings;
-        if before.servers.iter().any(is_upgraded) {
-            for setting in table::of_kind(Kind::Node) {
-                if let Some(value) = own.given.get(setting.name) {
-                    setting.set(&mut previous, value.clone());
-                }
-            }
-        }
+        let previous = given_at_last_start(before, &own, members);
         running = edited(values, &previous, &own.given);
+        // *Fixed* settings, such as the Service CIDR, change only if the existing objects allow it.
         if !usage.allows(values, &running) {
             refuse_fixed(values, &mut running, &mut own.given);
         }
-        for setting in table::inherited() {
-            let (name, old) = (setting.name, setting.value(values));
-            // This server has removed the setting, but another server may still be given a value.
-            if !own.given.contains_key(name)
-                && setting.value(&running) != old
-                && let Some(remaining) = after_removal(&record.servers, name, &old)
-            {
-                setting.set(&mut running, remaining.clone());
-            }
-            let new = setting.value(&running);
-            if new != old {
-                changes.push(format!(
-                    "changed the cluster's {name} from {} to {}",
-                    shown(&old),
-                    shown(&new)
-                ));
-                setting.set(values, new);
-            }
-        }
+        prefer_other_servers(values, &mut running, &own.given, &record.servers);
+        changes = store_changes(values, &running);
         // An upgraded cluster may have no stored `cluster-domain`. If this server is given the
-        // default domain, the loop above has seen no change, so store the domain now.
+        // default domain, `store_changes` has seen no change, so store the domain now.
         if let Some(domain) = own.given.get(DOMAIN)
             && running.get(DOMAIN) == Some(domain)
         {
@@ -87,14 +55,14 @@ pub(super) fn merge(before: &Record, mut own: Report, members: &[u64], usage: &U
         }
     }
     record.servers.push(own);
-    let age = |report: &Report| {
+    let position_among_members = |report: &Report| {
         members
             .iter()
             .position(|member| *member == report.incarnation)
     };
-    record.servers.sort_by_key(age);
-    // The first values are stored once every member has reported.
-    if record.values.is_none() && record.servers.len() >= members.len() {
+    record.servers.sort_by_key(position_among_members);
+    let have_all_reported = record.servers.len() >= members.len();
+    if record.values.is_none() && have_all_reported {
         running = initial(&record.servers, usage);
         let mut values = running.clone();
         // Existing nodes may use a domain that no server is given any more. Store no domain then,
@@ -112,29 +80,87 @@ pub(super) fn merge(before: &Record, mut own: Report, members: &[u64], usage: &U
     }
 }
 
+/// Returns the settings against which the starting server's report, `own`, is compared to find its
+/// edits.
+fn given_at_last_start(before: &Record, own: &Report, members: &[u64]) -> Values {
+    let mut previous = match before.report(own.incarnation) {
+        Some(report) => report.given.clone(),
+        // A lone server without a report has just been restored or reset.
+        None if members.len() == 1 => before.before_restore(&own.name, &own.given),
+        // This is a server's first start after joining, at which nothing counts as an edit.
+        None => own.given.clone(),
+    };
+    // Earlier releases left the settings that nodes inherit out of a server's report. At the first
+    // start after an upgrade, these settings must not count as edits. Otherwise, values that were
+    // meant for this server's own node would reach all nodes.
+    let is_upgraded = |report: &Report| report.name == own.name && !report.has_node_settings;
+    if before.servers.iter().any(is_upgraded) {
+        for setting in table::of_kind(Kind::Node) {
+            if let Some(value) = own.given.get(setting.name) {
+                setting.set(&mut previous, value.clone());
+            }
+        }
+    }
+    previous
+}
+
+/// For each setting that the starting server has removed, puts another server's value into
+/// `running` in place of the default.
+fn prefer_other_servers(values: &Values, running: &mut Values, given: &Values, others: &[Report]) {
+    for setting in table::inherited() {
+        let (name, old) = (setting.name, setting.value(values));
+        let was_removed = !given.contains_key(name) && setting.value(running) != old;
+        if was_removed && let Some(remaining) = after_removal(others, name, &old) {
+            setting.set(running, remaining.clone());
+        }
+    }
+}
+
+/// Updates the cluster's `values` to those in `running`, and returns a log line for each change.
+fn store_changes(values: &mut Values, running: &Values) -> Vec<String> {
+    let mut changes = Vec::new();
+    for setting in table::inherited() {
+        let (old, new) = (setting.value(values), setting.value(running));
+        if new != old {
+            changes.push(format!(
+                "changed the cluster's {} from {} to {}",
+                setting.name,
+                shown(&old),
+                shown(&new)
+            ));
+            setting.set(values, new);
+        }
+    }
+    changes
+}
+
 /// Chooses the value after one server has removed the setting `name` from its configuration. The
 /// value stays at `current` if another server is given `current`. Otherwise it comes from the
 /// oldest server that is given the setting. `None` means that no server is given it.
 fn after_removal<'a>(others: &'a [Report], name: &str, current: &str) -> Option<&'a String> {
-    let given = others.iter().filter_map(|report| report.given.get(name));
-    given.min_by_key(|value| *value != current)
+    let given = || others.iter().filter_map(|report| report.given.get(name));
+    let unchanged = given().find(|value| *value == current);
+    // `others` begins with the oldest server.
+    unchanged.or_else(|| given().next())
 }
 
 /// Returns `values` with one server's edits applied: the differences between `previous` and
 /// `given`.
 pub(super) fn edited(values: &Values, previous: &Values, given: &Values) -> Values {
-    let mut edited = table::with_defaults(values);
+    let mut result = table::with_defaults(values);
     for setting in table::inherited() {
         match (previous.get(setting.name), given.get(setting.name)) {
-            (old, Some(new)) if old != Some(new) => setting.set(&mut edited, new.clone()),
-            // The server has removed the setting. Some settings then return to their default.
+            // The server has added or changed the setting.
+            (old, Some(new)) if old != Some(new) => setting.set(&mut result, new.clone()),
+            // The server has removed the setting. Some settings then return to their default, but
+            // not if the removed value was already outdated.
             (Some(old), None) if setting.resets() && *old == setting.value(values) => {
-                setting.set(&mut edited, setting.default());
+                setting.set(&mut result, setting.default());
             }
             _ => {}
         }
     }
-    edited
+    result
 }
 
 /// Undoes the edits of all fixed settings, since their values must be consistent with each other.

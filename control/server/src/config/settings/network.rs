@@ -70,9 +70,9 @@ impl Usage {
             && (is_same(DOMAIN) || self.allows_domain(new))
     }
 
-    /// The domain may change only while there are no pods. It may not change back to the default
-    /// while there are nodes. Nodes ignore the default domain, because a server that has no stored
-    /// domain also sends that value.
+    /// The domain may change only while there are no pods. While there are nodes, it also may not
+    /// change back to the default, because those nodes would ignore the change. They cannot tell
+    /// it from the default that a server without a stored domain sends.
     fn allows_domain(&self, new: &Values) -> bool {
         let is_default = new.get(DOMAIN).is_some_and(|name| name == "cluster.local");
         !self.has_pods && (self.nodes.is_empty() || !is_default)
@@ -94,24 +94,34 @@ pub(super) fn for_node(
 
 /// Returns the settings for a node whose pod ranges are `node_ranges`, limited to the IP families
 /// of those ranges. The node replaces its current settings only if the result is `authoritative`,
-/// which means that the result fits the node's ranges and the existing Services.
+/// which means that the result fits the node's ranges and the existing Services. For the
+/// `cluster-cidr` 10.52.0.0/16,fd00:42::/56:
+///
+/// ```text
+/// the node's ranges    cluster CIDR that is sent    authoritative
+/// none yet             both ranges                  yes
+/// 10.52.1.0/24         10.52.0.0/16                 yes
+/// 10.42.1.0/24         10.52.0.0/16                 no
+/// ```
 pub(super) fn node_config(
     values: &Values,
     node_ranges: Option<Cidrs>,
     services: &[IpNet],
 ) -> Option<ClusterConfig> {
-    let is_used = |range: &IpNet| {
+    let is_in_nodes_families = |range: &IpNet| {
         node_ranges.is_none_or(|node_ranges| {
             node_ranges
                 .families()
                 .any(|family| family.has(range.addr()))
         })
     };
-    let used = |name| {
-        let used: Vec<IpNet> = ranges(values, name)?.iter().filter(is_used).collect();
-        Cidrs::new(&used).ok()
+    let usable_ranges = |name| {
+        let all = ranges(values, name)?;
+        let usable: Vec<IpNet> = all.iter().filter(is_in_nodes_families).collect();
+        Cidrs::new(&usable).ok()
     };
-    let (cluster_cidr, service_cidr) = (used(CLUSTER_CIDR)?, used(SERVICE_CIDR)?);
+    let cluster_cidr = usable_ranges(CLUSTER_CIDR)?;
+    let service_cidr = usable_ranges(SERVICE_CIDR)?;
     Some(ClusterConfig {
         cluster_cidr: cluster_cidr.to_string(),
         service_cidr: service_cidr.to_string(),
@@ -126,7 +136,8 @@ pub(super) fn node_config(
 
 /// The settings that nodes inherit, as `NAME=VALUE` with spaces between them. Any change of this
 /// text restarts every node's agent. The text therefore omits defaults. From the list `disable` it
-/// includes only `dns`, the one item that concerns nodes.
+/// includes only `dns`, the one item that concerns nodes. An example is
+/// `pod-network=cni disable=dns`.
 fn inherited_by_nodes(values: &Values) -> String {
     let changed = table::of_kind(Kind::Node).filter_map(|setting| {
         let value = setting.value(values);
@@ -140,6 +151,8 @@ fn inherited_by_nodes(values: &Values) -> String {
     settings.join(" ")
 }
 
+/// The value of `pod-encryption`, which the cluster keeps in an annotation of the default
+/// ServiceCIDR.
 pub(super) fn encryption(snapshot: &Snapshot) -> Option<String> {
     let object = default_service_cidr(snapshot)?;
     object
@@ -158,7 +171,10 @@ pub(super) fn switch_encryption(
 ) -> anyhow::Result<Option<Change>> {
     let key = ServiceCIDR::resource_type().key("", "kubernetes");
     let differs = encryption(snapshot).is_some_and(|live| live != value);
-    let Some(entry) = snapshot.entry(&key).filter(|_| differs) else {
+    if !differs {
+        return Ok(None);
+    }
+    let Some(entry) = snapshot.entry(&key) else {
         return Ok(None);
     };
     let mut object: serde_json::Value = serde_json::from_slice(&entry.json)?;

@@ -42,7 +42,9 @@ impl Record {
             serde_json::from_slice(&entry.json).context("read the cluster-wide settings")?;
         // The effective value of `pod-encryption` is in an annotation, which users may change with
         // kubectl. That value replaces the one in the record.
-        if let Some((values, live)) = record.values.as_mut().zip(network::encryption(snapshot)) {
+        if let Some(live) = network::encryption(snapshot)
+            && let Some(values) = &mut record.values
+        {
             values.insert(POD_ENCRYPTION.to_owned(), live);
         }
         Ok(record)

@@ -10,6 +10,9 @@
 use super::network::{Usage, node_config};
 use super::*;
 
+/// The incarnations of a cluster's members.
+const THREE_SERVERS: &[u64] = &[1, 2, 3];
+
 /// Parses `name=value name=value`.
 fn values(text: &str) -> Values {
     let pairs = text
@@ -54,8 +57,13 @@ fn start(record: &mut Record, members: &[u64], server: u64, given: &str) -> Valu
     merged.running
 }
 
+/// Starts server 1 in a cluster without other servers.
+fn start_only_server(record: &mut Record, given: &str) -> Values {
+    start(record, &[1], 1, given)
+}
+
 /// The record of a new cluster whose first server was given these settings.
-fn cluster(given: &str) -> Record {
+fn new_cluster(given: &str) -> Record {
     merge::merge(
         &Record::default(),
         report(1, given),
@@ -79,7 +87,7 @@ fn config(given: &str, running: &str) -> ServerConfig {
 #[test]
 fn only_an_edit_changes_the_cluster() {
     let (old, new) = ("disable=ingress", "disable=load-balancer");
-    let mut record = cluster(old);
+    let mut record = new_cluster(old);
     // Each row starts one server, and continues from the previous row.
     for (why, server, given, running, stored) in [
         ("inherited", 2, "", old, old),
@@ -113,7 +121,7 @@ fn only_an_edit_changes_the_cluster() {
         ("explicitly set to the default", 2, "disable=", "", ""),
     ] {
         assert_eq!(
-            start(&mut record, &[1, 2, 3], server, given),
+            start(&mut record, THREE_SERVERS, server, given),
             with_defaults(running),
             "{why}"
         );
@@ -129,20 +137,22 @@ const DUAL_STACK: &str =
 #[test]
 fn a_fixed_setting_changes_only_if_the_objects_allow_it() {
     for (given, is_accepted) in [
+        // The node's range, 10.52.1.0/24, is outside both the default CIDR and the next row's.
         ("", false),
         ("cluster-cidr=10.62.0.0/16", false),
         ("cluster-cidr=10.52.0.0/15", true),
         ("service-cidr=10.53.0.0/16", false),
         ("cluster-domain=home.test", false),
+        // A second IP family may be added, but the primary family must stay.
         (DUAL_STACK, true),
         (
             "cluster-cidr=fd00:42::/56,10.52.0.0/16 service-cidr=fd00:43::/112,10.43.0.0/16",
             false,
         ),
     ] {
-        let mut record = cluster(CUSTOM_CIDR);
+        let mut record = new_cluster(CUSTOM_CIDR);
         let expected = with_defaults(if is_accepted { given } else { CUSTOM_CIDR });
-        assert_eq!(start(&mut record, &[1], 1, given), expected, "{given}");
+        assert_eq!(start_only_server(&mut record, given), expected, "{given}");
         assert_eq!(record.values, Some(expected), "{given}");
         // Without nodes, Services and pods, every change is accepted.
         let emptied = merge::merge(&record, report(1, given), &[1], &Usage::default());
@@ -162,12 +172,13 @@ fn upgraded_servers_keep_their_values_until_all_have_reported() {
         let [first, second, last] = order.map(|at| given[at]);
         for (server, given) in [first, second] {
             assert_eq!(
-                start(&mut record, &[1, 2, 3], server, given),
+                start(&mut record, THREE_SERVERS, server, given),
                 with_defaults(given)
             );
             assert_eq!(record.values, None);
         }
-        start(&mut record, &[1, 2, 3], last.0, last.1);
+        let (last_server, last_given) = last;
+        start(&mut record, THREE_SERVERS, last_server, last_given);
         assert_eq!(
             record.values.as_ref().map(table::with_defaults),
             Some(with_defaults(&format!("{CUSTOM_CIDR} disable=ingress")))
@@ -184,7 +195,7 @@ fn an_upgraded_cluster_with_pods_cannot_change_to_a_non_default_domain() {
         ("cluster-domain=cluster.local", true, Some("cluster.local")),
     ] {
         let mut record = Record::default();
-        start(&mut record, &[1], 1, "");
+        start_only_server(&mut record, "");
         let usage = Usage {
             has_pods,
             ..usage()
@@ -212,6 +223,7 @@ fn an_edit_is_checked_against_the_inherited_settings() {
     for (given, would_start) in [
         ("", true),
         ("election-timeout=4000", true),
+        // This is too short for the inherited heartbeat interval.
         ("election-timeout=600", false),
     ] {
         let edited = ServerConfig {
@@ -233,7 +245,7 @@ fn a_restored_server_inherits_unless_its_file_was_edited() {
         (12, old, old),
         (13, old, old),
     ] {
-        let mut record = cluster(old);
+        let mut record = new_cluster(old);
         start(&mut record, &[1, 2], 2, "");
         start(&mut record, &[1, 2], 2, new);
         assert_eq!(
@@ -246,18 +258,18 @@ fn a_restored_server_inherits_unless_its_file_was_edited() {
 
 #[test]
 fn a_join_with_a_conflicting_setting_is_refused_and_the_error_names_both_values() {
-    let (stored, upgrading) = (cluster(CUSTOM_CIDR), Record::default());
-    let both = "cluster-cidr is 10.42.0.0/16 in this server's configuration, but 10.52.0.0/16 in the cluster";
+    let (stored, upgrading) = (new_cluster(CUSTOM_CIDR), Record::default());
+    let conflict = "cluster-cidr is 10.42.0.0/16 in this server's configuration, but 10.52.0.0/16 in the cluster";
     for (record, given, expected) in [
         (&stored, "", None),
         (&stored, CUSTOM_CIDR, None),
         (&stored, "of-a-later-release=1", None),
         // Servers may differ in a setting that only their nodes use.
         (&stored, "overlay=always", None),
-        (&stored, "cluster-cidr=10.42.0.0/16", Some(both)),
+        (&stored, "cluster-cidr=10.42.0.0/16", Some(conflict)),
         // Without stored values nothing is inherited, so an omitted setting counts as its default.
         (&upgrading, CUSTOM_CIDR, None),
-        (&upgrading, "", Some(both)),
+        (&upgrading, "", Some(conflict)),
     ] {
         let refusal = joining::check(record, &with_defaults(CUSTOM_CIDR), &values(given)).err();
         let message = refusal.map(|refusal| refusal.to_string());
@@ -270,7 +282,7 @@ fn a_join_with_a_conflicting_setting_is_refused_and_the_error_names_both_values(
 
 #[test]
 fn differences_are_reported() {
-    let record = cluster("");
+    let record = new_cluster("");
     for (given, running, expected) in [
         ("", "", ""),
         (
@@ -335,7 +347,7 @@ fn a_node_is_told_to_switch_only_to_cidrs_that_fit_its_range_and_the_services() 
 #[test]
 fn nodes_inherit_edited_network_settings_but_not_those_given_before_an_upgrade() {
     let (cni, more) = ("pod-network=cni", "pod-network=cni disable-kube-proxy=true");
-    let mut record = cluster("");
+    let mut record = new_cluster("");
     // Simulate the report of an earlier release, which omitted the settings that nodes inherit.
     record.servers[0].has_node_settings = false;
     for (why, given, inherited) in [
@@ -346,7 +358,7 @@ fn nodes_inherit_edited_network_settings_but_not_those_given_before_an_upgrade()
         ("not for nodes", "pod-network=cni disable=ingress", cni),
         ("without DNS", "disable=ingress,dns", "disable=dns"),
     ] {
-        let running = start(&mut record, &[1], 1, given);
+        let running = start_only_server(&mut record, given);
         let sent = node_config(&running, None, &[]).unwrap().network;
         assert_eq!(sent.as_deref(), Some(inherited), "{why}");
     }

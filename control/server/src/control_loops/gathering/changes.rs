@@ -43,9 +43,10 @@ impl Listener for LoadChanges {
     }
 
     fn request(&self, node: &str, is_first: bool) -> Vec<u8> {
-        let (snapshot, pods) = (self.store.snapshot(), Pod::resource_type().prefix(None));
+        let snapshot = self.store.snapshot();
+        let pod_keys = Pod::resource_type().prefix(None);
         let autoscaled = snapshot.on_node(node).filter(|entry| {
-            pods.contains(&entry.key) && !self.signals.autoscalers_of(&entry.meta).is_empty()
+            pod_keys.contains(&entry.key) && !self.signals.autoscalers_of(&entry.meta).is_empty()
         });
         let uids = autoscaled
             .take(MAX_ITEMS)

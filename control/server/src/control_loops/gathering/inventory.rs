@@ -20,28 +20,29 @@ const CACHE_LIFETIME: Duration = Duration::from_secs(1);
 static SERVED_INGRESSES: Index<Ingress> =
     Index::new(|ingress| Vec::from_iter(is_ours(ingress).then(String::new)));
 
-/// The store, and the cached result of `ingress_namespaces` with the time when it was computed.
-pub(super) struct StoreInventory(pub Store, pub Mutex<Option<(Instant, Vec<String>)>>);
+pub(super) struct StoreInventory {
+    pub store: Store,
+    /// The last result of `ingress_namespaces`, with the time when it was computed.
+    pub cache: Mutex<Option<(Instant, Vec<String>)>>,
+}
 
 impl Inventory for StoreInventory {
     fn pods_on(&self, node: &str) -> Vec<Arc<Meta>> {
-        let (snapshot, pods) = (self.0.snapshot(), Pod::resource_type().prefix(None));
+        let (snapshot, pods) = (self.store.snapshot(), Pod::resource_type().prefix(None));
         let bound = snapshot
             .on_node(node)
             .filter(|entry| pods.contains(&entry.key));
         bound.map(|entry| entry.meta.clone()).collect()
     }
 
+    /// The namespaces that have a served Ingress, or a Service that a Gateway routes to.
     fn ingress_namespaces(&self) -> Vec<String> {
-        if let Some((_, known)) = self
-            .1
-            .lock()
-            .as_ref()
-            .filter(|cached| cached.0.elapsed() < CACHE_LIFETIME)
+        if let Some((computed_at, known)) = self.cache.lock().as_ref()
+            && computed_at.elapsed() < CACHE_LIFETIME
         {
             return known.clone();
         }
-        let snapshot = self.0.snapshot();
+        let snapshot = self.store.snapshot();
         let ours = snapshot.lookup(&SERVED_INGRESSES, None, "");
         let mut namespaces = Vec::from_iter(ours.map(|entry| entry.meta.namespace.clone()));
         namespaces.extend(caravel_controllers::autoscaling::gateway_namespaces(
@@ -49,13 +50,13 @@ impl Inventory for StoreInventory {
         ));
         namespaces.sort_unstable();
         namespaces.dedup();
-        *self.1.lock() = Some((Instant::now(), namespaces.clone()));
+        *self.cache.lock() = Some((Instant::now(), namespaces.clone()));
         namespaces
     }
 
     fn selects(&self, service: &str, pod: &Meta) -> bool {
         let name = ObjectName::new(pod.namespace.clone(), service);
-        let Ok(Some(service)) = self.0.snapshot().get::<Service>(&name) else {
+        let Ok(Some(service)) = self.store.snapshot().get::<Service>(&name) else {
             return false;
         };
         let selector = service

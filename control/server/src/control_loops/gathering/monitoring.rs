@@ -46,6 +46,8 @@ impl Monitoring {
         }
     }
 
+    /// Updates the nodes' scrape targets, and reports the *findings*: the fields of monitors that
+    /// are ignored, and the endpoints that are `skipped`, that is, not scraped.
     pub async fn refresh(&mut self) {
         let _stall_guard = caravel_supervisor::busy();
         // The adapter uses no nodes if it reads its metrics from an external Prometheus, which
@@ -62,12 +64,11 @@ impl Monitoring {
         self.monitors = monitors;
         // `pages` holds the scrape targets of each node.
         caravel_host::blocking(|| nodes.monitor(selection.pages));
+        // Rebuild `reported`, so that findings that no longer occur are forgotten.
         let reported_before = std::mem::take(&mut self.reported);
-        // A finding is either an ignored field or, if `skipped`, an endpoint that is not scraped.
-        // If the cluster has a Prometheus, the monitors were probably written for it. Ignored
-        // fields are then not reported, and a skipped endpoint gets a Normal Event instead of a
-        // Warning.
         for (monitor_ref, finding) in selection.findings {
+            // If the cluster has a Prometheus, the monitors were probably written for it. Ignored
+            // fields are then not reported, and a skipped endpoint gets only a Normal Event.
             if selection.has_prometheus && !finding.skipped {
                 continue;
             }
@@ -75,20 +76,22 @@ impl Monitoring {
             let recent = reported_before
                 .get(&key)
                 .filter(|reported_at| reported_at.elapsed() < REPEAT_INTERVAL);
-            let reported_at = recent.copied().or_else(|| {
-                let record = if selection.has_prometheus {
-                    let message =
-                        format!("by the built-in custom metrics only: {}", finding.message);
-                    EventRecord::normal(monitor_ref, IDENTITY, "NotScraped", message)
-                } else if finding.skipped {
-                    EventRecord::warning(monitor_ref, IDENTITY, "NotScraped", finding.message)
-                } else {
-                    EventRecord::normal(monitor_ref, IDENTITY, "FieldIgnored", finding.message)
-                };
-                self.events.try_send(record).is_ok().then(Instant::now)
-            });
-            self.reported
-                .extend(reported_at.map(|reported_at| (key, reported_at)));
+            if let Some(reported_at) = recent {
+                self.reported.insert(key, *reported_at);
+                continue;
+            }
+            let record = if selection.has_prometheus {
+                let message = format!("by the built-in custom metrics only: {}", finding.message);
+                EventRecord::normal(monitor_ref, IDENTITY, "NotScraped", message)
+            } else if finding.skipped {
+                EventRecord::warning(monitor_ref, IDENTITY, "NotScraped", finding.message)
+            } else {
+                EventRecord::normal(monitor_ref, IDENTITY, "FieldIgnored", finding.message)
+            };
+            // If the channel is full, the next refresh tries again.
+            if self.events.try_send(record).is_ok() {
+                self.reported.insert(key, Instant::now());
+            }
         }
     }
 }

@@ -20,10 +20,12 @@ use std::time::{Duration, Instant};
 /// object in the file could wait for a webhook's timeout.
 const TIME_SLICE: Duration = Duration::from_secs(10);
 
-/// Why a file is not applied. The reasons are those of k3s's events.
+/// Why a file is not applied.
 #[derive(Debug)]
 pub(super) struct Failure {
+    /// The reason of the Event, as in k3s.
     pub reason: &'static str,
+    /// The message for the user.
     pub why: String,
     /// The failure may resolve within seconds: a namespace or CRD that another file creates does
     /// not exist yet, or there is no leader.
@@ -90,7 +92,8 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    /// The items with their positions, starting at `next` and wrapping around.
+    /// Returns the items with their positions, starting at `next` and wrapping around. It resets
+    /// `next` to 0.
     fn resume<T>(&mut self, items: impl IntoIterator<Item = T>) -> Vec<(usize, T)> {
         let mut items: Vec<_> = items.into_iter().enumerate().collect();
         let start = std::mem::take(&mut self.next).min(items.len());
@@ -99,6 +102,7 @@ impl Progress {
     }
 }
 
+/// One manifest file on the server named `server`.
 pub(super) struct Deploy<'a> {
     pub api: &'a Arc<ApiServer>,
     pub server: &'a str,
@@ -116,52 +120,74 @@ impl Deploy<'_> {
         progress: &mut Progress,
     ) -> Result<Outcome, Failure> {
         let path = path.to_owned();
-        let loaded = caravel_host::try_spawn_blocking(move || load(&path, stamp)).await;
-        let Some((checksum, all)) = loaded.map_err(Failure::unreadable)?? else {
+        let task = caravel_host::try_spawn_blocking(move || load(&path, stamp));
+        let content = match task.await {
+            Ok(loaded) => loaded?,
+            Err(task_error) => return Err(Failure::unreadable(task_error)),
+        };
+        let Some((checksum, file_objects)) = content else {
             return Ok(Outcome::Incomplete);
         };
-        let store = self.api.store();
-        let references = all.iter().map(|object| object.reference.clone()).collect();
-        let members =
-            caravel_peers::roster::living(&store.snapshot()).map_err(anyhow::Error::from)?;
         // Update the inventory before applying, so that a crash never leaves an object that no
         // inventory lists.
-        let offer = |record: &mut Inventory| {
-            // Forget the copies of servers that have left the cluster, but never this server's.
-            let own = record.servers.remove_entry(self.server);
-            record.keep_members(&members);
-            record.servers.extend(own);
-            // Put this server's copy in force, unless another server has a newer copy.
-            record.offer(self.server, &checksum, &references);
-        };
-        if inventory::update(store, self.name, offer).await?.checksum != checksum {
+        let checksum_in_force = self.offer_copy(&checksum, &file_objects).await?;
+        if checksum_in_force != checksum {
+            // The newer copy overwrites the objects, so a later attempt must apply all of them.
             progress.applied.clear();
             return Err(Failure::superseded());
         }
-        let (started, mut failures) = (Instant::now(), Vec::new());
-        for (position, object) in progress.resume(all) {
+        let store = self.api.store();
+        let started = Instant::now();
+        let mut failures = Vec::new();
+        for (position, object) in progress.resume(file_objects) {
             if progress.applied.contains(&position) {
                 continue;
             }
+            // Check before each object, because another server's copy may take over meanwhile.
             if !inventory::is_in_force(store, self.name, &checksum).await? {
                 return Err(Failure::superseded());
             }
             let (line, reference) = (object.line, object.reference.clone());
-            let Err(error) = objects::apply(self.api, self.name, object).await else {
-                progress.applied.insert(position);
-                continue;
-            };
-            failures.push(Failure::refused(
-                &format!("line {line}:"),
-                &reference,
-                &error,
-            ));
-            if started.elapsed() > TIME_SLICE {
-                progress.next = position + 1;
-                break;
+            match objects::apply(self.api, self.name, object).await {
+                Ok(_) => {
+                    progress.applied.insert(position);
+                }
+                Err(error) => {
+                    failures.push(Failure::refused(
+                        &format!("line {line}:"),
+                        &reference,
+                        &error,
+                    ));
+                    if started.elapsed() > TIME_SLICE {
+                        progress.next = position + 1;
+                        break;
+                    }
+                }
             }
         }
-        first_of(failures).map(|()| Outcome::Applied(checksum))
+        fail_if_any(failures)?;
+        Ok(Outcome::Applied(checksum))
+    }
+
+    /// Puts this server's copy in force, unless another server has a newer copy. Returns the
+    /// checksum of the copy that is then in force.
+    async fn offer_copy(&self, checksum: &str, file_objects: &[Object]) -> Result<String, Failure> {
+        let store = self.api.store();
+        let references = file_objects
+            .iter()
+            .map(|object| object.reference.clone())
+            .collect();
+        let members =
+            caravel_peers::roster::living(&store.snapshot()).map_err(anyhow::Error::from)?;
+        let offer = |inventory: &mut Inventory| {
+            // Forget the copies of servers that have left the cluster, but never this server's.
+            let own_copy = inventory.servers.remove_entry(self.server);
+            inventory.keep_members(&members);
+            inventory.servers.extend(own_copy);
+            inventory.offer(self.server, checksum, &references);
+        };
+        let updated = inventory::update(store, self.name, offer).await?;
+        Ok(updated.checksum)
     }
 
     /// Deletes the objects that were removed from the file, unless another file lists them.
@@ -176,8 +202,9 @@ impl Deploy<'_> {
     ) -> Result<(), Failure> {
         let store = self.api.store();
         // The empty update only reads the inventory.
-        let own = inventory::update(store, self.name, |_| ()).await?;
-        if own.checksum != checksum || own.removed.is_empty() {
+        let own_inventory = inventory::update(store, self.name, |_| ()).await?;
+        let is_superseded = own_inventory.checksum != checksum;
+        if is_superseded || own_inventory.removed.is_empty() {
             return Ok(());
         }
         if let Some(broken) = broken {
@@ -186,38 +213,52 @@ impl Deploy<'_> {
             );
             return Err(Failure::new("PruneManifestPostponed", why));
         }
-        let all = inventory::all(&store.snapshot())?;
-        let (started, mut done, mut failures) = (Instant::now(), BTreeSet::new(), Vec::new());
-        for (position, object) in progress.resume(&own.removed) {
+        let inventories = inventory::all(&store.snapshot())?;
+        let started = Instant::now();
+        let mut handled = BTreeSet::new();
+        let mut failures = Vec::new();
+        for (position, object) in progress.resume(&own_inventory.removed) {
             if !inventory::is_in_force(store, self.name, checksum).await? {
                 return Ok(());
             }
-            let Err(error) = self.delete_unlisted(object, &all).await else {
-                done.insert(object);
-                continue;
-            };
-            failures.push(Failure::refused("cannot delete", object, &error));
-            if started.elapsed() > TIME_SLICE {
-                progress.next = position + 1;
-                break;
+            match self.delete_unlisted(object, &inventories).await {
+                Ok(()) => {
+                    handled.insert(object);
+                }
+                Err(error) => {
+                    failures.push(Failure::refused("cannot delete", object, &error));
+                    if started.elapsed() > TIME_SLICE {
+                        progress.next = position + 1;
+                        break;
+                    }
+                }
             }
         }
-        let forget = |record: &mut Inventory| {
-            if record.checksum == checksum {
-                record.removed.retain(|object| !done.contains(object));
+        // Take the handled objects off the inventory's list, so that a retry skips them.
+        let forget = |inventory: &mut Inventory| {
+            if inventory.checksum == checksum {
+                inventory.removed.retain(|object| !handled.contains(object));
             }
         };
         inventory::update(store, self.name, forget).await?;
-        first_of(failures)
+        fail_if_any(failures)
     }
 
-    async fn delete_unlisted(&self, object: &Reference, all: &[Inventory]) -> Result<(), ApiError> {
-        let Some(at) = objects::locate_existing(self.api, object).await? else {
+    /// Deletes `object`, unless one of the `inventories` lists it because it moved to that file.
+    async fn delete_unlisted(
+        &self,
+        object: &Reference,
+        inventories: &[Inventory],
+    ) -> Result<(), ApiError> {
+        let Some(location) = objects::locate_existing(self.api, object).await? else {
             return Ok(());
         };
-        let mut listed = all.iter().flat_map(|inventory| &inventory.objects);
-        let is_listed = listed.any(|other| other.is(object, at.namespaced));
-        if !is_listed && objects::delete(self.api, &at).await? {
+        let mut listed = inventories.iter().flat_map(|inventory| &inventory.objects);
+        if listed.any(|other| other.is(object, location.namespaced)) {
+            return Ok(());
+        }
+        let was_deleted = objects::delete(self.api, &location).await?;
+        if was_deleted {
             tracing::info!(
                 file = self.name,
                 ?object,
@@ -228,6 +269,8 @@ impl Deploy<'_> {
     }
 }
 
+/// Returns the file's checksum and objects, or `None` if the file is empty or has changed since the
+/// scan.
 fn load(path: &Path, stamp: scan::Stamp) -> Result<Option<(String, Vec<Object>)>, Failure> {
     let bytes = scan::read(path, stamp).map_err(Failure::unreadable)?;
     // Ignore an empty file. A failed `command > file` leaves the file empty, and that must not
@@ -239,7 +282,8 @@ fn load(path: &Path, stamp: scan::Stamp) -> Result<Option<(String, Vec<Object>)>
     Ok(Some((inventory::checksum(&bytes), objects)))
 }
 
-fn first_of(failures: Vec<Failure>) -> Result<(), Failure> {
+/// Fails with the first of `failures`, if any, and adds the number of the others to its message.
+fn fail_if_any(failures: Vec<Failure>) -> Result<(), Failure> {
     let count = failures.len();
     let Some(mut first) = failures.into_iter().next() else {
         return Ok(());

@@ -49,18 +49,23 @@ impl Inventory {
     /// Objects that the copy no longer contains are deleted only if it was edited.
     pub(super) fn offer(&mut self, server: &str, checksum: &str, objects: &BTreeSet<Reference>) {
         let previous = self.servers.insert(server.into(), checksum.into());
-        let edited = previous.as_ref().is_some_and(|known| known != checksum);
-        let new = previous.is_none() && !self.superseded.iter().any(|known| known == checksum);
-        let orphaned = !self.servers.values().any(|known| *known == self.checksum);
-        if self.checksum == checksum || !(edited || new || orphaned) {
+        let is_edited = previous.as_ref().is_some_and(|known| known != checksum);
+        // This is the server's first copy, and its content has not been replaced before.
+        let is_new = previous.is_none() && !self.superseded.iter().any(|known| known == checksum);
+        // No server has the version in force any more, for example because its server has left.
+        let is_orphaned = !self.servers.values().any(|known| *known == self.checksum);
+        let takes_over = is_edited || is_new || is_orphaned;
+        if self.checksum == checksum || !takes_over {
             return;
         }
         let replaced = std::mem::replace(&mut self.checksum, checksum.into());
         self.superseded.insert(0, replaced);
+        // The replaced checksum is empty if the inventory is new.
         self.superseded
             .retain(|known| !known.is_empty() && known != checksum);
         self.superseded.truncate(MAX_SUPERSEDED);
-        if edited {
+        if is_edited {
+            // Mark all earlier objects as removed. Those that the copy still has are unmarked next.
             self.removed.append(&mut self.objects);
         }
         self.removed.retain(|object| !objects.contains(object));
@@ -77,7 +82,8 @@ impl Inventory {
 /// Finds the files that define the same object as another file. Maps the path of each to one such
 /// object and the path of the other file.
 pub(super) fn duplicates(all: &[Inventory]) -> BTreeMap<&str, (&Reference, &str)> {
-    let (mut first, mut shared) = (BTreeMap::new(), BTreeMap::new());
+    let mut first_file_of = BTreeMap::new();
+    let mut conflicts = BTreeMap::new();
     for inventory in all {
         let path = inventory.path.as_str();
         for object in &inventory.objects {
@@ -87,14 +93,14 @@ pub(super) fn duplicates(all: &[Inventory]) -> BTreeMap<&str, (&Reference, &str)
                 &object.namespace,
                 &object.name,
             );
-            let other = *first.entry(id).or_insert(path);
+            let other = *first_file_of.entry(id).or_insert(path);
             if other != path {
-                shared.insert(path, (object, other));
-                shared.insert(other, (object, path));
+                conflicts.insert(path, (object, other));
+                conflicts.insert(other, (object, path));
             }
         }
     }
-    shared
+    conflicts
 }
 
 pub(super) fn checksum(bytes: &[u8]) -> String {
@@ -141,8 +147,12 @@ pub(super) async fn update(
         let mut after = before.clone().unwrap_or_default();
         path.clone_into(&mut after.path);
         edit(&mut after);
-        // Skip the write if the record is unchanged, or if it is absent and would be deleted.
-        if before.as_ref() == Some(&after).filter(|record| !record.servers.is_empty()) {
+        let is_unchanged = match &before {
+            Some(before) => *before == after && !after.servers.is_empty(),
+            // An inventory without servers is not created.
+            None => after.servers.is_empty(),
+        };
+        if is_unchanged {
             return Ok(after);
         }
         let change = if after.servers.is_empty() {
@@ -184,15 +194,19 @@ mod tests {
     fn the_copy_that_changed_last_is_in_force() {
         let mut inventory = Inventory::default();
         // In each step, a server offers its copy. Each letter of `content` is one object, and the
-        // whole text also serves as the checksum.
+        // whole text also serves as the checksum. The last two columns are the content that is then
+        // in force, and the objects that await deletion.
         for (server, content, in_force, removed) in [
             ("one", "ab", "ab", ""),
             ("two", "ab", "ab", ""),
+            // An edit takes over, and the other server's unchanged copy does not undo it.
             ("one", "bc", "bc", "a"),
             ("two", "ab", "bc", "a"),
             ("one", "bc", "bc", "a"),
             ("two", "a", "a", "bc"),
             ("one", "bc", "a", "bc"),
+            // A new server takes over only with content that was never in force, and that removes
+            // no further object.
             ("replacement", "ab", "a", "bc"),
             ("newcomer", "d", "d", "bc"),
         ] {
@@ -201,6 +215,7 @@ mod tests {
             assert_eq!(inventory.objects, objects(in_force));
             assert_eq!(inventory.removed, objects(removed));
         }
+        // Once no server has the content in force, even an unchanged copy takes over.
         inventory.servers.remove("newcomer");
         inventory.offer("one", "bc", &objects("bc"));
         assert_eq!(inventory.checksum, "bc");

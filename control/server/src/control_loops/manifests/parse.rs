@@ -71,16 +71,19 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Vec<Object>, String> {
     Ok(objects)
 }
 
-/// Parses `text` as JSON documents, each with its line. Returns `None` if the text is not JSON. The
-/// YAML parser cannot be used for JSON, because it refuses escaped surrogate pairs, and several
-/// objects without a `---` between them.
+/// Parses `text` as JSON documents, each with its line. Returns `None` if the text is not JSON, or
+/// has more than `MAX_OBJECTS` documents. The YAML parser cannot be used for JSON, because it
+/// refuses escaped surrogate pairs, and several objects without a `---` between them.
 fn json_documents(text: &str) -> Option<Vec<(usize, Value)>> {
     if !text.trim_start().starts_with('{') {
         return None;
     }
     let mut stream = serde_json::Deserializer::from_str(text).into_iter::<Value>();
-    let (mut documents, mut line, mut counted) = (Vec::new(), 1, 0);
+    let mut documents = Vec::new();
+    // `line` is the line number at the byte offset `counted`.
+    let (mut line, mut counted) = (1, 0);
     while documents.len() <= MAX_OBJECTS {
+        // The next document starts after the white space that follows the previous one.
         let start = text.len() - text[stream.byte_offset()..].trim_start().len();
         let Some(value) = stream.next() else {
             return Some(documents);
@@ -92,44 +95,76 @@ fn json_documents(text: &str) -> Option<Vec<(usize, Value)>> {
     None
 }
 
+/// Parses `text` as YAML documents, each with its line.
 fn yaml_documents(text: &str) -> Result<Vec<(usize, Value)>, String> {
-    // The closure says whether a field expects a string. No schema is known here.
-    let documents = caravel_yaml::documents_to_json(text.as_bytes(), &|_| false);
+    // No schema is known here, so no field is known to expect a string.
+    let documents = caravel_yaml::documents_to_json(text.as_bytes(), &|_field| false);
     let documents = documents.map_err(|error| error.to_string())?;
     if documents.len() > MAX_OBJECTS {
         return Err(too_many());
     }
-    let starts = starts(text);
-    let ends = starts.iter().skip(1).map(|(_, at)| *at).chain([text.len()]);
-    for (&(line, start), end) in starts.iter().zip(ends) {
-        // After a forgotten `---`, the second object would silently replace the first, so duplicate
-        // keys are an error.
-        if !caravel_yaml::duplicate_keys(&text.as_bytes()[start..end]).is_empty() {
-            // Pad the document with empty lines, so that the error has the file's line numbers.
-            let numbered = "\n".repeat(line - 1) + &text[start..end];
-            return Err(caravel_yaml::duplicate_keys(numbered.as_bytes()).join("; "));
-        }
+    // The parser's result has no positions, so find them separately.
+    let starts = document_starts(text);
+    refuse_duplicate_keys(text, &starts)?;
+    let mut values = Vec::new();
+    for (index, json) in documents.into_iter().enumerate() {
+        let line = starts.get(index).map_or(1, |start| start.line);
+        let value =
+            serde_json::from_slice(&json).map_err(|error| format!("line {line}: {error}"))?;
+        values.push((line, value));
     }
-    let lines = starts.iter().map(|(line, _)| *line);
-    let documents = lines.chain(std::iter::repeat(1)).zip(documents);
-    documents
-        .map(|(line, json)| match serde_json::from_slice(&json) {
-            Ok(value) => Ok((line, value)),
-            Err(error) => Err(format!("line {line}: {error}")),
-        })
-        .collect()
+    Ok(values)
 }
 
-/// The line and the byte offset of the first content of each document.
-fn starts(text: &str) -> Vec<(usize, usize)> {
+/// Duplicate keys are an error, because after a forgotten `---` the second object would silently
+/// replace the first.
+fn refuse_duplicate_keys(text: &str, starts: &[DocumentStart]) -> Result<(), String> {
+    for (index, start) in starts.iter().enumerate() {
+        let end = starts.get(index + 1).map_or(text.len(), |next| next.offset);
+        let document = &text[start.offset..end];
+        if !caravel_yaml::duplicate_keys(document.as_bytes()).is_empty() {
+            // Pad the document with empty lines, so that the error has the file's line numbers.
+            let padded = "\n".repeat(start.line - 1) + document;
+            return Err(caravel_yaml::duplicate_keys(padded.as_bytes()).join("; "));
+        }
+    }
+    Ok(())
+}
+
+struct DocumentStart {
+    /// The line number, counted from 1.
+    line: usize,
+    /// The byte offset of that line.
+    offset: usize,
+}
+
+/// Finds the first content of each document. In this example, that is in the lines 3 and 6:
+///
+/// ```text
+/// 1  # a comment
+/// 2  ---
+/// 3  kind: ConfigMap
+/// 4  data: {}
+/// 5  --- # another comment
+/// 6  kind: Secret
+/// ```
+fn document_starts(text: &str) -> Vec<DocumentStart> {
     let (mut starts, mut offset, mut in_document) = (Vec::new(), 0, false);
     for (index, line) in text.split_inclusive('\n').enumerate() {
         let marker = line.strip_prefix("---").or(line.strip_prefix("..."));
-        let after = marker.filter(|rest| rest.chars().next().is_none_or(char::is_whitespace));
-        in_document &= after.is_none();
-        let content = after.unwrap_or(line).trim();
+        // `---` and `...` end a document, but only if white space or nothing follows them.
+        let after_marker =
+            marker.filter(|rest| rest.chars().next().is_none_or(char::is_whitespace));
+        if after_marker.is_some() {
+            in_document = false;
+        }
+        let content = after_marker.unwrap_or(line).trim();
+        // Comments (`#`) and directives (`%YAML`) are not content.
         if !in_document && !content.is_empty() && !content.starts_with(['#', '%']) {
-            starts.push((index + 1, offset));
+            starts.push(DocumentStart {
+                line: index + 1,
+                offset,
+            });
             in_document = true;
         }
         offset += line.len();
@@ -154,7 +189,10 @@ fn flatten(mut value: Value, line: usize, objects: &mut Vec<Object>) -> Result<(
         && let Some(Value::Array(items)) = value.get_mut("items")
     {
         for (index, mut item) in items.drain(..).enumerate() {
-            if let Some(item) = item.as_object_mut().filter(|_| !item_kind.is_empty()) {
+            // The items of a `PodList` may omit their kind, unlike those of a plain `List`.
+            if !item_kind.is_empty()
+                && let Some(item) = item.as_object_mut()
+            {
                 item.entry("apiVersion")
                     .or_insert(api_version.as_str().into());
                 item.entry("kind").or_insert(item_kind.into());

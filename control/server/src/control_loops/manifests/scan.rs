@@ -118,9 +118,9 @@ fn stamp(meta: &Metadata) -> Stamp {
     (meta.dev(), meta.ino(), meta.len(), seconds, nanoseconds)
 }
 
-/// Returns the file's content, or `None` if the file has changed since the scan that returned the
-/// stamp `found`.
-pub(super) fn read(path: &Path, found: Stamp) -> io::Result<Option<Vec<u8>>> {
+/// Returns the file's content, or `None` if the file has changed since the scan that returned
+/// `scanned_stamp`.
+pub(super) fn read(path: &Path, scanned_stamp: Stamp) -> io::Result<Option<Vec<u8>>> {
     let mut options = fs::OpenOptions::new();
     // Do not block if a FIFO has replaced the file.
     options.read(true).custom_flags(nix::libc::O_NONBLOCK);
@@ -130,7 +130,7 @@ pub(super) fn read(path: &Path, found: Stamp) -> io::Result<Option<Vec<u8>>> {
     }
     let mut bytes = Vec::new();
     (&file).take(MAX_MIB << 20).read_to_end(&mut bytes)?;
-    Ok((stamp(&file.metadata()?) == found).then_some(bytes))
+    Ok((stamp(&file.metadata()?) == scanned_stamp).then_some(bytes))
 }
 
 #[cfg(test)]
@@ -156,12 +156,12 @@ mod tests {
         let listing = scan(dir.path()).unwrap();
         let words = listing.iter().map(|(name, found)| match found {
             Scanned::File(..) => name.clone(),
-            Scanned::Skipped => format!("-{name}"),
-            Scanned::Unreadable(_) => format!("!{name}"),
+            Scanned::Skipped => format!("skipped:{name}"),
+            Scanned::Unreadable(_) => format!("unreadable:{name}"),
         });
         assert_eq!(
             words.collect::<Vec<_>>().join(" "),
-            "B.YML a.yaml !dangling.yaml link.yaml -off.yaml !pipe.yaml sub/c.json"
+            "B.YML a.yaml unreadable:dangling.yaml link.yaml skipped:off.yaml unreadable:pipe.yaml sub/c.json"
         );
         let Scanned::File(path, stamp) = &listing["a.yaml"] else {
             panic!("{listing:?}")

@@ -1,14 +1,9 @@
 //! Backs up a local volume, verifies one of its backups, or lists its backups. The leader sends a
-//! *job* to the volume's node, which runs restic. The backups are stored in a restic repository,
-//! which is configured by the volume's StorageClass (`class`).
+//! job to the volume's node, which runs restic on the repository that the volume's StorageClass
+//! configures.
 //!
 //! Two annotations on the PersistentVolume hold the results. The [`Record`] has the progress of one
-//! operation, and `Record::write` updates it together with the volume. The [`Status`] describes the
-//! backups, and `Status::record` stores it on the volume:
-//!
-//! - A backup is *checked* once a node has confirmed that all its data is in the repository.
-//! - The last backup is *in doubt* if an operation has failed since that check.
-//! - *Damage* is a reason why the backups cannot be restored.
+//! operation, and the [`Status`] describes the volume's backups.
 
 use caravel_api::{ObjectMetaExt as _, time};
 use caravel_backup::job::{Backup, MAX_LISTED, Outcome, Work};
@@ -18,6 +13,7 @@ use caravel_backup::{LAST_BACKUP, LAST_PAUSE, last_backup, mib};
 use caravel_controllers::storage::binding::annotate;
 use caravel_controllers::storage::indexes::claim_name;
 use k8s_openapi::api::core::v1::PersistentVolume;
+use k8s_openapi::jiff::Timestamp;
 
 use super::error::StepError;
 use super::jobs::Jobs;
@@ -29,6 +25,64 @@ use super::{repository, rotation};
 /// they are stored in annotations, so they must be limited.
 const MAX_NAME_BYTES: usize = 64;
 
+/// A node's answer to a backup job.
+struct BackupResult {
+    /// The backup that has the volume's current content.
+    backup: Backup,
+    /// Whether the job saved `backup`. Otherwise the volume is unchanged since that backup.
+    is_new: bool,
+    /// Whether the node has confirmed that all data of `backup` is in the repository.
+    is_checked: bool,
+    warning: Option<String>,
+}
+
+impl BackupResult {
+    fn of(outcome: Outcome) -> Result<Self, StepError> {
+        let result = match outcome {
+            Outcome::Saved {
+                backup,
+                warning,
+                checked: true,
+            } => Self {
+                backup,
+                is_new: true,
+                is_checked: true,
+                warning,
+            },
+            // A node of release 0.5.0 does not check backups. Its only warning is the reason why
+            // old backups were not removed.
+            Outcome::Saved {
+                backup,
+                warning,
+                checked: false,
+            } => Self {
+                backup,
+                is_new: true,
+                is_checked: false,
+                warning: warning.map(|why| format!("Old backups were not removed: {why}")),
+            },
+            Outcome::Current { backup, warning } => Self {
+                backup,
+                is_new: false,
+                is_checked: true,
+                warning,
+            },
+            Outcome::Unchanged(backup) => Self {
+                backup,
+                is_new: false,
+                is_checked: false,
+                warning: None,
+            },
+            _ => return Err(StepError::Protocol),
+        };
+        if result.backup.id.len() > MAX_NAME_BYTES {
+            return Err(StepError::Protocol);
+        }
+        Ok(result)
+    }
+}
+
+/// Waits for the backup's turn, has `node` save the backup, and records the result.
 pub(super) async fn back_up(
     record: &Record,
     turns: &Turns,
@@ -55,44 +109,31 @@ pub(super) async fn back_up(
         read_data,
         saves_all_files: status.damage.is_some(),
     };
-    let (backup, is_new, is_checked, warning) =
-        match Jobs::new(record, volume).run(node, work).await? {
-            Outcome::Saved {
-                backup,
-                warning,
-                checked: true,
-            } => (backup, true, true, warning),
-            // A node of release 0.5.0 does not check backups. Its only warning is the reason why
-            // old backups were not removed.
-            Outcome::Saved {
-                backup, warning, ..
-            } => {
-                let warning = warning.map(|why| format!("Old backups were not removed: {why}"));
-                (backup, true, false, warning)
-            }
-            // In both of these cases the volume is unchanged since `backup`. `Current` means that
-            // the node has also checked that backup.
-            Outcome::Current { backup, warning } => (backup, false, true, warning),
-            Outcome::Unchanged(backup) => (backup, false, false, None),
-            _ => return Err(StepError::Protocol),
-        };
-    if backup.id.len() > MAX_NAME_BYTES {
-        return Err(StepError::Protocol);
-    }
-    let (result, pause) = if is_new {
-        (
-            format!("saved backup {} of {}", backup.id, mib(backup.bytes)),
-            backup.pause_ms,
-        )
+    let outcome = Jobs::new(record, volume).run(node, work).await?;
+    let BackupResult {
+        backup,
+        is_new,
+        is_checked,
+        warning,
+    } = BackupResult::of(outcome)?;
+    let summary = if is_new {
+        format!("saved backup {} of {}", backup.id, mib(backup.bytes))
     } else {
-        (format!("nothing has changed since backup {}", backup.id), 0)
+        format!("nothing has changed since backup {}", backup.id)
     };
-    let exceeded = turn.exceeded_budget.as_ref().filter(|_| pause > 0);
-    let exceeded = exceeded.map(|budget| {
-        format!("The pods were paused although the PodDisruptionBudget {budget} did not allow it.")
-    });
-    let warnings = Vec::from_iter(exceeded.into_iter().chain(warning)).join("\n");
-    let message = format!("{result}; pods were paused for {pause} ms\n{warnings}");
+    let pause_ms = if is_new { backup.pause_ms } else { 0 };
+    let mut warning_lines = Vec::new();
+    // A backup may run in spite of a PodDisruptionBudget. Warn of that only if pods were paused.
+    if pause_ms > 0
+        && let Some(budget) = &turn.exceeded_budget
+    {
+        warning_lines.push(format!(
+            "The pods were paused although the PodDisruptionBudget {budget} did not allow it."
+        ));
+    }
+    warning_lines.extend(warning);
+    let warnings = warning_lines.join("\n");
+    let message = format!("{summary}; pods were paused for {pause_ms} ms\n{warnings}");
     let last = LastBackup {
         id: backup.id,
         time: started,
@@ -100,18 +141,23 @@ pub(super) async fn back_up(
         password_digest: class.password_digest,
         checked: is_checked.then_some(started),
     };
-    let read = read_data.filter(|_| is_checked).map(|subset| Read {
-        time: started,
-        subset,
-    });
+    // A node that does not check backups has not read any data back either.
+    let read = match read_data {
+        Some(subset) if is_checked => Some(Read {
+            time: started,
+            subset,
+        }),
+        _ => None,
+    };
     record
         .write(message.trim_end(), |volume, operation| {
             operation.phase = Phase::Succeeded;
-            annotate(&mut volume.metadata, LAST_PAUSE, &pause.to_string());
+            annotate(&mut volume.metadata, LAST_PAUSE, &pause_ms.to_string());
             let mut status = set_last_backup(volume, &last);
             status.failure = None;
             status.warning = (!warnings.is_empty()).then(|| shortened(&warnings).to_owned());
             status.read = read.or(status.read);
+            // Only a read of the whole repository shows that earlier damage is gone.
             if read.is_some_and(|read| read.subset == rotation::ALL) {
                 status.damage = None;
             }
@@ -120,6 +166,8 @@ pub(super) async fn back_up(
         .await
 }
 
+/// Has `node` restore the backup `id` as a test, and records the result. Without an ID, the
+/// repository's newest backup is verified.
 pub(super) async fn verify(
     record: &Record,
     volume: &PersistentVolume,
@@ -150,17 +198,8 @@ pub(super) async fn verify(
         backup.id,
         mib(backup.bytes)
     );
-    // `time` is set if the verified backup should be recorded as the volume's last backup. That is
-    // the case if the status already names this backup. It is also the case for the repository's
-    // newest backup, if that was made from this volume: the backup in the status may have been
-    // lost, or release 0.5.0 may have recorded none.
-    let time = match Status::of(volume).last {
-        Some(last) if last.id == backup.id => Some(last.time),
-        _ if !is_newest || backup.volume != volume.metadata.name() => None,
-        _ if was_compared => Some(started),
-        _ => Some(time::seconds(backup.time).min(started)),
-    };
-    let last = time.map(|time| LastBackup {
+    let last_backup_time = time_as_last_backup(volume, &backup, is_newest, was_compared, started);
+    let last = last_backup_time.map(|time| LastBackup {
         id: backup.id,
         time,
         repository: class.policy.repository,
@@ -179,8 +218,36 @@ pub(super) async fn verify(
         .await
 }
 
+/// Decides whether a verified backup is recorded as the volume's last backup. If so, it returns the
+/// time up to which that backup has the volume's data.
+fn time_as_last_backup(
+    volume: &PersistentVolume,
+    verified: &Backup,
+    is_newest: bool,
+    was_compared: bool,
+    started: Timestamp,
+) -> Option<Timestamp> {
+    // The status may already name this backup, which now counts as checked.
+    if let Some(last) = Status::of(volume).last
+        && last.id == verified.id
+    {
+        return Some(last.time);
+    }
+    // An older backup, or one of another volume, says nothing about the last backup.
+    if !is_newest || verified.volume != volume.metadata.name() {
+        return None;
+    }
+    // The backup in the status was lost, or release 0.5.0 recorded none, so this one takes its
+    // place. If its files equal the volume's, it holds everything that was written until now.
+    if was_compared {
+        Some(started)
+    } else {
+        Some(time::seconds(verified.time).min(started))
+    }
+}
+
 /// Annotates the volume with the time of its last backup. Returns the updated status, which the
-/// caller must store.
+/// caller must store with `Status::record`.
 fn set_last_backup(volume: &mut PersistentVolume, last: &LastBackup) -> Status {
     let mut status = Status::of(volume);
     // The old status does not apply if it describes another repository.
@@ -193,22 +260,23 @@ fn set_last_backup(volume: &mut PersistentVolume, last: &LastBackup) -> Status {
     status
 }
 
-/// Updates the status after a failed operation, if the failure suggests that the last backup may
-/// not be restorable.
+/// Marks the last backup as in doubt after a failed operation, if the failure suggests that it may
+/// not be restorable. `Status::damage` is set only if the backups are known to be damaged.
 pub(super) fn record_failure(volume: &mut PersistentVolume, request: &Request, error: &StepError) {
     let message = shortened(&error.to_string()).to_owned();
     let mut status = Status::of(volume);
+    // The status has restic's short ID, which is a prefix of the full one.
     let is_last = |id: &str| {
         status
             .last
             .as_ref()
             .is_some_and(|last| id.starts_with(&last.id))
     };
-    // `StepError::Job` means that the job reached the node and failed there.
+    let failed_on_node = matches!(error, StepError::Job(..));
     let casts_doubt = match request {
         Request::Backup | Request::Verify { backup: None } => true,
-        Request::Restore { backup } => is_last(backup) && matches!(error, StepError::Job(..)),
-        Request::List => status.last.is_some() && matches!(error, StepError::Job(..)),
+        Request::Restore { backup } => is_last(backup) && failed_on_node,
+        Request::List => status.last.is_some() && failed_on_node,
         _ => false,
     };
     if matches!(error, StepError::Damaged(..)) {
@@ -217,6 +285,7 @@ pub(super) fn record_failure(volume: &mut PersistentVolume, request: &Request, e
         return;
     }
     if *request == Request::Backup {
+        // Keep the time of the first failure in a row.
         let since = status
             .failure
             .map_or_else(time::now, |failure| failure.since);
@@ -226,6 +295,8 @@ pub(super) fn record_failure(volume: &mut PersistentVolume, request: &Request, e
     status.record(volume);
 }
 
+/// Has `node` list the backups, and stores the list in the record. If the last backup is missing
+/// from the list, that is recorded as damage.
 pub(super) async fn list(
     record: &Record,
     volume: &PersistentVolume,
@@ -247,12 +318,13 @@ pub(super) async fn list(
     }
     // The last backup is lost if a complete listing has neither that backup nor a newer backup of
     // this volume.
-    let lost = Status::of(volume).last.filter(|last| {
+    let lost_backup = Status::of(volume).last.filter(|last| {
         let is_same_or_newer = |backup: &Backup| {
             backup.id == last.id || (backup.volume == record.volume && backup.time >= last.time)
         };
+        let is_complete = backups.len() < MAX_LISTED;
         last.repository == class.policy.repository
-            && backups.len() < MAX_LISTED
+            && is_complete
             && !backups.iter().any(is_same_or_newer)
     });
     record
@@ -263,10 +335,13 @@ pub(super) async fn list(
             // newer backup, and removed the backup that the status names.
             let is_idle = Operation::of(volume, OPERATION).is_none_or(|other| !other.is_active());
             let mut status = Status::of(volume);
-            if let Some(last) = lost.as_ref().filter(|_| is_idle && status.last == lost) {
+            if let Some(lost) = &lost_backup
+                && is_idle
+                && status.last.as_ref() == Some(lost)
+            {
                 status.damage = Some(format!(
                     "node {node} did not find backup {} in the repository",
-                    last.id
+                    lost.id
                 ));
                 status.is_in_doubt = true;
                 status.record(volume);
@@ -288,16 +363,16 @@ mod tests {
 
     #[test]
     fn a_listing_is_limited_in_entries_and_in_bytes_of_names() {
-        // `id` and `volume` are the lengths of those names.
-        for (count, id, volume, expected) in [
+        // An ID of 8 bytes and a volume name of 56 add up to exactly `MAX_NAME_BYTES`.
+        for (count, id_length, volume_length, expected) in [
             (MAX_LISTED, 8, 56, true),
             (MAX_LISTED + 1, 8, 56, false),
             (1, 8, 57, false),
             (1, 9, 56, false),
         ] {
             let backup = Backup {
-                id: "1".repeat(id),
-                volume: "v".repeat(volume),
+                id: "1".repeat(id_length),
+                volume: "v".repeat(volume_length),
                 time: time::now(),
                 bytes: 0,
                 pause_ms: 0,
@@ -306,7 +381,11 @@ mod tests {
                 access_modes: Vec::new(),
             };
             let backups = vec![backup; count];
-            assert_eq!(fits_in_record(&backups), expected, "{count} {id} {volume}");
+            assert_eq!(
+                fits_in_record(&backups),
+                expected,
+                "{count} {id_length} {volume_length}"
+            );
         }
     }
 }

@@ -43,9 +43,10 @@ impl Disruption {
             .filter(|pod| pod.meta.node.as_deref() == Some(node))
             .filter_map(|pod| Some((&pod.meta, PodSummary::of(pod)?)))
             .filter(|(_, summary)| !summary.is_terminal);
+        // The largest `spec.replicas` among the pods' controllers.
         let mut replicas = 0;
         // For each budget, the number of its healthy pods that would be paused.
-        let mut healthy = BTreeMap::<ObjectName, i32>::new();
+        let mut paused_by_budget = BTreeMap::<ObjectName, i32>::new();
         for (pod, summary) in pods.take(MAX_PODS) {
             disruption.pods.insert(pod.name.clone());
             disruption.groups.extend(workload(pod));
@@ -56,13 +57,14 @@ impl Disruption {
                     .groups
                     .insert(format!("PodDisruptionBudget/{}", budget.name));
                 if summary.is_ready && !pod.is_terminating() {
-                    *healthy.entry(budget).or_default() += 1;
+                    *paused_by_budget.entry(budget).or_default() += 1;
                 }
             }
         }
-        let shortfalls = healthy
+        let shortfalls = paused_by_budget
             .into_iter()
-            .filter_map(|(name, paused)| shortfall(cluster, name, paused, replicas));
+            .filter_map(|(name, paused)| find_shortfall(cluster, name, paused, replicas));
+        // Prefer a temporary shortfall, because waiting helps with that one.
         disruption.shortfall = shortfalls.min_by_key(|shortfall| shortfall.is_permanent);
         disruption
     }
@@ -82,42 +84,51 @@ fn workload(pod: &Meta) -> Option<String> {
     let owner = pod.controller()?;
     let hash = pod.labels.get("pod-template-hash");
     let name = hash.and_then(|hash| owner.name.strip_suffix(hash.as_str()));
-    Some(format!(
-        "{}/{:.253}",
-        owner.kind,
-        name.unwrap_or(&owner.name)
-    ))
+    let name = name.unwrap_or(&owner.name);
+    // 253 characters is the longest name that an object can have.
+    Some(format!("{}/{name:.253}", owner.kind))
 }
 
-/// The `spec.replicas` of the pod's controller. For a budget with an integer `minAvailable`,
-/// `expectedPods` counts only the pods that exist. While a pod is being replaced, that count is too
-/// low, and would make a temporary shortfall look permanent. So `shortfall` uses the larger of the
-/// two numbers.
+/// The `spec.replicas` of the pod's controller.
 fn wanted_replicas(cluster: &Cluster, pod: &Meta) -> Option<i32> {
     let owner = cluster.by_uid(&pod.controller()?.uid)?;
-    serde_json::from_slice(caravel_codec::splice::find(
-        &owner.json,
-        &["spec", "replicas"],
-    )?)
-    .ok()
+    let replicas = caravel_codec::splice::find(&owner.json, &["spec", "replicas"])?;
+    serde_json::from_slice(replicas).ok()
 }
 
 /// Returns a shortfall unless the budget `name` allows `paused` more disruptions. As for an
-/// eviction, a budget whose status is out of date allows none.
-fn shortfall(cluster: &Cluster, name: ObjectName, paused: i32, replicas: i32) -> Option<Shortfall> {
-    let budget = cluster.get::<PodDisruptionBudget>(&name).ok()??;
+/// eviction, a budget whose status is out of date allows none. `replicas` is the workload's
+/// `spec.replicas`. For one paused pod and `minAvailable: 2`:
+///
+/// ```text
+/// replicas    ready    shortfall
+/// 3           3        none
+/// 3           2        temporary: the third pod may become ready
+/// 2           2        permanent
+/// ```
+fn find_shortfall(
+    cluster: &Cluster,
+    name: ObjectName,
+    paused: i32,
+    replicas: i32,
+) -> Option<Shortfall> {
+    let Ok(Some(budget)) = cluster.get::<PodDisruptionBudget>(&name) else {
+        return None;
+    };
     let status = budget
         .status
         .as_ref()
         .filter(|status| status.observed_generation >= budget.metadata.generation);
-    if status.and_then(|status| status.disruptions_allowed) >= Some(paused) {
+    let allowed = status.and_then(|status| status.disruptions_allowed);
+    if allowed.is_some_and(|allowed| allowed >= paused) {
         return None;
     }
+    // This many disruptions would be allowed if all pods were ready. With an integer
+    // `minAvailable`, `expectedPods` counts only the pods that exist, so it is too low while a pod
+    // is being replaced. `replicas` keeps such a temporary shortfall from looking permanent.
     let max_disruptions = status.and_then(|status| {
-        status
-            .expected_pods?
-            .max(replicas)
-            .checked_sub(status.desired_healthy?)
+        let all_pods = status.expected_pods?.max(replicas);
+        all_pods.checked_sub(status.desired_healthy?)
     });
     Some(Shortfall {
         budget: name.name,

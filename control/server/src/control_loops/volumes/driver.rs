@@ -3,10 +3,14 @@
 //! *jobs*.
 //!
 //! The operation's [`Record`] is an annotation on the PersistentVolume. Each step ends by writing
-//! the next phase to the record, and is safe to repeat. A restore or a move writes a *copy* into a
-//! new directory, stops the pods, and then *switches* the volume from the old directory, the
-//! *source*, to the copy. `observed.node` is the node that the volume is on now, and
-//! `operation.node` is the *target*, the node that gets the copy.
+//! the next phase to the record, and is safe to repeat. A restore or a move writes a *copy* on the
+//! *target* node, and *switches* the volume from its old directory, the *source*, to that copy.
+//! These are their steps:
+//!
+//! ```text
+//! move       CheckMove -> StopPods -> Transfer -> Switch -> Finish
+//! restore    Restore -> StopPods -> Switch -> Finish
+//! ```
 
 use std::time::Duration;
 
@@ -54,6 +58,7 @@ pub(super) async fn run((record, turns): (Record, Turns)) {
     }
 }
 
+/// Performs the one step that `plan::next` chooses.
 async fn step(
     record: &Record,
     turns: &Turns,
@@ -62,8 +67,10 @@ async fn step(
 ) -> Result<(), StepError> {
     let observed = caravel_host::blocking(|| plan::observe(&record.cluster(), volume, operation));
     let jobs = Jobs::new(record, volume);
+    // `observed.node` is the node that the volume is on now.
     let target = &operation.node;
-    let (phase, copy) = match plan::next(operation, &observed) {
+    // An arm that does not return yields the next phase and the copy, which are recorded below.
+    let (next_phase, copy) = match plan::next(operation, &observed) {
         Step::Refuse(why) => return Err(StepError::Refused(why)),
         Step::Backup => {
             return Box::pin(backups::back_up(record, turns, volume, &observed.node)).await;
@@ -77,6 +84,7 @@ async fn step(
                 .await?;
             (Phase::Stopping, Some(jobs.validated_copy(outcome)?))
         }
+        // Check both nodes before any pod is stopped.
         Step::CheckMove => {
             let Outcome::Checked { bytes } = jobs.run(&observed.node, Work::CheckSource).await?
             else {
@@ -96,23 +104,23 @@ async fn step(
             sleep(POD_POLL).await;
             return Ok(());
         }
-        Step::Transfer => (
-            Phase::Switching,
-            Some(jobs.validated_copy(jobs.transfer(&observed.node, target).await?)?),
-        ),
+        Step::Transfer => {
+            let outcome = jobs.transfer(&observed.node, target).await?;
+            (Phase::Switching, Some(jobs.validated_copy(outcome)?))
+        }
         Step::Switch => return switch(record, operation, jobs, observed.node).await,
         Step::Finish { deletes_source } => {
             return finish(record, volume, operation, observed, deletes_source).await;
         }
     };
-    let message = match phase {
+    let message = match next_phase {
         Phase::Stopping => "stopping the pods",
         Phase::Copying => "copying",
         _ => "switching to the copy",
     };
     record
         .write(message, |_, operation| {
-            operation.phase = phase;
+            operation.phase = next_phase;
             operation.copy.clone_from(&copy);
         })
         .await
@@ -163,17 +171,14 @@ async fn switch(
     record: &Record,
     operation: &Operation,
     mut jobs: Jobs<'_>,
-    source: String,
+    source_node: String,
 ) -> Result<(), StepError> {
     let copy = operation
         .copy
         .as_ref()
         .ok_or(StepError::Refused("no verified copy is recorded"))?;
-    // Keep the old node and path as the source, and point the jobs to the copy's path.
-    let source = (
-        source,
-        std::mem::replace(&mut jobs.volume.path, copy.path.clone()),
-    );
+    // A job works on the directory `jobs.volume.path`, so point that to the copy.
+    let source_path = std::mem::replace(&mut jobs.volume.path, copy.path.clone());
     // Check that the copy still exists, because the node may have failed after it verified the
     // copy.
     jobs.run(&operation.node, Work::Find).await?;
@@ -196,12 +201,14 @@ async fn switch(
                 SIZE_ENFORCED,
                 &copy.has_quota.to_string(),
             );
-            operation.source = Some(source.clone());
+            operation.source = Some((source_node.clone(), source_path.clone()));
             operation.phase = Phase::Cleaning;
         })
         .await
 }
 
+/// Cleans up after the switch, and marks the operation as succeeded. A move deletes the source
+/// (`deletes_source`). A restore keeps the previous data.
 async fn finish(
     record: &Record,
     volume: &PersistentVolume,
@@ -209,7 +216,7 @@ async fn finish(
     observed: Observed,
     deletes_source: bool,
 ) -> Result<(), StepError> {
-    let (source, path) = operation
+    let (source_node, source_path) = operation
         .source
         .as_ref()
         .ok_or(StepError::Refused("no source is recorded"))?;
@@ -232,19 +239,20 @@ async fn finish(
     }
     let mut message = match &operation.request {
         Request::Restore { backup } => format!("restored backup {backup} on {target}"),
-        _ => format!("moved from {source} to {target}, and verified"),
+        _ => format!("moved from {source_node} to {target}, and verified"),
     };
     let is_deleted = if deletes_source {
-        delete_source(record, volume, target, source, path).await
+        delete_source(record, volume, target, source_node, source_path).await
     } else {
-        delete_if_empty(record, volume, source, path).await
+        delete_if_empty(record, volume, source_node, source_path).await
     };
     if !is_deleted {
-        message += &format!("\nThe previous data stays on {source} until you delete {path}");
+        message +=
+            &format!("\nThe previous data stays on {source_node} until you delete {source_path}");
     }
-    if !strays.is_empty() && !plan::is_ready(&record.cluster(), source) {
+    if !strays.is_empty() && !plan::is_ready(&record.cluster(), source_node) {
         message += &format!(
-            "\nA StatefulSet waits for its pod on {source}. If that machine is off, run: kubectl taint node {source} node.kubernetes.io/out-of-service=nodeshutdown:NoExecute"
+            "\nA StatefulSet waits for its pod on {source_node}. If that machine is off, run: kubectl taint node {source_node} node.kubernetes.io/out-of-service=nodeshutdown:NoExecute"
         );
     }
     record
@@ -274,14 +282,14 @@ async fn delete_source(
     record: &Record,
     volume: &PersistentVolume,
     target: &str,
-    source: &str,
+    source_node: &str,
     path: &str,
 ) -> bool {
     let jobs = Jobs::new(record, volume);
     for _ in 0..DELETE_ATTEMPTS {
         let has_copy = jobs.run(target, Work::Find).await.is_ok();
         if has_copy
-            && Box::pin(record.client.remove_directory(source, path))
+            && Box::pin(record.client.remove_directory(source_node, path))
                 .await
                 .is_ok()
         {
@@ -323,7 +331,9 @@ mod tests {
     async fn deleting_the_source_gives_up_on_an_unreachable_node() {
         let record = record(None).boxed_local().await;
         let volume = PersistentVolume::default();
-        let mut deleting = delete_source(&record, &volume, "b", "a", "/data").boxed_local();
+        let (target, source_node) = ("b", "a");
+        let mut deleting =
+            delete_source(&record, &volume, target, source_node, "/data").boxed_local();
         assert!(
             timeout(RETRY * 2, &mut deleting).await.is_err(),
             "it did not retry"

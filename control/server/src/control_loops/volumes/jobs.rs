@@ -29,6 +29,8 @@ const MAX_SILENCE: Duration = Duration::from_secs(30);
 /// node sends nothing while it lists a huge directory.
 const MAX_EXPORT_SILENCE: Duration = Duration::from_secs(120);
 const MAX_JOB_DURATION: Duration = Duration::from_secs(24 * 3600);
+/// The shortest time between two writes of a job's progress.
+const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(900);
 
 pub(super) struct Jobs<'a> {
     record: &'a Record,
@@ -39,16 +41,19 @@ impl<'a> Jobs<'a> {
     pub fn new(record: &'a Record, volume: &PersistentVolume) -> Self {
         let name = volume.metadata.name();
         let local = volume.spec.as_ref().and_then(|spec| spec.local.as_ref());
-        let claim =
-            claim_name(volume).map(|claim| format!("{name}_{}_{}", claim.namespace, claim.name));
+        let prefix = match claim_name(volume) {
+            Some(claim) => format!("{name}_{}_{}", claim.namespace, claim.name),
+            None => String::new(),
+        };
+        // A restore or an import creates this directory. The prefix is cut so that the name has at
+        // most 255 bytes.
+        let copy_directory = format!("{prefix:.246}_{:08x}", record.id);
         let volume = Volume {
             name: name.to_owned(),
             path: local.map(|local| local.path.clone()).unwrap_or_default(),
             node_path: annotation(&volume.metadata, NODE_PATH).map(str::to_owned),
             capacity: volume_bytes(volume),
-            // The name of the directory that a restore or an import creates. It has at most 255
-            // bytes.
-            copy: format!("{:.246}_{:08x}", claim.unwrap_or_default(), record.id),
+            copy: copy_directory,
             class: Some(volume_class(volume).to_owned()).filter(|class| !class.is_empty()),
             access_modes: volume
                 .spec
@@ -60,8 +65,8 @@ impl<'a> Jobs<'a> {
     }
 
     pub async fn run(&self, node: &str, work: Work) -> Result<Outcome, StepError> {
-        self.follow(node, self.start(node, work, empty_body()).await?)
-            .await
+        let reports = self.start(node, work, empty_body()).await?;
+        self.follow(node, reports).await
     }
 
     /// Copies the volume from the node `source` to the node `target`. The data is streamed through
@@ -71,20 +76,19 @@ impl<'a> Jobs<'a> {
             return Err(StepError::Protocol);
         };
         let archive = self.start(source, Work::Export, empty_body()).await?;
+        // Pass the archive's frames on, and turn a long silence into an error.
         let frames = futures::stream::unfold(archive, |mut archive| async move {
-            let frame = timeout(MAX_EXPORT_SILENCE, archive.frame()).await;
-            Some((
-                frame.unwrap_or_else(|elapsed| Some(Err(elapsed.into())))?,
-                archive,
-            ))
+            let frame = match timeout(MAX_EXPORT_SILENCE, archive.frame()).await {
+                Ok(Some(frame)) => frame,
+                Ok(None) => return None,
+                Err(elapsed) => Err(elapsed.into()),
+            };
+            Some((frame, archive))
         });
         let archive = StreamBody::new(frames.fuse()).boxed_unsync();
-        self.follow(
-            target,
-            self.start(target, Work::Import { checksum, bytes }, archive)
-                .await?,
-        )
-        .await
+        let import = Work::Import { checksum, bytes };
+        let reports = self.start(target, import, archive).await?;
+        self.follow(target, reports).await
     }
 
     /// Returns the copy of the volume that a node reports after a restore or an import, if its path
@@ -166,10 +170,11 @@ impl<'a> Jobs<'a> {
                 // Recording a report is a write to the store, so the longer a job runs, the fewer
                 // of its reports are recorded.
                 Report::Progress(progress) if Instant::now() >= next_write => {
-                    next_write = Instant::now()
-                        + (started.elapsed() / 20).clamp(Duration::from_millis(900), MAX_SILENCE);
+                    let interval = (started.elapsed() / 20).clamp(MIN_WRITE_INTERVAL, MAX_SILENCE);
+                    next_write = Instant::now() + interval;
                     self.record.report(&progress).await;
                 }
+                // The pause limits the rate at which a node's reports are read.
                 Report::Progress(_) => tokio::time::sleep(Duration::from_millis(100)).await,
             }
         }

@@ -56,6 +56,7 @@ pub(super) fn next(operation: &Operation, observed: &Observed) -> Step {
     // `observed.node` has the volume now, and `operation.node` is the destination. In a move, the
     // two are equal only once the volume has switched to the copy.
     let is_move = operation.request == Request::Move;
+    // After the switch, it is too late to refuse the operation.
     if operation.phase == Phase::Cleaning {
         return Step::Finish {
             deletes_source: is_move && observed.node == operation.node,
@@ -64,18 +65,20 @@ pub(super) fn next(operation: &Operation, observed: &Observed) -> Step {
     if let Some(why) = observed.refusal {
         return Step::Refuse(why);
     }
-    // Wait only for terminating pods. Any other pod was created after the `Stopping` phase, and
-    // cannot mount the volume. A restore does not read the old data, so it does not wait for the
-    // pods of a node that is not ready.
-    let terminating_pod = observed
-        .pods
-        .iter()
-        .find(|pod| pod.metadata.deletion_timestamp.is_some() && node_of(pod) == observed.node);
-    let terminating_pod = terminating_pod.filter(|_| is_move || observed.is_node_ready);
+    // A restore does not read the old data, so it does not wait for the pods of a node that is not
+    // ready.
+    let waits_for_pods = is_move || observed.is_node_ready;
+    let terminating_pod = if waits_for_pods {
+        find_terminating_pod(observed)
+    } else {
+        None
+    };
     match (operation.phase, &operation.request, terminating_pod) {
+        // These three operations have only one step.
         (_, Request::Backup, _) => Step::Backup,
         (_, Request::List, _) => Step::List,
         (_, Request::Verify { backup }, _) => Step::Verify(backup.clone()),
+        // The remaining arms follow the table at the top of this file.
         (_, Request::Move, _) if observed.node == operation.node => {
             Step::Refuse("the volume is already on that node")
         }
@@ -87,13 +90,24 @@ pub(super) fn next(operation: &Operation, observed: &Observed) -> Step {
         (Phase::Stopping, Request::Move, _) => Step::StopPods {
             then: Phase::Copying,
         },
+        // A restore has already written its copy, so it skips `Copying`.
         (Phase::Stopping, ..) => Step::StopPods {
             then: Phase::Switching,
         },
+        // Neither copy nor switch while a pod may still write to the volume.
         (.., Some(pod)) => Step::WaitForPod(pod.metadata.name().to_owned()),
         (Phase::Copying, ..) => Step::Transfer,
         _ => Step::Switch,
     }
+}
+
+/// Finds a terminating pod on the volume's node. Any other pod was created after the `Stopping`
+/// phase, and cannot mount the volume.
+fn find_terminating_pod(observed: &Observed) -> Option<&Outline<Pod>> {
+    observed
+        .pods
+        .iter()
+        .find(|pod| pod.metadata.deletion_timestamp.is_some() && node_of(pod) == observed.node)
 }
 
 pub(super) fn observe(
@@ -102,21 +116,27 @@ pub(super) fn observe(
     operation: &Operation,
 ) -> Observed {
     let node = annotation(&volume.metadata, ON_NODE).unwrap_or_default();
-    let claim = claim_of(cluster, volume).and(claim_name(volume));
+    let claim_exists = claim_of(cluster, volume).is_some();
+    let claim = if claim_exists {
+        claim_name(volume)
+    } else {
+        None
+    };
     let pods = claim
         .iter()
         .flat_map(|claim| outlines::<Pod, _>(pods_of(cluster, claim)));
     Observed {
         node: node.to_owned(),
         is_node_ready: is_ready(cluster, node),
-        refusal: check(cluster, volume, operation, node).err(),
+        refusal: check_preconditions(cluster, volume, operation, node).err(),
         pods: pods
             .filter(|pod| !node_of(pod).is_empty() && !is_terminal(pod))
             .collect(),
     }
 }
 
-fn check(
+/// Fails with the reason to refuse the operation. `source` is the node that has the volume now.
+fn check_preconditions(
     cluster: &Cluster,
     volume: &PersistentVolume,
     operation: &Operation,
@@ -131,6 +151,8 @@ fn check(
     }
     let target = cluster.get::<Node>(&ObjectName::cluster(operation.node.as_str()));
     let target = target.ok().flatten().ok_or("the node does not exist")?;
+    // Before the volume's data goes to another node, check that the StorageClass allows that node
+    // and that the volume fits there. Later phases do not repeat these checks.
     let is_choosing_new_node = operation.phase == Phase::Running
         && !matches!(operation.request, Request::List | Request::Verify { .. })
         && operation.node != source;
@@ -141,12 +163,14 @@ fn check(
         if !local_path::allowed(&class, &target.metadata.labels.clone().unwrap_or_default()) {
             return Err("the class's allowedTopologies exclude that node");
         }
+        // The size does not matter if the class allows overcommitting the disk.
         let request = local_path::Request::of(&claim, &class).filter(|request| !request.overcommit);
-        if request.is_some_and(|request| {
-            // The ledger sums up the sizes of the volumes on each node.
-            Ledger::read(cluster, |_| true).fit(&operation.node, &request) == Fit::Overcommitted
-        }) {
-            return Err("the volumes on that node would add up to more than its disk");
+        if let Some(request) = request {
+            // The ledger sums up the sizes of the volumes and the pending claims on each node.
+            let ledger = Ledger::read(cluster, |_pending_claim| true);
+            if ledger.fit(&operation.node, &request) == Fit::Overcommitted {
+                return Err("the volumes on that node would add up to more than its disk");
+            }
         }
     }
     Ok(())
@@ -163,12 +187,13 @@ pub(super) fn claim_of(
     volume: &PersistentVolume,
 ) -> Option<Arc<PersistentVolumeClaim>> {
     let spec = volume.spec.as_ref()?;
-    let claim = cluster
-        .get::<PersistentVolumeClaim>(&claim_name(volume)?)
-        .ok()??;
+    let Ok(Some(claim)) = cluster.get::<PersistentVolumeClaim>(&claim_name(volume)?) else {
+        return None;
+    };
     let is_local =
         spec.local.is_some() && annotation(&volume.metadata, PROVISIONED_BY) == Some(LOCAL_PATH);
-    (is_local && claim.metadata.uid == spec.claim_ref.as_ref()?.uid).then_some(claim)
+    let is_bound_claim = claim.metadata.uid == spec.claim_ref.as_ref()?.uid;
+    (is_local && is_bound_claim).then_some(claim)
 }
 
 pub(super) fn is_ready(cluster: &Cluster, node: &str) -> bool {

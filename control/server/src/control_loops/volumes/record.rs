@@ -81,10 +81,10 @@ impl Record {
                 self.emit(&volume, &operation).await;
             }
             match self.client.replace_volume(&volume).await {
-                Err(error) if error.code == 409 => continue,
-                written => written?,
-            };
-            return Ok(());
+                Err(error) if error.code == 409 => {} // Read the volume again after a conflict.
+                Err(error) => return Err(error.into()),
+                Ok(_) => return Ok(()),
+            }
         }
         Err(ApiError::internal("the PersistentVolume keeps changing").into())
     }

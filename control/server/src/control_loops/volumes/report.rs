@@ -68,6 +68,7 @@ fn most_urgent(mut reports: Vec<ClaimReport>) -> Vec<ClaimReport> {
     // Two volumes may name one claim, and a metric's series must be unique.
     reports.sort_by(|a, b| a.claim.cmp(&b.claim));
     reports.dedup_by(|a, b| a.claim == b.claim);
+    // A claim's turn is its position among those of the same namespace and priority.
     let mut turns = BTreeMap::<_, usize>::new();
     let mut ranked = Vec::new();
     for report in reports {

@@ -65,12 +65,12 @@ fn derive(policy: &Policy, secret: &Secret, claim: &ObjectName) -> Result<Reposi
         ca: value("ca.crt"),
     };
     if policy.repository.starts_with("s3:") {
-        let [id, key, token, region] = S3_VARIABLES;
+        let [key_id, secret_key, token, region] = S3_VARIABLES;
         let override_key = |name: &str| format!("{}.{name}", claim.namespace);
         // The Secret may override a variable for one namespace, with the key `NAMESPACE.VARIABLE`.
         // The access key ID, the secret key and the session token are valid only together, so a
         // namespace that overrides one of them inherits none of the three.
-        let overrides_credentials = [id, key, token]
+        let overrides_credentials = [key_id, secret_key, token]
             .into_iter()
             .any(|name| value(&override_key(name)).is_some());
         for name in S3_VARIABLES {
@@ -85,9 +85,11 @@ fn derive(policy: &Policy, secret: &Secret, claim: &ObjectName) -> Result<Reposi
                 name.to_owned()
             };
             match value(&source) {
-                Some(value) => drop(repository.variables.insert(name.to_owned(), value)),
+                Some(text) => {
+                    repository.variables.insert(name.to_owned(), text);
+                }
                 // Without an access key, restic would use the machine's cloud credentials.
-                None if name == id || name == key => return Err(missing(&source)),
+                None if name == key_id || name == secret_key => return Err(missing(&source)),
                 None => {}
             }
         }

@@ -35,30 +35,32 @@ pub(super) fn next(status: &Status, policy: &Policy, now: Timestamp) -> Option<S
         policy.interval
     };
     let interval = interval.as_secs().max(1);
-    let backups = policy.read_period.as_secs() / interval;
-    let parts = backups.clamp(1, MAX_PARTS);
+    let backups_per_period = policy.read_period.as_secs() / interval;
+    let parts = backups_per_period.clamp(1, MAX_PARTS);
     let of = parts as u32;
-    // `read` is the last read. Start at the first part if there was none, or if the repository has
-    // changed.
-    let Some(read) = status
-        .read
-        .filter(|_| status.other_repository(&policy.repository).is_none())
-    else {
-        return Some(Subset { index: 1, of });
+    let first_part = Subset { index: 1, of };
+    let Some(last_read) = status.read else {
+        return Some(first_part);
     };
+    let has_repository_changed = status.other_repository(&policy.repository).is_some();
+    if has_repository_changed {
+        return Some(first_part);
+    }
     // The wait between reads is a whole number of backup intervals. Otherwise a read could become
-    // due just after a scheduled backup, and be delayed by almost an interval.
-    let due = time::after(read.time, (backups / parts * interval).cast_signed());
+    // due just after a scheduled backup, and be delayed by almost an interval. For example, hourly
+    // backups and a period of a week give 168 backups for 30 parts, so every fifth backup reads.
+    let backups_per_read = backups_per_period / parts;
+    let due = time::after(last_read.time, (backups_per_read * interval).cast_signed());
     // restic assigns each pack file to a part by its ID modulo the number of parts. If that number
     // has changed, so have the parts, and the rotation starts again.
-    let index = if read.subset.of == of {
-        read.subset.index % of + 1
+    let index = if last_read.subset.of == of {
+        last_read.subset.index % of + 1
     } else {
         1
     };
-    // If the last read is dated far in the future, a clock was wrong. That must not delay the next
-    // read.
-    (due <= now || read.time > time::after(now, 3600)).then_some(Subset { index, of })
+    // A last read that is dated far in the future must not delay the next read.
+    let was_clock_wrong = last_read.time > time::after(now, 3600);
+    (due <= now || was_clock_wrong).then_some(Subset { index, of })
 }
 
 #[cfg(test)]
@@ -108,13 +110,21 @@ mod tests {
         // All times are in hours, and now is hour 100. The inner tuple is the last read, and
         // `expected` is the next part as `(index, of)`.
         for (interval, period, (read_at, index, of), is_damaged, expected) in [
+            // The next read is not due yet.
             (24, 720, (99, 1, 30), false, None),
+            // Backups on request count as daily ones.
             (0, 720, (76, 1, 30), false, Some((2, 30))),
+            // The first part follows the last.
             (24, 720, (76, 30, 30), false, Some((1, 30))),
+            // The number of parts has changed, so the rotation starts again.
             (24, 168, (76, 3, 30), false, Some((1, 7))),
+            // The last read is dated by a wrong clock.
             (24, 720, (9000, 1, 30), false, Some((2, 30))),
+            // The period is shorter than the interval, so each backup reads everything.
             (24, 1, (100, 1, 1), false, Some((1, 1))),
+            // A period of zero turns the reads off.
             (24, 0, (1, 1, 30), false, None),
+            // A damaged repository is read completely even then.
             (24, 0, (99, 1, 30), true, Some((1, 1))),
         ] {
             let status = Status {

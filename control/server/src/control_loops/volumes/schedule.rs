@@ -36,8 +36,10 @@ const MAX_PER_ROUND: usize = 32;
 const RETRY: Duration = Duration::from_secs(3600);
 
 /// Indexes the volumes that have an active operation, all under the one key `active`.
-static ACTIVE: Index<PersistentVolume> =
-    Index::new(|volume| Vec::from_iter(operations(volume).next().map(|_| "active".to_owned())));
+static ACTIVE: Index<PersistentVolume> = Index::new(|volume| match operations(volume).next() {
+    Some(_) => vec!["active".to_owned()],
+    None => Vec::new(),
+});
 static BY_CLASS: Index<PersistentVolume> =
     Index::new(|volume| vec![volume_class(volume).to_owned()]);
 
@@ -88,8 +90,49 @@ pub(super) fn due_backups(
     waiting: &BTreeSet<String>,
     now: Timestamp,
 ) -> Vec<PersistentVolume> {
+    let (overdue, repositories) = overdue_volumes(cluster, now);
+    let mut loads = current_loads(cluster, active, waiting, &repositories);
+    let mut started = Vec::new();
+    for volume in &overdue {
+        let Some(node) = annotation(&volume.metadata, ON_NODE) else {
+            continue;
+        };
+        let Some(bound_claim) = plan::claim_of(cluster, volume) else {
+            continue;
+        };
+        let Some(claim) = cluster.by_uid(bound_claim.metadata.uid()) else {
+            continue;
+        };
+        let repository = repositories.get(volume_class(volume));
+        let load = loads.entry((node, repository)).or_default();
+        let is_busy =
+            load.running >= MAX_PER_NODE || load.namespaces.contains(&claim.meta.namespace);
+        // A generic ephemeral volume is backed up only on request.
+        if is_ephemeral(&claim.meta) || is_busy || !plan::is_ready(cluster, node) {
+            continue;
+        }
+        load.running += 1;
+        load.namespaces.insert(claim.meta.namespace.clone());
+        let mut volume = PersistentVolume::clone(volume);
+        Operation::new(caravel_host::random::value(), Request::Backup, node).record(&mut volume);
+        started.push(volume);
+        if started.len() == MAX_PER_ROUND {
+            break;
+        }
+    }
+    started
+}
+
+/// The repository of each StorageClass that has valid backup settings, by the class's name.
+type Repositories = BTreeMap<String, String>;
+
+/// Returns the volumes whose backups are due, the most overdue first, and the repositories.
+fn overdue_volumes(
+    cluster: &Cluster,
+    now: Timestamp,
+) -> (Vec<Arc<PersistentVolume>>, Repositories) {
     let mut overdue = Vec::new();
-    let mut repositories = BTreeMap::new();
+    let mut repositories = Repositories::new();
     // `small` lists all objects of a kind whose objects are small.
     for class in cluster.small::<StorageClass>(None) {
         let (interval, repository) = match Policy::of(&class) {
@@ -99,96 +142,102 @@ pub(super) fn due_backups(
             // mistake on each claim.
             Err(_) => (RETRY, None),
         };
-        overdue.extend(of_class(cluster, &class).filter_map(|volume| {
-            Some((
-                overdue_since(&volume, interval, repository.as_deref(), now)?,
-                volume,
-            ))
-        }));
-        repositories
-            .extend(repository.map(|repository| (class.metadata.name().to_owned(), repository)));
+        for volume in of_class(cluster, &class) {
+            if let Some(since) = overdue_since(&volume, interval, repository.as_deref(), now) {
+                overdue.push((since, volume));
+            }
+        }
+        if let Some(repository) = repository {
+            repositories.insert(class.metadata.name().to_owned(), repository);
+        }
     }
     overdue.sort_by_key(|(since, _)| *since);
-    let repository_of = |volume: &PersistentVolume| repositories.get(volume_class(volume));
+    let volumes = overdue.into_iter().map(|(_, volume)| volume).collect();
+    (volumes, repositories)
+}
+
+/// Counts the active operations for each pair of a node's name and a repository.
+fn current_loads<'a>(
+    cluster: &Cluster,
+    active: &'a [(String, Operation)],
+    waiting: &BTreeSet<String>,
+    repositories: &'a Repositories,
+) -> BTreeMap<(&'a str, Option<&'a String>), Load> {
     let mut loads = BTreeMap::<_, Load>::new();
     for (name, operation) in active {
         let volume = cluster.get::<PersistentVolume>(&ObjectName::cluster(name.as_str()));
         let volume = volume.ok().flatten().unwrap_or_default();
+        let repository = repositories.get(volume_class(&volume));
         let load = loads
-            .entry((operation.node.as_str(), repository_of(&volume)))
+            .entry((operation.node.as_str(), repository))
             .or_default();
-        load.running += usize::from(!waiting.contains(name));
-        load.namespaces
-            .extend(claim_name(&volume).map(|claim| claim.namespace));
-    }
-    let begun = overdue.iter().filter_map(|(_, volume)| {
-        let node = annotation(&volume.metadata, ON_NODE)?;
-        let claim = cluster.by_uid(plan::claim_of(cluster, volume)?.metadata.uid())?;
-        let load = loads.entry((node, repository_of(volume))).or_default();
-        let is_busy =
-            load.running >= MAX_PER_NODE || load.namespaces.contains(&claim.meta.namespace);
-        // A generic ephemeral volume is backed up only on request.
-        if is_ephemeral(&claim.meta) || is_busy || !plan::is_ready(cluster, node) {
-            return None;
+        if !waiting.contains(name) {
+            load.running += 1;
         }
-        load.running += 1;
-        load.namespaces.insert(claim.meta.namespace.clone());
-        let mut volume = PersistentVolume::clone(volume);
-        Operation::new(caravel_host::random::value(), Request::Backup, node).record(&mut volume);
-        Some(volume)
-    });
-    begun.take(MAX_PER_ROUND).collect()
+        if let Some(claim) = claim_name(&volume) {
+            load.namespaces.insert(claim.namespace);
+        }
+    }
+    loads
 }
 
-/// Returns the time at which the volume's backup became due, or `None` if no backup is due. A
-/// recorded time that is over an hour in the future comes from a wrong clock, and does not postpone
-/// the backup.
+/// Returns the time at which the volume's backup became due, or `None` if no backup is due.
+///
+/// A backup is normally due one `interval` after the last. After a failure, the retry waits as long
+/// as the backup was overdue when it failed, but at least [`RETRY`] and at most `interval`. The
+/// wait thus doubles:
+///
+/// ```text
+/// last backup at hour 0, interval 24 h    attempts at the hours 24, 25, 26, 28, 32, 40, ...
+/// ```
 fn overdue_since(
     volume: &PersistentVolume,
     interval: Duration,
     repository: Option<&str>,
     now: Timestamp,
 ) -> Option<Timestamp> {
-    let due = |since: Timestamp, wait: Duration| {
-        let due = time::after(since, wait.as_secs().cast_signed());
-        (due <= now || since > time::after(now, 3600)).then_some(due)
+    // Returns the end of a wait, if the wait is over. A start that is over an hour in the future
+    // comes from a wrong clock, and must not postpone the backup.
+    let end_of_wait = |start: Timestamp, wait: Duration| {
+        let end = time::after(start, wait.as_secs().cast_signed());
+        (end <= now || start > time::after(now, 3600)).then_some(end)
     };
-    let last = last_backup(volume).or(volume
-        .metadata
-        .creation_timestamp
-        .as_ref()
-        .map(|time| time.0))?;
+    // Without a backup, the first interval begins when the volume is created.
+    let created = volume.metadata.creation_timestamp.as_ref();
+    let last = last_backup(volume).or(created.map(|time| time.0))?;
+    // An interval of zero turns scheduled backups off.
     if interval.is_zero() {
         return None;
     }
     let status = Status::of(volume);
     let has_repository_changed =
         repository.is_some_and(|repository| status.other_repository(repository).is_some());
-    // A volume without a usable backup does not wait for the interval. The last backup is unusable
-    // if the class now names another repository, or if the repository is damaged and no backup has
-    // succeeded since (`is_in_doubt`).
-    let due_since = if has_repository_changed || (status.damage.is_some() && status.is_in_doubt) {
+    // The repository is damaged, and no backup has succeeded since (`is_in_doubt`).
+    let is_last_damaged = status.damage.is_some() && status.is_in_doubt;
+    let due_since = if has_repository_changed || is_last_damaged {
+        // The volume has no usable backup, so it does not wait for the interval.
         status.failure.map_or(last, |failure| failure.since)
     } else {
-        due(last, interval)?
+        end_of_wait(last, interval)?
     };
+    // The backup is due, but the volume's latest operation may postpone it.
     let Some(operation) = Operation::of(volume, OPERATION) else {
         return Some(due_since);
     };
     let finished = operation.updated.unwrap_or(last);
     match (operation.phase, operation.request) {
         (Phase::Failed, Request::Backup) => {
-            // Wait as long as the backup was overdue when it failed, which doubles the wait with
-            // each failure.
             let overdue =
                 Duration::try_from(finished.duration_since(due_since)).unwrap_or_default();
-            due(finished, overdue.max(RETRY).min(interval))
+            end_of_wait(finished, overdue.max(RETRY).min(interval))
         }
         // Give a waiting CLI command time to read the result before a new backup replaces the
         // operation's annotation.
         (Phase::Succeeded | Phase::Failed, _) => {
-            due(finished, Duration::from_secs(5)).and(Some(due_since))
+            let has_waited = end_of_wait(finished, Duration::from_secs(5)).is_some();
+            has_waited.then_some(due_since)
         }
+        // The operation is still active.
         _ => None,
     }
 }
@@ -212,12 +261,17 @@ mod tests {
             (24, None, None, Some(24)),
             (0, None, None, None),
             (24, Some(90), None, None),
+            // The last backup is dated by a wrong clock, so the next is due at once.
             (24, Some(9000), None, Some(9024)),
             (24, Some(70), Some((Phase::Succeeded, 71)), Some(94)),
             (24, Some(70), Some((Phase::Running, 95)), None),
+            // The backup failed 6 hours overdue, so the retry is at hour 106.
             (24, Some(70), Some((Phase::Failed, 100)), None),
+            // A retry waits at least an hour.
             (24, Some(70), Some((Phase::Failed, 94)), Some(95)),
+            // The backup failed 4 hours overdue, so the retry is at hour 102.
             (24, Some(70), Some((Phase::Failed, 98)), None),
+            // A retry waits at most one interval.
             (24, Some(1), Some((Phase::Failed, 75)), Some(99)),
         ] {
             let mut volume = PersistentVolume::default();

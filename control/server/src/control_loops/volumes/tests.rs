@@ -26,6 +26,10 @@ use crate::start::simulation::{Nodes, Server};
 
 const JOB_DURATION: Duration = Duration::from_secs(10);
 
+/// Values for the first argument of `saved`.
+const CHECKED: bool = true;
+const UNCHECKED: bool = false;
+
 /// The responses of the fake node, and what it has observed.
 #[derive(Default)]
 struct Script {
@@ -96,7 +100,7 @@ impl Fixture {
             script,
             turns: Turns::default(),
         };
-        fixture.script.lock().reports = saved(true, None);
+        fixture.script.lock().reports = saved(CHECKED, None);
         fixture.set_repository("/first").await;
         let mut objects = vec![
             json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n"}, "status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]}}),
@@ -185,8 +189,30 @@ impl Fixture {
     }
 }
 
+/// Describes a backup job, as in "later, read 1/30, save all". Any other job gives "".
+///
+/// - `first` or `later` says whether the volume has earlier backups.
+/// - `read 1/30` is the part of the repository to read back, if any.
+/// - `save all` means that every file must be saved again. It is shown only together with `read`.
+fn describe_backup_job(work: &Work) -> String {
+    let Work::Backup {
+        has_backups,
+        read_data,
+        saves_all_files,
+        ..
+    } = work
+    else {
+        return String::new();
+    };
+    let position = if *has_backups { "later" } else { "first" };
+    let Some(part) = read_data else {
+        return position.to_owned();
+    };
+    let save_all = if *saves_all_files { ", save all" } else { "" };
+    format!("{position}, read {}/{}{save_all}", part.index, part.of)
+}
+
 #[tokio::test(start_paused = true)]
-#[expect(clippy::too_many_lines, reason = "a table of cases")]
 async fn a_claim_has_backup_faults_unless_its_last_backup_is_known_to_be_restorable() {
     let fixture = Fixture::start().boxed_local().await;
     let verify = |id: Option<&str>| Request::Verify {
@@ -201,24 +227,24 @@ async fn a_claim_has_backup_faults_unless_its_last_backup_is_known_to_be_restora
     let damaged = || vec![json!("Damaged"), json!({"Failed": "lost"})];
     // The steps run in order on one volume. The columns: the class's repository, the request, the
     // node's response, the backup job that the leader must send, and the claim's faults afterwards.
-    //
-    // A backup job is written as in "true 1/30 all". `true` means that the volume has earlier
-    // backups. `1/30` is the part of the repository to read back, if any. `all` means that every
-    // file must be saved again. Any other job is written as "".
+    // `describe_backup_job` defines how the job is written.
     let steps = [
+        // A backup is `Unverified` until a node has checked it.
         (
             "/first",
             Request::Backup,
-            saved(false, None),
-            "false 1/30",
+            saved(UNCHECKED, None),
+            "first, read 1/30",
             "Unverified",
         ),
-        ("/first", Request::Backup, current(), "true 1/30", ""),
+        ("/first", Request::Backup, current(), "later, read 1/30", ""),
+        // A failed backup puts the last good one in doubt. Verifying that backup, `1`, removes the
+        // doubt, but verifying another one does not. `Failed` stays until a backup succeeds.
         (
             "/first",
             Request::Backup,
             failed(),
-            "true",
+            "later",
             "Failed Unverified",
         ),
         (
@@ -229,30 +255,35 @@ async fn a_claim_has_backup_faults_unless_its_last_backup_is_known_to_be_restora
             "Failed Unverified",
         ),
         ("/first", verify(None), verified("1"), "", "Failed"),
+        // A warning lasts until the next backup.
         (
             "/first",
             Request::Backup,
-            saved(true, Some("slow")),
-            "true",
+            saved(CHECKED, Some("slow")),
+            "later",
             "Warning",
         ),
-        ("/first", Request::Backup, current(), "true", ""),
+        ("/first", Request::Backup, current(), "later", ""),
+        // A mistyped backup ID says nothing about the last backup.
         ("/first", verify(Some("typo")), failed(), "", ""),
+        // After damage, backups save and read everything, until one of them is checked.
         ("/first", verify(None), damaged(), "", "Damaged Unverified"),
         (
             "/first",
             Request::Backup,
-            saved(false, None),
-            "true 1/1 all",
+            saved(UNCHECKED, None),
+            "later, read 1/1, save all",
             "Damaged Unverified",
         ),
         (
             "/first",
             Request::Backup,
-            saved(true, None),
-            "true 1/1 all",
+            saved(CHECKED, None),
+            "later, read 1/1, save all",
             "",
         ),
+        // A failed listing casts doubt, and a listing without the last backup means damage.
+        // Verifying the last backup clears both.
         ("/first", Request::List, listed("1"), "", ""),
         ("/first", Request::List, failed(), "", "Unverified"),
         (
@@ -263,6 +294,7 @@ async fn a_claim_has_backup_faults_unless_its_last_backup_is_known_to_be_restora
             "Damaged Unverified",
         ),
         ("/first", verify(Some("1")), verified("1"), "", ""),
+        // In a new repository, the last backup's absence is not damage, and the backups start anew.
         (
             "/second",
             Request::List,
@@ -270,26 +302,22 @@ async fn a_claim_has_backup_faults_unless_its_last_backup_is_known_to_be_restora
             "",
             "RepositoryChanged",
         ),
-        ("/second", Request::Backup, current(), "false 1/30", ""),
+        (
+            "/second",
+            Request::Backup,
+            current(),
+            "first, read 1/30",
+            "",
+        ),
+        // A node of release 0.5.0 rejects the job, which fails instead of being retried forever.
         ("/second", verify(None), vec![], "", "Unverified"),
     ];
     for (step, (repository, request, reports, sent, faults)) in steps.into_iter().enumerate() {
         fixture.set_repository(repository).await;
         fixture.script.lock().reports = reports;
         let operation = fixture.perform("a", request).boxed_local().await;
-        let work = match fixture.script.lock().jobs.pop().unwrap().work {
-            Work::Backup {
-                has_backups,
-                read_data: Some(part),
-                saves_all_files,
-                ..
-            } => {
-                let all = if saves_all_files { " all" } else { "" };
-                format!("{has_backups} {}/{}{all}", part.index, part.of)
-            }
-            Work::Backup { has_backups, .. } => has_backups.to_string(),
-            _ => String::new(),
-        };
+        let job = fixture.script.lock().jobs.pop().unwrap();
+        let work = describe_backup_job(&job.work);
         assert_eq!(
             (work.as_str(), fixture.faults().as_str()),
             (sent, faults),
@@ -301,7 +329,7 @@ async fn a_claim_has_backup_faults_unless_its_last_backup_is_known_to_be_restora
 #[tokio::test(start_paused = true)]
 async fn a_warning_is_complete_in_the_operation_and_shortened_in_the_event() {
     let fixture = Fixture::start().boxed_local().await;
-    fixture.script.lock().reports = saved(false, Some("/first is locked"));
+    fixture.script.lock().reports = saved(UNCHECKED, Some("/first is locked"));
     let operation = fixture.perform("a", Request::Backup).boxed_local().await;
     assert!(
         operation
@@ -320,7 +348,7 @@ async fn a_warning_is_complete_in_the_operation_and_shortened_in_the_event() {
 #[tokio::test(start_paused = true)]
 async fn the_metrics_name_the_claim_and_its_fault() {
     let fixture = Fixture::start().boxed_local().await;
-    fixture.script.lock().reports = saved(false, None);
+    fixture.script.lock().reports = saved(UNCHECKED, None);
     fixture.perform("a", Request::Backup).boxed_local().await;
     let registry = caravel_exporter::Registry::new();
     registry
@@ -365,7 +393,8 @@ async fn replicas_pause_in_turn() {
         fixture.put_pod("first", owners[0], &["a", "b"]).await;
         fixture.put_pod("second", owners[1], &["c"]).await;
         if has_budget {
-            fixture.put_budget(3, 1).await;
+            let (expected_pods, disruptions_allowed) = (3, 1);
+            fixture.put_budget(expected_pods, disruptions_allowed).await;
         }
         let backups =
             ["a", "b", "c"].map(|name| fixture.perform(name, Request::Backup).boxed_local());
@@ -382,15 +411,48 @@ async fn replicas_pause_in_turn() {
 
 #[tokio::test(start_paused = true)]
 async fn a_budget_delays_a_backup_for_a_limited_time() {
-    // The columns: the StatefulSet's replicas, the budget's `expectedPods`, whether the backup
-    // waits, whether the budget allows a disruption a minute later, and whether the backup finally
-    // violates the budget.
-    for (replicas, expected_pods, waits, recovers, is_exceeded) in [
-        (3, 3, true, true, false),
-        (3, 3, true, false, true),
-        (3, 2, true, true, false),
-        (2, 2, false, false, true),
-    ] {
+    struct Case {
+        replicas: i32,
+        /// The budget's `expectedPods`.
+        expected_pods: i32,
+        /// Whether the budget allows a disruption a minute later.
+        recovers: bool,
+        waits: bool,
+        violates_budget: bool,
+    }
+    let recovering = Case {
+        replicas: 3,
+        expected_pods: 3,
+        recovers: true,
+        waits: true,
+        violates_budget: false,
+    };
+    let wait_runs_out = Case {
+        recovers: false,
+        violates_budget: true,
+        ..recovering
+    };
+    // `expectedPods` is too low for the moment.
+    let replacing_a_pod = Case {
+        expected_pods: 2,
+        ..recovering
+    };
+    // Both replicas must always be healthy, so waiting would not help.
+    let never_allowed = Case {
+        replicas: 2,
+        expected_pods: 2,
+        recovers: false,
+        waits: false,
+        violates_budget: true,
+    };
+    for case in [recovering, wait_runs_out, replacing_a_pod, never_allowed] {
+        let Case {
+            replicas,
+            expected_pods,
+            recovers,
+            waits,
+            violates_budget,
+        } = case;
         let fixture = Fixture::start().boxed_local().await;
         let set = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"namespace": "default", "name": "db", "uid": "db"},
             "spec": {"replicas": replicas, "selector": {}, "template": {}}});
@@ -409,7 +471,7 @@ async fn a_budget_delays_a_backup_for_a_limited_time() {
         let message = backup.await.message;
         assert_eq!(
             message.contains("PodDisruptionBudget db did not allow"),
-            is_exceeded,
+            violates_budget,
             "{message}"
         );
     }

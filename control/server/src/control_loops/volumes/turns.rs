@@ -17,7 +17,7 @@ use caravel_api::ObjectName;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::disruption::Disruption;
+use super::disruption::{Disruption, Shortfall};
 use super::record::Record;
 
 const POLL: Duration = Duration::from_millis(500);
@@ -29,9 +29,14 @@ const MAX_BUDGET_WAIT: Duration = Duration::from_secs(600);
 #[derive(Clone, Default)]
 pub(super) struct Turns(Arc<Mutex<Vec<QueueEntry>>>);
 
+#[derive(Clone, PartialEq, Eq)]
+struct BackupId {
+    volume: String,
+    operation: u32,
+}
+
 struct QueueEntry {
-    /// The volume's name and the operation's ID.
-    key: (String, u32),
+    key: BackupId,
     /// The pods that the backup would pause, with their workloads and budgets. This is left empty
     /// while the backup waits for a budget, so that the entry does not block later backups.
     disruption: Disruption,
@@ -41,7 +46,7 @@ struct QueueEntry {
 /// A backup's turn. Dropping it lets the next backup start.
 pub(super) struct Turn {
     turns: Turns,
-    key: (String, u32),
+    key: BackupId,
     /// The name of a PodDisruptionBudget that does not allow this backup's pause, if the turn was
     /// granted in spite of such a budget.
     pub exceeded_budget: Option<String>,
@@ -58,16 +63,26 @@ impl Turns {
     pub fn waiting(&self) -> BTreeSet<String> {
         let queue = self.0.lock();
         let waiting = queue.iter().filter(|entry| !entry.is_running);
-        waiting.map(|entry| entry.key.0.clone()).collect()
+        waiting.map(|entry| entry.key.volume.clone()).collect()
     }
 
     /// Waits for a backup's turn. Meanwhile it writes progress messages to `record`, the backup's
     /// annotation on the volume. The messages include a number of minutes, because a backup whose
     /// message never changes is reported as stuck.
+    ///
+    /// Each pass of the loop has one of three outcomes:
+    ///
+    /// 1. A budget does not allow the pause now, which is called a *shortfall*. The backup waits,
+    ///    for at most [`MAX_BUDGET_WAIT`] in total.
+    /// 2. A conflicting backup is running or is ahead in the queue. The backup waits.
+    /// 3. The backup gets its turn.
     pub async fn wait(&self, record: &Record, claim: &ObjectName, node: &str) -> Turn {
         let mut turn = Turn {
             turns: self.clone(),
-            key: (record.volume.clone(), record.id),
+            key: BackupId {
+                volume: record.volume.clone(),
+                operation: record.id,
+            },
             exceeded_budget: None,
         };
         let started = Instant::now();
@@ -76,15 +91,7 @@ impl Turns {
             let disruption =
                 caravel_host::blocking(|| Disruption::of(&record.cluster(), claim, node));
             let message = match disruption.shortfall.clone() {
-                // A *shortfall* means that a budget does not allow the pause now, so the backup
-                // waits. The backup does not wait if the shortfall is permanent, meaning that the
-                // budget would forbid the pause even with all pods ready. That exception applies
-                // only before the wait has begun, because a temporary shortfall can look permanent
-                // for a moment while a pod is replaced.
-                Some(shortfall)
-                    if waited_for_budget < MAX_BUDGET_WAIT
-                        && !(shortfall.is_permanent && waited_for_budget.is_zero()) =>
-                {
+                Some(shortfall) if should_wait_for(&shortfall, waited_for_budget) => {
                     self.step_aside(&turn.key);
                     let minutes = MAX_BUDGET_WAIT
                         .saturating_sub(waited_for_budget)
@@ -96,10 +103,14 @@ impl Turns {
                         shortfall.budget
                     )
                 }
+                // There is no shortfall, or the backup goes ahead in spite of it.
                 shortfall => {
-                    let Err(other) = self.take(&turn.key, disruption) else {
-                        turn.exceeded_budget = shortfall.map(|shortfall| shortfall.budget);
-                        return turn;
+                    let other = match self.try_start(&turn.key, disruption) {
+                        Ok(()) => {
+                            turn.exceeded_budget = shortfall.map(|shortfall| shortfall.budget);
+                            return turn;
+                        }
+                        Err(conflicting_claim) => conflicting_claim,
                     };
                     let minutes = started.elapsed().as_secs() / 60;
                     format!(
@@ -113,29 +124,42 @@ impl Turns {
     }
 
     /// Keeps the backup's place in the queue, but stops it from blocking other backups.
-    fn step_aside(&self, key: &(String, u32)) {
+    fn step_aside(&self, key: &BackupId) {
         put(&mut self.0.lock(), key, Disruption::default());
     }
 
     /// Starts the turn if possible. The error names a conflicting claim whose backup is running or
     /// is ahead in the queue.
-    fn take(&self, key: &(String, u32), disruption: Disruption) -> Result<(), String> {
+    fn try_start(&self, key: &BackupId, disruption: Disruption) -> Result<(), String> {
         let mut queue = self.0.lock();
-        let own = put(&mut queue, key, disruption);
-        let ahead = queue.iter().enumerate().find(|(index, entry)| {
-            (*index < own || entry.is_running)
-                && entry.disruption.conflicts_with(&queue[own].disruption)
+        let own_index = put(&mut queue, key, disruption);
+        let blocker = queue.iter().enumerate().find(|(index, entry)| {
+            let has_precedence = *index < own_index || entry.is_running;
+            has_precedence
+                && entry
+                    .disruption
+                    .conflicts_with(&queue[own_index].disruption)
         });
-        if let Some((_, entry)) = ahead {
+        if let Some((_, entry)) = blocker {
             return Err(entry.disruption.claim.name.clone());
         }
-        queue[own].is_running = true;
+        queue[own_index].is_running = true;
         Ok(())
     }
 }
 
+/// Whether a backup that has already `waited` for a budget waits (further) because of `shortfall`.
+fn should_wait_for(shortfall: &Shortfall, waited: Duration) -> bool {
+    if waited.is_zero() {
+        // Waiting is futile if the budget would forbid the pause even with all pods ready. This is
+        // checked only at the start, because it can look so for a moment while a pod is replaced.
+        return !shortfall.is_permanent;
+    }
+    waited < MAX_BUDGET_WAIT
+}
+
 /// Updates or appends a waiting backup, and returns its index.
-fn put(queue: &mut Vec<QueueEntry>, key: &(String, u32), disruption: Disruption) -> usize {
+fn put(queue: &mut Vec<QueueEntry>, key: &BackupId, disruption: Disruption) -> usize {
     if let Some(index) = queue.iter().position(|entry| entry.key == *key) {
         queue[index].disruption = disruption;
         return index;

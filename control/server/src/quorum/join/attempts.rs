@@ -40,7 +40,7 @@ const TOTAL: Limit = Limit {
 };
 
 impl Limit {
-    /// `expiry` is when the earlier failures no longer count.
+    /// Whether the bucket with this `expiry` has room for one more failure.
     fn allows(&self, expiry: Instant, now: Instant) -> bool {
         expiry <= now + self.interval * (self.burst - 1)
     }
@@ -73,14 +73,16 @@ impl Attempts {
         let from = from.map(|from| from.to_canonical());
         let mut expiries = self.0.lock();
         expiries.by_address.retain(|_, expiry| *expiry > now);
-        let own = expiries.by_address.get(&from).copied().unwrap_or(now);
+        let of_address = expiries.by_address.get(&from).copied().unwrap_or(now);
         let total = expiries.total.unwrap_or(now).max(now);
-        if !PER_ADDRESS.allows(own, now) || !TOTAL.allows(total, now) {
+        if !PER_ADDRESS.allows(of_address, now) || !TOTAL.allows(total, now) {
             return Err(TooManyFailures);
         }
         let outcome = attempt();
         if outcome.is_none() {
-            expiries.by_address.insert(from, own + PER_ADDRESS.interval);
+            expiries
+                .by_address
+                .insert(from, of_address + PER_ADDRESS.interval);
             expiries.total = Some(total + TOTAL.interval);
         }
         Ok(outcome)

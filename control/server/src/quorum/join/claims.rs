@@ -1,13 +1,12 @@
 //! Decides which name and addresses a node's serving certificate may have. A *claim* is the name
 //! and the addresses that the node requests.
 //!
-//! A client trusts any certificate that matches the name or address it connects to, so a node's
-//! certificate must not match a server, a Service or another node. A name or address that belongs
-//! to a server or to a Ready node is signed only if the request comes from the machine that it
-//! belongs to. Behind NAT, several machines can legitimately have the same private address. The
-//! certificate then gets a *placeholder* instead: an address in the unroutable `100::/64` that
-//! encodes the claimed address (ADR 64). For example, the Ready node n1 has 192.168.1.5, and n2
-//! claims it too:
+//! A client trusts any certificate that matches the name or address it connects to. So a name or
+//! address of a server or a Ready node is signed only for a request from that machine.
+//!
+//! Behind NAT, several machines can legitimately have the same private address. The certificate
+//! then gets a *placeholder* instead: an address in the unroutable `100::/64` that encodes the
+//! claimed address (ADR 64). For example, the Ready node n1 has 192.168.1.5, and n2 claims it too:
 //!
 //! ```text
 //! request from 192.168.1.6    refused, because the address belongs to n1
@@ -47,9 +46,9 @@ pub(super) struct InUse {
     pub networks: Vec<IpNet>,
     /// The cluster's DNS domain.
     pub domain: String,
-    /// Nodes that are up, with their internal IPs.
+    /// The Ready nodes, with their internal IPs.
     pub nodes: Vec<(String, Vec<IpAddr>)>,
-    /// Nodes that are up, with their external IPs.
+    /// The Ready nodes, with their external IPs.
     pub external: Vec<(String, Vec<IpAddr>)>,
 }
 
@@ -92,17 +91,44 @@ const RESERVED: &[&str] = &["localhost", "kubernetes", "kubernetes.default"];
 /// Returns the addresses to put into the node's certificate, or the reason why the claim is
 /// refused.
 pub(super) fn granted(claim: &Claim<'_>, others: &InUse) -> Result<Vec<IpAddr>, Refusal> {
+    let origin = Origin::of(claim, others);
+    check_name(claim, &origin, others)?;
+    granted_addresses(claim, &origin, others)
+}
+
+/// The machine that a request came from, as far as its source address shows.
+struct Origin {
+    address: Option<IpAddr>,
+    /// The caller is on a server's machine. Such a caller may claim what servers and other nodes
+    /// use, because it already has more access than any certificate gives.
+    is_at_server: bool,
+}
+
+impl Origin {
+    fn of(claim: &Claim<'_>, others: &InUse) -> Self {
+        let address = claim.from.map(|from| from.to_canonical());
+        let is_servers_name = others.names.iter().any(|other| other == claim.node);
+        let is_at_server = address.is_some_and(|from| {
+            // The node on a server's machine may renew from the address of that server's router.
+            let is_servers_node =
+                claim.has_valid_certificate && is_servers_name && others.aliases.contains(&from);
+            from.is_loopback() || others.servers.contains(&from) || is_servers_node
+        });
+        Self {
+            address,
+            is_at_server,
+        }
+    }
+
+    /// Whether the caller may act for the machine that has these addresses.
+    fn speaks_for(&self, addresses: &[IpAddr]) -> bool {
+        self.is_at_server || self.address.is_some_and(|from| addresses.contains(&from))
+    }
+}
+
+/// Refuses a name that is reserved, or that belongs to a server or a Ready node on another machine.
+fn check_name(claim: &Claim<'_>, origin: &Origin, others: &InUse) -> Result<(), Refusal> {
     let name = claim.node;
-    let from = claim.from.map(|from| from.to_canonical());
-    let is_servers_name = others.names.iter().any(|other| other == name);
-    // A caller on a server's machine is trusted, because it already has more access than any
-    // certificate gives. The node on a server's machine is also trusted when it renews a valid
-    // certificate, even if its request arrives from the address of that server's router.
-    let at_server = from.is_some_and(|from| {
-        let is_servers_node =
-            claim.has_valid_certificate && is_servers_name && others.aliases.contains(&from);
-        from.is_loopback() || others.servers.contains(&from) || is_servers_node
-    });
     let name_is_in = |domain: &str| {
         let rest = name.strip_suffix(domain);
         rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
@@ -111,20 +137,30 @@ pub(super) fn granted(claim: &Claim<'_>, others: &InUse) -> Result<Vec<IpAddr>, 
         format!("svc.{}", others.domain),
         format!("pod.{}", others.domain),
     );
+    // The DNS names of Services, pods and Raft peers are reserved too.
     if RESERVED.contains(&name) || ["svc", &svc, &pod, PEER_DOMAIN].into_iter().any(name_is_in) {
         return Err(Refusal::Reserved(name.to_owned()));
     }
-    if !at_server && is_servers_name {
+    if !origin.is_at_server && others.names.iter().any(|other| other == name) {
         return Err(Refusal::ServersName(name.to_owned()));
     }
-    let is_caller_at =
-        |addresses: &[IpAddr]| at_server || from.is_some_and(|from| addresses.contains(&from));
+    // Taking a Ready node's name needs that node's certificate, or a request from its machine.
     let same_name = others.nodes.iter().find(|(other, _)| other == name);
     if !claim.has_valid_certificate
-        && same_name.is_some_and(|(_, addresses)| !is_caller_at(addresses))
+        && same_name.is_some_and(|(_, addresses)| !origin.speaks_for(addresses))
     {
         return Err(Refusal::Up(name.to_owned()));
     }
+    Ok(())
+}
+
+/// Returns the addresses for the certificate. A claimed address is granted if no other machine uses
+/// it. Otherwise it becomes a placeholder if two machines can legitimately have it, or is refused.
+fn granted_addresses(
+    claim: &Claim<'_>,
+    origin: &Origin,
+    others: &InUse,
+) -> Result<Vec<IpAddr>, Refusal> {
     let mut granted = Vec::new();
     for (index, address) in claim.addresses.iter().map(IpAddr::to_canonical).enumerate() {
         // Skip loopback addresses, which every machine has. Claiming a loopback address is not an
@@ -142,39 +178,73 @@ pub(super) fn granted(claim: &Claim<'_>, others: &InUse) -> Result<Vec<IpAddr>, 
         {
             return Err(Refusal::Overlap(address, *range));
         }
+        // Only the first claimed address is the node's own.
         let is_external = index > 0;
-        let is_servers_address =
-            others.servers.contains(&address) || others.aliases.contains(&address);
-        let conflict = if !at_server && is_servers_address {
-            Some(Refusal::ServersAddress(address))
-        } else {
-            // Another node's external IP conflicts only with a claimed external IP, and not with
-            // the claimant's own address. Any node can list any external IP, which must not block
-            // the machine that really has that address.
-            let external = others.external.iter().filter(|_| is_external);
-            let mut nodes = others
-                .nodes
-                .iter()
-                .chain(external)
-                .filter(|_| !is_caller_at(&[address]));
-            let taken = nodes.find(|(other, all)| other != name && all.contains(&address));
-            taken.map(|(other, _)| Refusal::Taken(address, other.clone()))
-        };
-        // A server's SAN may be the address of another machine, such as a load balancer. A node on
-        // that machine may still renew its certificate. The certificate gets a placeholder, and
-        // servers then reach the node through a tunnel that the node opens.
-        let is_at_alias = claim.has_valid_certificate
-            && from == Some(address)
-            && others.aliases.contains(&address);
-        let is_nat = from.is_some_and(|from| is_behind_nat(address, from));
-        let may_be_duplicate = is_external || claim.is_local && (is_nat || is_at_alias);
-        match conflict {
+        match conflict(claim, origin, others, address, is_external) {
             None => granted.push(address),
-            Some(_) if may_be_duplicate => granted.push(caravel_tunnel::placeholder(address)),
+            // Machines behind one router share an external address.
+            Some(_) if is_external || may_share_own_address(claim, origin, others, address) => {
+                granted.push(caravel_tunnel::placeholder(address));
+            }
             Some(refusal) => return Err(refusal),
         }
     }
     Ok(granted)
+}
+
+/// Returns the refusal for an address that another machine uses.
+fn conflict(
+    claim: &Claim<'_>,
+    origin: &Origin,
+    others: &InUse,
+    address: IpAddr,
+    is_external: bool,
+) -> Option<Refusal> {
+    let is_servers_address = others.servers.contains(&address) || others.aliases.contains(&address);
+    if is_servers_address && !origin.is_at_server {
+        return Some(Refusal::ServersAddress(address));
+    }
+    if origin.speaks_for(&[address]) {
+        return None;
+    }
+    let taken_among = |nodes: &[(String, Vec<IpAddr>)]| {
+        let (owner, _) = nodes
+            .iter()
+            .find(|(name, addresses)| name != claim.node && addresses.contains(&address))?;
+        Some(Refusal::Taken(address, owner.clone()))
+    };
+    if let Some(refusal) = taken_among(&others.nodes) {
+        return Some(refusal);
+    }
+    // Another node's external IP conflicts only with a claimed external IP. Any node can list any
+    // external IP, which must not block the machine that really has that address.
+    if is_external {
+        taken_among(&others.external)
+    } else {
+        None
+    }
+}
+
+/// Whether the node can legitimately have the same own address as another machine.
+fn may_share_own_address(
+    claim: &Claim<'_>,
+    origin: &Origin,
+    others: &InUse,
+    address: IpAddr,
+) -> bool {
+    // The node must really have the address on an interface.
+    if !claim.is_local {
+        return false;
+    }
+    let Some(from) = origin.address else {
+        return false;
+    };
+    // A server's SAN may be the address of another machine, such as a load balancer. A node on that
+    // machine may still renew its certificate. The certificate gets a placeholder, and servers then
+    // reach the node through a tunnel that the node opens.
+    let renews_at_alias =
+        claim.has_valid_certificate && from == address && others.aliases.contains(&address);
+    renews_at_alias || is_behind_nat(address, from)
 }
 
 /// Whether `address` is private and the request came from another subnet. If the request came from
@@ -183,8 +253,8 @@ fn is_behind_nat(address: IpAddr, from: IpAddr) -> bool {
     let (is_private, prefix) = match address {
         IpAddr::V4(address) => {
             let [first, second, ..] = address.octets();
-            // RFC 6598, for a carrier's NAT.
-            let is_shared = first == 100 && second & 0xc0 == 64;
+            // 100.64.0.0/10 is for a carrier's NAT (RFC 6598).
+            let is_shared = first == 100 && (64..128).contains(&second);
             (address.is_private() || is_shared, 24)
         }
         IpAddr::V6(address) => (address.is_unique_local(), 64),
@@ -214,12 +284,16 @@ mod tests {
         // `expected` has the signed addresses, or is `None` for a refusal.
         for (from, claimed, expected) in [
             ("198.51.100.9", "10.0.0.9", Some("10.0.0.9")),
+            // From another network, the private address of n1 or the server gets a placeholder.
             ("198.51.100.9", "10.0.0.2", Some("100::a00:2")),
             ("198.51.100.9", "10.0.0.1", Some("100::a00:1")),
+            // Within the same subnet, there is no NAT.
             ("10.0.0.9", "10.0.0.2", None),
             ("10.0.0.9", "10.0.0.1", None),
+            // An address that is not private cannot be behind NAT.
             ("198.51.100.9", "192.0.2.3", None),
             ("198.51.100.9", "192.0.2.1", None),
+            // The second claimed address is an external one, here that of n1.
             (
                 "10.0.0.9",
                 "10.0.0.9 192.0.2.2",
@@ -267,113 +341,117 @@ mod tests {
             ],
             ..InUse::default()
         };
-        let refused = |refusal: Refusal| Err(refusal);
+        // The values of `has_valid_certificate`, named after the node's credential.
+        const CERTIFICATE: bool = true;
+        const TOKEN: bool = false;
+        // The results for a claim that is not refused.
+        const SIGNED: Result<bool, Refusal> = Ok(true);
+        const LEFT_OUT: Result<bool, Refusal> = Ok(false);
         let name = |name: &str| name.to_owned();
-        // `Ok(true)` means that the address is signed, and `Ok(false)` that it is left out.
         for (node, from, has_valid_certificate, address, expected) in [
-            ("n9", "192.0.2.19", false, "192.0.2.19", Ok(true)),
-            ("n9", "::ffff:192.0.2.19", false, "192.0.2.19", Ok(true)),
+            ("n9", "192.0.2.19", TOKEN, "192.0.2.19", SIGNED),
+            ("n9", "::ffff:192.0.2.19", TOKEN, "192.0.2.19", SIGNED),
             // The machine is on two networks, and calls from its other address.
-            ("n9", "198.51.100.9", false, "192.0.2.19", Ok(true)),
-            ("n9", "192.0.2.19", false, "127.0.0.1", Ok(false)),
+            ("n9", "198.51.100.9", TOKEN, "192.0.2.19", SIGNED),
+            ("n9", "192.0.2.19", TOKEN, "127.0.0.1", LEFT_OUT),
             (
                 "localhost",
                 "192.0.2.19",
-                false,
+                TOKEN,
                 "192.0.2.19",
-                refused(Refusal::Reserved(name("localhost"))),
+                Err(Refusal::Reserved(name("localhost"))),
             ),
             (
                 "kubernetes",
                 "127.0.0.1",
-                true,
+                CERTIFICATE,
                 "192.0.2.1",
-                refused(Refusal::Reserved(name("kubernetes"))),
+                Err(Refusal::Reserved(name("kubernetes"))),
             ),
             (
                 "web.shop.svc",
                 "192.0.2.19",
-                false,
+                TOKEN,
                 "192.0.2.19",
-                refused(Refusal::Reserved(name("web.shop.svc"))),
+                Err(Refusal::Reserved(name("web.shop.svc"))),
             ),
             (
                 "a.svc.cluster.local",
                 "192.0.2.19",
-                false,
+                TOKEN,
                 "192.0.2.19",
-                refused(Refusal::Reserved(name("a.svc.cluster.local"))),
+                Err(Refusal::Reserved(name("a.svc.cluster.local"))),
             ),
             (
                 "m1.cluster.local",
                 "192.0.2.19",
-                false,
+                TOKEN,
                 "192.0.2.19",
-                Ok(true),
+                SIGNED,
             ),
             (
                 "server-1.peer.caravel.internal",
                 "192.0.2.19",
-                false,
+                TOKEN,
                 "192.0.2.19",
-                refused(Refusal::Reserved(name("server-1.peer.caravel.internal"))),
+                Err(Refusal::Reserved(name("server-1.peer.caravel.internal"))),
             ),
             (
                 "api.example.com",
                 "192.0.2.19",
-                false,
+                TOKEN,
                 "192.0.2.19",
-                refused(Refusal::ServersName(name("api.example.com"))),
+                Err(Refusal::ServersName(name("api.example.com"))),
             ),
             (
                 "n9",
                 "192.0.2.19",
-                false,
+                TOKEN,
                 "192.0.2.1",
-                refused(Refusal::ServersAddress(ip("192.0.2.1"))),
+                Err(Refusal::ServersAddress(ip("192.0.2.1"))),
             ),
             (
                 "n9",
                 "192.0.2.19",
-                true,
+                CERTIFICATE,
                 "10.43.0.1",
-                refused(Refusal::Overlap(ip("10.43.0.1"), others.networks[1])),
+                Err(Refusal::Overlap(ip("10.43.0.1"), others.networks[1])),
             ),
             (
                 "n9",
                 "192.0.2.19",
-                true,
+                CERTIFICATE,
                 "0.0.0.0",
-                refused(Refusal::NoMachine(ip("0.0.0.0"))),
+                Err(Refusal::NoMachine(ip("0.0.0.0"))),
             ),
             // A node on a server's machine may have that server's name and address.
-            ("s1", "127.0.0.1", false, "192.0.2.1", Ok(true)),
-            ("s1", "192.0.2.1", false, "192.0.2.1", Ok(true)),
+            ("s1", "127.0.0.1", TOKEN, "192.0.2.1", SIGNED),
+            ("s1", "192.0.2.1", TOKEN, "192.0.2.1", SIGNED),
             (
                 "s1",
                 "192.0.2.19",
-                false,
+                TOKEN,
                 "192.0.2.19",
-                refused(Refusal::ServersName(name("s1"))),
+                Err(Refusal::ServersName(name("s1"))),
             ),
             // A node that is up keeps its name and its address; its own machine may join again.
-            ("n1", "192.0.2.11", false, "192.0.2.11", Ok(true)),
+            ("n1", "192.0.2.11", TOKEN, "192.0.2.11", SIGNED),
             (
                 "n1",
                 "192.0.2.19",
-                false,
+                TOKEN,
                 "192.0.2.19",
-                refused(Refusal::Up(name("n1"))),
+                Err(Refusal::Up(name("n1"))),
             ),
-            ("n1", "198.51.100.1", true, "192.0.2.11", Ok(true)),
+            ("n1", "198.51.100.1", CERTIFICATE, "192.0.2.11", SIGNED),
             (
                 "n9",
                 "192.0.2.19",
-                true,
+                CERTIFICATE,
                 "192.0.2.11",
-                refused(Refusal::Taken(ip("192.0.2.11"), name("n1"))),
+                Err(Refusal::Taken(ip("192.0.2.11"), name("n1"))),
             ),
-            ("n9", "192.0.2.11", false, "192.0.2.11", Ok(true)),
+            ("n9", "192.0.2.11", TOKEN, "192.0.2.11", SIGNED),
         ] {
             let claim = Claim {
                 node,

@@ -18,14 +18,17 @@ const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 /// Indexes the Ready nodes by name and by each address. Servers with aliases are also indexed under
 /// the key [`CONTROL_PLANE`].
 static BY_CLAIM: Index<Node> = Index::new(|node| {
-    let mut own = InUse::default();
-    add_node(&mut own, node);
-    let mut terms = Vec::from_iter(own.aliases.first().map(|_| CONTROL_PLANE.to_owned()));
-    for (name, addresses) in own.nodes.into_iter().chain(own.external) {
-        terms.push(name);
-        terms.extend(addresses.iter().map(IpAddr::to_string));
+    let mut used_by_node = InUse::default();
+    add_node(&mut used_by_node, node);
+    let mut keys = Vec::new();
+    if !used_by_node.aliases.is_empty() {
+        keys.push(CONTROL_PLANE.to_owned());
     }
-    terms
+    for (name, addresses) in used_by_node.nodes.into_iter().chain(used_by_node.external) {
+        keys.push(name);
+        keys.extend(addresses.iter().map(IpAddr::to_string));
+    }
+    keys
 });
 
 /// Returns the Nodes that a claim can conflict with: the Ready Nodes that have one of `names` or
@@ -35,23 +38,25 @@ pub(super) fn conflict_candidates(
     names: &[String],
     addresses: &[IpAddr],
 ) -> Vec<Arc<Node>> {
-    let mut terms = [names, &[CONTROL_PLANE.to_owned()]].concat();
-    terms.extend(
+    let mut keys = names.to_vec();
+    keys.push(CONTROL_PLANE.to_owned());
+    keys.extend(
         addresses
             .iter()
             .map(|address| address.to_canonical().to_string()),
     );
+    // A Node can match several keys, so the map removes duplicates.
     let mut found = BTreeMap::new();
-    for term in &terms {
-        let entries = snapshot.lookup(&BY_CLAIM, None, term);
+    for key in &keys {
+        let entries = snapshot.lookup(&BY_CLAIM, None, key);
         found.extend(entries.map(|entry| (&entry.key, entry)));
     }
     Vec::from_iter(found.into_values().flat_map(|entry| entry.decode::<Node>()))
 }
 
-/// Adds the name and the addresses of `node` to `others`, if the node is Ready. A server's aliases
+/// Adds the name and the addresses of `node` to `in_use`, if the node is Ready. A server's aliases
 /// are added in any case.
-pub(super) fn add_node(others: &mut InUse, node: &Node) {
+pub(super) fn add_node(in_use: &mut InUse, node: &Node) {
     let addresses = |kind: &str| -> Vec<IpAddr> {
         let all = node
             .status
@@ -65,12 +70,12 @@ pub(super) fn add_node(others: &mut InUse, node: &Node) {
     };
     let labels = node.metadata.labels.as_ref();
     if labels.is_some_and(|labels| labels.contains_key(CONTROL_PLANE)) {
-        others.aliases.extend(addresses("ExternalIP"));
+        in_use.aliases.extend(addresses("ExternalIP"));
     }
     if caravel_net::node::is_ready(node) {
         let name = node.metadata.name.clone().unwrap_or_default();
-        others.nodes.push((name.clone(), addresses("InternalIP")));
-        others.external.push((name, addresses("ExternalIP")));
+        in_use.nodes.push((name.clone(), addresses("InternalIP")));
+        in_use.external.push((name, addresses("ExternalIP")));
     }
 }
 
@@ -78,10 +83,12 @@ pub(super) fn add_node(others: &mut InUse, node: &Node) {
 /// kernel choose a source address. The source equals the destination only if the destination is
 /// local.
 pub(super) fn is_local(address: IpAddr) -> bool {
-    let any = caravel_net::Family::of(address).unspecified();
-    let source = UdpSocket::bind((any, 0)).and_then(|socket| {
+    /// The port of the discard service. Any other would do too.
+    const PORT: u16 = 9;
+    let unspecified = caravel_net::Family::of(address).unspecified();
+    let source = UdpSocket::bind((unspecified, 0)).and_then(|socket| {
         socket
-            .connect((address, 9))
+            .connect((address, PORT))
             .and_then(|()| socket.local_addr())
     });
     source.is_ok_and(|source| source.ip() == address)
@@ -97,45 +104,93 @@ mod tests {
         text.parse().unwrap()
     }
 
-    /// The server s1 is behind the router 192.0.2.1, s2 behind 192.0.2.2, and the node n1 behind 192.0.2.9.
+    // The cluster has the servers s1 and s2, and the Ready node n1. Each is behind its own router.
+    const S1: &str = "10.0.1.1";
+    const S1_ROUTER: &str = "192.0.2.1";
+    const S2: &str = "10.0.2.1";
+    const S2_ROUTER: &str = "192.0.2.2";
+    const N1: &str = "10.0.9.1";
+    const N1_ROUTER: &str = "192.0.2.9";
+
     fn cluster() -> InUse {
-        let mut others = InUse {
+        let mut in_use = InUse {
             names: vec!["s1".into(), "s2".into()],
-            servers: vec![ip("10.0.1.1"), ip("10.0.2.1")],
-            aliases: vec![ip("192.0.2.1")],
+            servers: vec![ip(S1), ip(S2)],
+            aliases: vec![ip(S1_ROUTER)],
             domain: "cluster.local".into(),
             ..InUse::default()
         };
         for (name, labels, internal, external) in [
-            ("s2", json!({CONTROL_PLANE: ""}), "10.0.2.1", "192.0.2.2"),
-            ("n1", json!({}), "10.0.9.1", "192.0.2.9"),
+            ("s2", json!({CONTROL_PLANE: ""}), S2, S2_ROUTER),
+            ("n1", json!({}), N1, N1_ROUTER),
         ] {
             let addresses = json!([{"type": "InternalIP", "address": internal}, {"type": "ExternalIP", "address": external}]);
             let status = json!({"addresses": addresses, "conditions": [{"type": "Ready", "status": "True"}]});
             let node = json!({"metadata": {"name": name, "labels": labels}, "status": status});
-            add_node(&mut others, &serde_json::from_value(node).unwrap());
+            add_node(&mut in_use, &serde_json::from_value(node).unwrap());
         }
-        others
+        in_use
     }
 
-    /// Decides a claim that is written as `NAME ADDRESS SOURCE [local] [known]`. `SOURCE` is the
-    /// address that the request came from. `local` means that the node has `ADDRESS` on an
-    /// interface, and `known` means that it has presented a valid certificate.
-    ///
-    /// In the result, an address in `100::/64` is a placeholder, which is granted if another
-    /// machine has the requested address too. `Up` means that a Ready node has the requested name,
-    /// and `Taken` means that a Ready node has the requested address.
-    fn outcome(claim: &str) -> String {
-        let words = Vec::from_iter(claim.split(' '));
-        let claim = Claim {
-            node: words[0],
-            addresses: &[ip(words[1])],
-            from: Some(ip(words[2])),
-            is_local: words.contains(&"local"),
-            has_valid_certificate: words.contains(&"known"),
-        };
-        format!("{:?}", granted(&claim, &cluster()))
+    /// A joining node's request for a name and one address.
+    #[derive(Debug)]
+    struct Request {
+        name: &'static str,
+        address: &'static str,
+        source: &'static str,
+        is_local: bool,
+        has_valid_certificate: bool,
     }
+
+    /// A request that is sent from the claimed address, without a certificate.
+    fn claims(name: &'static str, address: &'static str) -> Request {
+        Request {
+            name,
+            address,
+            source: address,
+            is_local: false,
+            has_valid_certificate: false,
+        }
+    }
+
+    impl Request {
+        fn sent_from(self, source: &'static str) -> Self {
+            Self { source, ..self }
+        }
+
+        /// The node reports that the claimed address is on one of its interfaces.
+        fn on_interface(self) -> Self {
+            Self {
+                is_local: true,
+                ..self
+            }
+        }
+
+        fn with_certificate(self) -> Self {
+            Self {
+                has_valid_certificate: true,
+                ..self
+            }
+        }
+
+        /// The granted addresses or the refusal, as debug text.
+        fn outcome(&self) -> String {
+            let claim = Claim {
+                node: self.name,
+                addresses: &[ip(self.address)],
+                from: Some(ip(self.source)),
+                is_local: self.is_local,
+                has_valid_certificate: self.has_valid_certificate,
+            };
+            format!("{:?}", granted(&claim, &cluster()))
+        }
+    }
+
+    // These are the beginnings of the outcomes that are refusals.
+    const NAME_OF_READY_NODE: &str = "Err(Up";
+    const ADDRESS_OF_READY_NODE: &str = "Err(Taken";
+    const NAME_OF_SERVER: &str = "Err(ServersName";
+    const ADDRESS_OF_SERVER: &str = "Err(ServersAddress";
 
     #[tokio::test]
     async fn a_claim_reads_only_the_nodes_that_it_can_conflict_with() {
@@ -152,6 +207,8 @@ mod tests {
                 "conditions": [{"type": "Ready", "status": ready}]}});
             executor.put(&node).await.unwrap();
         }
+        // Each row has a claimed name and address, and the names of the candidates. The server has
+        // an alias, so it is always a candidate, even though it is not Ready.
         for (name, address, expected) in [
             ("new", "10.0.0.9", "server"),
             ("down", "10.0.0.3", "server"),
@@ -167,37 +224,84 @@ mod tests {
 
     #[test]
     fn a_routers_source_address_does_not_prove_a_nodes_identity() {
-        for (claim, expected) in [
-            ("n1 10.0.9.2 192.0.2.9 local", "Err(Up"),
-            ("n1 10.0.9.1 192.0.2.9 local", "Err(Up"),
-            ("n1 10.0.9.1 192.0.2.9 local known", "Ok([10.0.9.1"),
-            ("n1 10.0.9.1 10.0.9.1", "Ok([10.0.9.1"),
-            ("n1 10.0.1.2 192.0.2.1 local", "Err(Up"),
-            ("s1 10.0.1.2 192.0.2.1 local", "Err(ServersName"),
-            ("s1 10.0.1.1 192.0.2.1 known", "Ok([10.0.1.1"),
-            ("n2 10.0.1.1 192.0.2.1 known", "Err(ServersAddress"),
-            ("n2 192.0.2.1 192.0.2.1 local", "Err(ServersAddress"),
-            ("n2 192.0.2.1 192.0.2.1 local known", "Ok([100::c000:201"),
-            ("n2 192.0.2.2 192.0.2.2 local", "Err(ServersAddress"),
-            // n1 lists 192.0.2.9 as its external IP, which does not block another node from using
-            // that address.
-            ("n2 192.0.2.9 198.51.100.1", "Ok([192.0.2.9"),
+        for (request, expected) in [
+            // Any machine behind n1's router has this source, so it takes a certificate.
+            (
+                claims("n1", "10.0.9.2").sent_from(N1_ROUTER).on_interface(),
+                NAME_OF_READY_NODE,
+            ),
+            (
+                claims("n1", N1).sent_from(N1_ROUTER).on_interface(),
+                NAME_OF_READY_NODE,
+            ),
+            (
+                claims("n1", N1)
+                    .sent_from(N1_ROUTER)
+                    .on_interface()
+                    .with_certificate(),
+                "Ok([10.0.9.1",
+            ),
+            // A request from n1's own address proves it too.
+            (claims("n1", N1).sent_from(N1), "Ok([10.0.9.1"),
+            // A server's router counts as the server only with a certificate of the server's name.
+            (
+                claims("n1", "10.0.1.2").sent_from(S1_ROUTER).on_interface(),
+                NAME_OF_READY_NODE,
+            ),
+            (
+                claims("s1", "10.0.1.2").sent_from(S1_ROUTER).on_interface(),
+                NAME_OF_SERVER,
+            ),
+            (
+                claims("s1", S1).sent_from(S1_ROUTER).with_certificate(),
+                "Ok([10.0.1.1",
+            ),
+            (
+                claims("n2", S1).sent_from(S1_ROUTER).with_certificate(),
+                ADDRESS_OF_SERVER,
+            ),
+            // A node on the machine that has a server's alias may only renew its certificate. It
+            // then gets a placeholder in `100::/64` instead of the address.
+            (claims("n2", S1_ROUTER).on_interface(), ADDRESS_OF_SERVER),
+            (
+                claims("n2", S1_ROUTER).on_interface().with_certificate(),
+                "Ok([100::c000:201",
+            ),
+            // This alias is known only from the Node of s2.
+            (claims("n2", S2_ROUTER).on_interface(), ADDRESS_OF_SERVER),
+            // n1 lists this address as its external IP, which does not block another node from
+            // using it.
+            (
+                claims("n2", N1_ROUTER).sent_from("198.51.100.1"),
+                "Ok([192.0.2.9",
+            ),
         ] {
-            let found = outcome(claim);
-            assert!(found.starts_with(expected), "{claim}: {found}");
+            let found = request.outcome();
+            assert!(found.starts_with(expected), "{request:?}: {found}");
         }
     }
 
     #[test]
     fn a_duplicate_address_is_accepted_only_if_it_is_on_the_nodes_interface() {
-        for (claim, expected) in [
-            ("n2 10.0.9.1 10.0.8.1 local", "Ok([100::a00:901"),
-            ("n2 10.0.9.1 10.0.8.1", "Err(Taken"),
-            ("n2 10.0.9.1 10.0.8.1 known", "Err(Taken"),
-            ("n2 10.0.1.1 10.0.8.1", "Err(ServersAddress"),
+        let other_subnet = "10.0.8.1";
+        for (request, expected) in [
+            // The node is behind NAT, and gets a placeholder in `100::/64` instead of the address.
+            (
+                claims("n2", N1).sent_from(other_subnet).on_interface(),
+                "Ok([100::a00:901",
+            ),
+            (
+                claims("n2", N1).sent_from(other_subnet),
+                ADDRESS_OF_READY_NODE,
+            ),
+            (
+                claims("n2", N1).sent_from(other_subnet).with_certificate(),
+                ADDRESS_OF_READY_NODE,
+            ),
+            (claims("n2", S1).sent_from(other_subnet), ADDRESS_OF_SERVER),
         ] {
-            let found = outcome(claim);
-            assert!(found.starts_with(expected), "{claim}: {found}");
+            let found = request.outcome();
+            assert!(found.starts_with(expected), "{request:?}: {found}");
         }
     }
 }

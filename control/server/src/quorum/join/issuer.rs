@@ -70,15 +70,20 @@ impl Issuer for ClusterIssuer {
             from: None,
             has_valid_certificate: false,
         };
-        !names::dns_subdomain(node).is_empty()
+        !is_dns_subdomain(node)
             || claims::granted(&claim, &self.join.names_in_use(None, &[], &[])).is_err()
     }
+}
+
+fn is_dns_subdomain(name: &str) -> bool {
+    let problems = names::dns_subdomain(name);
+    problems.is_empty()
 }
 
 /// Checks that each DNS name and IP of a serving certificate may be used by the requesting node.
 fn may_serve(request: &Request, in_use: &InUse) -> Result<(), String> {
     let node = signers::node_name(request).unwrap_or_default();
-    let granted = |name, addresses| {
+    let try_claim = |name, addresses| {
         let claim = Claim {
             node: name,
             addresses,
@@ -95,17 +100,17 @@ fn may_serve(request: &Request, in_use: &InUse) -> Result<(), String> {
         )
     };
     for name in &request.dns_names {
-        if !names::dns_subdomain(name).is_empty() || granted(name, &[]).is_none() {
+        if !is_dns_subdomain(name) || try_claim(name, &[]).is_none() {
             return Err(refused(name));
         }
     }
     for ip in &request.ips {
         let is_other_nodes_external_ip = (in_use.external.iter())
             .any(|(other, all)| other != node && all.contains(&ip.to_canonical()));
-        // `granted` returns an empty list for a loopback address. A join ignores such an address,
-        // but a signing request with one is refused.
+        // `try_claim` returns an empty list for a loopback address. A join ignores such an
+        // address, but a signing request with one is refused.
         if is_other_nodes_external_ip
-            || granted(node, std::slice::from_ref(ip)).is_none_or(|granted| granted.is_empty())
+            || try_claim(node, std::slice::from_ref(ip)).is_none_or(|granted| granted.is_empty())
         {
             return Err(refused(ip));
         }

@@ -16,8 +16,7 @@ const MAX_REGISTRATION_DELAY: Duration = Duration::from_secs(86_400);
 
 /// The caller that presented a node's certificate.
 pub(super) struct Caller<'a> {
-    /// The validity period of the caller's certificate. It is `None` if the certificate is valid
-    /// now.
+    /// If the caller's certificate has expired, the period in which it was valid.
     pub expired: Option<Validity>,
     pub addresses: &'a [IpAddr],
     /// The boot ID of the caller's machine. Nodes of earlier releases send an empty one.
@@ -50,17 +49,16 @@ impl Denial {
     }
 }
 
-pub(super) fn check(holder: &Caller<'_>, node: Option<&Node>) -> Result<(), Denial> {
+pub(super) fn check(caller: &Caller<'_>, node: Option<&Node>) -> Result<(), Denial> {
     let node = node.ok_or(Denial::Deleted)?;
-    if let Some(certificate) = &holder.expired {
+    if let Some(certificate) = &caller.expired {
         check_is_last(certificate, node)?;
     }
-    // If the Node sends heartbeats (`is_alive`), and has other addresses and another boot ID than
-    // the caller, the caller is a clone of that Node's machine.
-    match other_machine(node, holder.addresses, holder.boot_id) {
-        Some(address) if is_alive(node) && !holder.boot_id.is_empty() => {
-            Err(Denial::Cloned(address))
-        }
+    // The caller is a clone if the Node sends heartbeats from a machine with other addresses and
+    // another boot ID. Without a boot ID, a clone cannot be told from a change of address.
+    let has_boot_id = !caller.boot_id.is_empty();
+    match other_machine(node, caller.addresses, caller.boot_id) {
+        Some(address) if is_alive(node) && has_boot_id => Err(Denial::Cloned(address)),
         _ => Ok(()),
     }
 }
@@ -95,6 +93,8 @@ mod tests {
     use serde_json::json;
 
     const OWN: &str = "192.0.2.1";
+    /// The year in which the caller's certificate was issued.
+    const ISSUE_YEAR: u32 = 1970;
 
     /// `created` is a year, and `reported` is the certificate expiry in the Node's annotation.
     fn node(ready: &str, created: u32, reported: Option<u64>) -> Node {
@@ -120,25 +120,26 @@ mod tests {
         let issued = Ca::create("ca", then)
             .unwrap()
             .issue(&profile, then, LEAF_VALIDITY);
-        let holder = Caller {
+        let caller = Caller {
             expired: Validity::of_pem(&issued.unwrap().cert_pem),
             addresses: &[],
             boot_id: "second",
         };
         let expiry = LEAF_VALIDITY.as_secs();
-        assert_eq!(check(&holder, None), Err(Denial::Deleted));
-        let running = node("True", 1970, None);
-        assert_eq!(check(&holder, Some(&running)), Err(Denial::InUse));
+        assert_eq!(check(&caller, None), Err(Denial::Deleted));
+        let running = node("True", ISSUE_YEAR, None);
+        assert_eq!(check(&caller, Some(&running)), Err(Denial::InUse));
         for (created, reported, expected) in [
-            (1970, Some(expiry), Ok(())),
-            (1970, Some(expiry - 1), Ok(())),
-            (1970, Some(expiry + 1), Err(Denial::Superseded)),
-            (1970, None, Ok(())),
-            (1971, None, Err(Denial::Deleted)),
+            (ISSUE_YEAR, Some(expiry), Ok(())),
+            (ISSUE_YEAR, Some(expiry - 1), Ok(())),
+            (ISSUE_YEAR, Some(expiry + 1), Err(Denial::Superseded)),
+            (ISSUE_YEAR, None, Ok(())),
+            // The Node is much newer than the certificate, so it has replaced the caller's Node.
+            (ISSUE_YEAR + 1, None, Err(Denial::Deleted)),
         ] {
             let node = node("Unknown", created, reported);
             assert_eq!(
-                check(&holder, Some(&node)),
+                check(&caller, Some(&node)),
                 expected,
                 "{created} {reported:?}"
             );
@@ -150,19 +151,22 @@ mod tests {
         // The Node has the address `OWN` and the boot ID `first`. `ready` is the status of its
         // Ready condition, and `address` and `boot_id` are the caller's.
         for (ready, address, boot_id, allowed) in [
+            // The machine has rebooted, has changed its address, or sends no boot ID.
             ("True", OWN, "second", true),
             ("True", "192.0.2.2", "first", true),
             ("True", "192.0.2.2", "", true),
+            // Another machine sends heartbeats, whether or not it is ready.
             ("True", "192.0.2.2", "second", false),
             ("False", "192.0.2.2", "second", false),
+            // The heartbeats have stopped, so the machine may have rebooted with a new address.
             ("Unknown", "192.0.2.2", "second", true),
         ] {
-            let holder = Caller {
+            let caller = Caller {
                 expired: None,
                 addresses: &[address.parse().unwrap()],
                 boot_id,
             };
-            let result = check(&holder, Some(&node(ready, 1970, None)));
+            let result = check(&caller, Some(&node(ready, ISSUE_YEAR, None)));
             assert_eq!(result.is_ok(), allowed, "{ready} {address} {boot_id}");
         }
     }

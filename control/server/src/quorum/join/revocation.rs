@@ -1,15 +1,15 @@
-//! Revokes a machine's access to the cluster (ADR 74). This stores a revocation record, and deletes
-//! the machine's Node, every join token and bootstrap token, and every chosen secret.
+//! Revokes a machine's access to the cluster (ADR 74). A revocation does two things:
 //!
-//! A *chosen secret* is a join password that the administrator picked. All these credentials are
-//! deleted because the machine may know any of them, and could use it to join again. The record
-//! holds a new UID for the node name, and that node's certificates are refused unless they have
-//! this UID.
+//! 1. It deletes the machine's Node, and every credential with which the machine could join again:
+//!    the join tokens, the bootstrap tokens, and the *chosen secrets*, which are join passwords
+//!    that the administrator picked.
+//! 2. It stores a revocation record with a new UID for the node name. That node's certificates are
+//!    then refused unless they have this UID.
 //!
 //! The deletions bypass finalizers and webhooks, since the machine may control both.
 
 use super::secret_records;
-use caravel_api::{Encoded, KeyRange, Kind as _, generate, names};
+use caravel_api::{Encoded, Key, KeyRange, Kind as _, generate, names};
 use caravel_auth::bootstrap_token::{self, BootstrapToken};
 use caravel_auth::join::{self, JoinToken, SECRET_NAMESPACE, Scope, StoredToken, secret_name};
 use caravel_auth::revocation::{PREFIX, key};
@@ -25,13 +25,13 @@ use tonic::Status;
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Record {
-    /// The hashes of the revoked `server-token` settings and chosen secrets. The secrets stay in
-    /// the servers' configuration files, so without this list a server would accept them again at
-    /// its next start.
+    /// The hashes of the revoked *static* tokens: the `server-token` settings and chosen secrets.
+    /// They stay in the servers' configuration files, so without this list a server would accept
+    /// them again at its next start.
     static_tokens: Vec<StoredToken>,
 }
 
-fn static_tokens(entry: &Entry) -> Vec<StoredToken> {
+fn recorded_tokens(entry: &Entry) -> Vec<StoredToken> {
     let record: Record = serde_json::from_slice(&entry.json).unwrap_or_default();
     record.static_tokens
 }
@@ -39,9 +39,10 @@ fn static_tokens(entry: &Entry) -> Vec<StoredToken> {
 /// Whether this `server-token` or chosen secret was in use when a machine was revoked.
 pub(crate) fn is_revoked(snapshot: &Snapshot, token: &JoinToken) -> bool {
     let records = snapshot.list(&KeyRange::prefix(PREFIX));
-    let mut revoked = records.flat_map(|entry| static_tokens(entry));
-    // Compare with the hash. The current time is given as 0, so that expiry is ignored.
-    revoked.any(|stored| stored.admits(&token.secret, 0))
+    let mut revoked = records.flat_map(|entry| recorded_tokens(entry));
+    // No token has expired at the Unix time 0, so only the hash is compared.
+    let now = 0;
+    revoked.any(|stored| stored.admits(&token.secret, now))
 }
 
 /// Revokes the machine that `request` names. `own_token` is this server's `server-token`.
@@ -50,7 +51,7 @@ pub(crate) async fn revoke(
     request: &RevokeNodeRequest,
     own_token: Option<&JoinToken>,
 ) -> Result<RevokeNodeResponse, Status> {
-    let unreachable = check_servers(membership).await?;
+    let server_warnings = check_servers(membership).await?;
     let store = membership.store();
     let snapshot = store.fresh_snapshot().await;
     let snapshot = snapshot.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -60,7 +61,7 @@ pub(crate) async fn revoke(
         committed.map_err(|error| Status::aborted(format!("{error}; run the command again")))?;
     }
     tracing::info!(node = request.name, "revoked a machine and all join tokens");
-    response.warnings.extend(unreachable);
+    response.warnings.extend(server_warnings);
     Ok(response)
 }
 
@@ -102,32 +103,24 @@ fn plan(
             "node name {name:?}: {fault}"
         )));
     }
-    let was_server = was_server(snapshot, name)?;
-    let node = Node::resource_type().key("", name);
+    let was_server = check_former_server(snapshot, name)?;
+    let node_key = Node::resource_type().key("", name);
     let earlier_record = snapshot.entry(&key(name));
-    let is_known = was_server || earlier_record.is_some() || snapshot.entry(&node).is_some();
+    let is_known = was_server || earlier_record.is_some() || snapshot.entry(&node_key).is_some();
     if !is_known && !request.force {
         return Err(Status::not_found(format!(
             "there is no node {name:?}: check the name, and add --force if its Node was deleted"
         )));
     }
 
-    let secrets = snapshot.all::<Secret>(Some(SECRET_NAMESPACE)).flatten();
-    let mut tokens = Vec::from_iter(secrets.filter_map(|secret| StoredToken::from_secret(&secret)));
-    // `join_tokens` gets the IDs of all tokens, which are deleted. `tokens` then keeps only those
-    // that the record must remember. These come from a `server-token` setting, the only source of
-    // `Scope::Any`.
-    tokens.sort_by_key(|token| token.scope == Scope::Any);
-    let mut join_tokens = Vec::from_iter(tokens.iter().map(|token| token.id.clone()));
-    tokens.retain(|token| token.scope == Scope::Any);
-    // Add this server's `server-token` from its configuration, since its Secret may have been
-    // deleted.
-    let own_token = own_token.filter(|token| !is_revoked(snapshot, token));
-    tokens.extend(own_token.map(|token| join::store(token, Scope::Any, None, "")));
-    let (chosen_keys, chosen): (Vec<_>, Vec<_>) = secret_records::all(snapshot).into_iter().unzip();
-    tokens.extend(chosen);
+    let Credentials {
+        token_ids,
+        token_keys,
+        chosen_secret_keys,
+        static_tokens,
+    } = find_credentials(snapshot, own_token);
     let mut warnings = Vec::new();
-    if !tokens.is_empty() {
+    if !static_tokens.is_empty() {
         warnings.push(
             "server-token, agent-token and a chosen token no longer admit machines: change or remove them on every server"
                 .to_owned(),
@@ -139,47 +132,107 @@ fn plan(
         ));
     }
 
-    tokens.extend(earlier_record.iter().flat_map(|entry| static_tokens(entry)));
-    let record =
-        json!({"metadata": {"name": name, "uid": generate::uuid()}, "staticTokens": tokens});
-    let record = Change::Put {
-        key: key(name),
-        expect: earlier_record.map_or(Expect::Absent, |entry| Expect::At(entry.revision)),
-        object: Encoded::new(record.to_string())
-            .map_err(|error| Status::internal(error.to_string()))?,
-    };
-    let mut secret_names = Vec::from_iter(join_tokens.iter().map(|id| secret_name(id)));
-    let secrets = snapshot.all::<Secret>(Some(SECRET_NAMESPACE)).flatten();
-    for token in secrets.filter_map(|secret| BootstrapToken::from_secret(&secret)) {
-        secret_names.push(bootstrap_token::secret_name(&token.id));
-        join_tokens.push(token.id);
-    }
-    let secret = |name: &String| Secret::resource_type().key(SECRET_NAMESPACE, name);
-    let deleted = secret_names.iter().map(secret).chain([node]);
-    let delete = |key| Change::Delete {
-        key,
-        expect: Expect::Any,
-    };
     // If the changes need several transactions, the revocation record is in the last. Otherwise the
     // machine could use a remaining token to get a certificate with the new UID. The chosen secrets
     // are deleted in that last transaction too, so that their hashes move into the record
     // atomically.
-    let deletions = deleted.chain(chosen_keys).map(delete);
-    let changes = Vec::from_iter(deletions.chain([record]));
+    let mut keys_to_delete = token_keys;
+    keys_to_delete.push(node_key);
+    keys_to_delete.extend(chosen_secret_keys);
+    let delete = |key| Change::Delete {
+        key,
+        expect: Expect::Any,
+    };
+    let mut changes = Vec::from_iter(keys_to_delete.into_iter().map(delete));
+    changes.push(put_record(name, earlier_record.as_deref(), static_tokens)?);
+    // Split from the end, so that the last transaction is the full one.
     let batches = changes.rchunks(MAX_CHANGES).rev();
     let txns = batches.map(|batch| Txn::new().with_all(batch.iter().cloned()));
-    Ok((
-        txns.collect(),
-        RevokeNodeResponse {
-            join_tokens,
-            warnings,
-        },
-    ))
+    let response = RevokeNodeResponse {
+        join_tokens: token_ids,
+        warnings,
+    };
+    Ok((txns.collect(), response))
 }
 
-/// Whether the machine was once a server. Fails if it still is, because a member receives every write and can undo a
-/// revocation.
-fn was_server(snapshot: &Snapshot, name: &str) -> Result<bool, Status> {
+/// The credentials with which a machine could join.
+struct Credentials {
+    /// The IDs of the join tokens and bootstrap tokens.
+    token_ids: Vec<String>,
+    /// The datastore keys of those tokens' Secrets, in the order in which to delete them.
+    token_keys: Vec<Key>,
+    chosen_secret_keys: Vec<Key>,
+    /// The hashes to add to [`Record::static_tokens`].
+    static_tokens: Vec<StoredToken>,
+}
+
+fn find_credentials(snapshot: &Snapshot, own_token: Option<&JoinToken>) -> Credentials {
+    let secrets = || snapshot.all::<Secret>(Some(SECRET_NAMESPACE)).flatten();
+    let secret_key = |name: String| Secret::resource_type().key(SECRET_NAMESPACE, &name);
+    let is_server_token = |token: &StoredToken| token.scope == Scope::Any;
+    let mut token_ids = Vec::new();
+    let mut token_keys = Vec::new();
+    let mut static_tokens = Vec::new();
+
+    let mut join_tokens =
+        Vec::from_iter(secrets().filter_map(|secret| StoredToken::from_secret(&secret)));
+    // A `server-token` sorts last, so it is deleted after the other join tokens.
+    join_tokens.sort_by_key(is_server_token);
+    for token in join_tokens {
+        token_ids.push(token.id.clone());
+        token_keys.push(secret_key(secret_name(&token.id)));
+        if is_server_token(&token) {
+            static_tokens.push(token);
+        }
+    }
+    for token in secrets().filter_map(|secret| BootstrapToken::from_secret(&secret)) {
+        token_keys.push(secret_key(bootstrap_token::secret_name(&token.id)));
+        token_ids.push(token.id);
+    }
+    // Add this server's `server-token` from its configuration, since its Secret may have been
+    // deleted.
+    if let Some(token) = own_token
+        && !is_revoked(snapshot, token)
+    {
+        let (expires, description) = (None, "");
+        static_tokens.push(join::store(token, Scope::Any, expires, description));
+    }
+    let mut chosen_secret_keys = Vec::new();
+    for (chosen_key, token) in secret_records::all(snapshot) {
+        chosen_secret_keys.push(chosen_key);
+        static_tokens.push(token);
+    }
+    Credentials {
+        token_ids,
+        token_keys,
+        chosen_secret_keys,
+        static_tokens,
+    }
+}
+
+/// Returns the change that stores the revocation record of the node `name`, with a new UID. The
+/// record keeps the hashes from that name's `earlier` record.
+fn put_record(
+    name: &str,
+    earlier: Option<&Entry>,
+    mut static_tokens: Vec<StoredToken>,
+) -> Result<Change, Status> {
+    if let Some(earlier) = earlier {
+        static_tokens.extend(recorded_tokens(earlier));
+    }
+    let record =
+        json!({"metadata": {"name": name, "uid": generate::uuid()}, "staticTokens": static_tokens});
+    Ok(Change::Put {
+        key: key(name),
+        expect: earlier.map_or(Expect::Absent, |entry| Expect::At(entry.revision)),
+        object: Encoded::new(record.to_string())
+            .map_err(|error| Status::internal(error.to_string()))?,
+    })
+}
+
+/// Returns whether the machine was once a server. Fails if it still is one, because a server
+/// receives every write and can undo a revocation.
+fn check_former_server(snapshot: &Snapshot, name: &str) -> Result<bool, Status> {
     let mut servers = roster::all(snapshot).map_err(|error| Status::internal(error.to_string()))?;
     servers.retain(|server| server.name == name);
     // A server's `incarnation` is 0 until it has a data directory.
@@ -234,6 +287,7 @@ mod tests {
             ("deleted", true, Ok(0)),
             ("a/b", true, Err(Code::InvalidArgument)),
             ("member", true, Err(Code::FailedPrecondition)),
+            // A former server causes a warning, because it has the cluster's keys.
             ("removed", false, Ok(1)),
         ] {
             let planned = plan(&store.snapshot(), &request(name, force), None);
@@ -245,6 +299,7 @@ mod tests {
     #[tokio::test]
     async fn static_tokens_stay_revoked_when_a_revocation_is_repeated() {
         let store = Store::memory().await.unwrap();
+        // There are more tokens than one transaction can delete. `stored` is a `server-token`.
         let ordinary = (0..MAX_CHANGES).map(|id| (id.to_string(), Scope::Node));
         for (id, scope) in ordinary.chain([("stored".into(), Scope::Any)]) {
             let secret = join::store(&token(&id), scope, None, "").to_secret();
@@ -252,10 +307,11 @@ mod tests {
             let key = Secret::resource_type().key(SECRET_NAMESPACE, &secret_name(&id));
             store.commit(Txn::create(key, secret)).await.unwrap();
         }
-        for deleted in [MAX_CHANGES + 1, 0] {
+        // The first revocation deletes all tokens, so the second finds none.
+        for expected_deletions in [MAX_CHANGES + 1, 0] {
             let before = store.snapshot();
             let (txns, response) = plan(&before, &request("a", true), Some(&token("own"))).unwrap();
-            assert_eq!(response.join_tokens.len(), deleted);
+            assert_eq!(response.join_tokens.len(), expected_deletions);
             for txn in txns {
                 store.commit(txn).await.unwrap();
             }

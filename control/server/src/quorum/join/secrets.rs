@@ -12,9 +12,7 @@
 //!   start it may be left over from joining, or belong to a node that shares the configuration
 //!   file.
 //!
-//! A full join token is `K10<CA hash>::ID:SECRET`, and its *short form* is `ID:SECRET`. The call
-//! `admits(secret, 0)` compares a secret with a stored hash. Passing 0 as the current time skips
-//! the expiry check.
+//! A full join token is `K10<CA hash>::ID:SECRET`, and its *short form* is `ID:SECRET`.
 
 use super::{revocation, secret_records, server_token};
 use crate::config::ServerConfig;
@@ -28,11 +26,18 @@ use caravel_store::{Snapshot, Store};
 use k8s_openapi::api::core::v1::{Namespace, Secret};
 
 const TOKEN_SETTING: &str = "token";
+/// As the current time for `StoredToken::admits`, this is earlier than any expiry.
+const IGNORE_EXPIRY: u64 = 0;
 
 pub(crate) struct ChosenSecret {
     setting: &'static str,
-    /// The secret as a join token. The token's ID is the placeholder [`CHOSEN_ID`], unless
-    /// the secret is a `server-token` of the form `ID:SECRET`.
+    /// The secret in the shape of a join token:
+    ///
+    /// ```text
+    /// setting                token.id     token.secret
+    /// agent-token: word      CHOSEN_ID    word
+    /// server-token: ab:cd    ab           ab:cd
+    /// ```
     token: JoinToken,
     scope: Scope,
 }
@@ -60,21 +65,28 @@ impl ChosenSecret {
     /// Whether this secret is in effect, equals `secret`, and is meant for the role `wanted`.
     pub fn admits(&self, snapshot: &Snapshot, secret: &str, wanted: Scope) -> bool {
         self.records(snapshot).iter().any(|record| {
-            // A secret of the form `ID:SECRET` is valid only while the join token `ID` exists, and
-            // still has that `SECRET`.
-            let is_current = record.id == CHOSEN_ID
-                || stored_token(snapshot, &record.id)
-                    .zip(self.text().split_once(':'))
-                    .is_some_and(|(token, (_, token_secret))| token.admits(token_secret, 0));
-            is_current && record.scope.covers(wanted) && record.admits(secret, 0)
+            let is_current = record.id == CHOSEN_ID || self.matches_token(snapshot, &record.id);
+            is_current && record.scope.covers(wanted) && record.admits(secret, IGNORE_EXPIRY)
         })
+    }
+
+    /// For a secret of the form `ID:SECRET`, whether the join token `id` exists and still has that
+    /// `SECRET`. Deleting or changing the token thus disables this secret too.
+    fn matches_token(&self, snapshot: &Snapshot, id: &str) -> bool {
+        let Some(token) = stored_token(snapshot, id) else {
+            return false;
+        };
+        let Some((_, token_secret)) = self.text().split_once(':') else {
+            return false;
+        };
+        token.admits(token_secret, IGNORE_EXPIRY)
     }
 }
 
 fn records_of(snapshot: &Snapshot, secret: &str, scope: Scope) -> Vec<StoredToken> {
     let all = secret_records::all(snapshot).into_iter();
     all.map(|(_, record)| record)
-        .filter(|record| record.scope == scope && record.admits(secret, 0))
+        .filter(|record| record.scope == scope && record.admits(secret, IGNORE_EXPIRY))
         .collect()
 }
 
@@ -99,6 +111,7 @@ pub(super) fn stored_token(snapshot: &Snapshot, id: &str) -> Option<StoredToken>
 /// Returns this server's secrets: first the one for nodes, then the one for all machines. Either
 /// may be absent.
 pub(crate) fn configured(config: &ServerConfig) -> Vec<ChosenSecret> {
+    // Returns `None` if the setting is absent, or holds a full token instead of a secret.
     let chosen = |setting, text: &Option<String>, scope| {
         let token = JoinToken::from_setting(text.as_deref()?).ok();
         Some(ChosenSecret {
@@ -109,8 +122,8 @@ pub(crate) fn configured(config: &ServerConfig) -> Vec<ChosenSecret> {
     };
     let for_nodes = chosen("agent-token", &config.agent_token, Scope::Node);
     // `config.token` is the setting `server-token`, and `config.join_token` is the setting `token`.
-    // The first arm is for a `server-token` that has an ID, whose short form becomes the secret.
     let for_all = match server_token::configured(config) {
+        // `server-token` has an ID, so its short form becomes the secret.
         Some(token) => Some(ChosenSecret {
             setting: "server-token",
             token: JoinToken {
@@ -119,6 +132,7 @@ pub(crate) fn configured(config: &ServerConfig) -> Vec<ChosenSecret> {
             },
             scope: Scope::Any,
         }),
+        // Use a bare `server-token`, or else `token`.
         None => chosen("server-token", &config.token, Scope::Any)
             .or_else(|| chosen(TOKEN_SETTING, &config.join_token, Scope::Any)),
     };
@@ -166,6 +180,7 @@ fn obstacle(snapshot: &Snapshot, secret: &ChosenSecret) -> Option<(&'static str,
             "to admit servers, set server-token to another secret",
         ))
     } else if secret.setting == TOKEN_SETTING && snapshot.entry(&system).is_some() {
+        // The namespace `kube-system` exists, so this start is not creating the cluster.
         Some((
             "admits no machine, since the cluster was not created with it",
             "remove it, or rename it to server-token",
@@ -196,24 +211,27 @@ mod tests {
 
     #[tokio::test]
     async fn a_secret_admits_only_its_roles() {
-        // The columns: the settings that created the cluster, those of a later start, and whether
-        // the secret "s" then admits `[a node, a server]`.
+        // Each constant says whether the secret admits a node, and whether it admits a server.
+        const BOTH: [bool; 2] = [true, true];
+        const ONLY_NODES: [bool; 2] = [true, false];
+        const NOBODY: [bool; 2] = [false, false];
+        // The columns: the settings that created the cluster, those of a later start, and the roles
+        // that the secret "s" then admits.
         for (first, later, roles) in [
-            ("token=s", "token=s", [true, true]),
-            ("token=s", "", [false, false]),
-            ("token=s", "token=s server-token=new", [false, false]),
-            ("token=other", "token=other", [false, false]),
-            ("", "token=s", [false, false]),
-            ("", "server-token=s", [true, true]),
-            ("server-token=s", "token=s", [true, true]),
-            ("", "agent-token=s server-token=other", [true, false]),
-            ("agent-token=s", "token=s", [false, false]),
-            ("token=s", "agent-token=s token=s", [true, false]),
-            (
-                "agent-token=s token=s",
-                "agent-token=s token=s",
-                [true, false],
-            ),
+            ("token=s", "token=s", BOTH),
+            ("token=s", "", NOBODY),
+            // `server-token` takes the place of `token`.
+            ("token=s", "token=s server-token=new", NOBODY),
+            ("token=other", "token=other", NOBODY),
+            // A later `token` counts only if its secret already has a record.
+            ("", "token=s", NOBODY),
+            ("", "server-token=s", BOTH),
+            ("server-token=s", "token=s", BOTH),
+            ("", "agent-token=s server-token=other", ONLY_NODES),
+            // A secret that was ever an `agent-token` admits no server.
+            ("agent-token=s", "token=s", NOBODY),
+            ("token=s", "agent-token=s token=s", ONLY_NODES),
+            ("agent-token=s token=s", "agent-token=s token=s", ONLY_NODES),
         ] {
             let store = Store::memory().await.unwrap();
             record(&store, &config(first)).await.unwrap();
