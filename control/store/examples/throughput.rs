@@ -39,6 +39,7 @@ fn resident_kib() -> u64 {
 
 fn cpu_ms() -> u64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    // Skip the process name, which is in parentheses and may contain spaces.
     let fields: Vec<&str> = stat
         .rsplit(')')
         .next()

@@ -1,14 +1,18 @@
-//! Backups: writes the whole state to one encrypted file, and restores a new datastore from such a file.
+//! Writes the whole state to one encrypted backup file, and restores a new datastore from one.
 //!
 //! ```text
 //! magic | header (plain JSON) | encrypted chunk | ... | end mark | SHA-256
 //! ```
 //!
+//! The header and each chunk are preceded by their length, as 4 big-endian bytes. The end mark is
+//! a length of zero.
+//!
 //! The checksum covers everything before it, so damage is detected without an encryption key. The
 //! objects cannot be read or forged without the key.
 //!
-//! A restored datastore is a new cluster of one server. It gets a new cluster ID, so that it rejects the servers of the
-//! old cluster. Its revisions continue far above the backup's, so that every client lists again.
+//! A restored datastore is a new cluster of one server. It gets a new cluster ID, so that it
+//! rejects the servers of the old cluster. Its revisions continue far above the backup's, so that
+//! every client lists again.
 
 use std::io::{self, Read};
 use std::path::Path;
@@ -47,7 +51,7 @@ const TREE: &str = "backup";
 /// overhead of encryption.
 const MAX_CHUNK: u32 = 5 << 20;
 /// Objects in memory are handed to a restore in batches of about this many bytes.
-const BATCH: usize = 512 << 10;
+const BATCH_BYTES: usize = 512 << 10;
 /// The distance between the backup's revision and the restored store's first revision, unless the
 /// caller sets `Backup::first_revision`.
 pub const REVISIONS_APART: u64 = 1_000_000_000;
@@ -68,7 +72,7 @@ pub struct BackupHead {
     pub scheduled_by: Option<u64>,
 }
 
-/// Why a backup cannot be used.
+/// Why a backup cannot be used. The messages call a backup a snapshot, as the command line does.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     #[error("reading it: {0}")]
@@ -103,47 +107,61 @@ pub enum BackupError {
     Open(#[from] OpenError),
 }
 
-/// Returns the bytes of a backup of `image`, one chunk at a time. The store may keep changing meanwhile: no later write
-/// is included.
+/// Returns a backup file of `image` in pieces: the header, each chunk, and the end. The store may
+/// keep changing meanwhile, and no later write is included. `keys` is the key ring's directory.
 pub(crate) fn pieces(
     image: Image,
     head: &BackupHead,
     keys: &Path,
 ) -> Result<impl Iterator<Item = Bytes> + Send + use<>, KeyError> {
-    // `false` means that a missing key ring is not created.
-    let encryptor = Encryptor::new(KeyRing::open(keys, false)?);
-    let text = serde_json::to_vec(head).expect("a head is numbers and text");
-    let mut first = BytesMut::new();
-    first.put_slice(MAGIC);
-    first.put_u32(text.len() as u32);
-    first.put_slice(&text);
-    let mut sum = Sha256::new();
-    let mut frames = image.frames();
-    let mut first = Some(first.freeze());
-    let (mut number, mut ended) = (0_u64, false);
+    let create_if_missing = false;
+    let encryptor = Encryptor::new(KeyRing::open(keys, create_if_missing)?);
+    let chunks = image
+        .frames()
+        .enumerate()
+        .map(move |(number, frame)| encode_chunk(&encryptor, number as u64, &frame));
+    let mut header_and_chunks = std::iter::once(encode_header(head)).chain(chunks);
+    let mut checksum = Sha256::new();
+    let mut has_ended = false;
     Ok(std::iter::from_fn(move || {
-        let piece = if let Some(first) = first.take() {
-            first
-        } else if let Some(frame) = frames.next() {
-            let encrypted = encryptor.encrypt(TREE, &number.to_be_bytes(), &frame);
-            number += 1;
-            let mut piece = BytesMut::with_capacity(4 + encrypted.len());
-            piece.put_u32(encrypted.len() as u32);
-            piece.put_slice(&encrypted);
-            piece.freeze()
-        } else if !ended {
-            ended = true;
-            let mut end = BytesMut::new();
-            end.put_u32(0);
-            sum.update(&end);
-            end.put_slice(&sum.finalize_reset());
-            return Some(end.freeze());
-        } else {
+        if has_ended {
             return None;
+        }
+        let Some(piece) = header_and_chunks.next() else {
+            has_ended = true;
+            return Some(encode_end(&mut checksum));
         };
-        sum.update(&piece);
+        checksum.update(&piece);
         Some(piece)
     }))
+}
+
+/// Encodes the magic and the header.
+fn encode_header(head: &BackupHead) -> Bytes {
+    let json = serde_json::to_vec(head).expect("a head is numbers and text");
+    let mut header = BytesMut::new();
+    header.put_slice(MAGIC);
+    header.put_u32(json.len() as u32);
+    header.put_slice(&json);
+    header.freeze()
+}
+
+/// Encrypts a frame. The chunk's number is authenticated too, so that chunks cannot be reordered.
+fn encode_chunk(encryptor: &Encryptor, number: u64, frame: &[u8]) -> Bytes {
+    let encrypted = encryptor.encrypt(TREE, &number.to_be_bytes(), frame);
+    let mut chunk = BytesMut::with_capacity(4 + encrypted.len());
+    chunk.put_u32(encrypted.len() as u32);
+    chunk.put_slice(&encrypted);
+    chunk.freeze()
+}
+
+/// Encodes the end mark and the checksum, which covers the end mark too.
+fn encode_end(checksum: &mut Sha256) -> Bytes {
+    let mut end = BytesMut::new();
+    end.put_u32(0);
+    checksum.update(&end);
+    end.put_slice(&checksum.finalize_reset());
+    end.freeze()
 }
 
 /// Reads and parses a backup's header, which needs no key.
@@ -214,17 +232,10 @@ impl<'a> Backup<'a> {
     fn next_objects(&mut self) -> Result<Option<Vec<Arc<Entry>>>, BackupError> {
         let objects = match &mut self.source {
             Source::File(reader) => reader.next_objects(&self.head)?,
-            Source::Memory(image, last) => {
-                let mut bytes = 0;
-                let fits = |entry: &&Arc<Entry>| {
-                    let fits = bytes < BATCH;
-                    bytes += entry.json.len();
-                    fits
-                };
-                let rest = image.0.entries_after(last.as_ref());
-                let objects = Vec::from_iter(rest.take_while(fits).cloned());
-                *last = objects.last().map(|entry| entry.key.clone());
-                last.is_some().then_some(objects)
+            Source::Memory(image, last_key) => {
+                let batch = batch_after(image, last_key.as_ref());
+                *last_key = batch.last().map(|entry| entry.key.clone());
+                if batch.is_empty() { None } else { Some(batch) }
             }
             Source::Finished => None,
         };
@@ -244,7 +255,22 @@ impl<'a> Backup<'a> {
     }
 }
 
-/// Reads the start of a backup. Damage in the rest is found when it is restored. `keys` is the directory of the key ring.
+/// Returns the objects that follow `key`, until they have reached `BATCH_BYTES`.
+fn batch_after(image: &Image, key: Option<&Key>) -> Vec<Arc<Entry>> {
+    let mut batch = Vec::new();
+    let mut bytes = 0;
+    for entry in image.0.entries_after(key) {
+        batch.push(entry.clone());
+        bytes += entry.json.len();
+        if bytes >= BATCH_BYTES {
+            break;
+        }
+    }
+    batch
+}
+
+/// Reads the start of a backup. Damage in the rest is found when it is restored. `keys` is the key
+/// ring's directory.
 ///
 /// # Errors
 /// See [`BackupError`].
@@ -265,6 +291,18 @@ mod tests {
     use crate::watch::WatchError;
     use caravel_api::KeyRange;
 
+    const OBJECTS: usize = 60;
+    /// The creation time of the tests' backups.
+    const CREATED: u64 = 7;
+    const LEAVE_OUT_NOTHING: &[KeyRange] = &[];
+
+    fn ignore_progress(_objects: u64) {}
+
+    async fn backup_file(store: &Store) -> Vec<u8> {
+        let (_head, file_pieces) = store.backup(CREATED, None).await.unwrap();
+        file_pieces.flatten().collect()
+    }
+
     #[tokio::test]
     async fn imported_objects_are_restored_with_new_revisions() {
         let dir = tempfile::tempdir().unwrap();
@@ -272,7 +310,9 @@ mod tests {
         let key = Key::from("/registry/core/secrets/a/b");
         let json = r#"{"metadata":{"name":"b","namespace":"a","uid":"u","resourceVersion":"7"}}"#;
         let objects = vec![(key.clone(), Encoded::new(json).unwrap())];
-        restore(&config, Backup::of_objects(objects, 9), &[], &mut |_| ()).unwrap();
+        let last_old_revision = 9;
+        let backup = Backup::of_objects(objects, last_old_revision);
+        restore(&config, backup, LEAVE_OUT_NOTHING, &mut ignore_progress).unwrap();
         let snapshot = Store::open(config).await.unwrap().snapshot();
         let entry = snapshot.entry(&key).unwrap();
         assert_eq!(
@@ -284,7 +324,7 @@ mod tests {
     async fn store_with_objects(dir: &Path) -> Store {
         let config = StoreConfig::single(dir.join("data"), dir.join("keys"));
         let store = Store::open(config).await.unwrap();
-        for n in 0..60 {
+        for n in 0..OBJECTS {
             let resource = if n % 3 == 0 {
                 "caravel/servers"
             } else {
@@ -317,23 +357,28 @@ mod tests {
         let store = store_with_objects(dir.path()).await;
         let kept = KeyRange::prefix("/registry/core/");
         let expected = contents(&store, &kept);
-        let bytes: Vec<u8> = store.backup(7, None).await.unwrap().1.flatten().collect();
+        let bytes = backup_file(&store).await;
         let old = store.snapshot().revision();
         let identity = store.identity();
         store.shutdown().await;
-        assert_eq!(head(&bytes[..]).unwrap().created, 7);
+        assert_eq!(head(&bytes[..]).unwrap().created, CREATED);
         assert!(!bytes.windows(6).any(|part| part == b"s3cret"));
 
         let keys = dir.path().join("keys");
         let config = StoreConfig::single(dir.path().join("again"), &keys);
         let servers = KeyRange::prefix("/registry/caravel/servers/");
         let left_out = [servers.clone()];
-        let (backup, mut written) = (read(&bytes[..], &keys).unwrap(), Vec::new());
-        restore(&config, backup, &left_out, &mut |now| written.push(now)).unwrap();
-        assert_eq!(written.last(), Some(&60));
+        let backup = read(&bytes[..], &keys).unwrap();
+        let mut objects_read = 0;
+        restore(&config, backup, &left_out, &mut |count| {
+            objects_read = count
+        })
+        .unwrap();
+        assert_eq!(objects_read, OBJECTS as u64);
+        // A second restore into the same directory is refused.
         let again = read(&bytes[..], &keys).unwrap();
         assert!(matches!(
-            restore(&config, again, &left_out, &mut |_| ()),
+            restore(&config, again, &left_out, &mut ignore_progress),
             Err(BackupError::Begun(_))
         ));
         let restored = Store::open(config).await.unwrap();
@@ -357,36 +402,39 @@ mod tests {
     async fn damage_and_a_wrong_encryption_key_are_detected() {
         let dir = tempfile::tempdir().unwrap();
         let store = store_with_objects(dir.path()).await;
-        let bytes: Vec<u8> = store.backup(7, None).await.unwrap().1.flatten().collect();
+        let bytes = backup_file(&store).await;
         store.shutdown().await;
         let keys = dir.path().join("keys");
-        let read = |bytes: &[u8], keys: &Path| read(bytes, keys)?.read_to_end();
+        let verify = |bytes: &[u8], keys: &Path| read(bytes, keys)?.read_to_end();
+        // Flip one bit, at about two dozen places in the file.
         for at in (0..bytes.len()).step_by(bytes.len() / 23) {
             let mut flipped = bytes.clone();
             flipped[at] ^= 4;
-            assert!(read(&flipped[..], &keys).is_err(), "byte {at}");
+            assert!(verify(&flipped[..], &keys).is_err(), "byte {at}");
         }
         for cut in [0, 5, 100, bytes.len() / 2, bytes.len() - 1] {
-            assert!(read(&bytes[..cut], &keys).is_err(), "cut at {cut}");
+            assert!(verify(&bytes[..cut], &keys).is_err(), "cut at {cut}");
         }
         let other = dir.path().join("other");
-        KeyRing::open(&other, true).unwrap();
-        assert!(read(&bytes[..], &other).is_err());
+        let create_if_missing = true;
+        KeyRing::open(&other, create_if_missing).unwrap();
+        assert!(verify(&bytes[..], &other).is_err());
         // The other key ring has a different key with the same ID, 1. Adding the backup's key as a
         // retired key makes the backup readable.
         retired::add(&other, &retired::all(&keys).unwrap()).unwrap();
-        assert!(read(&bytes[..], &other).is_ok());
+        assert!(verify(&bytes[..], &other).is_ok());
     }
 
     #[tokio::test]
     async fn a_restore_that_finds_damage_at_the_end_leaves_no_datastore() {
         let dir = tempfile::tempdir().unwrap();
         let store = store_with_objects(dir.path()).await;
-        let bytes: Vec<u8> = store.backup(7, None).await.unwrap().1.flatten().collect();
+        let bytes = backup_file(&store).await;
         store.shutdown().await;
         let config = StoreConfig::single(dir.path().join("again"), dir.path().join("keys"));
         let truncated = read(&bytes[..bytes.len() - 1], &config.keys_dir).unwrap();
-        let error = restore(&config, truncated, &[], &mut |_| ()).unwrap_err();
+        let error =
+            restore(&config, truncated, LEAVE_OUT_NOTHING, &mut ignore_progress).unwrap_err();
         assert!(matches!(error, BackupError::Damaged(_)), "{error}");
         assert!(!contains_datastore(&config.dir));
     }
@@ -398,7 +446,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = store_with_objects(dir.path()).await;
         let mut state = store.snapshot().state().clone();
-        let (mut head, _) = store.backup(7, None).await.unwrap();
+        let (mut head, _) = store.backup(CREATED, None).await.unwrap();
         store.shutdown().await;
         let key = Key::from("/registry/core/secrets/ahead");
         let object = Encoded::new(r#"{"metadata":{}}"#).unwrap();
@@ -409,9 +457,16 @@ mod tests {
         let bytes = Vec::from_iter(pieces.flatten());
         let backup = || read(&bytes[..], &config.keys_dir).unwrap();
         backup().read_to_end().unwrap();
+        let mut keep_going = |_objects: u64| true;
         for error in [
-            restore(&config, backup(), &[], &mut |_| ()).unwrap_err(),
-            rehearse(&config.dir, &mut backup(), &[], &mut |_| true).unwrap_err(),
+            restore(&config, backup(), LEAVE_OUT_NOTHING, &mut ignore_progress).unwrap_err(),
+            rehearse(
+                &config.dir,
+                &mut backup(),
+                LEAVE_OUT_NOTHING,
+                &mut keep_going,
+            )
+            .unwrap_err(),
         ] {
             assert!(matches!(error, BackupError::Unopenable(_)), "{error}");
         }

@@ -1,7 +1,8 @@
 //! The types and settings with which openraft is used.
 //!
-//! A log entry carries a batch of proposals, so that many writers share one entry and one flush. Whether a proposal
-//! succeeds is decided when the entry is applied, in the same way on every replica.
+//! A log entry carries a batch of proposals, so that many writers share one entry and one flush.
+//! Whether a proposal succeeds is decided when the entry is applied, in the same way on every
+//! replica.
 
 pub(crate) mod detector;
 pub(crate) mod link;
@@ -57,7 +58,8 @@ pub struct Proposal {
     pub txn: Txn,
 }
 
-/// Proposals that share a log entry. They are applied in order, and each succeeds or fails by itself.
+/// Proposals that share a log entry. They are applied in order, and each succeeds or fails by
+/// itself.
 #[derive(Clone)]
 pub struct Batch(pub Arc<Vec<Proposal>>);
 
@@ -106,13 +108,16 @@ pub struct Outcomes(pub Vec<Result<Committed, Refusal>>);
 
 pub(crate) fn raft_config(config: &StoreConfig) -> Result<Config, openraft::ConfigError> {
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    // A follower waits `election_max` for a silent leader, and then at least `election_min` before
+    // it campaigns.
+    let earliest_campaign = config.timing.election_min + config.timing.election_max;
     Config {
         cluster_name: "caravel".into(),
         heartbeat_interval: millis(config.timing.heartbeat),
         // openraft cannot change its election timeouts at run time, so they are long enough for the
-        // slowest supported link. The store's own failure detector (`detector`) adapts to each link,
-        // and normally starts an election before openraft does (ADR 72).
-        election_timeout_min: millis(config.timing.election_min + config.timing.election_max),
+        // slowest supported link. The store's own failure detector (`detector`) adapts to each
+        // link, and normally starts an election before openraft does (ADR 72).
+        election_timeout_min: millis(earliest_campaign),
         election_timeout_max: millis(config.timing.deadline()),
         install_snapshot_timeout: millis(config.timing.snapshot),
         // `replication::retention` trims the log.

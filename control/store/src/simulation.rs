@@ -45,7 +45,15 @@ pub fn reset(config: &StoreConfig, old: &Disk, new: &Disk) -> Result<(), BackupE
     let open = |disk: &Disk| open_disk(config, Box::new(disk.powered()), KeyRing::fixed());
     // Read the old disk into a backup, and restore that backup.
     let mut backup = Survivor::of(open(old)?, config)?.backup;
-    backup::write(open(new)?, config, &mut backup, &[], &mut |_| true).map(drop)
+    let leave_out_nothing = &[];
+    backup::write(
+        open(new)?,
+        config,
+        &mut backup,
+        leave_out_nothing,
+        &mut |_objects_read| true,
+    )
+    .map(drop)
 }
 
 impl Store {

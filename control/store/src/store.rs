@@ -1,10 +1,8 @@
 //! [`Store`], the handle through which a server reads, writes and watches the cluster's state.
 //!
-//! A write is acknowledged once it is on the disks of a quorum. Reads come from memory and never wait for a disk.
-//! Revisions, lists and watches follow upstream's `storage.Interface`, and commits follow etcd.
-//!
-//! An *epoch* is one leader's term. A write that is *fenced* by an epoch takes effect only in that
-//! epoch.
+//! A write is acknowledged once it is on the disks of a quorum. Reads come from memory and never
+//! wait for a disk. Revisions, lists and watches follow upstream's `storage.Interface`, and commits
+//! follow etcd. An [`Epoch`] is one leader's term.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,6 +47,7 @@ use latency::Durations;
 pub mod background;
 pub mod config;
 mod history;
+mod key_rotation;
 pub mod latency;
 mod level;
 mod read;
@@ -60,6 +59,8 @@ pub use status::Status;
 
 /// The timeout of each stage of a shutdown.
 const SHUTDOWN_WITHIN: Duration = Duration::from_secs(10);
+/// The bytes that each transaction in flight counts in addition to its size in the log.
+const TXN_OVERHEAD_BYTES: usize = 64;
 
 /// Why no backup could be made.
 #[derive(Debug, thiserror::Error)]
@@ -94,7 +95,7 @@ struct Inner {
     leadership: watch::Sender<Option<Epoch>>,
     /// The failure detector for the other replicas.
     detector: Arc<Detector>,
-    /// See [`Store::contact`].
+    /// Whether this replica is in contact with a quorum. See [`Store::contact`].
     contact: watch::Sender<bool>,
     /// The number of leaders that this replica has seen since it started.
     leaders: Arc<AtomicU64>,
@@ -149,18 +150,18 @@ impl Store {
         Store::open(StoreConfig::memory()).await
     }
 
-    /// Opens a replica that reaches the others through `transport`. A single voter is the leader when this returns.
+    /// Opens a replica that reaches the others through `transport`. A single voter is the leader
+    /// when this returns.
     pub async fn open_with(
         config: StoreConfig,
         transport: Arc<dyn Transport>,
     ) -> Result<Store, OpenError> {
-        let opened = match config.backend {
-            BackendKind::Memory => open(&config)?,
-            BackendKind::Sled => background::open_blocking(config.clone()).await?,
-        };
-        let mode = match config.backend {
-            BackendKind::Memory => WriterMode::Inline,
-            BackendKind::Sled => WriterMode::Thread,
+        let (opened, mode) = match config.backend {
+            BackendKind::Memory => (open(&config)?, WriterMode::Inline),
+            BackendKind::Sled => {
+                let opened = background::open_blocking(config.clone()).await?;
+                (opened, WriterMode::Thread)
+            }
         };
         Store::start(config, opened, transport, mode).await
     }
@@ -197,12 +198,14 @@ impl Store {
         self.snapshot().state().check(txn)
     }
 
-    /// Commits all changes of `txn` or none. On the leader, reads show them as soon as this returns.
+    /// Commits all changes of `txn` or none. On the leader, reads show them as soon as this
+    /// returns.
     pub async fn commit(&self, txn: Txn) -> Result<Committed, CommitError> {
         self.propose(None, txn).await
     }
 
-    /// Like `commit`, but fenced by `epoch`: the write never takes effect under another leader or in another term.
+    /// Like `commit`, but the write takes effect only in `epoch`, and never under another leader or
+    /// in another term.
     pub async fn commit_under(&self, epoch: Epoch, txn: Txn) -> Result<Committed, CommitError> {
         if *self.inner.leadership.borrow() != Some(epoch) {
             return Err(CommitError::Deposed);
@@ -212,57 +215,66 @@ impl Store {
 
     async fn propose(&self, epoch: Option<Epoch>, txn: Txn) -> Result<Committed, CommitError> {
         txn.check_limits()?;
-        let Inner {
-            config,
-            count,
-            bytes,
-            proposer,
-            alarm,
-            raft,
-            ..
-        } = &*self.inner;
-        // Only the leader refuses a write because of a full disk. A follower leaves that decision
-        // to the leader.
+        self.refuse_if_disk_is_full()?;
+        let txn = self.with_updates_as_deltas(txn);
+        // The transaction carries data that its writer has already parsed. That data is freed on
+        // return, even if the log entry is never applied.
+        let _free_parsed_data = txn.hints.guard();
+        let answer = self.enqueue(Proposal { epoch, txn })?;
+        let begun = Instant::now();
+        let Ok(Ok(outcome)) = timeout(self.inner.config.timing.commit, answer).await else {
+            // The time is up, or the sender was dropped. The write may still commit.
+            return Err(CommitError::Unknown);
+        };
+        if outcome.is_ok() {
+            self.inner.commits.add(begun.elapsed());
+        }
+        outcome
+    }
+
+    /// Only the leader refuses a write because of a full disk. A follower leaves that decision to
+    /// the leader.
+    fn refuse_if_disk_is_full(&self) -> Result<(), CommitError> {
+        let Inner { alarm, raft, .. } = &*self.inner;
         if let Some(why) = alarm.as_ref().and_then(|alarm| alarm.refusal(raft))
             && raft.metrics().borrow_watched().state == ServerState::Leader
         {
             return Err(CommitError::Full(why));
         }
-        let txn = self.with_updates_as_deltas(txn);
-        // The hints are data that the writer has already parsed. The guard frees them on return,
-        // even if the entry is never applied.
-        let _hints = txn.hints.guard();
-        let cost = txn.log_bytes() + 64;
-        let byte_permits = u32::try_from(cost).map_err(|_| Excess::Transaction)?;
-        let _count = count
-            .clone()
-            .try_acquire_owned()
-            .map_err(|_| CommitError::Busy)?;
-        let _bytes = bytes
-            .clone()
-            .try_acquire_many_owned(byte_permits)
-            .map_err(|_| CommitError::Busy)?;
-        let (answer, answered) = oneshot::channel();
-        let waiting = Waiting {
-            proposal: Proposal { epoch, txn },
-            cost,
-            answer,
-            _count,
-            _bytes,
+        Ok(())
+    }
+
+    /// Queues a proposal for Raft, and returns the receiver of its outcome. Fails with `Busy` if
+    /// too many transactions, or too many bytes of them, are in flight.
+    fn enqueue(
+        &self,
+        proposal: Proposal,
+    ) -> Result<oneshot::Receiver<Result<Committed, CommitError>>, CommitError> {
+        let size = proposal.txn.log_bytes() + TXN_OVERHEAD_BYTES;
+        let needed_bytes = u32::try_from(size).map_err(|_| Excess::Transaction)?;
+        let Ok(txn_permit) = self.inner.count.clone().try_acquire_owned() else {
+            return Err(CommitError::Busy);
         };
-        proposer.try_send(waiting).map_err(|error| match error {
-            mpsc::error::TrySendError::Full(_) => CommitError::Busy,
-            mpsc::error::TrySendError::Closed(_) => CommitError::NoQuorum,
-        })?;
-        let begun = Instant::now();
-        match timeout(config.timing.commit, answered).await {
-            Ok(Ok(outcome)) => {
-                if outcome.is_ok() {
-                    self.inner.commits.add(begun.elapsed());
-                }
-                outcome
-            }
-            Ok(Err(_)) | Err(_) => Err(CommitError::Unknown),
+        let Ok(bytes_permit) = self
+            .inner
+            .bytes
+            .clone()
+            .try_acquire_many_owned(needed_bytes)
+        else {
+            return Err(CommitError::Busy);
+        };
+        let (sender, receiver) = oneshot::channel();
+        let waiting = Waiting {
+            proposal,
+            cost: size,
+            answer: sender,
+            _count: txn_permit,
+            _bytes: bytes_permit,
+        };
+        match self.inner.proposer.try_send(waiting) {
+            Ok(()) => Ok(receiver),
+            Err(mpsc::error::TrySendError::Full(_)) => Err(CommitError::Busy),
+            Err(mpsc::error::TrySendError::Closed(_)) => Err(CommitError::NoQuorum),
         }
     }
 
@@ -279,7 +291,8 @@ impl Store {
         self.inner.contact.subscribe()
     }
 
-    /// Whether this leader can commit writes: it is in contact with a quorum, and enough disks have free space.
+    /// Whether this leader can commit writes: it is in contact with a quorum, and enough disks have
+    /// free space.
     pub fn takes_writes(&self) -> bool {
         let Inner { alarm, raft, .. } = &*self.inner;
         let full = alarm.as_ref().and_then(|alarm| alarm.refusal(raft));
@@ -293,8 +306,8 @@ impl Store {
         self.watch_where(range, WatchFilter::default(), after).await
     }
 
-    /// As [`Store::watch`], but events that do not pass `filter` do not wake the watch, and their
-    /// eviction does not end it with `Gone`.
+    /// As [`Store::watch`], but only for the events that pass `filter`. Other events do not wake
+    /// the watch, and do not end it with `Gone` when they are dropped from the history.
     pub async fn watch_where(
         &self,
         range: KeyRange,
@@ -318,9 +331,9 @@ impl Store {
         self.inner.identity
     }
 
-    /// Waits until this replica can no longer take part in Raft, most likely after a disk error, and returns the
-    /// reason. The server must exit then. Its data on disk is consistent, and a restart shows whether the disk is
-    /// usable.
+    /// Waits until this replica can no longer take part in Raft, most likely after a disk error,
+    /// and returns the reason. The server must exit then. Its data on disk is consistent, and a
+    /// restart shows whether the disk is usable.
     pub async fn failure(&self) -> String {
         let mut metrics = self.inner.raft.metrics();
         loop {
@@ -361,24 +374,24 @@ impl Store {
         )
     }
 
-    /// Returns the header and the chunks of a backup, which includes every write that was acknowledged before the call.
-    /// `created` is in seconds since 1970. For a scheduled backup, `scheduled_by` is the ID of the
-    /// server that makes it.
+    /// Returns the head and the pieces of a backup, which includes every write that was
+    /// acknowledged before the call. `created` is in seconds since 1970. For a scheduled backup,
+    /// `scheduled_by` is the ID of the server that makes it.
     pub async fn backup(
         &self,
         created: u64,
         scheduled_by: Option<u64>,
     ) -> Result<(BackupHead, impl Iterator<Item = Bytes> + Send + use<>), BackupRefused> {
         let snapshot = self.fresh_snapshot().await?;
-        let image = Image(snapshot.shared());
+        let state = snapshot.shared();
         let head = BackupHead {
             cluster: format!("{:032x}", self.inner.identity.cluster),
             revision: snapshot.revision().0,
-            objects: image.0.count() as u64,
+            objects: state.count() as u64,
             created,
             scheduled_by,
         };
-        let pieces = backup::pieces(image, &head, &self.inner.config.keys_dir)?;
+        let pieces = backup::pieces(Image(state), &head, &self.inner.config.keys_dir)?;
         Ok((head, pieces))
     }
 
@@ -402,12 +415,8 @@ impl Store {
             tracing::warn!("consensus did not stop in time");
         }
         tasks.stop();
-        match timeout(
-            SHUTDOWN_WITHIN,
-            io.send_and_wait(|reply| Job::Shutdown { reply }),
-        )
-        .await
-        {
+        let flush = io.send_and_wait(|reply| Job::Shutdown { reply });
+        match timeout(SHUTDOWN_WITHIN, flush).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
                 tracing::debug!(%error, "the store's disk was not flushed at shutdown")
@@ -427,4 +436,3 @@ impl Store {
 mod behind_tests;
 #[cfg(test)]
 mod fault_tests;
-mod key_rotation;

@@ -10,11 +10,9 @@
 //! ```
 //!
 //! A watch delivers every change of its range after its revision, once and in order, or ends with
-//! `Gone`. It never drops an event silently. A slow watch costs no memory, because its unread
-//! events are stored only in the ring. An event becomes visible only after a snapshot of its
-//! revision can be read. A watch of one namespace, name, node, label or field is woken only by the
-//! events that concern it ([`router`]). During a *burst* of changes, a ring may exceed its byte
-//! limit for a while.
+//! `Gone`. A slow watch costs no memory, because its unread events are stored only in the ring. An
+//! event becomes visible only after a snapshot of its revision can be read. A watch with a filter
+//! is woken only by the events that concern it ([`router`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -50,16 +48,18 @@ use ring::{Ring, RingState};
 const DELAY_SHARDS: usize = 16;
 /// The limit on the total size of all rings is enforced only once for this many bytes of new
 /// events, because enforcing it visits every ring.
-const TRIM_EVERY: usize = 1 << 20;
+const TRIM_EVERY_BYTES: usize = 1 << 20;
 /// [`WatchCache::much_replaced`] is notified each time that writes have replaced this many bytes of
 /// objects.
-const MUCH_REPLACED: usize = 16 << 20;
+const MUCH_REPLACED_BYTES: usize = 16 << 20;
 /// The most bytes of all rings together, however much memory the server has. A list at an old
 /// revision undoes the later events, so this limit also bounds the work of such a list.
-const MAX_TOTAL: usize = 1 << 30;
+const MAX_TOTAL_BYTES: usize = 1 << 30;
 /// Watchers may not have had the time to read events younger than this. To keep such events, a ring
 /// may use up to twice its share of the total limit.
 const MIN_AGE: Duration = Duration::from_secs(2);
+/// Lets `History::trim` evict as many events as its byte limit requires.
+const ANY_NUMBER_OF_EVENTS: usize = usize::MAX;
 
 /// The changes after the given revision are no longer kept: list again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -111,6 +111,15 @@ impl Default for RingLimits {
 }
 
 /// All rings of a replica.
+///
+/// Each ring has its own byte limit, which it may exceed for a while during a *burst* of changes.
+/// These methods evict events:
+///
+/// - `publish` keeps a ring within its own limit, except for a burst that a client may still read.
+/// - `shrink` evicts the events of a burst once they are no longer recent.
+/// - `trim` keeps all rings together within a total limit, even during a burst.
+/// - `expire` evicts the events that are older than the age limit.
+/// - `reset` discards all events when a snapshot replaces the state.
 pub(crate) struct WatchCache {
     limits: RingLimits,
     /// The newest revision that readers may see.
@@ -140,7 +149,7 @@ struct Rings {
 }
 
 fn total_limit() -> usize {
-    MAX_TOTAL.min(memory::WATCH_HISTORY.bytes())
+    MAX_TOTAL_BYTES.min(memory::WATCH_HISTORY.bytes())
 }
 
 impl WatchCache {
@@ -179,7 +188,7 @@ impl WatchCache {
 
     /// Returns the inputs that decide, for one round of evictions, which events are kept beyond a
     /// ring's limit.
-    fn round(&self, now: Instant) -> EvictionRound {
+    fn eviction_round(&self, now: Instant) -> EvictionRound {
         EvictionRound {
             now,
             burst: self.limits.burst,
@@ -226,7 +235,7 @@ impl WatchCache {
             "no event is ahead of the state that readers see"
         );
         let mut touched: Vec<Arc<Ring>> = Vec::new();
-        let round = self.round(Instant::now());
+        let round = self.eviction_round(Instant::now());
         for event in events {
             // A deliberate bug, which only test builds can enable, to prove that tests detect it.
             if sabotage::on(Sabotage::DropEvent) && event.revision.0 % 50 == 7 {
@@ -240,45 +249,58 @@ impl WatchCache {
                 touched.push(ring);
             }
         }
+        // Watchers read only up to `published`. So no watcher sees an event before the state that
+        // includes it can be read.
         expose_state();
         self.published.send_replace(revision);
         for ring in touched {
             ring.wake();
         }
-        if self.replaced.load(Ordering::Relaxed) >= MUCH_REPLACED {
+        if self.replaced.load(Ordering::Relaxed) >= MUCH_REPLACED_BYTES {
             self.replaced.store(0, Ordering::Relaxed);
             self.much_replaced.notify_one();
         }
-        if self.untrimmed.load(Ordering::Relaxed) >= TRIM_EVERY {
+        if self.untrimmed.load(Ordering::Relaxed) >= TRIM_EVERY_BYTES {
             self.trim(total_limit());
         }
     }
 
     /// Evicts events until all rings fit into `total` bytes. Each ring gets an equal share of the
     /// bytes that the smaller rings have left over, and a ring within its share loses nothing.
+    /// For example, with a total of 90:
+    ///
+    /// ```text
+    /// ring of 10   share 90 / 3 = 30   keeps 10
+    /// ring of 50   share 80 / 2 = 40   keeps 40
+    /// ring of 70   share 40 / 1 = 40   keeps 40
+    /// ```
     fn trim(&self, total: usize) {
         self.untrimmed.store(0, Ordering::Relaxed);
         let mut rings: Vec<_> = self.rings.read().by_kind.values().cloned().collect();
         rings.sort_by_cached_key(|ring| ring.state.read().history.bytes);
-        let mut left = total;
+        let mut unassigned_bytes = total;
         let now = Instant::now();
-        for (done, ring) in rings.iter().enumerate() {
-            let share = left / (rings.len() - done);
+        for (index, ring) in rings.iter().enumerate() {
+            let remaining_rings = rings.len() - index;
+            let share = unassigned_bytes / remaining_rings;
             let bytes = ring.state.read().history.bytes;
             if bytes > share {
-                let history = &mut ring.state.write().history;
-                let newest = history.newest();
-                let limit_for_young = self.limits.bytes.clamp(share, 2 * share);
-                // Each `trim` evicts the oldest events down to the given size, and stops early at
-                // an event for which the closure is true. So young events stay only within
-                // `limit_for_young`, and the newest event always stays.
-                history.trim(limit_for_young, usize::MAX, |event| {
-                    event.revision == newest
-                });
-                history.trim(share, usize::MAX, |event| now - event.seen < MIN_AGE);
+                self.trim_to_share(ring, share, now);
             }
-            left -= bytes.min(share);
+            unassigned_bytes -= bytes.min(share);
         }
+    }
+
+    /// Evicts a ring's oldest events down to `share` bytes. Events younger than `MIN_AGE` may take
+    /// up to twice as much, within the ring's own limit.
+    fn trim_to_share(&self, ring: &Ring, share: usize, now: Instant) {
+        let history = &mut ring.state.write().history;
+        let newest = history.newest();
+        let spare_newest = |event: &Event| event.revision == newest;
+        let spare_young = |event: &Event| now - event.seen < MIN_AGE;
+        let limit_for_young = self.limits.bytes.clamp(share, 2 * share);
+        history.trim(limit_for_young, ANY_NUMBER_OF_EVENTS, spare_newest);
+        history.trim(share, ANY_NUMBER_OF_EVENTS, spare_young);
     }
 
     /// Discards all events, because a snapshot at `revision` has replaced the state. Every watch
@@ -320,7 +342,7 @@ impl WatchCache {
     /// Evicts the events that were kept beyond a ring's limit during a past burst, and frees the
     /// cached encodings of events that are no longer new. Call it each second.
     pub fn shrink(&self, now: Instant) {
-        let round = self.round(now);
+        let round = self.eviction_round(now);
         let rings: Vec<_> = self.rings.read().by_kind.values().cloned().collect();
         let mut evicted = Vec::new();
         for ring in rings {
@@ -328,10 +350,11 @@ impl WatchCache {
                 history, demand, ..
             } = &mut *ring.state.write();
             let is_spared = |event: &Event| round.spares(demand, event);
-            evicted.append(&mut history.trim(self.limits.bytes, usize::MAX, is_spared));
+            evicted.append(&mut history.trim(self.limits.bytes, ANY_NUMBER_OF_EVENTS, is_spared));
             history.release_frames(now);
         }
         self.trim(total_limit());
+        // Freeing many events takes long, so it is done after the locks are released.
         blocking_if_large(evicted.len() * size_of::<Event>(), || drop(evicted));
     }
 
@@ -358,6 +381,7 @@ impl WatchCache {
         each.map(|ring| ring.state.read().history.retained).sum()
     }
 
+    /// Returns the ring of a kind, and creates it if necessary.
     fn ring(&self, prefix: &str) -> Arc<Ring> {
         if let Some(ring) = self.rings.read().by_kind.get(prefix) {
             return ring.clone();

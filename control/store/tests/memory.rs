@@ -63,7 +63,10 @@ async fn reading_or_restoring_a_datastore_keeps_no_copy_of_its_objects() {
     store.shutdown().await;
     // On a slow disk, a shutdown returns before the last objects are written. Wait up to two
     // minutes for the datastore to close.
-    for _ in (0..2400).take_while(|_| caravel_store::is_open(&config.dir)) {
+    for _ in 0..2400 {
+        if !caravel_store::is_open(&config.dir) {
+            break;
+        }
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
 

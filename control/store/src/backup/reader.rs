@@ -37,7 +37,8 @@ impl<'a> Reader<'a> {
         let ring = KeyRing::open(keys, create_if_missing)?;
         let mut sum = Sha256::new();
         let head = read_head(&mut from, &mut sum)?;
-        let first = chunk(&mut from, &mut sum)?.ok_or(BackupError::Damaged("it has no chunks"))?;
+        let first =
+            read_chunk(&mut from, &mut sum)?.ok_or(BackupError::Damaged("it has no chunks"))?;
         let mut reader = Self {
             from,
             sum,
@@ -59,7 +60,7 @@ impl<'a> Reader<'a> {
         &mut self,
         head: &BackupHead,
     ) -> Result<Option<Vec<Arc<Entry>>>, BackupError> {
-        let Some(encrypted) = chunk(&mut self.from, &mut self.sum)? else {
+        let Some(encrypted) = read_chunk(&mut self.from, &mut self.sum)? else {
             return self.finish(head).map(|()| None);
         };
         self.push(encrypted)?;
@@ -92,7 +93,8 @@ impl<'a> Reader<'a> {
         if self.sum.finalize_reset().as_slice() != found {
             return Err(BackupError::Damaged("its checksum does not match"));
         }
-        let revision = take(&mut self.assembly).finish()?.0.revision();
+        let image = take(&mut self.assembly).finish()?;
+        let revision = image.0.revision();
         if (self.objects, revision.0) != (head.objects, head.revision) {
             return Err(BackupError::Damaged(
                 "its header does not match its content",
@@ -103,8 +105,8 @@ impl<'a> Reader<'a> {
 }
 
 /// Reads the next encrypted chunk. Returns `None` at the end mark, which is a length of zero.
-fn chunk(from: &mut impl Read, sum: &mut Sha256) -> Result<Option<Vec<u8>>, BackupError> {
-    let mut encrypted = vec![0; length(from, sum)? as usize];
+fn read_chunk(from: &mut impl Read, sum: &mut Sha256) -> Result<Option<Vec<u8>>, BackupError> {
+    let mut encrypted = vec![0; read_length(from, sum)? as usize];
     read_and_hash(from, &mut encrypted, sum)?;
     Ok((!encrypted.is_empty()).then_some(encrypted))
 }
@@ -115,13 +117,13 @@ pub(super) fn read_head(from: &mut impl Read, sum: &mut Sha256) -> Result<Backup
     if &magic != MAGIC {
         return Err(BackupError::Foreign);
     }
-    let length = length(from, sum)?;
+    let length = read_length(from, sum)?;
     let mut text = vec![0; length as usize];
     read_and_hash(from, &mut text, sum)?;
     serde_json::from_slice(&text).map_err(|_| BackupError::Foreign)
 }
 
-fn length(from: &mut impl Read, sum: &mut Sha256) -> Result<u32, BackupError> {
+fn read_length(from: &mut impl Read, sum: &mut Sha256) -> Result<u32, BackupError> {
     let mut length = [0; 4];
     read_and_hash(from, &mut length, sum)?;
     match u32::from_be_bytes(length) {
@@ -156,5 +158,6 @@ fn encryptor_of(chunk: &[u8], keys: &Path) -> Result<Option<Encryptor>, KeyError
         .into_iter()
         .filter(|(id, _)| Some(*id) == key_of(chunk))
         .map(|(id, key)| Encryptor::new(KeyRing::of(id, key)))
+        // `true` is greater than `false`.
         .max_by_key(decrypts))
 }

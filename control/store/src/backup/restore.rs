@@ -87,6 +87,8 @@ pub fn open_restored(config: &StoreConfig) -> Result<String, BackupError> {
     open_result(config, None)
 }
 
+/// Creates an empty store, fills it in `write`, and checks in `open_result` that a server could
+/// open it. `key` is a rehearsal's encryption key. Without one, the key ring of `config` is used.
 fn write_and_open(
     config: &StoreConfig,
     key: Option<[u8; KEY]>,
@@ -120,6 +122,7 @@ fn write_and_open(
     result
 }
 
+/// Opens the restored datastore without loading its objects, and returns its cluster's ID.
 fn open_result(config: &StoreConfig, key: Option<[u8; KEY]>) -> Result<String, BackupError> {
     // Check for a datastore first, because opening the directory would create an empty one.
     if !config.dir.join(GUARD).exists() {
@@ -146,18 +149,22 @@ pub(super) fn without_objects(config: &StoreConfig) -> StoreConfig {
     }
 }
 
-/// Writes the backup's objects and an initial Raft state to the empty store `found`.
+/// Writes the backup's objects and an initial Raft state to the empty store `empty`:
+///
+/// 1. Copy the objects, one batch at a time.
+/// 2. Write the record of the cluster's *generation*, a number that rises with each restore.
+/// 3. Write a Raft state in which this server is the only voter, and the leader.
 pub(crate) fn write(
-    found: Recovered,
+    empty: Recovered,
     config: &StoreConfig,
     backup: &mut Backup<'_>,
     leave_out: &[KeyRange],
     progress: &mut dyn FnMut(u64) -> bool,
 ) -> Result<Restored, BackupError> {
-    let mut writer = found.writer;
+    let mut writer = empty.writer;
     let mut captured = BTreeMap::new();
-    // The cluster's *generation*, a number that rises with each restore, is stored as an object.
-    // That object is set aside in `generation_state`, and is written last with a higher number.
+    // The generation is stored as an object. The backup's one is not copied, but is set aside in
+    // this otherwise empty state.
     let mut generation_state = State::default();
     let (mut read, mut written) = (0, 0);
     while let Some(mut objects) = backup.next_objects()? {
@@ -178,7 +185,9 @@ pub(crate) fn write(
             return Err(BackupError::Stopped);
         }
     }
-    let cluster = format!("{:032x}", found.identity.cluster);
+
+    // Give the new cluster a higher generation than the backup's.
+    let cluster = format!("{:032x}", empty.identity.cluster);
     let next = generation::of(&generation_state, &backup.head.cluster).saturating_add(1);
     generation_state.set_revision(Revision(backup.head.revision));
     generation::set(
@@ -191,7 +200,7 @@ pub(crate) fn write(
         .restore_objects(&record)
         .map_err(BackupError::Write)?;
 
-    let me = found.identity.node;
+    let me = empty.identity.node;
     // The log starts after an entry that does not exist. A server that joins later therefore always gets a snapshot,
     // and never a log that lacks the restored objects.
     let log_id = LogId {
@@ -227,9 +236,11 @@ fn finish(mut writer: Writer, applied: &Applied, log_id: LogId) -> io::Result<()
         leader_id: log_id.leader_id,
         committed: true,
     };
-    let (voted, has_voted) = oneshot::channel();
-    let (purged, has_purged) = oneshot::channel();
-    let (closed, has_closed) = oneshot::channel();
+    // No writer thread runs, so drive the writer here. Each job reports its result on a channel.
+    // Purging up to `log_id` makes the empty log continue after that entry.
+    let (voted, vote_result) = oneshot::channel();
+    let (purged, purge_result) = oneshot::channel();
+    let (closed, shutdown_result) = oneshot::channel();
     writer.run_jobs(vec![
         Job::Vote(vote, voted),
         Job::Purge {
@@ -237,12 +248,14 @@ fn finish(mut writer: Writer, applied: &Applied, log_id: LogId) -> io::Result<()
             reply: purged,
         },
     ]);
+    // Each step returns whether more work is due.
     while writer.background_step() {}
     writer.run_jobs(vec![Job::Shutdown { reply: closed }]);
     writer.finish();
-    for mut reply in [has_voted, has_purged, has_closed] {
+    for mut reply in [vote_result, purge_result, shutdown_result] {
         let unanswered = |_| io::Error::other("the disk did not respond");
-        reply.try_recv().map_err(unanswered)??;
+        let job_result = reply.try_recv().map_err(unanswered)?;
+        job_result?;
     }
     Ok(())
 }

@@ -5,6 +5,11 @@
 //! later entries are replayed up to the first unreadable one, the *gap*. Entries after the gap are
 //! not replayed, only reported, because their conflicts and revisions depend on the missing entry.
 //!
+//! ```text
+//! entries:   0..=5            6..=8      9         10..=12
+//!            already applied  replayed   the gap   readable, but lost; their keys are reported
+//! ```
+//!
 //! Objects are written to disk in batches that cover many entries, and the *redo record* describes
 //! the batch in progress. If a crash interrupted a batch, and the gap is among its entries, some
 //! objects already have changes from beyond the gap. The earlier versions of these objects were
@@ -81,9 +86,12 @@ impl Salvage {
             return Err(BackupError::Empty(config.dir.clone()));
         }
         // Open the store as a server would, but without keeping the objects in memory.
-        let damage = match open(&without_objects(config)).map(|found| found.unreadable_objects) {
+        let unreadable_objects =
+            open(&without_objects(config)).map(|opened| opened.unreadable_objects);
+        let damage = match unreadable_objects {
+            // Neither the log nor the objects are damaged.
             Ok(None) => return Ok(None),
-            Ok(Some(lost)) => lost.what,
+            Ok(Some(unreadable)) => unreadable.what,
             Err(OpenError::Damaged { what, .. }) => what,
             Err(error) => return Err(error.into()),
         };
@@ -93,7 +101,7 @@ impl Salvage {
         }
         let encryptor = Encryptor::new(KeyRing::open(&config.keys_dir, false)?);
         let (state, identity, members, loss) =
-            read(config, &encryptor).map_err(|cause| match cause.kind() {
+            recover(config, &encryptor).map_err(|cause| match cause.kind() {
                 io::ErrorKind::InvalidData => BackupError::Unsalvageable(cause.to_string()),
                 _ => from_disk(&database, cause).into(),
             })?;
@@ -105,42 +113,51 @@ impl Salvage {
     }
 }
 
-/// Returns the state, the replica's identity, the IDs of all members, and the loss.
-fn read(
+/// Returns the state, the replica's identity, the IDs of all members, and the loss. The steps are:
+///
+/// 1. Read the metadata: the identity, the applied record and the redo record.
+/// 2. Collect the readable log entries, and load the objects.
+/// 3. Replay the entries up to the gap.
+/// 4. Describe the entries from the gap on as the loss.
+fn recover(
     config: &StoreConfig,
     encryptor: &Encryptor,
 ) -> io::Result<(State, Identity, BTreeSet<u64>, Loss)> {
     let database = config.dir.join(DATABASE);
     let mut backend = SledBackend::open(&database, config.limits.cache_bytes)?;
     let records = backend.meta()?;
-    let meta = |name: &str| {
+    let decrypted_record = |name: &str| {
         let decrypt = |record: &Vec<u8>| encryptor.decrypt("meta", name.as_bytes(), record.clone());
         let record = records.get(name).map(decrypt).transpose();
         record.map_err(|error| invalid(format!("its record {name}: {error}")))
     };
+    // The guard file has a second copy of the identity, and records where the log ends. It is
+    // ignored if it is unreadable or belongs to another replica.
     let guard = Guard::open(&config.dir.join(GUARD)).ok();
     let guard = guard.as_ref().map(Guard::contents);
-    let identity = parse(meta(names::IDENTITY)?, record::read_identity)?
+    let identity = parse(decrypted_record(names::IDENTITY)?, record::read_identity)?
         .or(guard.map(|guard| guard.identity))
         .ok_or_else(|| invalid("it does not say which server it belongs to"))?;
     let guard = guard.filter(|guard| guard.identity == identity);
     // The database numbers its sets of objects, and this is the number of the current set.
-    let generation = parse(meta(names::GENERATION)?, record::read_number)?.unwrap_or(0);
-    let committed = parse(meta(names::COMMITTED)?, record::read_log_id)?;
-    let applied = backend.applied(generation)?;
-    let applied = applied.map(|record| encryptor.decrypt("applied", b"", record));
-    let applied = applied.transpose().map_err(invalid)?;
-    let applied = parse(applied, record::read_applied)?.unwrap_or_default();
-    let redo = parse(meta(names::REDO)?, record::read_redo)?
+    let generation = parse(decrypted_record(names::GENERATION)?, record::read_number)?.unwrap_or(0);
+    let committed = parse(decrypted_record(names::COMMITTED)?, record::read_log_id)?;
+    let encrypted = backend.applied(generation)?;
+    let decrypted = encrypted.map(|record| encryptor.decrypt("applied", b"", record));
+    let decrypted = decrypted.transpose().map_err(invalid)?;
+    let applied = parse(decrypted, record::read_applied)?.unwrap_or_default();
+    // `redo` is set only if its batch was interrupted, and so ends after the applied record.
+    let redo = parse(decrypted_record(names::REDO)?, record::read_redo)?
         .filter(|redo| redo.generation == generation && redo.until.log_id > applied.log_id);
-    let newest = redo.as_ref().map_or(&applied, |redo| &redo.until);
+    // No object on disk is newer than this position in the log.
+    let objects_written_to = redo.as_ref().map_or(&applied, |redo| &redo.until);
     // Fail if this release does not support the state's feature level.
-    level::check_supported(newest.level, config.supports)?;
+    level::check_supported(objects_written_to.level, config.supports)?;
 
     // The log is known to have reached this index (exclusive), even if its end is unreadable now.
-    let known_end = [committed, newest.log_id].into_iter().flatten();
-    let known_end = known_end.map(|id| id.index + 1).max().unwrap_or(0);
-    let known_end = known_end.max(guard.map_or(0, |guard| guard.flushed));
+    let known_ids = [committed, objects_written_to.log_id].into_iter().flatten();
+    let end_in_database = known_ids.map(|id| id.index + 1).max().unwrap_or(0);
+    let known_end = end_in_database.max(guard.map_or(0, |guard| guard.flushed));
     let mut entries = Entries::read(
         &mut backend,
         &database,
@@ -155,11 +172,13 @@ fn read(
         &applied,
         redo.is_some(),
     )?;
-    state.raise_level(newest.level);
-    let mut members = newest.membership.membership().clone();
+    state.raise_level(objects_written_to.level);
+
+    // The members are taken from the newest readable membership entry, even one beyond the gap.
+    let mut members = objects_written_to.membership.membership().clone();
     let mut note_members = |entry: &LogEntry| {
         if let EntryPayload::Membership(newer) = &entry.payload
-            && Some(entry.log_id) > newest.log_id
+            && Some(entry.log_id) > objects_written_to.log_id
         {
             members = newer.clone();
         }
@@ -167,6 +186,7 @@ fn read(
     while let Some(entry) = entries.next_in_order()? {
         note_members(&entry);
         match &redo {
+            // The entry belongs to the interrupted batch, so some objects already have its changes.
             Some(redo) if Some(entry.log_id) <= redo.until.log_id => {
                 redo_entry(&mut state, &entry, redo)?
             }
@@ -175,47 +195,69 @@ fn read(
     }
 
     let gap = entries.next_index();
-    let beyond = entries.into_rest();
-    beyond.iter().for_each(note_members);
-    let end = beyond.last().map_or(gap, |entry| entry.log_id.index + 1);
-    let lost = end.max(known_end) - gap;
-    let ahead = state
-        .entries_after(None)
-        .filter(|entry| entry.revision > state.revision());
-    let loss = Loss {
-        revision: state.revision().0,
-        entries: lost,
-        unreadable: lost - beyond.len() as u64,
-        is_exact: guard.is_some(),
-        keys: beyond.iter().flat_map(changed_keys).collect(),
-        is_partial: newest.log_id.is_some_and(|id| id.index >= gap),
-        ahead: ahead.map(|entry| entry.key.clone()).collect(),
-    };
-    state.set_revision(state.revision().max(newest.revision));
+    let after_gap = entries.into_rest();
+    after_gap.iter().for_each(note_members);
+    let is_exact = guard.is_some();
+    let loss = describe_loss(
+        &state,
+        gap,
+        &after_gap,
+        known_end,
+        objects_written_to,
+        is_exact,
+    );
+    // The state's revision must not be lower than that of the objects that are ahead.
+    state.set_revision(state.revision().max(objects_written_to.revision));
     let members = members.nodes().map(|(id, _)| *id).collect();
     Ok((state, identity, members, loss))
 }
 
-/// Loads the objects from the disk. `is_mixed` says that a write of objects was interrupted, so
-/// that their number cannot be checked against the applied record.
+/// Describes the log entries from the index `gap` on. `state` has been replayed up to the gap.
+fn describe_loss(
+    state: &State,
+    gap: u64,
+    after_gap: &[LogEntry],
+    known_end: u64,
+    objects_written_to: &Applied,
+    is_exact: bool,
+) -> Loss {
+    let readable_end = after_gap.last().map_or(gap, |entry| entry.log_id.index + 1);
+    let lost_entries = readable_end.max(known_end) - gap;
+    // The interrupted batch wrote these objects with changes from lost entries.
+    let ahead = state
+        .entries_after(None)
+        .filter(|object| object.revision > state.revision());
+    Loss {
+        revision: state.revision().0,
+        entries: lost_entries,
+        unreadable: lost_entries - after_gap.len() as u64,
+        is_exact,
+        keys: after_gap.iter().flat_map(changed_keys).collect(),
+        is_partial: objects_written_to.log_id.is_some_and(|id| id.index >= gap),
+        ahead: ahead.map(|object| object.key.clone()).collect(),
+    }
+}
+
+/// Loads the objects from the disk. If a batch was interrupted, their number cannot
+/// be checked against the applied record.
 fn load_objects(
     backend: &mut dyn Backend,
     encryptor: &Encryptor,
     generation: u64,
     applied: &Applied,
-    is_mixed: bool,
+    was_batch_interrupted: bool,
 ) -> io::Result<State> {
     let mut state = State::default();
     backend.scan_objects(generation, &mut |key, encrypted| {
         let bad = |error: &dyn Display| invalid(format!("its object {key}: {error}"));
         let record = encryptor.decrypt("state", key.as_bytes(), encrypted);
         let record = record.map_err(|error| bad(&error))?;
-        let entry = record::read_object(key.clone(), &record).map_err(|error| bad(&error))?;
-        state.load(Arc::new(entry));
+        let object = record::read_object(key.clone(), &record).map_err(|error| bad(&error))?;
+        state.load(Arc::new(object));
         Ok(())
     })?;
     let (found, written) = (state.count() as u64, applied.count);
-    if !is_mixed && found != written {
+    if !was_batch_interrupted && found != written {
         return Err(invalid(format!(
             "it has {found} objects, but {written} were written"
         )));
@@ -231,7 +273,7 @@ fn redo_entry(state: &mut State, entry: &LogEntry, redo: &Redo) -> io::Result<()
         return Ok(());
     };
     for (proposal, number) in batch.0.iter().zip(0..) {
-        // The redo record lists the changes that had no effect. `None` means the whole proposal.
+        // The redo record lists the changes that had no effect.
         let is_skipped = |change| {
             redo.skipped.contains(&Skipped {
                 index: entry.log_id.index,
@@ -239,7 +281,8 @@ fn redo_entry(state: &mut State, entry: &LogEntry, redo: &Redo) -> io::Result<()
                 change,
             })
         };
-        if !is_skipped(None) {
+        let whole_proposal = None;
+        if !is_skipped(whole_proposal) {
             let skips = |change| is_skipped(Some(change));
             let redone = state.redo(&proposal.txn, skips, &mut BTreeSet::new());
             redone.map_err(invalid)?;
@@ -259,9 +302,9 @@ fn changed_keys(entry: &LogEntry) -> Vec<Key> {
 
 fn parse<T>(
     record: Option<Vec<u8>>,
-    read: fn(&[u8]) -> Result<T, RecordError>,
+    decode: fn(&[u8]) -> Result<T, RecordError>,
 ) -> io::Result<Option<T>> {
-    let parsed = record.map(|record| read(&record)).transpose();
+    let parsed = record.map(|record| decode(&record)).transpose();
     parsed.map_err(|error| io::Error::new(error.kind(), error.to_string()))
 }
 

@@ -70,15 +70,15 @@ pub(crate) trait Backend: Send + 'static {
         after: Option<&Key>,
         bytes: usize,
     ) -> io::Result<Vec<(Key, Vec<u8>)>> {
-        let (mut some, mut size) = (Vec::new(), 0);
+        let (mut objects, mut size) = (Vec::new(), 0);
         self.scan_objects(generation, &mut |key, record| {
             if after.is_none_or(|after| key > *after) && size < bytes {
                 size += record.len();
-                some.push((key, record));
+                objects.push((key, record));
             }
             Ok(())
         })?;
-        Ok(some)
+        Ok(objects)
     }
     /// Removes up to about `limit` objects of an obsolete generation. Returns true once none is left.
     fn drop_generation(&mut self, generation: u64, limit: usize) -> io::Result<bool>;

@@ -81,18 +81,18 @@ pub(crate) fn is_short(left: u64) -> bool {
 /// Returns the error message for clients if the voters with free disk space are not a quorum.
 /// `full` has the IDs of the replicas whose disks are full.
 fn without_majority(voters: impl Iterator<Item = u64>, full: &BTreeSet<u64>) -> Option<String> {
-    let (short, with_space): (BTreeSet<u64>, BTreeSet<u64>) =
+    let (without_space, with_space): (BTreeSet<u64>, BTreeSet<u64>) =
         voters.partition(|id| full.contains(id));
-    if with_space.len() > (short.len() + with_space.len()) / 2 {
+    if with_space.len() > (without_space.len() + with_space.len()) / 2 {
         return None;
     }
-    let short: Vec<String> = short.iter().map(u64::to_string).collect();
-    let (servers, short) = match &short[..] {
+    let ids: Vec<String> = without_space.iter().map(u64::to_string).collect();
+    let (disks_of, ids_and_verb) = match &ids[..] {
         [one] => ("disk of server", format!("{one} is")),
         all => ("disks of servers", format!("{} are", all.join(" and "))),
     };
     Some(format!(
-        "the {servers} {short} full: there is no majority of servers with free space. Writes are refused until there is; \
+        "the {disks_of} {ids_and_verb} full: there is no majority of servers with free space. Writes are refused until there is; \
          remove files there or enlarge those disks, and the servers recover automatically",
     ))
 }
@@ -103,27 +103,27 @@ pub(crate) struct DiskFullAlarm(Arc<Shared>);
 
 struct Shared {
     /// Whether this replica's disk is full or nearly full.
-    short: AtomicBool,
+    is_full: AtomicBool,
     usage: Mutex<DiskUsage>,
     dir: PathBuf,
     /// The transport, which knows the replicas that have reported a full disk.
-    others: OnceLock<Arc<dyn Transport>>,
+    transport: OnceLock<Arc<dyn Transport>>,
 }
 
 impl DiskFullAlarm {
     pub fn new(dir: PathBuf) -> Self {
         DiskFullAlarm(Arc::new(Shared {
-            short: AtomicBool::new(false),
+            is_full: AtomicBool::new(false),
             usage: Mutex::default(),
             dir,
-            others: OnceLock::new(),
+            transport: OnceLock::new(),
         }))
     }
 
     /// Sets the transport through which other replicas report a full disk.
-    pub fn set_transport(&self, others: Arc<dyn Transport>) {
+    pub fn set_transport(&self, transport: Arc<dyn Transport>) {
         // It is set only once, when the store starts.
-        let _ = self.0.others.set(others);
+        let _ = self.0.transport.set(transport);
     }
 
     /// Returns why a leader must refuse new writes: its own disk is full, or the voters with free
@@ -134,7 +134,7 @@ impl DiskFullAlarm {
         raft: &Raft<TypeConfig, impl RaftStateMachine<TypeConfig>>,
     ) -> Option<String> {
         self.message().or_else(|| {
-            let full = self.0.others.get()?.full();
+            let full = self.0.transport.get()?.full();
             if full.is_empty() {
                 return None;
             }
@@ -146,7 +146,7 @@ impl DiskFullAlarm {
 
     /// Returns the error message for clients while this replica's disk is full or nearly full.
     pub fn message(&self) -> Option<String> {
-        self.0.short.load(Ordering::Relaxed).then(|| {
+        self.0.is_full.load(Ordering::Relaxed).then(|| {
             format!(
                 "the disk of this server is full: there is no room in {} for {} MiB more. Writes are refused until there is; \
                  remove files from that disk or enlarge it, and the server recovers automatically",
@@ -165,12 +165,13 @@ impl DiskFullAlarm {
     }
 
     pub fn set(&self, room: DiskSpace) {
-        let short = room != DiskSpace::Enough;
-        if self.0.short.swap(short, Ordering::Relaxed) == short {
+        let is_full = room != DiskSpace::Enough;
+        let was_full = self.0.is_full.swap(is_full, Ordering::Relaxed);
+        if was_full == is_full {
             return;
         }
         let dir = self.0.dir.display();
-        if short {
+        if is_full {
             tracing::error!(%dir, ?room, "the disk is full: writes are refused until space is freed");
         } else {
             tracing::info!(%dir, "the disk has free space again");

@@ -154,14 +154,13 @@ impl Encryptor {
             Some(&other) => return Err(EncryptionError::Version(other)),
         }
         let id = key_of(&encrypted).ok_or(EncryptionError::Broken)?;
+        // The cipher decrypts in place, and takes the nonce, the ciphertext and the tag together.
+        let nonce_start = HEADER - NONCE;
         self.ring
             .read()
             .cipher(id)
             .ok_or(EncryptionError::NoKey(id))?
-            .decrypt(
-                &associated_data(tree, row),
-                &mut encrypted[HEADER - NONCE..],
-            )
+            .decrypt(&associated_data(tree, row), &mut encrypted[nonce_start..])
             .ok_or(EncryptionError::Broken)?;
         encrypted.truncate(encrypted.len() - TAG);
         encrypted.drain(..HEADER);

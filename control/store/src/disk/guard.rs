@@ -24,7 +24,7 @@ use crate::raft::Vote;
 
 const MAGIC: &[u8; 8] = b"CRVGUARD";
 /// The bytes of each of the two slots.
-const SLOT: usize = 4096;
+const SLOT_BYTES: usize = 4096;
 /// The longest time that a written log index stays unsynced.
 const SYNC_EVERY: Duration = Duration::from_millis(50);
 
@@ -45,7 +45,7 @@ pub(crate) struct Guard {
     slot: u64,
     current: GuardRecord,
     dirty: bool,
-    synced: Instant,
+    last_sync: Instant,
 }
 
 impl Guard {
@@ -65,7 +65,7 @@ impl Guard {
             slot: 0,
             current,
             dirty: false,
-            synced: Instant::now(),
+            last_sync: Instant::now(),
         };
         for slot in [0, 1] {
             guard.slot = slot;
@@ -81,12 +81,11 @@ impl Guard {
     /// Opens an existing guard file, and reads the newest intact slot.
     pub fn open(path: &Path) -> io::Result<Self> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
-        let slots =
-            [0, 1].map(|slot| read(&file, slot).map(|(sequence, record)| (sequence, slot, record)));
-        let newest = slots
-            .into_iter()
-            .flatten()
-            .max_by_key(|(sequence, ..)| *sequence);
+        let intact_slots = (0..2).filter_map(|slot| {
+            let (sequence, contents) = read(&file, slot)?;
+            Some((sequence, slot, contents))
+        });
+        let newest = intact_slots.max_by_key(|(sequence, ..)| *sequence);
         let (sequence, slot, current) = newest.ok_or_else(|| {
             io::Error::new(
                 io::ErrorKind::InvalidData,
@@ -102,7 +101,7 @@ impl Guard {
             slot: 1 - slot,
             current,
             dirty: false,
-            synced: Instant::now(),
+            last_sync: Instant::now(),
         })
     }
 
@@ -120,7 +119,7 @@ impl Guard {
         self.current.flushed = flushed;
         self.current.vote = vote;
         self.write()?;
-        if new_vote || self.synced.elapsed() >= SYNC_EVERY {
+        if new_vote || self.last_sync.elapsed() >= SYNC_EVERY {
             self.sync()
         } else {
             Ok(())
@@ -140,7 +139,7 @@ impl Guard {
     /// The time until the next sync is due, or `None` if everything is synced.
     pub fn due_in(&self) -> Option<Duration> {
         self.dirty
-            .then(|| SYNC_EVERY.saturating_sub(self.synced.elapsed()))
+            .then(|| SYNC_EVERY.saturating_sub(self.last_sync.elapsed()))
     }
 
     pub fn is_due(&self) -> bool {
@@ -153,45 +152,49 @@ impl Guard {
             self.slot = 1 - self.slot;
         }
         self.dirty = false;
-        self.synced = Instant::now();
+        self.last_sync = Instant::now();
         Ok(())
     }
 
     fn write(&mut self) -> io::Result<()> {
         self.sequence += 1;
         self.dirty = true;
-        let slot = encode(self.sequence, &self.current);
-        self.file.write_all_at(&slot, self.slot * SLOT as u64)
+        let bytes = encode(self.sequence, &self.current);
+        self.file
+            .write_all_at(&bytes, self.slot * SLOT_BYTES as u64)
     }
 }
 
 fn encode(sequence: u64, contents: &GuardRecord) -> Vec<u8> {
     let identity = record::identity(&contents.identity);
     let vote = contents.vote.as_ref().map(record::vote).unwrap_or_default();
-    let mut slot = Vec::with_capacity(SLOT);
-    slot.extend_from_slice(MAGIC);
-    slot.extend_from_slice(&sequence.to_be_bytes());
-    slot.extend_from_slice(&contents.flushed.to_be_bytes());
-    slot.push(identity.len() as u8);
-    slot.extend_from_slice(&identity);
-    slot.push(vote.len() as u8);
-    slot.extend_from_slice(&vote);
-    slot.resize(SLOT - 4, 0);
-    let sum = crc32fast::hash(&slot);
-    slot.extend_from_slice(&sum.to_be_bytes());
-    slot
+    let mut bytes = Vec::with_capacity(SLOT_BYTES);
+    bytes.extend_from_slice(MAGIC);
+    bytes.extend_from_slice(&sequence.to_be_bytes());
+    bytes.extend_from_slice(&contents.flushed.to_be_bytes());
+    bytes.push(identity.len() as u8);
+    bytes.extend_from_slice(&identity);
+    bytes.push(vote.len() as u8);
+    bytes.extend_from_slice(&vote);
+    bytes.resize(SLOT_BYTES - 4, 0);
+    let sum = crc32fast::hash(&bytes);
+    bytes.extend_from_slice(&sum.to_be_bytes());
+    bytes
 }
 
+/// Returns the sequence number and the contents of a slot, unless the slot is damaged.
 fn read(file: &File, slot: u64) -> Option<(u64, GuardRecord)> {
-    let mut bytes = [0; SLOT];
-    file.read_exact_at(&mut bytes, slot * SLOT as u64).ok()?;
+    let mut bytes = [0; SLOT_BYTES];
+    file.read_exact_at(&mut bytes, slot * SLOT_BYTES as u64)
+        .ok()?;
     let (body, sum) = bytes.split_last_chunk::<4>()?;
-    if crc32fast::hash(body) != u32::from_be_bytes(*sum) || !body.starts_with(MAGIC) {
+    if crc32fast::hash(body) != u32::from_be_bytes(*sum) {
         return None;
     }
-    let number = |at: usize| body[at..at + 8].try_into().map(u64::from_be_bytes).ok();
-    let (sequence, flushed) = (number(8)?, number(16)?);
-    let (length, rest) = body[24..].split_first()?;
+    let rest = body.strip_prefix(MAGIC)?;
+    let (sequence, rest) = rest.split_first_chunk::<8>()?;
+    let (flushed, rest) = rest.split_first_chunk::<8>()?;
+    let (length, rest) = rest.split_first()?;
     let (identity, rest) = rest.split_at_checked(*length as usize)?;
     let (length, rest) = rest.split_first()?;
     let (vote, _) = rest.split_at_checked(*length as usize)?;
@@ -201,11 +204,11 @@ fn read(file: &File, slot: u64) -> Option<(u64, GuardRecord)> {
         Some(record::read_vote(vote).ok()?)
     };
     Some((
-        sequence,
+        u64::from_be_bytes(*sequence),
         GuardRecord {
             identity: record::read_identity(identity).ok()?,
             vote,
-            flushed,
+            flushed: u64::from_be_bytes(*flushed),
         },
     ))
 }
@@ -245,13 +248,13 @@ mod tests {
         let mut seen = Vec::new();
         for slot in [0, 1] {
             let mut torn = intact.clone();
-            torn[slot * SLOT + 20] ^= 0xff;
+            torn[slot * SLOT_BYTES + 20] ^= 0xff;
             fs::write(&path, torn).unwrap();
             seen.push(Guard::open(&path).unwrap().contents().flushed);
         }
         seen.sort_unstable();
         assert_eq!(seen, [10, 11]);
-        fs::write(&path, vec![0; SLOT * 2]).unwrap();
+        fs::write(&path, vec![0; SLOT_BYTES * 2]).unwrap();
         assert!(Guard::open(&path).is_err());
     }
 
@@ -271,7 +274,7 @@ mod tests {
             }
             let bytes_now = fs::read(&path).unwrap();
             let same = |slot: usize| {
-                let bytes = slot * SLOT..(slot + 1) * SLOT;
+                let bytes = slot * SLOT_BYTES..(slot + 1) * SLOT_BYTES;
                 bytes_now[bytes.clone()] == synced[bytes]
             };
             assert!(same(0) || same(1), "both are written at {index}");

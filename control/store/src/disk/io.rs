@@ -2,22 +2,18 @@
 //! commit.
 //!
 //! The writer alternates between turns and steps. A *turn* writes all waiting jobs in order,
-//! flushes once, and only then acknowledges them. A *step* does a little of the long-running work:
-//! *write-behind* (writing objects whose changes are already in the log), purging the log,
-//! installing a snapshot, re-encrypting, or reclaiming space.
+//! flushes once, and only then acknowledges them. A *step* does a little of the background work,
+//! such as writing the objects whose changes are already in the log, or purging the log.
 //!
 //! ```text
-//! turn: append 7, append 8, flush, acknowledge both
-//! step: write a few changed objects
-//! turn: append 9, flush, acknowledge
+//! turn (`run_jobs`):          append 7, append 8, flush, acknowledge both
+//! step (`background_step`):   write a few changed objects
+//! turn (`run_jobs`):          append 9, flush, acknowledge
 //! ```
 //!
 //! The log is written before the commit index, and the commit index before anything that relies on
 //! it. Nothing is reported as durable before `flush`, which ends in fdatasync. After a failed write
 //! nothing more is attempted, because a later fsync could succeed although data was lost.
-//!
-//! A *generation* is one full set of objects; each installed snapshot gets a new one. The *guard*
-//! is a file beside the database that records the vote and the log's end, to detect lost data.
 
 use std::io;
 use std::ops::Range;
@@ -63,11 +59,25 @@ const FULL_DISK_CHECK_EVERY: Duration = Duration::from_millis(100);
 
 /// The data that must be durable before a turn's jobs are acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Flush {
+enum FlushScope {
+    Nothing,
     Log,
     All,
 }
 
+impl FlushScope {
+    fn needed_by(job: &Job) -> Self {
+        match job {
+            Job::Append(..) => Self::Log,
+            Job::Vote(..) | Job::Truncate { .. } | Job::Purge { .. } => Self::All,
+            Job::ChooseKey { .. } | Job::Shutdown { .. } => Self::All,
+            Job::Committed(_) | Job::State { .. } | Job::Install { .. } => Self::Nothing,
+            Job::ReadLog { .. } | Job::Reclaim { .. } => Self::Nothing,
+        }
+    }
+}
+
+/// How long the disk thread may sleep if no job arrives.
 pub(crate) enum Wait {
     ForJob,
     AtMost(Duration),
@@ -111,15 +121,16 @@ pub(crate) struct Resume {
 pub(crate) struct Writer {
     backend: Box<dyn Backend>,
     encryptor: Arc<Encryptor>,
+    /// A file beside the database that records the vote and the log's end, to detect lost data.
     guard: Option<Guard>,
+    /// The number of the current set of objects. Each installed snapshot gets a new generation.
     generation: u64,
     log_end: u64,
-    /// The value of `log_end` at the last flush.
-    flushed: u64,
+    flushed_log_end: u64,
     vote: Option<Vote>,
     /// Encrypted log records that were not passed to the backend yet.
-    records: Vec<(u64, Vec<u8>)>,
-    /// The pending write-behind: changed objects, and the commit index.
+    unwritten_log: Vec<(u64, Vec<u8>)>,
+    /// The changed objects and the commit index, which steps write after the log (write-behind).
     behind: Behind,
     /// Set while steps are removing the log records below this index.
     removing_below: Option<u64>,
@@ -128,17 +139,21 @@ pub(crate) struct Writer {
     purge_unflushed: bool,
     /// One past the last index that was purged, or is being purged.
     purged_below: u64,
+    /// The records that are still encrypted with an older key.
     old: OldRecords,
+    /// The snapshot that steps are writing to a new generation.
     install: Option<Install>,
+    /// The obsolete generations, which steps delete.
     stale: Vec<u64>,
-    failed: Option<String>,
+    /// The error of the first failed write. Every later job is refused with it.
+    failure: Option<String>,
     stopping: bool,
-    flushes: Arc<Durations>,
-    appends: Arc<Durations>,
+    flush_durations: Arc<Durations>,
+    append_durations: Arc<Durations>,
     alarm: Option<DiskFullAlarm>,
+    /// The earliest time of the next step that reclaims disk space.
     reclaim_at: Instant,
-    /// The largest total size of the objects. sled may still use that much, since deletions are
-    /// written late.
+    /// The objects' largest total size, which sled may still use, since deletions are written late.
     peak_objects: u64,
 }
 
@@ -155,9 +170,9 @@ impl Writer {
             guard,
             generation: resume.generation,
             log_end: resume.log_end,
-            flushed: resume.log_end,
+            flushed_log_end: resume.log_end,
             vote: resume.vote,
-            records: Vec::new(),
+            unwritten_log: Vec::new(),
             behind: resume.behind,
             removing_below: (resume.purged_below > 0).then_some(resume.purged_below),
             purge_unflushed: false,
@@ -165,10 +180,10 @@ impl Writer {
             old: resume.old,
             install: None,
             stale: resume.stale,
-            failed: None,
+            failure: None,
             stopping: false,
-            flushes: Arc::default(),
-            appends: Arc::default(),
+            flush_durations: Arc::default(),
+            append_durations: Arc::default(),
             alarm: None,
             reclaim_at: Instant::now(),
             peak_objects: 0,
@@ -183,7 +198,7 @@ impl Writer {
 
     /// The histogram of the time that turns took to make new log entries durable.
     pub fn appends(&self) -> Arc<Durations> {
-        self.appends.clone()
+        self.append_durations.clone()
     }
 
     /// Returns the backend and the encryptor, without writing anything.
@@ -193,7 +208,7 @@ impl Writer {
 
     /// The histogram of flush durations.
     pub fn flushes(&self) -> Arc<Durations> {
-        self.flushes.clone()
+        self.flush_durations.clone()
     }
 
     /// Whether write-behind has pending work, as after a crash while objects were being written.
@@ -207,39 +222,38 @@ impl Writer {
         self.stopping
     }
 
-    /// Starts to monitor the free space of the data directory `dir`, and returns the alarm that reports it.
+    /// Starts to monitor the free space of the data directory, and returns its alarm.
     pub fn monitor_space(&mut self, dir: PathBuf) -> DiskFullAlarm {
         self.alarm.insert(DiskFullAlarm::new(dir)).clone()
     }
 
-    /// Whether `jobs` may run now. They wait while the disk is full, unless one of them is a shutdown.
+    /// Whether `jobs` may run now. They wait while the disk is full, unless one is a shutdown.
     fn has_room(&mut self, jobs: &[Job]) -> bool {
-        if self.failed.is_some() {
+        if self.failure.is_some() {
             return true;
         }
         let space = self.backend.check_space();
         if let Some(alarm) = &self.alarm {
             alarm.set(space);
         }
-        space != DiskSpace::None || jobs.iter().any(|job| matches!(job, Job::Shutdown { .. }))
+        let is_disk_full = space == DiskSpace::None;
+        !is_disk_full || jobs.iter().any(|job| matches!(job, Job::Shutdown { .. }))
     }
 
     pub fn wait(&self) -> Wait {
-        if self.failed.is_some() {
+        if self.failure.is_some() {
             return Wait::ForJob;
         }
-        if self
-            .alarm
-            .as_ref()
-            .is_some_and(|alarm| alarm.message().is_some())
-        {
+        let alarm = self.alarm.as_ref();
+        let is_disk_full = alarm.is_some_and(|alarm| alarm.message().is_some());
+        if is_disk_full {
             return Wait::AtMost(FULL_DISK_CHECK_EVERY);
         }
-        if self.has_steps() {
+        if self.is_step_due() {
             return Wait::AtMost(Duration::ZERO);
         }
-        let guard = self.guard.as_ref().and_then(Guard::due_in);
-        let due = [self.behind.wait(), guard, self.reclaim_in()];
+        let guard_sync_in = self.guard.as_ref().and_then(Guard::due_in);
+        let due = [self.behind.wait(), guard_sync_in, self.reclaim_in()];
         match due.into_iter().flatten().min() {
             // `Job::Committed` does not wake this thread, yet its commit index must be written
             // within `COMMIT_INDEX_DELAY`. So sleep no longer than that.
@@ -248,34 +262,32 @@ impl Writer {
         }
     }
 
-    /// Runs `jobs`, flushes once if any of them requires it, and then acknowledges them.
+    /// Runs one turn. The acknowledgement of every job gets the result of the whole turn.
     pub fn run_jobs(&mut self, jobs: Vec<Job>) {
         let begun = Instant::now();
-        let mut done = Vec::new();
-        let result = match &self.failed {
+        let mut acks = Vec::new();
+        let result = match &self.failure {
             Some(why) => {
-                jobs.into_iter().for_each(|job| refuse(job, &mut done));
+                jobs.into_iter().for_each(|job| refuse(job, &mut acks));
                 Err(io::Error::other(why.clone()))
             }
-            // sled panics on some errors. The waiting callers must still get a result.
-            None => catch_unwind(AssertUnwindSafe(|| self.write(jobs, &mut done)))
-                .unwrap_or_else(|_| Err(io::Error::other("the database panicked"))),
+            None => catch_panic(|| self.write_and_flush(jobs, &mut acks)),
         };
         if let Err(error) = &result
-            && self.failed.is_none()
+            && self.failure.is_none()
         {
             self.fail(error);
         }
-        if result.is_ok() && done.iter().any(|done| matches!(done, Done::Append(_))) {
-            self.appends.add(begun.elapsed());
+        if result.is_ok() && acks.iter().any(|ack| matches!(ack, Done::Append(_))) {
+            self.append_durations.add(begun.elapsed());
         }
-        for done in done {
-            done.send(match &result {
+        for ack in acks {
+            ack.send(match &result {
                 Ok(()) => Ok(()),
                 Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
             });
         }
-        if self.failed.is_none()
+        if self.failure.is_none()
             && let Err(error) = self.update_guard()
         {
             self.fail(&error);
@@ -284,60 +296,50 @@ impl Writer {
 
     fn fail(&mut self, error: &io::Error) {
         tracing::error!(%error, "writing to the store's disk failed; this server stops participating in Raft");
-        self.failed = Some(format!("the store's disk failed: {error}"));
+        self.failure = Some(format!("the store's disk failed: {error}"));
     }
 
-    /// Writes and flushes `jobs`. Jobs after a failure are added to `done` too, because a dropped job's callback would
-    /// never be called.
-    fn write(&mut self, jobs: Vec<Job>, done: &mut Vec<Done>) -> io::Result<()> {
+    /// Jobs after a failure are added to `acks` too, or their callbacks would never be called.
+    fn write_and_flush(&mut self, jobs: Vec<Job>, acks: &mut Vec<Done>) -> io::Result<()> {
         let mut outcome = Ok(());
-        let mut flush = None;
+        let mut scope = FlushScope::Nothing;
         for job in jobs {
             if outcome.is_ok() {
-                outcome = self.run_job(job, done, &mut flush);
+                scope = scope.max(FlushScope::needed_by(&job));
+                outcome = self.run_job(job, acks);
             } else {
-                refuse(job, done);
+                refuse(job, acks);
             }
         }
         outcome?;
         self.write_log()?;
-        match flush {
-            Some(Flush::Log) if !self.purge_unflushed => self.flush_log(),
-            Some(_) => self.flush(),
-            None => Ok(()),
+        match scope {
+            FlushScope::Nothing => Ok(()),
+            FlushScope::Log if !self.purge_unflushed => self.flush_log(),
+            FlushScope::Log | FlushScope::All => self.flush(),
         }
     }
 
-    /// Runs one job. Adds its acknowledgement to `done`, and raises `flush` to what the job needs.
-    fn run_job(
-        &mut self,
-        job: Job,
-        done: &mut Vec<Done>,
-        flush: &mut Option<Flush>,
-    ) -> io::Result<()> {
+    /// Runs one job, and adds its acknowledgement to `acks`.
+    fn run_job(&mut self, job: Job, acks: &mut Vec<Done>) -> io::Result<()> {
         match job {
             Job::Append(entries, callback) => {
-                done.push(Done::Append(callback));
-                *flush = (*flush).max(Some(Flush::Log));
+                acks.push(Done::Append(callback));
                 for entry in entries {
                     let index = entry.log_id.index;
-                    let encrypted = self.encryptor.encrypt(
-                        "log",
-                        &index.to_be_bytes(),
-                        &record::log_entry(&entry),
-                    );
-                    self.records.push((index, encrypted));
+                    let plain = record::log_entry(&entry);
+                    let encrypted = self.encryptor.encrypt("log", &index.to_be_bytes(), &plain);
+                    self.unwritten_log.push((index, encrypted));
                     self.log_end = index + 1;
                 }
             }
             Job::Vote(vote, reply) => {
-                done.push(Done::Reply(reply));
-                *flush = Some(Flush::All);
+                acks.push(Done::Reply(reply));
                 self.write_log()?;
                 // A flush syncs the vote before the log. A crash in between could leave a new
                 // cluster's first server with a vote but no entry, and that server could never
                 // become the leader. So flush the first entry before writing the vote.
-                if self.flushed == 0 && self.log_end > 0 {
+                if self.flushed_log_end == 0 && self.log_end > 0 {
                     self.flush()?;
                 }
                 self.put_meta(names::VOTE, &record::vote(&vote))?;
@@ -345,23 +347,22 @@ impl Writer {
             }
             Job::Committed(id) => self.behind.commit(id),
             Job::Truncate { from, reply } => {
-                done.push(Done::Reply(reply));
-                *flush = Some(Flush::All);
+                acks.push(Done::Reply(reply));
                 self.write_log()?;
+                // Lower the guard first, or a crash could make the shorter log look like data loss.
                 if let Some(guard) = &mut self.guard {
                     guard.lower(from)?;
                 }
                 self.backend.truncate(from)?;
                 self.log_end = self.log_end.min(from);
-                self.flushed = self.flushed.min(from);
+                self.flushed_log_end = self.flushed_log_end.min(from);
                 self.old.log_below = self.old.log_below.min(from);
                 self.publish_old_records();
             }
             Job::Purge { up_to, reply } => {
-                done.push(Done::Reply(reply));
-                *flush = Some(Flush::All);
+                acks.push(Done::Reply(reply));
                 self.write_log()?;
-                // The changes of these entries must be in the objects on disk before the entries are removed.
+                // An entry may be removed only once its changes are in the objects on disk.
                 if self.may_purge(up_to) {
                     self.purge(up_to)?;
                 }
@@ -376,19 +377,14 @@ impl Writer {
                 applied,
                 reply,
             } => {
-                if let Some(old) = self.install.take() {
-                    self.stale.push(old.generation);
-                    Done::Reply(old.reply).send(Err(io::Error::other(
-                        "another snapshot was installed instead",
-                    )));
+                if let Some(replaced) = self.install.take() {
+                    self.stale.push(replaced.generation);
+                    let error = io::Error::other("another snapshot was installed instead");
+                    Done::Reply(replaced.reply).send(Err(error));
                 }
-                let generation = 1 + self
-                    .backend
-                    .generations()?
-                    .into_iter()
-                    .max()
-                    .unwrap_or(0)
-                    .max(self.generation);
+                // Steps write the snapshot to an unused generation, and the last one sends `reply`.
+                let highest_on_disk = self.backend.generations()?.into_iter().max();
+                let generation = 1 + highest_on_disk.unwrap_or(0).max(self.generation);
                 self.install = Some(Install {
                     state,
                     generation,
@@ -402,17 +398,13 @@ impl Writer {
                 let entries = self.read_log(range);
                 drop(reply.send(entries));
             }
-            Job::ChooseKey { id, reply } => {
-                *flush = Some(Flush::All);
-                self.choose_key(id, reply, done)?;
-            }
+            Job::ChooseKey { id, reply } => self.choose_key(id, reply, acks)?,
             Job::Reclaim { in_use, min_waste } => self.check_waste(in_use, min_waste),
             Job::Shutdown { reply } => {
-                done.push(Done::Reply(reply));
-                *flush = Some(Flush::All);
+                acks.push(Done::Reply(reply));
                 self.stopping = true;
                 self.write_log()?;
-                // The log must be durable first: recovery needs it to complete half-written objects.
+                // Flush the log first, because recovery needs it to complete half-written objects.
                 self.flush()?;
                 self.finish_behind()?;
             }
@@ -430,12 +422,10 @@ impl Writer {
 
     /// Does one step of background work. Returns true if more is due.
     pub fn background_step(&mut self) -> bool {
-        if self.failed.is_some() {
+        if self.failure.is_some() {
             return false;
         }
-        let step = catch_unwind(AssertUnwindSafe(|| self.try_step()))
-            .unwrap_or_else(|_| Err(io::Error::other("the database panicked")));
-        match step {
+        match catch_panic(|| self.try_step()) {
             Ok(more) => more,
             Err(error) => {
                 self.fail(&error);
@@ -444,36 +434,38 @@ impl Writer {
         }
     }
 
+    /// Advances each kind of background work by one piece.
     fn try_step(&mut self) -> io::Result<bool> {
         self.step_behind()?;
         // The backend's deferred work is to copy log records from its journal to the database.
         if self.backend.has_deferred() {
             self.backend.step_deferred()?;
         }
-        if let Some(below) = self.removing_below
-            && self.backend.purge(below, STEP_RECORDS)?
-        {
-            self.removing_below = None;
+        if let Some(below) = self.removing_below {
+            let is_finished = self.backend.purge(below, STEP_RECORDS)?;
+            if is_finished {
+                self.removing_below = None;
+            }
         }
         if self.install.is_some() {
             self.step_install()?;
         }
         self.step_reencrypt()?;
-        if let Some(generation) = self.stale.last().copied()
-            && self.backend.drop_generation(generation, STEP_RECORDS)?
-        {
-            self.stale.pop();
+        if let Some(generation) = self.stale.last().copied() {
+            let is_finished = self.backend.drop_generation(generation, STEP_RECORDS)?;
+            if is_finished {
+                self.stale.pop();
+            }
         }
         self.step_reclaim()?;
         // During a burst of writes, `Guard::advance` syncs periodically. This syncs the last write.
         if let Some(guard) = self.guard.as_mut().filter(|guard| guard.is_due()) {
             guard.sync()?;
         }
-        Ok(self.has_steps())
+        Ok(self.is_step_due())
     }
 
-    /// Whether any background work is due now.
-    fn has_steps(&self) -> bool {
+    fn is_step_due(&self) -> bool {
         self.behind.wait() == Some(Duration::ZERO)
             || self.backend.has_deferred()
             || self.removing_below.is_some()
@@ -482,12 +474,12 @@ impl Writer {
             || !self.stale.is_empty()
     }
 
+    /// Passes the buffered log records to the backend, without flushing them.
     fn write_log(&mut self) -> io::Result<()> {
-        if self.records.is_empty() {
-            Ok(())
-        } else {
-            self.backend.append(std::mem::take(&mut self.records))
+        if self.unwritten_log.is_empty() {
+            return Ok(());
         }
+        self.backend.append(std::mem::take(&mut self.unwritten_log))
     }
 
     fn encrypt_object(&self, entry: &Entry) -> Vec<u8> {
@@ -496,29 +488,27 @@ impl Writer {
     }
 
     fn put_meta(&mut self, name: &str, record: &[u8]) -> io::Result<()> {
-        self.backend.put_meta(
-            name,
-            &self.encryptor.encrypt("meta", name.as_bytes(), record),
-        )
+        let encrypted = self.encryptor.encrypt("meta", name.as_bytes(), record);
+        self.backend.put_meta(name, &encrypted)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.flush_by(|backend| backend.flush())?;
+        self.timed_flush(|backend| backend.flush())?;
         self.purge_unflushed = false;
         Ok(())
     }
 
     fn flush_log(&mut self) -> io::Result<()> {
-        self.flush_by(|backend| backend.flush_log())
+        self.timed_flush(|backend| backend.flush_log())
     }
 
-    fn flush_by(&mut self, flush: fn(&mut dyn Backend) -> io::Result<()>) -> io::Result<()> {
+    fn timed_flush(&mut self, sync: fn(&mut dyn Backend) -> io::Result<()>) -> io::Result<()> {
         let begun = Instant::now();
         if !sabotage::on(Sabotage::SkipFlush) {
-            flush(&mut *self.backend)?;
+            sync(&mut *self.backend)?;
         }
-        self.flushes.add(begun.elapsed());
-        self.flushed = self.log_end;
+        self.flush_durations.add(begun.elapsed());
+        self.flushed_log_end = self.log_end;
         self.behind.flushed();
         // A vote is acknowledged only once both the database and the guard file hold it.
         match &self.guard {
@@ -531,26 +521,34 @@ impl Writer {
     /// this, because a guard that lags only weakens the check at the next start.
     fn update_guard(&mut self) -> io::Result<()> {
         match &mut self.guard {
-            Some(guard) => guard.advance(self.flushed, self.vote),
+            Some(guard) => guard.advance(self.flushed_log_end, self.vote),
             None => Ok(()),
         }
     }
 
     /// Writes and flushes everything that is due, before the disk thread exits.
     pub(crate) fn finish(&mut self) {
-        if self.failed.is_none() {
-            let result = self
-                .write_log()
-                .and_then(|()| self.flush())
-                .and_then(|()| self.finish_behind())
-                .and_then(|()| self.flush())
-                .and_then(|()| self.update_guard());
-            let synced = result.and_then(|()| self.guard.as_mut().map_or(Ok(()), Guard::sync));
-            if let Err(error) = synced {
-                tracing::error!(%error, "the last flush of the store failed");
-            }
+        if self.failure.is_none()
+            && let Err(error) = self.try_finish()
+        {
+            tracing::error!(%error, "the last flush of the store failed");
         }
     }
+
+    fn try_finish(&mut self) -> io::Result<()> {
+        self.write_log()?;
+        self.flush()?;
+        self.finish_behind()?;
+        self.flush()?;
+        self.update_guard()?;
+        self.guard.as_mut().map_or(Ok(()), Guard::sync)
+    }
+}
+
+/// sled panics on some errors, and the waiting callers must still get a result.
+fn catch_panic<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    catch_unwind(AssertUnwindSafe(work))
+        .unwrap_or_else(|_| Err(io::Error::other("the database panicked")))
 }
 
 /// Decrypts and decodes a log record, and checks that it is the entry `index`.
@@ -577,16 +575,15 @@ pub(crate) fn decrypt_log_entry(
     }
 }
 
-/// Adds a job's acknowledgement to `done` without running the job, so that it gets the turn's
-/// error.
-fn refuse(job: Job, done: &mut Vec<Done>) {
+/// Adds a job's acknowledgement to `acks` without running the job. It gets the turn's error.
+fn refuse(job: Job, acks: &mut Vec<Done>) {
     match job {
-        Job::Append(_, callback) => done.push(Done::Append(callback)),
+        Job::Append(_, callback) => acks.push(Done::Append(callback)),
         Job::Vote(_, reply)
         | Job::Truncate { reply, .. }
         | Job::Purge { reply, .. }
         | Job::Install { reply, .. }
-        | Job::Shutdown { reply } => done.push(Done::Reply(reply)),
+        | Job::Shutdown { reply } => acks.push(Done::Reply(reply)),
         // These jobs have no reply, or their caller notices that the reply channel was dropped.
         Job::ReadLog { .. }
         | Job::ChooseKey { .. }

@@ -104,7 +104,7 @@ impl KeyRing {
             // The process that created the key may have been killed before it synced the directory.
             drop(sync_dir(dir));
         }
-        let current = current(dir, &keys)?;
+        let current = read_current(dir, &keys)?;
         let keys = keys.into_iter().map(|(id, key)| (id, LoadedKey::new(key)));
         Ok(KeyRing {
             keys: keys.collect(),
@@ -251,7 +251,7 @@ fn read_all(dir: &Path) -> Result<BTreeMap<u32, [u8; KEY]>, KeyError> {
     }
 }
 
-fn current(dir: &Path, keys: &BTreeMap<u32, [u8; KEY]>) -> Result<u32, KeyError> {
+fn read_current(dir: &Path, keys: &BTreeMap<u32, [u8; KEY]>) -> Result<u32, KeyError> {
     let path = dir.join(CURRENT);
     match fs::read_to_string(&path) {
         Ok(text) => {

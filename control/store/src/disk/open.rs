@@ -4,12 +4,13 @@
 //! The *guard file* is stored beside the database, and records the replica's identity, its vote and
 //! the end of its log. Comparing the two shows whether the database has silently lost data.
 //!
-//! The first start creates the keys, then the database with its identity, then the guard file. If
-//! the first start is interrupted, no write has been acknowledged yet, so the next start can repeat
-//! it. Once the database is in use, the guard file must exist and agree with it.
+//! Each of these functions calls the next:
 //!
-//! The database holds the Raft log, Raft's metadata, and the API objects. The objects are in
-//! numbered sets, the *generations*, of which one is current.
+//! 1. `open` chooses between memory and disk. A store in memory continues at step 4.
+//! 2. `open_directory` repairs unreadable objects from the log, if that is possible.
+//! 3. `open_unrepaired` opens the files: the encryption keys, the guard file and the database.
+//! 4. `open_backend` reads Raft's metadata and the log, checks them against the guard file, and
+//!    loads the API objects.
 
 use std::fs;
 use std::io;
@@ -164,61 +165,6 @@ pub fn is_open(dir: &Path) -> bool {
     file.is_ok_and(|file| matches!(file.try_lock(), Err(std::fs::TryLockError::WouldBlock)))
 }
 
-enum GuardFile {
-    None,
-    Known(Guard),
-    /// The guard file is to be created at this path, once the database has an identity.
-    ToCreate(PathBuf),
-}
-
-/// Opens the datastore on disk as it is, without repairing it.
-fn open_unrepaired(config: &StoreConfig, key: Option<[u8; KEY]>) -> Result<Recovered, OpenError> {
-    let (database, guard_file) = (config.dir.join(DATABASE), config.dir.join(GUARD));
-    let fail = |file: &Path, cause| OpenError::Io {
-        file: file.to_owned(),
-        cause,
-    };
-    if config.keys_dir.starts_with(&config.dir) {
-        return Err(OpenError::Config(format!(
-            "the keys directory {} is inside the data directory; keep it elsewhere",
-            config.keys_dir.display()
-        )));
-    }
-    make_dir(&config.dir).map_err(|cause| fail(&config.dir, cause))?;
-    let has_guard = guard_file
-        .try_exists()
-        .map_err(|cause| fail(&guard_file, cause))?;
-    if has_guard && !database.join("db").exists() {
-        return Err(damaged(
-            &database,
-            "it is missing, but this server has stored data here".into(),
-        ));
-    }
-    let keys = match key {
-        Some(key) => KeyRing::of(1, key),
-        None => KeyRing::open(&config.keys_dir, !has_guard)?,
-    };
-    let guard = match has_guard {
-        true => GuardFile::Known(
-            Guard::open(&guard_file).map_err(|cause| match cause.kind() {
-                io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
-                    damaged(&guard_file, cause.to_string())
-                }
-                _ => fail(&guard_file, cause),
-            })?,
-        ),
-        false => GuardFile::ToCreate(guard_file),
-    };
-    let mut backend = SledBackend::open(&database, config.limits.cache_bytes)
-        .map_err(|cause| from_disk(&database, cause))?;
-    backend.is_on_trial = config.is_on_trial;
-    let unused = backend.unused_dir();
-    let found = open_backend(config, Box::new(backend), keys, guard)?;
-    // An interrupted defragmentation or repair may have left a second database.
-    sled::remove_unused(&unused);
-    Ok(found)
-}
-
 /// Opens a store on disk. If `key` is set, it is used instead of the keys in the keys directory.
 /// That is for a store that only this process may ever read.
 pub(crate) fn open_directory(
@@ -228,7 +174,7 @@ pub(crate) fn open_directory(
     let refused = |lost: &Lost| damaged(&lost.file, lost.what.clone());
     let found = open_unrepaired(config, key)?;
     match &found.unreadable_objects {
-        // The log was never purged, so replaying it rebuilds all objects.
+        // `since` is `None` if the log was never purged, so replaying it rebuilds all objects.
         Some(lost) if lost.since.is_none() => {
             tracing::warn!(what = %lost.what, "repaired: the objects were rebuilt from the log");
             rewrite_database(config, found.writer, None)?;
@@ -240,8 +186,77 @@ pub(crate) fn open_directory(
         }
         // No other replica is known that could supply the objects.
         Some(lost) if lost.members.is_empty() => Err(refused(lost)),
+        // The objects are intact, or the caller can fetch them for `open_with_received`.
         _ => Ok(found),
     }
+}
+
+enum GuardFile {
+    /// The store is not in a directory, and so has no guard file.
+    None,
+    Known(Guard),
+    /// The guard file is to be created at this path, once the database has an identity.
+    ToCreate(PathBuf),
+}
+
+/// Opens the datastore on disk as it is, without repairing it.
+///
+/// The first start creates the keys, then the database with its identity, then the guard file. If
+/// the first start is interrupted, no write has been acknowledged yet, so the next start can repeat
+/// it. Once the database is in use, the guard file must exist and agree with it.
+fn open_unrepaired(config: &StoreConfig, key: Option<[u8; KEY]>) -> Result<Recovered, OpenError> {
+    let (database, guard_file) = (config.dir.join(DATABASE), config.dir.join(GUARD));
+    let io_error = |file: &Path, cause| OpenError::Io {
+        file: file.to_owned(),
+        cause,
+    };
+    if config.keys_dir.starts_with(&config.dir) {
+        return Err(OpenError::Config(format!(
+            "the keys directory {} is inside the data directory; keep it elsewhere",
+            config.keys_dir.display()
+        )));
+    }
+    make_dir(&config.dir).map_err(|cause| io_error(&config.dir, cause))?;
+    let has_guard = guard_file
+        .try_exists()
+        .map_err(|cause| io_error(&guard_file, cause))?;
+    if has_guard && !database.join("db").exists() {
+        return Err(damaged(
+            &database,
+            "it is missing, but this server has stored data here".into(),
+        ));
+    }
+    let keys = match key {
+        Some(key) => KeyRing::of(1, key),
+        // Only a first start, which has no guard file yet, may create a key.
+        None => KeyRing::open(&config.keys_dir, !has_guard)?,
+    };
+    let guard = if has_guard {
+        GuardFile::Known(open_guard(&guard_file)?)
+    } else {
+        GuardFile::ToCreate(guard_file)
+    };
+    let mut backend = SledBackend::open(&database, config.limits.cache_bytes)
+        .map_err(|cause| from_disk(&database, cause))?;
+    // While an upgrade may still be rolled back, the earlier release must be able to read all rows.
+    backend.is_on_trial = config.is_on_trial;
+    let unused = backend.unused_dir();
+    let found = open_backend(config, Box::new(backend), keys, guard)?;
+    // An interrupted defragmentation or repair may have left a second database.
+    sled::remove_unused(&unused);
+    Ok(found)
+}
+
+fn open_guard(file: &Path) -> Result<Guard, OpenError> {
+    Guard::open(file).map_err(|cause| match cause.kind() {
+        io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
+            damaged(file, cause.to_string())
+        }
+        _ => OpenError::Io {
+            file: file.to_owned(),
+            cause,
+        },
+    })
 }
 
 fn damaged(file: &Path, what: String) -> OpenError {
@@ -252,6 +267,7 @@ fn damaged(file: &Path, what: String) -> OpenError {
     }
 }
 
+/// Classifies an error from reading or writing `file`.
 pub(crate) fn from_disk(file: &Path, cause: io::Error) -> OpenError {
     match cause.kind() {
         io::ErrorKind::InvalidData => damaged(file, cause.to_string()),
@@ -274,6 +290,8 @@ fn open_backend(
 ) -> Result<Recovered, OpenError> {
     let file = config.dir.join(DATABASE);
     let encryptor = Arc::new(Encryptor::new(keys));
+    // Each loader notes here if it finds a record that is encrypted with an older key. The writer
+    // then resumes the key rotation.
     let mut old_records = OldRecords::default();
     let meta = Meta::load(&mut *backend, &encryptor, config, &mut old_records)?;
     let tail = load_log(&mut *backend, &encryptor, config, &meta, &mut old_records)
@@ -281,6 +299,7 @@ fn open_backend(
     let log_end = tail.last.map_or(0, |last| last.index + 1);
     let identity = match meta.identity {
         Some(identity) => identity,
+        // Only a database that was never used may lack an identity.
         None if log_end > 0 || meta.vote.is_some() => {
             let what = "it does not say which server it belongs to";
             return Err(damaged(&file, what.into()));
@@ -299,6 +318,8 @@ fn open_backend(
         identity,
         &mut old_records,
     )?;
+    // Objects are stored in numbered sets, the generations. The writer deletes all but the current
+    // one. The others are left over from the installation of a snapshot.
     let stale = backend
         .generations()
         .map_err(|cause| from_disk(&file, cause))?
@@ -312,6 +333,7 @@ fn open_backend(
         vote: meta.vote,
         stale,
         old: old_records,
+        // Objects are written later than the log. `Behind` queues the changes that are not written.
         behind: Behind::new(config.limits.behind, objects.written, objects.redone),
     };
     let writer = Writer::new(backend, encryptor, guard, resume);
@@ -401,10 +423,12 @@ fn check_or_create_guard(
 }
 
 /// The objects as they were recovered from the disk.
-struct Objects {
+struct RecoveredObjects {
     state: State,
+    /// The log position of `state`.
     applied: record::Applied,
-    /// The last log entry that is applied to the objects on disk.
+    /// The last log entry that is applied to the objects on disk. It is older than `applied` if
+    /// recovery has replayed entries.
     written: Option<LogId>,
     /// The changes that recovery replayed from the log, and that must still be written to disk.
     redone: Redone,
@@ -412,8 +436,8 @@ struct Objects {
     unreadable_objects: Option<Lost>,
 }
 
-/// Loads the objects. Corrupt objects are reported in [`Objects::unreadable_objects`] and not as an
-/// error, because they can be repaired.
+/// Loads the objects. Corrupt objects are reported in [`RecoveredObjects::unreadable_objects`] and
+/// not as an error, because they can be repaired.
 fn load_objects(
     backend: &mut dyn Backend,
     encryptor: &Encryptor,
@@ -422,15 +446,17 @@ fn load_objects(
     tail: &Tail,
     identity: Identity,
     old_records: &mut OldRecords,
-) -> Result<Objects, OpenError> {
+) -> Result<RecoveredObjects, OpenError> {
     let file = config.dir.join(DATABASE);
     let (generation, purged) = (meta.generation, meta.purged);
     // The redo record describes the last batch of objects that was written, which a crash may have
     // interrupted.
     let redo = meta.redo(&file)?;
+    // The applied record names the log entry up to which the objects on disk are complete.
     let applied = load_applied(backend, encryptor, generation, old_records);
     let written = applied.as_ref().ok().and_then(|applied| applied.log_id);
-    let loaded = match &applied {
+    let state_and_redone = match &applied {
+        // The log entries that would bring these objects up to date were purged.
         Ok(applied) if applied.log_id < purged => Err(invalid(
             "its objects are older than the start of its log".into(),
         )),
@@ -442,20 +468,25 @@ fn load_objects(
             config,
             old_records,
         ),
+        // The error is copied, because `applied` is needed again below.
         Err(cause) => Err(io::Error::new(cause.kind(), cause.to_string())),
     };
-    let mut lost = None;
-    let mut redone = Redone::default();
-    let (state, applied) = match (loaded, applied) {
-        (Ok((state, replayed)), Ok(applied)) => {
-            redone = replayed;
-            (state, redone.applied.clone().unwrap_or(applied))
-        }
+    match (state_and_redone, applied) {
+        // The objects are intact. If entries were replayed, the state is as of the last of them.
+        (Ok((state, redone)), Ok(applied)) => Ok(RecoveredObjects {
+            state,
+            applied: redone.applied.clone().unwrap_or(applied),
+            written,
+            redone,
+            unreadable_objects: None,
+        }),
+        // The objects are corrupt. If the applied record is readable, it names the other replicas,
+        // which could supply intact objects.
         (Err(cause), applied) if cause.kind() == io::ErrorKind::InvalidData => {
             let other_replicas = applied.as_ref().map(|applied| {
                 repair::others(applied.membership.membership().nodes(), identity.node)
             });
-            lost = Some(Lost {
+            let lost = Lost {
                 file: file.clone(),
                 what: cause.to_string(),
                 identity,
@@ -467,18 +498,18 @@ fn load_objects(
                     Ok(applied) if applied.log_id > tail.last => applied.log_id,
                     _ => purged,
                 },
-            });
-            (State::default(), record::Applied::default())
+            };
+            Ok(RecoveredObjects {
+                state: State::default(),
+                applied: record::Applied::default(),
+                written,
+                redone: Redone::default(),
+                unreadable_objects: Some(lost),
+            })
         }
-        (Err(cause), _) | (_, Err(cause)) => return Err(from_disk(&file, cause)),
-    };
-    Ok(Objects {
-        state,
-        applied,
-        written,
-        redone,
-        unreadable_objects: lost,
-    })
+        // A repair cannot help with other errors, such as a failed read or a newer format.
+        (Err(cause), _) | (_, Err(cause)) => Err(from_disk(&file, cause)),
+    }
 }
 
 fn new_identity(config: &StoreConfig) -> Identity {

@@ -4,6 +4,8 @@
 //! reads one, each starting with the version byte. A format never changes: a new one gets a new
 //! version byte. Tests pin each format, because later releases must read or refuse what is written
 //! today.
+//!
+//! The function `x` encodes a record, and `read_x` decodes it.
 
 use caravel_api::{Encoded, Key, Revision};
 use openraft::EntryPayload;
@@ -73,19 +75,25 @@ pub(crate) struct Applied {
 pub struct Identity {
     pub cluster: u128,
     pub node: u64,
-    /// A random number that is chosen when the directory is created. It distinguishes a wiped and recreated directory
-    /// from the original.
+    /// A random number that is chosen when the directory is created. It distinguishes a wiped and
+    /// recreated directory from the original.
     pub incarnation: u64,
 }
 
+const TAG_BLANK: u8 = 0;
+const TAG_BATCH: u8 = 1;
+const TAG_MEMBERSHIP: u8 = 2;
+const TAG_RAISE_LEVEL: u8 = 3;
+
+/// Encodes a log entry: the version, the log ID, the payload's tag, and the payload.
 pub(crate) fn log_entry(entry: &LogEntry) -> Vec<u8> {
     let mut out = Out::of(version(required_level::of_entry(entry)));
     out.log_id(&entry.log_id);
     match &entry.payload {
-        EntryPayload::Blank => out.u8(0),
+        EntryPayload::Blank => out.u8(TAG_BLANK),
         EntryPayload::Normal(command) => put_command(&mut out, command),
         EntryPayload::Membership(membership) => {
-            out.u8(2);
+            out.u8(TAG_MEMBERSHIP);
             out.bytes(
                 &serde_json::to_vec(membership).expect("a membership is maps of numbers and text"),
             );
@@ -98,9 +106,9 @@ pub(crate) fn read_log_entry(record: &[u8]) -> Result<LogEntry, RecordError> {
     let (_, mut input) = In::up_to(VERSION_2, record)?;
     let log_id = input.log_id()?;
     let payload = match input.u8()? {
-        0 => EntryPayload::Blank,
-        2 => EntryPayload::Membership(serde_json::from_slice(input.bytes()?)?),
-        kind => EntryPayload::Normal(take_command(&mut input, kind)?),
+        TAG_BLANK => EntryPayload::Blank,
+        TAG_MEMBERSHIP => EntryPayload::Membership(serde_json::from_slice(input.bytes()?)?),
+        tag => EntryPayload::Normal(take_command(&mut input, tag)?),
     };
     input.end()?;
     Ok(LogEntry { log_id, payload })
@@ -117,20 +125,20 @@ pub(crate) fn version(needs: Level) -> u8 {
 fn put_command(out: &mut Out, command: &Command) {
     match command {
         Command::Batch(batch) => {
-            out.u8(1);
+            out.u8(TAG_BATCH);
             out.proposals(batch);
         }
         Command::Raise(raise) => {
-            out.u8(3);
+            out.u8(TAG_RAISE_LEVEL);
             out.raise(raise);
         }
     }
 }
 
-fn take_command(input: &mut In<'_>, kind: u8) -> Result<Command, RecordError> {
-    match kind {
-        1 => Ok(Command::Batch(input.proposals()?)),
-        3 => Ok(Command::Raise(input.raise()?)),
+fn take_command(input: &mut In<'_>, tag: u8) -> Result<Command, RecordError> {
+    match tag {
+        TAG_BATCH => Ok(Command::Batch(input.proposals()?)),
+        TAG_RAISE_LEVEL => Ok(Command::Raise(input.raise()?)),
         _ => Err(RecordError::Malformed),
     }
 }
@@ -143,8 +151,8 @@ pub(crate) fn command(command: &Command) -> Vec<u8> {
 
 pub(crate) fn read_command(record: &[u8]) -> Result<Command, RecordError> {
     let (_, mut input) = In::up_to(VERSION_2, record)?;
-    let kind = input.u8()?;
-    let command = take_command(&mut input, kind)?;
+    let tag = input.u8()?;
+    let command = take_command(&mut input, tag)?;
     input.end()?;
     Ok(command)
 }
@@ -390,15 +398,18 @@ mod tests {
 
     fn entry_of(command: Command) -> LogEntry {
         LogEntry {
-            log_id: id(1, 2, 3),
+            log_id: sample_log_id(),
             payload: EntryPayload::Normal(command),
         }
     }
 
-    fn id(term: u64, node_id: u64, index: u64) -> LogId {
+    fn sample_log_id() -> LogId {
         LogId {
-            leader_id: LeaderId { term, node_id },
-            index,
+            leader_id: LeaderId {
+                term: 1,
+                node_id: 2,
+            },
+            index: 3,
         }
     }
 
@@ -413,6 +424,9 @@ mod tests {
         let u64_hex = |n: u64| format!("{n:016x}");
         let key = hex(b"/registry/a/b/c");
         let json = hex(br#"{"metadata":{"resourceVersion":""}}"#);
+        // The groups between the spaces are: one proposal, its epoch, three changes, the put
+        // (tag 00, key, "absent"), its JSON, the delete (tag 01, key), "at revision 7", the check
+        // (tag 02, key), and "any revision".
         let expected_batch = format!(
             "00000001 01{}{} 00000003 000000000f{key}01 00000023{json} 010000000164 02{} 020000000165 00",
             u64_hex(2),
@@ -422,6 +436,8 @@ mod tests {
         .replace(' ', "");
         let entry = entry_of(Command::Batch(sample_batch()));
         let [spliced, raise] = of_level_2();
+        // The groups are: one proposal, its epoch, one change, the splice (tag 03, key),
+        // "at revision 7", its head, its tail, and its middle.
         let expected_spliced = format!(
             "00000001 01{}{} 00000001 03000000016b 02{} 00000102 00000003 00000003{}",
             u64_hex(2),
@@ -430,7 +446,10 @@ mod tests {
             hex(b"mid")
         )
         .replace(' ', "");
-        let head = format!("01{}{}{}", u64_hex(1), u64_hex(2), u64_hex(3));
+        let id_hex = format!("{}{}{}", u64_hex(1), u64_hex(2), u64_hex(3));
+        let membership = r#"{"log_id":null,"membership":{"configs":[],"nodes":{}}}"#;
+        let membership_hex = format!("{:08x}{}", membership.len(), hex(membership.as_bytes()));
+        // Each case has a name, an encoded record, and the expected bytes, the version first.
         for (name, record, expected) in [
             (
                 "batch",
@@ -440,27 +459,27 @@ mod tests {
             (
                 "entry with a splice",
                 log_entry(&entry_of(spliced)),
-                format!("02{}01{expected_spliced}", &head[2..]),
+                format!("02{id_hex}01{expected_spliced}"),
             ),
             (
                 "raise",
                 log_entry(&entry_of(raise)),
-                format!("02{}03{}{}00000002", &head[2..], u64_hex(2), u64_hex(3)),
+                format!("02{id_hex}03{}{}00000002", u64_hex(2), u64_hex(3)),
             ),
             (
                 "entry",
                 log_entry(&entry),
-                format!("{head}01{expected_batch}"),
+                format!("01{id_hex}01{expected_batch}"),
             ),
             (
                 "blank",
                 log_entry(&LogEntry {
-                    log_id: id(1, 2, 3),
+                    log_id: sample_log_id(),
                     payload: EntryPayload::Blank,
                 }),
-                format!("{head}00"),
+                format!("01{id_hex}00"),
             ),
-            ("log id", log_id(&id(1, 2, 3)), head.clone()),
+            ("log id", log_id(&sample_log_id()), format!("01{id_hex}")),
             (
                 "redo",
                 redo(&Redo {
@@ -509,13 +528,10 @@ mod tests {
                 applied(&Applied {
                     revision: Revision(4),
                     count: 5,
-                    log_id: Some(id(1, 2, 3)),
+                    log_id: Some(sample_log_id()),
                     ..Applied::default()
                 }),
-                format!("01{}{}01{}{}", u64_hex(4), u64_hex(5), &head[2..], {
-                    let json = r#"{"log_id":null,"membership":{"configs":[],"nodes":{}}}"#;
-                    format!("{:08x}{}", json.len(), hex(json.as_bytes()))
-                }),
+                format!("01{}{}01{id_hex}{membership_hex}", u64_hex(4), u64_hex(5)),
             ),
             (
                 "applied at level 2",
@@ -523,18 +539,13 @@ mod tests {
                     revision: Revision(4),
                     level: Level(2),
                     count: 5,
-                    log_id: Some(id(1, 2, 3)),
+                    log_id: Some(sample_log_id()),
                     ..Applied::default()
                 }),
                 format!(
-                    "02{}{}0000000201{}{}",
+                    "02{}{}0000000201{id_hex}{membership_hex}",
                     u64_hex(4),
-                    u64_hex(5),
-                    &head[2..],
-                    {
-                        let json = r#"{"log_id":null,"membership":{"configs":[],"nodes":{}}}"#;
-                        format!("{:08x}{}", json.len(), hex(json.as_bytes()))
-                    }
+                    u64_hex(5)
                 ),
             ),
         ] {
@@ -557,7 +568,7 @@ mod tests {
                 revision: Revision(4),
                 level: Level(level),
                 count: 5,
-                log_id: Some(id(1, 2, 3)),
+                log_id: Some(sample_log_id()),
                 ..Applied::default()
             };
             assert_eq!(read_applied(&applied(&state)).unwrap(), state);

@@ -37,7 +37,8 @@ pub struct Lost {
     pub identity: Identity,
     /// The other replicas, as the damaged replica last knew them.
     pub members: Vec<Target>,
-    /// The replacement objects must be at least as new as this entry, because the local log continues from it.
+    /// The replacement objects must be at least as new as this entry, because the local log
+    /// continues from it.
     pub(crate) since: Option<LogId>,
 }
 
@@ -116,8 +117,10 @@ pub(crate) fn copy_to_new_database(
 }
 
 fn install(writer: &mut Writer, received: Received) -> io::Result<()> {
-    let Received { meta, image } = received;
-    let state = image.0;
+    let Received {
+        meta,
+        image: Image(state),
+    } = received;
     let applied = Applied {
         log_id: meta.last_log_id,
         membership: meta.last_membership,
@@ -132,10 +135,12 @@ fn install(writer: &mut Writer, received: Received) -> io::Result<()> {
         applied,
         reply,
     }]);
+    // The installation runs in steps. Each call returns whether more are due.
     while writer.background_step() {}
-    installed
+    let outcome = installed
         .try_recv()
-        .map_err(|_| io::Error::other("the disk did not respond"))??;
+        .map_err(|_| io::Error::other("the disk did not respond"))?;
+    outcome?;
     tracing::warn!(
         objects,
         "repaired: the objects were copied from another server"
@@ -157,6 +162,8 @@ mod tests {
     use std::time::Duration;
     use tokio::time::{Instant, sleep};
 
+    const CLUSTER_ID: u128 = 7;
+
     fn key(n: usize) -> Key {
         Key::from(format!("/registry/core/configmaps/default/c{n}"))
     }
@@ -173,7 +180,7 @@ mod tests {
     fn config(dir: &Path, id: u64) -> StoreConfig {
         StoreConfig {
             node_id: id,
-            cluster: Some(7),
+            cluster: Some(CLUSTER_ID),
             bootstrap: false,
             backend: BackendKind::Sled,
             ..StoreConfig::single(dir.join(id.to_string()), dir.join("keys"))
@@ -191,7 +198,7 @@ mod tests {
         backend.flush().unwrap();
     }
 
-    fn all(store: &Store) -> Vec<(Key, Revision)> {
+    fn object_revisions(store: &Store) -> Vec<(Key, Revision)> {
         let snapshot = store.snapshot();
         let entries = snapshot.state().entries_after(None);
         entries
@@ -212,15 +219,15 @@ mod tests {
         for n in 0..20 {
             store.commit(put(n)).await.unwrap();
         }
-        let before = all(&store);
+        let before = object_revisions(&store);
         store.shutdown().await;
         corrupt_object(&config);
         let store = Store::open(config.clone()).await.unwrap();
-        assert_eq!(all(&store), before);
+        assert_eq!(object_revisions(&store), before);
         store.commit(put(30)).await.unwrap();
         store.shutdown().await;
         let store = Store::open(config).await.unwrap();
-        assert_eq!(all(&store).len(), before.len() + 1);
+        assert_eq!(object_revisions(&store).len(), before.len() + 1);
         store.shutdown().await;
     }
 
@@ -256,7 +263,7 @@ mod tests {
                 sleep(Duration::from_millis(10)).await;
             }
         }
-        let before = all(&stores[&1]);
+        let before = object_revisions(&stores[&1]);
         let revision = stores[&1].snapshot().revision();
         stores[&3].at_least(revision, deadline).await.unwrap();
         // Waits until the start of the log has been purged.
@@ -267,6 +274,7 @@ mod tests {
             raft.trigger().purge_log(50).await.unwrap();
             sleep(Duration::from_millis(10)).await;
         }
+        // Replica 3 is damaged, and refuses to start.
         let third = stores.remove(&3).unwrap();
         links.leave(3);
         third.shutdown().await;
@@ -280,12 +288,13 @@ mod tests {
         let known: Vec<u64> = lost.members.iter().map(|member| member.id).collect();
         assert_eq!(known, [1, 2]);
         assert!(lost.since.is_some(), "the log was not purged");
+        // Fetch the state of replica 1.
         let (head, image) = stores[&1].peer().state().await.unwrap().unwrap();
         let received = Received {
             meta: head.meta,
             image,
         };
-        let old = Received {
+        let too_old = Received {
             meta: SnapshotMetaOf::<TypeConfig> {
                 last_log_id: None,
                 ..received.meta.clone()
@@ -293,13 +302,14 @@ mod tests {
             ..received.clone()
         };
         // `open_mended` repairs with the given state, and refuses a state that is too old.
-        let refused = Store::open_mended(config_of(3), links.transport(3), old).await;
+        let refused = Store::open_mended(config_of(3), links.transport(3), too_old).await;
         assert!(matches!(refused, Err(OpenError::Lost(_))));
         let third = Store::open_mended(config_of(3), links.transport(3), received)
             .await
             .unwrap();
         links.join(3, third.peer());
-        assert_eq!(all(&third), before);
+        assert_eq!(object_revisions(&third), before);
+        // The repaired replica follows new writes, and survives a restart.
         let committed = loop {
             if let Ok(committed) = stores[&1].commit(put(200)).await {
                 break committed;
@@ -312,6 +322,6 @@ mod tests {
         let third = Store::open_with(config_of(3), links.transport(3))
             .await
             .unwrap();
-        assert!(all(&third).len() >= before.len());
+        assert!(object_revisions(&third).len() >= before.len());
     }
 }

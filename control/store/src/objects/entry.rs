@@ -37,6 +37,7 @@ pub(crate) struct Held {
 }
 
 impl Held {
+    /// Returns the same bytes, which now count towards `HELD`.
     pub fn bytes(bytes: Bytes) -> Bytes {
         HELD.fetch_add(bytes.len() as u64, Ordering::Relaxed);
         Bytes::from_owner(Held {
@@ -193,7 +194,8 @@ impl Entry {
     /// Whether the decoded object is so large that a caller may keep copies of it only while it
     /// holds a permit from [`caravel_host::memory::large_object_turn`].
     pub fn is_large(&self) -> bool {
-        self.json.len() >= LARGE / MAX_EXPANSION && self.decoded_size() >= LARGE
+        let may_be_large = self.json.len() >= LARGE / MAX_EXPANSION;
+        may_be_large && self.decoded_size() >= LARGE
     }
 
     /// Returns the typed object, without `managedFields`. A caller can still write the object back,

@@ -106,17 +106,16 @@ impl Snapshot {
             Bound::Excluded(range.end.clone()),
         );
         // A range whose start is after its end is empty, and must not panic.
-        let empty = range.start >= range.end;
-        // Read either the one kind that contains the range, or else all kinds.
-        let one_kind = single_kind(range).map(|prefix| self.state.kind(prefix).into_iter());
-        let all_kinds = one_kind
-            .is_none()
-            .then(|| self.state.kinds().map(|(_, objects)| objects));
-        one_kind
-            .into_iter()
-            .flatten()
-            .chain(all_kinds.into_iter().flatten())
-            .filter(move |_| !empty)
+        let is_empty = range.start >= range.end;
+        // Read either the one kind that contains the range, or else all kinds. The two cases are
+        // chained only so that they have one iterator type.
+        let (one_kind, all_kinds) = match single_kind(range) {
+            Some(prefix) => (self.state.kind(prefix), None),
+            None => (None, Some(self.state.kinds().map(|(_, objects)| objects))),
+        };
+        let kinds = one_kind.into_iter().chain(all_kinds.into_iter().flatten());
+        kinds
+            .filter(move |_| !is_empty)
             .flat_map(move |objects| {
                 objects
                     .range::<_, Key>(bounds.clone())
@@ -219,17 +218,23 @@ mod tests {
         "/registry/core/nodes/",
     ];
 
-    fn key(random: &mut StdRng) -> Key {
+    /// A simple model of the state: a map, which is scanned in place of indexes.
+    type Model = BTreeMap<Key, (Revision, Encoded)>;
+
+    /// The revision that is reported for a key that does not exist.
+    const ABSENT: Revision = Revision(0);
+
+    fn random_key(random: &mut StdRng) -> Key {
         let kind = KINDS[random.random_range(0..3)];
-        let namespace = ["", "a/", "b/", "ab/"][if kind.ends_with("nodes/") {
-            0
+        let namespace = if kind.ends_with("nodes/") {
+            ""
         } else {
-            random.random_range(1..4)
-        }];
+            ["a/", "b/", "ab/"][random.random_range(0..3)]
+        };
         Key::from(format!("{kind}{namespace}n{}", random.random_range(0..6)))
     }
 
-    fn object(random: &mut StdRng) -> Encoded {
+    fn random_object(random: &mut StdRng) -> Encoded {
         let (uid, owner, node) = (
             random.random_range(0..50),
             random.random_range(0..5),
@@ -246,97 +251,106 @@ mod tests {
         Encoded::new(format!(r#"{{"metadata":{{"uid":"u{uid}","ownerReferences":[{}]}},"spec":{{"nodeName":"n{node}"}}}}"#, owners.join(","))).unwrap()
     }
 
-    /// Compares the state with a simple model: a map, and scans in place of indexes.
+    fn stored_revision(model: &Model, key: &Key) -> Revision {
+        model.get(key).map_or(ABSENT, |(revision, _)| *revision)
+    }
+
+    fn random_txn(model: &Model, random: &mut StdRng) -> Txn {
+        let mut txn = Txn::new();
+        for _ in 0..random.random_range(1..4) {
+            let key = random_key(random);
+            let stored = stored_revision(model, &key);
+            // The first two arms cause conflicts often, and the last two never do.
+            let expect = match random.random_range(0..10) {
+                0 => Expect::Absent,
+                1 => Expect::At(Revision(random.random_range(0..100))),
+                2..6 if stored != ABSENT => Expect::At(stored),
+                _ => Expect::Any,
+            };
+            txn = txn.with(match random.random_range(0..4) {
+                0 => Change::Delete { key, expect },
+                1 => Change::Check { key, expect },
+                _ => Change::Put {
+                    key,
+                    expect,
+                    object: random_object(random),
+                },
+            });
+        }
+        txn
+    }
+
+    /// Applies `txn` to the model, whose newest revision is `newest`.
+    fn apply_to_model(
+        model: &mut Model,
+        newest: &mut Revision,
+        txn: &Txn,
+    ) -> Result<Committed, Conflict> {
+        // The first unmet expectation refuses the whole transaction.
+        for change in &txn.changes {
+            let stored = stored_revision(model, change.key());
+            let is_met = match change.expect() {
+                Expect::Any => true,
+                Expect::Absent => stored == ABSENT,
+                Expect::At(revision) => stored != ABSENT && stored == revision,
+            };
+            if !is_met {
+                return Err(Conflict {
+                    key: change.key().clone(),
+                    revision: stored,
+                });
+            }
+        }
+        // Only a put, or the deletion of an existing key, takes a new revision.
+        let mut revisions = Vec::new();
+        for change in &txn.changes {
+            let revision = match change {
+                Change::Check { key, .. } => stored_revision(model, key),
+                Change::Delete { key, .. } if !model.contains_key(key) => ABSENT,
+                Change::Delete { key, .. } => {
+                    newest.0 += 1;
+                    model.remove(key);
+                    *newest
+                }
+                Change::Put { key, object, .. } => {
+                    newest.0 += 1;
+                    model.insert(key.clone(), (*newest, object.clone()));
+                    *newest
+                }
+                Change::Splice { .. } => unreachable!("`random_txn` makes none"),
+            };
+            revisions.push(revision);
+        }
+        Ok(Committed {
+            revision: *newest,
+            revisions,
+        })
+    }
+
     #[test]
     fn the_state_and_its_indexes_match_a_simple_model() {
         for seed in 0..20 {
             let random = &mut StdRng::seed_from_u64(seed);
             let mut state = State::default();
-            let mut model: BTreeMap<Key, (Revision, Encoded)> = BTreeMap::new();
-            let mut revision = 0;
+            let mut model = Model::new();
+            let mut newest = Revision(0);
             for _ in 0..300 {
-                let mut txn = Txn::new();
-                for _ in 0..random.random_range(1..4) {
-                    let key = key(random);
-                    let stored_revision = model
-                        .get(&key)
-                        .map_or(Revision(0), |(revision, _)| *revision);
-                    let expect = match random.random_range(0..10) {
-                        0 => Expect::Absent,
-                        1 => Expect::At(Revision(random.random_range(0..100))),
-                        2..6 if stored_revision.0 > 0 => Expect::At(stored_revision),
-                        _ => Expect::Any,
-                    };
-                    txn = txn.with(match random.random_range(0..4) {
-                        0 => Change::Delete { key, expect },
-                        1 => Change::Check { key, expect },
-                        _ => Change::Put {
-                            key,
-                            expect,
-                            object: object(random),
-                        },
-                    });
-                }
-                let stored_revision = |model: &BTreeMap<Key, (Revision, Encoded)>, key: &Key| {
-                    model
-                        .get(key)
-                        .map_or(Revision(0), |(revision, _)| *revision)
-                };
-                let unmet = txn.changes.iter().find(|change| match change.expect() {
-                    Expect::Any => false,
-                    Expect::Absent => model.contains_key(change.key()),
-                    Expect::At(revision) => {
-                        revision.0 == 0 || stored_revision(&model, change.key()) != revision
-                    }
-                });
-                let expected = match unmet {
-                    Some(change) => Err(Conflict {
-                        key: change.key().clone(),
-                        revision: stored_revision(&model, change.key()),
-                    }),
-                    None => {
-                        let mut revisions = Vec::new();
-                        for change in &txn.changes {
-                            match change {
-                                Change::Check { key, .. } => {
-                                    revisions.push(stored_revision(&model, key))
-                                }
-                                Change::Splice { .. } => unreachable!("none is made above"),
-                                Change::Delete { key, .. } if model.remove(key).is_none() => {
-                                    revisions.push(Revision(0))
-                                }
-                                Change::Delete { .. } | Change::Put { .. } => {
-                                    revision += 1;
-                                    revisions.push(Revision(revision));
-                                }
-                            }
-                            if let Change::Put { key, object, .. } = change {
-                                model.insert(key.clone(), (Revision(revision), object.clone()));
-                            }
-                        }
-                        Ok(Committed {
-                            revision: Revision(revision),
-                            revisions,
-                        })
-                    }
-                };
+                let txn = random_txn(&model, random);
+                let expected = apply_to_model(&mut model, &mut newest, &txn);
                 // The same updates, encoded as deltas, have the same effect.
-                let mut other = state.clone();
+                let mut with_deltas = state.clone();
                 let spliced = state.splice(txn.clone());
                 let found = state.apply(&txn, &mut Vec::new());
-                assert_eq!(other.apply(&spliced, &mut Vec::new()), found);
-                assert_eq!(other.digest(), state.digest(), "seed {seed}");
+                assert_eq!(with_deltas.apply(&spliced, &mut Vec::new()), found);
+                assert_eq!(with_deltas.digest(), state.digest(), "seed {seed}");
                 assert_eq!(found, expected.map_err(NotDone::Conflict), "seed {seed}");
             }
-            compare(&Snapshot::new(Arc::new(state)), &model, random);
+            assert_queries_match(&Snapshot::new(Arc::new(state)), &model, random);
         }
     }
 
-    fn compare(
-        snapshot: &Snapshot,
-        model: &BTreeMap<Key, (Revision, Encoded)>,
-        random: &mut StdRng,
-    ) {
+    /// Asserts that the indexes by owner and by node, the ranges and single keys match the model.
+    fn assert_queries_match(snapshot: &Snapshot, model: &Model, random: &mut StdRng) {
         let keys = |entries: Vec<&Arc<Entry>>| {
             entries
                 .into_iter()
@@ -369,10 +383,10 @@ mod tests {
         ]);
         for _ in 0..20 {
             ranges.push(KeyRange {
-                start: key(random),
-                end: key(random),
+                start: random_key(random),
+                end: random_key(random),
             });
-            ranges.push(KeyRange::prefix(KINDS[1]).from_start(key(random)));
+            ranges.push(KeyRange::prefix(KINDS[1]).from_start(random_key(random)));
         }
         for range in ranges {
             let inside = wanted(&|key, _| range.contains(key));

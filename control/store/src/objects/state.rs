@@ -4,9 +4,7 @@
 //! so every replica gets the same result. Cloning the state takes constant time, so snapshots are
 //! cheap. Indexes are rebuilt when the state is loaded, and are never stored.
 //!
-//! An *entry* is one stored object. A *splice* is an update that is encoded as a delta. A *stub* is
-//! a placeholder with an object's key and revision. Tools that do not need an object's content load
-//! a stub instead, to save memory.
+//! An [`Entry`] is one stored object. A [`Splice`] is an update that is encoded as a delta.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::ops::Bound;
@@ -34,6 +32,8 @@ mod tests;
 
 /// The estimated bytes of an object's key and of its record's header.
 const RECORD_OVERHEAD: u64 = 200;
+/// The revision that is reported for a key that has no object.
+const ABSENT: Revision = Revision(0);
 
 /// All objects of the cluster at one revision.
 #[derive(Clone, Default)]
@@ -53,6 +53,8 @@ pub struct State {
     meta_bytes: usize,
     /// The bytes that count towards the datastore's quota.
     usage: Usage,
+    /// The key ranges whose objects are replaced with *stubs*, which keep only a key and a
+    /// revision. This saves memory in tools that do not need the content.
     stubs: Option<Arc<Stubs>>,
     /// The cached catalog of resource types, which is built from the CRDs.
     pub(crate) catalogs: Arc<Catalogs>,
@@ -146,20 +148,21 @@ impl State {
         &self,
         key: Option<&Key>,
     ) -> impl Iterator<Item = &Arc<Entry>> + use<'_> {
-        let first: Option<Arc<str>> = key.map(|key| Arc::from(key.kind_prefix()));
-        let within = first
-            .as_ref()
-            .zip(key.cloned())
-            .and_then(|(prefix, key)| Some((self.kinds.get(prefix)?, key)));
-        let rest_of_kind = within.into_iter().flat_map(|(objects, key)| {
-            objects.range((Bound::Excluded(key), Bound::<Key>::Unbounded))
+        // The result has two parts: the rest of the kind that `key` is in, and all later kinds.
+        let own_kind = key.and_then(|key| {
+            let objects = self.kinds.get(key.kind_prefix())?;
+            Some(objects.range((Bound::Excluded(key.clone()), Bound::<Key>::Unbounded)))
         });
-        let from = first.map_or(Bound::Unbounded, Bound::Excluded);
-        let rest = self
+        let rest_of_kind = own_kind.into_iter().flatten();
+        let from: Bound<Arc<str>> = match key {
+            Some(key) => Bound::Excluded(Arc::from(key.kind_prefix())),
+            None => Bound::Unbounded,
+        };
+        let later_kinds = self
             .kinds
             .range((from, Bound::<Arc<str>>::Unbounded))
             .flat_map(|(_, objects)| objects.iter());
-        rest_of_kind.chain(rest).map(|(_, entry)| entry)
+        rest_of_kind.chain(later_kinds).map(|(_, entry)| entry)
     }
 
     pub(crate) fn key_of(&self, uid: &Uid) -> Option<&Key> {
@@ -182,15 +185,17 @@ impl State {
             .map(|(_, key)| key)
     }
 
+    fn revision_or_absent(&self, key: &Key) -> Revision {
+        self.get(key).map_or(ABSENT, |entry| entry.revision)
+    }
+
     /// Checks every expectation of `txn`, and returns the first conflict.
     pub fn check(&self, txn: &Txn) -> Result<(), Conflict> {
         for change in &txn.changes {
-            let revision = self
-                .get(change.key())
-                .map_or(Revision(0), |entry| entry.revision);
+            let revision = self.revision_or_absent(change.key());
             let holds = match change.expect() {
-                Expect::Absent => revision == Revision(0),
-                Expect::At(expected) => revision == expected && revision != Revision(0),
+                Expect::Absent => revision == ABSENT,
+                Expect::At(expected) => revision == expected && revision != ABSENT,
                 Expect::Any => true,
             };
             if !holds {
@@ -204,6 +209,9 @@ impl State {
     }
 
     /// Applies all of `txn`, or nothing if an expectation does not hold. The changes are appended to `changed`.
+    ///
+    /// The two steps that can fail come first: checking the expectations, and computing the objects
+    /// of the splices. Each put, splice, or deletion of an existing key then takes one revision.
     pub(crate) fn apply(
         &mut self,
         txn: &Txn,
@@ -214,45 +222,31 @@ impl State {
         let hints = txn.hints.take();
         self.check(txn)?;
         let (revision_before, changed_before) = (self.revision.0, changed.len());
-        let mut spliced = self.spliced(txn, hints.spliced)?.into_iter();
+        let mut spliced_objects = self.objects_of_splices(txn, hints.spliced)?.into_iter();
         let mut revisions = Vec::with_capacity(txn.changes.len());
         for change in &txn.changes {
-            let found = || {
-                self.get(change.key())
-                    .map_or(Revision(0), |entry| entry.revision)
-            };
-            revisions.push(match change {
-                Change::Check { .. } => found(),
+            let revision = match change {
+                Change::Check { .. } => self.revision_or_absent(change.key()),
                 Change::Put { key, object, .. } => self.put(key, object, changed),
                 Change::Splice { key, .. } => {
-                    let object = spliced
-                        .next()
-                        .ok_or_else(|| NotDone::Differs(key.clone()))?;
+                    let Some(object) = spliced_objects.next() else {
+                        return Err(NotDone::Differs(key.clone()));
+                    };
                     self.put(key, &object, changed)
                 }
-                Change::Delete { key, .. } => match self.remove(key) {
-                    None => Revision(0),
-                    Some(previous) => {
-                        self.revision.0 += 1;
-                        let entry =
-                            Arc::new(Entry::new(key.clone(), self.revision, &previous.encoded()));
-                        changed.push(Changed {
-                            entry,
-                            previous: Some(previous),
-                            deleted: true,
-                        });
-                        self.revision
-                    }
-                },
-            });
+                Change::Delete { key, .. } => self.delete(key, changed),
+            };
+            revisions.push(revision);
         }
-        // Cache the typed objects from the hints. Each entry in `changed` took one revision, so a
-        // change's revision gives its position there.
-        for (number, make) in hints.decoded {
-            if let Some(Change::Put { .. } | Change::Splice { .. }) = txn.changes.get(number) {
-                let earlier = (revisions[number].0 - revision_before - 1) as usize;
-                let entry = &changed[changed_before + earlier].entry;
-                entry.set_decoded(make(entry.revision));
+        // Cache the typed objects from the hints. The entries that this transaction appended have
+        // consecutive revisions, so a change's revision locates its entry.
+        let appended = &changed[changed_before..];
+        let first_revision = revision_before + 1;
+        for (index, make_decoded) in hints.decoded {
+            if let Some(Change::Put { .. } | Change::Splice { .. }) = txn.changes.get(index) {
+                let position = (revisions[index].0 - first_revision) as usize;
+                let entry = &appended[position].entry;
+                entry.set_decoded(make_decoded(entry.revision));
             }
         }
         debug_assert_eq!(
@@ -289,24 +283,46 @@ impl State {
         self.revision
     }
 
+    /// Returns the deletion's revision, or `ABSENT` if there is nothing to delete.
+    fn delete(&mut self, key: &Key, changed: &mut Vec<Changed>) -> Revision {
+        let Some(previous) = self.remove(key) else {
+            return ABSENT;
+        };
+        self.revision.0 += 1;
+        // Watchers get the object's last content, with the deletion's revision.
+        let entry = Arc::new(Entry::new(key.clone(), self.revision, &previous.encoded()));
+        changed.push(Changed {
+            entry,
+            previous: Some(previous),
+            deleted: true,
+        });
+        self.revision
+    }
+
     /// Makes `entry` share equal metadata with the entries next to it in key order, to save memory.
     fn share(&self, entry: &mut Entry) {
         // Nothing is shared while there are stubs, because a stub is recognized by the address of
         // its metadata.
-        if let (None, Some(objects)) = (&self.stubs, self.kind(entry.key.kind_prefix())) {
+        if self.stubs.is_none()
+            && let Some(objects) = self.kind(entry.key.kind_prefix())
+        {
             sharing::share(entry, objects);
         }
     }
 
-    /// Returns the new object of each splice in `txn`, in order. `known` has the objects from the
+    /// Returns the new object of each splice in `txn`, in order. `hinted` has the objects from the
     /// transaction's hints, each with the index of its change. The caller has checked the
     /// expectations.
-    fn spliced(&self, txn: &Txn, known: Vec<(usize, Encoded)>) -> Result<Vec<Encoded>, NotDone> {
-        let mut known = known.into_iter().peekable();
+    fn objects_of_splices(
+        &self,
+        txn: &Txn,
+        hinted: Vec<(usize, Encoded)>,
+    ) -> Result<Vec<Encoded>, NotDone> {
+        let mut hinted = hinted.into_iter().peekable();
         let mut objects = Vec::new();
-        for (number, change) in txn.changes.iter().enumerate() {
+        for (index, change) in txn.changes.iter().enumerate() {
             if let Change::Splice { key, splice, .. } = change {
-                let object = match known.next_if(|(of, _)| *of == number) {
+                let object = match hinted.next_if(|(hinted_index, _)| *hinted_index == index) {
                     Some((_, object)) => Some(object),
                     None => self.get(key).and_then(|old| self.apply_splice(old, splice)),
                 };
@@ -327,7 +343,7 @@ impl State {
     /// Replaces each update in `txn` with a splice, if that is much smaller.
     pub(crate) fn splice(&self, mut txn: Txn) -> Txn {
         let mut hints = txn.hints.take();
-        for (number, change) in txn.changes.iter_mut().enumerate() {
+        for (index, change) in txn.changes.iter_mut().enumerate() {
             let Change::Put {
                 key,
                 expect: Expect::At(at),
@@ -338,7 +354,7 @@ impl State {
             };
             let old = self.get(key).filter(|old| old.revision == *at);
             if let Some(splice) = old.and_then(|old| Splice::between(&old.json, &object.json)) {
-                hints.spliced.push((number, object.clone()));
+                hints.spliced.push((index, object.clone()));
                 *change = Change::Splice {
                     key: key.clone(),
                     at: *at,
@@ -437,32 +453,35 @@ impl State {
     }
 
     /// Updates the indexes whose value differs between `old` and `new`. Most writes change no
-    /// index. In the arrays below, element 0 is the old value and element 1 is the new value.
+    /// index.
     fn reindex(&mut self, key: &Key, old: Option<&Meta>, new: Option<&Meta>) {
-        let uids = [old, new].map(|meta| Some(&meta?.uid).filter(|uid| !uid.is_empty()));
-        let owners = [old, new].map(|meta| meta.map(|meta| &meta.owners));
-        let nodes = [old, new].map(|meta| meta?.node.as_deref().filter(|node| !node.is_empty()));
-        if uids[0] != uids[1] {
-            if let Some(uid) = uids[0].filter(|uid| self.by_uid.get(*uid) == Some(key)) {
+        let [old_uid, new_uid] =
+            [old, new].map(|meta| Some(&meta?.uid).filter(|uid| !uid.is_empty()));
+        let [old_owners, new_owners] = [old, new].map(|meta| meta.map(|meta| &meta.owners));
+        let [old_node, new_node] =
+            [old, new].map(|meta| meta?.node.as_deref().filter(|node| !node.is_empty()));
+        if old_uid != new_uid {
+            // If another object has the same UID and owns the index's entry, that entry stays.
+            if let Some(uid) = old_uid.filter(|uid| self.by_uid.get(*uid) == Some(key)) {
                 self.by_uid.remove(uid);
             }
-            if let Some(uid) = uids[1] {
+            if let Some(uid) = new_uid {
                 self.by_uid.insert(uid.clone(), key.clone());
             }
         }
-        if owners[0] != owners[1] {
-            for owner in owners[0].into_iter().flatten() {
+        if old_owners != new_owners {
+            for owner in old_owners.into_iter().flatten() {
                 self.by_owner.remove(&(owner.uid.clone(), key.clone()));
             }
-            for owner in owners[1].into_iter().flatten() {
+            for owner in new_owners.into_iter().flatten() {
                 self.by_owner.insert((owner.uid.clone(), key.clone()));
             }
         }
-        if nodes[0] != nodes[1] {
-            if let Some(node) = nodes[0] {
+        if old_node != new_node {
+            if let Some(node) = old_node {
                 self.by_node.remove(&(Arc::<str>::from(node), key.clone()));
             }
-            if let Some(node) = nodes[1] {
+            if let Some(node) = new_node {
                 self.by_node.insert((Arc::from(node), key.clone()));
             }
         }
@@ -474,11 +493,12 @@ pub(crate) fn single_kind(range: &KeyRange) -> Option<&str> {
     let prefix = range.start.kind_prefix();
     // A kind's prefix is `/registry/GROUP/RESOURCE/`.
     let is_full_prefix = prefix.bytes().filter(|byte| *byte == b'/').count() == 4;
-    // A kind's range ends at its prefix with the last `/` replaced by the next byte, which is `0`.
+    // `0` is the byte after `/`, so the range of all pods is
+    // `/registry/core/pods/`..`/registry/core/pods0`. The range must not end later than that.
     let stem = prefix.strip_suffix('/')?;
-    let is_within = range
-        .end
-        .strip_prefix(stem)
-        .map_or(range.end.as_str() < stem, |rest| rest <= "0");
+    let is_within = match range.end.strip_prefix(stem) {
+        Some(rest) => rest <= "0",
+        None => range.end.as_str() < stem,
+    };
     (is_full_prefix && is_within).then_some(prefix)
 }

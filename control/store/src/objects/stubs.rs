@@ -71,9 +71,10 @@ mod tests {
     fn transactions_have_the_same_outcomes_with_stubs() {
         let mut random = StdRng::seed_from_u64(1);
         let keys = ["stub", "kept"].map(|name| Key::from(format!("/registry/core/pods/a/{name}")));
+        let [stub_key, kept_key] = &keys;
         let mut full = State::default();
         let mut stubbed = State::default();
-        stubbed.set_stubs(Some(Arc::new(Stubs::new(vec![KeyRange::one(&keys[0])]))));
+        stubbed.set_stubs(Some(Arc::new(Stubs::new(vec![KeyRange::one(stub_key)]))));
         let mut splices = 0;
         for round in 0..300 {
             let changes = keys.clone().map(|key| {
@@ -103,10 +104,10 @@ mod tests {
                 full.apply(&txn, &mut Vec::new())
             );
             assert_eq!(
-                stubbed.get(&keys[0]).map(|stub| Stubs::footprint(stub)),
-                full.get(&keys[0]).map(|entry| entry.footprint())
+                stubbed.get(stub_key).map(|stub| Stubs::footprint(stub)),
+                full.get(stub_key).map(|entry| entry.footprint())
             );
-            let kept = |state: &State| state.get(&keys[1]).map(|entry| entry.json.clone());
+            let kept = |state: &State| state.get(kept_key).map(|entry| entry.json.clone());
             assert_eq!(kept(&stubbed), kept(&full));
         }
         assert!(splices > 50);

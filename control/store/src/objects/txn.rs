@@ -108,8 +108,9 @@ impl Txn {
     /// while Raft applies the entry, so it should only set the resource version.
     #[must_use]
     pub fn with_decoded(mut self, make: impl FnOnce(Revision) -> Decoded + Send + 'static) -> Self {
+        let change_index = 0;
         self.hints = SharedHints::new(Hints {
-            decoded: vec![(0, Box::new(make))],
+            decoded: vec![(change_index, Box::new(make))],
             ..Hints::default()
         });
         self
@@ -119,8 +120,10 @@ impl Txn {
     #[must_use]
     pub fn followed_by(mut self, next: Txn) -> Self {
         let mut hints = self.hints.take();
-        for (number, make) in next.hints.take().decoded {
-            hints.decoded.push((self.changes.len() + number, make));
+        for (change_index, make) in next.hints.take().decoded {
+            hints
+                .decoded
+                .push((self.changes.len() + change_index, make));
         }
         self.hints = SharedHints::new(hints);
         self.with_all(next.changes)
@@ -128,9 +131,10 @@ impl Txn {
 
     /// The approximate bytes that this transaction takes in the log.
     pub(crate) fn log_bytes(&self) -> usize {
+        const OVERHEAD_PER_CHANGE: usize = 32;
         self.changes
             .iter()
-            .map(|change| change.key().len() + change.payload_bytes() + 32)
+            .map(|change| change.key().len() + change.payload_bytes() + OVERHEAD_PER_CHANGE)
             .sum()
     }
 }

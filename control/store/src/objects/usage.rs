@@ -17,7 +17,7 @@ mod copies;
 /// indexes.
 const OVERHEAD: usize = 1024;
 /// `OVERHEAD` already includes a UID of this length.
-const UUID: usize = 36;
+const UUID_LENGTH: usize = 36;
 /// The bytes of a `deletionTimestamp` and its related fields. The quota never refuses a write that
 /// sets these fields, so they are charged in advance.
 const DELETION_MARK: usize = 256;
@@ -43,9 +43,9 @@ impl Entry {
     }
 }
 
-/// Estimates an object's footprint. `json` is the length of its JSON without the resource version,
+/// Estimates an object's footprint. `json_bytes` excludes the resource version,
 /// whose length the writer cannot control.
-fn estimate(key: &Key, json: usize, meta: &Meta) -> u64 {
+fn estimate(key: &Key, json_bytes: usize, meta: &Meta) -> u64 {
     let min_json = if key.starts_with(LEASES) {
         MIN_LEASE
     } else {
@@ -57,7 +57,7 @@ fn estimate(key: &Key, json: usize, meta: &Meta) -> u64 {
         DELETION_MARK
     };
     let text = identity_text(key, meta) + copied_text(meta);
-    (json.max(min_json) + OVERHEAD + mark + meta_size(meta) + text) as u64
+    (json_bytes.max(min_json) + OVERHEAD + mark + meta_size(meta) + text) as u64
 }
 
 /// The bytes of the key, and of the parsed name, namespace and UID. An index may hold a second copy
@@ -65,7 +65,7 @@ fn estimate(key: &Key, json: usize, meta: &Meta) -> u64 {
 /// larger.
 fn identity_text(key: &Key, meta: &Meta) -> usize {
     let names = meta.name.len() + meta.namespace.len();
-    key.len() + names.max(key.len()) + meta.uid.len().saturating_sub(UUID)
+    key.len() + names.max(key.len()) + meta.uid.len().saturating_sub(UUID_LENGTH)
 }
 
 /// The bytes of the other strings in the parsed metadata. The labels and the node's name count
@@ -132,8 +132,13 @@ impl Usage {
         self.total = self.total + new - old;
         match self.namespaces.get_mut(namespace) {
             Some(sum) if *sum + new > old => *sum = *sum + new - old,
-            Some(_) => _ = self.namespaces.remove(namespace),
-            None => _ = self.namespaces.insert(namespace.into(), new),
+            // The sum has dropped to zero.
+            Some(_) => {
+                self.namespaces.remove(namespace);
+            }
+            None => {
+                self.namespaces.insert(namespace.into(), new);
+            }
         }
     }
 }

@@ -2,6 +2,16 @@
 //!
 //! A peer may be silent for the configured timeout plus a multiple of its measured round trip. The
 //! detector's results can only delay messages and votes, so a wrong result cannot make Raft unsafe.
+//!
+//! A leader measures the round trips of its requests (`record_response`), and `has_quorum` applies
+//! the timeouts. A follower estimates the round trip from the heartbeats (`record_heartbeat`), and
+//! `has_leader` applies the timeout. With the default settings:
+//!
+//! ```text
+//! a heartbeat is sent every 65 ms, but heartbeats arrive 300 ms apart
+//! round trip:   300 - 65        =  235 ms
+//! timeout:      495 + 6 * 235   = 1905 ms
+//! ```
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::OnceLock;
@@ -107,7 +117,8 @@ impl Detector {
     /// Records that this replica has accepted a request from a leader.
     pub fn record_leader(&self) {
         let mut state = self.state.lock();
-        (state.leader_heard, state.leader_exited) = (Some(Instant::now()), false);
+        state.leader_heard = Some(Instant::now());
+        state.leader_exited = false;
     }
 
     /// Records that the leader's process has exited. The leader counts as failed until the next
@@ -119,12 +130,17 @@ impl Detector {
     /// Returns how long the flushed index has been stuck at `flushed` while entries up to `last` wait to be written.
     pub fn disk_stall(&self, flushed: u64, last: u64) -> Duration {
         let mut state = self.state.lock();
-        let same = state.flushed.filter(|(index, _)| *index == flushed);
-        state.flushed = (flushed < last).then(|| same.unwrap_or((flushed, Instant::now())));
-        state
-            .flushed
-            .map(|(_, since)| since.elapsed())
-            .unwrap_or_default()
+        // The timer runs only while entries wait, and restarts whenever the flushed index changes.
+        if flushed >= last {
+            state.flushed = None;
+            return Duration::ZERO;
+        }
+        let since = match state.flushed {
+            Some((index, since)) if index == flushed => since,
+            _ => Instant::now(),
+        };
+        state.flushed = Some((flushed, since));
+        since.elapsed()
     }
 
     /// The time since a leader's last request, if there was one.
@@ -162,6 +178,7 @@ impl Detector {
         self.timing.election_max + Timing::MAX_ALLOWANCE.min(self.round_trip(peer) * ROUND_TRIPS)
     }
 
+    /// Whether the time `at` is within the timeout of `peer`.
     fn is_recent(&self, peer: u64, at: Option<Instant>) -> bool {
         // The first comparison avoids computing the median in nearly every call.
         at.map(|at| at.elapsed())
@@ -208,11 +225,12 @@ impl Detector {
     /// Whether a majority of each voter set responds. There are two sets during a membership
     /// change.
     fn hears_majorities(&self, configs: &[BTreeSet<u64>]) -> bool {
-        let responded = |id| self.state.lock().peers.get(&id)?.responded;
-        let responds = |id: &&u64| **id == self.me || self.is_recent(**id, responded(**id));
-        configs
-            .iter()
-            .all(|voters| voters.iter().filter(responds).count() * 2 > voters.len())
+        let last_response = |id: u64| self.state.lock().peers.get(&id)?.responded;
+        let is_heard = |id: u64| id == self.me || self.is_recent(id, last_response(id));
+        configs.iter().all(|voters| {
+            let heard = voters.iter().filter(|&&id| is_heard(id)).count();
+            heard * 2 > voters.len()
+        })
     }
 }
 
@@ -246,9 +264,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_quorum_is_a_majority_of_each_voter_set() {
-        let (three, joint) = (&[&[1, 2, 3][..]][..], &[&[1, 2, 3][..], &[1, 4, 5]][..]);
+        let alone: &[&[u64]] = &[&[1]];
+        let three: &[&[u64]] = &[&[1, 2, 3]];
+        let joint: &[&[u64]] = &[&[1, 2, 3], &[1, 4, 5]];
+        // Each case has the voter sets, the peers that respond to replica 1, and whether that is a
+        // quorum. Replica 1 counts itself in each set that it belongs to.
         for (configs, responding, expected) in [
-            (&[&[1][..]][..], &[][..], true),
+            (alone, &[][..], true),
             (three, &[], false),
             (three, &[2], true),
             (three, &[4], false),
@@ -257,6 +279,7 @@ mod tests {
             (&[&[2, 3]], &[2], false),
         ] {
             let detector = Detector::new(1, Timing::default());
+            // All peers respond once, but those responses are too old a second later.
             (2..=5).for_each(|id| detector.record_response(id, None));
             advance(Duration::from_secs(1)).await;
             responding

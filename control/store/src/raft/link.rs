@@ -2,9 +2,12 @@
 //! The failure `Detector` tracks which replicas respond, and `Followers` tracks how much log they
 //! need.
 //!
-//! The *rollback guard* withholds this replica's votes while its disk may have lost entries, as
-//! after a restore of its virtual machine. A *probe* is a pre-vote for term 0, which changes
-//! nothing and returns the peer's vote and the end of its log.
+//! openraft passes both heartbeats and log entries to `stream_append`, as a stream of requests:
+//!
+//! 1. `classify` recognizes a lone heartbeat, which `append_entries` then sends.
+//! 2. `pipeline` sends any other stream. If the transport cannot stream, `append_entries` sends the
+//!    requests one by one.
+//! 3. `until_trimmed` ends the responses if the follower falls behind the start of the log.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -35,23 +38,44 @@ type Appends = BoxStream<'static, AppendEntriesRequest<TypeConfig>>;
 
 type Responses<'a> = BoxStream<'a, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
-/// Returns `Ok` if `requests` is a single heartbeat, a request without entries. A heartbeat is sent
-/// on its own, so that it does not wait behind a stream of appends. Otherwise returns `Err` with
-/// the first log index that the requests need, and all of the requests.
-async fn heartbeat(
+/// The contents of a stream of requests.
+enum Outgoing {
+    /// A single request without entries. It is sent on its own, so that it does not wait behind a
+    /// stream of appends.
+    Heartbeat(AppendEntriesRequest<TypeConfig>),
+    Appends {
+        /// The first log index that the requests need.
+        first_index: u64,
+        requests: Appends,
+    },
+}
+
+async fn classify(
     requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
-) -> Result<AppendEntriesRequest<TypeConfig>, (u64, Appends)> {
+) -> Outgoing {
     let mut requests = requests.fuse();
     let Some(first) = requests.next().await else {
-        return Err((u64::MAX, stream::empty().boxed()));
+        // An empty stream needs no part of the log.
+        return Outgoing::Appends {
+            first_index: u64::MAX,
+            requests: stream::empty().boxed(),
+        };
     };
-    match requests.next().now_or_never() {
-        Some(None) if first.entries.is_empty() => Ok(first),
-        next => {
-            let first_index = first.prev_log_id.next_index();
-            let taken = [first].into_iter().chain(next.flatten());
-            Err((first_index, stream::iter(taken).chain(requests).boxed()))
-        }
+    // Check for a second request, without waiting for one.
+    let (second, has_ended) = match requests.next().now_or_never() {
+        Some(Some(second)) => (Some(second), false),
+        Some(None) => (None, true),
+        None => (None, false),
+    };
+    if has_ended && first.entries.is_empty() {
+        return Outgoing::Heartbeat(first);
+    }
+    let first_index = first.prev_log_id.next_index();
+    // Put the requests that were taken back in front of the stream.
+    let taken = [first].into_iter().chain(second);
+    Outgoing::Appends {
+        first_index,
+        requests: stream::iter(taken).chain(requests).boxed(),
     }
 }
 
@@ -62,6 +86,8 @@ fn until_trimmed(
     first_index: u64,
     log_start: watch::Receiver<u64>,
 ) -> Responses<'_> {
+    // The state becomes `None` with the failure, which ends the stream. `next_index` is the next
+    // entry that the follower needs, and advances with each successful response.
     let state = Some((responses, first_index, log_start));
     Box::pin(stream::unfold(state, async |state| {
         let (mut responses, mut next_index, mut log_start) = state?;
@@ -116,8 +142,8 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// Fails if the rollback guard forbids this replica to vote for itself. A candidate does vote
-    /// for itself, so the replica must then not campaign.
+    /// Fails while this replica's disk may have lost entries, as after a restore of its virtual
+    /// machine. The rollback guard then withholds its votes, and a candidate votes for itself.
     fn check_may_campaign(
         &self,
         request: &VoteRequest<TypeConfig>,
@@ -161,7 +187,7 @@ impl Link {
             // Without a hint, openraft bisects the log to find the match, and resends entries that
             // the follower already has.
             if let Err(AppendError::Conflict { hint, .. }) = &mut response {
-                let last = self.probe().await?.last_log_id;
+                let last = self.send_probe().await?.last_log_id;
                 *hint = Some(ConflictHint::new(Vec::from_iter(last)));
             }
             Ok(response)
@@ -169,8 +195,9 @@ impl Link {
         Ok(Box::pin(responses))
     }
 
-    /// Requests the follower's vote and the end of its log.
-    async fn probe(&self) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+    /// Requests the follower's vote and the end of its log. A probe is a pre-vote for term 0, which
+    /// changes nothing.
+    async fn send_probe(&self) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let (to, request) = (self.target(), probe(self.detector.me));
         self.timed(self.transport.pre_vote(&to, request, self.deadline()))
             .await
@@ -214,8 +241,12 @@ impl RaftNetworkV2<TypeConfig> for Link {
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         // A leader without a quorum sends no heartbeats. The exception is a heartbeat to a follower
         // with a newer vote, because the response makes this leader step down.
-        if !self.detector.has_quorum() && self.probe().await?.vote <= rpc.vote {
-            self.check_quorum()?;
+        if !self.detector.has_quorum() {
+            let follower_vote = self.send_probe().await?.vote;
+            if follower_vote <= rpc.vote {
+                // Check again, because the response to the probe may have restored the quorum.
+                self.check_quorum()?;
+            }
         }
         let previous = rpc.prev_log_id;
         let last = rpc.entries.last().map(|entry| entry.log_id);
@@ -234,12 +265,15 @@ impl RaftNetworkV2<TypeConfig> for Link {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
         Box::pin(async move {
-            let (first_index, requests) = match heartbeat(input).await {
-                Ok(heartbeat) => {
+            let (first_index, requests) = match classify(input).await {
+                Outgoing::Heartbeat(heartbeat) => {
                     let heartbeat = stream::iter([heartbeat]);
                     return stream_append_sequential(self, heartbeat, option).await;
                 }
-                Err(appends) => appends,
+                Outgoing::Appends {
+                    first_index,
+                    requests,
+                } => (first_index, requests),
             };
             let log_start = self.followers.log_start.subscribe();
             let responses = if self.transport.streams() {
@@ -341,9 +375,13 @@ mod tests {
                 true => std::future::pending().await,
                 false => None,
             });
-            let requests = heartbeat(Box::pin(requests.chain(rest))).await;
-            assert_eq!(requests.is_ok(), is_heartbeat, "{sent:?}");
-            if let Err((_, requests)) = requests {
+            let outgoing = classify(Box::pin(requests.chain(rest))).await;
+            assert_eq!(
+                matches!(outgoing, Outgoing::Heartbeat(_)),
+                is_heartbeat,
+                "{sent:?}"
+            );
+            if let Outgoing::Appends { requests, .. } = outgoing {
                 let all = requests
                     .take(sent.len())
                     .map(|one| one.entries.len() as u64);

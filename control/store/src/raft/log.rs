@@ -51,17 +51,17 @@ pub(crate) struct Tail {
 
 impl Tail {
     pub fn push(&mut self, entry: LogEntry) {
-        let cost = cost(&entry);
+        let size = estimated_size(&entry);
         let index = entry.log_id.index;
         self.last = Some(entry.log_id);
-        self.bytes += cost;
-        self.total += cost as u64;
+        self.bytes += size;
+        self.total += size as u64;
         self.sizes
-            .insert(index, u32::try_from(cost).unwrap_or(u32::MAX));
-        self.entries.insert(index, (entry, cost));
+            .insert(index, u32::try_from(size).unwrap_or(u32::MAX));
+        self.entries.insert(index, (entry, size));
         while self.bytes > self.limit && self.entries.len() > 1 {
-            if let Some((_, (_, cost))) = self.entries.pop_first() {
-                self.bytes -= cost;
+            if let Some((_, (_, oldest_size))) = self.entries.pop_first() {
+                self.bytes -= oldest_size;
             }
         }
     }
@@ -73,53 +73,70 @@ impl Tail {
             && let Some(oldest) = self.entries.first_entry()
             && *oldest.key() <= index
         {
-            self.bytes -= oldest.remove().1;
+            let (_, size) = oldest.remove();
+            self.bytes -= size;
         }
     }
 
     fn truncate(&mut self, from: u64) {
-        for (_, (_, cost)) in self.entries.split_off(&from) {
-            self.bytes -= cost;
+        for (_, size) in self.entries.split_off(&from).into_values() {
+            self.bytes -= size;
         }
-        self.total -= self
-            .sizes
-            .split_off(&from)
-            .values()
-            .map(|size| u64::from(*size))
-            .sum::<u64>();
+        for size in self.sizes.split_off(&from).into_values() {
+            self.total -= u64::from(size);
+        }
     }
 
     fn purge(&mut self, up_to: LogId) {
-        let kept = self.entries.split_off(&(up_to.index + 1));
-        self.bytes -= std::mem::replace(&mut self.entries, kept)
-            .values()
-            .map(|(_, cost)| cost)
-            .sum::<usize>();
-        let kept = self.sizes.split_off(&(up_to.index + 1));
-        self.total -= std::mem::replace(&mut self.sizes, kept)
-            .values()
-            .map(|size| u64::from(*size))
-            .sum::<u64>();
+        let first_kept = up_to.index + 1;
+        for (_, size) in remove_below(&mut self.entries, first_kept).into_values() {
+            self.bytes -= size;
+        }
+        for size in remove_below(&mut self.sizes, first_kept).into_values() {
+            self.total -= u64::from(size);
+        }
         self.purged = self.purged.max(Some(up_to));
         self.last = self.last.max(Some(up_to));
     }
 
     /// Returns the lowest index such that the entries from there to the end of the log total at
-    /// most `bytes`.
+    /// most `bytes`. If the entries 5, 6 and 7 have 100 bytes each, the result for 250 bytes is 6.
     pub fn start_within(&self, bytes: u64) -> u64 {
-        let mut left = self.total;
-        let mut sizes = self.sizes.iter();
-        let first = sizes.find(|(_, size)| {
-            let fits = left <= bytes;
-            left -= u64::from(**size);
-            fits
-        });
-        first.map_or(self.last.next_index(), |(index, _)| *index)
+        // The bytes from the current entry to the end of the log.
+        let mut remaining = self.total;
+        for (index, size) in &self.sizes {
+            if remaining <= bytes {
+                return *index;
+            }
+            remaining -= u64::from(*size);
+        }
+        self.last.next_index()
+    }
+
+    /// Returns the end of the longest range from `start` that has at most `READ_BYTES` and does not
+    /// pass `end`. The first entry is included whatever its size.
+    fn end_of_one_read(&self, start: u64, end: u64) -> u64 {
+        let mut bytes = 0;
+        let mut limited_end = start;
+        for (index, size) in self.sizes.range(start..end) {
+            bytes += *size as usize;
+            if bytes > READ_BYTES && limited_end > start {
+                break;
+            }
+            limited_end = index + 1;
+        }
+        limited_end
     }
 }
 
+/// Removes and returns the items whose keys are below `index`.
+fn remove_below<T>(map: &mut BTreeMap<u64, T>, index: u64) -> BTreeMap<u64, T> {
+    let kept = map.split_off(&index);
+    std::mem::replace(map, kept)
+}
+
 /// Estimates an entry's size in bytes.
-fn cost(entry: &LogEntry) -> usize {
+fn estimated_size(entry: &LogEntry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(Command::Batch(batch)) => {
             128 + batch
@@ -161,13 +178,11 @@ impl LogStore {
 
     /// Reads the entries `from..to`, the older ones from disk and the newer ones from memory.
     async fn read(&self, from: u64, to: u64) -> io::Result<Vec<LogEntry>> {
-        let (mut on_disk, in_memory) = {
+        let (on_disk, in_memory) = {
             let tail = self.tail.lock();
-            let from = from.max(
-                tail.sizes
-                    .first_key_value()
-                    .map_or(u64::MAX, |(first, _)| *first),
-            );
+            // Limit the range to the entries that the log has.
+            let oldest = tail.sizes.first_key_value();
+            let from = from.max(oldest.map_or(u64::MAX, |(index, _)| *index));
             let to = to.min(tail.last.map_or(0, |last| last.index + 1));
             if from >= to {
                 return Ok(Vec::new());
@@ -190,18 +205,16 @@ impl LogStore {
         let mut entries = self
             .io
             .send_and_wait(|reply| Job::ReadLog {
-                range: std::mem::take(&mut on_disk),
+                range: on_disk,
                 reply,
             })
             .await?;
         // Missing entries are an error, unless they were purged during the read.
-        if entries.len() != wanted
-            && self
-                .tail
-                .lock()
-                .purged
-                .is_none_or(|purged| purged.index < from)
-        {
+        let was_purged = || {
+            let purged = self.tail.lock().purged;
+            purged.is_some_and(|purged| purged.index >= from)
+        };
+        if entries.len() != wanted && !was_purged() {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 format!(
@@ -242,19 +255,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         start: u64,
         end: u64,
     ) -> Result<Vec<LogEntry>, io::Error> {
-        let end = {
-            let tail = self.tail.lock();
-            let mut bytes = 0;
-            let mut until = start;
-            for (index, size) in tail.sizes.range(start..end) {
-                bytes += *size as usize;
-                if bytes > READ_BYTES && until > start {
-                    break;
-                }
-                until = index + 1;
-            }
-            until
-        };
+        let end = self.tail.lock().end_of_one_read(start, end);
         // openraft assumes that the result begins at `start`. If that entry was purged, nothing is
         // returned.
         let entries = self.read(start, end).await?;
@@ -287,7 +288,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         // disk.
         if sabotage::on(Sabotage::EarlyVote) {
             self.tail.lock().vote = Some(vote);
-            return self.io.send(Job::Vote(vote, oneshot::channel().0));
+            let (unread_reply, _receiver) = oneshot::channel();
+            return self.io.send(Job::Vote(vote, unread_reply));
         }
         self.io
             .send_and_wait(|reply| Job::Vote(vote, reply))

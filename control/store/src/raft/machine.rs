@@ -5,10 +5,8 @@
 //! changes to the disk thread. A snapshot is an O(1) handle on the state, and is serialized only
 //! for a transfer.
 //!
-//! An *epoch* is one leader's term. A write that is *fenced* by an epoch is refused if its log
-//! entry belongs to another epoch. An entry usually holds a *batch* of *proposals*, each of which
-//! is one transaction. The cluster's *level* is the version of the log entry formats that all
-//! members support, and a `Raise` entry increases it.
+//! An [`Epoch`] is one leader's term. A write that names an epoch is refused if its log entry
+//! belongs to another one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -59,7 +57,8 @@ pub(crate) struct SharedState {
     pub applied: watch::Sender<Option<LogId>>,
     /// The writes that this replica has forwarded to the leader. Applying the log reveals their outcomes.
     pub forwarded: Forwarded,
-    /// The serial numbers of the batches that contain a fenced write and have no outcome yet.
+    /// The serial numbers of the batches that have no outcome yet, and in which a write names an
+    /// epoch.
     pub undecided: watch::Sender<BTreeSet<u64>>,
 }
 
@@ -99,7 +98,7 @@ pub(crate) struct Machine {
     membership: Membership,
     /// The channel to the disk thread.
     io: IoHandle,
-    /// The highest level that this replica supports.
+    /// The highest level (version of the log entry formats) that this replica supports.
     supports: Level,
     /// Records a digest of the state after each entry, for tests that compare replicas.
     digests: Option<Digests>,
@@ -134,7 +133,13 @@ impl Machine {
         }
     }
 
-    /// Applies some of the entries, and publishes their result as one new state. Returns the bytes of the changed objects.
+    /// Applies entries from `chunk` until their changed objects have `PUBLISH_AFTER_BYTES`, and
+    /// returns the bytes of those objects. The steps are:
+    ///
+    /// 1. Apply the entries to a clone of the state.
+    /// 2. Queue the changed objects for the disk thread.
+    /// 3. Publish the new state to readers, and the events to watchers.
+    /// 4. Respond to the writers. This comes last, so that a writer can read its own write.
     fn apply_some(
         &mut self,
         chunk: &mut vec::IntoIter<EntryResponder<TypeConfig>>,
@@ -148,35 +153,7 @@ impl Machine {
             && let Some((entry, responder)) = chunk.next()
         {
             let changed_before = changed.len();
-            let entry_epoch = epoch(&entry.log_id);
-            // Fail if the entry needs a higher level than this replica or the cluster has.
-            required_level::check_applicable(&entry, state.level(), self.supports)?;
-            let outcomes = match &entry.payload {
-                EntryPayload::Blank => Outcomes::default(),
-                EntryPayload::Normal(Command::Batch(batch)) => {
-                    let results = batch.0.iter();
-                    let results = results
-                        .map(|proposal| {
-                            apply_proposal(&mut state, proposal, entry_epoch, &mut changed)
-                        })
-                        .collect::<Result<_, _>>();
-                    let outcomes = Outcomes(results.map_err(io::Error::other)?);
-                    skipped.extend(without_effect(entry.log_id.index, batch, &outcomes));
-                    self.shared.forwarded.record_outcomes(batch, &outcomes);
-                    outcomes
-                }
-                EntryPayload::Normal(Command::Raise(raise)) => {
-                    if raise.epoch == entry_epoch {
-                        state.raise_level(raise.to);
-                        tracing::info!(level = %state.level(), "raised the level of the cluster");
-                    }
-                    Outcomes::default()
-                }
-                EntryPayload::Membership(membership) => {
-                    self.membership = Membership::new(Some(entry.log_id), membership.clone());
-                    Outcomes::default()
-                }
-            };
+            let outcomes = self.apply_entry(&mut state, &entry, &mut changed, &mut skipped)?;
             bytes += changed[changed_before..]
                 .iter()
                 .map(|change| change.entry.json.len())
@@ -187,24 +164,83 @@ impl Machine {
             }
             responses.extend(responder.map(|responder| (responder, outcomes)));
         }
+        self.queue_for_disk(&state, &changed, skipped)?;
+        self.publish(state, changed);
+        for (responder, outcomes) in responses {
+            responder.send(outcomes);
+        }
+        Ok(bytes)
+    }
+
+    /// Applies one entry to `state`. Appends the changed objects to `changed`, and the parts of the
+    /// entry that had no effect to `skipped`.
+    fn apply_entry(
+        &mut self,
+        state: &mut State,
+        entry: &super::LogEntry,
+        changed: &mut Vec<Changed>,
+        skipped: &mut Vec<Skipped>,
+    ) -> io::Result<Outcomes> {
+        let entry_epoch = epoch(&entry.log_id);
+        // Fail if the entry needs a higher level than this replica or the cluster has.
+        required_level::check_applicable(entry, state.level(), self.supports)?;
+        match &entry.payload {
+            EntryPayload::Blank => Ok(Outcomes::default()),
+            // A batch is a list of proposals, each of which is one transaction.
+            EntryPayload::Normal(Command::Batch(batch)) => {
+                let proposals = batch.0.iter();
+                let results = proposals
+                    .map(|proposal| apply_proposal(state, proposal, entry_epoch, changed))
+                    .collect::<Result<_, _>>();
+                let outcomes = Outcomes(results.map_err(io::Error::other)?);
+                list_skipped(entry.log_id.index, batch, &outcomes, skipped);
+                // A replica that forwarded the batch to the leader learns the outcome here.
+                self.shared.forwarded.record_outcomes(batch, &outcomes);
+                Ok(outcomes)
+            }
+            // A raise moves the cluster to a level that all members support. It holds only in its
+            // own epoch, because the members may differ in another one.
+            EntryPayload::Normal(Command::Raise(raise)) => {
+                if raise.epoch == entry_epoch {
+                    state.raise_level(raise.to);
+                    tracing::info!(level = %state.level(), "raised the level of the cluster");
+                }
+                Ok(Outcomes::default())
+            }
+            EntryPayload::Membership(membership) => {
+                self.membership = Membership::new(Some(entry.log_id), membership.clone());
+                Ok(Outcomes::default())
+            }
+        }
+    }
+
+    fn queue_for_disk(
+        &self,
+        state: &State,
+        changed: &[Changed],
+        skipped: Vec<Skipped>,
+    ) -> io::Result<()> {
         let to_disk: Vec<(Key, Option<Arc<Entry>>)> = changed
             .iter()
-            .map(|changed| {
-                (
-                    changed.entry.key.clone(),
-                    (!changed.deleted).then(|| changed.entry.clone()),
-                )
+            .map(|change| {
+                let remaining = (!change.deleted).then(|| change.entry.clone());
+                (change.entry.key.clone(), remaining)
             })
             .collect();
         self.io.send(Job::State {
             changed: to_disk,
             skipped,
-            applied: self.record(&state),
+            applied: self.applied_record(state),
         })?;
+        Ok(())
+    }
+
+    /// Makes `state` visible to readers, and sends the changes to watchers.
+    fn publish(&self, state: State, changed: Vec<Changed>) {
         let seen = Instant::now();
         let events = changed
             .into_iter()
-            .map(|changed| event(changed, seen))
+            .map(|change| event(change, seen))
             .collect();
         let revision: Revision = state.revision();
         self.shared.watch_cache.publish(events, revision, || {
@@ -213,13 +249,10 @@ impl Machine {
         if let Some(applied) = self.applied {
             self.shared.record_applied(applied);
         }
-        for (responder, outcomes) in responses {
-            responder.send(outcomes);
-        }
-        Ok(bytes)
     }
 
-    fn record(&self, state: &State) -> Applied {
+    /// The position of `state` in the log, which is stored with the objects on disk.
+    fn applied_record(&self, state: &State) -> Applied {
         Applied {
             log_id: self.applied,
             membership: self.membership.clone(),
@@ -267,8 +300,8 @@ fn cost(entry: &super::LogEntry) -> usize {
     }
 }
 
-/// Applies one proposal of a log entry that belongs to the epoch `entry_epoch`, and returns its
-/// outcome.
+/// Applies one proposal of a log entry that belongs to the epoch `entry_epoch`. The inner result is
+/// the outcome for the writer.
 ///
 /// # Errors
 /// This replica's state has diverged from the others', so it must stop.
@@ -290,35 +323,32 @@ fn apply_proposal(
     }
 }
 
-/// Lists the entry's refused proposals and its deletions of absent keys. Crash recovery needs this
-/// list. It replays entries over objects that may be newer than the entries, so it cannot check the
-/// proposals' preconditions again.
-fn without_effect<'a>(
-    index: u64,
-    batch: &'a Batch,
-    outcomes: &'a Outcomes,
-) -> impl Iterator<Item = Skipped> + use<'a> {
-    let results = batch.0.iter().zip(&outcomes.0).zip(0..);
-    results.flat_map(move |((proposal, outcome), number)| {
-        let skipped = move |change| Skipped {
+/// Appends the entry's refused proposals and its deletions of absent keys to `skipped`. Crash
+/// recovery needs this list. It replays entries over objects that may be newer than the entries, so
+/// it cannot check the proposals' preconditions again.
+fn list_skipped(index: u64, batch: &Batch, outcomes: &Outcomes, skipped: &mut Vec<Skipped>) {
+    let proposals = batch.0.iter().zip(&outcomes.0);
+    for (proposal_position, (proposal, outcome)) in (0..).zip(proposals) {
+        let whole_proposal = Skipped {
             index,
-            proposal: number,
-            change,
+            proposal: proposal_position,
+            change: None,
         };
-        let refused = outcome.is_err().then(|| skipped(None));
-        let changes = proposal.txn.changes.iter();
-        let found = outcome.iter().flat_map(|done| &done.revisions);
-        let absent_deletions =
-            changes
-                .zip(found)
-                .zip(0..)
-                .filter_map(move |((change, found), at)| {
-                    let was_absent =
-                        matches!(change, Change::Delete { .. }) && *found == Revision(0);
-                    was_absent.then(|| skipped(Some(at)))
+        let Ok(committed) = outcome else {
+            skipped.push(whole_proposal);
+            continue;
+        };
+        // Each change has a revision, which is 0 for the deletion of an absent key.
+        let changes = proposal.txn.changes.iter().zip(&committed.revisions);
+        for (change_position, (change, revision)) in (0..).zip(changes) {
+            if matches!(change, Change::Delete { .. }) && *revision == Revision(0) {
+                skipped.push(Skipped {
+                    change: Some(change_position),
+                    ..whole_proposal
                 });
-        refused.into_iter().chain(absent_deletions)
-    })
+            }
+        }
+    }
 }
 
 fn event(changed: Changed, seen: Instant) -> Arc<Event> {
@@ -343,8 +373,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
         let mut chunks = entries.ready_chunks(PUBLISH_AFTER_ENTRIES);
-        // `bytes` is summed over all chunks, because a replica that catches up gets thousands of
-        // small entries in one poll.
+        // `bytes` estimates the work of this call. It is summed over all chunks, because a replica
+        // that catches up gets thousands of small entries in one poll.
         let mut bytes = 0;
         while let Some(chunk) = chunks.next().await {
             let chunk = chunk.into_iter().collect::<Result<Vec<_>, _>>()?;

@@ -79,6 +79,7 @@ mod tests {
     async fn a_candidate_needs_the_entries_that_others_reported() {
         let id = |term, index| Some(LogId::new(Vote::new(term, 1).leader_id, index));
         let guard = RollbackGuard::new(Duration::from_secs(10));
+        // Each result is for one of five candidates, ordered from the oldest log to the newest.
         let allowed = || {
             [id(1, 99), id(2, 9), id(2, 10), id(2, 20), id(3, 11)].map(|last| guard.allows(last))
         };

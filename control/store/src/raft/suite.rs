@@ -1,4 +1,4 @@
-//! Runs openraft's own storage test suite on the real disk and on the in-memory fake.
+//! Runs openraft's own storage test suite on the real disk, and on a fake disk in memory.
 
 use std::sync::Arc;
 
@@ -17,14 +17,12 @@ use crate::store::background;
 use crate::store::config::StoreConfig;
 use crate::watch::WatchCache;
 
-type Parts = (LogStore, Machine);
-
 /// Builds the log store and the state machine from an opened store. `start_io` returns the handle
 /// through which both write to the disk.
 fn parts(
     recovered: Recovered,
     start_io: impl FnOnce(crate::disk::io::Writer) -> IoHandle,
-) -> Parts {
+) -> (LogStore, Machine) {
     let Recovered {
         writer,
         tail,
@@ -45,19 +43,14 @@ fn parts(
 
 struct OnSled;
 
-impl StoreBuilder<TypeConfig, LogStore, Machine, (tempfile::TempDir, oneshot::Receiver<()>)>
-    for OnSled
-{
-    async fn build(
-        &self,
-    ) -> Result<
-        (
-            (tempfile::TempDir, oneshot::Receiver<()>),
-            LogStore,
-            Machine,
-        ),
-        StorageError<TypeConfig>,
-    > {
+/// The values that the suite keeps alive while it tests a store on the real disk.
+struct DiskGuard {
+    _dir: tempfile::TempDir,
+    _disk_thread_exit: oneshot::Receiver<()>,
+}
+
+impl StoreBuilder<TypeConfig, LogStore, Machine, DiskGuard> for OnSled {
+    async fn build(&self) -> Result<(DiskGuard, LogStore, Machine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let config = StoreConfig::single(dir.path().join("data"), dir.path().join("keys"));
         let mut disk_thread_exit = None;
@@ -66,7 +59,11 @@ impl StoreBuilder<TypeConfig, LogStore, Machine, (tempfile::TempDir, oneshot::Re
             disk_thread_exit = Some(exit);
             io
         });
-        Ok(((dir, disk_thread_exit.unwrap()), log, machine))
+        let guard = DiskGuard {
+            _dir: dir,
+            _disk_thread_exit: disk_thread_exit.unwrap(),
+        };
+        Ok((guard, log, machine))
     }
 }
 
@@ -103,7 +100,8 @@ async fn a_read_that_starts_at_a_purged_entry_returns_no_entries() {
     use openraft::entry::RaftEntry;
     use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _};
 
-    let id = |index| super::LogId::new(super::Vote::new(1, 1).leader_id, index);
+    let (term, node_id) = (1, 1);
+    let id = |index| super::LogId::new(super::Vote::new(term, node_id).leader_id, index);
     let ((), mut log, _) = InMemory.build().await.unwrap();
     let entries = (0..10).map(|index| RaftEntry::new_blank(id(index)));
     log.blocking_append(entries).await.unwrap();

@@ -63,9 +63,11 @@ impl AppendResponse {
         match self {
             Self::Success => Ok(last),
             Self::PartialSuccess(matched) => Ok(matched),
-            Self::Conflict => previous.map_or(Ok(None), |log_id| {
-                Err(AppendError::Conflict { log_id, hint: None })
-            }),
+            Self::Conflict => match previous {
+                Some(log_id) => Err(AppendError::Conflict { log_id, hint: None }),
+                // No entry could have conflicted, so report that nothing matches yet.
+                None => Ok(None),
+            },
             Self::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
         }
     }

@@ -1,9 +1,8 @@
 //! Determines from the log the outcome of writes that were forwarded to a leader that never responded.
 //!
-//! The writes are sent as one *batch*, which becomes one Raft log entry. They are *fenced* by that
-//! leader's *epoch* (its term and ID), which means that they take effect in no other epoch. The
-//! batch ends with a *marker*: a check of a unique key, which changes nothing. This replica applies
-//! the same log, and so sees one of these:
+//! The writes are sent as one batch, which becomes one Raft log entry. They can take effect only in
+//! that leader's *epoch* (its term and ID). The batch ends with a *marker*: a check of a unique
+//! key, which changes nothing. This replica applies the same log, and so sees one of these:
 //!
 //! ```text
 //! an entry with the marker       applying the entry gives the outcome
@@ -44,8 +43,8 @@ pub(crate) struct Forwarded {
 
 #[derive(Default)]
 struct Waiting {
-    /// The number of batches that were forwarded so far.
-    sent: u64,
+    /// The sequence number in the newest marker.
+    last_number: u64,
     /// For each marker, the channel on which its `Sent` waits for the batch's outcomes.
     markers: BTreeMap<Key, oneshot::Sender<Outcomes>>,
 }
@@ -61,15 +60,15 @@ impl Default for Forwarded {
 }
 
 impl Forwarded {
-    /// Builds the batch to forward: the transactions and a marker, all fenced by `leader_epoch`.
+    /// Builds the batch to forward: the transactions and a marker, valid only in `leader_epoch`.
     pub fn send(&self, leader_epoch: Epoch, txns: impl Iterator<Item = Txn>) -> (Batch, Sent<'_>) {
         let (sender, outcomes) = oneshot::channel();
         let marker = {
             let mut waiting = self.waiting.lock();
-            waiting.sent += 1;
+            waiting.last_number += 1;
             let marker = Key::from(format!(
                 "{MARKER_PREFIX}{:016x}/{}",
-                self.process_id, waiting.sent
+                self.process_id, waiting.last_number
             ));
             waiting.markers.insert(marker.clone(), sender);
             marker
@@ -78,11 +77,11 @@ impl Forwarded {
             key: marker.clone(),
             expect: Expect::Absent,
         });
-        let fenced = |txn| Proposal {
+        let in_leader_epoch = |txn| Proposal {
             epoch: Some(leader_epoch),
             txn,
         };
-        let batch = Batch(Arc::new(txns.chain([check]).map(fenced).collect()));
+        let batch = Batch(Arc::new(txns.chain([check]).map(in_leader_epoch).collect()));
         let sent = Sent {
             forwarded: self,
             marker,
@@ -95,8 +94,8 @@ impl Forwarded {
     /// Called for every applied batch. If it ends with a marker of this replica, passes the outcomes to the waiting
     /// [`Sent`].
     pub fn record_outcomes(&self, batch: &Batch, outcomes: &Outcomes) {
-        let Some([Change::Check { key, .. }]) = batch.0.last().map(|last| &*last.txn.changes)
-        else {
+        let last_changes = batch.0.last().map(|proposal| &*proposal.txn.changes);
+        let Some([Change::Check { key, .. }]) = last_changes else {
             return;
         };
         if !key.starts_with(MARKER_PREFIX) {
@@ -125,6 +124,7 @@ pub(crate) struct Sent<'a> {
     forwarded: &'a Forwarded,
     marker: Key,
     leader_epoch: Epoch,
+    /// This is `None` once the channel has delivered the outcomes, or has been closed.
     outcomes: Option<oneshot::Receiver<Outcomes>>,
 }
 
@@ -140,7 +140,7 @@ impl Sent<'_> {
         applied_epoch: watch::Receiver<Option<Epoch>>,
         within: Duration,
     ) -> Result<Outcomes, CommitError> {
-        let found = self.find(applied_epoch, within).await;
+        let found = self.wait_for_log(applied_epoch, within).await;
         if found != Err(CommitError::Unknown) {
             self.count_settled();
         }
@@ -171,14 +171,14 @@ impl Sent<'_> {
         self.forwarded.settled.fetch_add(1, Ordering::Relaxed);
     }
 
-    async fn find(
+    async fn wait_for_log(
         &mut self,
         mut applied_epoch: watch::Receiver<Option<Epoch>>,
         within: Duration,
     ) -> Result<Outcomes, CommitError> {
         let leader_epoch = self.leader_epoch;
         let epoch_ended =
-            applied_epoch.wait_for(|under| under.is_some_and(|under| under > leader_epoch));
+            applied_epoch.wait_for(|applied| applied.is_some_and(|epoch| epoch > leader_epoch));
         tokio::select! {
             biased;
             received = self.take_outcomes() => return received.ok_or(CommitError::Unknown),
@@ -188,6 +188,7 @@ impl Sent<'_> {
         // A later epoch has begun, so the batch was either applied already or never will be.
         match self.take_outcomes().now_or_never() {
             Some(received) => received.ok_or(CommitError::Unknown),
+            // The channel is open and empty, so the batch was not applied.
             None => Err(CommitError::NoQuorum),
         }
     }
@@ -244,8 +245,8 @@ mod tests {
                     AppliesBatch => forwarded.record_outcomes(&batch, &recorded),
                     AppliesOtherBatch => forwarded.record_outcomes(&other_batch, &recorded),
                     InstallsSnapshot => forwarded.record_snapshot(),
-                    AppliesEntryOf(under) => {
-                        applied_epoch.send_replace(Some(*under));
+                    AppliesEntryOf(epoch) => {
+                        applied_epoch.send_replace(Some(*epoch));
                     }
                 }
             }

@@ -9,6 +9,8 @@
 //!
 //! To change a format or an entry's semantics, add a level here and keep the old behaviour for the
 //! levels below it.
+//!
+//! The module also has [`Halt`], the signal with which a replica stops itself.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -108,13 +110,13 @@ impl From<LevelError> for std::io::Error {
 /// Checks that this replica can hold a state of `level`. `supports` is the highest level that it
 /// supports.
 pub(crate) fn check_supported(level: Level, supports: Level) -> Result<(), LevelError> {
-    match level > supports {
-        true => Err(LevelError::State {
+    if level > supports {
+        return Err(LevelError::State {
             needs: level,
             supports,
-        }),
-        false => Ok(()),
+        });
     }
+    Ok(())
 }
 
 /// Returns the highest level that all members support, if it is above the cluster's `level`.
@@ -126,18 +128,21 @@ pub(crate) fn higher(
     members: impl Iterator<Item = u64>,
     reports: &BTreeMap<u64, Level>,
 ) -> Result<Option<Level>, RaiseError> {
-    let mut lowest: Option<(Level, u64)> = None;
-    let mut highest = level;
-    for id in members {
-        let supports = *reports.get(&id).ok_or(RaiseError::Unheard(id))?;
-        highest = highest.max(supports);
-        if lowest.is_none_or(|(known, _)| supports < known) {
-            lowest = Some((supports, id));
+    // The member that supports the lowest level, and that level.
+    let mut weakest: Option<(u64, Level)> = None;
+    let mut any_supports_more = false;
+    for server in members {
+        let supports = *reports.get(&server).ok_or(RaiseError::Unheard(server))?;
+        if supports > level {
+            any_supports_more = true;
+        }
+        if weakest.is_none_or(|(_, lowest)| supports < lowest) {
+            weakest = Some((server, supports));
         }
     }
-    match lowest {
-        Some((to, _)) if to > level => Ok(Some(to)),
-        Some((_, server)) if highest > level => Err(RaiseError::Unsupported { server, level }),
+    match weakest {
+        Some((_, lowest)) if lowest > level => Ok(Some(lowest)),
+        Some((server, _)) if any_supports_more => Err(RaiseError::Unsupported { server, level }),
         _ => Ok(None),
     }
 }
@@ -177,75 +182,83 @@ impl Halt {
 mod tests {
     use super::*;
 
+    struct Case {
+        name: &'static str,
+        /// The cluster's level.
+        level: Level,
+        members: &'static [u64],
+        /// Each server that has reported, with the level that it supports.
+        reports: &'static [(u64, Level)],
+        expected: Result<Option<Level>, RaiseError>,
+    }
+
     #[test]
     fn the_level_rises_once_all_members_support_it() {
-        let reports = |all: &[(u64, u32)]| -> BTreeMap<u64, Level> {
-            all.iter().map(|(id, level)| (*id, Level(*level))).collect()
-        };
-        let blocked_by = |server, level| {
-            Err(RaiseError::Unsupported {
-                server,
-                level: Level(level),
-            })
-        };
-        // The columns are the name, the cluster's level, the members, the level that each server
-        // reports, and the expected result.
-        type Case = (
-            &'static str,
-            u32,
-            &'static [u64],
-            &'static [(u64, u32)],
-            Result<Option<Level>, RaiseError>,
-        );
-        let cases: [Case; 8] = [
-            ("a single member", 1, &[1], &[(1, 2)], Ok(Some(Level(2)))),
-            (
-                "all three members support level 2",
-                1,
-                &[1, 2, 3],
-                &[(1, 2), (2, 2), (3, 2)],
-                Ok(Some(Level(2))),
-            ),
-            (
-                "the level rises by several levels at once",
-                1,
-                &[1, 2],
-                &[(1, 4), (2, 3)],
-                Ok(Some(Level(3))),
-            ),
-            (
-                "one member supports less",
-                1,
-                &[1, 2, 3],
-                &[(1, 2), (2, 1), (3, 2)],
-                blocked_by(2, 1),
-            ),
-            (
-                "one member has not reported",
-                1,
-                &[1, 2, 3],
-                &[(1, 2), (3, 2)],
-                Err(RaiseError::Unheard(2)),
-            ),
-            (
-                "a server that is not a member does not count",
-                1,
-                &[1],
-                &[(1, 2), (9, 1)],
-                Ok(Some(Level(2))),
-            ),
-            ("nothing to raise", 2, &[1, 2], &[(1, 2), (2, 2)], Ok(None)),
-            (
-                "the level is never lowered",
-                2,
-                &[1, 2],
-                &[(1, 1), (2, 1)],
-                Ok(None),
-            ),
+        let cases = [
+            Case {
+                name: "a single member",
+                level: Level(1),
+                members: &[1],
+                reports: &[(1, Level(2))],
+                expected: Ok(Some(Level(2))),
+            },
+            Case {
+                name: "all three members support level 2",
+                level: Level(1),
+                members: &[1, 2, 3],
+                reports: &[(1, Level(2)), (2, Level(2)), (3, Level(2))],
+                expected: Ok(Some(Level(2))),
+            },
+            Case {
+                name: "the level rises by several levels at once",
+                level: Level(1),
+                members: &[1, 2],
+                reports: &[(1, Level(4)), (2, Level(3))],
+                expected: Ok(Some(Level(3))),
+            },
+            Case {
+                name: "one member supports less",
+                level: Level(1),
+                members: &[1, 2, 3],
+                reports: &[(1, Level(2)), (2, Level(1)), (3, Level(2))],
+                expected: Err(RaiseError::Unsupported {
+                    server: 2,
+                    level: Level(1),
+                }),
+            },
+            Case {
+                name: "one member has not reported",
+                level: Level(1),
+                members: &[1, 2, 3],
+                reports: &[(1, Level(2)), (3, Level(2))],
+                expected: Err(RaiseError::Unheard(2)),
+            },
+            Case {
+                name: "a server that is not a member does not count",
+                level: Level(1),
+                members: &[1],
+                reports: &[(1, Level(2)), (9, Level(1))],
+                expected: Ok(Some(Level(2))),
+            },
+            Case {
+                name: "nothing to raise",
+                level: Level(2),
+                members: &[1, 2],
+                reports: &[(1, Level(2)), (2, Level(2))],
+                expected: Ok(None),
+            },
+            Case {
+                name: "the level is never lowered",
+                level: Level(2),
+                members: &[1, 2],
+                reports: &[(1, Level(1)), (2, Level(1))],
+                expected: Ok(None),
+            },
         ];
-        for (name, level, members, reported, expected) in cases {
-            let found = higher(Level(level), members.iter().copied(), &reports(reported));
-            assert_eq!(found, expected, "{name}");
+        for case in cases {
+            let reports = BTreeMap::from_iter(case.reports.iter().copied());
+            let found = higher(case.level, case.members.iter().copied(), &reports);
+            assert_eq!(found, case.expected, "{}", case.name);
         }
     }
 }

@@ -28,7 +28,7 @@ const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
 /// How long to wait for a committed change to appear in the list of members.
 const LIST_UPDATE_TIMEOUT: Duration = Duration::from_secs(5);
 
-type Changed =
+type ChangeOutcome =
     Result<ClientWriteResponse<TypeConfig>, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>;
 
 /// One member as this replica knows it.
@@ -170,15 +170,15 @@ impl Members {
             }
             None => self.raft.add_learner(id, node, false).await,
         };
-        self.changed(outcome).await
+        self.finish_change(outcome).await
     }
 
     /// Returns the result of a membership change. After a success, it waits until the list of
     /// members shows the change, because that list lags a little.
-    async fn changed(&self, outcome: Changed) -> Result<(), MemberError> {
-        let agreed = Some(agreed(outcome)?);
+    async fn finish_change(&self, outcome: ChangeOutcome) -> Result<(), MemberError> {
+        let committed = Some(committed_log_id(outcome)?);
         let shows =
-            |metrics: &RaftMetrics<TypeConfig>| *metrics.membership_config.log_id() >= agreed;
+            |metrics: &RaftMetrics<TypeConfig>| *metrics.membership_config.log_id() >= committed;
         let wait = self.raft.wait(Some(LIST_UPDATE_TIMEOUT));
         if let Err(error) = wait.metrics(shows, "the list of members").await {
             tracing::debug!(%error, "an agreed change does not show yet");
@@ -191,13 +191,13 @@ impl Members {
     /// # Errors
     /// See [`MemberError`].
     pub async fn promote(&self, id: u64, deadline: Instant) -> Result<(), MemberError> {
-        self.caught_up(id, deadline).await?;
+        self.wait_until_caught_up(id, deadline).await?;
         let voters = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
-        self.changed(self.raft.change_membership(voters, true).await)
+        self.finish_change(self.raft.change_membership(voters, true).await)
             .await
     }
 
-    async fn caught_up(&self, id: u64, deadline: Instant) -> Result<(), MemberError> {
+    async fn wait_until_caught_up(&self, id: u64, deadline: Instant) -> Result<(), MemberError> {
         let mut metrics = self.raft.metrics();
         loop {
             if !self.raft.is_leader() {
@@ -237,20 +237,20 @@ impl Members {
         let removal = BTreeSet::from([id]);
         let removal = if member.voter {
             let deadline = Instant::now() + UNREACHABLE_AFTER;
-            self.check(deadline, |members| keeps_majority(members, id))
+            self.check_reachability(deadline, |members| keeps_majority(members, id))
                 .await?;
             ChangeMembers::RemoveVoters(removal)
         } else {
             ChangeMembers::RemoveNodes(removal)
         };
-        self.changed(self.raft.change_membership(removal, false).await)
+        self.finish_change(self.raft.change_membership(removal, false).await)
             .await
     }
 
     /// Runs a check that depends on which voters are reachable. A new leader has not heard from all
     /// voters yet, so a failed check is repeated until each voter has responded once, or the
     /// deadline has passed.
-    async fn check<T>(
+    async fn check_reachability<T>(
         &self,
         deadline: Instant,
         check: impl Fn(&[Replica]) -> Result<T, MemberError>,
@@ -287,7 +287,7 @@ impl Members {
         }
         let me = *self.raft.node_id();
         let to = self
-            .check(deadline, |members| successor(members, me, to))
+            .check_reachability(deadline, |members| successor(members, me, to))
             .await?;
         if to == me {
             return Ok(me);
@@ -361,7 +361,7 @@ fn keeps_majority(members: &[Replica], id: u64) -> Result<(), MemberError> {
 }
 
 /// Returns the log ID of a committed membership change, or converts its error.
-fn agreed(outcome: Changed) -> Result<LogId, MemberError> {
+fn committed_log_id(outcome: ChangeOutcome) -> Result<LogId, MemberError> {
     match outcome {
         Ok(change) => Ok(change.log_id),
         Err(RaftError::APIError(ClientWriteError::ForwardToLeader(leader))) => {
@@ -388,46 +388,25 @@ mod tests {
 
     #[test]
     fn a_voter_that_the_quorum_needs_is_not_removed() {
-        let member = |id: u64, voter: bool, silent: Option<u64>| Replica {
+        let voter = |id: u64, silent_seconds: Option<u64>| Replica {
             id,
             address: String::new(),
-            voter,
+            voter: true,
             matched: None,
-            silent: silent.map(Duration::from_secs),
+            silent: silent_seconds.map(Duration::from_secs),
         };
-        // Each member has an ID, whether it is a voter, and the seconds since its last response.
-        // `id` is the member to remove.
-        let may_remove = |members: &[(u64, bool, Option<u64>)], id: u64| {
-            let members: Vec<Replica> = members
-                .iter()
-                .map(|(id, voter, silent)| member(*id, *voter, *silent))
-                .collect();
-            keeps_majority(&members, id).map_err(|error| error.to_string())
+        let reachable = |id| voter(id, Some(0));
+        let unreachable = |id| voter(id, Some(9));
+        let never_heard = |id| voter(id, None);
+        let learner = |id| Replica {
+            voter: false,
+            ..reachable(id)
         };
-        let living = Some(0);
-        let silent = Some(9);
-        assert!(
-            may_remove(
-                &[(1, true, living), (2, true, living), (3, true, living)],
-                1
-            )
-            .is_ok()
-        );
-        assert!(
-            may_remove(
-                &[(1, true, living), (2, true, living), (3, true, silent)],
-                3
-            )
-            .is_ok()
-        );
-        assert!(
-            may_remove(
-                &[(1, true, living), (2, true, living), (3, true, silent)],
-                2
-            )
-            .is_err()
-        );
-        assert!(may_remove(&[(1, true, living), (2, true, None)], 1).is_err());
-        assert!(may_remove(&[(1, true, living), (2, false, living)], 1).is_err());
+        // The second argument is the ID of the member to remove.
+        assert!(keeps_majority(&[reachable(1), reachable(2), reachable(3)], 1).is_ok());
+        assert!(keeps_majority(&[reachable(1), reachable(2), unreachable(3)], 3).is_ok());
+        assert!(keeps_majority(&[reachable(1), reachable(2), unreachable(3)], 2).is_err());
+        assert!(keeps_majority(&[reachable(1), never_heard(2)], 1).is_err());
+        assert!(keeps_majority(&[reachable(1), learner(2)], 1).is_err());
     }
 }

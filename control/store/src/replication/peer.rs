@@ -1,9 +1,9 @@
 //! The receiving side of the Raft transport: `Peer` handles the RPCs of other replicas.
 //!
-//! The *rollback guard* protects against a disk that was rolled back, as by restoring a virtual
-//! machine. When this replica starts, it asks the other voters where their logs end. The guard
-//! *opens* once they have responded or have had time to. The guard also refuses votes to candidates
-//! that lack the reported entries.
+//! A replica's disk may have been rolled back, as by restoring a virtual machine. So a starting
+//! replica asks the other voters where their logs end, and accepts no entries until they have
+//! responded or have had time to. [`RollbackGuard::opened`] waits for that. The guard also refuses
+//! votes to candidates that lack the reported entries.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -34,8 +34,8 @@ use crate::replication::election::campaign;
 use crate::replication::level::Halt;
 use crate::replication::wire::SnapshotHead;
 
-/// The most rounds of early elections after the leader's process has exited. The ordinary election timers take over
-/// afterwards.
+/// The most rounds of early elections after the leader's process has exited. The ordinary election
+/// timers take over afterwards.
 const MAX_EARLY_ELECTION_ROUNDS: usize = 10;
 
 /// A follower whose disk has flushed nothing for this long stops responding to heartbeats.
@@ -43,11 +43,11 @@ const DISK_STALL: Duration = Duration::from_secs(3);
 
 pub(crate) type Fatal = openraft::errors::Fatal<TypeConfig>;
 
-type Installed = Result<SnapshotResponse<TypeConfig>, Fatal>;
+type InstallResult = Result<SnapshotResponse<TypeConfig>, Fatal>;
 
 /// A snapshot installation in progress. Its future is stored outside the request, so that the
 /// installation can be finished even if the sender of the snapshot disconnects.
-pub(crate) type Installation = Arc<tokio::sync::Mutex<Option<BoxFuture<'static, Installed>>>>;
+pub(crate) type Installation = Arc<tokio::sync::Mutex<Option<BoxFuture<'static, InstallResult>>>>;
 
 /// Handles the RPCs that other replicas send to this one.
 #[derive(Clone)]
@@ -98,6 +98,7 @@ impl Peer {
         self.halt.now(why);
     }
 
+    /// Handles one append or heartbeat, once the rollback guard has opened.
     pub async fn append(
         &self,
         mut request: AppendEntriesRequest<TypeConfig>,
@@ -108,6 +109,8 @@ impl Peer {
             self.detector
                 .record_heartbeat(request.vote.leader_id.node_id);
         }
+        // Entries with a gap are dropped, and the rest of the request is handled. The response
+        // `PartialSuccess` then tells the leader that the entries were not appended.
         let is_gapless = has_no_gap(&request);
         if !is_gapless {
             request.entries.clear();
@@ -127,17 +130,19 @@ impl Peer {
         Ok(response)
     }
 
-    /// Delays the response while this follower's disk is stalled. A follower that cannot write must not count as
-    /// healthy, for its leader or for its clients.
+    /// Delays the response while this follower's disk is stalled. A follower that cannot write must
+    /// not count as healthy, for its leader or for its clients.
     async fn wait_for_stalled_disk(&self) {
         let mut progress = self.raft.watch_log_progress();
         let flushed = progress.get();
-        let last = self.tail.lock().appended;
-        if let Some((id, last)) = flushed.as_ref().and_then(|io| io.last_log_id).zip(last)
-            && self.detector.disk_stall(id.index, last) >= DISK_STALL
-        {
-            // The wait fails only when Raft has stopped.
-            let _ = progress.wait_until(|now| *now != flushed).await;
+        let last_appended = self.tail.lock().appended;
+        let last_flushed = flushed.as_ref().and_then(|io| io.last_log_id);
+        let (Some(last_flushed), Some(last_appended)) = (last_flushed, last_appended) else {
+            return;
+        };
+        if self.detector.disk_stall(last_flushed.index, last_appended) >= DISK_STALL {
+            // Wait for the next flush. The wait fails only when Raft has stopped.
+            let _ = progress.wait_until(|current| *current != flushed).await;
         }
     }
 
@@ -159,12 +164,16 @@ impl Peer {
             }
         });
         self.raft.stream_append(requests).inspect(move |result| {
-            if !matches!(result, Ok(Err(AppendError::HigherVote(_))) | Err(_)) {
+            // A request from a deposed leader does not show that a leader is alive.
+            let is_deposed_or_fatal =
+                matches!(result, Ok(Err(AppendError::HigherVote(_))) | Err(_));
+            if !is_deposed_or_fatal {
                 detector.record_leader();
             }
         })
     }
 
+    /// Handles a candidate's request for a vote, by the rules of `pre_vote`.
     pub async fn vote(
         &self,
         mut request: VoteRequest<TypeConfig>,
@@ -183,48 +192,59 @@ impl Peer {
             .map_err(RaftError::unwrap_fatal)
     }
 
-    /// Whether this replica would grant the vote.
+    /// Whether this replica would grant the vote. All of these must hold:
+    ///
+    /// - This replica has no live leader, or that leader is handing over to the candidate.
+    /// - The candidate's vote and log are at least as new as this replica's.
+    /// - The rollback guard allows the candidate.
     pub async fn pre_vote(
         &self,
         request: VoteRequest<TypeConfig>,
     ) -> Result<VoteResponse<TypeConfig>, Fatal> {
-        let own = self.raft.pre_vote(request.clone()).await;
-        let own = own.map_err(RaftError::unwrap_fatal)?;
-        let is_own_leader = |from: Vote| from.leader_id.term == own.vote.leader_id.term;
-        let is_transfer = request.leadership_transfer_from.is_some_and(is_own_leader);
-        let vote_granted = (is_transfer || !self.detector.has_leader(own.vote))
-            && request.vote >= own.vote
-            && request.last_log_id >= own.last_log_id
-            && self.guard.allows(request.last_log_id);
+        // openraft supplies this replica's vote and the end of its log. Its decision is not used.
+        let local = self.raft.pre_vote(request.clone()).await;
+        let local = local.map_err(RaftError::unwrap_fatal)?;
+        let is_current_leader = |leader: Vote| leader.leader_id.term == local.vote.leader_id.term;
+        let is_handover = request
+            .leadership_transfer_from
+            .is_some_and(is_current_leader);
+        let may_elect = is_handover || !self.detector.has_leader(local.vote);
+        let is_up_to_date = request.vote >= local.vote && request.last_log_id >= local.last_log_id;
+        let vote_granted = may_elect && is_up_to_date && self.guard.allows(request.last_log_id);
         Ok(VoteResponse {
             vote_granted,
-            ..own
+            ..local
         })
     }
 
+    /// Installs a snapshot that the leader has sent.
     pub async fn snapshot(
         &self,
         vote: VoteOf<TypeConfig>,
         snapshot: SnapshotOf<TypeConfig, Image>,
-    ) -> Installed {
+    ) -> InstallResult {
         self.guard.record_committed(snapshot.meta.last_log_id);
         self.guard.opened().await;
         // Snapshots are passed to openraft one at a time, because its queue would keep in memory
         // every snapshot that arrives while the disk hangs. A snapshot that waits here is freed
         // when its request is cancelled.
         let mut installation = self.installation.lock().await;
+        // First finish an installation whose request was cancelled.
         if let Some(abandoned) = installation.as_mut() {
-            drop(abandoned.await);
+            let _ = abandoned.await;
         }
         let raft = self.raft.clone();
         let install = async move { raft.install_full_snapshot(vote, snapshot).await };
-        let result = installation.insert(Box::pin(install)).await;
+        // Store the future before awaiting it, so that it survives if this request is cancelled.
+        let running = installation.insert(Box::pin(install));
+        let result = running.await;
         *installation = None;
         self.detector.record_leader();
         result
     }
 
-    /// Returns a snapshot of this replica's state with its log position, or `None` if it has applied nothing.
+    /// Returns a snapshot of this replica's state with its log position, or `None` if it has
+    /// applied nothing.
     pub async fn state(&self) -> Result<Option<(SnapshotHead, Image)>, Fatal> {
         let snapshot = self.raft.get_snapshot().await;
         let vote = self.raft.metrics().borrow_watched().vote;
@@ -256,8 +276,12 @@ impl Peer {
         })
     }
 
-    /// Starts an election early, because the process of `leader` is known to have exited. Followers then need not wait
-    /// for the election timeout.
+    /// Starts an election early, because the process of `leader` is known to have exited.
+    /// Followers then need not wait for the election timeout.
+    ///
+    /// The remaining voters campaign in turn, one per heartbeat interval, to avoid a split vote. If
+    /// server 1 of three exits, server 2 campaigns in round 0. If server 2 is rejected because it
+    /// lacks entries, server 3 campaigns in round 1.
     ///
     /// A false alarm is harmless: a live leader and its other followers reject the pre-vote.
     pub async fn leader_ended(&self, leader: u64) {
@@ -266,37 +290,44 @@ impl Peer {
         let pause = Duration::from_millis(self.raft.config().heartbeat_interval);
         for round in 0..MAX_EARLY_ELECTION_ROUNDS {
             let metrics = self.raft.metrics().borrow_watched().clone();
-            let mut voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
-            voters.retain(|id| *id != leader);
-            let rank = voters.iter().position(|id| *id == metrics.id);
-            let follows = metrics.current_leader == Some(leader) && metrics.current_term == term;
-            // A message that the leader sent before it exited may arrive a little later. Only a
-            // message that arrives more than `pause` after `begun` shows that the leader is alive.
-            let is_alive = |ago| ago + pause < begun.elapsed();
-            if !follows || self.detector.leader_silence().is_some_and(is_alive) {
+            let still_follows =
+                metrics.current_leader == Some(leader) && metrics.current_term == term;
+            if !still_follows || self.has_heard_leader_after(begun, pause) {
                 return;
             }
-            let Some(rank) = rank else {
+            let mut voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
+            voters.retain(|id| *id != leader);
+            // A learner is not among the voters, and does not campaign.
+            let Some(position) = voters.iter().position(|id| *id == metrics.id) else {
                 return;
             };
             // From now on this replica grants other candidates' pre-votes too.
             self.detector.record_leader_exit();
-            // The voters campaign in turn, to avoid a split vote. A voter that lacks entries is
-            // rejected, and the next voter tries.
-            if round % voters.len() == rank && campaign(&self.raft, metrics.vote).await.is_err() {
-                return;
+            let is_my_turn = round % voters.len() == position;
+            if is_my_turn {
+                let result = campaign(&self.raft, metrics.vote).await;
+                if result.is_err() {
+                    return;
+                }
             }
             sleep(pause).await;
+        }
+    }
+
+    /// Whether a leader's message has arrived more than `grace` after `exited`. An earlier message
+    /// does not show that the leader is alive, because it may have been sent before the exit.
+    fn has_heard_leader_after(&self, exited: Instant, grace: Duration) -> bool {
+        match self.detector.leader_silence() {
+            Some(silence) => silence + grace < exited.elapsed(),
+            None => false,
         }
     }
 
     /// Commits client writes that a follower has forwarded. `ForwardError::Nothing` means that the
     /// writes had no effect, and `ForwardError::Unknown` means that they may have been committed.
     pub async fn propose(&self, batch: Batch) -> Result<Outcomes, ForwardError> {
-        if let Some(why) = self
-            .alarm
-            .as_ref()
-            .and_then(|alarm| alarm.refusal(&self.raft))
+        if let Some(alarm) = &self.alarm
+            && let Some(why) = alarm.refusal(&self.raft)
         {
             return Err(ForwardError::Full(why));
         }
@@ -320,7 +351,8 @@ impl Peer {
             .is_some()
     }
 
-    /// Returns the read index: the entry that a replica must have applied to serve a linearizable read that starts now.
+    /// Returns the read index: the entry that a replica must have applied to serve a linearizable
+    /// read that starts now.
     pub async fn read_index(&self) -> Result<Option<LogId>, ForwardError> {
         let index = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
         index

@@ -1,14 +1,19 @@
 //! Batches transactions into Raft log entries, and returns each writer's result.
 //!
 //! Transactions that are waiting share one entry, and so share one flush and one round trip. No
-//! transaction is delayed just to fill a batch.
+//! transaction is delayed just to fill a batch. A transaction passes through these functions:
+//!
+//! 1. `run` takes it from the queue, and `split` groups it with others into an entry.
+//! 2. `propose_entry` offers the entry to the local Raft, and retries while there is no leader.
+//! 3. On a follower, `forward` sends the entry to the leader.
+//! 4. `send_outcomes` returns the outcome to the writer.
 //!
 //! An error says whether the write certainly did not happen (`NoQuorum`), or may have happened
 //! (`Unknown`). If a follower forwards a write and the leader does not respond, the follower looks
 //! for the outcome in its own log ([`crate::replication::forwarded`]).
 //!
-//! An *epoch* is one leader's term. A write that is *fenced* by an epoch takes effect only in that
-//! epoch.
+//! An *epoch* is one leader's term. A write that names an epoch is *fenced*: it takes effect only
+//! in that epoch.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,8 +37,7 @@ use crate::sabotage::{self, Sabotage};
 const USUAL_IN_FLIGHT: usize = 3;
 /// The longest time that transactions accumulate. After this time another entry is sent, as long as
 /// fewer than `MAX_IN_FLIGHT` are in flight. Without this limit, a write between distant servers
-/// would wait for one of the `USUAL_IN_FLIGHT` entries to complete, which takes a third of a round
-/// trip.
+/// would have to wait for an earlier entry to complete.
 const MAX_ACCUMULATION: Duration = Duration::from_millis(10);
 const MAX_IN_FLIGHT: usize = 32;
 /// The pause before a write that found no leader is retried.
@@ -69,40 +73,46 @@ pub(crate) struct Route {
 pub(crate) async fn run(route: Route, entry_bytes: usize, mut queue: mpsc::Receiver<Waiting>) {
     let mut in_flight = FuturesUnordered::new();
     let mut taken = Vec::new();
-    let mut proposed = Instant::now();
+    let mut last_proposed = Instant::now();
     let mut serial = 0;
     // The serial numbers of the entries in flight that have a fenced write. Other tasks can wait
     // until those entries have an outcome.
     let undecided = &route.shared.undecided;
     loop {
         let depth = in_flight.len();
-        let next = async {
+        // With fewer than 3 entries in flight, transactions are taken at once. With 3 to 31, they
+        // are taken every 10 ms. With 32, they stay queued until an entry completes.
+        let take_queued = async {
             if depth >= USUAL_IN_FLIGHT {
-                sleep_until(proposed + MAX_ACCUMULATION).await;
+                sleep_until(last_proposed + MAX_ACCUMULATION).await;
             }
             queue.recv_many(&mut taken, MAX_BATCH).await
         };
         tokio::select! {
             biased;
+            // An entry has completed, and its writers have their results.
             Some(()) = in_flight.next() => {}
-            count = next, if depth < MAX_IN_FLIGHT => {
+            count = take_queued, if depth < MAX_IN_FLIGHT => {
+                // The queue is closed.
                 if count == 0 {
                     break;
                 }
-                proposed = Instant::now();
+                last_proposed = Instant::now();
                 for entry in split(&mut taken, entry_bytes) {
                     serial += 1;
                     if entry.iter().any(|waiting| waiting.proposal.epoch.is_some()) {
-                        undecided.send_if_modified(|batches| batches.insert(serial));
+                        undecided.send_if_modified(|serials| serials.insert(serial));
                     }
-                    let decided = move |()| {
-                        undecided.send_if_modified(|batches| batches.remove(&serial));
+                    let mark_decided = move |()| {
+                        undecided.send_if_modified(|serials| serials.remove(&serial));
                     };
-                    in_flight.push(propose_entry(route.clone(), entry).map(decided));
+                    let proposing = propose_entry(route.clone(), entry);
+                    in_flight.push(proposing.map(mark_decided));
                 }
             }
         }
     }
+    // Let the remaining entries complete.
     while in_flight.next().await.is_some() {}
 }
 
@@ -137,7 +147,7 @@ async fn propose_entry(route: Route, entry: Vec<Waiting>) {
         // the entry's outcome is unknown.
         while !route.detector.has_quorum() && route.raft.is_leader() {
             if Instant::now() >= deadline {
-                return answer(pending, Err(CommitError::NoQuorum));
+                return send_outcomes(pending, Err(CommitError::NoQuorum));
             }
             sleep(RETRY_PAUSE).await;
         }
@@ -147,16 +157,21 @@ async fn propose_entry(route: Route, entry: Vec<Waiting>) {
             .collect();
         let batch = Batch(Arc::new(proposals));
         let result = match route.raft.client_write(Command::Batch(batch)).await {
+            // This replica is the leader, and has committed and applied the entry.
             Ok(response) => Ok(response.data),
+            // This replica is the leader, but has not heard from a quorum recently.
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(leader)))
                 if leader.reason == ForwardReason::LeaseExpired =>
             {
                 Err(CommitError::NoQuorum)
             }
+            // This replica is not the leader.
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(leader))) => {
                 // Test builds can turn on this deliberate bug, which forwards fenced writes too.
                 if sabotage::on(Sabotage::ForwardLoop) {
-                    pending.iter_mut().for_each(|one| one.proposal.epoch = None);
+                    for waiting in &mut pending {
+                        waiting.proposal.epoch = None;
+                    }
                 }
                 // Fenced writes are not forwarded. This replica is not the leader, so their epoch
                 // is over.
@@ -172,16 +187,18 @@ async fn propose_entry(route: Route, entry: Vec<Waiting>) {
         match result {
             // The writes had no effect, and a leader may be elected before the deadline.
             Err(CommitError::NoQuorum) if Instant::now() < deadline => sleep(RETRY_PAUSE).await,
-            result => return answer(pending, result),
+            result => return send_outcomes(pending, result),
         }
     }
 }
 
 /// Sends each waiting writer its own outcome, or the error of the whole entry.
-fn answer(writers: Vec<Waiting>, result: Result<Outcomes, CommitError>) {
+fn send_outcomes(writers: Vec<Waiting>, result: Result<Outcomes, CommitError>) {
     let mut outcomes = result.map(|Outcomes(outcomes)| outcomes.into_iter());
     for waiting in writers {
         let outcome = match &mut outcomes {
+            Err(entry_error) => Err(entry_error.clone()),
+            // The outcomes are in the order of the writers.
             Ok(outcomes) => match outcomes.next() {
                 Some(Ok(committed)) => Ok(committed),
                 Some(Err(Refusal::Conflict(key, revision))) => {
@@ -190,7 +207,6 @@ fn answer(writers: Vec<Waiting>, result: Result<Outcomes, CommitError>) {
                 Some(Err(Refusal::Deposed)) => Err(CommitError::Deposed),
                 None => Err(CommitError::Unknown),
             },
-            Err(error) => Err(error.clone()),
         };
         // The caller may have stopped waiting.
         let _ = waiting.answer.send(outcome);
@@ -203,7 +219,7 @@ fn refuse_fenced(entry: Vec<Waiting>) -> Vec<Waiting> {
     let (fenced, unfenced): (Vec<_>, Vec<_>) = entry
         .into_iter()
         .partition(|waiting| waiting.proposal.epoch.is_some());
-    answer(fenced, Err(CommitError::Deposed));
+    send_outcomes(fenced, Err(CommitError::Deposed));
     unfenced
         .into_iter()
         .filter(|waiting| !waiting.answer.is_closed())
@@ -224,20 +240,23 @@ async fn forward(
         shared,
         ..
     } = route;
-    let to = target(leader).and_then(|target| Some((epoch_of(raft, target.id)?, target)));
-    let Some((leader_epoch, target)) = to else {
+    let Some(target) = target(leader) else {
+        return Err(CommitError::NoQuorum);
+    };
+    let Some(leader_epoch) = epoch_of(raft, target.id) else {
         return Err(CommitError::NoQuorum);
     };
     let txns = entry.iter().map(|waiting| waiting.proposal.txn.clone());
     // The forwarded batch is fenced by the leader's epoch. `sent` watches for it in the local log.
     let (batch, mut sent) = shared.forwarded.send(leader_epoch, txns);
-    let answer = tokio::select! {
+    let response = tokio::select! {
         biased;
-        answer = transport.propose(&target, batch) => answer,
+        response = transport.propose(&target, batch) => response,
+        // The response is late, but this replica has already applied the batch from its own log.
         outcomes = sent.outcomes_if_late() => Ok(outcomes),
         () = leader_replaced(raft, target.id) => Err(ForwardError::Unknown),
     };
-    let outcomes = match answer {
+    let outcomes = match response {
         Ok(outcomes) => outcomes,
         // The request had no effect, because the target was not reached or is not the leader.
         Err(ForwardError::Nothing) => return Err(CommitError::NoQuorum),

@@ -1,10 +1,10 @@
 //! Decides how much of the Raft log a replica keeps, and trims the rest (ADR 97).
 //!
-//! Every replica keeps the newest [`Limits::log_bytes`]. A leader keeps more for a follower that is catching up: one that receives a
-//! snapshot, or whose log has recently grown. The leader stops doing so once the follower lacks
-//! more log than the limit plus the size of all stored objects, since a new snapshot is then
-//! cheaper. For example, with a limit of 32 MiB and 200 MiB of objects, a follower may fall 232 MiB
-//! behind while it receives its snapshot, and continues from the log afterwards.
+//! Every replica keeps the newest [`Limits::log_bytes`]. A leader keeps more for a follower that is
+//! catching up: one that receives a snapshot, or whose log has recently grown. The leader stops
+//! doing so once the follower lacks more log than the limit plus the size of all stored objects,
+//! since a new snapshot is then cheaper. For example, with a limit of 32 MiB and 200 MiB of
+//! objects, a follower may fall 232 MiB behind while it receives its snapshot.
 //!
 //! openraft's own purge policy is turned off, because it keeps no entries for a snapshot in flight.
 //! openraft also postpones a purge for as long as a replication stream to a follower reads the
@@ -54,11 +54,14 @@ struct SentSnapshot {
 impl Followers {
     /// Keeps the entries from `next_index` on for `follower`, at least until the guard is dropped.
     pub fn sending_snapshot(&self, follower: u64, next_index: u64) -> impl Drop + use<'_> {
-        struct Guard<'a>(&'a Followers, u64);
+        struct Guard<'a> {
+            followers: &'a Followers,
+            follower: u64,
+        }
         impl Drop for Guard<'_> {
             fn drop(&mut self) {
-                let mut snapshots = self.0.snapshots.lock();
-                snapshots.entry(self.1).or_default().is_in_flight = false;
+                let mut snapshots = self.followers.snapshots.lock();
+                snapshots.entry(self.follower).or_default().is_in_flight = false;
             }
         }
         let sent = SentSnapshot {
@@ -66,7 +69,10 @@ impl Followers {
             is_in_flight: true,
         };
         self.snapshots.lock().insert(follower, sent);
-        Guard(self, follower)
+        Guard {
+            followers: self,
+            follower,
+        }
     }
 }
 
@@ -89,6 +95,12 @@ impl Demands {
     }
 }
 
+/// A follower's most recent progress.
+struct Progress {
+    next_index: u64,
+    at: Instant,
+}
+
 /// The task that trims the log.
 pub(crate) struct Retention {
     pub raft: Raft,
@@ -105,7 +117,11 @@ pub(crate) struct Retention {
 }
 
 impl Retention {
-    /// Returns when Raft has stopped.
+    /// Repeats these steps every `trim_every`, and returns when Raft has stopped:
+    ///
+    /// 1. `needed_by_followers` finds the entries that followers still need.
+    /// 2. `demands` and `log_start` weigh those needs against the limits.
+    /// 3. `purge_before` removes the entries before the resulting start.
     pub async fn run(self) {
         let mut progress = BTreeMap::new();
         // The log's end is sampled every `log_age`. The entries before the older sample, `old_end`,
@@ -115,24 +131,30 @@ impl Retention {
             sleep(self.limits.trim_every).await;
             if next_sample <= Instant::now() {
                 next_sample = Instant::now() + self.limits.reclaim.log_age;
-                old_end = std::mem::replace(&mut recent_end, self.tail.lock().last.next_index());
+                old_end = recent_end;
+                recent_end = self.tail.lock().last.next_index();
             }
-            let mut catching_up = self.catching_up(&mut progress);
+            let mut catching_up = self.needed_by_followers(&mut progress);
             // `sabotage` selects a deliberate bug, and only in test builds.
             if sabotage::on(Sabotage::TrimUnderSnapshot) {
                 catching_up.clear();
             }
             let start = self.demands(old_end, catching_up).log_start();
+            // An entry is never purged before it is applied.
             let start = start.min(self.shared.applied.borrow().next_index());
-            let is_new = start > self.tail.lock().purged.next_index();
-            if is_new && self.purge_before(start).await.is_none() {
+            let current_start = self.tail.lock().purged.next_index();
+            if start <= current_start {
+                continue;
+            }
+            let has_raft_stopped = self.purge_before(start).await.is_none();
+            if has_raft_stopped {
                 return;
             }
         }
     }
 
     fn demands(&self, old_end: u64, catching_up: Vec<u64>) -> Demands {
-        let objects = self.shared.state.read().stored_bytes();
+        let object_bytes = self.shared.state.read().stored_bytes();
         let limit = self.limits.log_bytes;
         let is_disk_full = self
             .alarm
@@ -147,38 +169,53 @@ impl Retention {
         if tail.total > limit + limit / SLACK_DIVISOR {
             wanted = wanted.max(tail.start_within(limit));
         }
-        // If the log is much larger than the objects, sending a snapshot is cheaper than keeping old entries.
-        let worth_keeping = objects.max(SHORTEST_LOG);
+        // If the log is much larger than the objects, sending a snapshot is cheaper than keeping
+        // old entries. With 5 MiB of objects, a log of over 10 MiB is trimmed towards 5 MiB, but it
+        // loses only entries that are older than `log_age`, which are those before `old_end`.
+        let worth_keeping = object_bytes.max(SHORTEST_LOG);
         if tail.total > 2 * worth_keeping && old_end > tail.purged.next_index() {
             wanted = wanted.max(tail.start_within(worth_keeping).min(old_end));
         }
+        // A leader with a full disk keeps no log beyond the limit for its followers.
+        let extra_for_followers = if is_disk_full { 0 } else { object_bytes };
         Demands {
             wanted,
-            oldest_allowed: tail.start_within(limit + if is_disk_full { 0 } else { objects }),
+            oldest_allowed: tail.start_within(limit + extra_for_followers),
             catching_up,
         }
     }
 
-    /// Returns the next index of each follower that is catching up. `progress` remembers each follower's next index,
-    /// and when that last changed.
-    fn catching_up(&self, progress: &mut BTreeMap<u64, (u64, Instant)>) -> Vec<u64> {
+    /// Returns the next index of each follower that has made progress within `stall_timeout`.
+    /// `progress` is kept between calls, by follower ID.
+    fn needed_by_followers(&self, progress: &mut BTreeMap<u64, Progress>) -> Vec<u64> {
         let metrics = self.raft.metrics().borrow_watched().clone();
-        let mut matched = metrics.replication.unwrap_or_default();
-        matched.remove(&metrics.id);
-        progress.retain(|id, _| matched.contains_key(id));
+        // This maps each follower to the last entry that it has. It is empty except on the leader.
+        let mut replication = metrics.replication.unwrap_or_default();
+        replication.remove(&metrics.id);
+        progress.retain(|id, _| replication.contains_key(id));
         let snapshots = self.followers.snapshots.lock();
         let now = Instant::now();
-        let needs = matched.into_iter().filter_map(|(id, matched)| {
+        let mut needed = Vec::new();
+        for (id, matched) in replication {
             let sent = snapshots.get(&id).copied().unwrap_or_default();
-            let next = matched.next_index().max(sent.next_index);
-            let is_current = matched.map(|id| id.index) == metrics.last_log_index;
-            let known = progress.entry(id).or_insert((next, now));
-            if known.0 != next || sent.is_in_flight || is_current {
-                *known = (next, now);
+            let next_index = matched.next_index().max(sent.next_index);
+            let has_whole_log = matched.map(|log_id| log_id.index) == metrics.last_log_index;
+            let last = progress.entry(id).or_insert(Progress {
+                next_index,
+                at: now,
+            });
+            // Receiving a snapshot, or having the whole log, counts as progress too.
+            if last.next_index != next_index || sent.is_in_flight || has_whole_log {
+                *last = Progress {
+                    next_index,
+                    at: now,
+                };
             }
-            (now - known.1 < self.stall_timeout).then_some(next)
-        });
-        needs.collect()
+            if now - last.at < self.stall_timeout {
+                needed.push(next_index);
+            }
+        }
+        needed
     }
 
     /// Purges the log entries below `start`. Returns `None` if Raft has stopped.
@@ -190,6 +227,7 @@ impl Retention {
         if timeout(self.limits.trim_every, covered).await.is_ok() {
             self.raft.trigger().purge_log(start - 1).await.ok()?;
             if !sabotage::on(Sabotage::PinLog) {
+                // This ends the replication streams that still read the purged entries.
                 self.followers.log_start.send_replace(start);
             }
         }
@@ -209,6 +247,7 @@ mod tests {
             (&[90, 100], 80),
             (&[60, 100], 60),
             (&[50, 60], 50),
+            // A follower below `oldest_allowed` is too far behind, and is disregarded.
             (&[49, 100], 80),
             (&[0, 70], 70),
         ] {

@@ -9,15 +9,16 @@ use bytes::Bytes;
 
 /// A splice must save at least this many bytes, and at least a quarter of the new version.
 const MIN_SAVED: usize = 128;
-/// Bytes that are compared at once.
+/// For speed, whole blocks of this many bytes are compared first, and single bytes afterwards.
 const BLOCK: usize = 32;
 
 /// The difference between two versions of an object: the new bytes between their common prefix and
 /// suffix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Splice {
-    /// The lengths of the common prefix and of the common suffix.
+    /// The length of the common prefix.
     pub head: u32,
+    /// The length of the common suffix.
     pub tail: u32,
     pub middle: Bytes,
 }
@@ -44,27 +45,28 @@ impl Splice {
     #[must_use]
     pub fn onto(&self, old: &[u8]) -> Option<Vec<u8>> {
         let (head, tail) = (self.head as usize, self.tail as usize);
-        let end = old.len().checked_sub(tail).filter(|end| head <= *end)?;
+        let suffix_start = old.len().checked_sub(tail)?;
+        if suffix_start < head {
+            return None;
+        }
         let mut new = Vec::with_capacity(head + self.middle.len() + tail);
         new.extend_from_slice(&old[..head]);
         new.extend_from_slice(&self.middle);
-        new.extend_from_slice(&old[end..]);
+        new.extend_from_slice(&old[suffix_start..]);
         Some(new)
     }
 }
 
 fn common_prefix(a: &[u8], b: &[u8]) -> usize {
-    let blocks = BLOCK
-        * count_equal(
-            a.as_chunks::<BLOCK>().0.iter(),
-            b.as_chunks::<BLOCK>().0.iter(),
-        );
-    blocks + count_equal(a[blocks..].iter(), b[blocks..].iter())
+    let (a_blocks, _) = a.as_chunks::<BLOCK>();
+    let (b_blocks, _) = b.as_chunks::<BLOCK>();
+    let matched = BLOCK * count_equal(a_blocks.iter(), b_blocks.iter());
+    matched + count_equal(a[matched..].iter(), b[matched..].iter())
 }
 
 fn common_suffix(a: &[u8], b: &[u8]) -> usize {
-    let blocks = BLOCK * count_equal(a.rchunks_exact(BLOCK), b.rchunks_exact(BLOCK));
-    blocks + count_equal(a.iter().rev().skip(blocks), b.iter().rev().skip(blocks))
+    let matched = BLOCK * count_equal(a.rchunks_exact(BLOCK), b.rchunks_exact(BLOCK));
+    matched + count_equal(a.iter().rev().skip(matched), b.iter().rev().skip(matched))
 }
 
 /// How many leading items are equal.
@@ -91,15 +93,16 @@ mod tests {
         let random = &mut StdRng::seed_from_u64(4);
         let mut spliced = 0;
         for round in 0..2_000 {
-            let kept = text(random, 600);
-            let cut = random.random_range(0..=kept.len());
+            // Both versions insert some text of their own at the same position of `common`.
+            let common = text(random, 600);
+            let position = random.random_range(0..=common.len());
             let version = |random: &mut StdRng| {
                 let middle = text(random, 40);
-                [&kept[..cut], &middle[..], &kept[cut..]].concat()
+                [&common[..position], &middle[..], &common[position..]].concat()
             };
             let (old, new) = (version(random), Bytes::from(version(random)));
             let Some(splice) = Splice::between(&old, &new) else {
-                assert!(kept.len() < MIN_SAVED.max(new.len() / 4), "round {round}");
+                assert!(common.len() < MIN_SAVED.max(new.len() / 4), "round {round}");
                 continue;
             };
             spliced += 1;
@@ -123,6 +126,7 @@ mod tests {
         assert_eq!(Splice::between(b"", &Bytes::from(vec![b'y'; 300])), None);
         let same = Splice::between(&old, &Bytes::from(old.clone())).unwrap();
         assert_eq!((same.head, same.tail, same.middle.len()), (300, 0, 0));
+        // The prefix and the suffix are together one byte longer than `old`.
         let splice = Splice {
             head: 200,
             tail: 101,

@@ -54,11 +54,16 @@ impl Survey {
         voters.await.unwrap_or_default()
     }
 
+    /// Queries the voters, and lets the replica join Raft after at most `GRACE`. Slower voters are
+    /// still queried until the survey expires.
     pub async fn run(self, voters: Vec<Target>) {
         let mut all = join_all(voters.iter().map(|voter| self.query(voter)));
         let is_complete = timeout(GRACE, &mut all).await.is_ok();
         self.guard.open();
-        if !is_complete && timeout_at(self.guard.survey_expires, all).await.is_err() {
+        if is_complete {
+            return;
+        }
+        if timeout_at(self.guard.survey_expires, all).await.is_err() {
             tracing::debug!("not every voter responded at the start");
         }
     }
@@ -89,11 +94,14 @@ impl Survey {
             committed: false,
             ..seen
         };
-        // Retry if the request is refused because another voter's response has changed this
-        // replica's vote in the meantime.
-        while let Ok(own) = self.raft.with_raft_state(|state| *state.vote_ref()).await
-            && vote > own
-        {
+        loop {
+            let Ok(own) = self.raft.with_raft_state(|state| *state.vote_ref()).await else {
+                return;
+            };
+            let is_newer = vote > own;
+            if !is_newer {
+                return;
+            }
             let request = VoteRequest {
                 vote,
                 // These two fields make openraft skip its checks of the candidate's log and of the
@@ -101,12 +109,12 @@ impl Survey {
                 last_log_id: Some(LogId::new(vote.leader_id, u64::MAX)),
                 leadership_transfer_from: Some(own),
             };
-            if !self
-                .raft
-                .vote(request)
-                .await
-                .is_ok_and(|response| response.vote != own)
-            {
+            let Ok(response) = self.raft.vote(request).await else {
+                return;
+            };
+            // A changed vote is checked again, because another voter's response may have changed
+            // it. An unchanged vote means that the request was refused.
+            if response.vote == own {
                 return;
             }
         }

@@ -5,6 +5,12 @@
 //! copy of the datastore's `State`, so the datastore can keep changing meanwhile. A snapshot is
 //! reassembled only if all its frames are present, intact and in order. Encryption is the caller's
 //! responsibility.
+//!
+//! ```text
+//! frame:              length (4 bytes), CRC-32 (4), body
+//! the first body:     magic (8), revision (8), number of objects (8), optionally the level (4)
+//! each later body:    objects, each as key length (4), key, revision (8), JSON length (4), JSON
+//! ```
 
 use std::sync::Arc;
 
@@ -19,17 +25,17 @@ use crate::replication::level::Level;
 
 /// The start of the first frame. Its last byte is the version of the format.
 const MAGIC: &[u8; 8] = b"CRVSNAP\x01";
-/// Replaces `MAGIC` for a state above feature level 1. The first frame then also holds the level.
-/// The *level* is the version of the log entry formats that the cluster uses.
-const MAGIC_2: &[u8; 8] = b"CRVSNAP\x02";
-/// A frame is sent once it has this many bytes.
-const FRAME: usize = 512 << 10;
-/// The maximum length of a frame. Earlier releases enforce the same limit.
-const MAX_FRAME: usize = 4 << 20;
+/// Replaces `MAGIC` if the first frame holds a *level*, which is the version of the log entry
+/// formats that the cluster uses. Level 1 is not written.
+const MAGIC_WITH_LEVEL: &[u8; 8] = b"CRVSNAP\x02";
+/// A frame is sent once its body has this many bytes.
+const FULL_BODY_BYTES: usize = 512 << 10;
+/// The maximum length of a frame's body. Earlier releases enforce the same limit.
+const MAX_BODY_BYTES: usize = 4 << 20;
 // An almost full frame must have room for one more object, with its revision and two lengths.
-const _: () = assert!(FRAME + MAX_KEY + MAX_OBJECT + 64 <= MAX_FRAME);
+const _: () = assert!(FULL_BODY_BYTES + MAX_KEY + MAX_OBJECT + 64 <= MAX_BODY_BYTES);
 /// The bytes of the length and the checksum that precede a frame's body.
-const HEADER: usize = 8;
+const HEADER_BYTES: usize = 8;
 
 /// Why received bytes are not a valid snapshot.
 #[derive(Debug, thiserror::Error)]
@@ -50,38 +56,37 @@ impl Image {
     /// Serializes the state, one frame at a time.
     pub fn frames(&self) -> impl Iterator<Item = Bytes> + use<> {
         let state = self.0.clone();
-        let mut head = BytesMut::new();
-        let level = state.level();
-        head.put_slice(match level > Level::FIRST {
-            true => MAGIC_2,
-            false => MAGIC,
-        });
-        head.put_u64(state.revision().0);
-        head.put_u64(state.count() as u64);
-        if level > Level::FIRST {
-            head.put_u32(level.0);
-        }
-        // The last key that was serialized.
-        let mut after: Option<Key> = None;
-        let mut first = Some(frame(&head));
-        std::iter::from_fn(move || {
-            if let Some(first) = first.take() {
-                return Some(first);
-            }
+        let first_frame = frame(&first_body(&state));
+        let mut last_key: Option<Key> = None;
+        let object_frames = std::iter::from_fn(move || {
             let mut body = BytesMut::new();
-            for entry in state.entries_after(after.clone().as_ref()) {
-                put(&mut body, entry);
-                after = Some(entry.key.clone());
-                if body.len() >= FRAME {
+            for entry in state.entries_after(last_key.as_ref()) {
+                put_object(&mut body, entry);
+                last_key = Some(entry.key.clone());
+                if body.len() >= FULL_BODY_BYTES {
                     break;
                 }
             }
             (!body.is_empty()).then(|| frame(&body))
-        })
+        });
+        std::iter::once(first_frame).chain(object_frames)
     }
 }
 
-fn put(body: &mut BytesMut, entry: &Entry) {
+fn first_body(state: &State) -> BytesMut {
+    let level = state.level();
+    let has_level = level > Level::FIRST;
+    let mut body = BytesMut::new();
+    body.put_slice(if has_level { MAGIC_WITH_LEVEL } else { MAGIC });
+    body.put_u64(state.revision().0);
+    body.put_u64(state.count() as u64);
+    if has_level {
+        body.put_u32(level.0);
+    }
+    body
+}
+
+fn put_object(body: &mut BytesMut, entry: &Entry) {
     // Keys and objects are bounded far below 4 GiB.
     body.put_u32(entry.key.len() as u32);
     body.put_slice(entry.key.as_bytes());
@@ -91,22 +96,30 @@ fn put(body: &mut BytesMut, entry: &Entry) {
 }
 
 fn frame(body: &[u8]) -> Bytes {
-    let mut frame = BytesMut::with_capacity(HEADER + body.len());
+    let mut frame = BytesMut::with_capacity(HEADER_BYTES + body.len());
     frame.put_u32(body.len() as u32);
     frame.put_u32(crc32fast::hash(body));
     frame.put_slice(body);
     frame.freeze()
 }
 
+/// The first frame's description of the snapshot.
+#[derive(Clone, Copy)]
+struct Summary {
+    revision: Revision,
+    objects: u64,
+}
+
 /// Rebuilds a state from a stream of frames, which may be split at any byte.
 #[derive(Default)]
 pub struct Assembly {
-    bytes: BytesMut,
+    /// The received bytes of a frame that is not complete yet.
+    buffer: BytesMut,
     state: State,
     /// The receiver's own state, whose unchanged objects are reused.
     known: Arc<State>,
-    /// The revision and the number of objects, once the first frame has arrived.
-    head: Option<(Revision, u64)>,
+    /// This is `None` until the first frame has arrived.
+    summary: Option<Summary>,
     /// The number of objects that `drain` has returned.
     drained: u64,
 }
@@ -127,27 +140,38 @@ impl Assembly {
 
     /// Adds the next bytes of the stream, and decodes every frame that is complete.
     pub fn push(&mut self, bytes: &[u8]) -> Result<(), TransferError> {
-        self.bytes.extend_from_slice(bytes);
-        while let Some((header, rest)) = self.bytes.split_first_chunk::<HEADER>() {
-            let length = u32::from_be_bytes([header[0], header[1], header[2], header[3]]) as usize;
-            let sum = u32::from_be_bytes([header[4], header[5], header[6], header[7]]);
-            if length > MAX_FRAME {
-                return Err(TransferError::Damaged);
+        self.buffer.extend_from_slice(bytes);
+        while let Some(body) = self.take_body()? {
+            if self.summary.is_none() {
+                self.decode_first_body(&body)?;
+            } else {
+                self.decode_objects(&body)?;
             }
-            if rest.len() < length {
-                break;
-            }
-            let body = self
-                .bytes
-                .split_to(HEADER + length)
-                .freeze()
-                .slice(HEADER..);
-            if crc32fast::hash(&body) != sum {
-                return Err(TransferError::Damaged);
-            }
-            self.decode_body(&body)?;
         }
         Ok(())
+    }
+
+    /// Removes the next frame from the buffer, checks it, and returns its body. Returns `None` if
+    /// the frame is not complete yet.
+    fn take_body(&mut self) -> Result<Option<Bytes>, TransferError> {
+        if self.buffer.len() < HEADER_BYTES {
+            return Ok(None);
+        }
+        let mut rest = &self.buffer[..];
+        let length = u32::from_be_bytes(take_array(&mut rest)?) as usize;
+        let checksum = u32::from_be_bytes(take_array(&mut rest)?);
+        if length > MAX_BODY_BYTES {
+            return Err(TransferError::Damaged);
+        }
+        if rest.len() < length {
+            return Ok(None);
+        }
+        let whole_frame = self.buffer.split_to(HEADER_BYTES + length).freeze();
+        let body = whole_frame.slice(HEADER_BYTES..);
+        if crc32fast::hash(&body) != checksum {
+            return Err(TransferError::Damaged);
+        }
+        Ok(Some(body))
     }
 
     /// The snapshot's level, which is known after the first frame.
@@ -158,6 +182,7 @@ impl Assembly {
     /// Removes and returns the objects that have arrived, so that a reader never holds all of them.
     pub(crate) fn drain(&mut self) -> Vec<Arc<Entry>> {
         let arrived = std::mem::take(&mut self.state);
+        // The emptied state keeps the snapshot's level.
         self.state.raise_level(arrived.level());
         self.drained += arrived.count() as u64;
         arrived.entries_after(None).cloned().collect()
@@ -165,71 +190,77 @@ impl Assembly {
 
     /// Returns the state, or an error if the stream was incomplete.
     pub fn finish(mut self) -> Result<Image, TransferError> {
-        let Some((revision, expected)) = self.head else {
+        let Some(summary) = self.summary else {
             return Err(TransferError::Short {
                 found: 0,
                 expected: 0,
             });
         };
         let found = self.drained + self.state.count() as u64;
+        let expected = summary.objects;
         if found != expected {
             return Err(TransferError::Short { found, expected });
         }
-        if !self.bytes.is_empty() {
+        if !self.buffer.is_empty() {
             return Err(TransferError::Damaged);
         }
-        self.state.set_revision(revision);
+        self.state.set_revision(summary.revision);
         Ok(Image(Arc::new(self.state)))
     }
 
-    fn decode_body(&mut self, body: &[u8]) -> Result<(), TransferError> {
-        if self.head.is_none() {
-            let (magic, numbers) = body.split_first_chunk().ok_or(TransferError::Version)?;
-            let (revision, rest) = numbers.split_first_chunk().ok_or(TransferError::Damaged)?;
-            let (count, rest) = rest.split_first_chunk().ok_or(TransferError::Damaged)?;
-            if magic == MAGIC_2 {
-                let level = rest.try_into().map_err(|_| TransferError::Damaged)?;
-                self.state.raise_level(Level(u32::from_be_bytes(level)));
-            } else if magic != MAGIC {
-                return Err(TransferError::Version);
-            } else if !rest.is_empty() {
-                return Err(TransferError::Damaged);
-            }
-            self.head = Some((
-                Revision(u64::from_be_bytes(*revision)),
-                u64::from_be_bytes(*count),
-            ));
-            return Ok(());
+    fn decode_first_body(&mut self, body: &[u8]) -> Result<(), TransferError> {
+        let (magic, mut rest) = body
+            .split_first_chunk::<8>()
+            .ok_or(TransferError::Version)?;
+        let revision = Revision(u64::from_be_bytes(take_array(&mut rest)?));
+        let objects = u64::from_be_bytes(take_array(&mut rest)?);
+        if magic == MAGIC_WITH_LEVEL {
+            let level = rest.try_into().map_err(|_| TransferError::Damaged)?;
+            self.state.raise_level(Level(u32::from_be_bytes(level)));
+        } else if magic != MAGIC {
+            return Err(TransferError::Version);
+        } else if !rest.is_empty() {
+            return Err(TransferError::Damaged);
         }
+        self.summary = Some(Summary { revision, objects });
+        Ok(())
+    }
+
+    fn decode_objects(&mut self, body: &[u8]) -> Result<(), TransferError> {
         let mut rest = body;
         while !rest.is_empty() {
-            let key = std::str::from_utf8(length_prefixed(&mut rest)?)
-                .map_err(|_| TransferError::Damaged)?;
-            let (revision, after) = rest
-                .split_first_chunk::<8>()
-                .ok_or(TransferError::Damaged)?;
-            rest = after;
-            let key = Key::from(key);
-            let revision = Revision(u64::from_be_bytes(*revision));
-            let json = length_prefixed(&mut rest)?;
-            self.state.load(match self.known.get(&key) {
+            let key_bytes = take_length_prefixed(&mut rest)?;
+            let key_text = std::str::from_utf8(key_bytes).map_err(|_| TransferError::Damaged)?;
+            let key = Key::from(key_text);
+            let revision = Revision(u64::from_be_bytes(take_array(&mut rest)?));
+            let json = take_length_prefixed(&mut rest)?;
+            let entry = match self.known.get(&key) {
                 Some(known) if known.revision == revision && known.json == json => known.clone(),
                 _ => Arc::new(Entry::stamped(key, revision, Encoded::new(json)?)),
-            });
+            };
+            self.state.load(entry);
         }
         Ok(())
     }
 }
 
-fn length_prefixed<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], TransferError> {
-    let (length, after) = rest
-        .split_first_chunk::<4>()
-        .ok_or(TransferError::Damaged)?;
-    let (text, after) = after
-        .split_at_checked(u32::from_be_bytes(*length) as usize)
+/// Removes `N` bytes from the front of `rest`.
+fn take_array<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], TransferError> {
+    let (bytes, after) = rest
+        .split_first_chunk::<N>()
         .ok_or(TransferError::Damaged)?;
     *rest = after;
-    Ok(text)
+    Ok(*bytes)
+}
+
+/// Removes a length, and then that many bytes, from the front of `rest`.
+fn take_length_prefixed<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], TransferError> {
+    let length = u32::from_be_bytes(take_array(rest)?) as usize;
+    let (bytes, after) = rest
+        .split_at_checked(length)
+        .ok_or(TransferError::Damaged)?;
+    *rest = after;
+    Ok(bytes)
 }
 
 #[cfg(test)]
@@ -237,6 +268,7 @@ mod tests {
     use super::*;
     use crate::objects::txn::{Change, Expect, Txn};
 
+    /// Builds a state of `objects` objects, each with `size` bytes of filler.
     fn sample(objects: usize, size: usize) -> Image {
         let mut state = State::default();
         for n in 0..objects {
@@ -291,7 +323,7 @@ mod tests {
 
     #[test]
     fn the_first_frame_has_a_fixed_layout_and_includes_levels_above_1() {
-        let head = |level: u32| {
+        let written_body = |level: u32| {
             let mut state = State::default();
             state.raise_level(Level(level));
             state.set_revision(Revision(0x0102));
@@ -299,13 +331,13 @@ mod tests {
             let mut assembly = Assembly::new();
             assembly.push(&frame).unwrap();
             assert_eq!(assembly.finish().unwrap().0.level(), Level(level));
-            frame[HEADER..].to_vec()
+            frame[HEADER_BYTES..].to_vec()
         };
         // The revision 0x0102 and the object count 0, as 64-bit numbers.
         let numbers = [0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 0, 0, 0, 0];
-        assert_eq!(head(1), [b"CRVSNAP\x01", &numbers[..]].concat());
+        assert_eq!(written_body(1), [b"CRVSNAP\x01", &numbers[..]].concat());
         assert_eq!(
-            head(2),
+            written_body(2),
             [b"CRVSNAP\x02", &numbers[..], &[0, 0, 0, 2]].concat()
         );
         // A snapshot from a later release.
@@ -361,11 +393,13 @@ mod tests {
             assemble(&frames[..2]),
             Err(TransferError::Short { expected: 50, .. })
         ));
+        // Without the first frame, the stream does not begin with a known magic.
         assert!(matches!(
             assemble(&frames[1..]),
             Err(TransferError::Version)
         ));
         assert!(assemble(&[]).is_err());
+        // Flip a bit in the second frame's length, in its checksum, and at two places in its body.
         for at in [0, 5, 100, 20_000] {
             let mut flipped = frames.clone();
             let mut bytes = flipped[1].to_vec();

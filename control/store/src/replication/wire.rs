@@ -357,6 +357,9 @@ mod tests {
     use std::collections::BTreeSet;
     use std::sync::Arc;
 
+    const COMMITTED: bool = true;
+    const UNCOMMITTED: bool = false;
+
     fn vote(term: u64, committed: bool) -> VoteOf<TypeConfig> {
         VoteOf::<TypeConfig> {
             leader_id: LeaderId { term, node_id: 2 },
@@ -385,8 +388,8 @@ mod tests {
         }]))
     }
 
-    /// Encodes and decodes a message, and checks its encoded length, because a changed layout needs
-    /// a new version.
+    /// Encodes a message, and returns it decoded again. Checks that it has version 1 and `length`
+    /// bytes, because a changed layout needs a new version, and that any other length is refused.
     fn assert_round_trip<T: Wire>(message: &T, length: usize) -> T {
         let bytes = encode(message);
         assert_eq!((bytes[0], bytes.len()), (1, length));
@@ -404,7 +407,7 @@ mod tests {
     #[test]
     fn messages_round_trip_and_their_lengths_are_pinned() {
         let append = AppendEntriesRequest {
-            vote: vote(5, true),
+            vote: vote(5, COMMITTED),
             prev_log_id: Some(id(3)),
             leader_commit: None,
             entries: vec![
@@ -425,7 +428,7 @@ mod tests {
             (AppendResponse::Success, 2),
             (AppendResponse::PartialSuccess(Some(id(1))), 27),
             (AppendResponse::Conflict, 2),
-            (AppendResponse::HigherVote(vote(6, false)), 19),
+            (AppendResponse::HigherVote(vote(6, UNCOMMITTED)), 19),
         ] {
             assert_eq!(assert_round_trip(&response, length), response);
         }
@@ -438,18 +441,18 @@ mod tests {
                 }),
                 26,
             ),
-            (Err(AppendError::HigherVote(vote(9, true))), 19),
+            (Err(AppendError::HigherVote(vote(9, COMMITTED))), 19),
         ];
         for (response, length) in streamed {
             assert_eq!(assert_round_trip(&response, length), response);
         }
-        let mut vote_request = VoteRequest::new(vote(8, false), Some(id(2)));
+        let mut vote_request = VoteRequest::new(vote(8, UNCOMMITTED), Some(id(2)));
         vote_request.leadership_transfer_from = Some(Vote::new_committed(7, NOBODY));
         assert_eq!(assert_round_trip(&vote_request, 44), vote_request);
-        let vote_response = VoteResponse::new(vote(8, false), None, true);
+        let vote_response = VoteResponse::new(vote(8, UNCOMMITTED), None, true);
         assert_eq!(assert_round_trip(&vote_response, 20), vote_response);
         let head = SnapshotHead {
-            vote: vote(5, true),
+            vote: vote(5, COMMITTED),
             meta: SnapshotMetaOf::<TypeConfig> {
                 last_log_id: Some(id(9)),
                 last_membership: crate::raft::Membership::new(
@@ -481,7 +484,7 @@ mod tests {
     fn a_message_has_the_oldest_version_that_can_express_it() {
         assert_eq!(encode(&batch())[0], 1);
         // A splice is an update in the form of a delta, which needs version 2.
-        let spliced = Txn::new().with(Change::Splice {
+        let txn = Txn::new().with(Change::Splice {
             key: Key::from("/registry/core/pods/a/b"),
             at: Revision(7),
             splice: Splice {
@@ -490,16 +493,13 @@ mod tests {
                 middle: "m".into(),
             },
         });
-        let spliced = Batch(Arc::new(vec![Proposal {
-            epoch: None,
-            txn: spliced,
-        }]));
+        let spliced = Batch(Arc::new(vec![Proposal { epoch: None, txn }]));
         let bytes = encode(&spliced);
         assert_eq!(bytes[0], 2);
         assert_eq!(encode(&decode::<Batch>(&bytes).unwrap()), bytes);
         // Each entry has its own version, so the enclosing request stays readable for every release.
         let append = AppendEntriesRequest {
-            vote: vote(5, true),
+            vote: vote(5, COMMITTED),
             prev_log_id: None,
             leader_commit: None,
             entries: vec![Entry {

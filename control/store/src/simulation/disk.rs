@@ -20,7 +20,7 @@ type Bytes = Arc<[u8]>;
 struct Contents {
     log: BTreeMap<u64, Bytes>,
     meta: BTreeMap<String, Bytes>,
-    state: BTreeMap<u64, Generation>,
+    generations: BTreeMap<u64, Generation>,
 }
 
 #[derive(Clone, Default)]
@@ -33,13 +33,24 @@ struct Generation {
 enum Write {
     Append(Vec<(u64, Bytes)>),
     Truncate(u64),
-    /// The index below which log records are removed, and the most records to remove.
-    Purge(u64, usize),
+    /// Removes at most `limit` log records whose index is less than `below`.
+    Purge {
+        below: u64,
+        limit: usize,
+    },
     Meta(String, Bytes),
-    /// A generation, its changed or deleted objects, and its new applied record.
-    State(u64, Vec<(Key, Option<Bytes>)>, Option<Bytes>),
-    /// A generation, and the most objects to remove from it.
-    Drop(u64, usize),
+    /// Changes objects of a generation, and its applied record if one is given.
+    Objects {
+        generation: u64,
+        /// The new record of each object, or `None` to delete the object.
+        ops: Vec<(Key, Option<Bytes>)>,
+        applied: Option<Bytes>,
+    },
+    /// Removes at most `limit` objects, and the generation itself once no object is left.
+    DropGeneration {
+        generation: u64,
+        limit: usize,
+    },
 }
 
 impl Contents {
@@ -47,7 +58,7 @@ impl Contents {
         match write {
             Write::Append(records) => self.log.extend(records),
             Write::Truncate(from) => drop(self.log.split_off(&from)),
-            Write::Purge(below, limit) => {
+            Write::Purge { below, limit } => {
                 for _ in 0..limit {
                     match self.log.first_entry() {
                         Some(first) if *first.key() < below => drop(first.remove()),
@@ -55,27 +66,37 @@ impl Contents {
                     }
                 }
             }
-            Write::Meta(name, record) => drop(self.meta.insert(name, record)),
-            Write::State(generation, ops, applied) => {
-                let generation = self.state.entry(generation).or_default();
+            Write::Meta(name, record) => {
+                self.meta.insert(name, record);
+            }
+            Write::Objects {
+                generation,
+                ops,
+                applied,
+            } => {
+                let generation = self.generations.entry(generation).or_default();
                 for (key, record) in ops {
-                    match record {
-                        Some(record) => drop(generation.objects.insert(key, record)),
-                        None => drop(generation.objects.remove(&key)),
+                    if let Some(record) = record {
+                        generation.objects.insert(key, record);
+                    } else {
+                        generation.objects.remove(&key);
                     }
                 }
                 if applied.is_some() {
                     generation.applied = applied;
                 }
             }
-            Write::Drop(number, limit) => {
-                let Some(generation) = self.state.get_mut(&number) else {
+            Write::DropGeneration {
+                generation: number,
+                limit,
+            } => {
+                let Some(generation) = self.generations.get_mut(&number) else {
                     return;
                 };
                 generation.applied = None;
                 for _ in 0..limit {
                     if generation.objects.pop_first().is_none() {
-                        self.state.remove(&number);
+                        self.generations.remove(&number);
                         return;
                     }
                 }
@@ -147,27 +168,28 @@ impl Disk {
     /// survive. Log appends count as the last writes, and so are lost first, because no other write
     /// depends on them.
     pub fn restore(&self, keep: usize) -> usize {
-        let mut contents = self.0.lock();
-        let mut unflushed = std::mem::take(&mut contents.unflushed);
+        let mut disk = self.0.lock();
+        let mut unflushed = std::mem::take(&mut disk.unflushed);
+        // The sort is stable, and moves the appends to the end.
         unflushed.sort_by_key(|write| matches!(write, Write::Append(_)));
         let lost = unflushed.split_off(keep.min(unflushed.len())).len();
         for write in unflushed {
-            contents.durable.write(write);
+            disk.durable.write(write);
         }
-        contents.written = contents.durable.clone();
-        contents.power_cycles += 1;
-        (contents.dead, contents.until_failure) = (false, None);
+        disk.written = disk.durable.clone();
+        disk.power_cycles += 1;
+        (disk.dead, disk.until_failure) = (false, None);
         lost
     }
 
     /// Another disk with the flushed contents of this one, like a snapshot of a virtual machine.
     #[must_use]
     pub fn copy(&self) -> Disk {
-        let contents = self.0.lock();
+        let disk = self.0.lock();
         Disk(Arc::new(Mutex::new(DiskState {
-            durable: contents.durable.clone(),
-            written: contents.durable.clone(),
-            truncations: contents.truncations,
+            durable: disk.durable.clone(),
+            written: disk.durable.clone(),
+            truncations: disk.truncations,
             ..DiskState::default()
         })))
     }
@@ -187,7 +209,7 @@ impl Disk {
     pub(crate) fn powered(&self) -> Powered {
         let power_cycles = self.0.lock().power_cycles;
         Powered {
-            contents: self.0.clone(),
+            disk: self.0.clone(),
             power_cycles,
         }
     }
@@ -195,16 +217,16 @@ impl Disk {
 
 /// One process's handle on the disk, which is valid until the next power failure.
 pub(crate) struct Powered {
-    contents: Arc<Mutex<DiskState>>,
+    disk: Arc<Mutex<DiskState>>,
     power_cycles: u64,
 }
 
 impl Powered {
     fn write(&self, write: Write) -> io::Result<()> {
-        let mut contents = self.contents.lock();
-        contents.begin_operation(self.power_cycles)?;
-        contents.unflushed.push(write.clone());
-        contents.written.write(write);
+        let mut disk = self.disk.lock();
+        disk.begin_operation(self.power_cycles)?;
+        disk.unflushed.push(write.clone());
+        disk.written.write(write);
         Ok(())
     }
 }
@@ -220,36 +242,36 @@ impl Backend for Powered {
     }
 
     fn truncate(&mut self, from: u64) -> io::Result<()> {
-        let mut contents = self.contents.lock();
-        if contents.written.log.range(from..).next().is_some() {
-            contents.truncations += 1;
+        let mut disk = self.disk.lock();
+        if disk.written.log.range(from..).next().is_some() {
+            disk.truncations += 1;
         }
-        for write in &mut contents.unflushed {
+        for write in &mut disk.unflushed {
             if let Write::Append(records) = write {
                 records.retain(|(index, _)| *index < from);
             }
         }
-        drop(contents);
+        drop(disk);
         self.write(Write::Truncate(from))
     }
 
     fn purge(&mut self, below: u64, limit: usize) -> io::Result<bool> {
-        self.write(Write::Purge(below, limit))?;
-        let contents = self.contents.lock();
-        let first = contents.written.log.first_key_value();
+        self.write(Write::Purge { below, limit })?;
+        let disk = self.disk.lock();
+        let first = disk.written.log.first_key_value();
         Ok(first.is_none_or(|(index, _)| *index >= below))
     }
 
     fn read_log(&mut self, from: u64, to: u64) -> io::Result<Vec<(u64, Vec<u8>)>> {
-        let contents = self.contents.lock();
-        let records = contents.written.log.range(from..to.max(from));
+        let disk = self.disk.lock();
+        let records = disk.written.log.range(from..to.max(from));
         Ok(records
             .map(|(index, record)| (*index, record.to_vec()))
             .collect())
     }
 
     fn scan_log(&mut self, each: &mut dyn FnMut(u64, Vec<u8>) -> io::Result<()>) -> io::Result<()> {
-        let log = self.contents.lock().written.log.clone();
+        let log = self.disk.lock().written.log.clone();
         log.into_iter()
             .try_for_each(|(index, record)| each(index, record.to_vec()))
     }
@@ -259,8 +281,8 @@ impl Backend for Powered {
     }
 
     fn meta(&mut self) -> io::Result<BTreeMap<String, Vec<u8>>> {
-        let contents = self.contents.lock();
-        let records = contents.written.meta.iter();
+        let disk = self.disk.lock();
+        let records = disk.written.meta.iter();
         Ok(records
             .map(|(name, record)| (name.clone(), record.to_vec()))
             .collect())
@@ -279,15 +301,25 @@ impl Backend for Powered {
         match applied {
             Some(applied) => {
                 let applied = Some(Bytes::from(applied));
-                self.write(Write::State(generation, ops.collect(), applied))
+                self.write(Write::Objects {
+                    generation,
+                    ops: ops.collect(),
+                    applied,
+                })
             }
-            None => ops.try_for_each(|op| self.write(Write::State(generation, vec![op], None))),
+            None => ops.try_for_each(|op| {
+                self.write(Write::Objects {
+                    generation,
+                    ops: vec![op],
+                    applied: None,
+                })
+            }),
         }
     }
 
     fn applied(&mut self, generation: u64) -> io::Result<Option<Vec<u8>>> {
-        let contents = self.contents.lock();
-        let found = contents.written.state.get(&generation);
+        let disk = self.disk.lock();
+        let found = disk.written.generations.get(&generation);
         Ok(found
             .and_then(|found| found.applied.as_ref())
             .map(|applied| applied.to_vec()))
@@ -298,7 +330,13 @@ impl Backend for Powered {
         generation: u64,
         each: &mut dyn FnMut(Key, Vec<u8>) -> io::Result<()>,
     ) -> io::Result<()> {
-        let found = self.contents.lock().written.state.get(&generation).cloned();
+        let found = self
+            .disk
+            .lock()
+            .written
+            .generations
+            .get(&generation)
+            .cloned();
         let objects = found.unwrap_or_default().objects;
         objects
             .into_iter()
@@ -306,38 +344,56 @@ impl Backend for Powered {
     }
 
     fn drop_generation(&mut self, generation: u64, limit: usize) -> io::Result<bool> {
-        if !self.contents.lock().written.state.contains_key(&generation) {
+        if !self
+            .disk
+            .lock()
+            .written
+            .generations
+            .contains_key(&generation)
+        {
             return Ok(true);
         }
-        self.write(Write::Drop(generation, limit))?;
-        Ok(!self.contents.lock().written.state.contains_key(&generation))
+        self.write(Write::DropGeneration { generation, limit })?;
+        Ok(!self
+            .disk
+            .lock()
+            .written
+            .generations
+            .contains_key(&generation))
     }
 
     fn generations(&mut self) -> io::Result<Vec<u64>> {
-        Ok(self.contents.lock().written.state.keys().copied().collect())
+        Ok(self
+            .disk
+            .lock()
+            .written
+            .generations
+            .keys()
+            .copied()
+            .collect())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        let mut contents = self.contents.lock();
-        contents.begin_operation(self.power_cycles)?;
-        for write in std::mem::take(&mut contents.unflushed) {
-            contents.durable.write(write);
+        let mut disk = self.disk.lock();
+        disk.begin_operation(self.power_cycles)?;
+        for write in std::mem::take(&mut disk.unflushed) {
+            disk.durable.write(write);
         }
         Ok(())
     }
 
     /// Flushes only the log appends, unless a truncation is pending too.
     fn flush_log(&mut self) -> io::Result<()> {
-        let mut contents = self.contents.lock();
+        let mut disk = self.disk.lock();
         let truncated = |write: &Write| matches!(write, Write::Truncate(_));
-        if contents.unflushed.iter().any(truncated) {
-            drop(contents);
+        if disk.unflushed.iter().any(truncated) {
+            drop(disk);
             return self.flush();
         }
-        contents.begin_operation(self.power_cycles)?;
+        disk.begin_operation(self.power_cycles)?;
         let DiskState {
             unflushed, durable, ..
-        } = &mut *contents;
+        } = &mut *disk;
         for write in unflushed.extract_if(.., |write| matches!(write, Write::Append(_))) {
             durable.write(write);
         }

@@ -68,18 +68,17 @@ impl Links {
         self.0.lock().cut.clear();
     }
 
+    /// Returns the handler of replica `to`, or an error if it has left or the link is cut.
     fn reach(&self, from: u64, to: &Target) -> Result<Peer, Unreachable<TypeConfig>> {
         let network = self.0.lock();
-        let peer = network
-            .peers
-            .get(&to.id)
-            .filter(|_| !network.cut.contains(&(from, to.id)));
-        peer.cloned().ok_or_else(|| {
-            Unreachable::new(&AnyError::error(format!(
+        let is_cut = network.cut.contains(&(from, to.id));
+        match network.peers.get(&to.id) {
+            Some(peer) if !is_cut => Ok(peer.clone()),
+            _ => Err(Unreachable::new(&AnyError::error(format!(
                 "replica {} cannot be reached from {from}",
                 to.id
-            )))
-        })
+            )))),
+        }
     }
 }
 
@@ -104,7 +103,7 @@ impl ReplicaTransport {
             Ok(response) => response.map_err(|fatal| Unreachable::new(&fatal))?,
             Err(elapsed) => return Err(Unreachable::new(&elapsed)),
         };
-        // The link may have been cut meanwhile.
+        // The response is lost if the link has been cut meanwhile.
         self.links.reach(self.from, to)?;
         Ok(response)
     }
@@ -183,9 +182,10 @@ impl Transport for ReplicaTransport {
             .reach(self.from, to)
             .map_err(|_| ForwardError::Nothing)?;
         let outcomes = peer.propose(batch).await?;
-        self.links
-            .reach(self.from, to)
-            .map_err(|_| ForwardError::Unknown)?;
+        let is_response_lost = self.links.reach(self.from, to).is_err();
+        if is_response_lost {
+            return Err(ForwardError::Unknown);
+        }
         Ok(outcomes)
     }
     async fn read_index(&self, to: &Target) -> Result<Option<LogId>, ForwardError> {

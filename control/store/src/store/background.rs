@@ -1,9 +1,5 @@
-//! Starts the store's background work: the disk thread, the proposer, leadership tracking and housekeeping. All of it
-//! stops when the store is dropped.
-//!
-//! An *epoch* is one leader's term. The *disk thread* does all writes to the disk, and the
-//! *proposer* batches transactions into log entries. A *view* is a cached value that is derived
-//! from all objects of a kind, such as an index.
+//! Starts the store's background work: the thread that writes to the disk, and the tasks that track
+//! the leadership and free memory and disk space. All of it stops when the store is dropped.
 
 use std::io;
 use std::panic::AssertUnwindSafe;
@@ -51,7 +47,8 @@ const HAND_OVER_EVERY: Duration = Duration::from_secs(60);
 /// The interval at which contact with a leader is checked.
 const CONTACT_CHECK_EVERY: Duration = Duration::from_millis(500);
 
-/// The longest interval between two maintenance rounds, which bring all views up to date.
+/// The longest interval between two maintenance rounds, which bring all views up to date. A *view*
+/// is a cached value that is derived from all objects of a kind, such as an index.
 const MAINTAIN_VIEWS_EVERY: Duration = Duration::from_secs(10);
 /// A view is dropped after this many maintenance rounds without a read. Rounds are skipped while no
 /// object changes, and come sooner under heavy writes. At one round per `MAINTAIN_VIEWS_EVERY`,
@@ -139,6 +136,7 @@ pub(crate) fn start_simulated_disk(tasks: &Tasks, writer: Writer, latency: Laten
     IoHandle::Task(jobs)
 }
 
+/// Starts the task that batches transactions into log entries.
 pub(crate) fn start_proposer(
     tasks: &Tasks,
     route: Route,
@@ -164,6 +162,16 @@ pub(crate) async fn start_survey(tasks: &Tasks, survey: Survey) {
     }
 }
 
+/// Stores `value` in the channel, and wakes the receivers only if the value has changed. Returns
+/// whether it has.
+fn publish<T: PartialEq>(sender: &watch::Sender<T>, value: T) -> bool {
+    sender.send_if_modified(|stored| {
+        let has_changed = *stored != value;
+        *stored = value;
+        has_changed
+    })
+}
+
 /// Republishes openraft's server metrics only when the vote, the role or the membership changes.
 /// openraft updates the metrics with every append, which would wake every task that watches them.
 pub(crate) fn start_roles(tasks: &Tasks, raft: &Raft) -> Roles {
@@ -171,19 +179,20 @@ pub(crate) fn start_roles(tasks: &Tasks, raft: &Raft) -> Roles {
     let (sender, roles) = watch::channel(metrics.borrow_and_update().clone());
     tasks.spawn("roles", async move {
         while metrics.changed().await.is_ok() {
-            let mut now = metrics.borrow_and_update().clone();
-            now.last_leader_contact = None;
-            sender.send_if_modified(|known| std::mem::replace(known, now) != *known);
+            let mut latest = metrics.borrow_and_update().clone();
+            // Ignore the field that changes with every append.
+            latest.last_leader_contact = None;
+            publish(&sender, latest);
         }
     });
     roles
 }
 
-/// Keeps `leadership` up to date. It holds the epoch while this replica is the leader and has applied an entry of that
-/// epoch, and `None` otherwise.
+/// Keeps `leadership` up to date. It holds the epoch (the leader's term) while this replica is the
+/// leader and has applied an entry of that epoch, and `None` otherwise.
 pub(crate) fn start_leadership(
     tasks: &Tasks,
-    mut metrics: Roles,
+    mut roles: Roles,
     shared: &SharedState,
     leadership: watch::Sender<Option<Epoch>>,
 ) {
@@ -191,7 +200,7 @@ pub(crate) fn start_leadership(
     tasks.spawn("leadership", async move {
         loop {
             let leader_epoch = {
-                let server = metrics.borrow();
+                let server = roles.borrow();
                 let epoch = Epoch {
                     term: server.vote.leader_id.term,
                     node: server.vote.leader_id.node_id,
@@ -203,9 +212,9 @@ pub(crate) fn start_leadership(
             };
             let leader_epoch =
                 leader_epoch.filter(|epoch| *applied_epoch.borrow_and_update() == Some(*epoch));
-            leadership.send_if_modified(|now| std::mem::replace(now, leader_epoch) != leader_epoch);
+            publish(&leadership, leader_epoch);
             tokio::select! {
-                changed = metrics.changed() => if changed.is_err() { break },
+                changed = roles.changed() => if changed.is_err() { break },
                 changed = applied_epoch.changed() => if changed.is_err() { break },
             }
         }
@@ -215,11 +224,11 @@ pub(crate) fn start_leadership(
 
 /// Stops Raft's ticker while this replica is the leader and the only member. No follower needs
 /// heartbeats then, and heartbeats cause most of an idle server's CPU use.
-pub(crate) fn start_ticker_control(tasks: &Tasks, raft: Raft, mut metrics: Roles) {
+pub(crate) fn start_ticker_control(tasks: &Tasks, raft: Raft, mut roles: Roles) {
     tasks.spawn("ticker", async move {
         loop {
             let alone = {
-                let server = metrics.borrow();
+                let server = roles.borrow();
                 server.state == ServerState::Leader
                     && server.vote.committed
                     && server
@@ -229,7 +238,7 @@ pub(crate) fn start_ticker_control(tasks: &Tasks, raft: Raft, mut metrics: Roles
                         .eq([server.id])
             };
             raft.runtime_config().tick(!alone);
-            if metrics.changed().await.is_err() {
+            if roles.changed().await.is_err() {
                 break;
             }
         }
@@ -248,16 +257,22 @@ pub(crate) struct LeaderContact {
     pub leader_since: Arc<Mutex<Option<Instant>>>,
 }
 
+impl LeaderContact {
+    /// Sets `leader_since` at the first tick as the leader, and clears it on a follower.
+    fn update_leader_since(&self, is_leader: bool) {
+        let mut leader_since = self.leader_since.lock();
+        if !is_leader {
+            *leader_since = None;
+        } else if leader_since.is_none() {
+            *leader_since = Some(Instant::now());
+        }
+    }
+}
+
 /// Keeps `contact` up to date. It is true if this replica has heard from a leader within the
 /// duration `within`, or is the leader and a quorum has responded within that time.
 pub(crate) fn start_contact(tasks: &Tasks, raft: Raft, state: LeaderContact, within: Duration) {
     tasks.spawn("contact", async move {
-        let LeaderContact {
-            detector,
-            contact,
-            leaders,
-            leader_since,
-        } = state;
         let metrics = raft.metrics();
         let begun = Instant::now();
         let (mut last_leader, mut last_contact) = (None, begun);
@@ -265,11 +280,12 @@ pub(crate) fn start_contact(tasks: &Tasks, raft: Raft, state: LeaderContact, wit
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tick.tick().await;
-            let (is_leader, alone, since_quorum_ack) = {
+            // Read Raft's metrics, and count a change of the leader.
+            let (is_leader, is_only_voter, since_quorum_ack) = {
                 let seen = metrics.borrow_watched();
                 if seen.current_leader.is_some() && seen.current_leader != last_leader {
                     last_leader = seen.current_leader;
-                    leaders.fetch_add(1, Ordering::Relaxed);
+                    state.leaders.fetch_add(1, Ordering::Relaxed);
                 }
                 (
                     seen.state == ServerState::Leader,
@@ -277,27 +293,28 @@ pub(crate) fn start_contact(tasks: &Tasks, raft: Raft, state: LeaderContact, wit
                     seen.last_quorum_acked.map(|at| at.elapsed()),
                 )
             };
-            {
-                let mut leader_since = leader_since.lock();
-                *leader_since = match is_leader {
-                    true => leader_since.or_else(|| Some(Instant::now())),
-                    false => None,
-                };
-            }
-            let silent = match is_leader {
-                true if alone => Duration::ZERO,
-                // A new leader may have no response yet. The votes that elected it count as
-                // contact.
-                true => since_quorum_ack
-                    .unwrap_or_else(|| leader_since.lock().unwrap_or(begun).elapsed()),
-                false => detector.leader_silence().unwrap_or_else(|| begun.elapsed()),
+            state.update_leader_since(is_leader);
+            // A follower measures the silence of its leader, and a leader that of its quorum.
+            let measured_silence = if !is_leader {
+                state
+                    .detector
+                    .leader_silence()
+                    .unwrap_or_else(|| begun.elapsed())
+            } else if is_only_voter {
+                Duration::ZERO
+            } else if let Some(since_quorum_ack) = since_quorum_ack {
+                since_quorum_ack
+            } else {
+                // A new leader has no response yet. The votes that elected it count as contact.
+                state.leader_since.lock().unwrap_or(begun).elapsed()
             };
             // A leader that has just stepped down has not heard from its successor yet, so its last
             // contact as the leader still counts.
-            let silent = silent.min(last_contact.elapsed());
+            let silent = measured_silence.min(last_contact.elapsed());
             last_contact = Instant::now() - silent;
             let has_contact = silent < within;
-            if contact.send_if_modified(|was| std::mem::replace(was, has_contact) != has_contact) {
+            let has_changed = publish(&state.contact, has_contact);
+            if has_changed {
                 if has_contact {
                     tracing::info!("in contact with a leader that has quorum");
                 } else if metrics.borrow_watched().state != ServerState::Shutdown {
@@ -358,7 +375,7 @@ pub(crate) fn start_reclaim(
 pub(crate) fn start_view_maintenance(tasks: &Tasks, shared: &Arc<SharedState>) {
     let (watch_cache, shared) = (shared.watch_cache.clone(), Arc::downgrade(shared));
     tasks.spawn("views", async move {
-        let mut maintained = None;
+        let mut maintained_revision = None;
         loop {
             // Wake early if many objects have been replaced.
             let _ =
@@ -367,11 +384,11 @@ pub(crate) fn start_view_maintenance(tasks: &Tasks, shared: &Arc<SharedState>) {
             let Some(state) = shared.upgrade().map(|shared| shared.state.read().clone()) else {
                 return;
             };
-            if state.views.is_empty()
-                || maintained.replace(state.revision()) == Some(state.revision())
-            {
+            let is_unchanged = maintained_revision == Some(state.revision());
+            if state.views.is_empty() || is_unchanged {
                 continue;
             }
+            maintained_revision = Some(state.revision());
             let maintain = || Snapshot::new(state).maintain_views(VIEW_IDLE_ROUNDS);
             if let Err(error) = caravel_host::try_spawn_blocking(maintain).await {
                 tracing::error!(%error, "updating an index failed; this is a bug");
@@ -391,19 +408,20 @@ pub(crate) fn start_transfer_on_full_disk(tasks: &Tasks, members: Members, alarm
         let raft = &members.raft;
         let mut tick = interval(FULL_DISK_CHECK_EVERY);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut last: Option<Instant> = None;
+        let mut last_attempt: Option<Instant> = None;
         loop {
             tick.tick().await;
-            let due = last.is_none_or(|at| at.elapsed() >= HAND_OVER_EVERY);
+            let is_due = last_attempt.is_none_or(|at| at.elapsed() >= HAND_OVER_EVERY);
             let has_followers = {
                 let metrics = raft.metrics();
                 let seen = metrics.borrow_watched();
                 seen.state == ServerState::Leader && seen.membership_config.voter_ids().count() > 1
             };
-            if due && has_followers && alarm.message().is_some() {
-                last = Some(Instant::now());
+            if is_due && has_followers && alarm.message().is_some() {
+                last_attempt = Some(Instant::now());
+                let any_voter = None;
                 match members
-                    .transfer(None, Instant::now() + FULL_DISK_CHECK_EVERY)
+                    .transfer(any_voter, Instant::now() + FULL_DISK_CHECK_EVERY)
                     .await
                 {
                     Ok(to) => {

@@ -1,8 +1,7 @@
 //! Tests crashes during *write-behind*, which writes changed objects to disk some time after their
 //! log entries. Wherever a process crashes, it must recover a state that it really had.
 //!
-//! The disk's writer runs jobs in batches called *turns*. A *digest* is a hash of the whole state,
-//! which is recorded after each log entry.
+//! States are compared by their *digest*, a hash that the store records after each log entry.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,6 +31,8 @@ use crate::store::config::{Limits, StoreConfig, WriteBehind};
 /// The number of distinct objects.
 const NAMES: u32 = 12;
 
+/// Makes the write-behind start within milliseconds and write in many small steps, so that crashes
+/// often interrupt it.
 fn config(digests: &Digests) -> StoreConfig {
     let behind = WriteBehind {
         span: Duration::from_millis(20),
@@ -69,6 +70,7 @@ fn random_txn(random: &mut StdRng, store: &Store) -> Txn {
             (first + number) % NAMES
         ));
         let stored = store.snapshot().entry(&key).map(|entry| entry.revision);
+        // The weights of `Absent`, `At` and `Any` are 1, 2 and 1.
         let expect = match (random.random_range(0..4), stored) {
             (0, _) => Expect::Absent,
             (1 | 2, Some(revision)) => Expect::At(revision),
@@ -91,6 +93,32 @@ fn random_txn(random: &mut StdRng, store: &Store) -> Txn {
     txn
 }
 
+/// Raises the version of the log's format, so that updates are logged as deltas.
+async fn log_updates_as_deltas(store: &Store) {
+    let epoch = store.leadership().borrow().unwrap();
+    let reports = BTreeMap::from([(store.identity().node, store.supports())]);
+    // An error is ignored, because the version may have been raised already.
+    let _ = store.raise(epoch, &reports).await;
+}
+
+async fn commit_until_power_fails(store: &Store, disk: &Disk, random: &mut StdRng) {
+    while !disk.is_dead() {
+        let txn = random_txn(random, store);
+        let has_timed_out = timeout(Duration::from_secs(1), store.commit(txn))
+            .await
+            .is_err();
+        if has_timed_out {
+            break;
+        }
+        // An occasional pause gives the write-behind time to start.
+        if random.random_range(0..8) == 0 {
+            sleep(Duration::from_millis(random.random_range(0..60))).await;
+        }
+    }
+}
+
+/// For each seed, the store crashes twice on one simulated disk. After each crash, the objects on
+/// that disk must have the digest that was recorded for the last entry that they include.
 #[tokio::test(start_paused = true)]
 async fn a_crash_at_any_point_recovers_an_earlier_state() {
     let mut interrupted_writes = 0;
@@ -100,29 +128,15 @@ async fn a_crash_at_any_point_recovers_an_earlier_state() {
         for _ in 0..2 {
             let store = open(&disk, &digests).await;
             if random.random() {
-                let epoch = store.leadership().borrow().unwrap();
-                let reports = BTreeMap::from([(store.identity().node, store.supports())]);
-                // Half of the runs raise the log's format version (the *feature level*), so that
-                // updates are logged as deltas. An error is ignored, because the level may have
-                // been raised already.
-                let _ = store.raise(epoch, &reports).await;
+                log_updates_as_deltas(&store).await;
             }
             disk.fail_after(random.random_range(0..250));
-            while !disk.is_dead() {
-                let txn = random_txn(&mut random, &store);
-                if timeout(Duration::from_secs(1), store.commit(txn))
-                    .await
-                    .is_err()
-                {
-                    break;
-                }
-                if random.random_range(0..8) == 0 {
-                    sleep(Duration::from_millis(random.random_range(0..60))).await;
-                }
-            }
+            commit_until_power_fails(&store, &disk, &mut random).await;
             drop(store);
-            let keep = random.random_range(0..=disk.unflushed());
-            disk.restore(keep);
+            // Restore the power. Only some of the unflushed writes survive.
+            let surviving_writes = random.random_range(0..=disk.unflushed());
+            disk.restore(surviving_writes);
+            // Read the disk without starting a store, so that the log is not replayed.
             let recovered = open_disk(
                 &config(&digests),
                 Box::new(disk.powered()),
@@ -149,17 +163,21 @@ async fn a_crash_at_any_point_recovers_an_earlier_state() {
             assert_eq!(first, digest, "seed {seed}, entry {index}");
         }
     }
+    // The test proves nothing unless some crashes hit the write-behind.
     assert!(
         interrupted_writes > 10,
         "only {interrupted_writes} crashes interrupted a write of objects"
     );
 }
 
-/// A follower's last turn may hold a log entry, the objects that it changes, and the shutdown.
-/// Whenever the power fails in that turn, the objects on disk must not be newer than the log.
+/// A follower's last batch of disk jobs may hold a log entry, the objects that it changes, and the
+/// shutdown. Whenever the power fails in that batch, the objects on disk must not be newer than the
+/// log.
 #[test]
 fn an_interrupted_shutdown_leaves_no_objects_ahead_of_their_log() {
-    let leader_id = Vote::new(1, 1).leader_id;
+    // Build one log entry that writes all objects, and the changes that applying it makes.
+    let (term, node) = (1, 1);
+    let leader_id = Vote::new(term, node).leader_id;
     let log_id = LogId {
         leader_id,
         index: 0,
@@ -188,10 +206,11 @@ fn an_interrupted_shutdown_leaves_no_objects_ahead_of_their_log() {
         ..Applied::default()
     };
     let config = config(&Digests::default());
+    // Fail the power after 0, 1, 2 and more disk operations, until the batch completes.
     for operations in 0.. {
         let disk = Disk::new();
-        let open = || open_disk(&config, Box::new(disk.powered()), KeyRing::fixed()).unwrap();
-        let mut writer = open().writer;
+        let recover = || open_disk(&config, Box::new(disk.powered()), KeyRing::fixed()).unwrap();
+        let mut writer = recover().writer;
         disk.fail_after(operations);
         let objects = changed
             .iter()
@@ -214,8 +233,10 @@ fn an_interrupted_shutdown_leaves_no_objects_ahead_of_their_log() {
             );
             return;
         }
+        // Lose exactly one unflushed write. The simulated disk loses log appends first, so this is
+        // the log entry, unless it was flushed before the objects were written.
         disk.restore(disk.unflushed().saturating_sub(1));
-        let lost = open().unreadable_objects;
+        let lost = recover().unreadable_objects;
         assert!(lost.is_none(), "after {operations} operations: {lost:?}");
     }
 }

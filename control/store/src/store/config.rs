@@ -183,8 +183,26 @@ pub struct Limits {
     pub tail_bytes: usize,
     /// sled's page cache. It serves only writes, since objects are read from memory.
     pub cache_bytes: u64,
+    /// When changed objects are written to sled.
     pub behind: WriteBehind,
+    /// When unused disk space is returned to the file system.
     pub reclaim: Reclaim,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Limits {
+            proposals: 8192,
+            proposal_bytes: 64 << 20,
+            entry_bytes: 1 << 20,
+            log_bytes: 32 << 20,
+            trim_every: Duration::from_secs(1),
+            tail_bytes: 8 << 20,
+            cache_bytes: 8 << 20,
+            behind: WriteBehind::default(),
+            reclaim: Reclaim::default(),
+        }
+    }
 }
 
 /// Settings for returning unused disk space to the file system (ADR 56).
@@ -251,22 +269,6 @@ impl Default for WriteBehind {
             bytes: 16 << 20,
             step: 8 << 10,
             pace: Duration::from_millis(5),
-        }
-    }
-}
-
-impl Default for Limits {
-    fn default() -> Self {
-        Limits {
-            proposals: 8192,
-            proposal_bytes: 64 << 20,
-            entry_bytes: 1 << 20,
-            log_bytes: 32 << 20,
-            trim_every: Duration::from_secs(1),
-            tail_bytes: 8 << 20,
-            cache_bytes: 8 << 20,
-            behind: WriteBehind::default(),
-            reclaim: Reclaim::default(),
         }
     }
 }

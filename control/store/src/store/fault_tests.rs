@@ -159,7 +159,9 @@ async fn records_of_a_newer_release_are_refused_and_not_reported_as_damage() {
             }
             _ => {
                 let name = key("a");
-                let encrypted = encryptor.encrypt("state", name.as_bytes(), &[3; 40]);
+                // Only the first byte, the version, matters.
+                let record = [3; 40];
+                let encrypted = encryptor.encrypt("state", name.as_bytes(), &record);
                 disk.write_objects(0, vec![(name, Some(encrypted))], None)
                     .unwrap();
             }

@@ -60,6 +60,7 @@ impl Durations {
                 so_far += self.buckets[at].load(Ordering::Relaxed);
                 so_far
             }),
+            // A concurrent update may have reached the buckets, but not yet the count.
             count: self.count.load(Ordering::Relaxed).max(so_far),
             sum: Duration::from_micros(self.micros.load(Ordering::Relaxed)),
         }

@@ -92,9 +92,11 @@ impl Store {
             .client_write(Command::Raise(Raise { epoch, to }));
         match timeout(self.inner.config.timing.commit, write).await {
             Ok(Ok(_)) if self.level() >= to => Ok(to),
+            // The command had no effect, or this replica is no longer the leader.
             Ok(Ok(_) | Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
                 Err(RaiseError::Deposed)
             }
+            // Raft failed or the write timed out, so the level may still rise.
             Ok(Err(_)) | Err(_) => Err(RaiseError::Unknown),
         }
     }

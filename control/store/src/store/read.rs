@@ -10,6 +10,9 @@
 //! B and C arrive   round 1 may predate a write that they must see, so they wait
 //! round 1 is done  A returns, and B or C runs round 2 for both
 //! ```
+//!
+//! A read starts in `fresh_snapshot`, which retries `barrier` until a deadline. `barrier` joins a
+//! round with `Rounds::join`, and the reader that runs the round calls `confirm`.
 
 use super::{Inner, Store};
 use crate::objects::snapshot::Snapshot;
@@ -53,14 +56,24 @@ pub(super) struct Rounds(Arc<Mutex<Waiting>>);
 
 #[derive(Default)]
 struct Waiting {
-    running: bool,
+    /// Whether a reader holds the permit to run a round.
+    is_permit_taken: bool,
+    /// The readers that wait for a round which has not started yet.
     next: Vec<oneshot::Sender<Wakeup>>,
+}
+
+/// The role of a reader that has just arrived.
+enum Role {
+    /// No round is running, so this reader runs one.
+    Runner(RoundPermit),
+    /// Another reader has the permit. This one waits for a result, or for the permit.
+    Waiter(oneshot::Receiver<Wakeup>),
 }
 
 /// The message that wakes a waiting reader.
 enum Wakeup {
     /// Another reader has run the round, with this result.
-    Passed(Result<(), NoQuorum>),
+    Finished(Result<(), NoQuorum>),
     /// This reader must run the next round.
     Run(RoundPermit),
 }
@@ -68,6 +81,7 @@ enum Wakeup {
 /// The permit to run the next round. When it is dropped, even because its holder was cancelled, it
 /// passes to a waiting reader.
 struct RoundPermit {
+    /// `None` for a disarmed permit, whose `drop` does nothing.
     rounds: Option<Rounds>,
     /// The other readers that share this round.
     other_readers: Vec<oneshot::Sender<Wakeup>>,
@@ -76,51 +90,52 @@ struct RoundPermit {
 impl Rounds {
     /// Waits for a round that starts after this call, and returns its result. The closure `round`
     /// is called only if this caller is the one that runs the round.
-    async fn pass(
+    async fn join(
         &self,
         round: impl AsyncFnOnce() -> Result<(), NoQuorum>,
     ) -> Result<(), NoQuorum> {
         let mut permit = match self.enter() {
-            Ok(permit) => permit,
-            Err(wakeup) => match wakeup.await {
+            Role::Runner(permit) => permit,
+            Role::Waiter(wakeup) => match wakeup.await {
                 Ok(Wakeup::Run(permit)) => permit,
-                Ok(Wakeup::Passed(result)) => return result,
+                Ok(Wakeup::Finished(result)) => return result,
                 Err(_) => return Err(NoQuorum),
             },
         };
         self.gather().await;
+        // The round starts here. It covers the readers that wait now, and no later ones.
         permit.other_readers = std::mem::take(&mut self.0.lock().next);
         let result = round().await;
         for waiter in permit.other_readers.drain(..) {
             // The reader may have been cancelled.
-            let _ = waiter.send(Wakeup::Passed(result));
+            let _ = waiter.send(Wakeup::Finished(result));
         }
         result
     }
 
     /// Yields while more readers keep arriving. Letting them join is cheaper than another round trip to a quorum.
     async fn gather(&self) {
-        let mut known = 0;
+        let mut waiting_before = 0;
         for _ in 0..MAX_YIELDS {
             yield_now().await;
             let waiting = self.0.lock().next.len();
-            if std::mem::replace(&mut known, waiting) == waiting {
+            if waiting == waiting_before {
                 return;
             }
+            waiting_before = waiting;
         }
     }
 
-    /// Returns the permit if no round is running. Otherwise queues the caller, and returns the channel on which it gets
-    /// a result or the permit.
-    fn enter(&self) -> Result<RoundPermit, oneshot::Receiver<Wakeup>> {
+    /// Takes the permit if it is free, and otherwise queues the caller.
+    fn enter(&self) -> Role {
         let mut waiting = self.0.lock();
-        if waiting.running {
+        if waiting.is_permit_taken {
             let (sender, wakeup) = oneshot::channel();
             waiting.next.push(sender);
-            Err(wakeup)
+            Role::Waiter(wakeup)
         } else {
-            waiting.running = true;
-            Ok(self.permit())
+            waiting.is_permit_taken = true;
+            Role::Runner(self.permit())
         }
     }
 
@@ -138,6 +153,8 @@ impl Drop for RoundPermit {
             return;
         };
         let mut waiting = rounds.0.lock();
+        // If the holder was cancelled during its round, the other readers have no result. They wait
+        // for the next round.
         waiting.next.append(&mut self.other_readers);
         while let Some(next) = waiting.next.pop() {
             match next.send(Wakeup::Run(rounds.permit())) {
@@ -145,10 +162,10 @@ impl Drop for RoundPermit {
                 // That reader was cancelled. Disarm the permit that came back, so that its `drop`
                 // does not hand it on a second time.
                 Err(Wakeup::Run(mut permit)) => permit.rounds = None,
-                Err(Wakeup::Passed(_)) => {}
+                Err(Wakeup::Finished(_)) => {}
             }
         }
-        waiting.running = false;
+        waiting.is_permit_taken = false;
     }
 }
 
@@ -194,6 +211,7 @@ impl Store {
         let Some(newest) = undecided.borrow().last().copied() else {
             return;
         };
+        // Wait only for the batches that exist now, and not for later ones.
         let _ = undecided
             .wait_for(|batches| batches.first().is_none_or(|oldest| *oldest > newest))
             .await;
@@ -212,10 +230,10 @@ impl Store {
         }
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
-        let members = metrics.membership_config.nodes().map(|(id, _)| *id);
+        let member_ids = metrics.membership_config.nodes().map(|(id, _)| *id);
         metrics.running_state.is_ok()
             && metrics.state == ServerState::Leader
-            && members.eq([metrics.id])
+            && member_ids.eq([metrics.id])
     }
 
     async fn barrier(&self) -> Result<(), NoQuorum> {
@@ -227,10 +245,11 @@ impl Store {
         // and write would otherwise embed it.
         self.inner
             .rounds
-            .pass(async || self.confirm().boxed().await)
+            .join(async || self.confirm().boxed().await)
             .await
     }
 
+    /// Runs one round: gets the read index, and waits until this replica has applied it.
     async fn confirm(&self) -> Result<(), NoQuorum> {
         let Inner {
             raft,
@@ -239,7 +258,9 @@ impl Store {
             ..
         } = &*self.inner;
         let index: Option<LogId> = match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
+            // This replica is the leader, and a quorum has confirmed that.
             Ok(read) => Some(*read.read_log_id().log_id()),
+            // This replica is not the leader, so it requests the index from the leader.
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(leader))) => {
                 let leader = target(&leader).ok_or(NoQuorum)?;
                 tokio::select! {
@@ -291,29 +312,30 @@ mod tests {
 
     #[tokio::test]
     async fn readers_that_arrive_during_a_round_share_the_next() {
-        let (rounds, count, go) = (Rounds::default(), Cell::new(0), Notify::new());
+        let (rounds, count) = (Rounds::default(), Cell::new(0));
+        let finish_round = Notify::new();
         let round = async || {
             count.set(count.get() + 1);
-            go.notified().await;
+            finish_round.notified().await;
             Ok(())
         };
-        let pass = || rounds.pass(round);
+        let read = || rounds.join(round);
         let others = async {
             while count.get() == 0 {
                 yield_now().await;
             }
             // The first reader has started its round, so these are too late for it.
-            let late = async { tokio::join!(pass(), pass(), pass()) };
+            let late = async { tokio::join!(read(), read(), read()) };
             let release = async {
                 while count.get() < 2 {
-                    go.notify_one();
+                    finish_round.notify_one();
                     tokio::task::yield_now().await;
                 }
-                go.notify_one();
+                finish_round.notify_one();
             };
             tokio::join!(late, release).0
         };
-        let (first, (a, b, c)) = tokio::join!(pass(), others);
+        let (first, (a, b, c)) = tokio::join!(read(), others);
         assert_eq!([first, a, b, c], [Ok(()); 4]);
         assert_eq!(count.get(), 2);
     }
@@ -321,42 +343,44 @@ mod tests {
     #[tokio::test]
     async fn simultaneous_readers_share_one_round() {
         let (rounds, count) = (Rounds::default(), Cell::new(0));
-        let pass = || {
-            rounds.pass(async || {
+        let read = || {
+            rounds.join(async || {
                 count.set(count.get() + 1);
                 Ok(())
             })
         };
-        let passed = tokio::join!(pass(), pass(), pass());
-        assert_eq!(passed, (Ok(()), Ok(()), Ok(())));
+        let results = tokio::join!(read(), read(), read());
+        assert_eq!(results, (Ok(()), Ok(()), Ok(())));
         assert_eq!(count.get(), 1);
     }
 
     #[tokio::test]
     async fn a_failed_round_does_not_fail_the_next() {
         let rounds = Rounds::default();
-        assert_eq!(rounds.pass(async || Err(NoQuorum)).await, Err(NoQuorum));
-        assert_eq!(rounds.pass(async || Ok(())).await, Ok(()));
+        assert_eq!(rounds.join(async || Err(NoQuorum)).await, Err(NoQuorum));
+        assert_eq!(rounds.join(async || Ok(())).await, Ok(()));
     }
 
     #[tokio::test]
     async fn a_cancelled_reader_passes_the_permit_on() {
         let rounds = Rounds::default();
         let never = async || std::future::pending().await;
-        let mut running = Box::pin(rounds.pass(never));
+        // `running` takes the permit, and three readers queue up. The permit passes to the last
+        // one, `chosen`. All readers but `stays` are cancelled, and the permit must still reach it.
+        let mut running = Box::pin(rounds.join(never));
         assert!(running.as_mut().now_or_never().is_none());
-        let mut cancelled = Box::pin(rounds.pass(never));
-        let mut stays = Box::pin(rounds.pass(async || Ok(())));
-        let mut chosen = Box::pin(rounds.pass(never));
+        let mut cancelled = Box::pin(rounds.join(never));
+        let mut stays = Box::pin(rounds.join(async || Ok(())));
+        let mut chosen = Box::pin(rounds.join(never));
         assert!(stays.as_mut().now_or_never().is_none());
         for waits in [&mut cancelled, &mut chosen] {
             assert!(waits.as_mut().now_or_never().is_none());
         }
         drop(cancelled);
         drop(running);
-        // This reader may already have received the permit without being polled.
+        // This reader has received the permit without being polled.
         drop(chosen);
         assert_eq!(stays.await, Ok(()));
-        assert_eq!(rounds.pass(async || Ok(())).await, Ok(()));
+        assert_eq!(rounds.join(async || Ok(())).await, Ok(()));
     }
 }

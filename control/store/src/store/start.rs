@@ -1,8 +1,12 @@
-//! Starts a replica of the datastore from the state that was read from its disk. It starts the disk
-//! writer, Raft and the background tasks, and assembles them into a `Store`.
+//! Starts a replica of the datastore from the state that was read from its disk.
 //!
-//! The `tail` is the newest part of the Raft log, which is kept in memory. `tasks` owns the
-//! background tasks, and aborts them when it is dropped.
+//! `start_unboxed` does so in this order:
+//!
+//! 1. `start_writer` starts the disk writer. The handle `io` sends jobs to it.
+//! 2. `start_raft` starts Raft on the log and the state machine.
+//! 3. `start_leader_tasks` starts the tasks that track the leader and hold elections.
+//! 4. Further tasks free memory and disk space, and propose the clients' writes.
+//! 5. `bootstrap_and_elect` forms a new cluster if necessary, and elects a single voter.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -71,12 +75,15 @@ impl Store {
         // These are the latency histograms of the disk writer.
         let (flushes, appends) = (writer.flushes(), writer.appends());
         let encryptor = writer.encryptor();
+        // The alarm reports a full disk. An in-memory store has none.
         let alarm =
             (config.backend == BackendKind::Sled).then(|| writer.monitor_space(config.dir.clone()));
+        // `tasks` owns the background tasks, and aborts them when it is dropped.
         let tasks = Tasks::default();
         let (io, disk_ended) = start_writer(&tasks, writer, mode, &config)?;
         let watch_cache = WatchCache::new(config.rings, state.revision());
         let shared = Arc::new(SharedState::new(state, watch_cache, applied));
+        // `tail` is the newest part of the Raft log, which is kept in memory.
         let log = LogStore::new(tail, io.clone(), config.supports);
         let machine = Machine::new(shared.clone(), applied, membership, io.clone(), &config);
         let Consensus {
@@ -85,7 +92,9 @@ impl Store {
             detector,
             followers,
         } = start_raft(&tasks, &config, identity.node, &log, machine, &transport).await?;
-        let (leadership, leader) = start_leader_tasks(&tasks, &config, &raft, &shared, &detector);
+        let (leadership, leader_contact) =
+            start_leader_tasks(&tasks, &config, &raft, &shared, &detector);
+        // These two tasks free memory that old objects, events and log entries hold.
         background::start_view_maintenance(&tasks, &shared);
         background::start_housekeeping(&tasks, &shared, log.tail.clone());
         // The retention task trims the log.
@@ -117,8 +126,8 @@ impl Store {
         };
         let proposer = background::start_proposer(&tasks, route, &config);
         // These semaphores limit the number and the total size of pending proposals.
-        let count = Arc::new(Semaphore::new(config.limits.proposals));
-        let bytes = Arc::new(Semaphore::new(config.limits.proposal_bytes));
+        let proposal_slots = Arc::new(Semaphore::new(config.limits.proposals));
+        let proposal_bytes = Arc::new(Semaphore::new(config.limits.proposal_bytes));
         let disk_ended = Mutex::new(disk_ended);
         let inner = Inner {
             config,
@@ -133,15 +142,15 @@ impl Store {
             rounds: read::Rounds::default(),
             leadership,
             detector,
-            contact: leader.contact,
-            leaders: leader.leaders,
-            leader_since: leader.leader_since,
+            contact: leader_contact.contact,
+            leaders: leader_contact.leaders,
+            leader_since: leader_contact.leader_since,
             flushes,
             appends,
             commits: Durations::default(),
             proposer,
-            count,
-            bytes,
+            count: proposal_slots,
+            bytes: proposal_bytes,
             halt: tasks.halt.clone(),
             tasks,
             disk_ended,
@@ -160,8 +169,8 @@ impl Store {
         Ok(store)
     }
 
-    /// Initializes a new cluster if `bootstrap` is set. A single voter elects itself without waiting for an election
-    /// timeout.
+    /// Initializes a new cluster if `bootstrap` is set. A single voter elects itself without
+    /// waiting for an election timeout.
     async fn bootstrap_and_elect(&self) -> Result<(), OpenError> {
         let failed = |error: &dyn std::fmt::Display| OpenError::Raft(error.to_string());
         let Inner {
@@ -175,6 +184,7 @@ impl Store {
             .await
             .map_err(|error| failed(&error))?;
         if !initialized {
+            // Without `bootstrap`, an empty replica waits to be added to a cluster.
             if !config.bootstrap {
                 return Ok(());
             }
@@ -184,27 +194,35 @@ impl Store {
         let me = identity.node;
         let is_only_voter = raft
             .with_raft_state(move |state| state.membership_state.effective().voter_ids().eq([me]))
-            .await;
-        let is_only_voter = is_only_voter.map_err(|error| failed(&error))?;
-        if is_only_voter {
-            if initialized {
-                raft.trigger()
-                    .elect(false)
-                    .await
-                    .map_err(|error| failed(&error))?;
-            }
-            let mut leadership = self.leadership();
-            let elected = tokio::select! {
-                biased;
-                // If an entry cannot be applied, report that and not the timeout.
-                why = self.failure() => return Err(OpenError::Raft(why)),
-                elected = timeout(SELF_ELECTION_TIMEOUT, leadership.wait_for(Option::is_some)) => elected,
-            };
-            if !matches!(elected, Ok(Ok(_))) {
-                return Err(OpenError::Raft(
-                    "this server could not become the leader in time".into(),
-                ));
-            }
+            .await
+            .map_err(|error| failed(&error))?;
+        if !is_only_voter {
+            return Ok(());
+        }
+        // Forming a cluster starts an election. After a restart, one must be triggered.
+        if initialized {
+            let pre_vote = false;
+            raft.trigger()
+                .elect(pre_vote)
+                .await
+                .map_err(|error| failed(&error))?;
+        }
+        self.wait_for_self_election().await
+    }
+
+    async fn wait_for_self_election(&self) -> Result<(), OpenError> {
+        let mut leadership = self.leadership();
+        let elected = tokio::select! {
+            biased;
+            // If an entry cannot be applied, report that and not the timeout.
+            why = self.failure() => return Err(OpenError::Raft(why)),
+            elected = timeout(SELF_ELECTION_TIMEOUT, leadership.wait_for(Option::is_some)) => elected,
+        };
+        let is_leader = elected.is_ok_and(|in_time| in_time.is_ok());
+        if !is_leader {
+            return Err(OpenError::Raft(
+                "this server could not become the leader in time".into(),
+            ));
         }
         Ok(())
     }
@@ -227,11 +245,12 @@ fn start_writer(
             (io, None)
         }
         WriterMode::Thread => {
-            let started = background::start_disk(writer).map_err(|cause| OpenError::Io {
-                file: config.dir.clone(),
-                cause,
-            })?;
-            (started.0, Some(started.1))
+            let (io, disk_ended) =
+                background::start_disk(writer).map_err(|cause| OpenError::Io {
+                    file: config.dir.clone(),
+                    cause,
+                })?;
+            (io, Some(disk_ended))
         }
     })
 }
@@ -298,16 +317,21 @@ fn start_leader_tasks(
     detector: &Arc<Detector>,
 ) -> (watch::Sender<Option<Epoch>>, LeaderContact) {
     let leadership = watch::Sender::new(None);
-    let leader = LeaderContact {
+    let leader_contact = LeaderContact {
         detector: detector.clone(),
         contact: watch::Sender::new(true),
         leaders: Arc::default(),
         leader_since: Arc::default(),
     };
-    background::start_contact(tasks, raft.clone(), leader.clone(), config.timing.contact);
+    background::start_contact(
+        tasks,
+        raft.clone(),
+        leader_contact.clone(),
+        config.timing.contact,
+    );
     let roles = background::start_roles(tasks, raft);
     background::start_leadership(tasks, roles.clone(), shared, leadership.clone());
     background::start_ticker_control(tasks, raft.clone(), roles.clone());
     background::start_elections(tasks, raft.clone(), roles, detector.clone());
-    (leadership, leader)
+    (leadership, leader_contact)
 }

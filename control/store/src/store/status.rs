@@ -82,8 +82,8 @@ impl Store {
         let cached = self.inner.shared.watch_cache.retained()
             + crate::watch::event::cached_frame_bytes()
             + entry::cache::serialized_bytes();
-        let expected = self.snapshot().state().memory() + cached as u64;
-        entry::bytes_in_memory().saturating_sub(expected)
+        let current_and_cached = self.snapshot().state().memory() + cached as u64;
+        entry::bytes_in_memory().saturating_sub(current_and_cached)
     }
 
     /// The cluster's generation: 0 for a new cluster, and higher after each restore or reset.

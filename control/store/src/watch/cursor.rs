@@ -3,6 +3,13 @@
 //! The `WatchCache` holds that history, as one *ring* buffer of events for each kind. A watch that
 //! selects only some objects subscribes to *topics*, which list the matching events of a ring. A
 //! watch ends with `Gone` once an event that it needs was evicted.
+//!
+//! `open` chooses the watch's `Source` of events. After that, the calls go through these layers:
+//!
+//! 1. `next` waits until `try_next` has an event, or until a progress report is due.
+//! 2. `try_next` takes an event from the watch's queue, and calls `fill` if the queue is empty.
+//! 3. `fill` calls `read` until the queue has an event, or the watch has caught up.
+//! 4. `read` copies one batch of events from the source to the queue.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -83,17 +90,18 @@ impl Watch {
         filter: WatchFilter,
         after: Revision,
     ) -> Result<Self, Gone> {
-        // `subscribe` returns `None` if the filter cannot be expressed as topics. Its callback
-        // starts the *dispatcher*, a task that assigns events to topics if that requires decoding
-        // their objects.
         let source = match single_kind(&range).map(|prefix| cache.ring(prefix)) {
             None => Source::SeveralKinds(cache.published(), cache.wide_cursors.open(after)),
-            Some(ring) => match ring.subscribe(cache, filter.within(&range), |router| {
-                start_dispatcher(&ring, router, cache.published())
-            }) {
-                Some(subscription) => Source::Topics(subscription),
-                None => Source::Kind(ring.clone(), ring.changed.subscribe()),
-            },
+            Some(ring) => {
+                // This task assigns events to topics. It is started only if that requires decoding
+                // their objects.
+                let dispatcher = |router: u64| start_dispatcher(&ring, router, cache.published());
+                match ring.subscribe(cache, filter.within(&range), dispatcher) {
+                    Some(subscription) => Source::Topics(subscription),
+                    // The filter cannot be expressed as topics, so the watch reads the whole ring.
+                    None => Source::Kind(ring.clone(), ring.changed.subscribe()),
+                }
+            }
         };
         if let Some(ring) = source.ring() {
             ring.state.write().demand.watches += 1;
@@ -157,6 +165,7 @@ impl Watch {
 
     /// Fills the queue: reads the history until an event matches or none is left.
     fn fill(&mut self) -> Result<(), Gone> {
+        // Clear the wake-up signal before reading, so that only a later change wakes the watch.
         match &mut self.source {
             Source::Topics(_) => {}
             Source::Kind(_, changed) => changed.mark_unchanged(),
@@ -176,7 +185,10 @@ impl Watch {
                 self.cache.delays[self.delay_shard].add_all(delays);
                 return Ok(());
             }
-            if self.position >= until || self.position == from {
+            let has_caught_up = self.position >= until;
+            // Topics that a background task fills may lag. That task wakes the watch later.
+            let is_source_behind = self.position == from;
+            if has_caught_up || is_source_behind {
                 return Ok(());
             }
         }
@@ -207,6 +219,7 @@ impl Watch {
                         .history
                         .read(range, *position, until, usize::MAX, &mut events)?;
                 }
+                // Merge the kinds' events into one order.
                 events.sort_by_key(|event| event.revision);
                 queue.extend(events);
                 cursor.store(until.0, Ordering::Relaxed);

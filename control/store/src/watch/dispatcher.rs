@@ -2,10 +2,9 @@
 //! selector. A background task, the *dispatcher*, does this outside Raft's apply loop, and decodes
 //! each event once for all watchers.
 //!
-//! A *ring* holds the recent events of one kind, and its *floor* is the revision up to which it has
-//! evicted events. A *router* serves the watches of a ring that select by the same *attributes*,
-//! such as `status.phase`. The router has a *topic* for each watched combination of values, such as
-//! `Running`. To *route* an event is to add it to its topics. Each dispatcher works for one router.
+//! A [`Ring`] holds the recent events of one kind. Each dispatcher works for one *router*, which
+//! serves the ring's watches that select by the same attributes, such as `status.phase`. The router
+//! sorts events into *topics*, one for each watched combination of values, such as `Running`.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Weak};
@@ -18,49 +17,66 @@ use super::filter::topics_of;
 use super::ring::{READ_AHEAD, Ring, RingState};
 use super::router::Dispatcher;
 
-/// Starts the dispatcher of the router whose ID is `router`. `published` is the newest revision
-/// that watchers may see.
+/// Starts a router's dispatcher. `published` is the newest revision that watchers may see.
 pub(super) fn start_dispatcher(
     ring: &Arc<Ring>,
-    router: u64,
+    router_id: u64,
     published: watch::Receiver<Revision>,
 ) -> Dispatcher {
     let task = run(
         Arc::downgrade(ring),
         ring.changed.subscribe(),
-        router,
+        router_id,
         published,
     );
     Dispatcher(caravel_host::spawn(task).abort_handle())
 }
 
+/// Routes events in batches, and sleeps when none is left. Returns once the ring or the router has
+/// been removed.
 async fn run(
     ring: Weak<Ring>,
     mut changed: watch::Receiver<()>,
-    router: u64,
+    router_id: u64,
     published: watch::Receiver<Revision>,
-) -> Option<()> {
+) {
     loop {
         changed.mark_unchanged();
         let until = *published.borrow();
-        let has_advanced = dispatch(&*ring.upgrade()?, router, until)?;
-        if has_advanced {
-            tokio::task::yield_now().await;
-        } else {
-            changed.changed().await.ok()?;
+        let progress = match ring.upgrade() {
+            Some(ring) => dispatch(&ring, router_id, until),
+            None => return,
+        };
+        match progress {
+            Progress::Advanced => tokio::task::yield_now().await,
+            Progress::Idle => {
+                let is_ring_removed = changed.changed().await.is_err();
+                if is_ring_removed {
+                    return;
+                }
+            }
+            Progress::RouterRemoved => return,
         }
     }
 }
 
-/// Routes the next batch of events for the router `id`, starting after `router.routed`. Returns
-/// whether there was any work, or `None` if the router was removed.
-fn dispatch(ring: &Ring, id: u64, until: Revision) -> Option<bool> {
+enum Progress {
+    Advanced,
+    Idle,
+    RouterRemoved,
+}
+
+/// Routes the next batch of events, from after `router.routed` up to `until`.
+fn dispatch(ring: &Ring, router_id: u64, until: Revision) -> Progress {
+    // Step 1: copy a batch of events under the read lock.
     let mut events = Vec::new();
     let (attributes, read) = {
         let RingState {
             history, routers, ..
         } = &*ring.state.read();
-        let router = routers.get(&id)?;
+        let Some(router) = routers.get(&router_id) else {
+            return Progress::RouterRemoved;
+        };
         let read = history.read(
             &KeyRange::all(),
             router.routed,
@@ -71,12 +87,14 @@ fn dispatch(ring: &Ring, id: u64, until: Revision) -> Option<bool> {
         (router.attributes.clone(), read)
     };
     if read.is_ok() && events.is_empty() {
-        return Some(false);
+        return Progress::Idle;
     }
+    // Step 2: decode the objects and find their topics. This is slow, so no lock is held.
     let topics: Vec<_> = events
         .iter()
         .map(|event| catch_unwind(AssertUnwindSafe(|| topics_of(&attributes, event))))
         .collect();
+    // Step 3: add the events to their topics under the write lock.
     let mut woken = Vec::new();
     {
         let RingState {
@@ -84,10 +102,12 @@ fn dispatch(ring: &Ring, id: u64, until: Revision) -> Option<bool> {
         } = &mut *ring.state.write();
         // While the lock was released, the router may have been removed, and another created with
         // the same ID. The new router has its own dispatcher, so this task must stop.
-        let router = routers
-            .get_mut(&id)
-            .filter(|router| Arc::ptr_eq(&router.attributes, &attributes))?;
-        // `Gone` means that the ring evicted some events before they were routed.
+        let router = match routers.get_mut(&router_id) {
+            Some(router) if Arc::ptr_eq(&router.attributes, &attributes) => router,
+            _ => return Progress::RouterRemoved,
+        };
+        // `Gone` means that the ring evicted some events before they were routed. `floor` is the
+        // revision up to which it has evicted events.
         if read == Err(Gone) && router.routed < history.floor {
             router.skip_to(history.floor);
         }
@@ -103,8 +123,9 @@ fn dispatch(ring: &Ring, id: u64, until: Revision) -> Option<bool> {
         }
         router.take_woken(&mut woken);
     }
+    // Step 4: wake the topics' watchers, after the lock is released.
     for watcher in woken {
         watcher.notify_one();
     }
-    Some(true)
+    Progress::Advanced
 }

@@ -164,8 +164,8 @@ impl Event {
         let json = self.entry.json.len();
         // The name is stored twice: in the key, and in the parsed metadata.
         let names = 2 * self.entry.key.len();
-        // The constant is the fixed overhead of an event.
-        json + self.retained().max(json + meta_size(&self.entry.meta)) + names + 448
+        let fixed_overhead = 448;
+        json + self.retained().max(json + meta_size(&self.entry.meta)) + names + fixed_overhead
     }
 }
 

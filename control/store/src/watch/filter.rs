@@ -1,10 +1,11 @@
 //! The equality conditions of a watch, which decide which events wake the watch.
 //!
-//! A condition names an *attribute* of an object, such as its namespace or a label, and the values
-//! that the attribute may have. Watches with the same attributes share a *router*. The router sorts
-//! events into *topics*, one for each combination of values. For example, a watch for `app in (web,
-//! db)` in one namespace has two attributes and two topics. Values are compared by their hashes,
-//! which `digest` computes.
+//! A condition names an [`Attribute`] of an object and the values that it may have. Each
+//! combination of values is a *topic*. For example, a watch for `app in (web, db)` in the namespace
+//! `shop` has the topics `(shop, web)` and `(shop, db)`.
+//!
+//! `WatchFilter::topics` computes the topics of a watch, and `topics_of` those of an event. An
+//! event wakes the watches with which it shares a topic. Values and topics are compared by hash.
 
 use caravel_api::{Key, KeyRange};
 
@@ -16,6 +17,10 @@ use crate::watch::event::Event;
 /// routing.
 const MAX_CONDITIONS: usize = 8;
 const MAX_TOPICS: usize = 16;
+/// The hash with which `mix` starts.
+const EMPTY_HASH: u64 = 0;
+/// The only value of an `Attribute::Predicate`.
+const PASSED: u64 = 0;
 
 /// A property of an object that watches select by.
 #[derive(Clone)]
@@ -42,6 +47,11 @@ impl Attribute {
         }
     }
 
+    /// Whether this is the namespace, the name or the node, which have the lowest IDs.
+    fn is_coarse(&self) -> bool {
+        self.id() <= Attribute::Node.id()
+    }
+
     /// Whether finding the attribute's value may decode the object, which must not happen while
     /// Raft applies an entry.
     pub fn decodes(&self) -> bool {
@@ -51,39 +61,63 @@ impl Attribute {
     /// Returns the hash of this attribute's value in `entry`, or `None` if it has no value.
     fn of(&self, event: &Event, entry: &Entry) -> Option<u64> {
         match self {
-            Attribute::Namespace => Some(digest(namespace_and_name(&entry.key).0)),
-            Attribute::Name => Some(digest(namespace_and_name(&entry.key).1)),
+            Attribute::Namespace => {
+                let (namespace, _) = namespace_and_name(&entry.key);
+                Some(digest(namespace))
+            }
+            Attribute::Name => {
+                let (_, name) = namespace_and_name(&entry.key);
+                Some(digest(name))
+            }
             Attribute::Node => Some(digest(entry.meta.node.as_deref().unwrap_or_default())),
             Attribute::Label(key) => Some(digest(entry.meta.labels.get(key)?)),
             Attribute::Field(field) => field.of(entry),
-            Attribute::Predicate(_, passes) => passes(event).then_some(0),
+            Attribute::Predicate(_, passes) => passes(event).then_some(PASSED),
         }
     }
 }
 
+/// Splits `/registry/core/pods/shop/web` into `shop` and `web`. A cluster-scoped object has an
+/// empty namespace.
 fn namespace_and_name(key: &Key) -> (&str, &str) {
     let rest = &key[key.kind_prefix().len()..];
     rest.split_once('/').unwrap_or(("", rest))
 }
 
-/// One combination of values of a router's attributes, hashed.
+/// One combination of attribute values, hashed.
 pub(super) type TopicId = u64;
 
 /// Mixes one more value into a hash.
-fn extended(topic: TopicId, value: u64) -> TopicId {
-    keyed_hash((topic, value))
+fn mix(hash: u64, value: u64) -> u64 {
+    keyed_hash((hash, value))
 }
 
 /// The topics of the object after and before an event, without duplicates.
 pub(super) fn topics_of(attributes: &[Attribute], event: &Event) -> [Option<TopicId>; 2] {
-    let topic = |entry: &Entry| {
-        attributes.iter().try_fold(0, |topic, attribute| {
-            Some(extended(topic, attribute.of(event, entry)?))
-        })
-    };
-    let after = topic(&event.entry);
-    let before = event.previous.as_deref().and_then(topic);
-    [after, before.filter(|_| before != after)]
+    let after = topic_of_entry(attributes, event, &event.entry);
+    let previous = event.previous.as_deref();
+    let before = previous.and_then(|entry| topic_of_entry(attributes, event, entry));
+    if before == after {
+        [after, None]
+    } else {
+        [after, before]
+    }
+}
+
+/// Returns `None` if one of the attributes has no value, such as a missing label.
+fn topic_of_entry(attributes: &[Attribute], event: &Event, entry: &Entry) -> Option<TopicId> {
+    let mut topic = EMPTY_HASH;
+    for attribute in attributes {
+        topic = mix(topic, attribute.of(event, entry)?);
+    }
+    Some(topic)
+}
+
+#[derive(Clone)]
+struct Condition {
+    attribute: Attribute,
+    /// The hashes of the allowed values.
+    values: Vec<u64>,
 }
 
 /// Narrows a watch to the events whose object meets every condition, before or after the change.
@@ -91,7 +125,10 @@ pub(super) fn topics_of(attributes: &[Attribute], event: &Event) -> [Option<Topi
 /// The filter is only an optimization. The watch may also yield other events of its key range, so
 /// the watch's consumer must still test each event.
 #[derive(Clone, Default)]
-pub struct WatchFilter(Vec<(Attribute, Vec<u64>)>);
+pub struct WatchFilter {
+    /// Sorted by the ID of the attribute, so that equal filters have equal hashes.
+    conditions: Vec<Condition>,
+}
 
 impl WatchFilter {
     #[must_use]
@@ -126,21 +163,29 @@ impl WatchFilter {
     /// watches that use that name.
     #[must_use]
     pub fn when(self, name: &'static str, test: fn(&Event) -> bool) -> Self {
-        self.with(Attribute::Predicate(name, test), vec![0])
+        self.with(Attribute::Predicate(name, test), vec![PASSED])
     }
 
     /// Adds a condition, unless it exceeds a limit or its attribute already has a condition.
     fn with(mut self, attribute: Attribute, values: Vec<u64>) -> Self {
-        let topics: usize = self.0.iter().map(|(_, values)| values.len()).product();
-        // Namespace, name and node have the lowest IDs, and are exempt from `MAX_CONDITIONS`.
-        let is_coarse = attribute.id() <= Attribute::Node.id();
-        let fits = (1..=MAX_TOPICS).contains(&(topics * values.len()))
-            && (is_coarse || self.0.len() < MAX_CONDITIONS);
-        let position = self
-            .0
-            .binary_search_by_key(&attribute.id(), |(known, _)| known.id());
-        if let (true, Err(position)) = (fits, position) {
-            self.0.insert(position, (attribute, values));
+        // Each combination of values is a topic, so the new condition multiplies their number.
+        let value_counts = self
+            .conditions
+            .iter()
+            .map(|condition| condition.values.len());
+        let topic_count = value_counts.product::<usize>() * values.len();
+        if topic_count == 0 || topic_count > MAX_TOPICS {
+            return self;
+        }
+        if self.conditions.len() >= MAX_CONDITIONS && !attribute.is_coarse() {
+            return self;
+        }
+        let existing = self
+            .conditions
+            .binary_search_by_key(&attribute.id(), |condition| condition.attribute.id());
+        if let Err(position) = existing {
+            self.conditions
+                .insert(position, Condition { attribute, values });
         }
         self
     }
@@ -161,33 +206,42 @@ impl WatchFilter {
     }
 
     /// Keeps only the conditions on namespace, name and node. These three attributes can be
-    /// combined in few ways, so such filters need few routers.
+    /// combined in few ways, so such filters have few distinct values of `router_id`.
     pub(super) fn coarse(mut self) -> Self {
-        self.0
-            .retain(|(attribute, _)| attribute.id() <= Attribute::Node.id());
+        self.conditions
+            .retain(|condition| condition.attribute.is_coarse());
         self
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.conditions.is_empty()
     }
 
-    /// Hashes the filter's attributes. Watches with the same hash share a router.
+    /// Hashes the filter's attributes. Watches with the same attributes share one *router*, which
+    /// computes the topics of each event for all of them.
     pub(super) fn router_id(&self) -> u64 {
-        self.0
-            .iter()
-            .fold(0, |id, (attribute, _)| extended(id, attribute.id()))
+        let mut id = EMPTY_HASH;
+        for condition in &self.conditions {
+            id = mix(id, condition.attribute.id());
+        }
+        id
     }
 
     pub(super) fn attributes(&self) -> impl Iterator<Item = Attribute> {
-        self.0.iter().map(|(attribute, _)| attribute.clone())
+        self.conditions
+            .iter()
+            .map(|condition| condition.attribute.clone())
     }
 
+    /// Returns a topic for each combination of the conditions' values.
     pub(super) fn topics(&self) -> Vec<TopicId> {
-        let mut topics = vec![0];
-        for (_, values) in &self.0 {
-            let each = |topic: TopicId| values.iter().map(move |value| extended(topic, *value));
-            topics = topics.into_iter().flat_map(each).collect();
+        let mut topics = vec![EMPTY_HASH];
+        for condition in &self.conditions {
+            let mut combined = Vec::new();
+            for topic in topics {
+                combined.extend(condition.values.iter().map(|value| mix(topic, *value)));
+            }
+            topics = combined;
         }
         topics.sort_unstable();
         topics.dedup();

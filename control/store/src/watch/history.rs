@@ -74,15 +74,15 @@ impl History {
     }
 
     /// Evicts the oldest events until the history has at most `limit` bytes, and returns them. It
-    /// evicts at most `most` events, and stops at the first event for which `is_spared` is true.
+    /// evicts at most `max_events`, and stops at the first event for which `is_spared` is true.
     pub fn trim(
         &mut self,
         limit: usize,
-        most: usize,
+        max_events: usize,
         is_spared: impl Fn(&Event) -> bool,
     ) -> Vec<Arc<Event>> {
         let mut evicted = Vec::new();
-        while self.bytes > limit && evicted.len() < most && !is_spared(&self.events[0].1) {
+        while self.bytes > limit && evicted.len() < max_events && !is_spared(&self.events[0].1) {
             evicted.extend(self.pop());
         }
         evicted
@@ -121,14 +121,14 @@ impl History {
     }
 
     /// Collects the events whose keys are in `range` and whose revisions are in `(after, until]`.
-    /// Stops once they cost `most` bytes. Returns the revision that was reached, or `Gone` if some
+    /// Stops once they cost `max_bytes`. Returns the revision that was reached, or `Gone` if some
     /// of the events may have been evicted.
     pub fn read(
         &self,
         range: &KeyRange,
         after: Revision,
         until: Revision,
-        most: usize,
+        max_bytes: usize,
         into: &mut impl Extend<Arc<Event>>,
     ) -> Result<Revision, Gone> {
         if after < self.floor {
@@ -140,7 +140,7 @@ impl History {
             if event.revision > until {
                 break;
             }
-            if cost >= most {
+            if cost >= max_bytes {
                 return Ok(last);
             }
             last = event.revision;

@@ -1,14 +1,18 @@
 //! Stores recent events for watches, and wakes only the watches that an event may match.
 //!
-//! A *ring* holds the recent events of one kind, bounded in bytes and age, and the routers that
-//! index them.
+//! A [`Ring`] holds the recent events of one kind, bounded in bytes and age. Each of its routers is
+//! an index by some attributes, such as the label `app`. A *topic* is one entry of such an index:
+//! it lists the revisions of the events with one watched combination of values.
 //!
-//! A *router* serves the watches that select by the same *attributes*, such as the namespace and
-//! the label `app`. It has a *topic* for each combination of values that is watched, such as `shop`
-//! and `web`. The topic lists the revisions of the matching events. If an attribute needs the
-//! decoded object, a *dispatcher* task fills the topics later, and `router.routed` is the revision
-//! that it has reached. The *floor* of a ring or a topic is the revision after which it has all
-//! events.
+//! The *floor* of a ring or a topic is the revision after which it has all events.
+//!
+//! ```text
+//! ring, floor 40:            41  45  46  52
+//! topic app=web, floor 45:           46  52
+//! ```
+//!
+//! Here a watch of `app=web` at revision 40 reads 41 and 45 from the ring, and the rest through
+//! the topic. `Subscription::read` makes that choice.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -37,7 +41,8 @@ pub(super) const READ_AHEAD: usize = 128 << 10;
 const EVICTIONS_PER_PUSH: usize = 64;
 
 pub(super) struct Ring {
-    /// Wakes the dispatchers, and the watchers that have no router.
+    /// Wakes the watchers that have no router, and the dispatchers. A *dispatcher* is a task that
+    /// fills a router's topics in the background, because an attribute needs the decoded object.
     pub changed: watch::Sender<()>,
     pub state: RwLock<RingState>,
 }
@@ -54,7 +59,7 @@ pub(super) struct RingState {
 pub(super) struct Subscription {
     pub ring: Arc<Ring>,
     pub woken: Arc<Notify>,
-    router: u64,
+    router_id: u64,
     topics: Vec<TopicId>,
 }
 
@@ -82,6 +87,7 @@ impl Ring {
             routers,
             demand,
         } = &mut *self.state.write();
+        // Add the event to its topics now, except in the routers whose dispatcher does so later.
         for router in routers
             .values_mut()
             .filter(|router| router.dispatcher.is_none())
@@ -91,6 +97,7 @@ impl Ring {
         }
         let newest = event.revision;
         history.push(event);
+        // Eviction stops at the first event that is spared. The new event always is.
         history.trim(limit, EVICTIONS_PER_PUSH, |event| {
             event.revision == newest || round.spares(demand, event)
         });
@@ -98,11 +105,11 @@ impl Ring {
 
     /// Wakes the watchers of the pushed events. Their revision must have been published.
     pub fn wake(&self) {
-        let mut woken = Vec::new();
+        let mut to_wake = Vec::new();
         for router in self.state.write().routers.values_mut() {
-            router.take_woken(&mut woken);
+            router.take_woken(&mut to_wake);
         }
-        for watcher in woken {
+        for watcher in to_wake {
             watcher.notify_one();
         }
         self.changed.send_replace(());
@@ -127,8 +134,9 @@ impl Ring {
         });
     }
 
-    /// Subscribes a watch to its topics, and creates their router if necessary. Returns `None` if the filter has no
-    /// condition that can be routed by.
+    /// Subscribes a watch to its topics, and creates their router if necessary. Returns `None` if
+    /// the filter has no condition that can be routed by. `start_dispatcher` is called with the
+    /// router's ID, if a new router needs a dispatcher.
     pub fn subscribe(
         self: &Arc<Self>,
         cache: &WatchCache,
@@ -142,18 +150,22 @@ impl Ring {
             history, routers, ..
         } = &mut *self.state.write();
         if routers.len() >= MAX_ROUTERS && !routers.contains_key(&filter.router_id()) {
-            filter = Some(filter.coarse()).filter(|coarse| !coarse.is_empty())?;
+            // No router may be added for these attributes, so keep only namespace, name and node.
+            filter = filter.coarse();
+            if filter.is_empty() {
+                return None;
+            }
         }
         let subscription = Subscription {
             ring: self.clone(),
             woken: Arc::default(),
-            router: filter.router_id(),
+            router_id: filter.router_id(),
             topics: filter.topics(),
         };
-        let router = routers.entry(subscription.router).or_insert_with(|| {
+        let router = routers.entry(subscription.router_id).or_insert_with(|| {
             let attributes: Arc<[Attribute]> = filter.attributes().collect();
-            let decodes = attributes.iter().any(Attribute::decodes);
-            let dispatcher = decodes.then(|| start_dispatcher(subscription.router));
+            let needs_decoding = attributes.iter().any(Attribute::decodes);
+            let dispatcher = needs_decoding.then(|| start_dispatcher(subscription.router_id));
             Router::new(attributes, dispatcher, history.newest())
         });
         router.subscribe(&subscription.topics, &subscription.woken);
@@ -180,7 +192,7 @@ impl Subscription {
         let RingState {
             history, routers, ..
         } = &*self.ring.state.read();
-        let router = routers.get(&self.router).ok_or(Gone)?;
+        let router = routers.get(&self.router_id).ok_or(Gone)?;
         let floor = router.floor(&self.topics);
         if after < floor {
             // The topics do not reach back to the watch's position, so read the unfiltered ring.
@@ -189,36 +201,39 @@ impl Subscription {
             // `Gone`.
             return history.read(range, after, until.min(floor), READ_AHEAD, into);
         }
-        let mut until = until;
-        if router.routed < history.newest() {
-            until = until.min(router.routed);
-        }
+        // A dispatcher fills the topics with a delay. Stop at the revision that it has reached.
+        let is_router_behind = router.routed < history.newest();
+        let end = if is_router_behind {
+            until.min(router.routed)
+        } else {
+            until
+        };
         let mut last = after;
-        let mut cost = 0;
+        let mut bytes_read = 0;
         while let Some(revision) = router.next(&self.topics, last)
-            && revision <= until
+            && revision <= end
         {
-            if cost >= READ_AHEAD {
+            if bytes_read >= READ_AHEAD {
                 return Ok(last);
             }
             let event = history.get(revision).ok_or(Gone)?;
-            cost += event.cost();
+            bytes_read += event.cost();
             last = revision;
             if range.contains(&event.entry.key) {
                 into.push_back(event.clone());
             }
         }
-        Ok(until.max(after))
+        Ok(end.max(after))
     }
 }
 
 impl Drop for Subscription {
     fn drop(&mut self) {
         let mut state = self.ring.state.write();
-        if let Some(router) = state.routers.get_mut(&self.router) {
+        if let Some(router) = state.routers.get_mut(&self.router_id) {
             router.unsubscribe(&self.topics, &self.woken);
             if router.is_unused() {
-                state.routers.remove(&self.router);
+                state.routers.remove(&self.router_id);
             }
         }
     }

@@ -1,12 +1,9 @@
 //! Indexes the watchers of one kind by what they select, as kube-apiserver's cacher does by name and node.
 //!
-//! The *ring* is a buffer of the kind's recent events. Its *floor* is the revision up to which it
-//! has evicted events.
-//!
 //! A *router* serves the watches that select by the same attributes, such as the namespace or a
 //! label. It has a *topic* for each combination of values that is watched. A topic lists the
 //! revisions of its events, so its watchers need not read the events of other topics. They also do
-//! not expire when the ring evicts those other events.
+//! not expire when the *ring*, the buffer of the kind's recent events, evicts those other events.
 //!
 //! ```text
 //! router for namespace and the label app
@@ -25,10 +22,11 @@ use tokio::time::Instant;
 
 use super::filter::{Attribute, TopicId};
 
-/// A topic that was watched for `ESTABLISHED` outlives its last watcher by `LINGER`. A client whose
-/// watch timed out can then resume even if the ring has evicted the client's last revision, because
-/// the topic shows that the client missed nothing.
-const ESTABLISHED: Duration = Duration::from_secs(60);
+/// A topic that is younger than this is removed as soon as its last watcher leaves.
+const MIN_AGE_TO_LINGER: Duration = Duration::from_secs(60);
+/// How long an older topic outlives its last watcher. A client whose watch timed out can then
+/// resume even if the ring has evicted the client's last revision, because the topic shows that the
+/// client missed nothing.
 const LINGER: Duration = Duration::from_secs(10);
 
 pub(super) struct Router {
@@ -54,7 +52,7 @@ impl Drop for Dispatcher {
 
 struct Topic {
     /// `revisions` lists every event of the topic after this revision.
-    floor: Revision,
+    complete_after: Revision,
     revisions: VecDeque<Revision>,
     watchers: Vec<Arc<Notify>>,
     created: Instant,
@@ -63,12 +61,12 @@ struct Topic {
 }
 
 impl Topic {
-    fn evict(&mut self, ring_floor: Revision) {
+    fn evict(&mut self, evicted_up_to: Revision) {
         while let Some(&oldest) = self.revisions.front()
-            && oldest <= ring_floor
+            && oldest <= evicted_up_to
         {
             self.revisions.pop_front();
-            self.floor = oldest;
+            self.complete_after = oldest;
         }
     }
 }
@@ -92,11 +90,11 @@ impl Router {
         self.topics.is_empty()
     }
 
-    pub fn subscribe(&mut self, topics: &[TopicId], watcher: &Arc<Notify>) {
+    pub fn subscribe(&mut self, ids: &[TopicId], watcher: &Arc<Notify>) {
         let now = Instant::now();
-        for id in topics {
+        for id in ids {
             let topic = self.topics.entry(*id).or_insert_with(|| Topic {
-                floor: self.routed,
+                complete_after: self.routed,
                 revisions: VecDeque::new(),
                 watchers: Vec::with_capacity(1),
                 created: now,
@@ -106,55 +104,55 @@ impl Router {
         }
     }
 
-    pub fn unsubscribe(&mut self, topics: &[TopicId], watcher: &Arc<Notify>) {
+    pub fn unsubscribe(&mut self, ids: &[TopicId], watcher: &Arc<Notify>) {
         let now = Instant::now();
-        for id in topics {
+        for id in ids {
             let Some(topic) = self.topics.get_mut(id) else {
                 continue;
             };
             topic.watchers.retain(|other| !Arc::ptr_eq(other, watcher));
             topic.last_left = now;
-            if topic.watchers.is_empty() && now - topic.created < ESTABLISHED {
+            if topic.watchers.is_empty() && now - topic.created < MIN_AGE_TO_LINGER {
                 self.topics.remove(id);
             }
         }
     }
 
-    /// Adds the event at `revision` to those of `topics` that are watched. An event has up to two
-    /// topics: those of the object before and after the change.
+    /// Adds the event at `revision` to those of the topics `ids` that are watched. An event has up
+    /// to two topics: those of the object before and after the change.
     pub fn route(
         &mut self,
         revision: Revision,
-        topics: [Option<TopicId>; 2],
-        ring_floor: Revision,
+        ids: [Option<TopicId>; 2],
+        evicted_up_to: Revision,
     ) {
         if revision <= self.routed {
             return;
         }
         self.routed = revision;
-        for id in topics.into_iter().flatten() {
+        for id in ids.into_iter().flatten() {
             if let Some(topic) = self.topics.get_mut(&id) {
-                topic.evict(ring_floor);
+                topic.evict(evicted_up_to);
                 topic.revisions.push_back(revision);
                 self.touched.push(id);
             }
         }
     }
 
-    /// Advances to `floor` without routing the events up to that revision. The watchers must read
+    /// Advances to `revision` without routing the events up to it. The watchers must read
     /// those events from the ring, or end with 410 Gone.
-    pub fn skip_to(&mut self, floor: Revision) {
-        self.routed = floor;
+    pub fn skip_to(&mut self, revision: Revision) {
+        self.routed = revision;
         for (id, topic) in &mut self.topics {
             topic.revisions.clear();
-            topic.floor = floor;
+            topic.complete_after = revision;
             self.touched.push(*id);
         }
     }
 
-    /// Marks `topics` so that their watchers are woken.
-    pub fn touch(&mut self, topics: &[TopicId]) {
-        self.touched.extend(topics);
+    /// Marks the topics `ids` so that their watchers are woken.
+    pub fn touch(&mut self, ids: &[TopicId]) {
+        self.touched.extend(ids);
     }
 
     /// Collects the watchers of the topics that changed since the last call.
@@ -170,26 +168,29 @@ impl Router {
 
     /// Drops the revisions that the ring has evicted, and the topics that have had no watcher for
     /// `LINGER`.
-    pub fn expire(&mut self, now: Instant, ring_floor: Revision) {
+    pub fn expire(&mut self, now: Instant, evicted_up_to: Revision) {
         self.topics.retain(|_, topic| {
-            topic.evict(ring_floor);
+            topic.evict(evicted_up_to);
             topic.revisions.shrink_to(topic.revisions.len() * 2);
             !topic.watchers.is_empty() || now.saturating_duration_since(topic.last_left) < LINGER
         });
     }
 
-    /// The revision after which each of `topics` lists all of its events.
-    pub fn floor(&self, topics: &[TopicId]) -> Revision {
-        let topics = topics.iter().filter_map(|id| self.topics.get(id));
-        topics.map(|topic| topic.floor).max().unwrap_or(self.routed)
+    /// The revision after which each of the topics `ids` lists all of its events.
+    pub fn floor(&self, ids: &[TopicId]) -> Revision {
+        let topics = ids.iter().filter_map(|id| self.topics.get(id));
+        topics
+            .map(|topic| topic.complete_after)
+            .max()
+            .unwrap_or(self.routed)
     }
 
-    /// The first revision after `after` in any of `topics`.
-    pub fn next(&self, topics: &[TopicId], after: Revision) -> Option<Revision> {
-        let next = |id: &TopicId| {
+    /// The first revision after `after` in any of the topics `ids`.
+    pub fn next(&self, ids: &[TopicId], after: Revision) -> Option<Revision> {
+        let next_in_topic = |id: &TopicId| {
             let revisions = &self.topics.get(id)?.revisions;
             revisions.get(revisions.partition_point(|revision| *revision <= after))
         };
-        topics.iter().filter_map(next).min().copied()
+        ids.iter().filter_map(next_in_topic).min().copied()
     }
 }

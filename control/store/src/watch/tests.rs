@@ -1,15 +1,10 @@
 //! Tests which watchers an event wakes, and when a watch expires.
 //!
 //! The `WatchCache` keeps the watch history, in one ring buffer of events for each kind. A watch
-//! fails with `Gone` if an event that it needs has been evicted. Three methods evict events:
-//!
-//! - `expire` evicts the events that are older than the age limit.
-//! - `trim` evicts events until all rings together fit into a number of bytes.
-//! - `shrink` reduces each ring to its own byte limit. A ring may exceed that limit to keep a
-//!   *burst*, the events of the last 75 s.
+//! fails with `Gone` if an event that it needs has been evicted.
 //!
 //! A *router* is an index of a ring's events, shared by the watches that select by the same
-//! attributes. For a field selector, a background task (the *dispatcher*) builds that index.
+//! attributes.
 
 use std::sync::atomic::AtomicUsize;
 use std::task::{Context, Wake, Waker};
@@ -103,7 +98,8 @@ impl Wake for Wakes {
     }
 }
 
-/// With a paused clock, this returns once the dispatchers are idle.
+/// A *dispatcher* is the background task that fills the router of a field selector. With a paused
+/// clock, this returns once the dispatchers are idle.
 async fn wait_for_dispatchers() {
     tokio::time::sleep(Duration::from_millis(1)).await;
 }
@@ -120,11 +116,14 @@ async fn an_event_wakes_only_the_watchers_that_it_concerns() {
     let wakes = Arc::new(Wakes::default());
     let waker = Waker::from(wakes.clone());
     let mut context = Context::from_waker(&waker);
+    // Poll each of the 1,400 watches once, so that it waits with the counting waker.
+    // `unconstrained` keeps tokio's cooperative scheduling from causing extra wake-ups.
     let unconstrained = |watch| Box::pin(tokio::task::unconstrained(Watch::next(watch)));
     let mut waiting: Vec<_> = watches.iter_mut().map(unconstrained).collect();
     for next in &mut waiting {
         assert!(next.poll_unpin(&mut context).is_pending());
     }
+    // Only the seven watches of pod 17 may be woken.
     change(&cache, 1, 17);
     wait_for_dispatchers().await;
     assert_eq!(wakes.0.load(Ordering::Relaxed), 7);
@@ -137,12 +136,14 @@ async fn a_watch_expires_only_if_an_event_that_it_selects_was_evicted() {
     let cache = small_cache();
     // The watches in `slow` have an event at revision 5, which is evicted before they read it. The
     // watches in `quiet` have only recent events.
-    let [quiet, slow] = [1, 2].map(|n| watches_of(&cache, n, 0));
+    let (quiet_pod, slow_pod, busy_pod) = (1, 2, 3);
+    let quiet = watches_of(&cache, quiet_pod, 0);
+    let slow = watches_of(&cache, slow_pod, 0);
     for revision in 1..=100 {
         let n = match revision {
-            5 => 2,
-            97 | 99 => 1,
-            _ => 3,
+            5 => slow_pod,
+            97 | 99 => quiet_pod,
+            _ => busy_pod,
         };
         change(&cache, revision, n);
         wait_for_dispatchers().await;
@@ -156,12 +157,15 @@ async fn a_watch_expires_only_if_an_event_that_it_selects_was_evicted() {
     for mut watch in slow.into_iter().map(Result::unwrap) {
         assert_eq!(next_revision(&mut watch), Err(Gone));
     }
+    // A new watch has no index of the evicted events, so it cannot start at revision 0.
     assert!(watches_of(&cache, 4, 0).iter().all(Result::is_err));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_long_running_watch_can_be_resumed_briefly_and_then_its_router_is_removed() {
     let cache = small_cache();
+    // The watches stay open for 100 s, while the events of another pod make the ring evict its
+    // oldest events.
     let first = watches_of(&cache, 1, 0);
     for revision in 1..=100 {
         change(&cache, revision, 3);
@@ -169,7 +173,9 @@ async fn a_long_running_watch_can_be_resumed_briefly_and_then_its_router_is_remo
     }
     drop(first);
     cache.expire(Instant::now());
+    // The routers remain for a few seconds, and show that a watch from revision 0 missed nothing.
     assert!(watches_of(&cache, 1, 0).iter().all(Result::is_ok));
+    // A minute later the routers are removed, and with them that knowledge.
     tokio::time::sleep(Duration::from_secs(60)).await;
     cache.expire(Instant::now());
     assert!(cache.ring(PODS).state.read().routers.is_empty());
@@ -238,6 +244,7 @@ async fn watches_beyond_the_limit_of_routers_still_get_their_events() {
             .watch(KeyRange::prefix(PODS), filter, Revision(0))
             .unwrap()
     };
+    // Each label key needs its own router, so these watches use up the limit.
     let _others: Vec<Watch> = (0..200).map(|n| watch(&format!("key{n}"))).collect();
     let mut last = watch("app");
     change(&cache, 1, 1);
@@ -258,6 +265,7 @@ async fn old_events_expire_and_watches_that_missed_them_are_gone() {
         Revision(5),
     ));
     let pods = KeyRange::prefix("/registry/core/pods/");
+    // The cache starts at revision 5, and has no history before it.
     assert!(matches!(
         cache.watch(pods.clone(), WatchFilter::default(), Revision(4)),
         Err(WatchError::Gone)
@@ -265,6 +273,7 @@ async fn old_events_expire_and_watches_that_missed_them_are_gone() {
     let mut behind = cache
         .watch(pods.clone(), WatchFilter::default(), Revision(5))
         .unwrap();
+    // Revision 6 is published at second 0, and revision 7 at second 8. Events expire after 10 s.
     publish(&cache, None, &pod(6, "a/a", "n", "x"));
     tokio::time::advance(Duration::from_secs(8)).await;
     publish(&cache, None, &pod(7, "a/a", "n", "x"));
@@ -273,6 +282,7 @@ async fn old_events_expire_and_watches_that_missed_them_are_gone() {
         .unwrap();
     tokio::time::advance(Duration::from_secs(8)).await;
     cache.expire(Instant::now());
+    // At second 16, revision 6 has expired. `behind` needed it, and `reader` did not.
     assert_eq!(behind.try_next().unwrap_err(), Gone);
     assert_eq!(
         reader.try_next().unwrap().map(|event| event.revision),
@@ -353,6 +363,8 @@ async fn a_filter_that_panics_loses_no_event() {
     }
 }
 
+/// A *burst* is the events of the last 75 s. `shrink` lets a ring exceed its own byte limit to keep
+/// them, but `trim` still enforces the total limit of all rings.
 #[tokio::test(start_paused = true)]
 async fn a_burst_is_kept_for_a_while_as_far_as_the_memory_allows() {
     let limits = RingLimits {
@@ -396,6 +408,8 @@ async fn old_object_versions_count_towards_the_total_limit_and_the_read_ahead_li
         let entry = |object| Arc::new(Entry::new(key.clone(), Revision(revision), object));
         publish(&cache, Some(&entry(&large)), &entry(&small));
     }
+    // Each event is small, but holds a replaced object of 200 kB. One such event exceeds the bytes
+    // that a watch may read ahead.
     let kind = KeyRange::prefix("/registry/core/kind0/");
     let watch = cache.watch(kind, WatchFilter::default(), Revision(0));
     let oldest = cache.changes("/registry/core/kind0/", Revision(0), Revision(40));
@@ -416,60 +430,32 @@ async fn old_object_versions_count_towards_the_total_limit_and_the_read_ahead_li
 
 #[tokio::test(start_paused = true)]
 async fn a_burst_is_kept_only_for_a_kind_that_somebody_may_read() {
-    /// A client's action before the burst. It returns the client's watch, if that stays open.
-    type Use = fn(&Arc<WatchCache>) -> Option<Watch>;
-    fn watch(cache: &Arc<WatchCache>, prefix: &str) -> Option<Watch> {
-        let range = KeyRange::prefix(prefix);
-        cache.watch(range, WatchFilter::default(), Revision(0)).ok()
+    /// A client's action before the burst. A watch has the key prefix that it selects.
+    #[derive(Clone, Copy, Debug)]
+    enum Client {
+        Absent,
+        ListsPods,
+        OpensAndClosesWatch(&'static str),
+        WatchesAndReads(&'static str),
+        WatchesWithoutReading(&'static str),
     }
-    fn list(cache: &Arc<WatchCache>) -> Option<Watch> {
-        cache.record_list(PODS);
-        None
-    }
-    // The columns are the name, what a client does, the seconds until the burst, whether its watch
-    // keeps reading, and whether the burst is kept.
-    let cases: [(&str, Use, u64, bool, bool); 9] = [
-        ("nothing", |_| None, 0, false, false),
-        ("a list", list, 74, false, true),
-        ("an old list", list, 75, false, false),
-        ("a watch", |cache| watch(cache, PODS), 1000, true, true),
-        (
-            "an ended watch",
-            |cache| watch(cache, PODS).and(None),
-            74,
-            false,
-            true,
-        ),
-        (
-            "an old watch",
-            |cache| watch(cache, PODS).and(None),
-            75,
-            false,
-            false,
-        ),
-        (
-            "another kind",
-            |cache| watch(cache, "/registry/core/nodes/"),
-            0,
-            false,
-            false,
-        ),
-        (
-            "all kinds, current",
-            |cache| watch(cache, "/"),
-            0,
-            true,
-            false,
-        ),
-        (
-            "all kinds, behind",
-            |cache| watch(cache, "/"),
-            0,
-            false,
-            true,
-        ),
-    ];
-    for (name, uses, seconds, reads, is_kept) in cases {
+    const NODES: &str = "/registry/core/nodes/";
+    const ALL_KINDS: &str = "/";
+    const KEPT: bool = true;
+    const EVICTED: bool = false;
+    for (client, seconds_until_burst, is_kept) in [
+        (Client::Absent, 0, EVICTED),
+        // A list or a closed watch counts for 75 s, and an open watch for as long as it is open.
+        (Client::ListsPods, 74, KEPT),
+        (Client::ListsPods, 75, EVICTED),
+        (Client::WatchesAndReads(PODS), 1000, KEPT),
+        (Client::OpensAndClosesWatch(PODS), 74, KEPT),
+        (Client::OpensAndClosesWatch(PODS), 75, EVICTED),
+        (Client::WatchesWithoutReading(NODES), 0, EVICTED),
+        // A watch of all kinds counts only while it is behind.
+        (Client::WatchesAndReads(ALL_KINDS), 0, EVICTED),
+        (Client::WatchesWithoutReading(ALL_KINDS), 0, KEPT),
+    ] {
         let limits = RingLimits {
             bytes: 7_000,
             ..RingLimits::default()
@@ -477,17 +463,31 @@ async fn a_burst_is_kept_only_for_a_kind_that_somebody_may_read() {
         let cache = Arc::new(WatchCache::new(limits, Revision(0)));
         // Leave the startup phase, in which the store replays its log.
         cache.end_replay();
-        let mut open = uses(&cache);
-        tokio::time::advance(Duration::from_secs(seconds)).await;
+        let watch = |prefix: &str| {
+            let range = KeyRange::prefix(prefix);
+            cache.watch(range, WatchFilter::default(), Revision(0)).ok()
+        };
+        let mut open = None;
+        match client {
+            Client::Absent => {}
+            Client::ListsPods => {
+                cache.record_list(PODS);
+            }
+            Client::OpensAndClosesWatch(prefix) => drop(watch(prefix)),
+            Client::WatchesAndReads(prefix) | Client::WatchesWithoutReading(prefix) => {
+                open = watch(prefix);
+            }
+        }
+        tokio::time::advance(Duration::from_secs(seconds_until_burst)).await;
         for revision in 1..=100 {
             change(&cache, revision, 1);
-            if reads {
+            if matches!(client, Client::WatchesAndReads(_)) {
                 assert_eq!(next_revision(open.as_mut().unwrap()), Ok(Some(revision)));
             }
         }
         cache.shrink(Instant::now());
         let kept = cache.changes(PODS, Revision(0), Revision(100));
-        assert_eq!(kept.is_ok(), is_kept, "{name}");
+        assert_eq!(kept.is_ok(), is_kept, "{client:?}, {seconds_until_burst} s");
     }
 }
 
@@ -495,5 +495,6 @@ async fn a_burst_is_kept_only_for_a_kind_that_somebody_may_read() {
 fn a_long_name_counts_towards_the_history() {
     let cache = WatchCache::new(RingLimits::default(), Revision(0));
     publish(&cache, None, &pod(1, &"x".repeat(100_000), "n", "a"));
+    // The name counts at least twice, although the JSON does not contain it.
     assert!(cache.bytes() > 200_000);
 }

@@ -75,6 +75,7 @@ async fn write(store: &Store, model: &mut Model, key: &str, object: Option<Encod
 
 async fn write_some(store: &Store, model: &mut Model, keys: &[String], random: &mut StdRng) {
     for _ in 0..60 {
+        // Several sizes are near a multiple of 4 KiB, at which values are split into pieces.
         let bytes = [0, 100, 4040, 4096, 8150, 30_000].choose(random).unwrap();
         let object = object(bytes + random.random_range(0..20));
         let object = random.random_bool(0.8).then_some(object);

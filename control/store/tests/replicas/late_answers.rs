@@ -1,4 +1,15 @@
 //! Tests responses that reach a leader after it was deposed, as when its process was paused.
+//!
+//! A leader may serve a linearizable read only after a quorum has acknowledged a request that it
+//! sent *after* the read began. The test tempts the old leader to count an earlier acknowledgement:
+//!
+//! ```text
+//! 1. The old leader appends "b". Followers F1 and F2 acknowledge it, but both responses are held.
+//! 2. The old leader is isolated. F1 and F2 elect a new leader, which commits "c".
+//! 3. A read begins on the old leader, which lacks "c".
+//! 4. F1's response arrives, and commits "b". The old leader sends new appends, which are lost.
+//! 5. F2's response arrives. It is for the append of step 1, and must not count for step 4's.
+//! ```
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,6 +52,8 @@ impl Transport for Pipelined {
         true
     }
 
+    /// Delivers each request at once, but delays the responses while they are held. The other
+    /// methods only delegate to `inner`.
     async fn appends(
         &self,
         to: &Target,
@@ -144,23 +157,25 @@ async fn a_deposed_leader_does_not_confirm_a_read_with_older_responses() {
         let cluster = Cluster::over(in_memory, pipelined).await;
         // `leader` waits for a leader other than its argument. The servers' IDs are 1 to 3.
         let old = cluster.leader(None).await;
-        let followers = [old % 3 + 1, (old + 1) % 3 + 1];
+        let next_id = |id: u64| id % 3 + 1;
+        let followers = [next_id(old), next_id(next_id(old))];
         let written = cluster.commit(old, put("a", Expect::Any)).await;
         cluster.all_reach(written).await;
         assert!(cluster.stores[&old].fresh_snapshot().await.is_ok());
 
-        // Both followers acknowledge an entry, but their responses are held back. Meanwhile they
-        // elect a new leader.
+        // Step 1.
         for id in followers {
             held[&(old, id)].send_replace(true);
         }
         let store = cluster.stores[&old].clone();
         caravel_host::spawn(async move { store.commit(put("b", Expect::Any)).await });
         sleep(MOMENT).await;
+        // Step 2.
         cluster.links.isolate(old);
         let new = cluster.leader(Some(old)).await;
         cluster.commit(new, put("c", Expect::Any)).await;
 
+        // Step 3.
         let store = cluster.stores[&old].clone();
         let read = caravel_host::spawn(async move {
             if from_follower {
@@ -169,9 +184,7 @@ async fn a_deposed_leader_does_not_confirm_a_read_with_older_responses() {
                 store.fresh_snapshot().await.is_ok()
             }
         });
-        // Release the responses. The first one commits the entry, so the old leader sends another
-        // append, with its new commit index, to both followers. The second response is older than
-        // that append and than the read, so it must not confirm the leadership for the read.
+        // Steps 4 and 5.
         for id in followers {
             sleep(MOMENT).await;
             held[&(old, id)].send_replace(false);

@@ -39,6 +39,20 @@ fn put(name: &str, expect: Expect) -> Txn {
     })
 }
 
+/// The ID that follows `id` in the cycle 1, 2, 3, 1.
+fn next_id(id: u64) -> u64 {
+    id % 3 + 1
+}
+
+/// The key and the revision of each object in the replica.
+fn revisions_in(store: &Store) -> Vec<(Key, Revision)> {
+    store
+        .snapshot()
+        .list(&KeyRange::all())
+        .map(|entry| (entry.key.clone(), entry.revision))
+        .collect()
+}
+
 impl Cluster {
     async fn new(config: impl Fn(u64) -> StoreConfig) -> Self {
         Cluster::over(config, |_, transport| transport).await
@@ -89,8 +103,9 @@ impl Cluster {
         }
     }
 
+    /// Returns one of the followers.
     fn follower(&self, leader: u64) -> &Store {
-        &self.stores[&(leader % 3 + 1)]
+        &self.stores[&next_id(leader)]
     }
 
     /// Commits `txn`, and retries after errors as a client would.
@@ -187,14 +202,17 @@ async fn any_replica_serves_writes_and_linearizable_reads() {
 
 #[tokio::test(start_paused = true)]
 async fn a_new_leader_waits_for_a_slow_voter_before_refusing_a_membership_change() {
-    // The change either removes the old leader, or transfers the leadership to the slow voter. The
-    // slow voter responds after a moment if `answers` is true, and otherwise never.
-    for (removes, answers) in [(true, true), (true, false), (false, true), (false, false)] {
+    // The new leader is asked either to remove the old leader, or to transfer the leadership to the
+    // slow voter. Both changes need the slow voter, which responds after 100 ms or never.
+    let cases = [(true, true), (true, false), (false, true), (false, false)];
+    for (removes_old, slow_answers) in cases {
         let cluster = Cluster::new(in_memory).await;
         let old = cluster.leader(None).await;
-        let (new, slow) = (old % 3 + 1, (old + 1) % 3 + 1);
+        let new = next_id(old);
+        let slow = next_id(new);
         let written = cluster.commit(old, put("a", Expect::Any)).await;
         cluster.all_reach(written).await;
+        // Elect `new` while `slow` is cut off, so that the new leader has no response from `slow`.
         cluster.links.isolate(slow);
         let deadline = Instant::now() + Duration::from_secs(20);
         let members = |id: u64| cluster.stores[&id].members();
@@ -202,7 +220,7 @@ async fn a_new_leader_waits_for_a_slow_voter_before_refusing_a_membership_change
         assert_eq!(cluster.leader(Some(old)).await, new);
 
         let change = async {
-            if removes {
+            if removes_old {
                 members(new).remove(old).await
             } else {
                 members(new).transfer(Some(slow), deadline).await.map(drop)
@@ -210,15 +228,16 @@ async fn a_new_leader_waits_for_a_slow_voter_before_refusing_a_membership_change
         };
         let heal = async {
             sleep(Duration::from_millis(100)).await;
-            if answers {
+            if slow_answers {
                 cluster.links.heal();
             }
         };
         let (result, ()) = tokio::join!(change, heal);
         match result {
-            Ok(()) if answers => {}
-            Err(MemberError::Majority { .. } | MemberError::Silent(_)) if !answers => {}
-            other => panic!("removes: {removes}, answers: {answers}: {other:?}"),
+            // A leader that refused at once, without waiting, would fail here.
+            Ok(()) if slow_answers => {}
+            Err(MemberError::Majority { .. } | MemberError::Silent(_)) if !slow_answers => {}
+            other => panic!("removes: {removes_old}, answers: {slow_answers}: {other:?}"),
         }
     }
 }
@@ -237,29 +256,32 @@ async fn a_leader_whose_process_ended_is_replaced_without_waiting_for_its_silenc
     })
     .await;
     let old = cluster.leader(None).await;
-    let others: Vec<u64> = (1..=3).filter(|id| *id != old).collect();
+    let followers: Vec<u64> = (1..=3).filter(|id| *id != old).collect();
+    let (lagging, successor) = (followers[0], followers[1]);
     let written = cluster.commit(old, put("a", Expect::Any)).await;
     cluster.all_reach(written).await;
 
-    // Each follower in turn is wrongly told that the leader has exited. Both pre-votes must fail:
-    // even the follower that has already had its false alarm rejects the other's pre-vote.
+    // Each follower in turn is wrongly told that the leader has exited, and starts a pre-vote. Both
+    // pre-votes must fail, so the epoch stays the same. In particular, the first follower's false
+    // alarm must not make it grant the second follower's pre-vote.
     let epoch = *cluster.stores[&old].leadership().borrow();
-    for id in [others[1], others[0]] {
+    for id in [successor, lagging] {
         cluster.stores[&id].peer().leader_ended(old).await;
         sleep(Duration::from_secs(1)).await;
     }
     assert_eq!(*cluster.stores[&old].leadership().borrow(), epoch);
-    cluster.commit(others[0], put("a", Expect::Any)).await;
+    cluster.commit(lagging, put("a", Expect::Any)).await;
 
-    // `others[0]` misses a write while it is partitioned, so `others[1]` must be elected.
-    cluster.links.isolate(others[0]);
+    // `lagging` misses a write while it is partitioned, so `successor` must be elected.
+    cluster.links.isolate(lagging);
     let last = cluster.commit(old, put("b", Expect::Absent)).await;
     cluster.links.heal();
+    // Now the leader is really gone, and both followers are told so.
     cluster.links.isolate(old);
-    let peers = others.iter().map(|id| cluster.stores[id].peer());
+    let peers = followers.iter().map(|id| cluster.stores[id].peer());
     futures::future::join_all(peers.map(|peer| async move { peer.leader_ended(old).await })).await;
-    assert_eq!(cluster.leader(Some(old)).await, others[1]);
-    let next = cluster.commit(others[0], put("c", Expect::Absent)).await;
+    assert_eq!(cluster.leader(Some(old)).await, successor);
+    let next = cluster.commit(lagging, put("c", Expect::Absent)).await;
     assert!(next > last);
 }
 
@@ -269,21 +291,21 @@ async fn a_cut_off_leader_is_replaced_and_loses_nothing_acknowledged() {
     let mut acknowledged = Vec::new();
     for round in 0..4 {
         let old = cluster.leader(None).await;
-        let epoch = cluster.stores[&old].leadership().borrow().unwrap();
+        let old_epoch = cluster.stores[&old].leadership().borrow().unwrap();
+        // Write through all three replicas in turn, and then cut off the leader.
         for n in 0..10 {
             let name = format!("r{round}n{n}");
-            acknowledged.push((
-                name.clone(),
-                cluster.commit(1 + n % 3, put(&name, Expect::Any)).await,
-            ));
+            let replica = 1 + n % 3;
+            let revision = cluster.commit(replica, put(&name, Expect::Any)).await;
+            acknowledged.push((name, revision));
         }
         cluster.links.isolate(old);
         let new = cluster.leader(Some(old)).await;
-        let leader_epoch = cluster.stores[&new].leadership().borrow().unwrap();
-        assert!(leader_epoch > epoch);
+        let new_epoch = cluster.stores[&new].leadership().borrow().unwrap();
+        assert!(new_epoch > old_epoch);
         // The old leader acknowledges no more writes.
         let lost = cluster.stores[&old]
-            .commit_under(epoch, put("ghost", Expect::Any))
+            .commit_under(old_epoch, put("ghost", Expect::Any))
             .await;
         assert!(
             matches!(
@@ -305,6 +327,7 @@ async fn a_cut_off_leader_is_replaced_and_loses_nothing_acknowledged() {
     }
     let last = cluster.commit(1, put("last", Expect::Any)).await;
     cluster.all_reach(last).await;
+    // Every replica has each acknowledged write, and none has the old leaders' refused write.
     for (id, store) in &cluster.stores {
         let snapshot = store.snapshot();
         for (name, revision) in &acknowledged {
@@ -328,13 +351,13 @@ async fn a_write_of_a_former_epoch_is_never_applied() {
     let former = leader_epoch(first).unwrap();
     let deadline = || Instant::now() + Duration::from_secs(30);
     // Transfer the leadership to another replica, and back.
-    for id in [first, first % 3 + 1] {
-        let membership = cluster.stores[&id].members();
-        let next = if id == first { first % 3 + 1 } else { first };
+    let second = next_id(first);
+    for (current, next) in [(first, second), (second, first)] {
+        let membership = cluster.stores[&current].members();
         membership.transfer(Some(next), deadline()).await.unwrap();
         let mut epochs = cluster.stores[&next].leadership();
-        let epochs = timeout(Duration::from_secs(30), epochs.wait_for(Option::is_some));
-        assert!(epochs.await.is_ok(), "{next} becomes the leader");
+        let elected = timeout(Duration::from_secs(30), epochs.wait_for(Option::is_some));
+        assert!(elected.await.is_ok(), "{next} becomes the leader");
     }
     assert!(leader_epoch(first).unwrap() > former);
     let store = &cluster.stores[&first];
@@ -356,6 +379,7 @@ async fn a_write_of_a_former_epoch_is_never_applied() {
 
 #[tokio::test]
 async fn a_replica_that_is_far_behind_catches_up_by_a_snapshot() {
+    const OBJECTS: usize = 60;
     let dir = tempfile::tempdir().unwrap();
     let limits = Limits {
         log_bytes: 3_000,
@@ -374,52 +398,37 @@ async fn a_replica_that_is_far_behind_catches_up_by_a_snapshot() {
     };
     let mut cluster = Cluster::new(config).await;
     let leader = cluster.leader(None).await;
-    let away = leader % 3 + 1;
+    let away = next_id(leader);
     let before = cluster.commit(leader, put("before", Expect::Any)).await;
     cluster.all_reach(before).await;
     let mut watch = cluster.stores[&away]
         .watch(KeyRange::all(), before)
         .await
         .unwrap();
+    // The replica `away` misses more writes than the leader's small log can hold.
     cluster.links.isolate(away);
-    let mut last = before;
+    let nth_write = |n: usize| put(&format!("n{}", n % OBJECTS), Expect::Any);
     for n in 0..700 {
-        last = cluster
-            .commit(leader, put(&format!("n{}", n % 60), Expect::Any))
-            .await;
+        cluster.commit(leader, nth_write(n)).await;
     }
     // The leader must purge the missed entries from its log before the partition heals. It delays
     // the purge while replication is in flight, so keep writing until its log has shrunk.
     let leader_log_bytes = |cluster: &Cluster| cluster.stores[&leader].status().log_bytes;
-    let initial_bytes = leader_log_bytes(&cluster);
+    // The log may have been purged already, so a small log counts as shrunk too.
+    let shrunk_bytes = leader_log_bytes(&cluster).max(100_000) / 3;
     for n in 0.. {
-        if leader_log_bytes(&cluster) < initial_bytes.max(100_000) / 3 {
+        if leader_log_bytes(&cluster) < shrunk_bytes {
             break;
         }
         assert!(n < 10_000, "the leader's log was never purged");
-        last = cluster
-            .commit(leader, put(&format!("n{}", n % 60), Expect::Any))
-            .await;
+        cluster.commit(leader, nth_write(n)).await;
     }
     cluster.links.heal();
-    let last = cluster
-        .commit(leader, put("after", Expect::Any))
-        .await
-        .max(last);
+    let last = cluster.commit(leader, put("after", Expect::Any)).await;
     cluster.all_reach(last).await;
-    let expected: Vec<(Key, Revision)> = cluster.stores[&leader]
-        .snapshot()
-        .list(&KeyRange::all())
-        .map(|entry| (entry.key.clone(), entry.revision))
-        .collect();
-    let found = |store: &Store| {
-        store
-            .snapshot()
-            .list(&KeyRange::all())
-            .map(|entry| (entry.key.clone(), entry.revision))
-            .collect::<Vec<_>>()
-    };
-    assert_eq!(found(&cluster.stores[&away]), expected);
+    // `away` has caught up, which only a snapshot made possible. It must have the leader's objects.
+    let expected = revisions_in(&cluster.stores[&leader]);
+    assert_eq!(revisions_in(&cluster.stores[&away]), expected);
     // The snapshot skipped events, so the watch ends with `Gone`.
     assert!(matches!(
         timeout(Duration::from_secs(10), watch.next()).await,
@@ -440,13 +449,13 @@ async fn a_replica_that_is_far_behind_catches_up_by_a_snapshot() {
     )
     .await
     .unwrap();
-    assert!(store.snapshot().count(&KeyRange::all()) >= 60);
+    assert!(store.snapshot().count(&KeyRange::all()) >= OBJECTS);
     cluster.links.join(away, store.peer());
     store
         .at_least(last, Instant::now() + Duration::from_secs(30))
         .await
         .unwrap();
-    assert_eq!(found(&store), expected);
+    assert_eq!(revisions_in(&store), expected);
     store.shutdown().await;
     for store in cluster.stores.values() {
         store.shutdown().await;

@@ -51,15 +51,16 @@ async fn a_follower_refuses_entries_with_a_gap() {
     let requests = [append(None, &[0, 1]), append(Some(1), &[5, 6])];
     let answers: Vec<_> = peer.appends(stream::iter(requests)).collect().await;
     // Only the first request is accepted, so the log ends at index 1.
-    assert_eq!(answers, [Ok(Ok(Some(id(1))))]);
+    let accepted_up_to_1 = Ok(Some(id(1)));
+    assert_eq!(answers, [Ok(accepted_up_to_1)]);
     assert_eq!(store.log_position().last, Some(id(1)));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_replica_continues_after_its_disk_stalled_for_an_hour() {
     const STALL: Duration = Duration::from_secs(3600);
-    let is_stalled = Arc::new(AtomicBool::new(false));
-    let stalls = is_stalled.clone();
+    let stall_next_operation = Arc::new(AtomicBool::new(false));
+    let stalls = stall_next_operation.clone();
     let latency = Arc::new(move || match stalls.swap(false, Ordering::Relaxed) {
         true => STALL,
         false => Duration::from_millis(1),
@@ -68,7 +69,7 @@ async fn a_replica_continues_after_its_disk_stalled_for_an_hour() {
         .await
         .unwrap();
     sleep(Duration::from_secs(10)).await;
-    is_stalled.store(true, Ordering::Relaxed);
+    stall_next_operation.store(true, Ordering::Relaxed);
     let (peer, begun) = (store.peer(), Instant::now());
     let answer = timeout(STALL * 2, peer.append(append(None, &[0]))).await;
     assert_eq!(answer, Ok(Ok(AppendResponse::Success)));
@@ -127,8 +128,8 @@ async fn a_membership_change_whose_caller_gave_up_is_completed() {
 
 #[tokio::test(start_paused = true)]
 async fn a_follower_whose_disk_hangs_loses_contact_with_the_leader_until_the_disk_recovers() {
-    let is_hung = Arc::new(AtomicBool::new(false));
-    let hangs = is_hung.clone();
+    let hang_next_operation = Arc::new(AtomicBool::new(false));
+    let hangs = hang_next_operation.clone();
     let latency = Arc::new(move || {
         Duration::from_millis(if hangs.swap(false, Ordering::Relaxed) {
             20_000
@@ -141,7 +142,7 @@ async fn a_follower_whose_disk_hangs_loses_contact_with_the_leader_until_the_dis
         .unwrap();
     let peer = store.peer();
     peer.append(append(None, &[0])).await.unwrap();
-    is_hung.store(true, Ordering::Relaxed);
+    hang_next_operation.store(true, Ordering::Relaxed);
     let second = Duration::from_secs(1);
     assert!(
         timeout(second, peer.append(append(Some(0), &[1])))

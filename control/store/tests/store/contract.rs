@@ -124,11 +124,7 @@ async fn a_transaction_is_atomic() {
             .unwrap()
             .revision;
         let at = |revision| Expect::At(Revision(revision));
-        for (expect, refused) in [
-            (Expect::Absent, true),
-            (at(first.0 + 5), true),
-            (at(0), true),
-        ] {
+        for expect in [Expect::Absent, at(first.0 + 5), at(0)] {
             let txn = Txn::new()
                 .with(put("new", Expect::Absent, "1"))
                 .with(Change::Check {
@@ -141,7 +137,7 @@ async fn a_transaction_is_atomic() {
                 Err(CommitError::Conflict(key("a"), first)),
                 "{expect:?}"
             );
-            assert_eq!(store.check(&txn).is_err(), refused);
+            assert!(store.check(&txn).is_err());
             assert!(store.snapshot().entry(&key("new")).is_none());
         }
         assert_eq!(

@@ -6,6 +6,7 @@
 //! replica that does not support the level is refused.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
 
@@ -21,6 +22,9 @@ const OLD: Level = Level::FIRST;
 /// Level 2, at which an update may be logged as a delta.
 const NEW: Level = Level::SPLICES;
 const TIMEOUT: Duration = Duration::from_secs(30);
+const CLUSTER_ID: u128 = 7;
+/// The number of objects through which `Cluster::write` cycles.
+const OBJECTS: u64 = 7;
 
 struct Cluster {
     dir: tempfile::TempDir,
@@ -35,7 +39,7 @@ fn config(dir: &Path, id: u64, supports: Level, digests: &Digests) -> StoreConfi
     let own = dir.join(id.to_string());
     StoreConfig {
         node_id: id,
-        cluster: Some(7),
+        cluster: Some(CLUSTER_ID),
         bootstrap: false,
         backend: BackendKind::Sled,
         supports,
@@ -60,6 +64,52 @@ fn object(n: u64, version: u64) -> Encoded {
     let rest = format!("rest of {n} ").repeat(60);
     let text = format!(r#"{{"metadata":{{"name":"n{n}"}},"a":"{version}","b":"{rest}"}}"#);
     Encoded::new(text).unwrap()
+}
+
+/// Returns the `VERSION` in the field `"a":"VERSION"` of an `object`.
+fn version_of(json: &str) -> u64 {
+    let (_, from_version) = json.split_once(r#""a":""#).unwrap();
+    let (version, _) = from_version.split_once('"').unwrap();
+    version.parse().unwrap()
+}
+
+/// Creates, updates or deletes one object, or makes an update that is meant to conflict. The serial
+/// number selects the object and the kind of write.
+async fn write_one(store: &Store, serial: u64) {
+    let n = serial % OBJECTS;
+    let (key, new_object) = (key(n), object(n, serial));
+    let is_deletion = serial.is_multiple_of(11);
+    let is_meant_to_conflict = serial.is_multiple_of(13);
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        // A linearizable read, because the replica's own copy may lag.
+        let Ok(snapshot) = store.fresh_snapshot().await else {
+            assert!(Instant::now() < deadline, "no quorum for {serial}");
+            continue;
+        };
+        let stored_revision = snapshot.entry(&key).map(|entry| entry.revision);
+        let txn = match stored_revision {
+            None => Txn::create(key.clone(), new_object.clone()),
+            Some(at) if is_deletion => Txn::delete(key.clone(), at),
+            Some(at) if is_meant_to_conflict => {
+                let wrong_revision = Revision(at.0 + 1);
+                Txn::update(key.clone(), at, new_object.clone()).with(Change::Check {
+                    key: key.clone(),
+                    expect: Expect::At(wrong_revision),
+                })
+            }
+            Some(at) => Txn::update(key.clone(), at, new_object.clone()),
+        };
+        match store.commit(txn).await {
+            Ok(_) => return,
+            Err(CommitError::Conflict(..)) if is_meant_to_conflict => return,
+            // Read again and retry.
+            Err(CommitError::Conflict(..) | CommitError::NoQuorum | CommitError::Unknown) => {
+                assert!(Instant::now() < deadline, "{serial} was never written");
+            }
+            Err(error) => panic!("{serial}: {error}"),
+        }
+    }
 }
 
 impl Cluster {
@@ -94,6 +144,7 @@ impl Cluster {
         store.shutdown().await;
     }
 
+    /// Waits until a replica leads, and returns it.
     async fn leader(&self) -> &Store {
         let deadline = Instant::now() + TIMEOUT;
         loop {
@@ -122,43 +173,11 @@ impl Cluster {
         }
     }
 
-    /// Makes `count` writes, numbered from `from`, through the running replicas in turn. They are a
-    /// mix of creates, updates, deletes, and updates that are made to conflict.
-    async fn write(&self, from: u64, count: u64) {
-        let ids: Vec<u64> = self.stores.keys().copied().collect();
-        for n in from..from + count {
-            let store = &self.stores[&ids[n as usize % ids.len()]];
-            let (key, version) = (key(n % 7), object(n % 7, n));
-            let deadline = Instant::now() + TIMEOUT;
-            loop {
-                // A linearizable read, because the replica's own copy may lag.
-                let Ok(snapshot) = store.fresh_snapshot().await else {
-                    assert!(Instant::now() < deadline, "no quorum for {n}");
-                    continue;
-                };
-                let known = snapshot.entry(&key).map(|entry| entry.revision);
-                let txn = match known {
-                    None => Txn::create(key.clone(), version.clone()),
-                    Some(at) if n % 11 == 0 => Txn::delete(key.clone(), at),
-                    Some(at) if n % 13 == 0 => {
-                        Txn::update(key.clone(), at, version.clone()).with(Change::Check {
-                            key: key.clone(),
-                            expect: Expect::At(Revision(at.0 + 1)),
-                        })
-                    }
-                    Some(at) => Txn::update(key.clone(), at, version.clone()),
-                };
-                match store.commit(txn).await {
-                    Ok(_) => break,
-                    Err(CommitError::Conflict(..)) if n % 13 == 0 => break,
-                    Err(
-                        CommitError::Conflict(..) | CommitError::NoQuorum | CommitError::Unknown,
-                    ) => {
-                        assert!(Instant::now() < deadline, "{n} was never written");
-                    }
-                    Err(error) => panic!("{n}: {error}"),
-                }
-            }
+    /// Makes the writes with these serial numbers, through the running replicas in turn.
+    async fn write(&self, serials: Range<u64>) {
+        let stores = Vec::from_iter(self.stores.values());
+        for serial in serials {
+            write_one(stores[serial as usize % stores.len()], serial).await;
         }
     }
 
@@ -172,6 +191,7 @@ impl Cluster {
             assert!(Instant::now() < deadline, "a replica does not catch up");
             sleep(Duration::from_millis(10)).await;
         }
+        // For each log index: the first digest that was found, and the ID of its replica.
         let mut known: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
         for (id, digests) in &self.digests {
             for (index, digest) in digests.all() {
@@ -211,8 +231,8 @@ fn log_bytes(store: &Store) -> u64 {
 async fn the_level_rises_only_once_every_member_supports_it() {
     let mut cluster = Cluster::new([NEW, NEW, OLD]).await;
     cluster.leader().await;
-    cluster.write(0, 60).await;
-    let at_level_1 = log_bytes(cluster.leader().await);
+    cluster.write(0..60).await;
+    let bytes_at_level_1 = log_bytes(cluster.leader().await);
     // The level cannot rise while one member does not support the new level.
     let refused = cluster.raise().await.unwrap_err();
     assert_eq!(
@@ -223,7 +243,7 @@ async fn the_level_rises_only_once_every_member_supports_it() {
         }
     );
     assert!(refused.to_string().contains("server 3"), "{refused}");
-    cluster.write(60, 20).await;
+    cluster.write(60..80).await;
     let entries = cluster.assert_same_states().await;
     assert!(entries > 60, "{entries}");
     assert!(cluster.stores.values().all(|store| store.level() == OLD));
@@ -244,9 +264,10 @@ async fn the_level_rises_only_once_every_member_supports_it() {
             level: OLD
         })
     );
-    cluster.write(80, 12).await;
+    cluster.write(80..92).await;
     cluster.assert_same_states().await;
     let leader = cluster.leader().await;
+    // Once the old learner is removed, all members support the new level.
     leader.members().remove(4).await.unwrap();
     cluster.stop(4).await;
     cluster.digests.remove(&4);
@@ -254,8 +275,8 @@ async fn the_level_rises_only_once_every_member_supports_it() {
     // Raising it again changes nothing.
     assert_eq!(cluster.raise().await, Ok(NEW));
     let before = log_bytes(cluster.leader().await);
-    cluster.write(100, 60).await;
-    let at_level_2 = log_bytes(cluster.leader().await) - before;
+    cluster.write(100..160).await;
+    let bytes_at_level_2 = log_bytes(cluster.leader().await) - before;
     cluster.assert_same_states().await;
     // Each replica has rebuilt the exact bytes of every object from the deltas.
     for (id, store) in &cluster.stores {
@@ -263,20 +284,15 @@ async fn the_level_rises_only_once_every_member_supports_it() {
         let snapshot = store.snapshot();
         for entry in snapshot.list(&KeyRange::all()) {
             let text = std::str::from_utf8(&entry.json).unwrap();
-            let n: u64 = entry.meta.name[1..].parse().unwrap();
-            let version = text
-                .split('"')
-                .skip_while(|part| *part != "a")
-                .nth(2)
-                .unwrap();
-            let expected = object(n, version.parse().unwrap()).at(entry.revision);
+            let n: u64 = entry.meta.name.strip_prefix('n').unwrap().parse().unwrap();
+            let expected = object(n, version_of(text)).at(entry.revision);
             assert_eq!(entry.json, expected, "{} on {id}", entry.key);
         }
     }
     // At level 2 an entry carries only what changed, not the whole object.
     assert!(
-        at_level_2 * 2 < at_level_1,
-        "{at_level_1} bytes before, {at_level_2} after"
+        bytes_at_level_2 * 2 < bytes_at_level_1,
+        "{bytes_at_level_1} bytes before, {bytes_at_level_2} after"
     );
 
     // The level survives a restart of all replicas.
@@ -287,7 +303,7 @@ async fn the_level_rises_only_once_every_member_supports_it() {
         cluster.start(id, NEW).await;
         assert_eq!(cluster.stores[&id].level(), NEW);
     }
-    cluster.write(160, 20).await;
+    cluster.write(160..180).await;
     cluster.assert_same_states().await;
     cluster.end().await;
 }
@@ -296,7 +312,7 @@ async fn the_level_rises_only_once_every_member_supports_it() {
 async fn a_replica_that_does_not_support_the_level_is_refused_or_stops() {
     let mut cluster = Cluster::new([NEW, NEW, NEW]).await;
     assert_eq!(cluster.raise().await, Ok(NEW));
-    cluster.write(0, 10).await;
+    cluster.write(0..10).await;
     cluster.assert_same_states().await;
 
     // The replica's data has a higher level than the older release supports. The replica refuses to
@@ -311,7 +327,7 @@ async fn a_replica_that_does_not_support_the_level_is_refused_or_stops() {
         "{refused}"
     );
     cluster.start(3, NEW).await;
-    cluster.write(10, 5).await;
+    cluster.write(10..15).await;
     cluster.assert_same_states().await;
 
     // A new replica that supports only the old level is not admitted.
@@ -362,8 +378,11 @@ async fn a_snapshot_and_a_backup_carry_the_level() {
     };
     commit(&store, 1).await;
     let backup_of = async |store: &Store| -> Vec<u8> {
-        store.backup(7, None).await.unwrap().1.flatten().collect()
+        let (created, scheduled_by) = (7, None);
+        let (_head, chunks) = store.backup(created, scheduled_by).await.unwrap();
+        chunks.flatten().collect()
     };
+    // Take one backup before the level is raised, and one afterwards.
     let before = backup_of(&store).await;
     let epoch = store.leadership().borrow().unwrap();
     let reports = BTreeMap::from([(1, store.supports())]);
@@ -379,19 +398,23 @@ async fn a_snapshot_and_a_backup_carry_the_level() {
             cluster: None,
             ..alone.clone()
         };
-        let read = || backup::read(&bytes[..], &restored.keys_dir).unwrap();
+        let restore_with = |config: &StoreConfig| {
+            let backup = backup::read(&bytes[..], &config.keys_dir).unwrap();
+            let leave_out: &[KeyRange] = &[];
+            backup::restore(config, backup, leave_out, &mut |_progress| ())
+        };
         let older = StoreConfig {
             supports: OLD,
             ..restored.clone()
         };
         if level == NEW {
-            let refused = backup::restore(&older, read(), &[], &mut |_| ()).unwrap_err();
+            let refused = restore_with(&older).unwrap_err();
             assert!(
                 refused.to_string().contains("supports levels up to 1"),
                 "{refused}"
             );
         }
-        backup::restore(&restored, read(), &[], &mut |_| ()).unwrap();
+        restore_with(&restored).unwrap();
         let store = Store::open(restored).await.unwrap();
         assert_eq!(store.level(), level, "{name}");
         store.shutdown().await;

@@ -1,5 +1,5 @@
-//! Acknowledged writes survive restarts and `kill -9`. A damaged datastore is refused, and the error
-//! names the file.
+//! Acknowledged writes survive restarts and `kill -9`. A damaged datastore is refused, and the
+//! error names the file.
 //!
 //! The data directory has the database in `sled`, with its main file `db` and two *journal* files
 //! for the newest log entries. The file `guard` beside it records what the database must contain.
@@ -17,9 +17,14 @@ use caravel_store::{
     Change, EventKind, Expect, Limits, OpenError, Store, StoreConfig, Txn, WatchError, WriteBehind,
 };
 
+/// With this configuration, changed objects are written to the database later, in a batch.
+fn batching_config(dir: &Path) -> StoreConfig {
+    StoreConfig::single(dir.join("data"), dir.join("keys"))
+}
+
+/// With this configuration, each changed object is written to the database at once.
 fn config(dir: &Path) -> StoreConfig {
-    let mut config = StoreConfig::single(dir.join("data"), dir.join("keys"));
-    // Write each changed object to the database at once, instead of later in a batch.
+    let mut config = batching_config(dir);
     config.limits.behind = WriteBehind::eager();
     config
 }
@@ -28,6 +33,7 @@ fn key(name: &str) -> Key {
     Key::from(format!("/registry/core/configmaps/default/{name}"))
 }
 
+/// Writes an object whose data is `size` times the letter `x`.
 fn put(name: &str, size: usize) -> Txn {
     let json = format!(
         r#"{{"metadata":{{"name":"{name}","uid":"uid-{name}"}},"data":"{}"}}"#,
@@ -40,6 +46,7 @@ fn put(name: &str, size: usize) -> Txn {
     })
 }
 
+/// The key, the revision and the size of each object.
 fn contents(store: &Store) -> Vec<(String, u64, usize)> {
     store
         .snapshot()
@@ -52,20 +59,19 @@ fn contents(store: &Store) -> Vec<(String, u64, usize)> {
 async fn a_restart_keeps_all_objects_and_the_identity() {
     let dir = tempfile::tempdir().unwrap();
     let mut expected = Vec::new();
-    let mut identity = None;
+    let mut first_identity = None;
     for round in 0..3 {
         let store = Store::open(config(dir.path())).await.unwrap();
         assert_eq!(contents(&store), expected, "round {round}");
-        assert_eq!(*identity.get_or_insert(store.identity()), store.identity());
+        if round == 0 {
+            first_identity = Some(store.identity());
+        }
+        assert_eq!(Some(store.identity()), first_identity);
         let before = store.snapshot().revision();
         for n in 0..20 {
-            store
-                .commit(put(
-                    &format!("n{n}"),
-                    if n == 7 { 300_000 } else { 100 * round + n },
-                ))
-                .await
-                .unwrap();
+            // One object is large. The others have a new size in each round.
+            let size = if n == 7 { 300_000 } else { 100 * round + n };
+            store.commit(put(&format!("n{n}"), size)).await.unwrap();
         }
         store
             .commit(Txn::new().with(Change::Delete {
@@ -74,6 +80,7 @@ async fn a_restart_keeps_all_objects_and_the_identity() {
             }))
             .await
             .unwrap();
+        // There were 20 writes and one deletion.
         assert_eq!(store.snapshot().revision(), Revision(before.0 + 21));
         assert!(store.snapshot().by_uid("uid-n7").unwrap().json.len() > 300_000);
         expected = contents(&store);
@@ -83,6 +90,7 @@ async fn a_restart_keeps_all_objects_and_the_identity() {
 
 #[tokio::test]
 async fn a_watch_resumes_after_a_restart_unless_its_events_have_left_the_log() {
+    /// An event's kind and revision, and the object's JSON after and before the change.
     type Seen = (EventKind, Revision, Bytes, Option<Bytes>);
     async fn events(store: &Store, after: Revision) -> Result<Vec<Seen>, WatchError> {
         let mut watch = store.watch(KeyRange::all(), after).await?;
@@ -98,9 +106,9 @@ async fn a_watch_resumes_after_a_restart_unless_its_events_have_left_the_log() {
         });
         Ok(seen.collect())
     }
-    let config = |dir: &Path| StoreConfig::single(dir.join("data"), dir.join("keys"));
+    // With batching, a restart replays the log, which rebuilds the watch history.
     let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(config(dir.path())).await.unwrap();
+    let store = Store::open(batching_config(dir.path())).await.unwrap();
     let start = store.snapshot().revision();
     for n in 0..30 {
         let written = store.commit(put(&format!("n{}", n % 7), n)).await.unwrap();
@@ -112,15 +120,17 @@ async fn a_watch_resumes_after_a_restart_unless_its_events_have_left_the_log() {
         }
     }
     let expected = events(&store, start).await.unwrap();
+    // There were 30 writes and 8 deletions.
     assert_eq!(expected.len(), 38);
     store.shutdown().await;
     for _ in 0..2 {
-        let store = Store::open(config(dir.path())).await.unwrap();
+        let store = Store::open(batching_config(dir.path())).await.unwrap();
         assert_eq!(events(&store, start).await.unwrap(), expected);
         store.shutdown().await;
     }
 
-    let mut short_log = config(dir.path());
+    // Once the log is purged, a restart cannot rebuild the events, and the watch must get `Gone`.
+    let mut short_log = batching_config(dir.path());
     short_log.limits.log_bytes = 1_000;
     short_log.limits.trim_every = Duration::from_millis(10);
     let store = Store::open(short_log).await.unwrap();
@@ -132,7 +142,7 @@ async fn a_watch_resumes_after_a_restart_unless_its_events_have_left_the_log() {
     // to write the objects, which must precede the purge on disk.
     store.commit(put("last", 1)).await.unwrap();
     store.shutdown().await;
-    let store = Store::open(config(dir.path())).await.unwrap();
+    let store = Store::open(batching_config(dir.path())).await.unwrap();
     assert_eq!(events(&store, start).await, Err(WatchError::Gone));
     assert_eq!(
         events(&store, store.snapshot().revision()).await,
@@ -193,22 +203,18 @@ async fn write_until_killed(dir: &Path) {
     })
     .await
     .unwrap();
+    // The revision at the start differs in each round, so each round writes objects of its own.
     let start = store.snapshot().revision().0;
     let writers = (0..8_u64).map(|writer| {
         let store = store.clone();
         async move {
             for n in 0..=u64::MAX {
                 let size = if n % 50 == 3 { 150_000 } else { 200 };
-                let committed = store
-                    .commit(put(&format!("w{writer}-{start}-{}", n % 40), size))
-                    .await
-                    .unwrap();
+                // Each writer cycles through 40 objects.
+                let name = format!("w{writer}-{start}-{}", n % 40);
+                let committed = store.commit(put(&name, size)).await.unwrap();
                 // Only acknowledged writes are reported to the parent.
-                let line = format!(
-                    "acknowledged w{writer}-{start}-{} {} .\n",
-                    n % 40,
-                    committed.revision
-                );
+                let line = format!("acknowledged {name} {} .\n", committed.revision);
                 std::io::stderr().write_all(line.as_bytes()).unwrap();
             }
         }
@@ -218,6 +224,7 @@ async fn write_until_killed(dir: &Path) {
 
 #[tokio::test]
 async fn kill_minus_nine_loses_nothing_acknowledged() {
+    // The test starts its own executable again as the writer. This variable marks that child.
     if let Some(dir) = std::env::var_os("CARAVEL_STORE_TEST_DIR") {
         return Box::pin(write_until_killed(Path::new(&dir))).await;
     }
@@ -246,6 +253,7 @@ async fn kill_minus_nine_loses_nothing_acknowledged() {
             };
             acknowledged.insert(name.to_owned(), revision.parse().unwrap());
             seen += 1;
+            // Kill the child at a different point in each round.
             if seen == 60 + 47 * round {
                 child.kill().unwrap();
             }
@@ -258,6 +266,7 @@ async fn kill_minus_nine_loses_nothing_acknowledged() {
             let found = snapshot
                 .entry(&key(name))
                 .unwrap_or_else(|| panic!("{name} is lost in round {round}"));
+            // The object may be newer, because a later write can be durable without being reported.
             assert!(
                 found.revision.0 >= *revision,
                 "{name}: {} < {revision}",
@@ -269,9 +278,10 @@ async fn kill_minus_nine_loses_nothing_acknowledged() {
     assert!(acknowledged.len() > 50);
 }
 
-async fn refused(dir: &Path, what: &str) -> OpenError {
+/// Returns the error with which the store refuses to open. Fails the test `case` if it opens.
+async fn refused(dir: &Path, case: &str) -> OpenError {
     match Store::open(config(dir)).await {
-        Ok(_) => panic!("{what}: the store was opened"),
+        Ok(_) => panic!("{case}: the store was opened"),
         Err(error) => error,
     }
 }
@@ -289,34 +299,51 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-#[tokio::test]
-#[expect(clippy::too_many_lines, reason = "a table of cases")]
-async fn a_damaged_datastore_is_refused_and_the_error_names_the_file() {
-    let origin = tempfile::tempdir().unwrap();
-    let store = Store::open(config(origin.path())).await.unwrap();
+/// Returns a temporary copy of the directory `original`.
+fn copy_of(original: &Path) -> tempfile::TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    copy(original, dir.path());
+    dir
+}
+
+/// Creates a datastore with 150 objects in `dir`, closes it, and returns its [`contents`].
+async fn create_datastore(dir: &Path) -> Vec<(String, u64, usize)> {
+    let store = Store::open(config(dir)).await.unwrap();
     for n in 0..150 {
         store.commit(put(&format!("n{n}"), 700)).await.unwrap();
     }
-    let expected = contents(&store);
+    let created = contents(&store);
     store.shutdown().await;
+    created
+}
 
-    let overwrite = |path: &Path, at: u64, length: usize| {
-        use std::os::unix::fs::FileExt;
-        let file = fs::OpenOptions::new().write(true).open(path).unwrap();
-        file.write_all_at(&vec![0xa5; length], at).unwrap();
-    };
-    let halve_database = |data: &Path| {
-        let path = data.join("sled/db");
-        let file = fs::OpenOptions::new().write(true).open(path).unwrap();
-        file.set_len(file.metadata().unwrap().len() / 2).unwrap();
-        // Also remove sled's own snapshot files.
-        for file in fs::read_dir(data.join("sled")).unwrap() {
-            let file = file.unwrap();
-            if file.file_name().as_encoded_bytes().starts_with(b"snap") {
-                fs::remove_file(file.path()).unwrap();
-            }
+/// Cuts the database file in the directory `data` to half, and removes sled's own snapshot files.
+fn halve_database(data: &Path) {
+    let path = data.join("sled/db");
+    let database = fs::OpenOptions::new().write(true).open(path).unwrap();
+    database
+        .set_len(database.metadata().unwrap().len() / 2)
+        .unwrap();
+    for file in fs::read_dir(data.join("sled")).unwrap() {
+        let file = file.unwrap();
+        if file.file_name().as_encoded_bytes().starts_with(b"snap") {
+            fs::remove_file(file.path()).unwrap();
         }
-    };
+    }
+}
+
+fn overwrite_with_junk(path: &Path, offset: u64) {
+    use std::os::unix::fs::FileExt;
+    const JUNK: [u8; 300] = [0xa5; 300];
+    let file = fs::OpenOptions::new().write(true).open(path).unwrap();
+    file.write_all_at(&JUNK, offset).unwrap();
+}
+
+#[tokio::test]
+async fn a_damaged_datastore_is_refused_and_the_error_names_the_file() {
+    let original = tempfile::tempdir().unwrap();
+    create_datastore(original.path()).await;
+
     type Damage<'a> = Box<dyn Fn(&Path) + 'a>;
     // Each case has a name, the file that the error must name, and the damage.
     let cases: Vec<(&str, &str, Damage)> = vec![
@@ -360,8 +387,7 @@ async fn a_damaged_datastore_is_refused_and_the_error_names_the_file() {
         ),
     ];
     for (name, file, damage) in cases {
-        let dir = tempfile::tempdir().unwrap();
-        copy(origin.path(), dir.path());
+        let dir = copy_of(original.path());
         damage(&dir.path().join("data"));
         let error = refused(dir.path(), name).await;
         let text = error.to_string();
@@ -371,28 +397,37 @@ async fn a_damaged_datastore_is_refused_and_the_error_names_the_file() {
             "{name}: {text}"
         );
     }
+}
 
-    // Truncating the database alone loses nothing, because every write is still in a journal.
-    let dir = tempfile::tempdir().unwrap();
-    copy(origin.path(), dir.path());
+#[tokio::test]
+async fn a_truncated_database_loses_nothing_while_the_journals_have_every_write() {
+    let original = tempfile::tempdir().unwrap();
+    let expected = create_datastore(original.path()).await;
+    let dir = copy_of(original.path());
     halve_database(&dir.path().join("data"));
     let store = Store::open(config(dir.path())).await.unwrap();
     assert_eq!(contents(&store), expected);
     store.shutdown().await;
+}
 
-    // Wherever bytes are overwritten, either the damage is reported, or no acknowledged write is
-    // missing.
-    let length = fs::metadata(origin.path().join("data/sled/db"))
+#[tokio::test]
+async fn overwritten_bytes_are_either_reported_or_lose_nothing() {
+    const PLACES_PER_FILE: u64 = 12;
+    /// Shifts each overwrite, so that none starts at a round offset.
+    const SHIFT: u64 = 777;
+    /// Only the start of the journal holds records.
+    const USED_JOURNAL_BYTES: u64 = 100_000;
+    let original = tempfile::tempdir().unwrap();
+    let expected = create_datastore(original.path()).await;
+    let database_bytes = fs::metadata(original.path().join("data/sled/db"))
         .unwrap()
         .len();
     let mut noticed = 0;
-    // In the journal, only the part that holds records is overwritten.
-    for (file, length) in [("db", length), ("journal-0", 100_000)] {
-        for step in 0..12 {
-            let dir = tempfile::tempdir().unwrap();
-            copy(origin.path(), dir.path());
-            let at = length * step / 12;
-            overwrite(&dir.path().join("data/sled").join(file), at + 777, 300);
+    for (file, length) in [("db", database_bytes), ("journal-0", USED_JOURNAL_BYTES)] {
+        for place in 0..PLACES_PER_FILE {
+            let dir = copy_of(original.path());
+            let at = length * place / PLACES_PER_FILE + SHIFT;
+            overwrite_with_junk(&dir.path().join("data/sled").join(file), at);
             match Store::open(config(dir.path())).await {
                 Ok(store) => {
                     assert_eq!(contents(&store), expected, "damage at {at} was served");
@@ -420,8 +455,10 @@ async fn opening_needs_the_right_cluster_id_and_encryption_keys() {
         "an object is stored unencrypted"
     );
 
+    // A data directory of another cluster is refused.
+    let other_cluster_id = 7;
     let foreign = Store::open(StoreConfig {
-        cluster: Some(7),
+        cluster: Some(other_cluster_id),
         ..config(dir.path())
     })
     .await;
@@ -447,6 +484,7 @@ async fn opening_needs_the_right_cluster_id_and_encryption_keys() {
     .await;
     assert!(matches!(inside, Err(OpenError::Config(_))));
 
+    // The store must not open without its keys, or with a different key under the same ID.
     let keys = dir.path().join("keys");
     caravel_host::files::rename(&keys, dir.path().join("kept")).unwrap();
     assert!(matches!(
@@ -454,7 +492,8 @@ async fn opening_needs_the_right_cluster_id_and_encryption_keys() {
         OpenError::Keys(_)
     ));
     fs::create_dir(&keys).unwrap();
-    fs::write(keys.join("store-1.key"), [7; 32]).unwrap();
+    let other_key = [7; 32];
+    fs::write(keys.join("store-1.key"), other_key).unwrap();
     fs::set_permissions(
         keys.join("store-1.key"),
         std::os::unix::fs::PermissionsExt::from_mode(0o600),
@@ -462,6 +501,7 @@ async fn opening_needs_the_right_cluster_id_and_encryption_keys() {
     .unwrap();
     let text = refused(dir.path(), "other keys").await.to_string();
     assert!(text.contains("keys in"), "{text}");
+    // The refused attempts did no harm: with the original keys, the store opens again.
     fs::remove_dir_all(&keys).unwrap();
     caravel_host::files::rename(dir.path().join("kept"), &keys).unwrap();
     let store = Store::open(config(dir.path())).await.unwrap();

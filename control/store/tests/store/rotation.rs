@@ -12,6 +12,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 const OBJECTS: usize = 300;
+/// The ID of the key of a new store.
+const OLD_KEY: u32 = 1;
+const NEW_KEY: u32 = 2;
 
 async fn open(dir: &Path) -> Store {
     let mut config = StoreConfig::single(dir.join("data"), dir.join("keys"));
@@ -20,7 +23,7 @@ async fn open(dir: &Path) -> Store {
     Store::open(config).await.unwrap()
 }
 
-async fn fill(store: &Store, name: &str) {
+async fn create_secrets(store: &Store, name: &str) {
     for n in 0..OBJECTS {
         // Some objects are so large that the disk backend splits them into pieces.
         let text = "s3cret".repeat(if n % 50 == 0 { 30_000 } else { 20 });
@@ -34,7 +37,7 @@ async fn fill(store: &Store, name: &str) {
     }
 }
 
-fn count(store: &Store) -> usize {
+fn count_secrets(store: &Store) -> usize {
     let snapshot = store.snapshot();
     snapshot
         .list(&KeyRange::prefix("/registry/core/secrets/"))
@@ -53,24 +56,38 @@ async fn wait_until_reencrypted(store: &Store) {
 async fn the_old_key_can_be_retired_after_reencryption() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).await;
-    fill(&store, "before").await;
-    assert!(matches!(store.use_key(2).await, Err(KeyError::Unknown(2))));
-    assert_eq!(store.unused_key().unwrap(), 2);
-    store.hold_key(2, caravel_store::keys::random()).unwrap();
-    assert_eq!(store.encryption_status().key, 1);
-    store.use_key(2).await.unwrap();
-    assert!(matches!(store.retire_key(1), Err(KeyError::InUse(1))));
-    fill(&store, "after").await;
+    create_secrets(&store, "before").await;
+    // The new key does not exist yet, so its ID is the next free one.
+    assert!(matches!(
+        store.use_key(NEW_KEY).await,
+        Err(KeyError::Unknown(NEW_KEY))
+    ));
+    assert_eq!(store.unused_key().unwrap(), NEW_KEY);
+    store
+        .hold_key(NEW_KEY, caravel_store::keys::random())
+        .unwrap();
+    assert_eq!(store.encryption_status().key, OLD_KEY);
+    store.use_key(NEW_KEY).await.unwrap();
+    // Records that are not yet re-encrypted still need the old key.
+    assert!(matches!(
+        store.retire_key(OLD_KEY),
+        Err(KeyError::InUse(OLD_KEY))
+    ));
+    create_secrets(&store, "after").await;
     wait_until_reencrypted(&store).await;
-    assert!(matches!(store.retire_key(2), Err(KeyError::InUse(2))));
-    store.retire_key(1).unwrap();
-    assert_eq!(store.encryption_status().holds, [2]);
+    // The current key can never be retired.
+    assert!(matches!(
+        store.retire_key(NEW_KEY),
+        Err(KeyError::InUse(NEW_KEY))
+    ));
+    store.retire_key(OLD_KEY).unwrap();
+    assert_eq!(store.encryption_status().holds, [NEW_KEY]);
     store.shutdown().await;
     // The store opens with only the new key.
     let reopened = open(dir.path()).await;
-    assert_eq!(count(&reopened), 2 * OBJECTS);
+    assert_eq!(count_secrets(&reopened), 2 * OBJECTS);
     assert!(!reopened.encryption_status().is_reencrypting());
-    assert_eq!(reopened.encryption_status().key, 2);
+    assert_eq!(reopened.encryption_status().key, NEW_KEY);
     reopened.shutdown().await;
 }
 
@@ -78,24 +95,26 @@ async fn the_old_key_can_be_retired_after_reencryption() {
 async fn reencryption_resumes_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).await;
-    fill(&store, "before").await;
-    store.hold_key(2, caravel_store::keys::random()).unwrap();
+    create_secrets(&store, "before").await;
+    store
+        .hold_key(NEW_KEY, caravel_store::keys::random())
+        .unwrap();
     store.shutdown().await;
     // The new key is stored, but `use_key` was not called, so the old key stays current.
     let store = open(dir.path()).await;
-    assert_eq!(store.encryption_status().key, 1);
-    store.use_key(2).await.unwrap();
+    assert_eq!(store.encryption_status().key, OLD_KEY);
+    store.use_key(NEW_KEY).await.unwrap();
     store.shutdown().await;
     let store = open(dir.path()).await;
     let encryption = store.encryption_status();
     assert_eq!(
         (encryption.key, encryption.holds.as_slice()),
-        (2, &[1, 2][..])
+        (NEW_KEY, &[OLD_KEY, NEW_KEY][..])
     );
     wait_until_reencrypted(&store).await;
-    store.retire_key(1).unwrap();
+    store.retire_key(OLD_KEY).unwrap();
     store.shutdown().await;
     let store = open(dir.path()).await;
-    assert_eq!(count(&store), OBJECTS);
+    assert_eq!(count_secrets(&store), OBJECTS);
     store.shutdown().await;
 }

@@ -4,7 +4,12 @@
 //!
 //! A journal also holds stale entries, which a later leader has truncated. An entry of a later term
 //! therefore replaces an entry with the same index. An entry is ignored if its term is lower than
-//! that of the entry before it.
+//! that of the entry before it. With entries written as `index@term`:
+//!
+//! ```text
+//! found:   9@1  10@1  11@1  10@2    the leader of term 2 has truncated 10@1 and 11@1
+//! result:  9@1  10@2
+//! ```
 
 use std::collections::BTreeMap;
 use std::io;
@@ -63,23 +68,27 @@ impl Entries {
     }
 
     fn add(&mut self, encryptor: &Encryptor, index: u64, record: &[u8]) {
+        // The objects on disk already have this entry's changes.
         if index < self.next_index() {
             return;
         }
         match decrypt_log_entry(encryptor, index, record.to_vec()) {
             Ok(entry) => {
+                // Of two entries with the same index, keep the one from the later leader.
                 let known = self.readable.get(&index).map(|known| known.log_id);
                 if known < Some(entry.log_id) {
                     self.readable.insert(index, entry);
                 }
             }
+            // A newer release wrote the entry.
             Err(error) if error.kind() == io::ErrorKind::Unsupported => {
                 self.refused.insert(index, error);
             }
             Err(error) => {
-                // The record is not damaged if its encryption key is merely missing from the key
-                // ring.
-                if key_of(record).is_some_and(|key| !encryptor.status().holds.contains(&key)) {
+                // A record is intact if only its encryption key is missing. Any other record is
+                // damaged, and is left out.
+                let is_missing = |key: u32| !encryptor.status().holds.contains(&key);
+                if key_of(record).is_some_and(is_missing) {
                     let error = io::Error::other(format!("{error}. Restore the keys"));
                     self.refused.insert(index, error);
                 }
@@ -95,14 +104,18 @@ impl Entries {
     pub fn next_in_order(&mut self) -> io::Result<Option<LogEntry>> {
         let index = self.next_index();
         let Some(entry) = self.readable.get(&index) else {
-            return self.refused.remove(&index).map_or(Ok(None), Err);
+            return match self.refused.remove(&index) {
+                Some(error) => Err(error),
+                None => Ok(None),
+            };
         };
-        // An entry continues the log if it has the same leader as the last one, or if it is the
-        // blank entry with which a newer leader begins. Otherwise the last applied entry may be
-        // stale: `entry` may have followed a different entry with the same index.
+        // Every leader begins with a blank entry. If the leader changes without one, `self.last`
+        // may be a stale entry in the place of that blank entry, so the replay must stop.
         let continues = self.last.is_none_or(|last| {
             let is_blank = matches!(entry.payload, EntryPayload::Blank);
-            entry.log_id.leader_id == last.leader_id || (is_blank && entry.log_id > last)
+            let has_same_leader = entry.log_id.leader_id == last.leader_id;
+            let begins_newer_leader = is_blank && entry.log_id > last;
+            has_same_leader || begins_newer_leader
         });
         if !continues {
             return Ok(None);
@@ -113,11 +126,15 @@ impl Entries {
 
     /// Returns the remaining entries in order, even across gaps, and without stale entries.
     pub fn into_rest(self) -> Vec<LogEntry> {
-        let mut last = self.last;
-        let is_current = |entry: &LogEntry| {
-            last = last.max(Some(entry.log_id));
-            last == Some(entry.log_id)
-        };
-        self.readable.into_values().filter(is_current).collect()
+        // Log IDs are ordered by term first, so a stale entry's ID is below an earlier entry's.
+        let mut highest = self.last;
+        let mut current = Vec::new();
+        for entry in self.readable.into_values() {
+            if Some(entry.log_id) >= highest {
+                highest = Some(entry.log_id);
+                current.push(entry);
+            }
+        }
+        current
     }
 }

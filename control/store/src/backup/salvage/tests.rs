@@ -19,6 +19,10 @@ use crate::raft::{Batch, LogId, Proposal};
 use crate::store::Store;
 
 const ENTRIES: usize = 30;
+/// The number of distinct objects that a history writes.
+const OBJECTS: usize = 8;
+/// The size of the header that each record has in the journal.
+const RECORD_HEADER_BYTES: usize = 20;
 
 /// A log, and the state after each of its entries.
 struct History {
@@ -26,7 +30,7 @@ struct History {
     states: Vec<State>,
 }
 
-fn key(number: usize) -> Key {
+fn key_of(number: usize) -> Key {
     Key::from(format!("/registry/core/configmaps/a/c{number}"))
 }
 
@@ -51,7 +55,8 @@ impl History {
         state.raise_level(level::Level::SPLICES);
         let (mut log, mut states) = (Vec::new(), Vec::new());
         for index in 0..ENTRIES {
-            let key = key(index.min(random.random_range(1..8)));
+            // Only entry 0 writes object 0.
+            let key = key_of(index.min(random.random_range(1..OBJECTS)));
             let json = format!(r#"{{"metadata":{{}},"a":"{index:03}","b":"{:300}"}}"#, "");
             let object = Encoded::new(json).unwrap();
             let txn = match state.get(&key).map(|old| old.revision) {
@@ -86,9 +91,9 @@ impl History {
     fn write(&self, config: &StoreConfig, applied: usize, until: usize) -> Vec<usize> {
         let (mut backend, encryptor) = open(config).unwrap().writer.into_parts();
         let ends = append(&mut *backend, &encryptor, &self.log);
-        let objects = (0..8).filter_map(|number| {
+        let objects = (0..OBJECTS).filter_map(|number| {
             let index = if number % 2 == 0 { until } else { applied };
-            let entry = self.states[index].get(&key(number))?;
+            let entry = self.states[index].get(&key_of(number))?;
             let record = encryptor.encrypt("state", entry.key.as_bytes(), &record::object(entry));
             Some((entry.key.clone(), Some(record)))
         });
@@ -117,8 +122,7 @@ fn append(backend: &mut dyn Backend, encryptor: &Encryptor, log: &[LogEntry]) ->
     for entry in log {
         let index = entry.log_id.index;
         let record = encryptor.encrypt("log", &index.to_be_bytes(), &record::log_entry(entry));
-        // In the journal, each record has a header of 20 bytes.
-        ends.push(ends.last().unwrap_or(&0) + 20 + record.len());
+        ends.push(ends.last().unwrap_or(&0) + RECORD_HEADER_BYTES + record.len());
         records.push((index, record));
     }
     backend.append(records).unwrap();
@@ -130,13 +134,22 @@ fn config(dir: &Path) -> StoreConfig {
     StoreConfig::single(dir.join("data"), dir.join("keys"))
 }
 
-fn state(salvage: &Salvage) -> &State {
+fn salvaged_state(salvage: &Salvage) -> &State {
     match &salvage.survivor.backup.source {
         Source::Memory(image, _) => &image.0,
         _ => panic!("the salvaged state is not in memory"),
     }
 }
 
+/// Each seed chooses the entries `applied` and `until` of `History::write`, and damages the log.
+/// For example, with `applied` 5, `until` 12, and a flipped bit in entry 9:
+///
+/// ```text
+/// entries 0..=8           kept
+/// entry 9                 unreadable: the gap
+/// entries 10..=29         readable but lost, so their keys are reported
+/// even-numbered objects   may have changes of the entries 9..=12, and are then "ahead"
+/// ```
 #[test]
 fn the_readable_prefix_is_kept_and_the_rest_is_reported() {
     let mut objects_ahead = 0;
@@ -145,13 +158,19 @@ fn the_readable_prefix_is_kept_and_the_rest_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let (config, history) = (config(dir.path()), History::new(&mut random));
         let applied = random.random_range(0..ENTRIES / 2);
-        let until = applied + random.random_range(0..2) * random.random_range(1..ENTRIES / 2);
+        let is_interrupted = random.random_range(0..2_usize) == 1;
+        let interrupted_entries = random.random_range(1..ENTRIES / 2);
+        let until = if is_interrupted {
+            applied + interrupted_entries
+        } else {
+            applied
+        };
         let ends = history.write(&config, applied, until);
         let journal = config.dir.join("sled/journal-0");
         let mut bytes = fs::read(&journal).unwrap();
         bytes.truncate(ends[ENTRIES - 1]);
-        let at = random.random_range(0..bytes.len());
-        let damaged_entry = ends.partition_point(|end| *end <= at);
+        let offset = random.random_range(0..bytes.len());
+        let damaged_entry = ends.partition_point(|end| *end <= offset);
         // The journal is removed, truncated, or has one bit flipped. `unreadable` is the range of
         // the entries that become unreadable.
         let unreadable = match seed % 4 {
@@ -160,16 +179,17 @@ fn the_readable_prefix_is_kept_and_the_rest_is_reported() {
                 0..ENTRIES
             }
             1 => {
-                fs::write(&journal, &bytes[..at]).unwrap();
+                fs::write(&journal, &bytes[..offset]).unwrap();
                 damaged_entry..ENTRIES
             }
             _ => {
-                bytes[at] ^= 1 << random.random_range(0..8);
+                bytes[offset] ^= 1 << random.random_range(0..8);
                 fs::write(&journal, bytes).unwrap();
                 damaged_entry..damaged_entry + 1
             }
         };
 
+        // A server must refuse the damaged replica, and name the remedy.
         let refusal = open(&config).err().unwrap().to_string();
         assert!(refusal.contains("caravel datastore salvage"), "{refusal}");
         let salvage = Salvage::read(&config).unwrap().unwrap();
@@ -179,18 +199,18 @@ fn the_readable_prefix_is_kept_and_the_rest_is_reported() {
         let gap = gap.unwrap_or(ENTRIES);
         let readable = Vec::from_iter((gap..ENTRIES).filter(|index| !unreadable.contains(index)));
         let (kept, newer) = (&history.states[gap - 1], &history.states[until]);
-        // If the loss is partial, some objects already contain changes of lost entries. These
-        // objects are collected in `ahead`.
+        // Each object must be as of the last entry before the gap (`kept`). Only if the gap is
+        // within the interrupted write may an even-numbered object be as of `until` (`newer`).
         let is_partial = gap <= until;
         let mut ahead = BTreeSet::new();
-        for number in 0..8 {
-            let key = key(number);
+        for number in 0..OBJECTS {
+            let key = key_of(number);
             let version = |state: &State| {
                 state
                     .get(&key)
                     .map(|entry| (entry.revision, entry.json.clone()))
             };
-            let found = version(state(&salvage));
+            let found = version(salvaged_state(&salvage));
             let is_newer = is_partial && number % 2 == 0 && found == version(newer);
             assert!(found == version(kept) || is_newer, "seed {seed}: {key}");
             if found.is_some() && found != version(kept) {
@@ -198,6 +218,7 @@ fn the_readable_prefix_is_kept_and_the_rest_is_reported() {
             }
         }
         objects_ahead += ahead.len();
+        // The reported loss must match the history exactly.
         let keys = readable
             .iter()
             .flat_map(|at| changed_keys(&history.log[*at]));
@@ -219,7 +240,9 @@ fn the_readable_prefix_is_kept_and_the_rest_is_reported() {
 async fn a_salvaged_store_starts_above_the_lost_revisions() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
-    History::new(&mut StdRng::seed_from_u64(1)).write(&config, 5, 20);
+    let (applied, until) = (5, 20);
+    History::new(&mut StdRng::seed_from_u64(1)).write(&config, applied, until);
+    // An interrupted write of objects is not damage, so there is nothing to salvage yet.
     assert!(Salvage::read(&config).unwrap().is_none());
     fs::remove_file(config.dir.join("sled/journal-0")).unwrap();
     fs::write(config.dir.join(GUARD), "").unwrap();
@@ -232,7 +255,7 @@ async fn a_salvaged_store_starts_above_the_lost_revisions() {
     };
     restore(&new, salvage.survivor.backup, &[], &mut |_| ()).unwrap();
     let store = Store::open(new).await.unwrap();
-    assert!(store.snapshot().entry(&key(0)).is_some());
+    assert!(store.snapshot().entry(&key_of(0)).is_some());
     assert!(store.snapshot().revision() > Revision(ENTRIES as u64));
     store.shutdown().await;
 }
@@ -244,7 +267,8 @@ fn entries_that_a_leader_has_truncated_are_not_salvaged() {
         config(dir.path()),
         History::new(&mut StdRng::seed_from_u64(2)),
     );
-    history.write(&config, 5, 5);
+    let (applied, until) = (5, 5);
+    history.write(&config, applied, until);
     let (mut backend, encryptor) = open(&config).unwrap().writer.into_parts();
     let mut guard = Guard::open(&config.dir.join(GUARD)).unwrap();
     // A new leader replaces the entries from index 10 on with one of its own.
@@ -255,10 +279,14 @@ fn entries_that_a_leader_has_truncated_are_not_salvaged() {
     let journal = config.dir.join("sled/journal-0");
     let mut bytes = fs::read(&journal).unwrap();
     // Damage the first entry, which is already applied, so that the replica needs a salvage.
-    bytes[30] ^= 1;
+    bytes[RECORD_HEADER_BYTES + 10] ^= 1;
     fs::write(&journal, bytes).unwrap();
     let salvage = Salvage::read(&config).unwrap().unwrap();
-    assert_eq!(state(&salvage).digest(), history.states[9].digest());
+    // The truncated entries are still in the journal. They must be neither replayed nor reported.
+    assert_eq!(
+        salvaged_state(&salvage).digest(),
+        history.states[9].digest()
+    );
     assert_eq!(salvage.loss.entries, 0);
 }
 
@@ -266,7 +294,8 @@ fn entries_that_a_leader_has_truncated_are_not_salvaged() {
 fn wrong_encryption_keys_are_not_mistaken_for_a_damaged_log() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path());
-    History::new(&mut StdRng::seed_from_u64(3)).write(&config, 5, 5);
+    let (applied, until) = (5, 5);
+    History::new(&mut StdRng::seed_from_u64(3)).write(&config, applied, until);
     config.keys_dir = dir.path().join("other");
     KeyRing::open(&config.keys_dir, true).unwrap();
     assert!(Salvage::read(&config).is_err());

@@ -14,10 +14,10 @@ use parking_lot::Mutex;
 use super::{Backend, ObjectWrite};
 
 #[derive(Clone, Default)]
-struct Trees {
+struct Contents {
     log: BTreeMap<u64, Vec<u8>>,
     meta: BTreeMap<String, Vec<u8>>,
-    state: BTreeMap<u64, Generation>,
+    generations: BTreeMap<u64, Generation>,
 }
 
 /// A generation's objects and its applied record.
@@ -26,9 +26,9 @@ type Generation = (BTreeMap<Key, Vec<u8>>, Option<Vec<u8>>);
 /// An in-memory disk. Clones share their contents, so a test can reopen it.
 #[derive(Clone, Default)]
 pub(crate) struct MemoryDisk {
-    written: Arc<Mutex<Trees>>,
+    written: Arc<Mutex<Contents>>,
     /// The contents at the last flush. Kept only by tests that simulate a power failure.
-    flushed: Option<Arc<Mutex<Trees>>>,
+    flushed: Option<Arc<Mutex<Contents>>>,
     /// The error with which every write fails, if a test has set one.
     failing: Arc<Mutex<Option<String>>>,
     /// Whether objects are discarded. That is safe if the disk is never reopened, because the store
@@ -101,7 +101,7 @@ impl Backend for MemoryDisk {
 
     fn truncate(&mut self, from: u64) -> io::Result<()> {
         self.check_writable()?;
-        self.written.lock().log.split_off(&from);
+        let _removed = self.written.lock().log.split_off(&from);
         Ok(())
     }
 
@@ -159,7 +159,7 @@ impl Backend for MemoryDisk {
             return Ok(());
         }
         let mut written = self.written.lock();
-        let (objects, last) = written.state.entry(generation).or_default();
+        let (objects, last) = written.generations.entry(generation).or_default();
         for (key, record) in ops {
             match record {
                 Some(record) => drop(objects.insert(key, record)),
@@ -176,7 +176,7 @@ impl Backend for MemoryDisk {
         Ok(self
             .written
             .lock()
-            .state
+            .generations
             .get(&generation)
             .and_then(|(_, applied)| applied.clone()))
     }
@@ -189,7 +189,7 @@ impl Backend for MemoryDisk {
         let objects = self
             .written
             .lock()
-            .state
+            .generations
             .get(&generation)
             .map(|(objects, _)| objects.clone())
             .unwrap_or_default();
@@ -201,13 +201,13 @@ impl Backend for MemoryDisk {
     fn drop_generation(&mut self, generation: u64, limit: usize) -> io::Result<bool> {
         self.check_writable()?;
         let mut written = self.written.lock();
-        let Some((objects, applied)) = written.state.get_mut(&generation) else {
+        let Some((objects, applied)) = written.generations.get_mut(&generation) else {
             return Ok(true);
         };
         *applied = None;
         for _ in 0..limit {
             if objects.pop_first().is_none() {
-                written.state.remove(&generation);
+                written.generations.remove(&generation);
                 return Ok(true);
             }
         }
@@ -215,7 +215,7 @@ impl Backend for MemoryDisk {
     }
 
     fn generations(&mut self) -> io::Result<Vec<u64>> {
-        Ok(self.written.lock().state.keys().copied().collect())
+        Ok(self.written.lock().generations.keys().copied().collect())
     }
 
     fn flush(&mut self) -> io::Result<()> {

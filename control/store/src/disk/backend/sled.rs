@@ -1,16 +1,10 @@
 //! The on-disk backend: sled 0.34 in one directory, with the fdatasync that sled's flush omits.
 //!
-//! sled stores *rows* (key-value pairs) in named trees: one for the log, one for Raft's metadata,
-//! and one for each *generation*, which is a full set of objects (a `State`). A generation's
-//! *applied record* names the last log entry that its objects reflect. The submodules include:
+//! sled stores key-value pairs (*rows*) in named trees: one for the Raft log, one for Raft's
+//! metadata, and one for each *generation* of the objects. A Raft snapshot starts a new generation.
 //!
-//! - `disk`, which syncs sled's main file, with the help of `barrier.c`.
-//! - `pieces`, which splits long records into several rows, so that sled keeps them in that file.
-//! - `log`, which first writes new log records to two alternating plain files, the *journals*. That
-//!   is three times as fast as a write to sled. The records are later copied to sled in *steps*.
-//! - `reclaim`, which returns unused space to the file system.
-//!
-//! sled panics on some corruption. The panic is caught and reported as corruption.
+//! New log records first go to one of two alternating plain files, the *journals*. That is three
+//! times as fast as a write to sled, to which the records are copied later.
 
 use std::collections::{BTreeMap, btree_map};
 use std::fs::File;
@@ -33,7 +27,7 @@ use defragment::Defragmentation;
 use disk::Disk;
 pub(crate) use journal::scavenge;
 use log::Log;
-use pieces::{PIECE_BYTES, damaged, first, pieces};
+use pieces::{PIECE_BYTES, damaged, pieces};
 use policy::Policy;
 use spawn::Disposal;
 pub(crate) use spawn::remove_unused;
@@ -55,14 +49,13 @@ mod spawn;
 mod state;
 mod tree;
 
-/// The row of a generation's applied record. The module `objects` lays out the other rows.
+/// The row that names the last log entry that a generation's objects reflect.
 const APPLIED: &[u8] = b"a";
 /// How long the result of a check for free disk space is reused.
 const SPACE_CHECK_EVERY: Duration = Duration::from_millis(50);
-/// The bytes of log records that one step copies from a journal to sled.
+/// The bytes of log records that one `step_deferred` copies from a journal to sled.
 const STEP_BYTES: usize = 32 << 10;
-/// The most bytes that one step copies under heavy writes. This is enough to keep up with the
-/// largest batches of commits.
+/// The most bytes that it copies under heavy writes, enough to keep up with the largest commits.
 const MAX_STEP_BYTES: usize = 4 << 20;
 /// The maximum size of each journal file.
 const JOURNAL_SIZE: usize = 128 << 20;
@@ -75,6 +68,7 @@ pub(crate) struct SledBackend {
     pub is_on_trial: bool,
     log: Log,
     meta: Tree,
+    /// The objects of each generation.
     states: BTreeMap<u64, State>,
     /// The result of the last check for free disk space.
     space: DiskSpace,
@@ -94,16 +88,15 @@ impl SledBackend {
     pub fn open(dir: &Path, cache_bytes: u64) -> io::Result<Self> {
         make_dir(dir)?;
         let disk = Disk::open(dir, cache_bytes)?;
-        let tree = |name: &str| disk.open_tree(name);
-        let (log, meta) = (tree("log")?, tree("meta")?);
-        let log = catch_panic(|| Log::open(log, dir, JOURNAL_SIZE))?;
+        let (log_tree, meta) = (disk.open_tree("log")?, disk.open_tree("meta")?);
+        let log = catch_panic(|| Log::open(log_tree, dir, JOURNAL_SIZE))?;
         let mut states = BTreeMap::new();
         for name in disk.db.tree_names() {
             let generation = std::str::from_utf8(&name)
                 .ok()
                 .and_then(|name| name.strip_prefix("state-")?.parse().ok());
             if let Some(generation) = generation {
-                let tree = tree(&state_name(generation))?;
+                let tree = disk.open_tree(&state_name(generation))?;
                 states.insert(generation, State::new(tree));
             }
         }
@@ -188,13 +181,14 @@ fn remove_some(rows: sled::Iter, tree: &mut Tree, limit: usize) -> io::Result<us
 /// remaining space. The caller treats a file system that cannot preallocate as having enough space.
 fn refill_reserve(file: &File) -> io::Result<DiskSpace> {
     let metadata = file.metadata()?;
+    // The reserve is the part of the allocated 512-byte blocks that the file does not use yet.
     let left = (metadata.blocks() * 512).saturating_sub(metadata.len());
     if !disk_space::is_short(left) {
         let file_system = fstatvfs(file)?;
         // A file system that does not report its size returns zeros.
-        let full = file_system.f_blocks > 0
-            && file_system.f_bavail * file_system.f_frsize < disk_space::SPARE;
-        return Ok(disk_space::classify(left, !full));
+        let has_spare_space = file_system.f_blocks == 0
+            || file_system.f_bavail * file_system.f_frsize >= disk_space::SPARE;
+        return Ok(disk_space::classify(left, has_spare_space));
     }
     match fallocate(file, FallocateFlags::KEEP_SIZE, metadata.len(), RESERVE) {
         Ok(()) => Ok(disk_space::classify(RESERVE, true)),
@@ -257,6 +251,8 @@ impl Backend for SledBackend {
         })
     }
 
+    /// With `applied`, all rows go into one atomic batch. Otherwise each object is written by
+    /// itself. A long object takes several rows, its *pieces*, which still need a batch.
     fn write_objects(
         &mut self,
         generation: u64,
@@ -270,41 +266,43 @@ impl Backend for SledBackend {
                 new.insert(State::new(self.disk.open_tree(&state_name(generation))?))
             }
         };
-        let mut bytes = 0;
+        // These bytes are reported to `count_write` once they are written, so that it can sync.
+        let mut pending_bytes = 0;
         let mut batch = Batch::default();
         for (key, record) in ops {
             // `record` is `None` for a removal. `row` is the key of the object's first piece.
             let (row, record) = state.lay_out(&mut self.disk, &key, record, self.is_on_trial)?;
-            bytes += row.len() + record.as_ref().map_or(0, Vec::len);
-            let old_count = state.pieces.remove(&key).unwrap_or(1);
-            let new_count = match &record {
+            pending_bytes += row.len() + record.as_ref().map_or(0, Vec::len);
+            // A new or removed object counts as one piece, since the first row is always changed.
+            let old_pieces = state.pieces.remove(&key).unwrap_or(1);
+            let new_pieces = match &record {
                 Some(record) => pieces(record).len() as u32,
                 None => 1,
             };
-            // A batch costs three extra writes and blocks all other writers, so a single row is written
-            // directly.
-            if !is_atomic && old_count.max(new_count) == 1 {
+            // Avoid a batch if possible. It costs three extra writes and blocks all other writers.
+            let is_single_row = old_pieces.max(new_pieces) == 1;
+            if !is_atomic && is_single_row {
                 match record {
-                    Some(record) => state.tree.insert(row, first(1, &record))?,
+                    Some(record) => state.tree.insert(row, pieces::first(new_pieces, &record))?,
                     None => state.tree.remove(row)?,
                 }
-                self.disk.count_write(take(&mut bytes))?;
+                self.disk.count_write(take(&mut pending_bytes))?;
                 continue;
             }
             match record {
                 Some(record) => objects::insert(&mut batch, &row, &record),
                 None => batch.remove(&row[..]),
             }
-            for at in new_count..old_count {
-                bytes += PIECE_BYTES;
-                batch.remove(objects::piece_row(&row, at));
+            for obsolete_piece in new_pieces..old_pieces {
+                pending_bytes += PIECE_BYTES;
+                batch.remove(objects::piece_row(&row, obsolete_piece));
             }
-            if new_count > 1 {
-                state.pieces.insert(key, new_count);
+            if new_pieces > 1 {
+                state.pieces.insert(key, new_pieces);
             }
             if !is_atomic {
                 state.tree.apply_batch(take(&mut batch))?;
-                self.disk.count_write(take(&mut bytes))?;
+                self.disk.count_write(take(&mut pending_bytes))?;
             }
         }
         match applied {
@@ -315,13 +313,13 @@ impl Backend for SledBackend {
             Some(applied) => state.tree.insert(APPLIED, applied)?,
             None => {}
         }
-        self.disk.count_write(bytes)
+        self.disk.count_write(pending_bytes)
     }
 
     fn erased_bytes(&self, generation: u64, key: &Key) -> usize {
         let state = self.states.get(&generation);
-        let pieces = state.and_then(|state| state.pieces.get(key));
-        pieces.map_or(0, |count| *count as usize * PIECE_BYTES)
+        let piece_count = state.and_then(|state| state.pieces.get(key));
+        piece_count.map_or(0, |count| *count as usize * PIECE_BYTES)
     }
 
     fn applied(&mut self, generation: u64) -> io::Result<Option<Vec<u8>>> {
@@ -331,6 +329,8 @@ impl Backend for SledBackend {
         catch_panic(|| Ok(state.tree.get(APPLIED)?.map(|record| record.to_vec())))
     }
 
+    /// Also notes each object's number of pieces, and finds the objects in an earlier release's
+    /// layout, which have an `old_row`. Rewriting one in the current layout is a *migration*.
     fn scan_objects(
         &mut self,
         generation: u64,
@@ -339,21 +339,21 @@ impl Backend for SledBackend {
         let Some(state) = self.states.get_mut(&generation) else {
             return Ok(());
         };
-        let mut migrations = Vec::new();
+        let mut to_migrate_now = Vec::new();
         catch_panic(|| {
             for object in objects::scan(&state.tree, None) {
                 let object = object?;
                 let key = object.key;
-                match object.old_row {
-                    // `old_row` is set for an object in an earlier release's layout. That layout
-                    // did not escape NUL, so the row may collide with another object's. Such a row
-                    // is migrated now, as is a row without a record, whose migration was
-                    // interrupted.
-                    Some(row) if key.contains('\0') || object.record.is_none() => {
-                        migrations.push((key.clone(), row));
+                if let Some(old_row) = object.old_row {
+                    // The old layout did not escape NUL, so such a row may collide with another.
+                    let may_collide = key.contains('\0');
+                    let is_half_migrated = object.record.is_none();
+                    if may_collide || is_half_migrated {
+                        to_migrate_now.push((key.clone(), old_row));
+                    } else {
+                        // Migrate it later, because the upgrade may be rolled back.
+                        state.unmigrated.insert(key.clone(), old_row);
                     }
-                    Some(row) => _ = state.unmigrated.insert(key.clone(), row),
-                    None => {}
                 }
                 let Some(record) = object.record else {
                     continue;
@@ -365,7 +365,7 @@ impl Backend for SledBackend {
             }
             Ok(())
         })?;
-        for (key, old_row) in migrations {
+        for (key, old_row) in to_migrate_now {
             state.migrate(&mut self.disk, key, &old_row)?;
         }
         Ok(())
@@ -381,25 +381,29 @@ impl Backend for SledBackend {
         let Some(state) = self.states.get_mut(&generation) else {
             return Ok(Vec::new());
         };
+        // A scan can start after a key only if all objects have the current layout.
         for (key, old_row) in take(&mut state.unmigrated) {
             state.migrate(&mut self.disk, key, &old_row)?;
         }
-        let (mut some, mut size) = (Vec::new(), 0);
+        let (mut found, mut size) = (Vec::new(), 0);
         catch_panic(|| {
             for object in objects::scan(&state.tree, after) {
                 let object = object?;
                 size += object.key.len() + object.record.as_ref().map_or(0, Vec::len);
-                some.extend(object.record.map(|record| (object.key, record)));
+                if let Some(record) = object.record {
+                    found.push((object.key, record));
+                }
                 if size >= bytes {
                     break;
                 }
             }
             Ok(())
         })?;
-        Ok(some)
+        Ok(found)
     }
 
     fn drop_generation(&mut self, generation: u64, limit: usize) -> io::Result<bool> {
+        // A running defragmentation is cancelled, because its copy would keep the dropped tree.
         if self.defragmentation.is_some() {
             self.discard_copy();
         }
@@ -420,11 +424,11 @@ impl Backend for SledBackend {
         Ok(self.states.keys().copied().collect())
     }
 
-    /// Writes new log records last, because they may depend on any other write. `Log::write`
-    /// returns false if the records cannot go to a journal yet.
+    /// Writes new log records last, because they may depend on any other write.
     fn flush(&mut self) -> io::Result<()> {
         self.sync()?;
-        if self.log.write()? {
+        let is_journaled = self.log.write()?;
+        if is_journaled {
             return Ok(());
         }
         // The active journal is full. The other one can be reused once sled has its older records.
@@ -432,7 +436,8 @@ impl Backend for SledBackend {
             self.step_deferred()?;
         }
         self.sync()?;
-        if self.log.write()? {
+        let is_journaled = self.log.write()?;
+        if is_journaled {
             return Ok(());
         }
         // The new records do not fit into an empty journal, so they go directly to sled.
@@ -441,22 +446,20 @@ impl Backend for SledBackend {
     }
 
     fn flush_log(&mut self) -> io::Result<()> {
-        if self.log.write()? {
-            return Ok(());
-        }
-        self.flush()
+        let is_journaled = self.log.write()?;
+        if is_journaled { Ok(()) } else { self.flush() }
     }
 
     fn has_deferred(&self) -> bool {
         self.log.is_copy_due()
     }
 
-    /// Copies some records from the older journal to sled.
+    /// Copies some records from the other journal to sled: more of them if many were just written.
     fn step_deferred(&mut self) -> io::Result<()> {
-        let mut rest = self.log.take_owed(MAX_STEP_BYTES).max(STEP_BYTES);
-        while rest > 0 && self.log.other_journal_is_needed() {
+        let mut bytes_to_copy = self.log.take_owed(MAX_STEP_BYTES).max(STEP_BYTES);
+        while bytes_to_copy > 0 && self.log.other_journal_is_needed() {
             let copied = self.log.copy_to_sled(STEP_BYTES, &mut self.disk)?;
-            rest = rest.saturating_sub(copied);
+            bytes_to_copy = bytes_to_copy.saturating_sub(copied);
         }
         Ok(())
     }
@@ -474,10 +477,8 @@ impl Backend for SledBackend {
     }
 
     fn check_space(&mut self) -> DiskSpace {
-        if self
-            .space_checked_at
-            .is_none_or(|at| at.elapsed() >= SPACE_CHECK_EVERY)
-        {
+        let checked_at = self.space_checked_at;
+        if checked_at.is_none_or(|at| at.elapsed() >= SPACE_CHECK_EVERY) {
             self.space_checked_at = Some(Instant::now());
             let files = [&self.disk.file].into_iter().chain(self.log.growing());
             let spaces = files.map(|file| {

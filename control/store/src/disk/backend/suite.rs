@@ -28,21 +28,26 @@ fn on_each(test: impl Fn(&mut dyn FnMut() -> Box<dyn Backend>)) {
     test(&mut || Box::new(open(dir.path())));
 }
 
-/// Returns the index and the length of each log record, and checks its contents.
-fn log(backend: &mut dyn Backend) -> Vec<(u64, usize)> {
+/// The byte with which the log record at `index` is filled.
+fn fill_byte(index: u64) -> u8 {
+    (index % 251) as u8
+}
+
+fn record(index: u64, length: usize) -> (u64, Vec<u8>) {
+    (index, vec![fill_byte(index); length])
+}
+
+/// Asserts that each log record has its [`fill_byte`], and returns their indexes and lengths.
+fn verified_log(backend: &mut dyn Backend) -> Vec<(u64, usize)> {
     let mut found = Vec::new();
     backend
-        .scan_log(&mut |index, record| {
-            assert!(record.iter().all(|byte| u64::from(*byte) == index % 251));
-            found.push((index, record.len()));
+        .scan_log(&mut |index, bytes| {
+            assert!(bytes.iter().all(|byte| *byte == fill_byte(index)));
+            found.push((index, bytes.len()));
             Ok(())
         })
         .unwrap();
     found
-}
-
-fn record(index: u64, length: usize) -> (u64, Vec<u8>) {
-    (index, vec![(index % 251) as u8; length])
 }
 
 #[test]
@@ -68,29 +73,31 @@ fn the_log_returns_records_of_any_length_in_order() {
             (5, 700_000),
             (6, 131_072),
         ];
-        assert_eq!(log(&mut *backend), all);
+        assert_eq!(verified_log(&mut *backend), all);
         drop(backend);
         let mut backend = open();
-        assert_eq!(log(&mut *backend), all);
+        assert_eq!(verified_log(&mut *backend), all);
         assert_eq!(backend.read_log(3, 6).unwrap().len(), 3);
         backend.truncate(5).unwrap();
-        assert_eq!(log(&mut *backend), all[..4]);
+        assert_eq!(verified_log(&mut *backend), all[..4]);
         backend.append(vec![record(5, 1)]).unwrap();
         // Remove the records below index 4, one per call. The result is true once none is left.
         while !backend.purge(4, 1).unwrap() {}
-        assert_eq!(log(&mut *backend), [(4, 65_537), (5, 1)]);
+        assert_eq!(verified_log(&mut *backend), [(4, 65_537), (5, 1)]);
         assert!(backend.purge(4, 10).unwrap());
     });
 }
 
 #[test]
 fn objects_change_together_with_their_applied_record() {
+    const GENERATION: u64 = 7;
+    const OTHER_GENERATION: u64 = 8;
     on_each(|open| {
         let mut backend = open();
         let objects = |backend: &mut dyn Backend| {
             let mut found = Vec::new();
             backend
-                .scan_objects(7, &mut |key, record| {
+                .scan_objects(GENERATION, &mut |key, record| {
                     found.push((key.to_string(), record.len()));
                     io::Result::Ok(())
                 })
@@ -99,39 +106,61 @@ fn objects_change_together_with_their_applied_record() {
         };
         let key = |name: &str| Key::from(format!("/registry/core/pods/a/{name}"));
         let put = |name: &str, length: usize| (key(name), Some(vec![1; length]));
+        let delete = |name: &str| (key(name), None);
         backend
             .write_objects(
-                7,
+                GENERATION,
                 vec![put("a", 5), put("a-b", 200_000), put("b", 1)],
                 Some(b"one"),
             )
             .unwrap();
-        backend.write_objects(8, vec![put("z", 5)], None).unwrap();
+        backend
+            .write_objects(OTHER_GENERATION, vec![put("z", 5)], None)
+            .unwrap();
         backend.flush().unwrap();
         drop(backend);
         let mut backend = open();
-        let name = |name: &str| key(name).to_string();
+        let key_text = |name: &str| key(name).to_string();
         assert_eq!(
             objects(&mut *backend),
-            [(name("a"), 5), (name("a-b"), 200_000), (name("b"), 1)]
+            [
+                (key_text("a"), 5),
+                (key_text("a-b"), 200_000),
+                (key_text("b"), 1)
+            ]
         );
-        assert_eq!(backend.applied(7).unwrap().as_deref(), Some(&b"one"[..]));
-        assert_eq!(backend.applied(8).unwrap(), None);
+        assert_eq!(
+            backend.applied(GENERATION).unwrap().as_deref(),
+            Some(&b"one"[..])
+        );
+        assert_eq!(backend.applied(OTHER_GENERATION).unwrap(), None);
         backend
-            .write_objects(7, vec![put("a-b", 70_000), (key("b"), None)], Some(b"two"))
+            .write_objects(
+                GENERATION,
+                vec![put("a-b", 70_000), delete("b")],
+                Some(b"two"),
+            )
             .unwrap();
         assert_eq!(
             objects(&mut *backend),
-            [(name("a"), 5), (name("a-b"), 70_000)]
+            [(key_text("a"), 5), (key_text("a-b"), 70_000)]
         );
+        // A write without an applied record keeps the previous one.
         backend
-            .write_objects(7, vec![(key("a-b"), None), put("a", 6)], None)
+            .write_objects(GENERATION, vec![delete("a-b"), put("a", 6)], None)
             .unwrap();
-        assert_eq!(objects(&mut *backend), [(name("a"), 6)]);
-        assert_eq!(backend.applied(7).unwrap().as_deref(), Some(&b"two"[..]));
-        assert_eq!(backend.generations().unwrap(), [7, 8]);
-        while !backend.drop_generation(8, 1).unwrap() {}
-        assert_eq!(backend.generations().unwrap(), [7]);
+        assert_eq!(objects(&mut *backend), [(key_text("a"), 6)]);
+        assert_eq!(
+            backend.applied(GENERATION).unwrap().as_deref(),
+            Some(&b"two"[..])
+        );
+        assert_eq!(
+            backend.generations().unwrap(),
+            [GENERATION, OTHER_GENERATION]
+        );
+        // Remove one object per call. The result is true once none is left.
+        while !backend.drop_generation(OTHER_GENERATION, 1).unwrap() {}
+        assert_eq!(backend.generations().unwrap(), [GENERATION]);
     });
 }
 
@@ -140,6 +169,7 @@ fn objects_change_together_with_their_applied_record() {
 fn related_keys(random: &mut StdRng) -> Vec<Key> {
     const SUFFIXES: [&str; 5] = ["\0", "\0\0\0\0\x01", "\0\0\0\0\x02", "\x01", "\u{ff}"];
     let mut keys = vec![Key::from("a"), Key::from("a\0\0\0\0\x01")];
+    // The sled backend hashes keys of more than 400 bytes. The suffixes take 395 across that limit.
     keys.extend([0, 395, 5000].map(|bytes| Key::from("l".repeat(bytes))));
     while keys.len() < 40 {
         let mut key = keys[random.random_range(0..keys.len())].to_string();
@@ -153,8 +183,8 @@ fn related_keys(random: &mut StdRng) -> Vec<Key> {
     keys
 }
 
-/// Checks that the backend has exactly the objects of `model`. They are read twice: in one scan,
-/// and one at a time.
+/// Checks that the backend has exactly the objects of `model` in generation 0. They are read twice:
+/// in one scan, and one at a time.
 fn assert_holds(backend: &mut dyn Backend, model: &BTreeMap<Key, Vec<u8>>) {
     let mut scanned: Vec<(Key, Vec<u8>)> = Vec::new();
     let each = &mut |key: Key, record: Vec<u8>| {
@@ -174,6 +204,7 @@ fn assert_holds(backend: &mut dyn Backend, model: &BTreeMap<Key, Vec<u8>>) {
 
 #[test]
 fn objects_with_similar_keys_do_not_collide() {
+    // The sled backend splits values into pieces of 4096 bytes.
     const LENGTHS: [usize; 5] = [1, 100, 4096, 4097, 9000];
     on_each(|open| {
         let mut random = StdRng::seed_from_u64(1);
@@ -195,6 +226,7 @@ fn objects_with_similar_keys_do_not_collide() {
                 model.insert(key.clone(), record.clone());
                 ops.insert(key, Some(record));
             }
+            // An applied record makes all operations one atomic write.
             let applied = is_atomic.then_some(&b"applied"[..]);
             backend
                 .write_objects(0, Vec::from_iter(ops), applied)
@@ -227,7 +259,7 @@ fn the_fake_forgets_what_was_not_flushed() {
     backend.append(vec![record(1, 1)]).unwrap();
     backend.flush().unwrap();
     backend.append(vec![record(2, 1)]).unwrap();
-    assert_eq!(log(&mut disk.power_cut()), [(1, 1)]);
+    assert_eq!(verified_log(&mut disk.power_cut()), [(1, 1)]);
     disk.fail("no space");
     assert!(backend.append(vec![record(3, 1)]).is_err());
 }

@@ -5,18 +5,15 @@
 //! between its other jobs. It writes one record before the steps, and one after them:
 //!
 //! ```text
-//! redo record:      "objects may be as new as entry 120"
-//! objects:          a, b | c, d | e      (a few in each step)
-//! applied record:   "objects are complete up to entry 120"
+//! `begin_checkpoint`   redo record:      "objects may be as new as entry 120"
+//! `write_some`         objects:          a, b | c, d | e      (a few in each step)
+//! `end_checkpoint`     applied record:   "objects are complete up to entry 120"
 //! ```
 //!
 //! A crash in between leaves a mix of old and new objects. The next start replays the log over them
 //! up to the entry that the redo record names (`state::redo`). The redo record also lists the
 //! changes that had no effect, which cannot be derived from the log. A small checkpoint is written
 //! atomically and needs no replay.
-//!
-//! To *purge* the log is to remove its oldest entries. A *generation* numbers one complete set of
-//! objects on disk.
 
 use std::collections::{BTreeMap, btree_map};
 use std::io;
@@ -61,8 +58,9 @@ pub(crate) struct Behind {
     writing: Option<Writing>,
     /// The last log entry up to which the objects on disk are complete.
     written: Option<LogId>,
-    /// A deferred purge: entries up to this one are removed once their changes are in the objects on disk.
-    purge: Option<LogId>,
+    /// The log entries up to this one are purged (removed from the log) as soon as their changes
+    /// are in the objects on disk.
+    deferred_purge: Option<LogId>,
     /// Changes up to this entry are written at once, without waiting for their checkpoint to be due.
     urgent_until: Option<LogId>,
 }
@@ -140,14 +138,31 @@ impl Behind {
             .min()
     }
 
+    /// The number of bytes that the next step should write.
+    fn step_bytes(&self) -> usize {
+        let checkpoint_bytes = self.writing.as_ref().map_or(0, |writing| writing.bytes);
+        let min_bytes = (self.backlog.bytes / BACKLOG_STEPS).max(checkpoint_bytes / PACED_STEPS);
+        self.limits.step.max(min_bytes)
+    }
+
+    /// Takes the next unwritten change of the checkpoint that is being written.
+    fn take_change(&mut self) -> Option<(Key, Option<Arc<Entry>>)> {
+        self.writing.as_mut()?.rest.next()
+    }
+
     /// The time until the next step of objects is due, if any are pending.
     fn objects_due_in(&self) -> Option<Duration> {
+        // If the backlog is over its limit, steps run without pauses.
+        if self.backlog.bytes > self.limits.bytes {
+            return Some(Duration::ZERO);
+        }
         match &self.writing {
-            _ if self.backlog.bytes > self.limits.bytes => Some(Duration::ZERO),
             Some(writing) => Some(writing.next.saturating_duration_since(Instant::now())),
             None => {
                 let due_in = self.backlog.due_in(&self.limits)?;
-                let is_urgent = self.purge.max(self.urgent_until) > self.written;
+                // The checkpoint is written early if a purge or `make_all_due` waits for it.
+                let is_urgent =
+                    self.deferred_purge > self.written || self.urgent_until > self.written;
                 Some(if is_urgent { Duration::ZERO } else { due_in })
             }
         }
@@ -174,36 +189,38 @@ impl Writer {
     }
 
     /// Writes one step of the current checkpoint, or the applied record if no change is left.
+    /// `self.generation` selects the current set of objects on disk.
     fn write_some(&mut self) -> io::Result<()> {
-        let checkpoint_bytes = self
-            .behind
-            .writing
-            .as_ref()
-            .map_or(0, |writing| writing.bytes);
-        let min_step_bytes =
-            (self.behind.backlog.bytes / BACKLOG_STEPS).max(checkpoint_bytes / PACED_STEPS);
-        let step_bytes = self.behind.limits.step.max(min_step_bytes);
+        let ops = self.take_step();
+        // The applied record gets a step of its own, after the last objects.
+        if ops.is_empty() {
+            return match self.behind.writing.take() {
+                Some(writing) => self.end_checkpoint(Vec::new(), &writing.applied),
+                None => Ok(()),
+            };
+        }
+        if let Some(writing) = &mut self.behind.writing {
+            writing.next = Instant::now() + self.behind.limits.pace;
+        }
+        self.backend.write_objects(self.generation, ops, None)
+    }
+
+    /// Takes one step's worth of changes from the current checkpoint.
+    fn take_step(&mut self) -> Vec<ObjectWrite> {
+        let step_bytes = self.behind.step_bytes();
         let mut bytes = 0;
-        let mut ops: Vec<ObjectWrite> = Vec::new();
-        while bytes < step_bytes
-            && let Some(writing) = &mut self.behind.writing
-            && let Some((key, entry)) = writing.rest.next()
-        {
+        let mut ops = Vec::new();
+        while bytes < step_bytes {
+            let Some((key, entry)) = self.behind.take_change() else {
+                break;
+            };
+            let written_bytes = key.len() + cost(&entry);
             // Erasing an object's large old version takes as long as writing that many bytes.
-            bytes +=
-                (key.len() + cost(&entry)).max(self.backend.erased_bytes(self.generation, &key));
-            ops.push(self.object(key, entry));
+            let erased_bytes = self.backend.erased_bytes(self.generation, &key);
+            bytes += written_bytes.max(erased_bytes);
+            ops.push(self.to_object_write(key, entry));
         }
-        if !ops.is_empty() {
-            if let Some(writing) = &mut self.behind.writing {
-                writing.next = Instant::now() + self.behind.limits.pace;
-            }
-            return self.backend.write_objects(self.generation, ops, None);
-        }
-        match self.behind.writing.take() {
-            Some(writing) => self.end_checkpoint(Vec::new(), &writing.applied),
-            None => Ok(()),
-        }
+        ops
     }
 
     /// Writes the checkpoints that are begun or due, if the disk has room. The others are left to the next start's replay.
@@ -233,19 +250,23 @@ impl Writer {
         let limit = ATOMIC_STEPS * self.behind.limits.step;
         let erased = |key| self.backend.erased_bytes(self.generation, key);
         let is_small = bytes <= limit && changed.keys().map(erased).sum::<usize>() <= limit;
+        // The commit index is written before the objects that rely on it.
         self.write_committed()?;
         let redo = Redo {
             generation: self.generation,
             until: applied,
             skipped,
         };
-        let record = record::redo(&redo);
-        if is_small || record.len() > MAX_REDO_RECORD {
+        let redo_record = record::redo(&redo);
+        // One atomic write needs no redo record, so it also serves if that record is too long.
+        if is_small || redo_record.len() > MAX_REDO_RECORD {
             let ops = changed.into_iter();
-            let ops = ops.map(|(key, entry)| self.object(key, entry)).collect();
+            let ops = ops
+                .map(|(key, entry)| self.to_object_write(key, entry))
+                .collect();
             return self.end_checkpoint(ops, &redo.until);
         }
-        self.put_meta(names::REDO, &record)?;
+        self.put_meta(names::REDO, &redo_record)?;
         self.behind.writing = Some(Writing {
             rest: changed.into_iter(),
             bytes,
@@ -262,6 +283,7 @@ impl Writer {
         }
     }
 
+    /// Writes `ops` and the applied record atomically. `ops` is empty if steps wrote the objects.
     fn end_checkpoint(&mut self, ops: Vec<ObjectWrite>, applied: &Applied) -> io::Result<()> {
         let encrypted = self
             .encryptor
@@ -274,16 +296,16 @@ impl Writer {
 
     /// Resets write-behind after the objects on disk were replaced with a state that is complete up to `applied`.
     pub(super) fn replace_behind(&mut self, applied: Option<LogId>) -> io::Result<()> {
-        let purge = self.behind.purge;
+        let deferred_purge = self.behind.deferred_purge;
         self.behind = Behind::new(self.behind.limits, applied, Redone::default());
-        self.behind.purge = purge;
+        self.behind.deferred_purge = deferred_purge;
         self.run_deferred_purge()
     }
 
     /// Starts the deferred purge if the objects on disk have caught up with it.
     fn run_deferred_purge(&mut self) -> io::Result<()> {
-        match self.behind.purge {
-            Some(up_to) if self.behind.purge <= self.behind.written => self.purge(up_to),
+        match self.behind.deferred_purge {
+            Some(up_to) if Some(up_to) <= self.behind.written => self.purge(up_to),
             Some(_) | None => Ok(()),
         }
     }
@@ -293,15 +315,16 @@ impl Writer {
     pub(super) fn may_purge(&mut self, up_to: LogId) -> bool {
         let is_written = Some(up_to) <= self.behind.written;
         if !is_written {
-            self.behind.purge = self.behind.purge.max(Some(up_to));
+            self.behind.deferred_purge = self.behind.deferred_purge.max(Some(up_to));
         }
         is_written
     }
 
     /// Records the log's new start. Later steps remove the entries up to `up_to`.
     pub(super) fn purge(&mut self, up_to: LogId) -> io::Result<()> {
-        if self.behind.purge <= Some(up_to) {
-            self.behind.purge = None;
+        // This purge covers the deferred one.
+        if self.behind.deferred_purge <= Some(up_to) {
+            self.behind.deferred_purge = None;
         }
         self.put_meta(names::PURGED, &record::log_id(&up_to))?;
         self.purge_unflushed = true;
@@ -311,9 +334,9 @@ impl Writer {
         Ok(())
     }
 
-    fn object(&self, key: Key, entry: Option<Arc<Entry>>) -> ObjectWrite {
-        let record = entry.map(|entry| self.encrypt_object(&entry));
-        (key, record)
+    fn to_object_write(&self, key: Key, entry: Option<Arc<Entry>>) -> ObjectWrite {
+        let encrypted = entry.map(|entry| self.encrypt_object(&entry));
+        (key, encrypted)
     }
 }
 

@@ -105,7 +105,10 @@ pub(crate) enum IoHandle {
 impl IoHandle {
     pub fn send(&self, job: Job) -> io::Result<()> {
         match self {
-            IoHandle::Thread(jobs) => jobs.send(job).then_some(()).ok_or_else(stopped),
+            IoHandle::Thread(jobs) => {
+                let is_sent = jobs.send(job);
+                if is_sent { Ok(()) } else { Err(stopped()) }
+            }
             #[cfg(any(test, feature = "test-hooks"))]
             IoHandle::Task(jobs) => jobs.send(job).map_err(|_| stopped()),
             IoHandle::Inline(writer) => {

@@ -31,7 +31,7 @@ struct State {
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum SleepState {
     #[default]
-    No,
+    Awake,
     ForAWhile,
     UntilWoken,
 }
@@ -65,12 +65,12 @@ impl Sender {
             return false;
         }
         let wake = match state.asleep {
-            SleepState::No => false,
+            SleepState::Awake => false,
             SleepState::ForAWhile => !job.can_wait(),
             SleepState::UntilWoken => true,
         };
         if wake {
-            state.asleep = SleepState::No;
+            state.asleep = SleepState::Awake;
         }
         state.jobs.push_back(job);
         drop(state);
@@ -114,7 +114,7 @@ impl Receiver {
                 }
                 Wait::AtMost(_) => {}
             }
-            state.asleep = SleepState::No;
+            state.asleep = SleepState::Awake;
         }
         if state.jobs.is_empty() && state.closed {
             return None;
@@ -182,7 +182,7 @@ mod tests {
             let (sender, receiver) = queue();
             let thread =
                 caravel_host::spawn_thread("test", move || receiver.take(&wait, 9).unwrap().len());
-            while sender.0.state.lock().asleep == SleepState::No {
+            while sender.0.state.lock().asleep == SleepState::Awake {
                 std::thread::yield_now();
             }
             for job in jobs {
@@ -200,7 +200,7 @@ mod tests {
             let wait = Wait::AtMost(Duration::from_millis(50));
             receiver.take(&wait, 9).unwrap().len()
         });
-        while sender.0.state.lock().asleep == SleepState::No && begun.elapsed().as_secs() < 10 {
+        while sender.0.state.lock().asleep == SleepState::Awake && begun.elapsed().as_secs() < 10 {
             std::thread::yield_now();
         }
         sender.send(lazy(1));

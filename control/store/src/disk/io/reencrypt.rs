@@ -70,54 +70,72 @@ impl Writer {
         }
     }
 
-    /// Re-encrypts the next records. Objects are skipped while a snapshot is being installed, since it replaces them.
+    /// Does one step of the rotation.
     pub(super) fn step_reencrypt(&mut self) -> io::Result<()> {
-        // No old log record is left once a purge has passed them all, or the log is empty.
-        if self.old.log_below > 0
-            && self.removing_below.is_none()
-            && (self.purged_below >= self.old.log_below || self.log_end == 0)
-        {
-            // The old key may be retired after this, so a power failure must not bring back the purged records.
+        self.forget_old_log_if_purged()?;
+        // The scan waits while a snapshot is being installed, because that replaces all objects.
+        if self.install.is_some() {
+            return Ok(());
+        }
+        // Taking the position ends the scan, unless a new position is stored below.
+        let Some(ScanPosition(after)) = self.old.state.take() else {
+            return Ok(());
+        };
+        let objects = self
+            .backend
+            .objects_after(self.generation, after.as_ref(), STEP_BYTES)?;
+        let Some((last, _)) = objects.last() else {
+            return self.finish_scan();
+        };
+        let next_position = ScanPosition(Some(last.clone()));
+        self.reencrypt_objects(objects)?;
+        self.old.state = Some(next_position);
+        Ok(())
+    }
+
+    /// Resets `log_below` once a purge has removed all old log records, or the log is empty.
+    fn forget_old_log_if_purged(&mut self) -> io::Result<()> {
+        let had_old_log = self.old.log_below > 0;
+        let is_purge_finished = self.removing_below.is_none();
+        let is_old_log_gone = self.purged_below >= self.old.log_below || self.log_end == 0;
+        if had_old_log && is_purge_finished && is_old_log_gone {
+            // The old key may be retired after this, so a power failure must not bring back the
+            // purged records.
             self.flush()?;
             self.old.log_below = 0;
             self.publish_old_records();
         }
-        if self.install.is_some() {
-            return Ok(());
-        }
-        let Some(ScanPosition(after)) = self.old.state.take() else {
-            return Ok(());
-        };
-        let records = self
-            .backend
-            .objects_after(self.generation, after.as_ref(), STEP_BYTES)?;
-        if let Some((last, _)) = records.last() {
-            let last = last.clone();
-            let mut ops = Vec::new();
-            for (key, encrypted) in records {
-                if self.encryptor.is_old(&encrypted) {
-                    let reencrypted =
-                        reencrypted(&self.encryptor, "state", key.as_bytes(), encrypted)?;
-                    ops.push((key, Some(reencrypted)));
-                }
+        Ok(())
+    }
+
+    fn reencrypt_objects(&mut self, objects: Vec<(Key, Vec<u8>)>) -> io::Result<()> {
+        let mut writes = Vec::new();
+        for (row, encrypted) in objects {
+            if self.encryptor.is_old(&encrypted) {
+                let record = reencrypted(&self.encryptor, "state", row.as_bytes(), encrypted)?;
+                writes.push((row, Some(record)));
             }
-            if !ops.is_empty() {
-                self.backend.write_objects(self.generation, ops, None)?;
-            }
-            self.old.state = Some(ScanPosition(Some(last)));
-            return Ok(());
         }
+        if !writes.is_empty() {
+            self.backend.write_objects(self.generation, writes, None)?;
+        }
+        Ok(())
+    }
+
+    /// Re-encrypts the record of the last applied entry and Raft's metadata, and flushes.
+    fn finish_scan(&mut self) -> io::Result<()> {
         if let Some(encrypted) = self.backend.applied(self.generation)?
             && self.encryptor.is_old(&encrypted)
         {
-            let reencrypted = reencrypted(&self.encryptor, "applied", b"", encrypted)?;
+            let applied = reencrypted(&self.encryptor, "applied", b"", encrypted)?;
+            let no_objects = Vec::new();
             self.backend
-                .write_objects(self.generation, Vec::new(), Some(&reencrypted))?;
+                .write_objects(self.generation, no_objects, Some(&applied))?;
         }
         for (name, encrypted) in self.backend.meta()? {
             if self.encryptor.is_old(&encrypted) {
-                let reencrypted = reencrypted(&self.encryptor, "meta", name.as_bytes(), encrypted)?;
-                self.backend.put_meta(&name, &reencrypted)?;
+                let record = reencrypted(&self.encryptor, "meta", name.as_bytes(), encrypted)?;
+                self.backend.put_meta(&name, &record)?;
             }
         }
         self.write_log()?;
@@ -140,7 +158,7 @@ impl Writer {
 }
 
 /// Decrypts a record, and encrypts it with the current key. A record is bound to the sled `tree`
-/// and the key `row` under which it is stored.
+/// and the `row` in which it is stored.
 fn reencrypted(
     encryptor: &Encryptor,
     tree: &str,

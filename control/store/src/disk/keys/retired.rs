@@ -1,6 +1,6 @@
 //! Reads and stores *retired* encryption keys: those that the datastore no longer uses, but that
-//! older backups still need (ADR 75). Two different keys may have the same number, for example
-//! after a restore with an outdated copy of the keys.
+//! older backups still need (ADR 75). Two different keys may have the same ID, for example after
+//! a restore with an outdated copy of the keys.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -8,7 +8,7 @@ use std::{fs, io};
 
 use super::{KEY, KeyError, RETIRED, key_bytes, make_dir, read_all, retired_path, write};
 
-/// A set of keys, each with its number. `KEY` is the length of a key in bytes.
+/// A set of keys, each with its ID. `KEY` is the length of a key in bytes.
 pub type Keys = BTreeSet<(u32, [u8; KEY])>;
 
 /// Every key in the keys directory `dir`, whether it is retired or not.
@@ -27,7 +27,7 @@ pub fn all(dir: &Path) -> Result<Keys, KeyError> {
     };
     for file in files {
         let path = file.map_err(failed)?.path();
-        if let Some(id) = number(&path) {
+        if let Some(id) = id_in_file_name(&path) {
             keys.insert((id, key_bytes(&path)?));
         }
     }
@@ -39,7 +39,8 @@ pub fn all(dir: &Path) -> Result<Keys, KeyError> {
 /// # Errors
 /// A key cannot be read or written.
 pub fn add(dir: &Path, keys: &Keys) -> Result<usize, KeyError> {
-    let missing = keys - &all(dir)?;
+    let present = all(dir)?;
+    let missing: Keys = keys.difference(&present).copied().collect();
     let retired = dir.join(RETIRED);
     for (id, key) in &missing {
         make_dir(&retired)?;
@@ -48,12 +49,13 @@ pub fn add(dir: &Path, keys: &Keys) -> Result<usize, KeyError> {
     Ok(missing.len())
 }
 
-/// Parses the number in `store-NUMBER.key` or `store-NUMBER-FINGERPRINT.key`.
-fn number(path: &Path) -> Option<u32> {
+/// Parses the ID in `store-ID.key` or `store-ID-FINGERPRINT.key`.
+fn id_in_file_name(path: &Path) -> Option<u32> {
+    const FINGERPRINT_DIGITS: usize = 32;
     let name = path.file_name()?.to_str()?;
     let stem = name.strip_prefix("store-")?.strip_suffix(".key")?;
     match stem.split_once('-') {
-        Some((id, fingerprint)) if fingerprint.len() == 32 => id.parse().ok(),
+        Some((id, fingerprint)) if fingerprint.len() == FINGERPRINT_DIGITS => id.parse().ok(),
         _ => stem.parse().ok(),
     }
 }
@@ -69,14 +71,17 @@ mod tests {
         let dir = temporary.path();
         let [a, b, c, d] = [1, 2, 3, 4].map(|byte| [byte; KEY]);
         assert_eq!(add(dir, &[(1, a)].into()).unwrap(), 1);
-        // Install two active keys, of which number 2 is current. Then retire number 1.
+        // Install two active keys, of which ID 2 is current. Then retire ID 1.
         take_over(dir, &[(1, b), (2, c)].into(), 2).unwrap();
-        KeyRing::open(dir, false).unwrap().retire(1).unwrap();
+        let create = false;
+        KeyRing::open(dir, create).unwrap().retire(1).unwrap();
         let expected = Keys::from([(1, a), (1, b), (2, c), (2, d)]);
+        // Only `d` is missing.
         assert_eq!(add(dir, &expected).unwrap(), 1);
         assert_eq!(add(dir, &expected).unwrap(), 0);
         assert_eq!(all(dir).unwrap(), expected);
-        assert_eq!(KeyRing::open(dir, false).unwrap().bytes(), [(2, c)].into());
+        assert_eq!(KeyRing::open(dir, create).unwrap().bytes(), [(2, c)].into());
+        // The file names are part of the format on disk, and must not change between releases.
         for name in include_str!("../../../../../tests/upgrade/formats/retired-keys.txt").lines() {
             assert!(dir.join(name).exists(), "{name}");
         }

@@ -59,16 +59,23 @@ pub(super) fn load_state(
     config: &StoreConfig,
     old_records: &mut OldRecords,
 ) -> io::Result<(State, Redone)> {
+    // The redo record is obsolete if its checkpoint was completed.
     let redo = redo.filter(|redo| redo.until.log_id > applied.log_id);
-    let end = redo.as_ref().map_or(applied, |redo| &redo.until);
+    // No object on disk may be newer than this position in the log.
+    let newest = match &redo {
+        Some(redo) => &redo.until,
+        None => applied,
+    };
     // The *level* is the version of the data formats. Refuse a level that this release does not
     // support.
-    level::check_supported(end.level, config.supports)?;
+    level::check_supported(newest.level, config.supports)?;
     let mut state = State::default();
     // A tool that reads a stopped server's data may not need every object's content. To save
     // memory, such objects are loaded as *stubs*, which keep only the key, revision and size.
     state.set_stubs(config.stubs.clone());
-    state.raise_level(end.level);
+    state.raise_level(newest.level);
+    // One thread reads the records, and several decrypt and parse them. `old_records` notes whether
+    // a record has an older encryption key, so that the key rotation can be resumed.
     let state = Mutex::new(state);
     let scan = |sink: &mut dyn FnMut(Key, Vec<u8>) -> io::Result<()>| {
         backend.scan_objects(generation, &mut |key, encrypted| {
@@ -77,38 +84,42 @@ pub(super) fn load_state(
         })
     };
     process_in_parallel(scan, |batch| {
-        let records = batch.into_iter();
-        let entries = records.map(|(key, record)| decode(encryptor, key, record, end.revision));
-        let entries = entries.collect::<io::Result<Vec<_>>>()?;
+        let objects = batch
+            .into_iter()
+            .map(|(key, encrypted)| decode_object(encryptor, key, encrypted, newest.revision))
+            .collect::<io::Result<Vec<_>>>()?;
         let mut state = state.lock();
-        entries.into_iter().for_each(|entry| state.load(entry));
+        for object in objects {
+            state.load(object);
+        }
         Ok(())
     })?;
     let mut state = state.into_inner();
     state.set_revision(applied.revision);
     // `redone` has the replayed changes, which still have to be written to the objects on disk.
     let redone = match redo {
-        Some(redo) => redo_log(backend, encryptor, &mut state, applied.log_id, redo)?,
+        Some(redo) => replay_log(backend, encryptor, &mut state, applied.log_id, redo)?,
         None => Redone::default(),
     };
-    let end = redone.applied.as_ref().unwrap_or(applied);
-    if (state.count() as u64, state.revision()) != (end.count, end.revision) {
+    // Comparing with the recorded count and revision detects objects that the database has lost.
+    let expected = redone.applied.as_ref().unwrap_or(applied);
+    if (state.count() as u64, state.revision()) != (expected.count, expected.revision) {
         return Err(invalid(format!(
             "it has {} objects at revision {}, but {} at {} were written",
             state.count(),
             state.revision(),
-            end.count,
-            end.revision
+            expected.count,
+            expected.revision
         )));
     }
     Ok((state, redone))
 }
 
-fn decode(
+fn decode_object(
     encryptor: &Encryptor,
     key: Key,
     encrypted: Vec<u8>,
-    newest: Revision,
+    max_revision: Revision,
 ) -> io::Result<Arc<Entry>> {
     let name = key.clone();
     let bad = |error: &dyn std::fmt::Display| invalid(format!("its object {name}: {error}"));
@@ -117,14 +128,14 @@ fn decode(
         .map_err(|error| bad(&error))?;
     let entry = record::read_object(key, &decrypted)
         .map_err(|error| io::Error::new(error.kind(), format!("its object {name}: {error}")))?;
-    if entry.revision > newest {
+    if entry.revision > max_revision {
         return Err(bad(&"it is newer than the state it belongs to"));
     }
     Ok(Arc::new(entry))
 }
 
 /// Replays the log entries after `from`, up to the end of the interrupted checkpoint.
-fn redo_log(
+fn replay_log(
     backend: &mut dyn Backend,
     encryptor: &Encryptor,
     state: &mut State,
@@ -136,6 +147,7 @@ fn redo_log(
     // because they were refused or deleted an absent key. The replay cannot work that out again
     // from objects that may be newer than the entry, so the redo record lists what to skip.
     let skipped: BTreeSet<Skipped> = redo.skipped.iter().copied().collect();
+    // The keys of the objects that the replay changes.
     let mut touched = BTreeSet::new();
     let mut next = from.map_or(0, |id| id.index + 1);
     tracing::info!(
@@ -146,34 +158,42 @@ fn redo_log(
     while next < end {
         let first = next;
         for (index, encrypted) in backend.read_log(first, end.min(first + READ_BATCH))? {
+            // The log has a gap. The next round makes no progress, and reports it.
             if index != next {
                 break;
             }
             next += 1;
-            let entry = decrypt_log_entry(encryptor, index, encrypted)?;
-            let EntryPayload::Normal(Command::Batch(batch)) = entry.payload else {
+            let log_entry = decrypt_log_entry(encryptor, index, encrypted)?;
+            let EntryPayload::Normal(Command::Batch(batch)) = log_entry.payload else {
                 continue;
             };
-            for (proposal, number) in batch.0.iter().zip(0..) {
-                let is_skipped = |change| {
+            let proposals = &batch.0;
+            for (number, proposal) in (0..).zip(proposals.iter()) {
+                let whole_proposal = Skipped {
+                    index,
+                    proposal: number,
+                    change: None,
+                };
+                if skipped.contains(&whole_proposal) {
+                    continue;
+                }
+                let is_change_skipped = |at| {
                     skipped.contains(&Skipped {
                         index,
                         proposal: number,
-                        change,
+                        change: Some(at),
                     })
                 };
-                if !is_skipped(None) {
-                    let redone = state.redo(&proposal.txn, |at| is_skipped(Some(at)), &mut touched);
-                    redone.map_err(|error| invalid(error.to_string()))?;
-                }
+                state
+                    .redo(&proposal.txn, is_change_skipped, &mut touched)
+                    .map_err(|error| invalid(error.to_string()))?;
             }
         }
         if next == first {
             return Err(invalid(format!("its log lacks entry {next}")));
         }
     }
-    let changed = touched.into_iter();
-    let changed = changed.map(|key| {
+    let changed = touched.into_iter().map(|key| {
         let entry = state.get(&key).cloned();
         (key, entry)
     });

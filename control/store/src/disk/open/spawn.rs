@@ -27,6 +27,7 @@ pub(super) fn process_in_parallel(
     let helpers = caravel_host::cores().min(MAX_THREADS) - 1;
     let (sender, receiver) = sync_channel::<Batch>(2 * helpers);
     let (receiver, failure) = (Mutex::new(receiver), Mutex::new(None));
+    // Each helper thread runs `work`: it processes queued batches, and keeps the first error.
     let next = || receiver.lock().recv().ok();
     let work = || {
         while let Some(batch) = next() {
@@ -43,24 +44,31 @@ pub(super) fn process_in_parallel(
             if bytes < BATCH_BYTES {
                 return Ok(());
             }
+            // The batch is full. Stop the scan if a helper has failed.
             bytes = 0;
             if let Some(error) = failure.lock().take() {
                 return Err(error);
             }
+            // Each full batch starts one more helper, so a small database starts none.
             if started < helpers && !caravel_host::is_simulated() {
                 let thread = thread::Builder::new().name("load".into());
-                started += usize::from(thread.spawn_scoped(scope, work).is_ok());
+                let spawned = thread.spawn_scoped(scope, work);
+                if spawned.is_ok() {
+                    started += 1;
+                }
             }
             if started == 0 {
                 return process(take(&mut batch));
             }
             match sender.try_send(take(&mut batch)) {
                 Ok(()) => Ok(()),
+                // The queue is full, so the scanning thread does the work instead of waiting.
                 Err(TrySendError::Full(batch) | TrySendError::Disconnected(batch)) => {
                     process(batch)
                 }
             }
         });
+        // Closing the queue lets the helpers exit. The last, partial batch is processed here.
         drop(sender);
         scanned.and_then(|()| process(batch))
     })?;

@@ -3,9 +3,7 @@
 //!
 //! A length that exceeds the record is `Malformed`, and never causes an allocation.
 //!
-//! Every record begins with a byte for its format version. An `Epoch` is a leader's term and ID. A
-//! `Splice` stores an update as a difference: the lengths of the old object's unchanged `head` and
-//! `tail`, and the new bytes in the `middle`.
+//! Every record begins with a byte for its format version.
 
 use std::sync::Arc;
 
@@ -18,6 +16,12 @@ use crate::objects::txn::{Change, Epoch, Expect, Txn};
 use crate::raft::{Batch, LogId, Proposal, Vote};
 use crate::replication::level::{Level, Raise};
 use crate::replication::splice::Splice;
+
+// The tags of the variants of `Change`.
+const PUT: u8 = 0;
+const DELETE: u8 = 1;
+const CHECK: u8 = 2;
+const SPLICE: u8 = 3;
 
 /// A record being written.
 pub struct Out(pub(crate) Vec<u8>);
@@ -98,10 +102,10 @@ impl Out {
 
     pub fn change(&mut self, change: &Change) {
         self.u8(match change {
-            Change::Put { .. } => 0,
-            Change::Delete { .. } => 1,
-            Change::Check { .. } => 2,
-            Change::Splice { .. } => 3,
+            Change::Put { .. } => PUT,
+            Change::Delete { .. } => DELETE,
+            Change::Check { .. } => CHECK,
+            Change::Splice { .. } => SPLICE,
         });
         self.bytes(change.key().as_bytes());
         match change.expect() {
@@ -115,6 +119,7 @@ impl Out {
         match change {
             Change::Put { object, .. } => self.bytes(&object.json),
             Change::Splice { splice, .. } => {
+                // `head` and `tail` are the lengths of the old object's unchanged ends.
                 self.u32(splice.head as usize);
                 self.u32(splice.tail as usize);
                 self.bytes(&splice.middle);
@@ -259,14 +264,14 @@ impl<'a> In<'a> {
             _ => return Err(RecordError::Malformed),
         };
         Ok(match tag {
-            0 => Change::Put {
+            PUT => Change::Put {
                 key,
                 expect,
                 object: Encoded::new(self.bytes()?)?,
             },
-            1 => Change::Delete { key, expect },
-            2 => Change::Check { key, expect },
-            3 => Change::Splice {
+            DELETE => Change::Delete { key, expect },
+            CHECK => Change::Check { key, expect },
+            SPLICE => Change::Splice {
                 key,
                 at: match expect {
                     Expect::At(revision) => revision,

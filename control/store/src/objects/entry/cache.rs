@@ -1,9 +1,8 @@
 //! Caches the *forms* that are derived from the JSON of an entry (a stored object), within budgets
 //! for the whole process (ADR 86).
 //!
-//! There are three kinds of form: the typed object, an *outline* (a reduced copy of the typed
-//! object, with the status and little else), and the bytes in a response format such as protobuf.
-//! The cache `DECODED` is for the first two, and `ENCODED` is for the third.
+//! The cache `DECODED` holds the decoded object and its outline (see [`Entry::outline`]). The cache
+//! `SERIALIZED` holds the object's bytes in a response format, such as protobuf.
 //!
 //! A form is stored in its entry, so a cache hit takes no global lock. A [`Cache`] only lists the
 //! entries that hold a form, and evicts the forms that are not read. If a caller still holds an
@@ -24,27 +23,27 @@ use parking_lot::Mutex;
 use super::decoded_size::decoded_size;
 use super::{Entry, Held, Undecodable, meta_size};
 
-/// The budget for typed objects, in estimated bytes. The budget starts at the minimum, and grows by
-/// the size of each object that is needed again after its eviction.
+/// The budget of `DECODED`, in estimated bytes. The budget starts at the minimum, and grows by the
+/// size of each object that is needed again after its eviction. For example, the first scan of
+/// 30 MiB of objects leaves 8 MiB cached. A second scan grows the budget until all of them fit.
 const MIN_DECODED: usize = 8 << 20;
 const MAX_DECODED: usize = 64 << 20;
-const MAX_ENCODED: usize = 512 << 20;
-/// Unused forms are evicted down to this many bytes.
+const MAX_SERIALIZED: usize = 512 << 20;
+/// A sweep evicts unread forms down to this many bytes.
 const IDLE_BYTES: usize = 2 << 20;
-/// Seconds between two evictions of unused forms.
+/// Seconds between two sweeps.
 const SWEEP_DECODED_SECONDS: u64 = 10;
-const SWEEP_ENCODED_SECONDS: u64 = 60;
+const SWEEP_SERIALIZED_SECONDS: u64 = 60;
 /// The estimated bytes of bookkeeping for one form.
 const OVERHEAD: usize = 256;
-/// The list of evicted forms that are still in use is cleaned every second. The list is also
-/// cleaned whenever its length has doubled, provided that it is longer than `MIN_CLEANED`.
-const MIN_CLEANED: usize = 1024;
+/// The smallest value of `Cache::clean_at`.
+const MIN_CLEAN_AT: usize = 1024;
 
 /// The estimated bytes of an outline's metadata, without its labels, owners and finalizers.
 const OUTLINE_METADATA: usize = 2 << 10;
 
 static DECODED: PerHost<Mutex<Cache>> = PerHost::new(Mutex::default);
-static ENCODED: PerHost<Mutex<Cache>> = PerHost::new(Mutex::default);
+static SERIALIZED: PerHost<Mutex<Cache>> = PerHost::new(Mutex::default);
 
 /// An object as [`Entry::decode`] returns it: with its resource version, and without `managedFields`.
 pub type Decoded = Arc<dyn Any + Send + Sync>;
@@ -61,32 +60,39 @@ pub enum Serialization {
 enum Form {
     Decoded,
     Outline,
-    Encoded(Serialization),
+    Serialized(Serialization),
 }
 
-/// One form of an entry.
+/// The value that an entry holds for one form.
 pub(super) struct Cached {
     form: Form,
     /// Whether the form was read since an eviction last visited it.
-    is_used: bool,
+    was_read: bool,
     value: Value,
 }
 
 enum Value {
     Owned(Decoded),
-    /// Evicted, and kept alive only by its users.
+    /// Evicted, and kept alive only by the callers that hold it.
     Evicted(Weak<dyn Any + Send + Sync>),
 }
 
+impl Value {
+    /// Whether the value was evicted, and no caller holds it any more.
+    fn is_released(&self) -> bool {
+        matches!(self, Value::Evicted(value) if value.strong_count() == 0)
+    }
+}
+
 impl Entry {
-    /// The typed object, if it is cached.
+    /// The decoded object, if it is cached.
     pub fn decoded(&self) -> Option<Decoded> {
         self.cached(Form::Decoded)
     }
 
-    /// Caches the typed object.
+    /// Caches the decoded object.
     pub fn set_decoded(self: &Arc<Self>, object: Decoded) {
-        self.set_typed(Form::Decoded, object, self.decoded_size());
+        self.cache_decoded(Form::Decoded, object, self.decoded_size());
     }
 
     /// Returns the object's outline: the copy that `reduce` makes, with the status and little else.
@@ -98,36 +104,39 @@ impl Entry {
             return Ok(outline);
         }
         let outline = Arc::new(reduce(&*self.decode::<K>()?));
-        let status = splice::find(&self.json, &["status"]).map_or(0, decoded_size);
-        let cost = size_of::<K>() + OUTLINE_METADATA + meta_size(&self.meta) + status;
-        self.set_typed(Form::Outline, outline.clone(), cost);
+        let status_size = splice::find(&self.json, &["status"]).map_or(0, decoded_size);
+        let cost = size_of::<K>() + OUTLINE_METADATA + meta_size(&self.meta) + status_size;
+        self.cache_decoded(Form::Outline, outline.clone(), cost);
         Ok(outline)
     }
 
-    fn set_typed(self: &Arc<Self>, form: Form, object: Decoded, size: usize) {
+    fn cache_decoded(self: &Arc<Self>, form: Form, object: Decoded, size: usize) {
         let max = MAX_DECODED.min(memory::DECODED_OBJECTS.bytes());
         let evicted = DECODED
             .lock()
             .add_decoded(self, form, object, size + OVERHEAD, max);
+        // The evicted values are freed only now, outside the lock.
         drop(evicted);
     }
 
     /// The object's bytes in a serialization, if they are cached.
     pub fn serialized(&self, serialization: Serialization) -> Option<Bytes> {
-        let value = self.cached(Form::Encoded(serialization))?;
+        let value = self.cached(Form::Serialized(serialization))?;
         value.downcast_ref::<Bytes>().cloned()
     }
 
     /// Caches a copy of `bytes`, unless that would exceed the budget.
     pub fn set_serialized(self: &Arc<Self>, serialization: Serialization, bytes: &[u8]) {
-        let max = MAX_ENCODED.min(memory::ENCODED_OBJECTS.bytes());
-        ENCODED.lock().add_encoded(self, serialization, bytes, max);
+        let max = MAX_SERIALIZED.min(memory::ENCODED_OBJECTS.bytes());
+        SERIALIZED
+            .lock()
+            .add_serialized(self, serialization, bytes, max);
     }
 
     fn cached(&self, form: Form) -> Option<Arc<dyn Any + Send + Sync>> {
         let mut forms = self.forms.lock();
         let cached = forms.iter_mut().find(|cached| cached.form == form)?;
-        cached.is_used = true;
+        cached.was_read = true;
         match &cached.value {
             Value::Owned(value) => Some(value.clone()),
             Value::Evicted(value) => value.upgrade(),
@@ -138,27 +147,27 @@ impl Entry {
 /// The bytes of derived forms on this server.
 #[derive(Clone, Copy, Debug)]
 pub struct CacheUsage {
-    /// Typed objects and outlines, in the cache or still in use after their eviction.
+    /// Decoded objects and outlines, in the cache or still held after their eviction.
     pub decoded: usize,
     pub serialized: usize,
 }
 
 pub fn cache_usage() -> CacheUsage {
     CacheUsage {
-        decoded: DECODED.lock().alive(),
+        decoded: DECODED.lock().live_bytes(),
         serialized: serialized_bytes(),
     }
 }
 
 pub(crate) fn serialized_bytes() -> usize {
-    ENCODED.lock().bytes
+    SERIALIZED.lock().bytes
 }
 
-/// Evicts unused forms when that is due. Call it each second, with the seconds since the start.
+/// Evicts unread forms when that is due. Call it each second, with the seconds since the start.
 pub(crate) fn sweep(seconds: u64) {
     for (cache, every) in [
         (&*DECODED, SWEEP_DECODED_SECONDS),
-        (&*ENCODED, SWEEP_ENCODED_SECONDS),
+        (&*SERIALIZED, SWEEP_SERIALIZED_SECONDS),
     ] {
         if seconds.is_multiple_of(every) && cache.lock().bytes > IDLE_BYTES {
             caravel_host::blocking(|| {
@@ -167,7 +176,7 @@ pub(crate) fn sweep(seconds: u64) {
             });
         }
     }
-    if !DECODED.lock().in_use.is_empty() {
+    if !DECODED.lock().still_held.is_empty() {
         caravel_host::blocking(|| DECODED.lock().forget_released());
     }
 }
@@ -176,24 +185,40 @@ pub(crate) fn sweep(seconds: u64) {
 /// that the caller can free them outside the lock.
 #[derive(Default)]
 struct Cache {
-    /// Each form with its entry and its cost in bytes.
-    queue: VecDeque<(Weak<Entry>, Form, usize)>,
+    queue: VecDeque<Queued>,
     bytes: usize,
-    /// The bytes by which the budget for typed objects has grown beyond [`MIN_DECODED`].
+    /// The bytes by which the budget has grown beyond [`MIN_DECODED`].
     grown: usize,
-    /// Forms that were in use when they were evicted.
-    in_use: Vec<InUse>,
-    /// The length of `in_use` at which it is cleaned without waiting for the next second.
+    /// The evicted forms that a caller still held at their eviction.
+    still_held: Vec<StillHeld>,
+    /// `forget_released` runs every second, and also when `still_held` grows beyond this length.
     clean_at: usize,
 }
 
-struct InUse {
+struct Queued {
+    owner: Weak<Entry>,
+    form: Form,
+    /// The estimated bytes of the form.
+    cost: usize,
+}
+
+struct StillHeld {
     owner: Weak<Entry>,
     value: Weak<dyn Any + Send + Sync>,
     cost: usize,
 }
 
+/// The forms that an eviction may remove.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Evict {
+    /// Only those that were not read since an eviction last visited them.
+    Unread,
+    Any,
+}
+
 impl Cache {
+    /// Caches a decoded object or an outline, and then evicts forms until the budget is met. `max`
+    /// is the size to which the budget may grow.
     fn add_decoded(
         &mut self,
         entry: &Arc<Entry>,
@@ -203,28 +228,32 @@ impl Cache {
         max: usize,
     ) -> Vec<Cached> {
         let is_new = self.add(entry, form, object, cost);
-        // The budget grows for an object that is decoded a second time. For an outline, the budget
-        // grows the first time, because a cached outline saves decoding the whole object.
-        if is_new && cost <= max && (form == Form::Outline || entry.was_decoded.swap(true, Relaxed))
-        {
-            self.grown = max.min(self.grown + cost);
+        if is_new && cost <= max {
+            // The budget grows for an object that is decoded a second time. For an outline, it
+            // grows the first time, because a cached outline saves decoding the whole object.
+            let should_grow = match form {
+                Form::Outline => true,
+                _ => entry.was_decoded.swap(true, Relaxed),
+            };
+            if should_grow {
+                self.grown = max.min(self.grown + cost);
+            }
         }
         let limit = max.min(MIN_DECODED + self.grown);
         if is_new && cost > limit {
-            // Move a form that exceeds the whole budget to the front, so that it is evicted first.
-            // Otherwise all other forms would be evicted before it.
+            // The new form exceeds the whole budget. Move it from the back to the front, so that it
+            // is evicted first. Otherwise all other forms would be evicted before it.
             self.queue.rotate_right(1);
-            return self.evict(limit, false);
+            return self.evict(limit, Evict::Any);
         }
-        // First evict only the forms that were not read recently, and then any form if needed.
-        let mut evicted = self.evict(limit, true);
-        evicted.append(&mut self.evict(limit, false));
+        let mut evicted = self.evict(limit, Evict::Unread);
+        evicted.append(&mut self.evict(limit, Evict::Any));
         evicted
     }
 
     /// Caches `bytes` if they fit. A full cache evicts nothing to make room. Otherwise, repeated
     /// LIST requests that are larger than the cache would evict each item before its next use.
-    fn add_encoded(
+    fn add_serialized(
         &mut self,
         entry: &Arc<Entry>,
         serialization: Serialization,
@@ -233,8 +262,9 @@ impl Cache {
     ) {
         let cost = bytes.len() + OVERHEAD;
         if self.bytes + cost <= max {
-            let bytes = Held::bytes(Bytes::copy_from_slice(bytes));
-            self.add(entry, Form::Encoded(serialization), Arc::new(bytes), cost);
+            // `Held` counts the copy in the store's memory usage until its last reference is gone.
+            let copy = Held::bytes(Bytes::copy_from_slice(bytes));
+            self.add(entry, Form::Serialized(serialization), Arc::new(copy), cost);
         }
     }
 
@@ -250,92 +280,112 @@ impl Cache {
         let mut forms = entry.forms.lock();
         let cached = Cached {
             form,
-            is_used: true,
+            was_read: true,
             value: Value::Owned(value),
         };
         if let Some(known) = forms.iter_mut().find(|known| known.form == form) {
-            if let Value::Owned(_) = std::mem::replace(known, cached).value {
+            // An owned form is already in the queue. An evicted form must be queued again.
+            let replaced = std::mem::replace(known, cached);
+            if matches!(replaced.value, Value::Owned(_)) {
                 return false;
             }
         } else {
             forms.reserve_exact(1);
             forms.push(cached);
         }
-        self.queue.push_back((Arc::downgrade(entry), form, cost));
+        let owner = Arc::downgrade(entry);
+        self.queue.push_back(Queued { owner, form, cost });
         self.bytes += cost;
         true
     }
 
-    /// The bytes of the cached forms, and of evicted ones that are still in use.
-    fn alive(&self) -> usize {
-        let in_use = self
-            .in_use
+    /// The bytes of the cached forms, and of evicted ones that a caller still holds.
+    fn live_bytes(&self) -> usize {
+        let alive = self
+            .still_held
             .iter()
-            .filter(|form| form.value.strong_count() > 0);
-        self.bytes + in_use.map(|form| form.cost).sum::<usize>()
+            .filter(|held| held.value.strong_count() > 0);
+        self.bytes + alive.map(|held| held.cost).sum::<usize>()
     }
 
-    /// Drops the weak references to evicted forms that are no longer in use. A weak reference keeps
-    /// the allocation of its `Arc` alive, which is a few KiB for a typed object.
+    /// Drops the weak references to evicted forms that no caller holds any more. A weak reference
+    /// keeps the allocation of its `Arc` alive, which is a few KiB for a decoded object.
     fn forget_released(&mut self) {
-        let is_released = |form: &mut InUse| form.value.strong_count() == 0;
-        let released = self.in_use.extract_if(.., is_released);
-        for entry in released.filter_map(|form| form.owner.upgrade()) {
+        let is_released = |held: &mut StillHeld| held.value.strong_count() == 0;
+        let released = self.still_held.extract_if(.., is_released);
+        for entry in released.filter_map(|held| held.owner.upgrade()) {
             let mut forms = entry.forms.lock();
-            forms.retain(|cached| !matches!(&cached.value, Value::Evicted(value) if value.strong_count() == 0));
+            forms.retain(|cached| !cached.value.is_released());
             forms.shrink_to_fit();
         }
-        self.clean_at = MIN_CLEANED.max(2 * self.in_use.len());
-        self.in_use.shrink_to(self.clean_at);
+        self.clean_at = MIN_CLEAN_AT.max(2 * self.still_held.len());
+        self.still_held.shrink_to(self.clean_at);
     }
 
+    /// Evicts the forms that were not read since their last visit, down to `IDLE_BYTES`. The budget
+    /// then shrinks to the bytes that are left, but not below `MIN_DECODED`.
     fn sweep(&mut self) -> Vec<Cached> {
-        let evicted = self.evict(IDLE_BYTES, true);
+        let evicted = self.evict(IDLE_BYTES, Evict::Unread);
         self.grown = self.bytes.saturating_sub(MIN_DECODED);
         self.queue.shrink_to(2 * self.queue.len());
         evicted
     }
 
     /// Evicts the oldest forms until at most `limit` bytes are cached, and visits each form at most
-    /// once. With `keep_recently_read`, a form that was read since the last visit is kept.
-    fn evict(&mut self, limit: usize, keep_recently_read: bool) -> Vec<Cached> {
+    /// once.
+    fn evict(&mut self, limit: usize, which: Evict) -> Vec<Cached> {
         let mut evicted = Vec::new();
-        let mut visits = 0..self.queue.len();
-        while self.bytes > limit
-            && visits.next().is_some()
-            && let Some((owner, form, cost)) = self.queue.pop_front()
-        {
-            if let Some(entry) = owner.upgrade() {
+        for _ in 0..self.queue.len() {
+            if self.bytes <= limit {
+                break;
+            }
+            let Some(queued) = self.queue.pop_front() else {
+                break;
+            };
+            let cost = queued.cost;
+            // If the entry was dropped, so was its form. Only the cost must still be subtracted.
+            if let Some(entry) = queued.owner.upgrade() {
                 let mut forms = entry.forms.lock();
-                if let Some(position) = forms.iter().position(|cached| cached.form == form) {
-                    if keep_recently_read && std::mem::take(&mut forms[position].is_used) {
-                        self.queue.push_back((owner, form, cost));
+                if let Some(position) = forms.iter().position(|cached| cached.form == queued.form) {
+                    if which == Evict::Unread && forms[position].was_read {
+                        // Give the form a second chance.
+                        forms[position].was_read = false;
+                        self.queue.push_back(queued);
                         continue;
                     }
-                    if let Value::Owned(value) = &forms[position].value
-                        && !matches!(form, Form::Encoded(_))
-                        && Arc::strong_count(value) > 1
-                    {
-                        let value = Arc::downgrade(value);
-                        let shared = Cached {
-                            form,
-                            is_used: false,
-                            value: Value::Evicted(value.clone()),
-                        };
-                        evicted.push(std::mem::replace(&mut forms[position], shared));
-                        self.in_use.push(InUse { owner, value, cost });
-                    } else {
-                        evicted.push(forms.swap_remove(position));
-                        forms.shrink_to_fit();
-                    }
+                    evicted.push(self.take_form(&mut forms, position, queued));
                 }
             }
             self.bytes -= cost;
         }
-        if self.in_use.len() > self.clean_at {
+        if self.still_held.len() > self.clean_at {
             self.forget_released();
         }
         evicted
+    }
+
+    /// Takes the form at `position` out of an entry's `forms`. If it is a decoded object or an
+    /// outline that a caller still holds, a weak reference stays in its place.
+    fn take_form(&mut self, forms: &mut Vec<Cached>, position: usize, queued: Queued) -> Cached {
+        let Queued { owner, form, cost } = queued;
+        let is_decoded = matches!(form, Form::Decoded | Form::Outline);
+        let value = match &forms[position].value {
+            Value::Owned(value) if is_decoded && Arc::strong_count(value) > 1 => {
+                Arc::downgrade(value)
+            }
+            _ => {
+                let taken = forms.swap_remove(position);
+                forms.shrink_to_fit();
+                return taken;
+            }
+        };
+        let placeholder = Cached {
+            form,
+            was_read: false,
+            value: Value::Evicted(value.clone()),
+        };
+        self.still_held.push(StillHeld { owner, value, cost });
+        std::mem::replace(&mut forms[position], placeholder)
     }
 }
 
@@ -353,8 +403,8 @@ mod tests {
         (0..count).map(entry).collect()
     }
 
-    /// Reads each entry's typed object, and caches it with a cost of 1 MiB on a miss. Returns the
-    /// number of misses.
+    /// Reads each entry's decoded object, and caches it with a cost of 1 MiB on a miss. Returns
+    /// the number of misses.
     fn scan(cache: &mut Cache, entries: &[Arc<Entry>]) -> usize {
         let mut misses = 0;
         for entry in entries.iter().filter(|entry| entry.decoded().is_none()) {
@@ -376,6 +426,7 @@ mod tests {
             MIB,
             MAX_DECODED,
         );
+        // These 18 MiB push the first held object out of the cache.
         scan(cache, &entries[2..]);
         // An object that is larger than the cache evicts no other object.
         cache.add_decoded(
@@ -386,14 +437,16 @@ mod tests {
             MAX_DECODED,
         );
         cache.forget_released();
+        // Both held objects, of 1 and 30 MiB, are evicted. They still count, and are still found.
         assert_eq!(
-            (cache.bytes, cache.alive()),
+            (cache.bytes, cache.live_bytes()),
             (MIN_DECODED, MIN_DECODED + 31 * MIB)
         );
         for (entry, object) in entries.iter().zip(held) {
             assert!(Arc::ptr_eq(&entry.decoded().unwrap(), &object));
         }
-        assert_eq!(cache.alive(), MIN_DECODED);
+        // The loop has dropped both objects, so no trace of them may remain.
+        assert_eq!(cache.live_bytes(), MIN_DECODED);
         cache.forget_released();
         assert!(
             entries[..2]
@@ -406,16 +459,20 @@ mod tests {
     fn the_typed_cache_grows_for_objects_that_are_read_again_and_shrinks_when_idle() {
         let cache = &mut Cache::default();
         let entries = entries(100);
+        // Objects that are decoded only once do not grow the budget.
         scan(cache, &entries);
         assert_eq!(cache.bytes, MIN_DECODED);
+        // Thirty objects are decoded again. They then all fit, and survive sweeps while being read.
         scan(cache, &entries[..30]);
         for _ in 0..3 {
             cache.sweep();
             assert_eq!(scan(cache, &entries[..30]), 0);
         }
         assert_eq!(cache.bytes, 30 * MIB);
+        // The growth stops at the maximum.
         scan(cache, &entries);
         assert_eq!(cache.bytes, MAX_DECODED);
+        // The first sweep clears the marks of the forms that were read, and the second evicts them.
         cache.sweep();
         cache.sweep();
         let kept = entries.iter().filter_map(|entry| entry.decoded());
@@ -427,23 +484,21 @@ mod tests {
         let cache = &mut Cache::default();
         let entries = entries(10);
         for entry in &entries {
-            cache.add_encoded(
+            cache.add_serialized(
                 entry,
                 Serialization::Protobuf,
                 &vec![0; MIB - OVERHEAD],
                 6 * MIB,
             );
         }
-        let kept = |form| {
+        let kept = |serialization| {
             entries
                 .iter()
-                .filter_map(|entry| entry.serialized(form))
+                .filter_map(|entry| entry.serialized(serialization))
                 .count()
         };
-        assert_eq!(
-            (kept(Serialization::Protobuf), kept(Serialization::Json)),
-            (6, 0)
-        );
+        assert_eq!(kept(Serialization::Protobuf), 6);
+        assert_eq!(kept(Serialization::Json), 0);
         cache.sweep();
         cache.sweep();
         assert_eq!(kept(Serialization::Protobuf) * MIB, IDLE_BYTES);

@@ -10,7 +10,7 @@ use caravel_codec::splice::without_managed_fields;
 const ORDINARY_FACTOR: usize = 10;
 /// If the quick estimate is below this many bytes, it is good enough. Otherwise the JSON is
 /// scanned.
-const SCAN_FROM: usize = 256 << 10;
+const SCAN_THRESHOLD: usize = 256 << 10;
 
 /// The decoded size of one volume of a pod. This constant and the following ones are in bytes.
 const VOLUME: usize = 4 << 10;
@@ -27,30 +27,43 @@ const VALUE: usize = 64;
 
 /// The bytes of the typed form of `json`, or of its `serde_json::Value` if it is a custom resource.
 pub fn decoded_size(json: &[u8]) -> usize {
-    let mut quick = json.len() * ORDINARY_FACTOR;
-    if quick < SCAN_FROM {
-        let items = memchr::memmem::find_iter(json, b"},").count();
-        let nested = memchr::memchr2_iter(b'{', b'[', json).count();
-        quick = quick.max(items * ITEM).max(nested * OBJECT / 2);
-    }
-    if quick < SCAN_FROM && !has_many_volumes(json) {
-        return quick;
+    if let Some(estimate) = quick_estimate(json) {
+        return estimate;
     }
     scan(&without_managed_fields(json))
 }
 
-/// Whether a pod's volumes alone may exceed `SCAN_FROM`. Every JSON object after the key `volumes`
-/// is counted as a volume. `volumes` is the last field of a pod's spec, so only the objects in the
-/// pod's status are counted wrongly.
+/// Estimates the size from the length and the punctuation of the JSON. Returns `None` if the size
+/// may be so large that a scan is needed.
+fn quick_estimate(json: &[u8]) -> Option<usize> {
+    let by_length = json.len() * ORDINARY_FACTOR;
+    if by_length >= SCAN_THRESHOLD {
+        return None;
+    }
+    // In a list of objects, each item but the last ends with `},`.
+    let by_items = memchr::memmem::find_iter(json, b"},").count() * ITEM;
+    // Each object or list counts as half an `OBJECT`.
+    let by_brackets = memchr::memchr2_iter(b'{', b'[', json).count() * OBJECT / 2;
+    let estimate = by_length.max(by_items).max(by_brackets);
+    if estimate >= SCAN_THRESHOLD || has_many_volumes(json) {
+        return None;
+    }
+    Some(estimate)
+}
+
+/// Whether a pod's volumes alone may exceed `SCAN_THRESHOLD`. Every JSON object after the key
+/// `volumes` is counted as a volume. `volumes` is the last field of a pod's spec, so only the
+/// objects in the pod's status are counted wrongly.
 fn has_many_volumes(json: &[u8]) -> bool {
-    memchr::memmem::find(json, br#""volumes""#)
-        .is_some_and(|start| memchr::memchr_iter(b'{', &json[start..]).count() * VOLUME > SCAN_FROM)
+    memchr::memmem::find(json, br#""volumes""#).is_some_and(|start| {
+        memchr::memchr_iter(b'{', &json[start..]).count() * VOLUME > SCAN_THRESHOLD
+    })
 }
 
 fn scan(json: &[u8]) -> usize {
     // The stack of enclosing lists and objects. A list's entry is the decoded size of one object in
     // that list. An object's entry is 0.
-    let mut open = Vec::new();
+    let mut item_sizes = Vec::new();
     let mut last_string: &[u8] = &[];
     let mut size = json.len();
     let mut at = 0;
@@ -63,7 +76,7 @@ fn scan(json: &[u8]) -> usize {
             }
             b'[' => {
                 size += LIST;
-                open.push(match last_string {
+                item_sizes.push(match last_string {
                     b"volumes" => VOLUME as u16,
                     // This matches `containers`, `initContainers` and `ephemeralContainers`.
                     name if name.ends_with(b"ontainers") => CONTAINER as u16,
@@ -71,12 +84,13 @@ fn scan(json: &[u8]) -> usize {
                 });
             }
             b'{' => {
-                let own = open.last().map_or(0, |size| usize::from(*size));
+                let size_as_item = item_sizes.last().map_or(0, |size| usize::from(*size));
                 let is_empty = json.get(at + 1) == Some(&b'}');
-                size += own.max(if is_empty { 0 } else { OBJECT });
-                open.push(0);
+                let size_alone = if is_empty { 0 } else { OBJECT };
+                size += size_as_item.max(size_alone);
+                item_sizes.push(0);
             }
-            b']' | b'}' => _ = open.pop(),
+            b']' | b'}' => _ = item_sizes.pop(),
             b',' => size += VALUE,
             _ => {}
         }
@@ -94,6 +108,7 @@ fn string_end(json: &[u8], mut at: usize) -> usize {
         if json[at + found] == b'"' {
             return at + found;
         }
+        // Skip the backslash and the byte that it escapes.
         at += found + 2;
     }
     json.len()
@@ -123,7 +138,7 @@ mod tests {
             for count in [100, 1000, 10_000] {
                 let json = format!(r#"{{"{field}":[{}]}}"#, vec![item; count].join(","));
                 let (estimate, actual) = (decoded_size(json.as_bytes()), count * size);
-                let is_close = (actual / 3..SCAN_FROM.max(actual * 3)).contains(&estimate);
+                let is_close = (actual / 3..SCAN_THRESHOLD.max(actual * 3)).contains(&estimate);
                 assert!(is_close, "{count} of {item}: {estimate} for {actual}");
             }
         }

@@ -32,29 +32,29 @@ enum Source<K> {
 impl<K: Kind> Index<K> {
     /// An index whose terms are computed from the typed object. An object that cannot be decoded
     /// has no terms.
-    pub const fn new(terms: fn(&K) -> Vec<String>) -> Self {
-        Index(Source::Object(terms))
+    pub const fn new(terms_of: fn(&K) -> Vec<String>) -> Self {
+        Index(Source::Object(terms_of))
     }
 
     /// An index whose terms are computed from the metadata. It is the cheapest, because nothing is
     /// decoded.
-    pub const fn of_meta(terms: fn(&Meta) -> Vec<String>) -> Self {
-        Index(Source::Meta(terms))
+    pub const fn of_meta(terms_of: fn(&Meta) -> Vec<String>) -> Self {
+        Index(Source::Meta(terms_of))
     }
 
     /// An index whose function gets the stored JSON, and can decode only some objects, or only a
     /// part of each.
-    pub const fn of_entry(terms: fn(&Arc<Entry>) -> Vec<String>) -> Self {
-        Index(Source::Entry(terms))
+    pub const fn of_entry(terms_of: fn(&Arc<Entry>) -> Vec<String>) -> Self {
+        Index(Source::Entry(terms_of))
     }
 
     pub fn terms(&self, entry: &Arc<Entry>) -> Vec<String> {
         match self.0 {
-            Source::Object(terms) => entry
+            Source::Object(terms_of) => entry
                 .decode::<K>()
-                .map_or_else(|_| Vec::new(), |object| terms(&object)),
-            Source::Meta(terms) => terms(&entry.meta),
-            Source::Entry(terms) => terms(entry),
+                .map_or_else(|_| Vec::new(), |object| terms_of(&object)),
+            Source::Meta(terms_of) => terms_of(&entry.meta),
+            Source::Entry(terms_of) => terms_of(entry),
         }
     }
 }
@@ -69,8 +69,8 @@ pub fn label_term(key: &str, value: &str) -> String {
     format!("{key}={value}")
 }
 
-/// Returns one group of label terms for each `=` or `in` requirement. A matching object has at least one term of every
-/// group.
+/// Returns one group of label terms for each `=` or `in` requirement. A matching object has at
+/// least one term of every group.
 pub fn required_terms(selector: &Selector) -> Vec<Vec<String>> {
     let requirements = selector.requirements.iter();
     requirements
@@ -90,15 +90,21 @@ pub fn required_terms(selector: &Selector) -> Vec<Vec<String>> {
 pub(crate) struct Postings(OrdSet<(Arc<str>, Key)>);
 
 impl Postings {
+    /// Replaces the terms of an object's `old` version with those of its `new` version. `old` is
+    /// `None` for a creation, and `new` is `None` for a deletion.
     pub fn change(
         &mut self,
-        terms: impl Fn(&Arc<Entry>) -> Vec<String>,
+        terms_of: impl Fn(&Arc<Entry>) -> Vec<String>,
         old: Option<&Arc<Entry>>,
         new: Option<&Arc<Entry>>,
     ) {
-        let before = old.map(&terms).unwrap_or_default();
-        let after = new.map(&terms).unwrap_or_default();
-        let Some(entry) = new.or(old).filter(|_| before != after) else {
+        let before = old.map(&terms_of).unwrap_or_default();
+        let after = new.map(&terms_of).unwrap_or_default();
+        if before == after {
+            return;
+        }
+        // Both versions have the same key.
+        let Some(entry) = new.or(old) else {
             return;
         };
         for term in before {
@@ -113,20 +119,26 @@ impl Postings {
     /// Returns the index's existing copy of `term`, if it has one, so that each term's text is
     /// stored once.
     fn interned(&self, term: &str) -> Arc<str> {
-        let first = (Arc::from(term), Key::default());
-        match self.0.get_next(&first) {
-            Some((known, _)) if **known == *term => known.clone(),
-            _ => first.0,
+        // The default key sorts first, so any pair with this term is at or after this one.
+        let lowest_pair = (Arc::from(term), Key::default());
+        if let Some((existing, _)) = self.0.get_next(&lowest_pair)
+            && **existing == *term
+        {
+            return existing.clone();
         }
+        let (new_copy, _) = lowest_pair;
+        new_copy
     }
 
     /// The first key with `term` at or after `from`.
     fn seek(&self, term: &Arc<str>, from: Bound<&Key>) -> Option<Key> {
-        let (found, key) = self.first(from.map(|key| (term.clone(), key.clone())))?;
-        (found == *term).then_some(key)
+        let from_pair = from.map(|key| (term.clone(), key.clone()));
+        let (found_term, key) = self.next_pair(from_pair)?;
+        (found_term == *term).then_some(key)
     }
 
-    fn first(&self, from: Bound<(Arc<str>, Key)>) -> Option<(Arc<str>, Key)> {
+    /// The first pair of any term at or after `from`.
+    fn next_pair(&self, from: Bound<(Arc<str>, Key)>) -> Option<(Arc<str>, Key)> {
         // Tests count the lookups, to limit the work of a query.
         visits::count();
         self.0.range((from, Bound::Unbounded)).next().cloned()
@@ -134,9 +146,12 @@ impl Postings {
 
     /// Returns the keys whose term is in `start..end`, ordered by term.
     pub fn between(self: Arc<Self>, start: &str, end: &str) -> impl Iterator<Item = Key> + use<> {
-        let first = self.first(Bound::Included((Arc::from(start), Key::default())));
+        let first = self.next_pair(Bound::Included((Arc::from(start), Key::default())));
         let end = end.to_owned();
-        std::iter::successors(first, move |last| self.first(Bound::Excluded(last.clone())))
+        let pairs_from_start = std::iter::successors(first, move |previous| {
+            self.next_pair(Bound::Excluded(previous.clone()))
+        });
+        pairs_from_start
             .take_while(move |(term, _)| **term < *end)
             .map(|(_, key)| key)
     }
@@ -144,23 +159,33 @@ impl Postings {
     /// Returns the keys in `range` that have at least one term of every group, in order. This is a
     /// leapfrog join: each group in turn skips ahead to the highest key seen so far, so the work is
     /// bounded by the smallest group.
+    ///
+    /// ```text
+    /// group 1 has the keys a, b, c, f      group 2 has the keys e, f
+    /// candidate a:   group 2 skips to e
+    /// candidate e:   group 1 skips to f, and group 2 follows
+    /// candidate f:   no group skips, so f matches
+    /// ```
     pub fn matching(
         self: Arc<Self>,
         range: &KeyRange,
         groups: Vec<Vec<String>>,
     ) -> impl Iterator<Item = Key> + use<> {
-        let mut unions: Vec<Union> = groups
+        let mut cursors: Vec<GroupCursor> = groups
             .into_iter()
-            .map(|terms| Union::new(&self, terms, &range.start))
+            .map(|terms| GroupCursor::new(&self, terms, &range.start))
             .collect();
+        // Each call of the closure returns one match, and the next call continues at `from`. The
+        // iteration ends when any group runs out of keys.
         let mut from = Bound::Included(range.start.clone());
         let end = range.end.clone();
         std::iter::from_fn(move || {
-            let mut candidate = unions.first_mut()?.seek(&self, from.as_ref())?;
+            let first_cursor = cursors.first_mut()?;
+            let mut candidate = first_cursor.seek(&self, from.as_ref())?;
             while candidate < end {
                 let mut furthest = candidate.clone();
-                for union in &mut unions {
-                    furthest = union.seek(&self, Bound::Included(&furthest))?;
+                for cursor in &mut cursors {
+                    furthest = cursor.seek(&self, Bound::Included(&furthest))?;
                 }
                 if furthest == candidate {
                     from = Bound::Excluded(furthest);
@@ -173,33 +198,39 @@ impl Postings {
     }
 }
 
-/// Merges the keys of several terms. The heap holds the next key of each term.
-struct Union(BinaryHeap<Reverse<(Key, Arc<str>)>>);
+/// Moves forwards through the keys that have any term of a group.
+struct GroupCursor {
+    /// The next key of each term, with the smallest key on top.
+    heads: BinaryHeap<Reverse<(Key, Arc<str>)>>,
+}
 
-impl Union {
+impl GroupCursor {
     fn new(postings: &Postings, terms: Vec<String>, start: &Key) -> Self {
         let heads = terms.into_iter().map(Arc::from).filter_map(|term| {
             let key = postings.seek(&term, Bound::Included(start))?;
             Some(Reverse((key, term)))
         });
-        Union(heads.collect())
+        Self {
+            heads: heads.collect(),
+        }
     }
 
     /// Returns the first key at or after `from`. Successive calls must not move backwards.
     fn seek(&mut self, postings: &Postings, from: Bound<&Key>) -> Option<Key> {
         loop {
-            let Reverse((key, _)) = self.0.peek()?;
-            let passed = match from {
+            let Reverse((key, _)) = self.heads.peek()?;
+            let is_before_from = match from {
                 Bound::Included(from) => key < from,
                 Bound::Excluded(from) => key <= from,
                 Bound::Unbounded => false,
             };
-            if !passed {
+            if !is_before_from {
                 return Some(key.clone());
             }
-            let Reverse((_, term)) = self.0.pop()?;
+            // Advance the term with the smallest key. A term without further keys leaves the heap.
+            let Reverse((_, term)) = self.heads.pop()?;
             if let Some(key) = postings.seek(&term, from) {
-                self.0.push(Reverse((key, term)));
+                self.heads.push(Reverse((key, term)));
             }
         }
     }

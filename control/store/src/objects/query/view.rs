@@ -1,10 +1,14 @@
-//! Views: values derived from all objects of one kind, such as an index or a sum, and updated incrementally.
+//! Views: values derived from all objects of one kind, such as an index or a sum, and updated
+//! incrementally.
 //!
 //! A view is brought up to date when it is read, from the difference between two versions of the
 //! kind's objects. [`Objects`] is a persistent map, so that difference is cheap to find. For
 //! example, if a view was last read at revision 10 and two pods have changed by revision 50, a read
 //! at 50 processes only those two pods. So a view is exact for the snapshot that reads it, costs
 //! nothing if nobody reads it, and decodes no object while Raft applies an entry. See ADR 38.
+//!
+//! [`Views`] has one [`Slot`] for each view. The slot holds the view's newest value, and the
+//! [`Update`] function that computes the next value.
 
 use std::any::{Any, TypeId};
 use std::collections::HashMap;
@@ -66,9 +70,9 @@ pub(crate) type Update = Box<dyn Fn(Option<Value>, &Objects, &Objects) -> Value 
 pub(crate) fn update<V: Clone + Default + Send + Sync + 'static>(
     change: impl Fn(&mut V, Option<&Arc<Entry>>, Option<&Arc<Entry>>) + Send + Sync + 'static,
 ) -> Update {
-    Box::new(move |value, from, to| {
-        let known = value.and_then(|value| value.downcast::<V>().ok());
-        let mut value = known.unwrap_or_default();
+    Box::new(move |untyped, from, to| {
+        let old_value = untyped.and_then(|value| value.downcast::<V>().ok());
+        let mut value = old_value.unwrap_or_default();
         for (old, new) in changes(from, to) {
             change(Arc::make_mut(&mut value), old, new);
         }
@@ -83,7 +87,10 @@ pub(crate) fn changes<'a>(
 ) -> impl Iterator<Item = (Option<&'a Arc<Entry>>, Option<&'a Arc<Entry>>)> {
     from.diff(to).map(|difference| match difference {
         DiffItem::Add(_, new) => (None, Some(new)),
-        DiffItem::Update { old, new } => (Some(old.1), Some(new.1)),
+        DiffItem::Update {
+            old: (_, old),
+            new: (_, new),
+        } => (Some(old), Some(new)),
         DiffItem::Remove(_, old) => (Some(old), None),
     })
 }
@@ -101,19 +108,23 @@ pub(crate) struct Slot {
     update: Update,
     newest: Mutex<Version>,
     /// Calls of [`Views::maintain`] since the last read.
-    idle: AtomicU32,
+    idle_rounds: AtomicU32,
 }
 
 impl Slot {
+    /// Returns the view's value for `objects`, which are the kind's objects at `revision`.
     pub fn read(&self, objects: &Objects, revision: Revision) -> Value {
-        self.idle.store(0, Ordering::Relaxed);
+        self.idle_rounds.store(0, Ordering::Relaxed);
         if let Some(mut newest) = self.newest.try_lock_for(SHORT_WAIT) {
+            // Each change takes one revision. There are also no more changes than the two maps have
+            // objects.
             let objects_at_most = (objects.len() + newest.objects.len()) as u64;
             let changes_at_most = objects_at_most.min(revision.0.abs_diff(newest.revision.0));
             if changes_at_most <= SMALL_UPDATE || newest.objects.ptr_eq(objects) {
                 return self.advance(&mut newest, objects, revision);
             }
         }
+        // The update is large, or another thread is updating the view.
         blocking(|| self.advance(&mut self.newest.lock(), objects, revision))
     }
 
@@ -127,6 +138,7 @@ impl Slot {
         // half-updated one.
         let from = std::mem::take(newest);
         let value = match from.value {
+            // No object of this kind has changed.
             Some(value) if from.objects.ptr_eq(objects) => value,
             value => (self.update)(value, &from.objects, objects),
         };
@@ -147,19 +159,19 @@ pub(crate) type Name = (Arc<str>, Id);
 pub(crate) struct Views(RwLock<HashMap<Name, Arc<Slot>>>);
 
 impl Views {
-    pub fn slot(&self, name: &Name, update: impl FnOnce() -> Update) -> Arc<Slot> {
+    pub fn slot(&self, name: &Name, make_update: impl FnOnce() -> Update) -> Arc<Slot> {
         if let Some(slot) = self.0.read().get(name) {
             return slot.clone();
         }
-        let new = || {
+        let new_slot = || {
             Arc::new(Slot {
-                update: update(),
+                update: make_update(),
                 newest: Mutex::default(),
-                idle: AtomicU32::new(0),
+                idle_rounds: AtomicU32::new(0),
             })
         };
         let mut slots = self.0.write();
-        slots.entry(name.clone()).or_insert_with(new).clone()
+        slots.entry(name.clone()).or_insert_with(new_slot).clone()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -177,15 +189,18 @@ impl Views {
     ) {
         let slots = self.0.read().clone();
         for (name, slot) in slots {
-            let in_use = slot.idle.fetch_add(1, Ordering::Relaxed) < idle_limit;
-            match objects_of(&name.0).filter(|objects| in_use && !objects.is_empty()) {
-                Some(objects) => {
+            let idle_rounds = slot.idle_rounds.fetch_add(1, Ordering::Relaxed);
+            let (kind_prefix, _) = &name;
+            match objects_of(kind_prefix) {
+                Some(objects) if idle_rounds < idle_limit && !objects.is_empty() => {
                     let mut newest = slot.newest.lock();
                     if newest.revision < revision {
                         slot.advance(&mut newest, &objects, revision);
                     }
                 }
-                None => drop(self.0.write().remove(&name)),
+                _ => {
+                    self.0.write().remove(&name);
+                }
             }
         }
     }

@@ -3,9 +3,6 @@
 //! A *view* is a value that is derived from all objects of one kind, and is updated incrementally.
 //! An *index* is a view that maps *terms* (strings such as `app=web`) to the objects that have
 //! them. An index is stored as a `Postings` value.
-//!
-//! A query of an index consists of *groups* of terms. An object matches if it has at least one term
-//! of every group. A `kind` is identified by the common prefix of its objects' keys.
 
 use std::any::TypeId;
 use std::collections::BTreeSet;
@@ -21,6 +18,10 @@ use crate::objects::query::index::{Index, Postings, label_terms, required_terms}
 use crate::objects::query::view::{self, Id, Update, View};
 use crate::objects::state::single_kind;
 
+/// The term under which every orphan is indexed, besides its labels. A selector without `=` or `in`
+/// thereby has a term to look up.
+const ANY_ORPHAN: &str = "";
+
 type OldAndNew = (Option<Arc<Entry>>, Option<Arc<Entry>>);
 
 impl Snapshot {
@@ -32,8 +33,7 @@ impl Snapshot {
         term: &str,
     ) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a, K> {
         let range = K::resource_type().prefix(namespace);
-        let groups = vec![vec![term.to_owned()]];
-        self.entries(self.postings(index).matching(&range, groups))
+        self.entries(self.postings(index).matching(&range, query_for(term)))
     }
 
     /// The objects with a term within `terms`, ordered by term. An object is returned once for each
@@ -56,12 +56,13 @@ impl Snapshot {
         let groups = required_terms(selector);
         let kind = single_kind(range).filter(|_| !groups.is_empty());
         let indexed = kind.map(|kind| {
-            let update = || index_update(|entry| label_terms(&entry.meta));
-            let postings = self.derived::<Postings>(kind, Id::Labels, update);
+            let make_update = || index_update(|entry| label_terms(&entry.meta));
+            let postings = self.derived::<Postings>(kind, Id::Labels, make_update);
             self.entries(postings.matching(range, groups))
         });
-        let scans = indexed.is_none() && *selector != Selector::nothing();
-        let scanned = scans.then(|| self.list(range));
+        let needs_scan = indexed.is_none() && *selector != Selector::nothing();
+        let scanned = needs_scan.then(|| self.list(range));
+        // At most one of the two iterators exists. Chaining them gives both cases the same type.
         let candidates = indexed.into_iter().flatten();
         candidates
             .chain(scanned.into_iter().flatten())
@@ -75,17 +76,15 @@ impl Snapshot {
         range: &KeyRange,
         selector: &'s Selector,
     ) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a, 's> {
-        // Every orphan is also indexed under the empty term, so that a selector without `=` or `in`
-        // has a term to look up.
         let terms = |entry: &Arc<Entry>| match entry.meta.controller() {
             Some(_) => Vec::new(),
-            None => [label_terms(&entry.meta), vec![String::new()]].concat(),
+            None => [label_terms(&entry.meta), vec![ANY_ORPHAN.to_owned()]].concat(),
         };
         let postings = single_kind(range).map_or_else(Arc::default, |kind| {
             self.derived::<Postings>(kind, Id::Orphans, || index_update(terms))
         });
         let mut groups = required_terms(selector);
-        groups.push(vec![String::new()]);
+        groups.push(vec![ANY_ORPHAN.to_owned()]);
         let orphans = self.entries(postings.matching(range, groups));
         orphans.filter(move |entry| selector.matches(&entry.meta.labels))
     }
@@ -106,15 +105,15 @@ impl Snapshot {
         F: Fn(&Arc<Entry>) -> Vec<String> + Clone + Send + Sync + 'static,
     {
         let postings = single_kind(range).map_or_else(Arc::default, |kind| {
-            let update = || index_update(terms.clone());
-            self.derived::<Postings>(kind, Id::Named(name.into()), update)
+            let make_update = || index_update(terms.clone());
+            self.derived::<Postings>(kind, Id::Named(name.into()), make_update)
         });
-        self.entries(postings.matching(range, vec![vec![term.to_owned()]]))
+        self.entries(postings.matching(range, query_for(term)))
     }
 
     /// The view `V` of this snapshot.
     pub fn view<V: View>(&self) -> Arc<V> {
-        let update = || {
+        let make_update = || {
             view::update(|view: &mut V, old, new| match (old, new) {
                 (Some(old), Some(new)) => view.replace(old, new),
                 (Some(old), None) => view.remove(old),
@@ -123,12 +122,12 @@ impl Snapshot {
             })
         };
         let kind = V::Kind::resource_type().prefix(None);
-        self.derived(&kind.start, Id::Type(TypeId::of::<V>()), update)
+        self.derived(&kind.start, Id::Type(TypeId::of::<V>()), make_update)
     }
 
     /// How many objects of a kind are in `namespace`.
     pub fn count_in(&self, resource_type: &ResourceType, namespace: &str) -> usize {
-        let update = || {
+        let make_update = || {
             view::update(|counts: &mut imbl::OrdMap<String, usize>, old, new| {
                 let (entry, step) = match (old, new) {
                     (None, Some(new)) => (new, 1),
@@ -144,7 +143,7 @@ impl Snapshot {
             })
         };
         let kind = resource_type.prefix(None).start;
-        let counts = self.derived::<imbl::OrdMap<String, usize>>(&kind, Id::Counts, update);
+        let counts = self.derived::<imbl::OrdMap<String, usize>>(&kind, Id::Counts, make_update);
         counts.get(namespace).copied().unwrap_or(0)
     }
 
@@ -172,30 +171,30 @@ impl Snapshot {
 
     fn postings<K: Kind>(&self, index: &'static Index<K>) -> Arc<Postings> {
         let id = Id::Static(std::ptr::from_ref(index).addr());
-        let update = || index_update(|entry| index.terms(entry));
-        self.derived(&K::resource_type().prefix(None).start, id, update)
+        let make_update = || index_update(|entry| index.terms(entry));
+        self.derived(&K::resource_type().prefix(None).start, id, make_update)
     }
 
-    /// Returns the view `id` of the kind with the key prefix `kind`. `update` builds the function
-    /// that applies a changed object to the view. It is called only if the store does not have that
-    /// view yet.
+    /// Returns the view `id` of the kind with the key prefix `kind`. `make_update` builds the
+    /// function that applies a changed object to the view. It is called only if the store does not
+    /// have that view yet.
     fn derived<V: Default + Send + Sync + 'static>(
         &self,
         kind: &str,
         id: Id,
-        update: impl FnOnce() -> Update,
+        make_update: impl FnOnce() -> Update,
     ) -> Arc<V> {
         let Some(objects) = self.state.kind(kind).filter(|objects| !objects.is_empty()) else {
             return Arc::default();
         };
-        let name = (Arc::from(kind), id);
+        let view_key = (Arc::from(kind), id);
         // `self.views` caches the values for this snapshot. `self.state.views` is shared by all
         // snapshots of the store.
-        let known = self.views.lock().get(&name).cloned();
+        let known = self.views.lock().get(&view_key).cloned();
         let value = known.unwrap_or_else(|| {
-            let slot = self.state.views.slot(&name, update);
+            let slot = self.state.views.slot(&view_key, make_update);
             let value = slot.read(objects, self.revision());
-            self.views.lock().insert(name, value.clone());
+            self.views.lock().insert(view_key, value.clone());
             value
         });
         value.downcast().unwrap_or_default()
@@ -207,6 +206,12 @@ impl Snapshot {
     ) -> impl Iterator<Item = &Arc<Entry>> + use<'_, I> {
         keys.filter_map(|key| self.state.get(&key))
     }
+}
+
+/// A query consists of groups of terms, and matches the objects that have a term of every group.
+/// This query has one group with one term.
+fn query_for(term: &str) -> Vec<Vec<String>> {
+    vec![vec![term.to_owned()]]
 }
 
 fn index_update(terms: impl Fn(&Arc<Entry>) -> Vec<String> + Send + Sync + 'static) -> Update {

@@ -33,9 +33,9 @@ pub(crate) struct Skipped {
 }
 
 impl State {
-    /// Replays `txn`. Some objects may already have its changes. `skips` gets a change's position,
-    /// and returns whether that change had no effect. The keys of changed objects are added to
-    /// `touched`.
+    /// Replays `txn`. Some objects may already have its changes. `is_skipped` gets a change's
+    /// position, and returns whether that change had no effect. The keys of changed objects are
+    /// added to `touched`.
     ///
     /// # Errors
     /// A *splice* is an update that is encoded as a delta from a base version. It is an error if
@@ -43,21 +43,22 @@ impl State {
     pub(crate) fn redo(
         &mut self,
         txn: &Txn,
-        skips: impl Fn(u32) -> bool,
+        is_skipped: impl Fn(u32) -> bool,
         touched: &mut BTreeSet<Key>,
     ) -> Result<(), NotDone> {
-        let written = txn.changes.iter().map(|change| self.written_object(change));
-        let written = written.collect::<Result<Vec<_>, _>>()?;
-        for ((change, written), number) in txn.changes.iter().zip(written).zip(0..) {
-            if matches!(change, Change::Check { .. }) || skips(number) {
+        // As in `apply`, splices are computed from the state before the transaction.
+        let objects = txn.changes.iter().map(|change| self.written_object(change));
+        let objects = objects.collect::<Result<Vec<_>, _>>()?;
+        let changes_with_objects = txn.changes.iter().zip(objects);
+        for (position, (change, written)) in (0..).zip(changes_with_objects) {
+            if matches!(change, Change::Check { .. }) || is_skipped(position) {
                 continue;
             }
             self.revision.0 += 1;
             let key = change.key();
-            if self
-                .get(key)
-                .is_some_and(|entry| entry.revision >= self.revision)
-            {
+            let stored = self.get(key);
+            let already_has_change = stored.is_some_and(|entry| entry.revision >= self.revision);
+            if already_has_change {
                 continue;
             }
             let changed = match written {
@@ -79,17 +80,20 @@ impl State {
     /// Returns the object that `change` writes. `None` if it writes none, or if a splice's base version is no longer
     /// there.
     fn written_object(&self, change: &Change) -> Result<Option<Encoded>, NotDone> {
-        let (key, at, splice) = match change {
+        let (key, base_revision, splice) = match change {
             Change::Put { object, .. } => return Ok(Some(object.clone())),
             Change::Delete { .. } | Change::Check { .. } => return Ok(None),
             Change::Splice { key, at, splice } => (key, *at, splice),
         };
         match self.get(key) {
-            Some(old) if old.revision == at => self
+            // The object is the splice's base version.
+            Some(old) if old.revision == base_revision => self
                 .apply_splice(old, splice)
                 .map(Some)
                 .ok_or_else(|| NotDone::Differs(key.clone())),
+            // The object is older than this transaction, so it should have been the base version.
             Some(old) if old.revision <= self.revision => Err(NotDone::Differs(key.clone())),
+            // The interrupted checkpoint has written a newer version, or deleted the object.
             Some(_) | None => Ok(None),
         }
     }
@@ -153,6 +157,9 @@ mod tests {
         }
         let begin = state.clone();
         let mut log = Vec::new();
+        // `a` is updated twice, `b` is deleted and recreated, and `c` is updated and deleted. `d`
+        // is created, and `e` is created and deleted. Two steps have no effect: deleting the absent
+        // `d`, and creating the existing `b`.
         let txn = splice(&state, "a", "1");
         step(&mut state, &mut log, txn);
         let txn = splice(&state, "a", "2");
@@ -174,18 +181,20 @@ mod tests {
             put("d", "5").with_all(put("e", "6").changes),
         );
         step(&mut state, &mut log, delete("e"));
-        let had_effect: Vec<_> = log.iter().map(|(_, had_effect)| *had_effect).collect();
-        let expected = [true, true, false, true, true, true, true, false, true, true];
-        assert_eq!(had_effect, expected);
+        for (position, (_, had_effect)) in log.iter().enumerate() {
+            let (absent_deletion, refused_creation) = (2, 7);
+            let expected = position != absent_deletion && position != refused_creation;
+            assert_eq!(*had_effect, expected, "step {position}");
+        }
+        assert_eq!(log.len(), 10);
 
         // Each bit of `mixture` says whether one object on disk is in its old or its new version.
-        for mixture in 0..1 << names.len() {
+        let all_new: u32 = (1 << names.len()) - 1;
+        for mixture in 0..=all_new {
             let mut found = State::default();
-            for (number, name) in names.iter().enumerate() {
-                let from = match mixture >> number & 1 {
-                    0 => &begin,
-                    _ => &state,
-                };
+            for (bit, name) in names.iter().enumerate() {
+                let is_new = mixture & (1 << bit) != 0;
+                let from = if is_new { &state } else { &begin };
                 if let Some(entry) = from.get(&key(name)) {
                     found.load(entry.clone());
                 }
@@ -197,8 +206,7 @@ mod tests {
             }
             assert_eq!(found.digest(), state.digest(), "mixture {mixture:05b}");
             assert_eq!(found.count(), state.count(), "mixture {mixture:05b}");
-            // The replay changes something unless all five objects are already new.
-            assert!(mixture == 31 || !touched.is_empty());
+            assert!(mixture == all_new || !touched.is_empty());
         }
     }
 
@@ -208,9 +216,11 @@ mod tests {
         state.apply(&put("a", "0"), &mut Vec::new()).unwrap();
         let mut later = state.clone();
         later.apply(&put("a", "1"), &mut Vec::new()).unwrap();
+        // The splice's base is `a` at revision 2. `state` is at revision 2, but its `a` is at 1.
         let txn = splice(&later, "a", "2");
         state.set_revision(Revision(2));
-        let redone = state.redo(&txn, |_| false, &mut BTreeSet::new());
+        let skip_nothing = |_| false;
+        let redone = state.redo(&txn, skip_nothing, &mut BTreeSet::new());
         assert_eq!(redone, Err(NotDone::Differs(key("a"))));
     }
 }

@@ -49,39 +49,53 @@ pub(super) fn updated(old: &Entry, json: Vec<u8>) -> Result<Encoded, MetaError> 
 /// Returns the byte range of the `resourceVersion` in `new`, and the new object's `spec.nodeName`.
 /// Returns `None` unless the two texts are equal up to the end of the metadata, apart from
 /// `managedFields` and `resourceVersion`.
+///
+/// ```text
+/// old: {"metadata":{"name":"a","resourceVersion":"7","uid":"u"},"status":{"phase":"Pending"}}
+/// new: {"metadata":{"name":"a","resourceVersion":"","uid":"u"},"status":{"phase":"Running"}}
+///      |--------------- compared ---------------|  |compared-|
+/// ```
 fn with_same_metadata(old: &[u8], new: &[u8]) -> Option<(Range<usize>, Option<String>)> {
-    memchr::memmem::find(
-        &new[..new.len().min(MAX_METADATA_OFFSET)],
-        br#""metadata":"#,
-    )?;
+    if !has_early_metadata(new) {
+        return None;
+    }
     let RawFields { metadata, spec } = serde_json::from_str(std::str::from_utf8(new).ok()?).ok()?;
+    // A raw value borrows from `new`, so its address gives its byte range in `new`.
     let span = |raw: &&RawValue| {
         let start = raw.get().as_ptr().addr() - new.as_ptr().addr();
         start..start + raw.get().len()
     };
-    let version = span(metadata.get("resourceVersion")?);
+    let resource_version = span(metadata.get("resourceVersion")?);
     // The expected position of the brace that closes `metadata`.
-    let close = metadata.values().map(|raw| span(raw).end).max()?;
-    if new[version.start] != b'"' || new[close] != b'}' {
+    let closing_brace = metadata.values().map(|raw| span(raw).end).max()?;
+    if new[resource_version.start] != b'"' || new[closing_brace] != b'}' {
         return None;
     }
     let mut ignored = [
-        Some(version.clone()),
+        Some(resource_version.clone()),
         metadata.get("managedFields").map(span),
     ];
-    ignored.sort_by_key(|value| value.as_ref().map(|value| value.start));
+    // Put the ignored values in the order of the text.
+    ignored.sort_by_key(|range| Some(range.as_ref()?.start));
     // Compare the text before each ignored value, and then skip that value in both versions.
-    let mut rest = old;
-    let mut compared = 0;
+    let mut old_rest = old;
+    let mut new_offset = 0;
     for value in ignored.into_iter().flatten() {
-        rest = after_value(rest.strip_prefix(&new[compared..value.start])?)?;
-        compared = value.end;
+        let old_at_value = old_rest.strip_prefix(&new[new_offset..value.start])?;
+        old_rest = after_value(old_at_value)?;
+        new_offset = value.end;
     }
     let node = spec
         .get("nodeName")
         .and_then(|raw| serde_json::from_str(raw.get()).ok());
-    rest.starts_with(&new[compared..=close])
-        .then_some((version.start + 1..version.end - 1, node))
+    let is_rest_equal = old_rest.starts_with(&new[new_offset..=closing_brace]);
+    let without_quotes = resource_version.start + 1..resource_version.end - 1;
+    is_rest_equal.then_some((without_quotes, node))
+}
+
+fn has_early_metadata(json: &[u8]) -> bool {
+    let beginning = &json[..json.len().min(MAX_METADATA_OFFSET)];
+    memchr::memmem::find(beginning, br#""metadata":"#).is_some()
 }
 
 /// Returns the text after the first JSON value.

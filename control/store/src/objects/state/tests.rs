@@ -7,6 +7,8 @@ use serde_json::json;
 
 use super::*;
 
+const FIRST_GENERATION: u32 = 1;
+
 fn key(name: &str) -> Key {
     Key::from(format!("/registry/core/pods/a/{name}"))
 }
@@ -22,6 +24,12 @@ fn pod(name: &str, generation: u32, phase: &str) -> Encoded {
     Encoded::new(pod.to_string()).unwrap()
 }
 
+/// Returns the first version of a pod, which has no phase yet.
+fn new_pod(name: &str) -> Encoded {
+    pod(name, FIRST_GENERATION, "")
+}
+
+/// Applies `txn`, and returns the first entry that it changed.
 fn commit(state: &mut State, txn: &Txn) -> Arc<Entry> {
     let mut changed = Vec::new();
     state.apply(txn, &mut changed).unwrap();
@@ -30,43 +38,47 @@ fn commit(state: &mut State, txn: &Txn) -> Arc<Entry> {
 
 #[test]
 fn pods_of_one_workload_and_versions_of_one_pod_share_their_metadata() {
-    let mut state = State::default();
-    // `state` gets the pods through commits, and `loaded` gets them as if they were read from disk.
+    // Both states get the same pods: one through commits, and one as if they were read from disk.
+    let mut committed = State::default();
     let mut loaded = State::default();
     for name in ["b-5", "a-1", "c-1", "b-1", "b-9", "b-7"] {
-        commit(&mut state, &Txn::create(key(name), pod(name, 1, "")));
-        loaded.load(Arc::new(Entry::new(
-            key(name),
-            Revision(1),
-            &pod(name, 1, ""),
-        )));
+        commit(&mut committed, &Txn::create(key(name), new_pod(name)));
+        loaded.load(Arc::new(Entry::new(key(name), Revision(1), &new_pod(name))));
     }
-    for state in [&state, &loaded] {
-        let first = &state.get(&key("b-5")).unwrap().meta;
-        for Entry { meta, .. } in state.entries_after(None).map(Arc::as_ref) {
-            let shared = [
-                std::ptr::eq(&*meta.labels, &*first.labels),
-                std::ptr::eq(&*meta.owners, &*first.owners),
-            ];
-            assert_eq!(shared, [meta.name.starts_with('b'); 2], "{}", meta.name);
-            assert_eq!(*meta, pod(&meta.name, 1, "").meta);
+    for state in [&committed, &loaded] {
+        let first_of_b = &state.get(&key("b-5")).unwrap().meta;
+        for entry in state.entries_after(None) {
+            let meta = &entry.meta;
+            let is_of_b = meta.name.starts_with('b');
+            let shares_labels = std::ptr::eq(&*meta.labels, &*first_of_b.labels);
+            let shares_owners = std::ptr::eq(&*meta.owners, &*first_of_b.owners);
+            assert_eq!(shares_labels, is_of_b, "{}", meta.name);
+            assert_eq!(shares_owners, is_of_b, "{}", meta.name);
+            assert_eq!(*meta, new_pod(&meta.name).meta);
         }
     }
-    let old = state.get(&key("b-5")).unwrap().clone();
-    let update = Txn::update(key("b-5"), old.revision, pod("b-5", 1, "Running"));
-    assert!(Arc::ptr_eq(&commit(&mut state, &update).meta, &old.meta));
+    // An update of only the status keeps the whole metadata.
+    let old = committed.get(&key("b-5")).unwrap().clone();
+    let running = pod("b-5", FIRST_GENERATION, "Running");
+    let new = commit(
+        &mut committed,
+        &Txn::update(key("b-5"), old.revision, running),
+    );
+    assert!(Arc::ptr_eq(&new.meta, &old.meta));
 }
 
 #[test]
 fn the_leader_parses_nothing_and_a_follower_reaches_the_same_state() {
     let mut leader = State::default();
-    let old = commit(&mut leader, &Txn::create(key("a"), pod("a", 1, "")));
+    let old = commit(&mut leader, &Txn::create(key("a"), new_pod("a")));
     let mut follower = leader.clone();
-    let new = pod("a", 2, "Running");
+    let new = pod("a", FIRST_GENERATION + 1, "Running");
     let txn = Txn::update(key("a"), old.revision, new.clone());
-    // `splice` encodes the update as a delta. `with_decoded` lets a writer supply the decoded
-    // object for the leader's cache. This test supplies the revision in place of a real object.
-    let txn = leader.splice(txn.with_decoded(|revision| Arc::new(revision)));
+    // A writer can supply the decoded object for the leader's cache. Any type will do, so this test
+    // supplies the new revision.
+    let txn = txn.with_decoded(|revision| Arc::new(revision));
+    // Encode the update as a delta.
+    let txn = leader.splice(txn);
     assert!(matches!(txn.changes[0], Change::Splice { .. }));
 
     let on_leader = commit(&mut leader, &txn);
@@ -87,6 +99,8 @@ fn the_leader_parses_nothing_and_a_follower_reaches_the_same_state() {
 
 #[test]
 fn a_reused_meta_equals_the_parsed_one() {
+    // The JSON of an object is one choice from each row, concatenated. Some choices are unusual or
+    // invalid on purpose.
     #[rustfmt::skip]
     const PARTS: [&[&str]; 8] = [
         &[r#"{"kind":"Pod","metadata":{"#, r#"{"spec":{"nodeName":"z"},"metadata":{"#],
@@ -101,35 +115,43 @@ fn a_reused_meta_equals_the_parsed_one() {
     let random = &mut StdRng::seed_from_u64(1);
     let mut reused = 0;
     for _ in 0..10_000 {
-        // Each object takes one choice from each row of `PARTS`. Its update changes some of the
-        // choices.
         let mut parts = PARTS.map(|choices| choices[random.random_range(0..choices.len())]);
         let Ok(old) = Encoded::new(parts.concat()) else {
             continue;
         };
         let old = Entry::new(key("a"), Revision(7), &old);
+        // The update changes some of the choices.
         for (part, choices) in parts.iter_mut().zip(PARTS) {
             if random.random_bool(0.3) {
                 *part = choices[random.random_range(0..choices.len())];
             }
         }
         let json = parts.concat();
+        let with_reuse = reparse::updated(&old, json.clone().into()).ok();
+        let fully_parsed = Encoded::new(json.clone()).ok();
+        if let Some(object) = &with_reuse
+            && Arc::ptr_eq(&object.meta, &old.meta)
+        {
+            reused += 1;
+        }
         let fields = |object: Encoded| (object.json, object.slot, object.meta);
-        let found = reparse::updated(&old, json.clone().into()).ok().map(fields);
-        assert_eq!(found, Encoded::new(json.clone()).ok().map(fields), "{json}");
-        reused += usize::from(found.is_some_and(|(.., meta)| Arc::ptr_eq(&meta, &old.meta)));
+        assert_eq!(with_reuse.map(fields), fully_parsed.map(fields), "{json}");
     }
+    // The comparison means nothing unless the metadata was sometimes reused.
     assert!(reused > 50, "{reused}");
 }
 
 #[test]
 fn the_decoded_object_of_each_transaction_in_a_batch_is_cached() {
     let create = |name: &'static str| {
+        // The second change makes a transaction's position in the batch differ from the position of
+        // its first change.
         let check = Change::Check {
             key: key(&format!("{name}-absent")),
             expect: crate::Expect::Absent,
         };
-        let txn = Txn::create(key(name), pod(name, 1, "")).with(check);
+        let txn = Txn::create(key(name), new_pod(name)).with(check);
+        // The name stands in for the decoded object.
         txn.with_decoded(move |_| Arc::new(name))
     };
     let mut state = State::default();

@@ -7,7 +7,7 @@ use caravel_api::Encoded;
 use super::{Change, Txn};
 
 /// The largest object, in bytes of JSON (as etcd's default request limit).
-pub const MAX_OBJECT: usize = 3 << 19;
+pub const MAX_OBJECT: usize = 1536 << 10;
 /// The longest key of an object, in bytes. A key has the object's kind, namespace and name, and the
 /// name can be nearly as long as the whole object.
 pub const MAX_KEY: usize = MAX_OBJECT + 4096;
@@ -155,10 +155,12 @@ mod tests {
             (vec![splice], Some(Excess::Object)),
             (vec![put(MAX_KEY + 1, "1")], Some(Excess::Key)),
             (vec![check(MAX_KEY + 1)], None),
+            // The object itself adds one level, so 127 more reach `PARSER_DEPTH`.
             (vec![put(1, &nested(126))], None),
             (vec![put(1, &nested(127))], Some(Excess::Depth)),
             (vec![check(1); MAX_CHANGES], None),
             (vec![check(1); MAX_CHANGES + 1], Some(Excess::Changes)),
+            // These keys take 61 MiB in all.
             (vec![check(1 << 20); 61], Some(Excess::Transaction)),
         ];
         for (number, (changes, expected)) in cases.into_iter().enumerate() {

@@ -8,37 +8,37 @@ use memchr::memmem;
 
 /// The first bytes of an object's copies are not charged, because the quota's fixed charge for each
 /// object covers this many.
-const INCLUDED: usize = 2 << 10;
+const UNCHARGED_BYTES: usize = 2 << 10;
 
 /// The memory of a field in all its copies.
 struct Cost {
     /// The bytes charged for each byte of the field's JSON.
-    text: usize,
+    per_byte: usize,
     /// Substrings, each with the bytes charged for every occurrence of it in the field's JSON.
     tokens: &'static [(&'static str, usize)],
 }
 
 /// The cost of a field that is kept as text.
 const TEXT: Cost = Cost {
-    text: 1,
+    per_byte: 1,
     tokens: &[],
 };
 /// The cost of a field that is kept decoded. `{` stands for a struct, and `,` for a member or an
 /// item.
 const STRUCTS: Cost = Cost {
-    text: 2,
+    per_byte: 2,
     tokens: &[("{", 256), (",", 32)],
 };
 /// The cost of a label selector. Each required label becomes a set of values, and each value may
 /// also be in an index. `":"` occurs once in each `"key":"value"` pair.
 const SELECTORS: Cost = Cost {
-    text: 3,
+    per_byte: 3,
     tokens: &[(",", 192), (r#"":""#, 576)],
 };
 /// The cost of resource requests. CPU and memory are fixed fields, so only extended resources
 /// (whose names have a `/`) and huge pages take extra memory.
 const AMOUNTS: Cost = Cost {
-    text: 0,
+    per_byte: 0,
     tokens: &[("/", 512), ("hugepages-", 512)],
 };
 
@@ -84,21 +84,21 @@ fn kept_fields(key: &Key, meta: &Meta) -> Fields {
 /// searches for the fields' names instead of parsing the JSON. A label with the same name as such a
 /// field is therefore counted too.
 pub(super) fn size(key: &Key, meta: &Meta, json: &[u8]) -> u64 {
-    let mut size = 0;
+    let mut total = 0;
     for (name, cost) in kept_fields(key, meta) {
         let mut rest = json;
         while let Some(start) = memmem::find(rest, name.as_bytes()) {
             rest = &rest[start + name.len()..];
             // With an empty path, `find` returns the JSON value at the start of `rest`.
             let field = splice::find(rest, &[]).unwrap_or(rest);
-            size += field.len() * cost.text;
+            total += field.len() * cost.per_byte;
             for (token, bytes) in cost.tokens {
-                size += memmem::find_iter(field, token).count() * bytes;
+                total += memmem::find_iter(field, token).count() * bytes;
             }
             rest = &rest[field.len()..];
         }
     }
-    size.saturating_sub(INCLUDED) as u64
+    total.saturating_sub(UNCHARGED_BYTES) as u64
 }
 
 #[cfg(test)]

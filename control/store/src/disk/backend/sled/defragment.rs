@@ -4,6 +4,11 @@
 //! `SledBackend` is the live database. A `Disk` is an open sled database with its files, and a
 //! `Tree` is one of its key spaces.
 //!
+//! 1. `begin_defragmentation` opens an empty copy. From then on, each write goes to both databases.
+//! 2. Each call of `step_defragmentation` copies some of the older rows (`copy_some`).
+//! 3. The last call syncs the copy (`prepare_exchange`), exchanges the directories, and switches to
+//!    the copy (`adopt_copy`).
+//!
 //! The exchange is the commit point. Until then the copy is never read, and any failure only
 //! discards it. The journals, which are the two files with the newest log records, are not copied:
 //! both directories have hard links to the same files.
@@ -57,8 +62,9 @@ impl SledBackend {
     }
 
     fn open_copy(&mut self) -> io::Result<()> {
-        let own = fs::symlink_metadata(&self.dir)?;
-        if !own.is_dir() || own.dev() != fs::metadata(self.dir.join(".."))?.dev() {
+        let metadata = fs::symlink_metadata(&self.dir)?;
+        // The exchange cannot move a mount point, and would replace a link instead of its target.
+        if !metadata.is_dir() || metadata.dev() != fs::metadata(self.dir.join(".."))?.dev() {
             return Err(io::Error::other(
                 "its directory is a link or a mount point: link or mount the parent instead",
             ));
@@ -69,7 +75,7 @@ impl SledBackend {
         }
         remove_unused(&self.unused_dir());
         fs::create_dir(self.unused_dir())?;
-        fs::set_permissions(self.unused_dir(), own.permissions())?;
+        fs::set_permissions(self.unused_dir(), metadata.permissions())?;
         let disk = Disk::open(&self.unused_dir(), self.cache_bytes)?;
         let db = disk.db.clone();
         self.defragmentation = Some(Defragmentation { disk, copied: 0 });
@@ -118,22 +124,24 @@ impl SledBackend {
         if space != DiskSpace::Enough || copy.disk.free_bytes()? < HEADROOM {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let mut copied = 0;
+        let mut step_bytes = 0;
         for tree in self.trees() {
-            if copied < STEP_BYTES {
-                copied += tree.copy_some(STEP_BYTES - copied)?;
+            if step_bytes < STEP_BYTES {
+                step_bytes += tree.copy_some(STEP_BYTES - step_bytes)?;
             }
         }
         if let Some(copy) = &mut self.defragmentation {
-            copy.copied += copied as u64;
+            copy.copied += step_bytes as u64;
             copy.disk.sync()?;
         }
-        if copied == 0 {
+        let is_complete = step_bytes == 0;
+        if is_complete {
             self.prepare_exchange()?;
         }
-        Ok(copied == 0)
+        Ok(is_complete)
     }
 
+    /// Links the journals into the copy's directory, and syncs all files of the copy.
     fn prepare_exchange(&self) -> io::Result<()> {
         let new = self.unused_dir();
         for journal in JOURNALS {

@@ -17,6 +17,8 @@ use crate::disk::backend::Backend;
 use crate::disk::backend::memory::MemoryDisk;
 
 const CACHE: u64 = 1 << 20;
+/// The generation of the objects. Only a Raft snapshot starts another one.
+const GENERATION: u64 = 0;
 
 /// The contents of a backend. Log records and objects are represented by their checksums.
 #[derive(Debug, Default, PartialEq)]
@@ -30,7 +32,7 @@ struct Contents {
 fn contents(backend: &mut dyn Backend, log_from: u64) -> Contents {
     let mut found = Contents {
         meta: backend.meta().unwrap(),
-        applied: backend.applied(0).unwrap(),
+        applied: backend.applied(GENERATION).unwrap(),
         ..Contents::default()
     };
     for (index, record) in backend.read_log(log_from, u64::MAX).unwrap() {
@@ -40,7 +42,7 @@ fn contents(backend: &mut dyn Backend, log_from: u64) -> Contents {
         found.objects.push((key, crc32fast::hash(&record)));
         Ok(())
     };
-    backend.scan_objects(0, each).unwrap();
+    backend.scan_objects(GENERATION, each).unwrap();
     found
 }
 
@@ -68,11 +70,12 @@ impl Harness {
     }
 
     /// Applies `change` to the backend and to the model.
-    fn both(&mut self, change: impl Fn(&mut dyn Backend) -> io::Result<()>) {
+    fn on_both(&mut self, change: impl Fn(&mut dyn Backend) -> io::Result<()>) {
         change(&mut self.backend).unwrap();
         change(&mut self.model).unwrap();
     }
 
+    /// Applies `count` random operations to the backend and to the model, and flushes both.
     fn write(&mut self, count: usize) {
         for _ in 0..count {
             let record = vec![self.random.random::<u8>(); self.random.random_range(1..12_000)];
@@ -80,23 +83,23 @@ impl Harness {
             let key = Key::from(format!("/registry/core/pods/a/{number}"));
             let (start, end) = (self.log.start, self.log.end);
             let put = || vec![(key.clone(), Some(record.clone()))];
-            // The arguments of `write_objects` are the generation, which only a Raft snapshot
-            // changes, the objects, and an optional record of the last applied log entry.
+            let remove = || vec![(key.clone(), None)];
+            // This stands for the record of the last applied log entry.
+            let applied = Some(&record[..1]);
+            // The width of an arm's range is the weight of its operation.
             match self.random.random_range(0..20) {
-                0..4 => self.both(|database| database.write_objects(0, put(), None)),
-                4..7 => self.both(|database| database.write_objects(0, put(), Some(&record[..1]))),
-                7..9 => {
-                    self.both(|database| database.write_objects(0, vec![(key.clone(), None)], None))
-                }
-                9 => self.both(|database| database.put_meta("vote", &record[..1])),
+                0..4 => self.on_both(|backend| backend.write_objects(GENERATION, put(), None)),
+                4..7 => self.on_both(|backend| backend.write_objects(GENERATION, put(), applied)),
+                7..9 => self.on_both(|backend| backend.write_objects(GENERATION, remove(), None)),
+                9 => self.on_both(|backend| backend.put_meta("vote", &record[..1])),
                 10 if end > start + 1 => {
                     self.log.end -= 1;
-                    self.both(|database| database.truncate(end - 1));
+                    self.on_both(|backend| backend.truncate(end - 1));
                 }
                 11..13 => {
                     self.log.start = end.min(start + 3);
                     let below = self.log.start;
-                    self.both(|database| database.purge(below, 1000).map(drop));
+                    self.on_both(|backend| backend.purge(below, 1000).map(drop));
                 }
                 13 => {
                     let SledBackend { log, disk, .. } = &mut self.backend;
@@ -104,25 +107,25 @@ impl Harness {
                 }
                 _ => {
                     self.log.end += 1;
-                    self.both(|database| database.append(vec![(end, record.clone())]));
-                    self.both(|database| database.flush_log());
+                    self.on_both(|backend| backend.append(vec![(end, record.clone())]));
+                    self.on_both(|backend| backend.flush_log());
                 }
             }
         }
-        self.both(|database| database.flush());
+        self.on_both(|backend| backend.flush());
     }
 
     /// Compares the backend with the model. Then compares a copy of its files, which is what a
     /// killed process would leave.
-    fn check(&mut self, when: &str) {
+    fn assert_matches_model(&mut self, when: &str) {
         let expected = contents(&mut self.model, self.log.start);
         let found = contents(&mut self.backend, self.log.start);
         assert_eq!(found, expected, "{when}");
-        let left = tempfile::tempdir().unwrap();
+        let after_kill = tempfile::tempdir().unwrap();
         for file in ["conf", "db", JOURNALS[0], JOURNALS[1]] {
-            fs::copy(self.backend.dir.join(file), left.path().join(file)).unwrap();
+            fs::copy(self.backend.dir.join(file), after_kill.path().join(file)).unwrap();
         }
-        let mut reopened = SledBackend::open(left.path(), CACHE).unwrap();
+        let mut reopened = SledBackend::open(after_kill.path(), CACHE).unwrap();
         let found = contents(&mut reopened, self.log.start);
         assert_eq!(found, expected, "{when}, after a kill");
     }
@@ -153,14 +156,14 @@ fn writes_during_a_copy_are_kept_and_a_kill_at_any_step_loses_nothing() {
             harness.write(10);
             harness.backend.step_reclaim().unwrap();
             steps += 1;
-            harness.check(&format!("round {round}, step {steps}"));
+            harness.assert_matches_model(&format!("round {round}, step {steps}"));
         }
         assert!(steps > 2);
         assert_eq!(harness.backend.policy.completions, round);
         assert_ne!(inode(&harness.backend.dir), old);
         harness.finish();
         harness.write(20);
-        harness.check("after the exchange");
+        harness.assert_matches_model("after the exchange");
     }
     // The new database is locked, as the old one was.
     assert!(SledBackend::open(&harness.backend.dir, CACHE).is_err());
@@ -170,13 +173,13 @@ fn writes_during_a_copy_are_kept_and_a_kill_at_any_step_loses_nothing() {
 fn a_failed_copy_is_deleted_and_changes_nothing() {
     // Each of these makes a defragmentation fail.
     let disturbances: [fn(&mut SledBackend); 3] = [
-        |database| {
-            database
-                .write_objects(1, Vec::new(), Some(b"a snapshot"))
+        |backend| {
+            backend
+                .write_objects(GENERATION + 1, Vec::new(), Some(b"a snapshot"))
                 .unwrap()
         },
-        |database| fs::write(database.unused_dir().join(JOURNALS[1]), "in the way").unwrap(),
-        |database| fs::remove_dir_all(database.unused_dir()).unwrap(),
+        |backend| fs::write(backend.unused_dir().join(JOURNALS[1]), "in the way").unwrap(),
+        |backend| fs::remove_dir_all(backend.unused_dir()).unwrap(),
     ];
     let mut harness = Harness::new(2);
     let old = inode(&harness.backend.dir);
@@ -186,7 +189,7 @@ fn a_failed_copy_is_deleted_and_changes_nothing() {
         disturb(&mut harness.backend);
         harness.finish();
         harness.write(5);
-        harness.check(&format!("case {case}"));
+        harness.assert_matches_model(&format!("case {case}"));
         assert_eq!(inode(&harness.backend.dir), old, "case {case}");
     }
     // Closing the backend deletes an unfinished copy.
@@ -211,8 +214,8 @@ fn a_large_value_is_found_after_the_directory_was_renamed() {
     harness.backend.begin_defragmentation();
     harness.finish();
     // sled keeps so large a value in a file of its own, which it opens by path.
-    harness.both(|backend| backend.put_meta("large", &vec![7; 600_000]));
-    harness.both(|backend| backend.flush());
+    harness.on_both(|backend| backend.put_meta("large", &vec![7; 600_000]));
+    harness.on_both(|backend| backend.flush());
     assert!(
         fs::read_dir(harness.backend.dir.join("blobs"))
             .unwrap()
@@ -230,16 +233,18 @@ fn journals_shrink_and_a_kill_at_any_step_loses_nothing() {
     const SLACK: usize = 300_000;
     let mut harness = Harness::new(4);
     for round in 0..3 {
-        let first = harness.log.end;
-        harness.log = first + 98..first + 100;
-        let records = (first..first + 100).map(|index| (index, vec![round; 10_000]));
-        harness.both(|database| database.append(records.clone().collect()));
-        harness.both(|database| database.flush());
-        harness.both(|database| database.purge(first + 98, 10_000).map(drop));
+        // Fill the journals with 100 records, and purge all but the last two.
+        let (first, end) = (harness.log.end, harness.log.end + 100);
+        let first_kept = end - 2;
+        harness.log = first_kept..end;
+        let records = (first..end).map(|index| (index, vec![round; 10_000]));
+        harness.on_both(|backend| backend.append(records.clone().collect()));
+        harness.on_both(|backend| backend.flush());
+        harness.on_both(|backend| backend.purge(first_kept, 10_000).map(drop));
         harness.backend.journal_slack = Some(SLACK);
         while harness.backend.is_reclaiming() {
             harness.backend.step_reclaim().unwrap();
-            harness.check(&format!("round {round}"));
+            harness.assert_matches_model(&format!("round {round}"));
             harness.write(usize::from(round));
         }
         for journal in harness.backend.log.files() {

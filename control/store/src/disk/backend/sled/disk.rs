@@ -72,10 +72,10 @@ impl Disk {
         // Remove the half-written files that an earlier process left.
         leftovers::remove(dir)?;
         let directory = File::open(dir)?;
-        let path = path_of(&directory).unwrap_or_else(|| dir.to_owned());
+        let sled_path = path_of(&directory).unwrap_or_else(|| dir.to_owned());
         let open = || {
             Config::new()
-                .path(&path)
+                .path(&sled_path)
                 .cache_capacity(cache_bytes)
                 .flush_every_ms(Some(500))
                 .open()
@@ -90,8 +90,9 @@ impl Disk {
                 }
                 // A locking error names the file by its path in `/proc`. Show the real path.
                 sled::Error::Io(error) if error.raw_os_error().is_none() => {
-                    let (path, dir) = (path.to_string_lossy(), dir.to_string_lossy());
-                    io::Error::new(error.kind(), error.to_string().replace(&*path, &dir))
+                    let shown = sled_path.to_string_lossy();
+                    let real = dir.to_string_lossy();
+                    io::Error::new(error.kind(), error.to_string().replace(&*shown, &real))
                 }
                 other => failed(other),
             })?;

@@ -36,7 +36,7 @@ pub struct Journal {
     /// The offset at which the next record is written.
     end: usize,
     /// The newest record's checksum, or a random number if this round has no record yet.
-    last: u32,
+    last_checksum: u32,
 }
 
 /// The location of a record in its journal.
@@ -46,7 +46,7 @@ pub struct Extent {
     at: usize,
     length: usize,
     /// The previous record's checksum.
-    before: u32,
+    previous_checksum: u32,
 }
 
 impl Extent {
@@ -78,7 +78,7 @@ impl Journal {
             file,
             size,
             end: 0,
-            last: caravel_host::random::value(),
+            last_checksum: caravel_host::random::value(),
         };
         let found = journal.read_chain()?;
         Ok((journal, found))
@@ -95,27 +95,34 @@ impl Journal {
             file.read_exact(&mut head)?;
             let mut fields = &head[..];
             let (index, length) = (fields.get_u64(), fields.get_u32() as usize);
-            let (before, sum) = (fields.get_u32(), fields.get_u32());
-            let follows = found.is_empty() || before == self.last;
+            let (previous_checksum, own_checksum) = (fields.get_u32(), fields.get_u32());
+            let follows = found.is_empty() || previous_checksum == self.last_checksum;
             if !follows || self.end + HEADER + length > self.length {
                 break;
             }
             record.resize(length, 0);
             file.read_exact(&mut record)?;
-            if sum != checksum(index, before, &record) {
+            if own_checksum != checksum(index, previous_checksum, &record) {
                 break;
             }
             let at = self.end + HEADER;
-            found.push((index, Extent { at, length, before }));
+            found.push((
+                index,
+                Extent {
+                    at,
+                    length,
+                    previous_checksum,
+                },
+            ));
             self.end = at + length;
-            self.last = sum;
+            self.last_checksum = own_checksum;
         }
         Ok(found)
     }
 
     /// Whether `records` fit into the rest of this round.
     pub fn fits(&self, records: &[(u64, Vec<u8>)]) -> bool {
-        self.end + size(records) <= self.size
+        self.end + encoded_size(records) <= self.size
     }
 
     /// Whether the journal is more than half full.
@@ -125,17 +132,21 @@ impl Journal {
 
     /// Appends `records` and syncs them. The caller has checked that they fit.
     pub fn write(&mut self, records: &[(u64, Vec<u8>)]) -> io::Result<Vec<Extent>> {
-        let (mut bytes, mut extents) = (Vec::with_capacity(size(records)), Vec::new());
-        let mut last = self.last;
+        let (mut bytes, mut extents) = (Vec::with_capacity(encoded_size(records)), Vec::new());
+        let mut last_checksum = self.last_checksum;
         for (index, record) in records {
-            let (length, before) = (record.len(), last);
-            last = checksum(*index, before, record);
+            let (length, previous_checksum) = (record.len(), last_checksum);
+            last_checksum = checksum(*index, previous_checksum, record);
             bytes.put_u64(*index);
             bytes.put_u32(length as u32);
-            bytes.put_u32(before);
-            bytes.put_u32(last);
+            bytes.put_u32(previous_checksum);
+            bytes.put_u32(last_checksum);
             let at = self.end + bytes.len();
-            extents.push(Extent { at, length, before });
+            extents.push(Extent {
+                at,
+                length,
+                previous_checksum,
+            });
             bytes.put_slice(record);
         }
         while self.length < self.end + bytes.len() {
@@ -146,7 +157,7 @@ impl Journal {
         self.file.write_all_at(&bytes, self.end as u64)?;
         self.file.sync_data()?;
         self.end += bytes.len();
-        self.last = last;
+        self.last_checksum = last_checksum;
         Ok(extents)
     }
 
@@ -185,12 +196,12 @@ impl Journal {
     /// Starts a new round. Until the round's first write, reopening the file still finds the old
     /// records.
     pub fn restart(&mut self) {
-        (self.end, self.last) = (0, caravel_host::random::value());
+        (self.end, self.last_checksum) = (0, caravel_host::random::value());
     }
 
     /// Durably discards the record at `extent` and all later ones.
     pub fn cut(&mut self, extent: &Extent) -> io::Result<()> {
-        (self.end, self.last) = (extent.start(), extent.before);
+        (self.end, self.last_checksum) = (extent.start(), extent.previous_checksum);
         self.end_chain()
     }
 
@@ -248,12 +259,12 @@ fn intact_record(bytes: &[u8]) -> Option<(u64, &[u8])> {
     if length == 0 || index > MAX_INDEX {
         return None;
     }
-    let (before, sum) = (fields.get_u32(), fields.get_u32());
+    let (previous_checksum, own_checksum) = (fields.get_u32(), fields.get_u32());
     let record = rest.get(..length)?;
-    (sum == checksum(index, before, record)).then_some((index, record))
+    (own_checksum == checksum(index, previous_checksum, record)).then_some((index, record))
 }
 
-fn size(records: &[(u64, Vec<u8>)]) -> usize {
+fn encoded_size(records: &[(u64, Vec<u8>)]) -> usize {
     records
         .iter()
         .map(|(_, record)| HEADER + record.len())
@@ -261,10 +272,10 @@ fn size(records: &[(u64, Vec<u8>)]) -> usize {
 }
 
 /// The checksum of a record, its index, and the previous record's checksum.
-fn checksum(index: u64, before: u32, record: &[u8]) -> u32 {
+fn checksum(index: u64, previous_checksum: u32, record: &[u8]) -> u32 {
     let mut sum = crc32fast::Hasher::new();
     sum.update(&index.to_be_bytes());
-    sum.update(&before.to_be_bytes());
+    sum.update(&previous_checksum.to_be_bytes());
     sum.update(record);
     sum.finalize()
 }

@@ -12,11 +12,7 @@
 //!           ^ must be purged or copied to sled before the active journal is full
 //! ```
 //!
-//! In sled, a record is split into pieces. The key of the first piece is the record's index (8
-//! bytes), and the other keys add the piece's number. The first piece is written last, so a partly
-//! written (*torn*) record has no first piece. Pieces are inserted one by one, because sled
-//! preserves the order of inserts across a power failure, and a sled batch would cost two more
-//! writes.
+//! sled stores a long record as several rows, its *pieces*.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -51,7 +47,7 @@ pub struct Log {
     /// The index of the journal that is being written.
     active: usize,
     /// Appended records that are not on the disk yet.
-    new: Vec<Record>,
+    unwritten: Vec<Record>,
     /// The records that are only in a journal, in order. Their indexes are higher than those of the
     /// records in sled.
     journal_only: VecDeque<JournalRecord>,
@@ -72,28 +68,31 @@ impl Log {
     /// Opens the log, with journals of at most `size` bytes each.
     pub fn open(mut tree: Tree, dir: &Path, size: usize) -> io::Result<Self> {
         remove_torn(&mut tree)?;
-        let last = tree.last_key()?;
-        let end = last.map_or(Ok(0), |key| index_of(&key).map(|last| last + 1))?;
-        let (first, of_first) = Journal::open(&dir.join(JOURNALS[0]), size)?;
-        let (second, of_second) = Journal::open(&dir.join(JOURNALS[1]), size)?;
-        let found = [of_first, of_second].into_iter().enumerate();
-        let found = found.flat_map(|(journal, records)| {
-            let to_record = move |(index, extent)| JournalRecord {
-                index,
-                journal,
-                extent,
-            };
-            records.into_iter().map(to_record)
-        });
-        // Journal records below `end` were already copied to sled completely.
-        let mut journal_only: Vec<JournalRecord> =
-            found.filter(|record| record.index >= end).collect();
+        let sled_end = match tree.last_key()? {
+            Some(key) => index_of(&key)? + 1,
+            None => 0,
+        };
+        let (journal_0, records_0) = Journal::open(&dir.join(JOURNALS[0]), size)?;
+        let (journal_1, records_1) = Journal::open(&dir.join(JOURNALS[1]), size)?;
+        let mut journal_only = Vec::new();
+        for (journal, records) in [(0, records_0), (1, records_1)] {
+            for (index, extent) in records {
+                // The records below `sled_end` were already copied to sled completely.
+                if index >= sled_end {
+                    journal_only.push(JournalRecord {
+                        index,
+                        journal,
+                        extent,
+                    });
+                }
+            }
+        }
         journal_only.sort_by_key(|record| record.index);
         Ok(Log {
             tree,
-            journals: [first, second],
+            journals: [journal_0, journal_1],
             active: journal_only.last().map_or(0, |record| record.journal),
-            new: Vec::new(),
+            unwritten: Vec::new(),
             journal_only: journal_only.into(),
             sled_is_ahead: false,
             owed: 0,
@@ -103,46 +102,47 @@ impl Log {
     }
 
     pub fn append(&mut self, records: Vec<Record>) {
-        self.new.extend(records);
+        self.unwritten.extend(records);
     }
 
-    /// Writes the new records to the active journal and syncs it. Returns false, without writing,
-    /// if sled must first be synced, or if the other journal's records must first be copied to
-    /// sled.
+    /// Appends the unwritten records to the active journal and syncs it. Returns false, without
+    /// writing, if sled must first be synced, or if the other journal's records must first be
+    /// copied to sled.
     pub fn write(&mut self) -> io::Result<bool> {
-        if self.sled_is_ahead || !self.has_room() {
+        if self.sled_is_ahead || !self.make_room() {
             return Ok(false);
         }
-        if self.new.is_empty() {
+        if self.unwritten.is_empty() {
             return Ok(true);
         }
-        let extents = self.journals[self.active].write(&self.new)?;
+        let extents = self.journals[self.active].write(&self.unwritten)?;
         let journal = self.active;
         let bytes: usize = extents.iter().map(Extent::length).sum();
         self.written += bytes;
         if self.is_copy_due() {
             self.owed += COPY_RATIO * bytes;
         }
-        let written = self.new.drain(..).zip(extents);
-        self.journal_only
-            .extend(written.map(|((index, _), extent)| JournalRecord {
+        for ((index, _), extent) in self.unwritten.drain(..).zip(extents) {
+            self.journal_only.push_back(JournalRecord {
                 index,
                 journal,
                 extent,
-            }));
+            });
+        }
         Ok(true)
     }
 
-    /// Whether the new records fit. Switches journals if the active one is full and the other is no longer needed.
-    fn has_room(&mut self) -> bool {
-        if self.journals[self.active].fits(&self.new) {
+    /// Switches journals if the active one is full and the other is no longer needed. Returns
+    /// whether the unwritten records then fit.
+    fn make_room(&mut self) -> bool {
+        if self.journals[self.active].fits(&self.unwritten) {
             return true;
         }
         if self.reuse_needs_sync || self.other_journal_is_needed() {
             return false;
         }
         self.switch();
-        self.journals[self.active].fits(&self.new)
+        self.journals[self.active].fits(&self.unwritten)
     }
 
     fn switch(&mut self) {
@@ -166,9 +166,9 @@ impl Log {
     /// have to wait until the whole other journal is copied. `most` keeps each copy short, because
     /// the next commit waits for it.
     pub fn take_owed(&mut self, most: usize) -> usize {
-        let now = self.owed.min(most);
-        self.owed -= now;
-        now
+        let taken = self.owed.min(most);
+        self.owed -= taken;
+        taken
     }
 
     /// Copies about `limit` bytes of the oldest journal-only records to sled. Returns the bytes copied.
@@ -188,7 +188,7 @@ impl Log {
     /// Copies every record to sled, including those that no journal has yet.
     pub fn copy_all_to_sled(&mut self, disk: &mut Disk) -> io::Result<()> {
         self.copy_to_sled(usize::MAX, disk)?;
-        for (index, record) in self.new.drain(..) {
+        for (index, record) in self.unwritten.drain(..) {
             self.sled_is_ahead = true;
             insert(&mut self.tree, index, &record, disk)?;
         }
@@ -197,39 +197,46 @@ impl Log {
 
     /// Records that sled has been synced.
     pub fn synced(&mut self) {
-        (self.sled_is_ahead, self.reuse_needs_sync) = (false, false);
+        self.sled_is_ahead = false;
+        self.reuse_needs_sync = false;
     }
 
-    /// Removes every record from `from` on. The caller has synced sled.
+    /// Removes every record from `from` on: from memory, then from the journals, then from sled.
+    /// The newest records go first, so that an interruption leaves no gap. The caller has synced
+    /// sled.
     pub fn truncate(&mut self, from: u64) -> io::Result<()> {
-        self.new.retain(|(index, _)| *index < from);
+        self.unwritten.retain(|(index, _)| *index < from);
         let kept = self
             .journal_only
             .partition_point(|record| record.index < from);
         if kept == 0 {
-            // Records that were copied to sled are still in the journals, and a restart would restore them from there.
-            // The newer journal is cleared first, so that an interruption leaves no gap.
+            // No journal-only record stays. Clear both journals completely, because they also hold
+            // records that were copied to sled, and a restart would restore those.
             for journal in [self.active, 1 - self.active] {
                 self.journals[journal].clear()?;
             }
-        } else if let Some(first) = self.journal_only.get(kept) {
-            if first.journal != self.active {
+        } else if let Some(first_removed) = self.journal_only.get(kept) {
+            // If the cut is in the older journal, that journal becomes the active one again.
+            if first_removed.journal != self.active {
                 self.journals[self.active].clear()?;
-                self.active = first.journal;
+                self.active = first_removed.journal;
             }
-            self.journals[first.journal].cut(&first.extent)?;
+            self.journals[first_removed.journal].cut(&first_removed.extent)?;
         }
         self.journal_only.truncate(kept);
-        // Remove records from the end backwards, so that an interruption leaves no gap. Each record's first piece is
-        // removed first, because the other pieces are ignored without it.
+        self.truncate_sled(from)
+    }
+
+    fn truncate_sled(&mut self, from: u64) -> io::Result<()> {
+        // A record's first piece is removed first. The others are ignored without it.
         while let Some(key) = self.tree.last_key()? {
             let index = index_of(&key)?;
             if index < from {
                 break;
             }
-            let first = index.to_be_bytes();
-            self.tree.remove(first)?;
-            for key in self.tree.range(first..).keys() {
+            let first_key = index.to_be_bytes();
+            self.tree.remove(first_key)?;
+            for key in self.tree.range(first_key..).keys() {
                 self.tree.remove(key.map_err(failed)?)?;
             }
         }
@@ -250,15 +257,15 @@ impl Log {
         remove_some(rows, &mut self.tree, limit)
     }
 
-    /// Calls `each` with every record in `from..to`, in order.
+    /// Calls `visit` with every record in `from..to`, in order.
     pub fn each(
         &self,
         from: u64,
         to: Option<u64>,
-        each: &mut dyn FnMut(u64, Vec<u8>) -> io::Result<()>,
+        visit: &mut dyn FnMut(u64, Vec<u8>) -> io::Result<()>,
     ) -> io::Result<()> {
         let to = to.unwrap_or(u64::MAX);
-        self.each_of_sled(from, to, each)?;
+        self.each_in_sled(from, to, visit)?;
         let start = self
             .journal_only
             .partition_point(|record| record.index < from);
@@ -266,27 +273,31 @@ impl Log {
             if record.index >= to {
                 return Ok(());
             }
-            each(
+            visit(
                 record.index,
                 self.journals[record.journal].read(&record.extent)?,
             )?;
         }
-        let new = self.new.iter();
-        new.filter(|(index, _)| (from..to).contains(index))
-            .try_for_each(|(index, record)| each(*index, record.clone()))
+        for (index, record) in &self.unwritten {
+            if (from..to).contains(index) {
+                visit(*index, record.clone())?;
+            }
+        }
+        Ok(())
     }
 
-    fn each_of_sled(
+    fn each_in_sled(
         &self,
         from: u64,
         to: u64,
-        each: &mut dyn FnMut(u64, Vec<u8>) -> io::Result<()>,
+        visit: &mut dyn FnMut(u64, Vec<u8>) -> io::Result<()>,
     ) -> io::Result<()> {
         let mut joiner = Joiner::new();
         for row in self.tree.scan(from.to_be_bytes()..to.to_be_bytes()) {
             let (key, value) = row.map_err(failed)?;
             let index = index_of(&key)?;
-            let complete = if key.len() == 8 {
+            let is_first_piece = key.len() == size_of::<u64>();
+            let complete = if is_first_piece {
                 // The joiner collects pieces, and returns the record once it has all of them.
                 joiner.first(index, &value)?
             } else if joiner.is_open() {
@@ -297,7 +308,7 @@ impl Log {
                 None
             };
             if let Some((index, record)) = complete {
-                each(index, record)?;
+                visit(index, record)?;
             }
         }
         joiner.end()
@@ -306,34 +317,37 @@ impl Log {
     /// The journal files that will need more disk space, now or soon.
     pub fn growing(&self) -> impl Iterator<Item = &File> {
         let active = &self.journals[self.active];
-        let next = active
-            .is_half_full()
-            .then(|| &self.journals[1 - self.active]);
-        let journals = [Some(active), next].into_iter().flatten();
+        let other = &self.journals[1 - self.active];
+        let needed_soon = active.is_half_full().then_some(other);
+        let journals = std::iter::once(active).chain(needed_soon);
         journals.filter_map(Journal::growing)
     }
 }
 
-/// Writes a record to sled, with its first piece last. `count_write` syncs sled after a certain
-/// number of bytes, so that can happen between the pieces of a long record.
+/// Writes a record to sled. The key of the first piece is the record's index (8 bytes), and the
+/// other keys add the piece's number.
+///
+/// The first piece is written last, so a partly written (*torn*) record has no first piece. Pieces
+/// are inserted one by one, because sled preserves the order of inserts across a power failure, and
+/// a sled batch would cost two more writes. `count_write` may sync sled between two pieces.
 fn insert(tree: &mut Tree, index: u64, record: &[u8], disk: &mut Disk) -> io::Result<()> {
     let pieces = pieces(record);
     let count = pieces.len() as u32;
-    for (at, piece) in (0..).zip(pieces).skip(1) {
-        tree.insert(piece_key(index, at), piece)?;
+    for (number, piece) in pieces.enumerate().skip(1) {
+        tree.insert(piece_key(index, number as u32), piece)?;
         disk.count_write(piece.len())?;
     }
-    let first = first(count, record);
-    let length = first.len();
-    tree.insert(index.to_be_bytes(), first)?;
+    let first_piece = first(count, record);
+    let length = first_piece.len();
+    tree.insert(index.to_be_bytes(), first_piece)?;
     disk.count_write(length)
 }
 
 /// Removes the pieces of a record whose first piece was never written.
 fn remove_torn(tree: &mut Tree) -> io::Result<()> {
     while let Some(key) = tree.last_key()? {
-        let head = index_of(&key)?.to_be_bytes();
-        if tree.get(head)?.is_some() {
+        let first_key = index_of(&key)?.to_be_bytes();
+        if tree.get(first_key)?.is_some() {
             break;
         }
         tree.remove(key)?;
@@ -347,8 +361,8 @@ fn index_of(key: &[u8]) -> io::Result<u64> {
         .ok_or_else(|| damaged("a log key is too short".into()))
 }
 
-fn piece_key(index: u64, at: u32) -> Vec<u8> {
-    [&index.to_be_bytes()[..], &at.to_be_bytes()].concat()
+fn piece_key(index: u64, number: u32) -> Vec<u8> {
+    [&index.to_be_bytes()[..], &number.to_be_bytes()].concat()
 }
 
 #[cfg(test)]
@@ -364,6 +378,7 @@ mod tests {
         let db = sled::Config::new().temporary(true).open().unwrap();
         let open = || Log::open(db.open_tree("log").unwrap().into(), dir.path(), 1 << 10).unwrap();
         let mut log = open();
+        // Fill journal 0 with the records from 6 on, until one record has gone to journal 1.
         let mut last = 5;
         while log.active == 0 {
             last += 1;
@@ -379,6 +394,7 @@ mod tests {
             Ok(())
         };
         open().each(0, None, each).unwrap();
+        // If the older journal had been cleared first, only the last record would be left.
         assert_eq!(found, (6..=last).collect::<Vec<_>>());
     }
 

@@ -23,11 +23,11 @@ pub fn pieces(record: &[u8]) -> impl ExactSizeIterator<Item = &[u8]> {
 /// The first of `count` pieces of `record`, with the header that says how many there are.
 pub fn first(count: u32, record: &[u8]) -> Vec<u8> {
     let piece = &record[..record.len().min(PIECE_BYTES)];
-    let mut first = Vec::with_capacity(HEADER + piece.len());
-    first.push(VERSION);
-    first.extend_from_slice(&count.to_be_bytes());
-    first.extend_from_slice(piece);
-    first
+    let mut value = Vec::with_capacity(HEADER + piece.len());
+    value.push(VERSION);
+    value.extend_from_slice(&count.to_be_bytes());
+    value.extend_from_slice(piece);
+    value
 }
 
 /// Splits what [`first`] returned into the number of pieces and the first piece.
@@ -48,9 +48,13 @@ pub fn split_header(value: &[u8]) -> io::Result<(u32, &[u8])> {
 /// Reassembles records from their pieces. Pass a record's first piece to the method `first`, and
 /// each later piece to `further`. Both return the record once it is complete.
 pub struct Joiner<K> {
-    /// The incomplete record: its key, the number of pieces that it still lacks, and its bytes so
-    /// far.
-    open: Option<(K, u32, Vec<u8>)>,
+    open: Option<PartialRecord<K>>,
+}
+
+struct PartialRecord<K> {
+    key: K,
+    missing_pieces: u32,
+    bytes: Vec<u8>,
 }
 
 impl<K> Joiner<K> {
@@ -64,27 +68,32 @@ impl<K> Joiner<K> {
     }
 
     pub fn first(&mut self, key: K, value: &[u8]) -> io::Result<Option<(K, Vec<u8>)>> {
+        // The previous record must be complete.
         self.end()?;
         let (count, piece) = split_header(value)?;
-        self.open = Some((key, count.saturating_sub(1), piece.to_vec()));
-        Ok(self.take())
+        self.open = Some(PartialRecord {
+            key,
+            missing_pieces: count.saturating_sub(1),
+            bytes: piece.to_vec(),
+        });
+        Ok(self.take_if_complete())
     }
 
     pub fn further(&mut self, value: &[u8]) -> io::Result<Option<(K, Vec<u8>)>> {
-        let (_, left, record) = self
-            .open
-            .as_mut()
-            .ok_or_else(|| damaged("a record's first chunk is missing".into()))?;
-        *left = left
-            .checked_sub(1)
-            .ok_or_else(|| damaged("a record has too many chunks".into()))?;
-        record.extend_from_slice(value);
-        Ok(self.take())
+        let Some(record) = &mut self.open else {
+            return Err(damaged("a record's first chunk is missing".into()));
+        };
+        if record.missing_pieces == 0 {
+            return Err(damaged("a record has too many chunks".into()));
+        }
+        record.missing_pieces -= 1;
+        record.bytes.extend_from_slice(value);
+        Ok(self.take_if_complete())
     }
 
-    fn take(&mut self) -> Option<(K, Vec<u8>)> {
-        let (key, _, record) = self.open.take_if(|(_, left, _)| *left == 0)?;
-        Some((key, record))
+    fn take_if_complete(&mut self) -> Option<(K, Vec<u8>)> {
+        let record = self.open.take_if(|record| record.missing_pieces == 0)?;
+        Some((record.key, record.bytes))
     }
 
     /// Fails if a record still lacks pieces.

@@ -43,34 +43,42 @@ pub enum Decision {
 #[derive(Default)]
 pub struct Policy {
     /// The size of the file after the last defragmentation, in percent of the bytes of its rows.
-    overhead: u64,
+    size_percent: u64,
     /// Whether the previous check found a defragmentation due.
     was_due: bool,
     /// The number of checks that are still to be skipped.
-    pause: u64,
+    checks_to_skip: u64,
     /// The number of checks since the current defragmentation began.
-    running: u64,
+    checks_running: u64,
     /// The pause after the last failure, in checks.
     backoff: u64,
     pub completions: u64,
 }
 
 impl Policy {
+    /// A defragmentation is due if the file is larger than 1.5 times its expected size afterwards,
+    /// plus the tolerated waste. For a quiet database with 100 MiB of rows and a `min_waste` of
+    /// 16 MiB:
+    ///
+    /// ```text
+    /// expected size:       200% of 100                                   = 200 MiB
+    /// due above:           200 + 200/2 + 16                              = 316 MiB
+    /// free space needed:   200 + 200/4 + 32 (RESERVE) + 64 (HEADROOM)    = 346 MiB
+    /// ```
     pub fn check(&mut self, seen: Observed, min_waste: u64) -> Decision {
-        if self.pause > 0 {
-            self.pause -= 1;
+        if self.checks_to_skip > 0 {
+            self.checks_to_skip -= 1;
             return Decision::Wait;
         }
-        let expected = seen.live
-            * self
-                .overhead
-                .clamp(SIZE_PERCENT_RANGE.0, SIZE_PERCENT_RANGE.1)
-            / 100;
+        let (min_percent, max_percent) = SIZE_PERCENT_RANGE;
+        let expected = seen.live * self.size_percent.clamp(min_percent, max_percent) / 100;
         let tolerated = min_waste * if seen.is_quiet { 1 } else { BUSY_WASTE_FACTOR };
         let is_due = seen.file > expected + expected / 2 + tolerated;
         // A defragmentation must be due in two checks in a row. Deletions reach the database with a
         // delay, and waiting for a second check gives them time to arrive.
-        if !std::mem::replace(&mut self.was_due, is_due) || !is_due {
+        let was_due = std::mem::replace(&mut self.was_due, is_due);
+        let is_due_twice = was_due && is_due;
+        if !is_due_twice {
             return Decision::Wait;
         }
         // The copy needs room for its rows and its preallocated `RESERVE`, and must leave
@@ -80,26 +88,26 @@ impl Policy {
             self.failed();
             return Decision::NoSpace(needed);
         }
-        (self.was_due, self.running) = (false, 0);
+        (self.was_due, self.checks_running) = (false, 0);
         Decision::Start
     }
 
     /// Counts a check that happens during a defragmentation.
     pub fn still_running(&mut self) {
-        self.running += 1;
+        self.checks_running += 1;
     }
 
     /// Records a finished defragmentation, in which `rows` bytes became a file of `file` bytes.
     pub fn completed(&mut self, file: u64, rows: u64) {
-        self.overhead = file * 100 / rows.max(1);
-        self.pause = MIN_PAUSE_CHECKS.max(self.running * PAUSE_FACTOR);
+        self.size_percent = file * 100 / rows.max(1);
+        self.checks_to_skip = MIN_PAUSE_CHECKS.max(self.checks_running * PAUSE_FACTOR);
         self.backoff = 0;
         self.completions += 1;
     }
 
     pub fn failed(&mut self) {
         self.backoff = (self.backoff * 2).clamp(MIN_PAUSE_CHECKS, MAX_PAUSE_CHECKS);
-        self.pause = self.backoff;
+        self.checks_to_skip = self.backoff;
     }
 }
 
@@ -163,6 +171,8 @@ mod tests {
         let checks = |policy: &mut Policy| next(policy, [900, 1, 9000], true).unwrap().0;
         (0..5).for_each(|_| policy.still_running());
         policy.completed(MIB, MIB);
+        // A copy that took 5 checks causes a pause of 50. One more check only finds the next copy
+        // due. Failures cause pauses of 6, 12 and 24 checks.
         assert_eq!(checks(&mut policy), 51);
         for expected in [7, 13, 25] {
             policy.failed();

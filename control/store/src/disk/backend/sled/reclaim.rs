@@ -15,47 +15,76 @@ use crate::disk::disk_space::{DiskUsage, InUse};
 
 /// A store is quiet if it writes fewer bytes than this to its log between two checks.
 const MAX_QUIET_BYTES: usize = 2 << 20;
+const MIB: u64 = 1 << 20;
+/// The unit in which `stat` counts the blocks of a file.
+const STAT_BLOCK_BYTES: u64 = 512;
 
 impl SledBackend {
     /// Starts reclaiming space if that is due, and returns the disk usage. `min_waste` is the
     /// number of unused bytes that are always tolerated.
     pub(super) fn check_waste(&mut self, in_use: InUse, min_waste: u64) -> DiskUsage {
         let is_quiet = self.log.take_written() < MAX_QUIET_BYTES;
-        // Setting `journal_slack`, the unused bytes that a journal may keep, starts the shrinking.
         // Only a quiet store shrinks its journals. Under load a journal would soon be full again,
         // and growing a file costs more than overwriting it.
-        self.journal_slack = is_quiet.then_some(2 * min_waste as usize);
+        self.journal_slack = if is_quiet {
+            // `reclaim_some` now shrinks each journal until it has at most this many unused bytes.
+            Some(2 * min_waste as usize)
+        } else {
+            None
+        };
         if self.defragmentation.is_some() {
             self.policy.still_running();
-        // Do not defragment while `states` has a second set of objects. That is so while a Raft
-        // snapshot is being installed, or while the objects that the snapshot replaced are being
-        // removed. Also wait while `disposal` is deleting an old database.
-        } else if self.states.len() == 1 && !self.disposal.is_running() {
-            let seen = Observed {
-                file: self.disk.length(),
-                live: in_use.objects + in_use.log.saturating_sub(self.log.only_in_journals()),
-                free: self.disk.free_bytes().unwrap_or(0),
-                is_quiet,
-            };
-            match self.policy.check(seen, min_waste) {
-                Decision::Wait => {}
-                Decision::Start => self.begin_defragmentation(),
-                Decision::NoSpace(needed) => tracing::warn!(
-                    dir = %self.dir.display(),
-                    "defragmenting the datastore needs {} MiB of free space: remove files from that disk or enlarge it",
-                    needed >> 20
-                ),
-            }
+        } else if self.may_begin_defragmentation() {
+            self.defragment_if_due(in_use, min_waste, is_quiet);
         }
-        // A running defragmentation writes a copy of the database, which takes space too.
-        let copy = self.defragmentation.iter().map(|copy| &copy.disk.file);
-        let files = self.log.files().chain(copy).chain([&self.disk.file]);
-        let sizes = files.filter_map(|file| Some(file.metadata().ok()?.blocks() * 512));
         DiskUsage {
-            allocated: sizes.sum(),
+            allocated: self.bytes_allocated_to_files(),
             in_use: in_use.objects + in_use.log,
             defragmentations: self.policy.completions,
         }
+    }
+
+    fn may_begin_defragmentation(&self) -> bool {
+        // There is a second set of objects while a Raft snapshot is being installed, and until the
+        // objects that it replaced have been removed.
+        let has_one_set_of_objects = self.states.len() == 1;
+        let is_deleting_old_database = self.disposal.is_running();
+        has_one_set_of_objects && !is_deleting_old_database
+    }
+
+    fn defragment_if_due(&mut self, in_use: InUse, min_waste: u64, is_quiet: bool) {
+        let log_in_database = in_use.log.saturating_sub(self.log.only_in_journals());
+        let observed = Observed {
+            file: self.disk.length(),
+            live: in_use.objects + log_in_database,
+            free: self.disk.free_bytes().unwrap_or(0),
+            is_quiet,
+        };
+        match self.policy.check(observed, min_waste) {
+            Decision::Wait => {}
+            Decision::Start => self.begin_defragmentation(),
+            Decision::NoSpace(needed_bytes) => tracing::warn!(
+                dir = %self.dir.display(),
+                "defragmenting the datastore needs {} MiB of free space: remove files from that disk or enlarge it",
+                needed_bytes / MIB
+            ),
+        }
+    }
+
+    /// The disk space of the journals, the database, and the copy of the database that a running
+    /// defragmentation writes.
+    fn bytes_allocated_to_files(&self) -> u64 {
+        let copy = self
+            .defragmentation
+            .iter()
+            .map(|running| &running.disk.file);
+        let mut bytes = 0;
+        for file in self.log.files().chain(copy).chain([&self.disk.file]) {
+            if let Ok(metadata) = file.metadata() {
+                bytes += metadata.blocks() * STAT_BLOCK_BYTES;
+            }
+        }
+        bytes
     }
 
     /// Does one step of shrinking the journals, or else of the defragmentation.
@@ -66,6 +95,7 @@ impl SledBackend {
         // Shrinking may first move records to another file, which needs free space.
         let may_grow = self.disk.free_bytes().is_ok_and(|free| free >= HEADROOM);
         let Some(shrink) = self.log.next_shrink(slack, may_grow) else {
+            // The shrinking is over.
             self.journal_slack = None;
             return Ok(());
         };

@@ -91,10 +91,10 @@ impl Tree {
         self.write(|tree| tree.apply_batch(batch.clone()))
     }
 
-    fn write(&mut self, write: impl Fn(&sled::Tree) -> sled::Result<()>) -> io::Result<()> {
-        write(&self.live).map_err(failed)?;
+    fn write(&mut self, change: impl Fn(&sled::Tree) -> sled::Result<()>) -> io::Result<()> {
+        change(&self.live).map_err(failed)?;
         if let Some(mirror) = self.mirror.as_mut().filter(|mirror| mirror.error.is_none()) {
-            mirror.error = catch_panic(|| write(&mirror.tree).map_err(failed)).err();
+            mirror.error = catch_panic(|| change(&mirror.tree).map_err(failed)).err();
         }
         Ok(())
     }

@@ -6,6 +6,13 @@
 //! [`WriteBehind::lag`] old. At startup, the store replays the log from the last written
 //! checkpoint, and so rebuilds at least `lag` of watch history. Under heavy writes the oldest
 //! checkpoint is written early, and the history after a restart is shorter.
+//!
+//! ```text
+//!  0 s   the first change opens a checkpoint
+//! 20 s   its last change arrives
+//! 30 s   it closes (span = 30 s), and the next change opens another checkpoint
+//! 95 s   it is written (lag = 75 s after its last change)
+//! ```
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -20,9 +27,9 @@ use crate::objects::state::redo::Skipped;
 use crate::raft::LogId;
 use crate::store::config::WriteBehind;
 
-/// A checkpoint is quiet if it has at most this many changes, and at most [`WriteBehind::step`]
-/// bytes. It then collects changes for twice as long, so that an idle cluster syncs less often and
-/// wears an SD card less.
+/// A checkpoint is quiet if it has at most this many changes, and is small enough for one disk
+/// write ([`WriteBehind::step`] bytes). It then collects changes for twice as long, so that an idle
+/// cluster syncs less often and wears an SD card less.
 const QUIET_CHANGES: usize = 64;
 /// The limit on a checkpoint's *skipped* changes: those that had no effect, such as refused writes.
 /// Beyond the limit, the checkpoint takes no more changes. Crash recovery needs the list of skipped
@@ -32,6 +39,8 @@ const MAX_SKIPPED: usize = 1024;
 /// those versions are limited to this many times [`WriteBehind::bytes`], which bounds the startup
 /// time.
 const REPLAY_FACTOR: usize = 8;
+/// The bytes that each change counts for, in addition to its object's JSON.
+const CHANGE_OVERHEAD_BYTES: usize = 32;
 
 pub(super) struct Checkpoint {
     /// The newest version of each changed object, or `None` if it was deleted.
@@ -43,7 +52,7 @@ pub(super) struct Checkpoint {
     /// The size of `changed` and `skipped`.
     pub bytes: usize,
     /// The number of changes, including those that a later change has replaced.
-    changes: usize,
+    change_count: usize,
     /// The size of all versions that a replay would rebuild, including the replaced ones.
     replay_bytes: usize,
     first_change: Instant,
@@ -51,12 +60,48 @@ pub(super) struct Checkpoint {
 }
 
 impl Checkpoint {
+    fn new(now: Instant) -> Self {
+        Self {
+            changed: BTreeMap::new(),
+            skipped: Vec::new(),
+            applied: Applied::default(),
+            bytes: 0,
+            change_count: 0,
+            replay_bytes: 0,
+            first_change: now,
+            last_change: now,
+        }
+    }
+
+    /// Adds an object's new version, which replaces any older one.
+    fn add_change(&mut self, key: Key, entry: Option<Arc<Entry>>) {
+        let key_bytes = key.len();
+        self.change_count += 1;
+        self.bytes += key_bytes + cost(&entry);
+        self.replay_bytes += cost(&entry);
+        if let Some(older) = self.changed.insert(key, entry) {
+            self.bytes -= key_bytes + cost(&older);
+        }
+    }
+
+    fn add_skipped(&mut self, skipped: Vec<Skipped>) {
+        self.change_count += skipped.len();
+        self.bytes += size_of_val(&skipped[..]);
+        self.skipped.extend(skipped);
+    }
+
+    /// The time from which the checkpoint takes no more changes.
     fn closes_at(&self, limits: &WriteBehind) -> Instant {
         if self.skipped.len() > MAX_SKIPPED {
             return self.last_change;
         }
-        let is_quiet = self.changes <= QUIET_CHANGES && self.bytes <= limits.step;
-        self.first_change + limits.span * if is_quiet { 2 } else { 1 }
+        let is_quiet = self.change_count <= QUIET_CHANGES && self.bytes <= limits.step;
+        let span = if is_quiet {
+            limits.span * 2
+        } else {
+            limits.span
+        };
+        self.first_change + span
     }
 }
 
@@ -64,6 +109,7 @@ impl Checkpoint {
 #[derive(Default)]
 pub(super) struct Backlog {
     checkpoints: VecDeque<Checkpoint>,
+    /// The sum of the checkpoints' `bytes`.
     pub bytes: usize,
 }
 
@@ -76,33 +122,19 @@ impl Backlog {
         limits: &WriteBehind,
     ) {
         let now = Instant::now();
-        let open = self
+        // Continue the newest checkpoint if it is still open, and otherwise start a new one. The
+        // checkpoint leaves the queue and `self.bytes` while it changes, and is put back below.
+        let mut open = self
             .checkpoints
-            .pop_back_if(|last| now < last.closes_at(limits));
-        let mut open = open.unwrap_or_else(|| Checkpoint {
-            changed: BTreeMap::new(),
-            skipped: Vec::new(),
-            applied: Applied::default(),
-            bytes: 0,
-            changes: 0,
-            replay_bytes: 0,
-            first_change: now,
-            last_change: now,
-        });
+            .pop_back_if(|newest| now < newest.closes_at(limits))
+            .unwrap_or_else(|| Checkpoint::new(now));
         self.bytes -= open.bytes;
         for (key, entry) in changed {
-            open.changes += 1;
-            let key_bytes = key.len();
-            open.bytes += key_bytes + cost(&entry);
-            open.replay_bytes += cost(&entry);
-            if let Some(older) = open.changed.insert(key, entry) {
-                open.bytes -= key_bytes + cost(&older);
-            }
+            open.add_change(key, entry);
         }
-        open.changes += skipped.len();
-        open.bytes += size_of_val(&skipped[..]);
-        open.skipped.extend(skipped);
-        (open.applied, open.last_change) = (applied, now);
+        open.add_skipped(skipped);
+        open.applied = applied;
+        open.last_change = now;
         self.bytes += open.bytes;
         self.checkpoints.push_back(open);
     }
@@ -138,7 +170,7 @@ impl Backlog {
 
 /// The size of an object's JSON, plus a fixed overhead.
 pub(super) fn cost(entry: &Option<Arc<Entry>>) -> usize {
-    entry.as_ref().map_or(0, |entry| entry.json.len()) + 32
+    entry.as_ref().map_or(0, |entry| entry.json.len()) + CHANGE_OVERHEAD_BYTES
 }
 
 #[cfg(test)]
@@ -153,17 +185,20 @@ mod tests {
         let key = Key::from("/registry/large");
         let entry = Entry::new(key.clone(), Revision(1), &Encoded::new(json).unwrap());
         let change = (key, Some(Arc::new(entry)));
-        let versions = (1..1000).find(|_| {
+        // The default `limits.bytes` is 16 MiB, so a replay may rebuild 128 MiB. Each version is a
+        // little larger than 1 MiB.
+        for versions in 1..=128 {
             backlog.add([change.clone()], Vec::new(), Applied::default(), &limits);
-            backlog.due_in(&limits) == Some(Duration::ZERO)
-        });
-        assert_eq!(versions, Some(128));
+            let is_due = backlog.due_in(&limits) == Some(Duration::ZERO);
+            assert_eq!(is_due, versions == 128, "{versions} versions");
+        }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_checkpoint_is_written_once_its_last_change_is_older_than_the_lag() {
         // Each case has the number of changes that are made every ten seconds, and the seconds at
-        // which checkpoints are written.
+        // which checkpoints are written. The second case is the example in the module's
+        // documentation. The first is quiet, so its checkpoints stay open for 60 seconds.
         for (changes, expected) in [(1, &[125, 185][..]), (100, &[95, 125, 155, 185])] {
             let (mut backlog, limits) = (Backlog::default(), WriteBehind::default());
             let mut written = Vec::new();

@@ -21,20 +21,21 @@ static BY_HOSTNAME: Index<Pod> = Index::new(|pod| {
 
 /// A view of the total bytes of all pods. It also counts the calls of `add`.
 #[derive(Clone, Default)]
-struct Bytes(usize, Additions);
-
-type Additions = usize;
+struct Bytes {
+    total: usize,
+    additions: usize,
+}
 
 impl View for Bytes {
     type Kind = Pod;
 
     fn add(&mut self, entry: &Arc<Entry>) {
-        self.0 += entry.json.len();
-        self.1 += 1;
+        self.total += entry.json.len();
+        self.additions += 1;
     }
 
     fn remove(&mut self, entry: &Arc<Entry>) {
-        self.0 -= entry.json.len();
+        self.total -= entry.json.len();
     }
 }
 
@@ -78,6 +79,7 @@ fn change_something(state: &mut State, random: &mut StdRng) {
             },
         );
     }
+    // Each label gets the value 0, 1 or 2, or is left out.
     let labels: Vec<String> = ["x", "y", "z"]
         .iter()
         .map(|label| (label, random.random_range(0..4)))
@@ -138,7 +140,7 @@ fn compare(snapshot: &Snapshot) {
         keys(with("h0").chain(with("h1")))
     );
     let bytes: usize = snapshot.list(&all).map(|entry| entry.json.len()).sum();
-    assert_eq!(snapshot.view::<Bytes>().0, bytes);
+    assert_eq!(snapshot.view::<Bytes>().total, bytes);
 }
 
 #[test]
@@ -180,14 +182,14 @@ fn the_work_of_an_update_and_a_lookup_does_not_depend_on_the_number_of_objects()
                 .count()
         };
         assert_eq!(found(&state), 0);
-        assert_eq!(snapshot(&state).view::<Bytes>().1, unrelated);
+        assert_eq!(snapshot(&state).view::<Bytes>().additions, unrelated);
         put(
             &mut state,
             Pod::resource_type().key("a", "p5x"),
             r#""all":"yes","app":"web""#,
             "null",
         );
-        assert_eq!(snapshot(&state).view::<Bytes>().1, unrelated + 1);
+        assert_eq!(snapshot(&state).view::<Bytes>().additions, unrelated + 1);
         // `visits` counts the objects and index positions that queries have read.
         let before = visits();
         assert_eq!(found(&state), 1);

@@ -13,7 +13,7 @@ use std::io;
 
 use super::{Disk, Journal, Log};
 
-/// The older journal is drained into sled if its file is at least this many times the size of the
+/// The other journal is drained into sled if its file is at least this many times the size of the
 /// records in it that are still needed.
 const SPARSE_FACTOR: usize = 8;
 /// A long journal is trimmed by this many bytes in each step, so that no commit waits long.
@@ -23,7 +23,7 @@ const TRIM_STEP_BYTES: usize = 32 << 20;
 pub enum Shrink {
     /// Cuts off a journal's unused end.
     Trim { journal: usize, length: usize },
-    /// Moves the last records of the older journal to sled.
+    /// Moves the last records of the other journal to sled.
     Drain,
     /// Switches to the other journal early, because the active journal begins with records that are
     /// no longer needed. A later step can then shrink that file.
@@ -33,32 +33,51 @@ pub enum Shrink {
 impl Log {
     /// Returns the next step that frees at least `slack` bytes, at once or through a later step.
     /// `may_grow` says whether the disk has space for sled or the other journal to grow before
-    /// those bytes are freed.
+    /// those bytes are freed. The first of these steps that applies is chosen:
+    ///
+    /// 1. `Drain`, if only a small part of the other journal is still needed.
+    /// 2. `Trim` of the other journal, if none of its records is needed.
+    /// 3. `Switch`, if the other journal is not needed, and the active one has a long unused start.
+    /// 4. `Trim` of the active journal's unused end.
     pub fn next_shrink(&self, slack: usize, may_grow: bool) -> Option<Shrink> {
         let (active, other) = (self.active, 1 - self.active);
-        let trim = |journal: usize, used: usize| {
-            let length = self.journals[journal].length();
-            let unused = length - used;
-            let length = if unused >= 2 * TRIM_STEP_BYTES {
-                length - TRIM_STEP_BYTES
-            } else {
-                used
-            };
-            (unused > slack).then_some(Shrink::Trim { journal, length })
-        };
-        let end = self.journals[active].end();
+        let active_end = self.journals[active].end();
+        // The offset of the oldest needed record, in whichever journal holds that record.
         let first_needed = self
             .journal_only
             .front()
-            .map_or(end, |record| record.extent.start());
-        let next = if self.other_journal_is_needed() {
-            let older = &self.journals[other];
-            let is_sparse = (older.end() - first_needed) * SPARSE_FACTOR <= older.length();
-            (may_grow && is_sparse && older.length() > slack).then_some(Shrink::Drain)
+            .map_or(active_end, |record| record.extent.start());
+        if self.other_journal_is_needed() {
+            let journal = &self.journals[other];
+            let needed_bytes = journal.end() - first_needed;
+            let is_sparse = needed_bytes * SPARSE_FACTOR <= journal.length();
+            if may_grow && is_sparse && journal.length() > slack {
+                return Some(Shrink::Drain);
+            }
         } else {
-            trim(other, 0).or((may_grow && first_needed > slack).then_some(Shrink::Switch))
+            let used = 0;
+            if let Some(trim) = self.next_trim(other, used, slack) {
+                return Some(trim);
+            }
+            let has_unused_start = first_needed > slack;
+            if may_grow && has_unused_start {
+                return Some(Shrink::Switch);
+            }
+        }
+        self.next_trim(active, active_end, slack)
+    }
+
+    /// Returns the step that shortens a journal, if it has more than `slack` unused bytes. `used`
+    /// is the number of bytes at the start of the file that must stay.
+    fn next_trim(&self, journal: usize, used: usize, slack: usize) -> Option<Shrink> {
+        let old_length = self.journals[journal].length();
+        let unused = old_length - used;
+        let length = if unused >= 2 * TRIM_STEP_BYTES {
+            old_length - TRIM_STEP_BYTES
+        } else {
+            used
         };
-        next.or_else(|| trim(active, end))
+        (unused > slack).then_some(Shrink::Trim { journal, length })
     }
 
     /// Performs one step, which copies at most about `limit` bytes to sled. The caller has synced sled.

@@ -4,9 +4,6 @@
 //! put the object's whole key into each row, without escaping NUL. The current layout escapes NUL
 //! and hashes long keys, and converting an object to it is a *migration*. The tests build the old
 //! rows without the product's code.
-//!
-//! The argument 0 of the backend's methods is the *generation*, which numbers a full set of
-//! objects.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,34 +14,42 @@ use caravel_api::Key;
 use crate::disk::backend::Backend as _;
 use crate::disk::backend::sled::SledBackend;
 
+/// The backend numbers each full set of objects. These tests use only the first set.
+const GENERATION: u64 = 0;
+const PIECE_BYTES: usize = 4096;
+
 type Objects = BTreeMap<Key, Vec<u8>>;
 type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// Returns a key, and a record of this many pieces, no two of which are equal.
 fn object(name: &str, pieces: usize) -> (Key, Vec<u8>) {
-    let record = (0..pieces * 4096 - 7).map(|at| (at % 263 + name.len()) as u8);
+    let record = (0..pieces * PIECE_BYTES - 7).map(|at| (at % 263 + name.len()) as u8);
     let key = format!("/registry/rbac.authorization.k8s.io/roles/default/{name}");
     (Key::from(key), record.collect())
 }
 
 /// Encodes objects as release 0.5.0 did. The first piece's row has the object's key, and its value
-/// begins with the number of pieces. Each later row appends NUL and the piece's index to the key.
+/// begins with the byte 1 and the number of pieces. Each later row appends NUL and the piece's
+/// index to the key.
 fn rows_of_0_5(objects: &Objects) -> Rows {
     let mut rows = Rows::new();
     for (key, record) in objects {
-        let count = record.len().div_ceil(4096) as u32;
-        for (at, piece) in (0_u32..).zip(record.chunks(4096)) {
-            let mut row = format!("k{key}").into_bytes();
+        let count = record.len().div_ceil(PIECE_BYTES) as u32;
+        for (at, piece) in (0_u32..).zip(record.chunks(PIECE_BYTES)) {
+            let mut row_key = format!("k{key}").into_bytes();
             let mut value = Vec::new();
             if at == 0 {
                 value.push(1_u8);
                 value.extend(count.to_be_bytes());
             } else {
-                row.push(0);
-                row.extend(at.to_be_bytes());
+                row_key.push(0);
+                row_key.extend(at.to_be_bytes());
             }
             value.extend_from_slice(piece);
-            assert!(rows.insert(row, value).is_none(), "{key:?} shares a row");
+            assert!(
+                rows.insert(row_key, value).is_none(),
+                "{key:?} shares a row"
+            );
         }
     }
     rows
@@ -64,14 +69,14 @@ fn write_rows(dir: &Path, rows: Rows) {
 }
 
 fn read_rows(backend: &SledBackend) -> Rows {
-    let rows = backend.states[&0].tree.iter().map(Result::unwrap);
+    let rows = backend.states[&GENERATION].tree.iter().map(Result::unwrap);
     rows.map(|(row, value)| (row.to_vec(), value.to_vec()))
         .collect()
 }
 
 fn load(backend: &mut SledBackend) -> io::Result<Objects> {
     let mut found = Objects::new();
-    backend.scan_objects(0, &mut |key, record| {
+    backend.scan_objects(GENERATION, &mut |key, record| {
         assert!(found.insert(key, record).is_none());
         Ok(())
     })?;
@@ -103,7 +108,7 @@ fn names_with_nul_that_0_5_wrote_are_read_and_can_be_changed() {
     let removed = object("a\0", 1).0;
     let mut ops = vec![(removed.clone(), None)];
     ops.extend(written.clone().map(|(key, record)| (key, Some(record))));
-    backend.write_objects(0, ops, None).unwrap();
+    backend.write_objects(GENERATION, ops, None).unwrap();
     backend.flush().unwrap();
     drop(backend);
     expected.remove(&removed);
@@ -118,7 +123,7 @@ fn names_without_nul_keep_the_rows_of_0_5() {
     let mut backend = open(dir.path());
     for (key, record) in objects.clone() {
         backend
-            .write_objects(0, vec![(key, Some(record))], None)
+            .write_objects(GENERATION, vec![(key, Some(record))], None)
             .unwrap();
     }
     assert!(load(&mut backend).unwrap() == objects);
@@ -128,6 +133,7 @@ fn names_without_nul_keep_the_rows_of_0_5() {
 #[test]
 fn a_missing_row_is_reported_as_corruption_and_nothing_is_migrated() {
     let intact = rows_of_0_5(&Objects::from([object("a\0", 1), object("b", 3)]));
+    // Skip the only row of `a\0`, because its loss would leave no trace.
     for missing in intact.keys().skip(1) {
         let mut rows = intact.clone();
         rows.remove(missing);
@@ -140,7 +146,7 @@ fn a_missing_row_is_reported_as_corruption_and_nothing_is_migrated() {
     }
 }
 
-fn longest_row(backend: &SledBackend) -> usize {
+fn longest_row_key(backend: &SledBackend) -> usize {
     read_rows(backend).keys().map(Vec::len).max().unwrap()
 }
 
@@ -154,22 +160,24 @@ fn long_names_that_0_5_wrote_keep_their_rows_until_they_are_written() {
     let mut backend = open(dir.path());
     assert!(load(&mut backend).unwrap() == expected);
     backend
-        .write_objects(0, vec![(removed.0.clone(), None)], None)
+        .write_objects(GENERATION, vec![(removed.0.clone(), None)], None)
         .unwrap();
     expected.remove(&removed.0);
     assert!(read_rows(&backend) == rows_of_0_5(&expected));
 
     let ops = vec![(changed.0.clone(), Some(vec![7]))];
-    backend.write_objects(0, ops, Some(b"applied")).unwrap();
+    backend
+        .write_objects(GENERATION, ops, Some(b"applied"))
+        .unwrap();
     expected.insert(changed.0, vec![7]);
     assert!(load(&mut backend).unwrap() == expected);
     // A rotation of the encryption key reads the objects with `objects_after`, which migrates them.
-    let all = backend.objects_after(0, None, usize::MAX).unwrap();
+    let all = backend.objects_after(GENERATION, None, usize::MAX).unwrap();
     assert!(all.len() == 3 && Objects::from_iter(all) == expected);
-    assert!(longest_row(&backend) < 100);
+    assert!(longest_row_key(&backend) < 100);
 
     let removals = expected.into_keys().map(|key| (key, None)).collect();
-    backend.write_objects(0, removals, None).unwrap();
+    backend.write_objects(GENERATION, removals, None).unwrap();
     // Only the row `a` is left, which records the last applied log entry.
     assert_eq!(Vec::from_iter(read_rows(&backend).into_keys()), [b"a"]);
 }
@@ -193,12 +201,12 @@ fn while_an_upgrade_can_be_rolled_back_long_names_keep_the_old_layout() {
         .into_iter()
         .map(|(key, record)| (key, Some(record)));
     let ops = writes.chain([(removed.0, None)]).collect();
-    backend.write_objects(0, ops, None).unwrap();
+    backend.write_objects(GENERATION, ops, None).unwrap();
     assert!(read_rows(&backend) == rows_of_0_5(&expected));
 
     backend.is_on_trial = false;
-    let all = backend.objects_after(0, None, usize::MAX).unwrap();
-    assert!(Objects::from_iter(all) == expected && longest_row(&backend) < 100);
+    let all = backend.objects_after(GENERATION, None, usize::MAX).unwrap();
+    assert!(Objects::from_iter(all) == expected && longest_row_key(&backend) < 100);
 }
 
 #[test]
@@ -207,15 +215,16 @@ fn an_interrupted_migration_is_completed() {
         let (key, record) = object(&name, 3);
         let expected = Objects::from([(key.clone(), record.clone())]);
         let old = Vec::from_iter(rows_of_0_5(&expected));
-        for removed in 0..old.len() {
+        for deleted_rows in 0..old.len() {
             let dir = tempfile::tempdir().unwrap();
             let mut backend = open(dir.path());
             let ops = vec![(key.clone(), Some(record.clone()))];
-            backend.write_objects(0, ops, None).unwrap();
+            backend.write_objects(GENERATION, ops, None).unwrap();
             let migrated = read_rows(&backend);
-            // Imitate a crash after the new rows were written and `removed` old rows were deleted.
-            let tree = &mut backend.states.get_mut(&0).unwrap().tree;
-            for (row, value) in old[..1].iter().chain(&old[1 + removed..]) {
+            // Imitate a crash after the new rows were written and some old rows were deleted.
+            // The first old row is deleted last.
+            let tree = &mut backend.states.get_mut(&GENERATION).unwrap().tree;
+            for (row, value) in old[..1].iter().chain(&old[1 + deleted_rows..]) {
                 tree.insert(row, value.clone()).unwrap();
             }
             assert!(load(&mut backend).unwrap() == expected);
@@ -227,7 +236,8 @@ fn an_interrupted_migration_is_completed() {
 /// sled writes a large page to a file in `blobs`, which it never syncs.
 #[test]
 fn sled_writes_no_blob_file_however_long_the_keys_are() {
-    for (key_bytes, objects) in [(400, 1500), (401, 100), (700, 1500), (100_000, 5)] {
+    // A key of up to 400 bytes is stored unchanged, and a longer one is hashed.
+    for (key_bytes, object_count) in [(400, 1500), (401, 100), (700, 1500), (100_000, 5)] {
         let dir = tempfile::tempdir().unwrap();
         let mut backend = open(dir.path());
         // This is the worst case for the size of a page. The keys differ in their first bytes, so
@@ -235,12 +245,14 @@ fn sled_writes_no_blob_file_however_long_the_keys_are() {
         // page between them.
         let key =
             |number: u32| format!("{:08x}", number.reverse_bits()) + &"k".repeat(key_bytes - 8);
-        let ops = (0..objects).map(|number| (Key::from(key(number)), Some(vec![1; 4097])));
+        let ops = (0..object_count)
+            .map(|number| (Key::from(key(number)), Some(vec![1; PIECE_BYTES + 1])));
         backend
-            .write_objects(0, ops.collect(), Some(b"applied"))
+            .write_objects(GENERATION, ops.collect(), Some(b"applied"))
             .unwrap();
         backend.flush().unwrap();
-        assert!(longest_row(&backend) <= 406);
+        // A row's key adds `k`, NUL and a four-byte index to the object's key.
+        assert!(longest_row_key(&backend) <= 406);
         let blobs = std::fs::read_dir(dir.path().join("blobs")).unwrap();
         assert_eq!(blobs.count(), 0, "{key_bytes}");
     }
