@@ -20,31 +20,47 @@ const SETTLE_DELAY: Duration = Duration::from_secs(2);
 /// that address.
 const FIRST_ADDRESS_VARIABLE: &str = "CARAVEL_FIRST_ADDRESS";
 
+// The values of the parameter `same_family` of `stable_address`.
+const SAME_FAMILY: bool = true;
+const OTHER_FAMILY: bool = false;
+
 /// Returns the source address for traffic to `towards`, or for `None` the source address of the
 /// default route. Sends no packets.
 pub fn own_address(towards: Option<SocketAddr>) -> anyhow::Result<IpAddr> {
-    let Some(towards) = towards else {
-        // These addresses are reserved for documentation. Only the route to them matters.
-        let ipv4 = own_address(Some(([198, 51, 100, 1], 9).into()));
-        return ipv4.or_else(|error| {
-            own_address(Some(([0x2001, 0xdb8, 0, 0, 0, 0, 0, 1], 9).into())).map_err(|_| error)
-        });
-    };
-    let any = if towards.is_ipv4() {
+    match towards {
+        Some(target) => source_address(target),
+        None => source_address_of_default_route(),
+    }
+}
+
+/// Tries IPv4 and then IPv6. If both fail, returns the error of IPv4.
+fn source_address_of_default_route() -> anyhow::Result<IpAddr> {
+    const DISCARD_PORT: u16 = 9;
+    // These addresses are reserved for documentation. Only the route to them matters.
+    let ipv4_target = SocketAddr::from(([198, 51, 100, 1], DISCARD_PORT));
+    let ipv6_target = SocketAddr::from(([0x2001, 0xdb8, 0, 0, 0, 0, 0, 1], DISCARD_PORT));
+    source_address(ipv4_target)
+        .or_else(|ipv4_error| source_address(ipv6_target).map_err(|_| ipv4_error))
+}
+
+/// Connects a UDP socket to `target`, which makes the kernel pick a source address.
+fn source_address(target: SocketAddr) -> anyhow::Result<IpAddr> {
+    let any = if target.is_ipv4() {
         "0.0.0.0:0"
     } else {
         "[::]:0"
     };
-    let address = UdpSocket::bind(any)
-        .and_then(|socket| socket.connect(towards).and_then(|()| socket.local_addr()));
-    Ok(address
-        .with_context(|| {
-            format!(
-                "this machine has no route to {}, so its own address cannot be detected",
-                towards.ip()
-            )
-        })?
-        .ip())
+    let local = UdpSocket::bind(any).and_then(|socket| {
+        socket.connect(target)?;
+        socket.local_addr()
+    });
+    let local = local.with_context(|| {
+        format!(
+            "this machine has no route to {}, so its own address cannot be detected",
+            target.ip()
+        )
+    })?;
+    Ok(local.ip())
 }
 
 /// The first address of the interface, in the preferred IP family if the interface has such an
@@ -58,11 +74,12 @@ pub async fn of_interface(name: &str, prefers_ipv6: bool) -> anyhow::Result<IpAd
         let names = Vec::from_iter(addressed.map(|link| link.name.as_str())).join(", ");
         format!("--node-interface: this machine has no interface {name:?}; it has {names}")
     })?;
-    let addresses = interface.addresses.iter().chain(&interface.transient);
-    (addresses
+    let mut addresses = interface.addresses.iter().chain(&interface.transient);
+    let preferred = addresses.clone().find(|ip| ip.is_ipv6() == prefers_ipv6);
+    preferred
+        .or_else(|| addresses.next())
         .copied()
-        .min_by_key(|ip| ip.is_ipv6() != prefers_ipv6))
-    .with_context(|| format!("--node-interface: {name} has no address"))
+        .with_context(|| format!("--node-interface: {name} has no address"))
 }
 
 /// Returns the address of `interface`, or else a stable address from which this machine reaches
@@ -76,7 +93,7 @@ pub async fn detect(
     }
     // The cause, "this machine has no route to ...", completes this message.
     let source = own_address(towards()).context("--node-ip is not given, and")?;
-    Ok(stable_address(source, true).await.unwrap_or(source))
+    Ok(stable_address(source, SAME_FAMILY).await.unwrap_or(source))
 }
 
 /// Returns a stable address of the link that has `address`. With `same_family`, the result has the
@@ -86,13 +103,21 @@ pub async fn detect(
 /// virtual IP while this server holds it.
 pub async fn stable_address(address: IpAddr, same_family: bool) -> Option<IpAddr> {
     let links = Links::open().ok()?.interfaces().await.ok()?;
-    let all = links
-        .into_iter()
-        .find(|link| link.has(address))?
-        .addresses
-        .into_iter();
-    let of_family = all.filter(|ip| (ip.is_ipv4() == address.is_ipv4()) == same_family);
-    of_family.min_by_key(|ip| (*ip != address, ip.is_ipv6().then_some(*ip)))
+    let link = links.into_iter().find(|link| link.has(address))?;
+    let wants_ipv4 = if same_family {
+        address.is_ipv4()
+    } else {
+        address.is_ipv6()
+    };
+    let stable = link.addresses.into_iter();
+    let candidates: Vec<IpAddr> = stable.filter(|ip| ip.is_ipv4() == wants_ipv4).collect();
+    if candidates.contains(&address) {
+        Some(address)
+    } else if wants_ipv4 {
+        candidates.first().copied()
+    } else {
+        candidates.into_iter().min()
+    }
 }
 
 /// Waits until the machine's address changes, and returns the new one. `first` is the address that
@@ -112,28 +137,39 @@ pub async fn wait_for_address_change(
     loop {
         // The supervisor reports a stall if this guard is held for too long.
         let busy = caravel_supervisor::busy();
-        let gone = is_gone(current).await;
-        let detected = async {
-            match interface {
+        let is_current_gone = is_gone(current).await;
+        let has_fallen_back = current != first;
+        if is_current_gone || has_fallen_back {
+            let detected = match interface {
                 Some(name) => of_interface(name, first.is_ipv6()).await,
                 None => detect(None, &towards).await,
+            };
+            // A failed detection is not a change.
+            let new = detected.unwrap_or(current);
+            let has_changed = if is_current_gone {
+                new != current
+            } else {
+                new == first
+            };
+            if has_changed {
+                tracing::warn!(%current, %new, "the machine's address has changed");
+                return new;
             }
-        };
-        if (gone || current != first)
-            && let Ok(new) = detected.await
-            && new != current
-            && (gone || new == first)
-        {
-            tracing::warn!(%current, %new, "the machine's address has changed");
-            return new;
         }
         drop(busy);
-        match &monitor {
-            Some(monitor) => drop(tokio::time::timeout(PERIOD, monitor.changed()).await),
-            None => tokio::time::sleep(PERIOD).await,
-        }
-        tokio::time::sleep(SETTLE_DELAY).await;
+        wait_for_next_check(monitor.as_ref()).await;
     }
+}
+
+/// Waits for a link change or for `PERIOD`, whichever comes first, and then for `SETTLE_DELAY`.
+async fn wait_for_next_check(monitor: Option<&Monitor>) {
+    match monitor {
+        Some(monitor) => {
+            let _ = tokio::time::timeout(PERIOD, monitor.changed()).await;
+        }
+        None => tokio::time::sleep(PERIOD).await,
+    }
+    tokio::time::sleep(SETTLE_DELAY).await;
 }
 
 /// For a dual-stack machine, waits until its second address changes. `address` is the primary
@@ -143,16 +179,18 @@ pub async fn wait_for_second_address_change(address: IpAddr, current: Option<IpA
     loop {
         tokio::time::sleep(2 * SETTLE_DELAY).await;
         let _busy = caravel_supervisor::busy();
-        let is_lost = match current {
-            Some(current) => stable_address(current, true).await != Some(current),
-            None => true,
+        let is_still_assigned = match current {
+            Some(ip) => stable_address(ip, SAME_FAMILY).await == Some(ip),
+            None => false,
         };
-        if is_lost
-            && let Some(new) = stable_address(address, false)
-                .await
-                .filter(|ip| Some(*ip) != current)
+        if is_still_assigned {
+            continue;
+        }
+        if let Some(new) = stable_address(address, OTHER_FAMILY).await
+            && Some(new) != current
         {
-            return tracing::warn!(%new, "the machine's second address has changed");
+            tracing::warn!(%new, "the machine's second address has changed");
+            return;
         }
     }
 }
@@ -165,6 +203,8 @@ pub(crate) async fn is_local(address: IpAddr) -> bool {
     }
 }
 
+/// Whether the machine is known to lack the address. This is not the opposite of `is_local`,
+/// because both are false after an error.
 async fn is_gone(address: IpAddr) -> bool {
     match Links::open() {
         Ok(links) => matches!(links.is_local(address).await, Ok(false)),
@@ -185,17 +225,23 @@ pub async fn restart_on_address_change(
     let Some(current) = detected else {
         return server.await;
     };
-    let first = std::env::var(FIRST_ADDRESS_VARIABLE).ok();
-    let first = first.and_then(|text| text.parse().ok()).unwrap_or(current);
-    let address_changed = Box::pin(wait_for_address_change(current, first, interface, || None));
-    if !run_until_address_changes(
+    let inherited = std::env::var(FIRST_ADDRESS_VARIABLE).ok();
+    let first = inherited
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(current);
+    // Without a target, the address is that of the default route.
+    let no_target = || None;
+    let address_changed = Box::pin(wait_for_address_change(
+        current, first, interface, no_target,
+    ));
+    let must_restart = run_until_address_changes(
         server,
         &shutdown,
         address_changed,
         crate::signals::received(),
     )
-    .await?
-    {
+    .await?;
+    if !must_restart {
         return Ok(());
     }
     let error = std::process::Command::new(caravel_lab::daemon::program()?)
@@ -214,19 +260,24 @@ async fn run_until_address_changes(
     address_changed: impl Future,
     terminated: impl Future,
 ) -> anyhow::Result<bool> {
-    let mut run = std::pin::pin!(async {
-        let has_changed = tokio::select! {
+    let mut run_until_stopped = std::pin::pin!(async {
+        let must_restart = tokio::select! {
+            // A server that exits by itself is not restarted.
             result = &mut server => return result.map(|()| false),
             () = shutdown.cancelled() => false,
             _ = address_changed => true,
         };
         shutdown.cancel();
-        server.await.map(|()| has_changed)
+        server.await.map(|()| must_restart)
     });
     tokio::select! {
         biased;
-        _ = terminated => run.await.map(|_| false),
-        result = &mut run => result,
+        // A signal cancels the restart, even if the server is already stopping for a new address.
+        _ = terminated => {
+            run_until_stopped.await?;
+            Ok(false)
+        }
+        must_restart = &mut run_until_stopped => must_restart,
     }
 }
 
@@ -237,9 +288,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_server_restarts_after_an_address_change_unless_it_is_terminated() {
         let after = |seconds| tokio::time::sleep(Duration::from_secs(seconds));
-        // The address changes at second 10, and the server has stopped at second 15. `signal` is
-        // the second at which the shutdown signal arrives.
-        for (signal, restarts) in [(5, false), (12, false), (60, true)] {
+        // The address changes at second 10, and the server has stopped at second 15.
+        for (signal_second, restarts) in [(5, false), (12, false), (60, true)] {
             let shutdown = CancellationToken::new();
             let server = Box::pin(async {
                 shutdown.cancelled().await;
@@ -247,8 +297,8 @@ mod tests {
                 Ok(())
             });
             let result =
-                run_until_address_changes(server, &shutdown, after(10), after(signal)).await;
-            assert_eq!(result.unwrap(), restarts, "{signal}");
+                run_until_address_changes(server, &shutdown, after(10), after(signal_second)).await;
+            assert_eq!(result.unwrap(), restarts, "{signal_second}");
         }
     }
 }

@@ -18,8 +18,8 @@ const FILE: &str = "identity.json";
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const LOG_PERIOD: Duration = Duration::from_secs(10);
 
-/// The identity that a node receives when it joins: its certificates, keys and CA in PEM, the cluster's network
-/// settings, and the servers' URLs.
+/// The identity that a node receives when it joins: its certificates, keys and CA in PEM, the
+/// cluster's network settings, and the servers' URLs.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Identity {
     pub node: String,
@@ -133,7 +133,8 @@ async fn first_join(dir: &Path, joining: Joining<'_>) -> anyhow::Result<Identity
         client_csr,
         server_csr,
         addresses: joining.addresses.iter().map(IpAddr::to_string).collect(),
-        // Request certificates that are valid from 1970.
+        // Request certificates that are valid from 1970, so that a clock that is behind
+        // accepts them.
         backdate: true,
         ..SignNodeRequest::default()
     };

@@ -1,14 +1,14 @@
 //! Stores the cluster ID and generation that a node belongs to, so that they survive a reboot (ADR
 //! 52).
 //!
-//! A *generation* is a number that rises when a cluster is restored from a snapshot or reset. The
-//! node reaches the servers through a local API load balancer, which is a separate process. The
-//! load balancer keeps the newest generation that it has seen in a [`Fence`] (as `Fence::own`), and
-//! refuses servers of an older generation.
+//! The generation rises when a cluster is restored from a snapshot or reset. The node reaches the
+//! servers through a local API load balancer, whose [`Fence`] holds the newest cluster that it has
+//! seen (`Fence::own`), and refuses servers of an older generation. The load balancer is a separate
+//! and unprivileged process, so the node daemon stores the cluster for it:
 //!
-//! The cluster ID and generation are stored in `cluster.json`, which the unprivileged load balancer
-//! cannot write. It writes a `Report` to a status file instead. The node daemon reads the report
-//! and updates `cluster.json`.
+//! 1. The load balancer sees a newer generation. `report` writes it to a report file.
+//! 2. In the daemon, `store` takes the report file, and updates `cluster.json`.
+//! 3. After a reboot, the load balancer's fence starts from `cluster.json`.
 
 use caravel_auth::certificate;
 use caravel_client::fence::{Cluster, Fence};
@@ -26,6 +26,7 @@ use tokio::sync::watch;
 /// list of servers.
 pub const FILE: &str = "cluster.json";
 const PERIOD: Duration = Duration::from_secs(1);
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(30);
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct PinnedCluster {
@@ -37,9 +38,17 @@ struct PinnedCluster {
 }
 
 impl PinnedCluster {
+    /// Pins the fence's cluster, if it has one, to the first CA in `ca_pem`.
+    fn of_fence(fence: &Fence, ca_pem: &str) -> Option<Self> {
+        Some(Self {
+            cluster: fence.own.clone()?,
+            ca: certificate::hash_of_first(ca_pem)?,
+        })
+    }
+
     /// Returns the cluster if its CA is one of `ca_hashes`.
-    fn for_cas(self, ca_hashes: &[String]) -> Option<Cluster> {
-        ca_hashes.contains(&self.ca).then_some(self.cluster)
+    fn cluster_if_trusted(&self, ca_hashes: &[String]) -> Option<Cluster> {
+        ca_hashes.contains(&self.ca).then(|| self.cluster.clone())
     }
 }
 
@@ -52,122 +61,144 @@ struct Report {
     refused: Vec<String>,
 }
 
-/// The stored cluster, if it belongs to one of the CAs in `ca` (PEM).
-pub fn load(file: &Path, ca: &str) -> Option<Cluster> {
-    load_for_cas(file, &certificate::hashes(ca))
+/// The stored cluster, if it belongs to one of the CAs in `ca_pem`.
+pub fn load(cluster_file: &Path, ca_pem: &str) -> Option<Cluster> {
+    load_if_trusted(cluster_file, &certificate::hashes(ca_pem))
 }
 
-fn load_for_cas(file: &Path, ca_hashes: &[String]) -> Option<Cluster> {
-    read::<PinnedCluster>(file)?.for_cas(ca_hashes)
+fn load_if_trusted(cluster_file: &Path, ca_hashes: &[String]) -> Option<Cluster> {
+    read_json::<PinnedCluster>(cluster_file)?.cluster_if_trusted(ca_hashes)
 }
 
 /// Creates a fence from the cluster stored in `dir`, for a join or a renewal.
 pub(crate) fn fence(dir: &Path, ca_hashes: &[String]) -> watch::Sender<Fence> {
-    watch::Sender::new(Fence::new(load_for_cas(&dir.join(FILE), ca_hashes)))
+    watch::Sender::new(Fence::new(load_if_trusted(&dir.join(FILE), ca_hashes)))
 }
 
-/// Stores the cluster that a node has just joined, so that its load balancer never starts with an older one.
-pub(crate) async fn pin(dir: &Path, fence: &watch::Sender<Fence>, ca: &str) -> io::Result<()> {
-    let own = fence.borrow().own.clone();
-    let Some((cluster, ca)) = own.zip(certificate::hash_of_first(ca)) else {
+/// Stores the cluster that a node has just joined, so that its load balancer never starts with an
+/// older one.
+pub(crate) async fn pin(dir: &Path, fence: &watch::Sender<Fence>, ca_pem: &str) -> io::Result<()> {
+    let current_fence = fence.borrow().clone();
+    let Some(pinned) = PinnedCluster::of_fence(&current_fence, ca_pem) else {
         return Ok(());
     };
     fs::create_dir_all(dir)?;
-    write(&dir.join(FILE), &PinnedCluster { cluster, ca }).await
+    write_cluster(&dir.join(FILE), &pinned).await
 }
 
-/// Runs in the load balancer: reports changes of `fence` in the file `status`, and resets the fence
-/// when `file` is deleted. Never returns.
+/// Runs in the load balancer: reports changes of `fence` in `report_file`, and resets the fence
+/// when `cluster_file` is deleted. Never returns.
 pub async fn report(
     fence: &watch::Sender<Fence>,
-    file: &Path,
-    status: &Path,
-    ca: watch::Receiver<String>,
+    cluster_file: &Path,
+    report_file: &Path,
+    ca_updates: watch::Receiver<String>,
 ) {
     let mut was_stored = false;
-    let mut was_nonempty = true;
+    let mut has_reported_empty = false;
     loop {
-        let ca = ca.borrow().clone();
+        let ca_pem = ca_updates.borrow().clone();
         // The file is read only once in each iteration. If it were deleted between two reads, the
         // old cluster would be reported as a change, and the daemon would write the file again.
-        let pinned: Option<PinnedCluster> = read(file);
-        let stored = pinned
-            .clone()
-            .and_then(|record| record.for_cas(&certificate::hashes(&ca)));
-        let is_deleted = std::mem::replace(&mut was_stored, stored.is_some()) && stored.is_none();
-        let generation =
-            |cluster: &Option<Cluster>| cluster.as_ref().map(|cluster| cluster.generation);
-        if is_deleted || generation(&stored) > generation(&fence.borrow().own) {
+        let file_content: Option<PinnedCluster> = read_json(cluster_file);
+        let stored = file_content
+            .as_ref()
+            .and_then(|pinned| pinned.cluster_if_trusted(&certificate::hashes(&ca_pem)));
+        let is_deleted = was_stored && stored.is_none();
+        was_stored = stored.is_some();
+        // The file overrides the fence if the administrator has deleted it, or if it is newer.
+        if is_deleted || is_newer(stored.as_ref(), fence.borrow().own.as_ref()) {
             fence.send_modify(|fence| fence.own = stored);
         }
-        let current = fence.borrow().clone();
-        let refused = current.refused();
-        let own = current.own.zip(certificate::hash_of_first(&ca));
-        let own = own
-            .map(|(cluster, ca)| PinnedCluster { cluster, ca })
-            .filter(|own| pinned.as_ref() != Some(own));
-        let report = Report { own, refused };
-        let is_nonempty = report != Report::default();
-        // A non-empty report is sent every time. An empty one is sent only once, to clear the
-        // daemon's warning.
-        if (std::mem::replace(&mut was_nonempty, is_nonempty) || is_nonempty)
-            && let Err(error) = send(status, &report)
-        {
+
+        let current_fence = fence.borrow().clone();
+        let accepted = PinnedCluster::of_fence(&current_fence, &ca_pem);
+        let new_report = Report {
+            own: if accepted == file_content {
+                None
+            } else {
+                accepted
+            },
+            refused: current_fence.refused(),
+        };
+        // An empty report is written only once in a row, to clear the daemon's warning.
+        let is_empty = new_report == Report::default();
+        let must_write = !is_empty || !has_reported_empty;
+        has_reported_empty = is_empty;
+        if must_write && let Err(error) = write_report(report_file, &new_report) {
             tracing::debug!(%error, "the cluster's ID was not reported");
         }
         tokio::time::sleep(PERIOD).await;
     }
 }
 
-/// Runs in the daemon: stores the reported cluster in `file`, publishes the `refused` servers, and
-/// warns about them. Never returns.
-pub async fn store(status: PathBuf, file: PathBuf, refused: watch::Sender<Vec<String>>) {
-    let mut _warning = None;
+/// Compares generations. Any cluster is newer than none.
+fn is_newer(cluster: Option<&Cluster>, than: Option<&Cluster>) -> bool {
+    cluster.map(|cluster| cluster.generation) > than.map(|cluster| cluster.generation)
+}
+
+/// Runs in the daemon: stores the reported cluster in `cluster_file`, publishes the `refused`
+/// servers, and warns about them. Never returns.
+pub async fn store(
+    report_file: PathBuf,
+    cluster_file: PathBuf,
+    refused: watch::Sender<Vec<String>>,
+) {
+    // The warning stays raised for as long as this variable holds it.
+    let mut _raised_warning = None;
     loop {
         tokio::time::sleep(PERIOD).await;
-        let Some(report) = read::<Report>(&status) else {
+        let Some(received) = read_json::<Report>(&report_file) else {
             continue;
         };
-        drop(fs::remove_file(&status));
-        if report.refused != *refused.borrow() {
-            _warning = (!report.refused.is_empty()).then(|| warning(&report.refused, &file));
-            refused.send_replace(report.refused);
+        let _ = fs::remove_file(&report_file);
+        if received.refused != *refused.borrow() {
+            _raised_warning = if received.refused.is_empty() {
+                None
+            } else {
+                Some(raise_warning(&received.refused, &cluster_file))
+            };
+            refused.send_replace(received.refused);
         }
-        if let Some(own) = &report.own
-            && read(&file).as_ref() != Some(own)
-            && let Err(error) = write(&file, own).await
-        {
-            tracing::warn!(file = %file.display(), %error, "the cluster's ID was not stored");
-            tokio::time::sleep(30 * PERIOD).await;
+        let Some(accepted) = &received.own else {
+            continue;
+        };
+        let file_content: Option<PinnedCluster> = read_json(&cluster_file);
+        if file_content.as_ref() == Some(accepted) {
+            continue;
+        }
+        if let Err(error) = write_cluster(&cluster_file, accepted).await {
+            tracing::warn!(file = %cluster_file.display(), %error, "the cluster's ID was not stored");
+            tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
         }
     }
 }
 
-fn warning(refused: &[String], file: &Path) -> Warning {
+fn raise_warning(refused: &[String], cluster_file: &Path) -> Warning {
     let message = format!(
         "servers from before a restore or reset are running, and this node refuses them: {}",
         refused.join(", ")
     );
     let remedy = format!(
         "stop them, move their data directories away and join them again. To use them instead, stop the newer cluster and delete {}",
-        file.display()
+        cluster_file.display()
     );
     tracing::warn!("{message}: {remedy}");
     Warning::problem(message, remedy)
 }
 
-fn read<T: DeserializeOwned>(file: &Path) -> Option<T> {
+fn read_json<T: DeserializeOwned>(file: &Path) -> Option<T> {
     serde_json::from_slice(&fs::read(file).ok()?).ok()
 }
 
 /// Writes the report without fsync, which the load balancer's seccomp filter denies.
-fn send(status: &Path, report: &Report) -> io::Result<()> {
-    files::replace_unflushed(status, serde_json::to_vec(report)?, 0o644)
+fn write_report(file: &Path, content: &Report) -> io::Result<()> {
+    files::replace_unflushed(file, serde_json::to_vec(content)?, 0o644)
 }
 
 /// Replaces `file` atomically and durably.
-async fn write(file: &Path, value: &PinnedCluster) -> io::Result<()> {
-    let content = serde_json::to_vec(value)?;
+async fn write_cluster(file: &Path, pinned: &PinnedCluster) -> io::Result<()> {
+    let content = serde_json::to_vec(pinned)?;
     let file = file.to_owned();
     caravel_host::spawn_blocking(move || files::replace(file, content, 0o644)).await
 }
@@ -178,6 +209,7 @@ mod tests {
 
     #[test]
     fn a_stored_cluster_is_loaded_only_if_its_ca_is_in_the_bundle() {
+        // This file pins the generation 1,798,500,000 to the CA whose PEM body is `AAAA`.
         let file = Path::new(env!("CARGO_MANIFEST_DIR"))
             .join("../../tests/upgrade/generation/cluster.json");
         let pem =

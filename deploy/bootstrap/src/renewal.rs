@@ -5,6 +5,13 @@
 //! A renewal returns a new [`Identity`]: the certificates, the CA and the cluster's settings. In
 //! this file, the node's *services* are its DNS server and its Ingress proxy, whose credentials are
 //! signed in the same request.
+//!
+//! The daemon calls `renew_at_start` once, and then `wait_for_reload`, which waits for any reason
+//! to renew. Every renewal goes through `request_from`, which has these steps:
+//!
+//! 1. Generate new keys and their signing requests.
+//! 2. Send them with the old certificate (`renew_with_certificate`).
+//! 3. If the servers refuse that, send them with the join token (`renew_with_token`).
 
 mod clock;
 mod due;
@@ -112,11 +119,17 @@ impl Renewal<'_> {
     /// that responds signs them. A server of an earlier release does not sign them, and would not
     /// let a proxy with such a credential read the Ingresses' TLS certificates.
     async fn obtain_service_credentials(&self, old: &Identity) -> Option<Identity> {
+        let with_services = true;
         let requests = self.known_servers(old).into_iter().map(|server| {
-            tokio::time::timeout(SERVICES_TIMEOUT, self.request_from(vec![server], old, true))
+            tokio::time::timeout(
+                SERVICES_TIMEOUT,
+                self.request_from(vec![server], old, with_services),
+            )
         });
         let responses = futures::future::join_all(requests).await;
-        let mut signed: Vec<Identity> = responses.into_iter().flatten().flatten().collect();
+        // Ignore the servers that timed out or failed.
+        let in_time = responses.into_iter().filter_map(Result::ok);
+        let mut signed: Vec<Identity> = in_time.filter_map(Result::ok).collect();
         if signed.iter().any(|new| new.services.is_none()) {
             return None;
         }
@@ -146,19 +159,20 @@ impl Renewal<'_> {
                 return std::future::pending().await;
             }
         };
-        // `trust::watch_bundles` sets `ca_is_outdated` while the cluster has other CAs than the
-        // node. It returns when the key that signs service account tokens has been rotated.
-        let (ca_is_outdated, outdated) = watch::channel(false);
+        // `trust::watch_bundles` sends true while the cluster has other CAs than the node. It
+        // returns when the key that signs service account tokens has been rotated.
+        let (ca_outdated_sender, ca_outdated) = watch::channel(false);
         let annotate_node = trust::keep_node_annotated(client.clone(), old, self.address);
         let token_key_rotated = async {
-            trust::watch_bundles(client.clone(), old, &ca_is_outdated).await;
+            trust::watch_bundles(client.clone(), old, &ca_outdated_sender).await;
             tokio::time::sleep(jittered_delay(old)).await;
         };
         tokio::select! {
+            // This branch never completes. It keeps the Node's certificate annotations current.
             never = Box::pin(annotate_node) => never,
             // The service account token key was rotated. The reload renews the pods' tokens.
             () = Box::pin(token_key_rotated) => old.clone(),
-            new = Box::pin(self.renew_on_ca_change(old, outdated)) => new,
+            new = Box::pin(self.renew_on_ca_change(old, ca_outdated)) => new,
             new = Box::pin(self.renew_on_settings_change(old, client.clone())) => new,
             // If another machine had one of the node's addresses, the certificate has a placeholder
             // instead. This branch renews once that address has become free.
@@ -171,12 +185,12 @@ impl Renewal<'_> {
     async fn renew_on_ca_change(
         &self,
         old: &Identity,
-        mut outdated: watch::Receiver<bool>,
+        mut ca_outdated: watch::Receiver<bool>,
     ) -> Identity {
         let mut backoff = Backoff::new(jittered_delay(old), LONGEST_ROTATION_WAIT);
         loop {
             // The sender outlives this future.
-            drop(outdated.wait_for(|outdated| *outdated).await);
+            drop(ca_outdated.wait_for(|is_outdated| *is_outdated).await);
             tokio::time::sleep(backoff.next_delay()).await;
             let renewed = match self.request(old).await {
                 // The server that responded has not switched to the new CA yet.
@@ -208,6 +222,8 @@ impl Renewal<'_> {
             .await
     }
 
+    /// Requests a new identity from one of `servers`, without storing it. With `with_services`, it
+    /// also requests credentials for the node's services.
     async fn request_from(
         &self,
         servers: Vec<String>,
@@ -230,23 +246,28 @@ impl Renewal<'_> {
             boot_id: boot_id(),
             ..SignNodeRequest::default()
         };
-        let service_keys = with_services.then(|| ServiceKeys::generate_for(&mut request));
-        let service_keys = service_keys.transpose()?;
+        let service_keys = if with_services {
+            Some(ServiceKeys::generate_for(&mut request)?)
+        } else {
+            None
+        };
         let target = JoinTarget {
             servers,
             // The fence makes the node refuse servers from before a restore or reset.
             fence: pinned_cluster::fence(self.dir, &certificate::hashes(&old.ca)),
             ..JoinTarget::default()
         };
-        let response = match (
-            Box::pin(renew_with_certificate(&target, old, &request)).await?,
-            self.token,
-        ) {
-            (Err(refusal), Some(token)) if !refusal.is_temporary() => {
-                let joined = Box::pin(renew_with_token(target, old, request, token)).await;
-                joined.context(remedy::FirstAttempt(refusal))?
+        let with_certificate = Box::pin(renew_with_certificate(&target, old, &request)).await;
+        let response = match with_certificate.context("the cluster's CA cannot be read")? {
+            Ok(response) => response,
+            Err(error) if error.is_temporary() => return Err(error.into()),
+            Err(refusal) => {
+                let Some(token) = self.token else {
+                    return Err(refusal.into());
+                };
+                let with_token = Box::pin(renew_with_token(target, old, request, token)).await;
+                with_token.context(remedy::FirstAttempt(refusal))?
             }
-            (response, _) => response?,
         };
         if let Some(address) = self.missing_address(&response.server_certificate) {
             anyhow::bail!("the new certificate is not valid for {address}");
@@ -263,13 +284,13 @@ impl Renewal<'_> {
     }
 }
 
-/// Renews with the node's old client certificate. The outer error means that the stored CA is
-/// unreadable, and the inner one that the request failed.
+/// Renews with the node's old client certificate. Returns `None` if the stored CA is unreadable,
+/// so that no request was sent.
 async fn renew_with_certificate(
     target: &JoinTarget,
     old: &Identity,
     request: &SignNodeRequest,
-) -> anyhow::Result<Result<SignNodeResponse, JoinError>> {
+) -> Option<Result<SignNodeResponse, JoinError>> {
     let mut response = None;
     // During a rotation, a server may have the old or the new CA.
     for ca_hash in certificate::hashes(&old.ca) {
@@ -283,7 +304,7 @@ async fn renew_with_certificate(
             break;
         }
     }
-    response.context("the cluster's CA cannot be read")
+    response
 }
 
 /// Renews with the join token. Fails for a token of another cluster, so that a node never moves to
@@ -307,7 +328,9 @@ async fn renew_with_token(
             break;
         }
     }
-    let response = response.context("the cluster's CA cannot be read")??;
+    let last_attempt = response.context("the cluster's CA cannot be read")?;
+    let response = last_attempt?;
+    // The new certificate must be signed by a CA that the node already trusts.
     let chain = certificate::parse_pem(&response.client_certificate);
     anyhow::ensure!(
         Validity::of_signed(&chain, &old.ca).is_some(),

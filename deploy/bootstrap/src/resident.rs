@@ -40,15 +40,20 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// A command-line flag that is added to the arguments of every resident process.
-static INHERITED: std::sync::OnceLock<String> = std::sync::OnceLock::new();
+static INHERITED_FLAG: std::sync::OnceLock<String> = std::sync::OnceLock::new();
 
 /// Passes a flag of this daemon on to every process that it starts. Only the first call counts.
 pub fn pass_flag_to_helpers(flag: String) {
-    INHERITED.get_or_init(|| flag);
+    INHERITED_FLAG.get_or_init(|| flag);
 }
 
 /// The kubeconfig's file name in a resident process's working directory.
 const KUBECONFIG: &str = "kubeconfig";
+
+/// The extension of a process's working directory.
+const WORKING_DIRECTORY: &str = "d";
+/// The extension of the file that holds the fingerprint with which a process was started.
+const FINGERPRINT: &str = "args";
 
 /// How often the process is checked.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -83,9 +88,7 @@ pub struct Resident {
 #[derive(Clone, Copy, Debug)]
 struct Observed {
     newest: Newest,
-    /// `Some` if a predecessor is running. The inner value is the time since it was sent SIGTERM,
-    /// or `None` if it has not been sent yet.
-    predecessor: Option<Option<Duration>>,
+    predecessor: Predecessor,
     /// Whether the newest process is already doing the predecessor's work.
     has_taken_over: bool,
 }
@@ -98,6 +101,15 @@ enum Newest {
     Outdated,
     /// The process has the desired binary and settings, and has run for this long.
     Current(Duration),
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Predecessor {
+    Absent,
+    /// The process runs, and has not been sent SIGTERM.
+    Running,
+    /// The process still runs, and was sent SIGTERM this long ago.
+    Terminating(Duration),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -117,12 +129,14 @@ enum Transition {
 fn plan(seen: Observed, grace: Duration) -> Transition {
     match (seen.newest, seen.predecessor) {
         (Newest::Exited, _) => Transition::Start,
-        (Newest::Outdated, None) => Transition::Replace,
-        (Newest::Outdated, Some(_)) => Transition::Kill,
-        (Newest::Current(age), Some(None)) if age >= OVERLAP && seen.has_taken_over => {
+        (Newest::Outdated, Predecessor::Absent) => Transition::Replace,
+        // There can be only one predecessor. Kill it, so that a later check can replace the newest
+        // process.
+        (Newest::Outdated, _) => Transition::Kill,
+        (Newest::Current(age), Predecessor::Running) if age >= OVERLAP && seen.has_taken_over => {
             Transition::Terminate
         }
-        (Newest::Current(_), Some(Some(since_sigterm))) if since_sigterm >= grace => {
+        (Newest::Current(_), Predecessor::Terminating(since_sigterm)) if since_sigterm >= grace => {
             Transition::Kill
         }
         (Newest::Current(_), _) => Transition::Nothing,
@@ -131,45 +145,43 @@ fn plan(seen: Observed, grace: Duration) -> Transition {
 
 impl Resident {
     /// Supervises the process, which outlives this future. No process is started while `needed`
-    /// returns false. `has_taken_over` is called after every check, and a predecessor keeps running
+    /// returns false. `check_takeover` is called after every check, and a predecessor keeps running
     /// until it returns true.
+    ///
+    /// Each check has these steps:
+    ///
+    /// 1. Reap the children that have exited, and count their failures (`reap`).
+    /// 2. Observe the processes, and carry out the transition that `plan` chooses (`step`).
+    /// 3. Exchange files with the process (`exchange_files`).
+    /// 4. Tell an upgrade whether the process runs, and report a crash loop (`report`).
     pub async fn run(
         &self,
         needed: impl Fn() -> bool,
-        mut has_taken_over: impl FnMut() -> bool,
+        mut check_takeover: impl FnMut() -> bool,
     ) -> Infallible {
         let mut children = Vec::<Child>::new();
         let mut terminated_at = None;
         let mut failures = Failures::default();
         let mut warning = None;
-        let mut is_serving = false;
+        let mut has_taken_over = false;
+        // An adopted process is not replaced for a new CA, so pass it the CA in its kubeconfig.
         if self.reloads_ca
             && let Err(error) = self.write_kubeconfig()
         {
             tracing::warn!("`caravel {}`: {}", self.command, describe(&error));
         }
         loop {
-            // Reap the children that have exited, or they would remain as zombies.
-            children.retain_mut(|child| match child.try_wait() {
-                Ok(Some(status)) if !status.success() => {
-                    failures.failed(
-                        self.last_error()
-                            .unwrap_or_else(|| self.confinement.explain(status)),
-                    );
-                    false
-                }
-                status => matches!(status, Ok(None)),
-            });
+            self.reap(&mut children, &mut failures);
             let is_needed = needed();
-            if !is_needed
-                || matches!(self.newest(), Ok(Newest::Current(age)) if age >= failures::MIN_UPTIME)
-            {
+            // A crash loop is over once the process has stayed up, or is no longer needed.
+            if !is_needed || self.is_current_for(failures::MIN_UPTIME) {
                 failures.clear();
             }
             if is_needed
-                && let Err(error) = self.step(&mut children, &mut terminated_at, is_serving)
+                && let Err(error) = self.step(&mut children, &mut terminated_at, has_taken_over)
             {
                 tracing::error!("`caravel {}`: {}", self.command, describe(&error));
+                // The error counts towards a crash loop only if it leaves no process running.
                 if Process::load(&self.file(NEWEST)).is_none() {
                     failures.failed(describe(&error));
                 }
@@ -177,9 +189,9 @@ impl Resident {
             if let Err(error) = self.exchange_files() {
                 tracing::warn!("the files of `caravel {}`: {error}", self.command);
             }
-            is_serving = has_taken_over();
+            has_taken_over = check_takeover();
             // An upgrade waits until every needed resident process runs from the new binary.
-            let runs = matches!(self.newest(), Ok(Newest::Current(age)) if age >= OVERLAP);
+            let runs = self.is_current_for(OVERLAP);
             caravel_upgrade::readiness::record_helper_state(self.command, runs || !is_needed);
             self.report(failures.crash_loop_error(), &mut warning);
             tokio::time::sleep(PERIOD).await;
@@ -196,6 +208,26 @@ impl Resident {
         }
     }
 
+    /// Reaps the children that have exited, and records those that have failed.
+    fn reap(&self, children: &mut Vec<Child>, failures: &mut Failures) {
+        children.retain_mut(|child| match child.try_wait() {
+            Ok(None) => true,
+            Ok(Some(status)) if !status.success() => {
+                failures.failed(
+                    self.last_error()
+                        .unwrap_or_else(|| self.confinement.explain(status)),
+                );
+                false
+            }
+            Ok(Some(_)) | Err(_) => false,
+        });
+    }
+
+    /// Whether the newest process is up to date, and has run for at least `uptime`.
+    fn is_current_for(&self, uptime: Duration) -> bool {
+        matches!(self.newest(), Ok(Newest::Current(age)) if age >= uptime)
+    }
+
     fn last_error(&self) -> Option<String> {
         let error = self.directory().take(failures::ERROR)?;
         Some(String::from_utf8_lossy(&error).into_owned())
@@ -203,14 +235,14 @@ impl Resident {
 
     fn directory(&self) -> Directory {
         Directory {
-            path: self.file("d"),
+            path: self.file(WORKING_DIRECTORY),
             user: self.confinement.service.user(),
         }
     }
 
     /// Copies the process's input files into its working directory, and moves its status file out.
     fn exchange_files(&self) -> std::io::Result<()> {
-        if !self.file("d").exists() {
+        if !self.file(WORKING_DIRECTORY).exists() {
             return Ok(());
         }
         let directory = self.directory();
@@ -227,16 +259,21 @@ impl Resident {
 
     /// Reports a crash loop to the node agent. While a predecessor still serves, pods are
     /// unaffected, so the crash loop is only raised as a `warning` instead.
-    fn report(&self, mut failure: Option<&String>, warning: &mut Option<Warning>) {
-        *warning = failure
-            .take_if(|_| Process::load(&self.file(PREDECESSOR)).is_some())
-            .map(|error| {
+    fn report(&self, crash_loop: Option<&String>, warning: &mut Option<Warning>) {
+        let failure = match crash_loop {
+            Some(error) if Process::load(&self.file(PREDECESSOR)).is_some() => {
                 let message = format!(
                     "`caravel {}` keeps exiting, and its predecessor still serves",
                     self.command
                 );
-                Warning::problem(message, error)
-            });
+                *warning = Some(Warning::problem(message, error));
+                None
+            }
+            _ => {
+                *warning = None;
+                crash_loop
+            }
+        };
         self.residents.failures.send_if_modified(|all| {
             let before = match failure {
                 Some(error) => all.insert(self.command, error.clone()),
@@ -246,6 +283,7 @@ impl Resident {
         });
     }
 
+    /// Carries out one transition. `terminated_at` is when the predecessor was sent SIGTERM.
     fn step(
         &self,
         children: &mut Vec<Child>,
@@ -255,7 +293,11 @@ impl Resident {
         let predecessor = Process::load(&self.file(PREDECESSOR));
         let seen = Observed {
             newest: self.newest()?,
-            predecessor: predecessor.map(|_| terminated_at.map(|at| at.elapsed())),
+            predecessor: match (&predecessor, *terminated_at) {
+                (None, _) => Predecessor::Absent,
+                (Some(_), None) => Predecessor::Running,
+                (Some(_), Some(at)) => Predecessor::Terminating(at.elapsed()),
+            },
             has_taken_over,
         };
         match (plan(seen, self.grace), predecessor) {
@@ -276,10 +318,9 @@ impl Resident {
         Ok(())
     }
 
-    /// Returns the path `COMMAND.KIND` in the run directory. `COMMAND.d` is the process's working
-    /// directory, and `COMMAND.args` holds the fingerprint with which it was started.
-    fn file(&self, kind: &str) -> PathBuf {
-        self.run_dir.join(format!("{}.{kind}", self.command))
+    /// Returns the path `COMMAND.EXTENSION` in the run directory.
+    fn file(&self, extension: &str) -> PathBuf {
+        self.run_dir.join(format!("{}.{extension}", self.command))
     }
 
     fn newest(&self) -> anyhow::Result<Newest> {
@@ -287,7 +328,7 @@ impl Resident {
         if Process::load(&file).is_none() {
             return Ok(Newest::Exited);
         }
-        let started_with = std::fs::read_to_string(self.file("args")).unwrap_or_default();
+        let started_with = std::fs::read_to_string(self.file(FINGERPRINT)).unwrap_or_default();
         if started_with != self.fingerprint()? {
             return Ok(Newest::Outdated);
         }
@@ -304,7 +345,7 @@ impl Resident {
         ];
         arguments.extend(self.confinement.arguments(self.command));
         arguments.extend((self.arguments)());
-        arguments.extend(INHERITED.get().cloned());
+        arguments.extend(INHERITED_FLAG.get().cloned());
         arguments
     }
 
@@ -320,13 +361,13 @@ impl Resident {
         } = &self.client;
         let ca = if self.reloads_ca { "" } else { ca };
         format!("{:?}", (servers, ca, credential)).hash(&mut hasher);
-        let built = std::fs::metadata(&self.program)
+        let binary_id = std::fs::metadata(&self.program)
             // The binary is identified by its inode and not by its path, because an upgrade first
             // runs it under a temporary name and then renames it.
             .and_then(|file| Ok((file.ino(), file.modified()?)))
             .with_context(|| format!("inspect {}", self.program.display()))?;
         Ok(format!(
-            "{built:?} {} {:x}",
+            "{binary_id:?} {} {:x}",
             self.arguments().join(" "),
             hasher.finish()
         ))
@@ -362,7 +403,7 @@ impl Resident {
             .env_clear()
             .envs(confinement::environment())
             .env(failures::SUPERVISED_VARIABLE, "1")
-            .current_dir(self.file("d"))
+            .current_dir(self.file(WORKING_DIRECTORY))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .process_group(0)
@@ -370,7 +411,8 @@ impl Resident {
             .with_context(|| format!("run {}", self.program.display()))?;
         if let Err(error) = self.record(&child) {
             // An unrecorded process would go unsupervised, and the next check would start another.
-            let _ = (child.kill(), child.wait());
+            let _ = child.kill();
+            let _ = child.wait();
             return Err(error);
         }
         tracing::info!(pid = child.id(), "started `caravel {}`", self.command);
@@ -384,7 +426,7 @@ impl Resident {
             .and_then(Process::of)
             .context("it exited immediately")?;
         process.save(&self.file(NEWEST))?;
-        write_private(&self.file("args"), &self.fingerprint()?)
+        write_private(&self.file(FINGERPRINT), &self.fingerprint()?)
     }
 }
 
@@ -442,7 +484,7 @@ mod tests {
         let script = dir.path().join("sleeper");
         std::fs::write(&script, "exec sleep 60").unwrap();
         let resident = resident(dir.path(), script.to_string_lossy().into_owned().leak());
-        let args_file = resident.file("args");
+        let args_file = resident.file(FINGERPRINT);
         // A directory in the file's place makes the recording fail.
         std::fs::create_dir(&args_file).unwrap();
         assert!(resident.start().is_err());
@@ -458,38 +500,36 @@ mod tests {
     #[test]
     fn a_predecessor_is_terminated_once_its_successor_runs() {
         use Newest::{Current, Exited, Outdated};
+        use Predecessor::{Absent, Running, Terminating};
         let seconds = Duration::from_secs;
         let (young, old_enough) = (seconds(1), OVERLAP);
+        let grace = seconds(5);
         for (newest, predecessor, expected) in [
-            (Exited, None, Transition::Start),
-            (Current(old_enough), None, Transition::Nothing),
-            (Outdated, None, Transition::Replace),
-            (Current(young), Some(None), Transition::Nothing),
-            (Exited, Some(None), Transition::Start),
-            (Current(old_enough), Some(None), Transition::Terminate),
+            (Exited, Absent, Transition::Start),
+            (Current(old_enough), Absent, Transition::Nothing),
+            (Outdated, Absent, Transition::Replace),
+            (Current(young), Running, Transition::Nothing),
+            (Exited, Running, Transition::Start),
+            (Current(old_enough), Running, Transition::Terminate),
             (
                 Current(old_enough),
-                Some(Some(seconds(1))),
+                Terminating(seconds(1)),
                 Transition::Nothing,
             ),
-            (
-                Current(old_enough),
-                Some(Some(seconds(5))),
-                Transition::Kill,
-            ),
-            (Outdated, Some(None), Transition::Kill),
+            (Current(old_enough), Terminating(grace), Transition::Kill),
+            (Outdated, Running, Transition::Kill),
         ] {
             let seen = Observed {
                 newest,
                 predecessor,
                 has_taken_over: true,
             };
-            assert_eq!(plan(seen, seconds(5)), expected, "{seen:?}");
+            assert_eq!(plan(seen, grace), expected, "{seen:?}");
             let early = Observed {
                 has_taken_over: false,
                 ..seen
             };
-            assert_ne!(plan(early, seconds(5)), Transition::Terminate, "{early:?}");
+            assert_ne!(plan(early, grace), Transition::Terminate, "{early:?}");
         }
     }
 }

@@ -140,7 +140,7 @@ impl Servers {
         loop {
             let urls = tokio::select! {
                 Some(change) = changes.next() => match change {
-                    Ok(slice) => merged(urls(&slice), &self.urls),
+                    Ok(slice) => merged(endpoint_urls(&slice), &self.urls),
                     Err(error) => {
                         tracing::debug!(%error, "the list of servers");
                         continue;
@@ -175,7 +175,7 @@ fn merged(first: Vec<String>, known: &[String]) -> Vec<String> {
     all
 }
 
-fn urls(slice: &EndpointSlice) -> Vec<String> {
+fn endpoint_urls(slice: &EndpointSlice) -> Vec<String> {
     let port = slice
         .ports
         .iter()
@@ -210,7 +210,7 @@ mod tests {
         }))
         .unwrap();
         assert_eq!(
-            urls(&slice),
+            endpoint_urls(&slice),
             ["https://192.0.2.1:7443", "https://192.0.2.2:7443"]
         );
     }

@@ -4,6 +4,8 @@
 //! the node's API. A server accepts a tunnel only if it cannot reach the node directly, for example
 //! because the node is behind NAT. Offers are repeated periodically, since the direct route can
 //! break or recover at any time. They are also repeated as soon as a tunnel closes.
+//!
+//! `run` keeps one `keep_offering` loop for each server, and that loop calls `offer`.
 
 use anyhow::Context as _;
 use caravel_client::{Config, connect, describe};
@@ -67,8 +69,11 @@ impl<'a> Tunnels<'a> {
         let mut guards = BTreeMap::new();
         loop {
             let urls = without_refused(&servers.borrow_and_update(), &refused.borrow_and_update());
+            // Stop the loops and close the tunnels of the servers that are no longer listed.
             guards.retain(|url, _| urls.contains(url));
-            self.open.lock().retain(|open| urls.contains(&open.server));
+            self.open
+                .lock()
+                .retain(|entry| urls.contains(&entry.server));
             for url in urls {
                 guards.entry(url.clone()).or_insert_with(|| {
                     let stop = CancellationToken::new();
@@ -80,6 +85,7 @@ impl<'a> Tunnels<'a> {
             tokio::select! {
                 changed = servers.changed() => if changed.is_err() { return },
                 Ok(()) = refused.changed() => {}
+                // Polling `loops` is what runs the servers' loops.
                 Some(_) = loops.next() => {}
             }
         }
@@ -97,15 +103,18 @@ impl<'a> Tunnels<'a> {
             }
             let mut retry = backoff.next_delay();
             match self.offer(&server).await {
-                Ok((period, tunnels)) => {
+                Ok((period, close_signals)) => {
                     last_warning.clear();
                     let began = Instant::now();
-                    let closed = tunnels.iter().map(CancellationToken::cancelled);
+                    // Wait for the period, with a jitter, or until one of the tunnels closes.
+                    let closed = close_signals.iter().map(CancellationToken::cancelled);
                     let mut closed = FuturesUnordered::from_iter(closed);
                     tokio::select! {
                         () = sleep(period.mul_f64(caravel_host::random::range(0.8..1.0))) => {}
                         Some(()) = closed.next() => {}
                     }
+                    // A tunnel that closes at once counts as a failure, so the back-off keeps
+                    // growing.
                     if began.elapsed() > MAX_RETRY {
                         backoff.reset();
                         retry = backoff.next_delay();
@@ -130,7 +139,10 @@ impl<'a> Tunnels<'a> {
     async fn offer(&self, server: &str) -> anyhow::Result<(Duration, Vec<CancellationToken>)> {
         let stream =
             timeout(CONNECT_TIMEOUT, Box::pin(connect::tls(self.config, server))).await??;
-        let (open, mut tunnels): (Vec<_>, Vec<_>) = {
+        // The offer lists the IDs of all open tunnels. The node may know one server by two URLs,
+        // and the server declines if it already has one of these tunnels. The node cannot tell
+        // which one that is, so it watches them all.
+        let (open_ids, mut close_signals): (Vec<_>, Vec<_>) = {
             let mut open = self.open.lock();
             open.retain(|entry| !entry.tunnel.closed().is_cancelled());
             (open
@@ -138,9 +150,9 @@ impl<'a> Tunnels<'a> {
                 .map(|entry| (entry.id, entry.tunnel.closed().clone())))
             .unzip()
         };
-        anyhow::ensure!(open.len() < MAX_TUNNELS, "too many tunnels are open");
+        anyhow::ensure!(open_ids.len() < MAX_TUNNELS, "too many tunnels are open");
         let id = caravel_host::random::value();
-        let (host, offer) = (connect::authority(server)?, Offer { id, open });
+        let (host, offer) = (connect::authority(server)?, Offer { id, open: open_ids });
         let offering = Box::pin(node::offer(stream, &host, &offer, self.api));
         // The server's `advice` has the time until the next offer, and the servers' public URLs.
         let advice = match timeout(RESPONSE_TIMEOUT, offering)
@@ -149,7 +161,8 @@ impl<'a> Tunnels<'a> {
         {
             Outcome::Accepted(tunnel, advice) => {
                 tracing::info!(server, "opened a tunnel: the server cannot reach this node");
-                tunnels = vec![tunnel.closed().clone()];
+                // Now the node knows which tunnel this server relies on.
+                close_signals = vec![tunnel.closed().clone()];
                 let server = server.to_owned();
                 self.open.lock().push(OpenTunnel { server, id, tunnel });
                 advice
@@ -162,7 +175,7 @@ impl<'a> Tunnels<'a> {
             Outcome::Refused(status) => anyhow::bail!("the server responded {status}"),
         };
         self.public.send_replace(advice.servers);
-        Ok((advice.period, tunnels))
+        Ok((advice.period, close_signals))
     }
 }
 

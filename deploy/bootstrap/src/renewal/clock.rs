@@ -46,8 +46,9 @@ impl Sample {
     /// in that case: new connections might reject the servers' certificates as expired.
     pub fn has_jumped_since(&self, earlier: &Self) -> bool {
         let elapsed = self.at - earlier.at;
-        distance(self.server, earlier.server + elapsed) > MIN_JUMP
-            || self.local + MIN_JUMP < earlier.local + elapsed
+        let server_has_jumped = distance(self.server, earlier.server + elapsed) > MIN_JUMP;
+        let local_has_fallen_behind = self.local + MIN_JUMP < earlier.local + elapsed;
+        server_has_jumped || local_has_fallen_behind
     }
 }
 
@@ -81,8 +82,11 @@ mod tests {
         for (elapsed, server, local, expected) in [
             (30, 9031, 30, false),
             (5000, 14_000, 5000, false),
+            // Only the local clock has jumped, and forward.
             (30, 9030, 9030, false),
+            // The local clock was set back.
             (5000, 14_000, 30, true),
+            // The server's clock was set back, or forward.
             (30, 30, 30, true),
             (30, 18_000, 9030, true),
         ] {

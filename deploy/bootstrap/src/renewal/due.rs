@@ -28,9 +28,9 @@ impl Renewal<'_> {
     /// Whether a certificate is due for renewal, is unreadable, or lacks one of the node's
     /// addresses.
     pub(super) fn is_due(&self, identity: &Identity, now: SystemTime) -> bool {
-        let is_due = |pem| Validity::of_pem(pem).is_none_or(|validity| validity.is_due(now));
-        is_due(&identity.client_cert)
-            || is_due(&identity.server_cert)
+        let needs_renewal = |pem| Validity::of_pem(pem).is_none_or(|validity| validity.is_due(now));
+        needs_renewal(&identity.client_cert)
+            || needs_renewal(&identity.server_cert)
             || self.has_new_address(identity)
     }
 
@@ -40,19 +40,27 @@ impl Renewal<'_> {
 
     /// Waits until renewal is due, and returns the new identity. After a clock jump it returns the
     /// old identity. The daemon then restarts the node agent, which renews the pods' tokens.
+    ///
+    /// Each iteration has these steps:
+    ///
+    /// 1. Read a server's clock through the node's API load balancer, whose URL is `balancer`.
+    /// 2. Renew if that is due, or if the server refused the node's certificate.
+    /// 3. Otherwise, check whether a clock has jumped since the previous sample.
+    /// 4. Raise a warning for any failure, and sleep.
     pub(super) async fn renew_when_due(
         &self,
         old: &Identity,
         client: &kube::Client,
         balancer: &str,
     ) -> Identity {
-        let mut previous = None;
-        let mut logged: Option<Instant> = None;
+        let mut previous_sample: Option<Sample> = None;
+        let mut logged_at: Option<Instant> = None;
         let mut last_response = Instant::now();
         loop {
             let began = Reading::new(caravel_host::clock::machine());
-            let sampled = Sample::take(client).await;
-            let outage = match &sampled {
+            let clock_query = Sample::take(client).await;
+            // An outage is reported only once no server has responded for `PERIOD`.
+            let outage = match &clock_query {
                 Ok(_) => {
                     last_response = Instant::now();
                     None
@@ -66,38 +74,39 @@ impl Renewal<'_> {
                 }
                 Err(_) => None,
             };
-            let sample = sampled.as_ref().ok().copied();
+            let sample = clock_query.as_ref().ok().copied();
             let unauthorized = sample.is_some_and(|sample| sample.unauthorized);
             // A TLS error has its own remedy, and is reported at once.
-            let mut failure = sampled.err().filter(|error| tls_remedy(error).is_some());
-            if unauthorized
-                || self.is_due(
-                    old,
-                    sample.map_or_else(caravel_host::clock::machine, |sample| sample.server),
-                )
-            {
+            let mut failure = clock_query
+                .err()
+                .filter(|error| tls_remedy(error).is_some());
+            // If no server responded, this machine's clock has to do.
+            let now = sample.map_or_else(caravel_host::clock::machine, |sample| sample.server);
+            if unauthorized || self.is_due(old, now) {
                 // Try the node's API load balancer first, because it routes to the server whose
                 // clock was just read.
-                let mut servers = Vec::from_iter(sample.map(|_| balancer.to_owned()));
+                let mut servers = Vec::new();
+                if sample.is_some() {
+                    servers.push(balancer.to_owned());
+                }
                 servers.extend(self.known_servers(old));
                 match Box::pin(self.renew_from(servers, old)).await {
                     Ok(new) => return new,
                     Err(error) => failure = failure.or(Some(error)),
                 }
-            } else if let Some(sample) = sample
-                && previous
-                    .replace(sample)
-                    .is_some_and(|earlier| sample.has_jumped_since(&earlier))
-            {
-                tracing::info!(
-                    "this machine's clock or the server's was set: renewing the pods' tokens"
-                );
-                return old.clone();
+            } else if let Some(sample) = sample {
+                if previous_sample.is_some_and(|earlier| sample.has_jumped_since(&earlier)) {
+                    tracing::info!(
+                        "this machine's clock or the server's was set: renewing the pods' tokens"
+                    );
+                    return old.clone();
+                }
+                previous_sample = Some(sample);
             }
             // The warning stays raised until it is dropped, after the sleep below.
             let _warning = problem(failure, outage).map(|(message, remedy)| {
-                if logged.is_none_or(|at| at.elapsed() > LOG_PERIOD) {
-                    logged = Some(Instant::now());
+                if logged_at.is_none_or(|at| at.elapsed() > LOG_PERIOD) {
+                    logged_at = Some(Instant::now());
                     tracing::warn!("{message}: {remedy}");
                 }
                 Warning::problem(message, remedy)
@@ -114,14 +123,18 @@ impl Renewal<'_> {
             .request_from(servers, old, old.services.is_some())
             .await?;
         anyhow::ensure!(
-            self.has_new_address(old)
-                || new.ca != old.ca
-                || machine_uid(&new) != machine_uid(old)
-                || outlasts(&new.client_cert, &old.client_cert)
-                || outlasts(&new.server_cert, &old.server_cert),
+            self.is_improvement(&new, old),
             "new ones would last no longer, so clocks differ; `caravel doctor` names the machine"
         );
         self.store(new)
+    }
+
+    fn is_improvement(&self, new: &Identity, old: &Identity) -> bool {
+        let old_is_outdated =
+            self.has_new_address(old) || new.ca != old.ca || machine_uid(new) != machine_uid(old);
+        old_is_outdated
+            || outlasts(&new.client_cert, &old.client_cert)
+            || outlasts(&new.server_cert, &old.server_cert)
     }
 }
 

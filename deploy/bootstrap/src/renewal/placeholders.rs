@@ -13,6 +13,7 @@ use caravel_client::describe;
 use std::net::IpAddr;
 use std::time::Duration;
 
+/// The time between two requests.
 const PERIOD: Duration = Duration::from_secs(600);
 
 impl Renewal<'_> {
@@ -45,19 +46,19 @@ async fn request_until_fewer_placeholders<T, F: Future<Output = anyhow::Result<T
     request: impl Fn() -> F,
     certificate: fn(&T) -> &str,
 ) -> T {
-    let count = |pem: &str| {
+    let count_placeholders = |pem: &str| {
         let all = addresses.iter();
         all.filter(|address| rotation::has_placeholder(pem, **address))
             .count()
     };
-    let before = count(old);
+    let before = count_placeholders(old);
     if before == 0 {
         return std::future::pending().await;
     }
     loop {
         tokio::time::sleep(PERIOD).await;
         match request().await {
-            Ok(new) if count(certificate(&new)) < before => return new,
+            Ok(new) if count_placeholders(certificate(&new)) < before => return new,
             Ok(_) => {}
             Err(error) => tracing::debug!(
                 "the certificate keeps its placeholder: {}",
@@ -84,12 +85,14 @@ mod tests {
                 let signed = authority.sign_node_server("a", &csr, &[address], NotBefore::Epoch);
                 signed.unwrap()
             });
+        // The responses are popped, so the real address comes last.
         let responses = Mutex::new(vec![
             Ok(real.clone()),
             Err(anyhow::anyhow!("no server")),
             Ok(with_placeholder.clone()),
         ]);
         let request = || std::future::ready(responses.lock().pop().unwrap());
+        // A certificate without a placeholder causes no request, and the call never returns.
         let unneeded = request_until_fewer_placeholders(&own, &real, request, String::as_str);
         assert!(tokio::time::timeout(9 * PERIOD, unneeded).await.is_err());
         assert_eq!(responses.lock().len(), 3);

@@ -1,9 +1,16 @@
-//! Refreshes a node's copy of the cluster's address ranges, DNS domain and network settings (ADR 70).
+//! Refreshes a node's copy of the cluster's address ranges, DNS domain and network settings
+//! (ADR 70).
 //!
-//! The servers publish these settings in annotations of the default ServiceCIDR. The node uses the
+//! The servers publish these settings in two annotations of the default ServiceCIDR, for example:
+//!
+//! ```text
+//! NODE_SETTINGS   cluster-cidr=10.42.0.0/16 service-cidr=10.43.0.0/16 cluster-domain=a.test
+//! NODE_NETWORK    pod-network=cni
+//! ```
+//!
+//! The node stores its copy together with its certificates, as its [`Identity`]. It uses the
 //! annotations only to notice a change. It then renews its certificates, and takes the values from
-//! the server's response. The node stores the settings together with its certificates, as its
-//! [`Identity`].
+//! the server's response.
 
 use super::{Renewal, jittered_delay};
 use crate::joining::Identity;
@@ -23,6 +30,44 @@ use std::time::Duration;
 
 const LONGEST_WAIT: Duration = Duration::from_secs(300);
 
+/// The two annotations of the ServiceCIDR. One that is missing, or has not been read yet, has the
+/// node's own value, and so counts as unchanged.
+#[derive(PartialEq)]
+struct Annotations {
+    settings: String,
+    network: String,
+}
+
+impl Annotations {
+    /// Returns the annotations that would match the node's copy.
+    fn of_identity(identity: &Identity) -> Self {
+        Self {
+            settings: as_annotation(identity),
+            network: identity.network.clone(),
+        }
+    }
+
+    fn of_service_cidr(object: &ServiceCIDR, own: &Self) -> Self {
+        let annotations = object.annotations();
+        Self {
+            settings: annotations
+                .get(NODE_SETTINGS)
+                .unwrap_or(&own.settings)
+                .clone(),
+            network: annotations
+                .get(NODE_NETWORK)
+                .unwrap_or(&own.network)
+                .clone(),
+        }
+    }
+
+    /// A difference in an IP family that the node does not use needs no renewal.
+    fn require_renewal(&self, own: &Self, node: Option<&Node>) -> bool {
+        self.network != own.network
+            || without_unused_families(&self.settings, node.and_then(pod_ranges)) != own.settings
+    }
+}
+
 impl Renewal<'_> {
     /// Waits until the cluster's settings for this node differ from those in `old`, and returns a
     /// renewed identity with the new settings.
@@ -31,34 +76,38 @@ impl Renewal<'_> {
         old: &Identity,
         client: kube::Client,
     ) -> Identity {
-        let own = as_annotation(old);
+        let own = Annotations::of_identity(old);
         let selection = watcher::Config::default().fields("metadata.name=kubernetes");
         let nodes = Api::<Node>::all(client.clone());
         let events = Api::<ServiceCIDR>::all(client).watcher(selection);
         let mut objects = events.default_backoff().applied_objects().boxed();
-        let mut published = own.clone();
-        let mut has_other_network = false;
+        let mut published = Annotations::of_identity(old);
         // The first delay differs between nodes, so that they do not all renew at once.
         let mut backoff = Backoff::new(jittered_delay(old), LONGEST_WAIT);
         let mut wait = backoff.next_delay();
         loop {
+            let annotations_differ = published != own;
             tokio::select! {
+                // The ServiceCIDR has changed. Note its annotations, and restart the back-off.
                 Some(object) = objects.next() => match object {
                     Ok(object) => {
-                        published.clone_from(object.annotations().get(NODE_SETTINGS).unwrap_or(&own));
-                        has_other_network = object.annotations().get(NODE_NETWORK).is_some_and(|network| *network != old.network);
+                        published = Annotations::of_service_cidr(&object, &own);
                         backoff.reset();
                         wait = backoff.next_delay();
                     }
                     Err(error) => tracing::debug!(%error, "watch the cluster's settings"),
                 },
-                () = tokio::time::sleep(wait), if published != own || has_other_network => {
+                // While the annotations differ from the node's copy, try to renew with a back-off.
+                () = tokio::time::sleep(wait), if annotations_differ => {
                     let node = Box::pin(nodes.get(&old.node)).await.ok();
-                    if has_other_network || without_unused_families(&published, node.as_ref().and_then(pod_ranges)) != own {
-                        match Box::pin(self.refresh(old)).await {
+                    if published.require_renewal(&own, node.as_ref()) {
+                        match Box::pin(self.renew_settings(old)).await {
                             Ok(Some(new)) => return new,
                             Ok(None) => {}
-                            Err(error) => tracing::warn!("the cluster's settings are not refreshed yet: {}", describe(&error)),
+                            Err(error) => tracing::warn!(
+                                "the cluster's settings are not refreshed yet: {}",
+                                describe(&error)
+                            ),
                         }
                     }
                     wait = backoff.next_delay();
@@ -70,10 +119,10 @@ impl Renewal<'_> {
 
     /// Renews the identity to get the new settings. Returns `None` if the response still has the
     /// old settings. That happens if the server lags, or if the node must first get new pod ranges.
-    async fn refresh(&self, old: &Identity) -> anyhow::Result<Option<Identity>> {
+    async fn renew_settings(&self, old: &Identity) -> anyhow::Result<Option<Identity>> {
         let new = self.request(old).await?;
-        let [from, to] =
-            [old, &new].map(|identity| format!("{} {}", as_annotation(identity), identity.network));
+        let from = format!("{} {}", as_annotation(old), old.network);
+        let to = format!("{} {}", as_annotation(&new), new.network);
         if from == to {
             return Ok(None);
         }
@@ -91,46 +140,49 @@ impl Renewal<'_> {
 /// cluster's stored values. A server of an earlier release responds with the values of its own
 /// command-line flags, which may be wrong.
 pub(super) fn refreshed(old: &Identity, cluster: Option<ClusterConfig>) -> Identity {
-    let network = cluster.as_ref().and_then(|cluster| cluster.network.clone());
-    let old = Identity {
-        network: network.unwrap_or_else(|| old.network.clone()),
-        ..old.clone()
+    let mut new = old.clone();
+    let Some(cluster) = cluster else {
+        return new;
     };
-    match cluster {
-        Some(cluster) if cluster.authoritative => Identity {
-            cluster_cidr: cluster.cluster_cidr,
-            service_cidr: cluster.service_cidr,
-            dns_ip: cluster.dns_ip,
-            // The default domain may only mean that the cluster has stored no domain, as after the
-            // restore of an older release's snapshot. So the default never replaces the node's own
-            // domain.
-            domain: if cluster.domain == "cluster.local" {
-                old.domain.clone()
-            } else {
-                cluster.domain
-            },
-            ..old
-        },
-        _ => old,
+    if let Some(network) = cluster.network {
+        new.network = network;
     }
+    if cluster.authoritative {
+        new.cluster_cidr = cluster.cluster_cidr;
+        new.service_cidr = cluster.service_cidr;
+        new.dns_ip = cluster.dns_ip;
+        // The default domain may only mean that the cluster has stored no domain, as after the
+        // restore of an older release's snapshot. So the default never replaces the node's own.
+        if cluster.domain != "cluster.local" {
+            new.domain = cluster.domain;
+        }
+    }
+    new
 }
 
 /// Removes from the `published` settings the ranges of each IP family in which the node has no pod
 /// range. A renewal would not return those ranges, so they must not count as a change.
+///
+/// For a node with only an IPv4 pod range, `cluster-cidr=10.42.0.0/16,fd42::/56` becomes
+/// `cluster-cidr=10.42.0.0/16`. A setting that is not a list of ranges stays as it is.
 fn without_unused_families(published: &str, pod_ranges: Option<Cidrs>) -> String {
-    let narrow = |setting: &str| {
-        let (name, value) = setting.split_once('=')?;
-        let cluster: Cidrs = value.parse().ok()?;
-        let ranges = pod_ranges?
-            .families()
-            .filter_map(|family| cluster.of(family));
-        let ranges = Cidrs::new(&Vec::from_iter(ranges)).ok()?;
-        Some(format!("{name}={ranges}"))
+    let Some(pod_ranges) = pod_ranges else {
+        return published.to_owned();
     };
     let settings = published
         .split(' ')
-        .map(|setting| narrow(setting).unwrap_or_else(|| setting.to_owned()));
+        .map(|setting| in_families_of(pod_ranges, setting).unwrap_or_else(|| setting.to_owned()));
     Vec::from_iter(settings).join(" ")
+}
+
+/// Limits a setting of the form `NAME=RANGES` to the IP families of `pod_ranges`. Returns `None` if
+/// the setting has another form, or if no range would be left.
+fn in_families_of(pod_ranges: Cidrs, setting: &str) -> Option<String> {
+    let (name, value) = setting.split_once('=')?;
+    let all: Cidrs = value.parse().ok()?;
+    let used = Vec::from_iter(pod_ranges.families().filter_map(|family| all.of(family)));
+    let ranges = Cidrs::new(&used).ok()?;
+    Some(format!("{name}={ranges}"))
 }
 
 /// Formats the node's current ranges and domain in the same way as the published annotation.
@@ -191,6 +243,7 @@ mod tests {
         for (pod_ranges, expected) in [
             ("10.42.1.0/24", &single),
             ("10.42.1.0/24,fd42::/64", &dual),
+            // The node has no pod ranges yet, so nothing is removed.
             ("", &dual),
         ] {
             assert_eq!(

@@ -47,6 +47,8 @@ pub async fn watch_bundles(
     let mut token_keys = BTreeMap::new();
     while let Some(event) = events.next().await {
         match event {
+            // The watcher lists all bundles again. `token_keys` is kept, so that a rotation is
+            // noticed even if it happened while the watch was down.
             Ok(Event::Init) => has_own_cas.clear(),
             Ok(Event::Apply(bundle) | Event::InitApply(bundle)) => {
                 if bundle.spec.signer_name.as_deref() == Some(SERVING_SIGNER) {
@@ -54,8 +56,9 @@ pub async fn watch_bundles(
                         .metadata
                         .annotations
                         .and_then(|mut all| all.remove(KEY_ID));
-                    let before = token_keys.insert(bundle.metadata.name.clone(), key.clone());
-                    if before.is_some_and(|before| before != key) {
+                    // The first sight of a bundle is not a rotation. Only a changed ID is.
+                    let previous_key = token_keys.insert(bundle.metadata.name.clone(), key.clone());
+                    if previous_key.is_some_and(|previous| previous != key) {
                         return tracing::info!(
                             "the token key was rotated: renewing the pods' tokens"
                         );
@@ -73,7 +76,8 @@ pub async fn watch_bundles(
             Ok(Event::InitDone) => {}
             Err(error) => tracing::debug!(%error, "watch the cluster's CAs"),
         }
-        outdated.send_replace(!has_own_cas.is_empty() && !has_own_cas.values().any(|equal| *equal));
+        let any_bundle_matches = has_own_cas.values().any(|equal| *equal);
+        outdated.send_replace(!has_own_cas.is_empty() && !any_bundle_matches);
     }
 }
 
@@ -101,7 +105,7 @@ pub async fn keep_node_annotated(client: kube::Client, identity: &Identity, addr
                 tracing::debug!(%error, "report the node's certificates");
                 retry
             }
-            Err(_) => retry,
+            Err(_timed_out) => retry,
         };
         tokio::time::sleep(wait).await;
     }

@@ -31,6 +31,7 @@ impl Directory {
     pub fn create(&self, shared: &[&str]) -> io::Result<()> {
         let out = self.path.join(OUT);
         fs::create_dir_all(&out)?;
+        // Both directories get the process's group, but only `out` gets its user.
         for (path, owner, mode) in [(&self.path, None, 0o750), (&out, self.user, 0o700)] {
             chown(path, owner, self.user)?;
             fs::set_permissions(path, Permissions::from_mode(mode))?;
@@ -159,7 +160,11 @@ mod tests {
         let (directory, source) = (directory(run.path()), run.path().join("source"));
         directory.create(&[]).unwrap();
         for content in [None, Some("a"), Some("b"), None] {
-            drop(content.map_or_else(|| fs::remove_file(&source), |text| fs::write(&source, text)));
+            match content {
+                Some(text) => fs::write(&source, text).unwrap(),
+                // The source does not exist yet in the first case.
+                None => drop(fs::remove_file(&source)),
+            }
             directory.copy_in(&source, "copy").unwrap();
             let copy = fs::read_to_string(directory.path.join("copy")).ok();
             assert_eq!(copy.as_deref(), content);
