@@ -117,7 +117,7 @@ impl Merged {
         let words: Vec<&str> = message
             .split(|c: char| !c.is_ascii_alphanumeric() && c != '-')
             .collect();
-        let is_named = |key: &str| {
+        let is_mentioned = |key: &str| {
             // A key without a hyphen, such as `disable`, is also an ordinary word, so it normally
             // counts only if the message writes it with `--`. The exception is the message that a
             // cluster-wide setting differs from the cluster's value. Only cluster-wide settings
@@ -131,7 +131,7 @@ impl Merged {
         let named = self
             .settings
             .iter()
-            .filter(|setting| setting.is_applied && is_named(&setting.key));
+            .filter(|setting| setting.is_applied && is_mentioned(&setting.key));
         let places: Vec<String> = named
             .map(|setting| format!("{}{IS_SET_IN}{}", setting.key, setting.place))
             .collect();
@@ -165,47 +165,44 @@ pub fn merge(
     read: Reader<'_>,
 ) -> Result<Merged, FileError> {
     let k3s_flags = take_k3s_flags(&mut args, cli);
-    let words = words(&args);
-    let Some((at, daemon)) = configured(&words, cli) else {
+    let words = to_words(&args);
+    let Some((command_index, command)) = command_to_configure(&words, cli) else {
         return Ok(Merged {
             args,
             settings: Vec::new(),
             notices: Vec::new(),
         });
     };
-    let is_daemon = DAEMONS.contains(&words[at]);
+    let is_daemon = DAEMONS.contains(&words[command_index]);
     let (gathered, ignored) = gather(&words, is_daemon, k3s_flags, env, read)?;
     let k3s::Translated {
         mut settings,
         mut notices,
         mut mistakes,
-    } = k3s::translate(gathered, daemon.get_name() == "node");
+    } = k3s::translate(gathered, command.get_name() == "node");
     notices.extend(upgraded::notice(&ignored));
-    let has_variable = |arg: &Arg| {
-        arg.get_env()
-            .and_then(|name| name.to_str())
-            .is_some_and(env)
-    };
-    let is_given = |arg: &Arg| {
-        let is_flag = |word: &&str| {
-            word.strip_prefix("--")
-                .and_then(|rest| rest.split('=').next())
-                .is_some_and(|name| is_named(arg, name))
-        };
-        words.iter().any(is_flag) || has_variable(arg)
+    let overrides = Overrides {
+        command,
+        words: &words,
+        env,
     };
     let mut flags = Vec::new();
     let mut applied: Vec<&Arg> = Vec::new();
     let mut seen = std::collections::HashSet::new();
     for setting in &mut settings {
         let Setting { key, place, .. } = &*setting;
-        let long = find_flag(daemon, key).and_then(Arg::get_long);
-        if !setting.is_from_k3s && !seen.insert(long.unwrap_or(key).to_owned()) {
-            mistakes.push(format!("{place}: duplicate key {key:?}"));
-            continue;
+        // A key and its alias count as duplicates, so `seen` holds the flag's main name.
+        if !setting.is_from_k3s {
+            let long = find_flag(command, key).and_then(Arg::get_long);
+            let is_new = seen.insert(long.unwrap_or(key).to_owned());
+            if !is_new {
+                mistakes.push(format!("{place}: duplicate key {key:?}"));
+                continue;
+            }
         }
-        let Some(arg) = find_flag(daemon, key).or_else(|| find_flag(cli, key)) else {
-            if !daemons(cli).any(|other| find_flag(other, key).is_some()) {
+        let Some(arg) = find_flag(command, key).or_else(|| find_flag(cli, key)) else {
+            let is_for_other_daemon = daemons(cli).any(|other| find_flag(other, key).is_some());
+            if !is_for_other_daemon {
                 mistakes.push(format!(
                     "{place}: unknown key {key:?}{}",
                     hint::for_unknown(cli, key)
@@ -213,24 +210,17 @@ pub fn merge(
             }
             continue;
         };
-        // A key is also overridden by a conflicting flag that takes a value, as `token-file` is by
-        // `--token`. A switch without a value overrides nothing, so `--cluster-init` with `join` in
-        // the file is still an error.
-        let replaces =
-            |other: &&Arg| other.get_action().takes_values() && are_exclusive(daemon, other, arg);
-        // A list item that comes from a k3s setting is added to the flags on the command line.
-        let adds = setting.is_from_k3s
-            && matches!(arg.get_action(), ArgAction::Append)
-            && !has_variable(arg);
-        if (is_given(arg) && !adds) || daemon.get_arguments().filter(replaces).any(is_given) {
+        if overrides.supersede(setting, arg) {
             continue;
         }
         match value::flags(arg, key, &setting.value) {
-            Ok(own) if own.is_empty() => {}
-            Ok(own) => {
+            // A value such as `false` or `null` produces no flag.
+            Ok(new_flags) if new_flags.is_empty() => {}
+            Ok(new_flags) => {
+                // Two keys of the file may conflict with each other.
                 if let Some(other) = applied
                     .iter()
-                    .find(|other| are_exclusive(daemon, other, arg))
+                    .find(|other| are_exclusive(command, other, arg))
                 {
                     mistakes.push(format!(
                         "{place}: {key} cannot be used with {}",
@@ -238,7 +228,7 @@ pub fn merge(
                     ));
                 }
                 applied.push(arg);
-                flags.extend(own.into_iter().map(OsString::from));
+                flags.extend(new_flags.into_iter().map(OsString::from));
                 setting.is_applied = true;
             }
             Err(errors) => {
@@ -249,12 +239,58 @@ pub fn merge(
     if !mistakes.is_empty() {
         return Err(FileError::Mistakes(mistakes));
     }
-    args.splice(at + 1..at + 1, flags);
+    // Insert the flags right after the command's name.
+    let after_name = command_index + 1;
+    args.splice(after_name..after_name, flags);
     Ok(Merged {
         args,
         settings,
         notices,
     })
+}
+
+/// The command line and the environment, which take precedence over the file.
+struct Overrides<'a> {
+    command: &'a Command,
+    words: &'a [&'a str],
+    /// Says whether a variable is set.
+    env: &'a dyn Fn(&str) -> bool,
+}
+
+impl Overrides<'_> {
+    /// Whether `setting`, whose flag is `arg`, must be ignored.
+    fn supersede(&self, setting: &Setting, arg: &Arg) -> bool {
+        // A list item that comes from a k3s setting is added to the flags on the command line.
+        let adds_to_list = setting.is_from_k3s
+            && matches!(arg.get_action(), ArgAction::Append)
+            && !self.has_variable(arg);
+        if self.is_given(arg) && !adds_to_list {
+            return true;
+        }
+        // A key is also overridden by a conflicting flag that takes a value, as `token-file` is by
+        // `--token`. A switch without a value overrides nothing, so `--cluster-init` with `join` in
+        // the file is still an error.
+        self.command.get_arguments().any(|other| {
+            other.get_action().takes_values()
+                && are_exclusive(self.command, other, arg)
+                && self.is_given(other)
+        })
+    }
+
+    fn is_given(&self, arg: &Arg) -> bool {
+        let is_flag = |word: &&str| {
+            word.strip_prefix("--")
+                .and_then(|rest| rest.split('=').next())
+                .is_some_and(|name| is_named(arg, name))
+        };
+        self.words.iter().any(is_flag) || self.has_variable(arg)
+    }
+
+    fn has_variable(&self, arg: &Arg) -> bool {
+        arg.get_env()
+            .and_then(|name| name.to_str())
+            .is_some_and(self.env)
+    }
 }
 
 /// Builds a command line for `caravel up` from only these `keys` of the file, so that errors in
@@ -265,14 +301,15 @@ pub fn up_with(keys: &[&str], path: &Path, cli: &Command) -> Result<Vec<String>,
         text => text,
     };
     let mut args = vec!["caravel".to_owned(), "up".to_owned()];
+    let files = load(Some(path.display().to_string()), &read, &|_| None)?;
     for Setting {
         key, value, place, ..
-    } in load(Some(path.display().to_string()), &read, &|_| None)?.settings
+    } in files.settings
     {
-        let up = cli
-            .find_subcommand("up")
-            .filter(|_| keys.contains(&key.as_str()));
-        let Some(arg) = up.and_then(|up| find_flag(up, &key)) else {
+        if !keys.contains(&key.as_str()) {
+            continue;
+        }
+        let Some(arg) = cli.find_subcommand("up").and_then(|up| find_flag(up, &key)) else {
             continue;
         };
         let name = format!("--{key}=");
@@ -289,7 +326,7 @@ pub fn up_with(keys: &[&str], path: &Path, cli: &Command) -> Result<Vec<String>,
     Ok(args)
 }
 
-fn words(args: &[OsString]) -> Vec<&str> {
+fn to_words(args: &[OsString]) -> Vec<&str> {
     args.iter()
         .map(|arg| arg.to_str().unwrap_or_default())
         .collect()
@@ -297,7 +334,7 @@ fn words(args: &[OsString]) -> Vec<&str> {
 
 /// If `args` runs a daemon, removes the flags that only k3s would accept, and returns them as settings.
 pub fn take_k3s_flags(args: &mut Vec<OsString>, cli: &Command) -> Vec<Setting> {
-    let words = words(args);
+    let words = to_words(args);
     let Some(at) = positionals(&words, cli).into_iter().next() else {
         return Vec::new();
     };
@@ -319,13 +356,15 @@ fn gather(
     read: Reader<'_>,
 ) -> Result<(Vec<Setting>, Vec<String>), FileError> {
     let lookup = |name: &str| std::env::var(name).ok().filter(|_| env(name));
+    // The flags are not parsed yet, so `given` searches the words, and then `CARAVEL_KEY`.
     let given = |key: &str| {
         let variable = format!("CARAVEL_{}", key.to_uppercase().replace('-', "_"));
         flag_value(words, key).or_else(|| lookup(&variable))
     };
-    let named = given("config").or_else(|| k3s_file(&lookup, &given));
-    let files = load(named, read, &given)?;
+    let path = given("config").or_else(|| k3s_file(&lookup, &given));
+    let files = load(path, read, &given)?;
     let mut settings = files.settings;
+    // A flag of k3s replaces the file's key, unless it adds to a list, as `--kubelet-arg` does.
     for flag in k3s_flags {
         settings.retain(|setting| setting.key != flag.key || k3s::accumulates(&flag.key));
         settings.push(flag);
@@ -339,6 +378,7 @@ fn gather(
         ignored.extend(variables.into_iter().map(|variable| variable.place));
         return Ok((settings, ignored));
     }
+    // The variables come first, because they have the lowest precedence.
     variables.append(&mut settings);
     Ok((variables, Vec::new()))
 }
@@ -349,7 +389,10 @@ fn gather(
 pub fn k3s_file(lookup: Lookup<'_>, given: Lookup<'_>) -> Option<String> {
     let path = lookup("K3S_CONFIG_FILE").filter(|path| !path.is_empty())?;
     let has_own = Path::new(DEFAULT).exists();
-    (!has_own && upgraded::reads_k3s_sources(&mut Vec::new(), given)).then_some(path)
+    if has_own || !upgraded::reads_k3s_sources(&mut Vec::new(), given) {
+        return None;
+    }
+    Some(path)
 }
 
 /// Whether a daemon with the configuration file `path`, which may be absent or invalid, would read
@@ -360,6 +403,7 @@ pub fn reads_k3s_variables(path: &Path) -> bool {
     !files.is_ok_and(|files| files.ignored.is_some())
 }
 
+/// Returns the value of the flag `key`, which is written as `--key VALUE` or `--key=VALUE`.
 fn flag_value(words: &[&str], key: &str) -> Option<String> {
     let value = words.iter().enumerate().find_map(|(at, word)| {
         match word.strip_prefix("--")?.strip_prefix(key)? {
@@ -391,10 +435,10 @@ fn is_named(arg: &Arg, name: &str) -> bool {
 /// server reads. The other `snapshot` commands use their own keys, and read the file only if `--s3`
 /// is given, since reading it requires root. A daemon's name elsewhere, as in `lab up` or
 /// `--role server`, does not count.
-fn configured<'a>(words: &[&str], cli: &'a Command) -> Option<(usize, &'a Command)> {
+fn command_to_configure<'a>(words: &[&str], cli: &'a Command) -> Option<(usize, &'a Command)> {
     let mut commands = positionals(words, cli).into_iter();
     let first = commands.next()?;
-    let (at, daemon) = match words[first] {
+    let (at, keys_of) = match words[first] {
         "snapshot" => match commands.next()? {
             at if words[at] == "restore" => (at, "server"),
             at if words.contains(&"--s3") => {
@@ -403,11 +447,14 @@ fn configured<'a>(words: &[&str], cli: &'a Command) -> Option<(usize, &'a Comman
             }
             _ => return None,
         },
-        "datastore" => (commands.next().filter(|at| words[*at] != "help")?, "server"),
+        "datastore" => match commands.next()? {
+            at if words[at] == "help" => return None,
+            at => (at, "server"),
+        },
         name if DAEMONS.contains(&name) => (first, name),
         _ => return None,
     };
-    Some((at, cli.find_subcommand(daemon)?))
+    Some((at, cli.find_subcommand(keys_of)?))
 }
 
 /// The positions of the words that are neither flags nor values of global flags. The first ones name the command.

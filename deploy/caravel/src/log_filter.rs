@@ -21,7 +21,9 @@ pub fn parse(given: &str, default: &str) -> Filter {
         Some((target, name)) => format!("{target}={}", level(name)),
         None => level(part).to_owned(),
     }));
-    let is_understood = directives.iter().all(|directive| is_understood(directive));
+    let is_understood = directives
+        .iter()
+        .all(|directive| is_level_or_target(directive));
     directives.retain(|directive| directive.parse::<Directive>().is_ok());
     if directives.is_empty() || !is_understood {
         directives.insert(0, default.to_owned());
@@ -43,7 +45,8 @@ fn level(name: &str) -> &str {
     }
 }
 
-fn is_understood(directive: &str) -> bool {
+/// Whether the directive is a level, or is clearly meant to name a module or a span.
+fn is_level_or_target(directive: &str) -> bool {
     let names_target = directive.contains(['=', '['])
         || directive.contains("::")
         || directive.starts_with("caravel");
@@ -63,6 +66,7 @@ mod tests {
             ("warning", "warn", true),
             ("Fatal, hyper=WARNING,", "error,hyper=warn", true),
             ("caravel_agent", "caravel_agent", true),
+            // An unknown word is a valid module name, so it stays. An unknown level is dropped.
             ("verbose", "default,verbose", false),
             ("inof,hyper=off", "default,inof,hyper=off", false),
             ("hyper=loud", "default", false),
@@ -74,6 +78,7 @@ mod tests {
                 "{given}"
             );
         }
+        // A file name, a verbosity number above 5 and a boolean are not levels.
         for given in ["/var/log/k3s", "caravel.log", "9", "true"] {
             assert!(!super::parse(given, "info").is_understood, "{given}");
         }

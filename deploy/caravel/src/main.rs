@@ -1,7 +1,13 @@
 //! The `caravel` program: process start-up and command dispatch.
 //!
-//! `cli` defines the flags and `config_file` merges the configuration file into them. `commands` and `daemons` turn flags into plain
-//! configurations for the crates that do the work.
+//! `main` takes these steps in order:
+//!
+//! 1. If the process is an internal helper, such as a container's shim, `run_helper` runs it. The
+//!    supervisor of an upgrade is also dispatched here. Neither goes on to the next steps.
+//! 2. `parse_command_line` merges the configuration file into the flags, which `cli` defines.
+//! 3. Logging starts, dangerous settings are checked, and unneeded privileges are dropped.
+//! 4. `run_in_runtime` starts Tokio, and `run` passes the command to `commands` or `daemons`. Those
+//!    modules turn flags into plain configurations for the crates that do the work.
 
 #[macro_use]
 mod output;
@@ -46,33 +52,24 @@ fn main() -> ExitCode {
     }
     // `role` is `server`, `node` or `up` if the command runs a daemon.
     let role = commands::machine::install::settings::role(&args);
-    // If `caravel install` is waiting for this daemon, tell it that the daemon has started, and
-    // which settings come from flags or the environment.
-    if let Some(role) = role
-        && start_report::connect(role)
-    {
-        start_report::send(
-            &match commands::machine::install::settings::of_flags(role, &args) {
-                Ok(overrides) => Report::Started(overrides),
-                Err(error) => Report::Failed(describe(&error)),
-            },
-        );
+    if let Some(role) = role {
+        report_start(role, &args);
     }
-    let (cli, file) = match parse_command_line(args, role) {
+    let (cli, merged) = match parse_command_line(args, role) {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
     // From here on, an error also names the file and line of each setting that it mentions.
-    let fail = |error: &anyhow::Error| {
+    let fail_with_locations = |error: &anyhow::Error| {
         fail(&anyhow::anyhow!(
-            file.with_setting_locations(&describe(error))
+            merged.with_setting_locations(&describe(error))
         ))
     };
-    log_to_stderr(&cli, &file);
-    if let Err(error) = config_file::hazards::refuse_second_cluster(&cli.command, &file) {
-        return fail(&error);
+    log_to_stderr(&cli, &merged);
+    if let Err(error) = config_file::hazards::refuse_second_cluster(&cli.command, &merged) {
+        return fail_with_locations(&error);
     }
-    config_file::hazards::warn(&cli.command, &file);
+    config_file::hazards::warn(&cli.command, &merged);
     if cli.command.is_daemon()
         // In test builds, the watchdog reports tasks that block an async worker thread.
         && let Err(error) = caravel_host::start_watchdog()
@@ -80,14 +77,29 @@ fn main() -> ExitCode {
         tracing::warn!(%error, "slow polls are not reported");
     }
     if let Err(error) = daemons::privileges::drop_unneeded(&cli.command) {
-        return fail(&error);
+        return fail_with_locations(&error);
     }
+    // WireGuard uses its own threads, and needs no async runtime.
     if let cli::Command::WireGuard(args) = &cli.command {
         return daemons::wireguard::run(args)
-            .map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS);
+            .map_or_else(|error| fail_with_locations(&error), |()| ExitCode::SUCCESS);
     }
     caravel_client::connect::install_crypto();
-    run_in_runtime(cli).unwrap_or_else(|error| fail(&error))
+    run_in_runtime(cli).unwrap_or_else(|error| fail_with_locations(&error))
+}
+
+/// If `caravel install` is waiting for this daemon, tells it that the daemon has started, and which
+/// settings come from flags or the environment.
+fn report_start(role: &str, args: &[OsString]) {
+    let is_awaited = start_report::connect(role);
+    if !is_awaited {
+        return;
+    }
+    let report = match commands::machine::install::settings::of_flags(role, args) {
+        Ok(overrides) => Report::Started(overrides),
+        Err(error) => Report::Failed(describe(&error)),
+    };
+    start_report::send(&report);
 }
 
 /// Runs the helper command that `args` names. Returns `None` for any other command.
@@ -132,11 +144,12 @@ fn parse_command_line(
     args: Vec<OsString>,
     role: Option<&str>,
 ) -> Result<(cli::Cli, config_file::Merged), ExitCode> {
-    let env = |name: &str| std::env::var_os(name).is_some();
-    let mut file = match config_file::merge(args, &cli::Cli::command(), &env, &|path| {
+    let is_env_set = |name: &str| std::env::var_os(name).is_some();
+    let merge_result = config_file::merge(args, &cli::Cli::command(), &is_env_set, &|path| {
         caravel_yaml::read_file(path)
-    }) {
-        Ok(file) => file,
+    });
+    let mut merged = match merge_result {
+        Ok(merged) => merged,
         Err(config_file::FileError::Mistakes(mistakes)) => {
             for mistake in mistakes {
                 _ = fail(&anyhow::anyhow!(mistake));
@@ -145,17 +158,19 @@ fn parse_command_line(
         }
         Err(error) => return Err(fail(&error.into())),
     };
-    add_defaults(&mut file.args);
-    let mut cli = match cli::Cli::try_parse_from(std::mem::take(&mut file.args)) {
+    add_defaults(&mut merged.args);
+    let mut cli = match cli::Cli::try_parse_from(std::mem::take(&mut merged.args)) {
         Ok(cli) => cli,
-        // If the error concerns a setting from the file, report it with its location in the file.
-        Err(error)
-            if error.use_stderr()
-                && file.describe_usage_error(&error) != config_file::one_line(&error) =>
-        {
-            return Err(fail(&anyhow::anyhow!(file.describe_usage_error(&error))));
-        }
         Err(error) => {
+            // If the error concerns a setting from the file, report it with its location there.
+            if error.use_stderr() {
+                let message = merged.describe_usage_error(&error);
+                let has_location = message != config_file::one_line(&error);
+                if has_location {
+                    return Err(fail(&anyhow::anyhow!(message)));
+                }
+            }
+            // Otherwise clap prints its message and exits. A daemon's flag may get a hint instead.
             let hint = |role| config_file::hint::for_flag(&cli::Cli::command(), role, &error);
             match role.and_then(hint) {
                 Some(message) => clap::Error::raw(error.kind(), message + "\n").exit(),
@@ -164,10 +179,10 @@ fn parse_command_line(
         }
     };
     // A key that turns a setting off produces no flag, so clap has not seen it.
-    cli::daemon::cluster_wide::mark_disabled_settings_explicit(&mut cli.command, &file.settings);
+    cli::daemon::cluster_wide::mark_disabled_settings_explicit(&mut cli.command, &merged.settings);
     // As in k3s, a server can join a cluster with the key `server`.
-    config_file::hazards::join_by_server_key(&mut cli.command, &file);
-    Ok((cli, file))
+    config_file::hazards::join_by_server_key(&mut cli.command, &merged);
+    Ok((cli, merged))
 }
 
 /// Starts the async runtime, and runs the command in it to completion.
@@ -191,6 +206,7 @@ fn run_in_runtime(cli: cli::Cli) -> anyhow::Result<ExitCode> {
             None => command.await,
         }
     });
+    // A server also runs a thread that keeps it within its memory limit.
     let result = if is_server {
         runtime.block_on(with_thread("memory", daemons::memory::follow_limit, work))
     } else {
@@ -207,6 +223,7 @@ async fn with_thread<T>(
     thread: fn(),
     work: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
+    // Nothing is ever sent. `ended` completes when the thread returns or panics, and drops `alive`.
     let (alive, ended) = tokio::sync::oneshot::channel::<()>();
     let started = caravel_host::spawn_thread(name, move || {
         let _alive = alive;
@@ -288,6 +305,7 @@ async fn run(
             let parse = |command| {
                 commands::machine::install::settings::parse_daemon(command, &text, config).ok()
             };
+            // Read the configuration file as that of `caravel up`, or else as that of a node.
             let daemon = parse("up").or_else(|| parse("node"));
             // Check the configuration even if the default file is missing, as it is before an
             // installation.
@@ -338,7 +356,7 @@ fn add_defaults(args: &mut Vec<OsString>) {
     }
 }
 
-fn log_to_stderr(cli: &cli::Cli, file: &config_file::Merged) {
+fn log_to_stderr(cli: &cli::Cli, merged: &config_file::Merged) {
     use tracing_subscriber::EnvFilter;
     use tracing_subscriber::prelude::*;
     // Commands print their own output, so they log less than daemons. Failed Raft heartbeats are
@@ -368,7 +386,8 @@ fn log_to_stderr(cli: &cli::Cli, file: &config_file::Merged) {
         subscriber.finish().with(start_report::LogLayer).init()
     }
     if !filter.is_understood {
-        let message = file.with_setting_locations(&format!("--log {given:?} is not a log filter"));
+        let message =
+            merged.with_setting_locations(&format!("--log {given:?} is not a log filter"));
         let remedy = "use error, warn, info, debug, trace or TARGET=LEVEL. Logs go to standard error, and under systemd to the journal";
         caravel_exporter::warnings::Warning::notice(message, remedy).until_restart();
     }

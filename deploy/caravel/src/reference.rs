@@ -1,6 +1,13 @@
-//! Generates the tables of `docs/reference/cli.md` from the clap definitions, and tests that the file is up to date.
+//! Generates the tables of `docs/reference/cli.md` from the clap definitions, and tests that the
+//! file is up to date. The part of the page above [`MARKER`] is not generated, and is kept.
 //!
-//! The part of the page above [`MARKER`] is not generated, and is kept.
+//! The page has one section for each top-level command, with a table row for each argument. It
+//! avoids repeating equal rows in three ways:
+//!
+//! 1. `shared_flags` moves the flags that many commands have to the table "Shared flags".
+//! 2. `link_to_daemon` replaces the flags that a command has in common with `server` or `node`
+//!    by a link to the daemon's section.
+//! 3. `grouped` merges the equal rows of a section's subcommands, and a last column names them.
 #![cfg(test)]
 
 use crate::cli::Cli;
@@ -69,12 +76,14 @@ fn usage(arg: &Arg) -> String {
     }
 }
 
+/// Returns the text of the Type column. It is taken from the argument's possible values, or else
+/// from its placeholder, or else from the Rust type to which it is parsed.
 fn value_type(arg: &Arg) -> String {
     if !arg.get_action().takes_values() {
         return "switch".to_owned();
     }
     let parsed = arg.get_value_parser().type_id();
-    let is = |types: &[TypeId]| types.iter().any(|type_id| parsed == *type_id);
+    let is_parsed_as = |types: &[TypeId]| types.iter().any(|type_id| parsed == *type_id);
     let placeholder = arg.get_value_names().unwrap_or_default().join(" ");
     let choices = arg.get_possible_values();
     let choices = Vec::from_iter(choices.iter().map(|choice| code(choice.get_name())));
@@ -86,10 +95,10 @@ fn value_type(arg: &Arg) -> String {
         "RATIO" | "COUNT" => "number",
         "IP" => "IP",
         "GROUP" | "MODE" => "string",
-        _ if is(&[TypeId::of::<Duration>()]) => "duration",
-        _ if is(&[TypeId::of::<PathBuf>()]) => "path",
-        _ if is(&[TypeId::of::<IpAddr>()]) => "IP",
-        _ if is(&INTEGERS) => "number",
+        _ if is_parsed_as(&[TypeId::of::<Duration>()]) => "duration",
+        _ if is_parsed_as(&[TypeId::of::<PathBuf>()]) => "path",
+        _ if is_parsed_as(&[TypeId::of::<IpAddr>()]) => "IP",
+        _ if is_parsed_as(&INTEGERS) => "number",
         _ => "string",
     };
     if arg.get_value_delimiter().is_some() {
@@ -99,13 +108,21 @@ fn value_type(arg: &Arg) -> String {
     }
 }
 
-/// Formats a table row. The page says that a daemon's flag `--a-b` has the variable `CARAVEL_A_B`,
-/// so the row of a daemon's flag lists the environment variable only if its name breaks that rule.
-fn row(arg: &Arg, is_daemon: bool) -> String {
+/// When a table row names its flag's environment variable.
+#[derive(Clone, Copy, PartialEq)]
+enum ShowVariable {
+    Always,
+    /// Only if it breaks the page's rule that `--a-b` has the variable `CARAVEL_A_B`.
+    IfUnusual,
+}
+
+fn row(arg: &Arg, show: ShowVariable) -> String {
     let usual = format!("CARAVEL_{}", arg.get_long().unwrap_or_default());
     let usual = usual.replace('-', "_").to_uppercase();
     let variable = match arg.get_env().map(|name| name.to_string_lossy()) {
-        Some(name) if !is_daemon || name != usual => format!(" Variable: `{name}`."),
+        Some(name) if show == ShowVariable::Always || name != usual => {
+            format!(" Variable: `{name}`.")
+        }
         _ => String::new(),
     };
     let defaults = arg.get_default_values().iter();
@@ -125,6 +142,7 @@ fn leaves(command: &Command) -> Vec<(String, &Command)> {
     let all = commands("", command).into_iter();
     all.filter(|(_, leaf)| !leaf.has_subcommands() || !leaf.is_subcommand_required_set())
         .map(|(name, leaf)| match name.trim() {
+            // `command` itself has an empty relative name. Next to subcommands, it needs its own.
             "" if leaf.has_subcommands() => (leaf.get_name().to_owned(), leaf),
             name => (name.to_owned(), leaf),
         })
@@ -132,7 +150,10 @@ fn leaves(command: &Command) -> Vec<(String, &Command)> {
 }
 
 fn rows(command: &Command) -> Vec<String> {
-    command.get_arguments().map(|arg| row(arg, false)).collect()
+    command
+        .get_arguments()
+        .map(|arg| row(arg, ShowVariable::Always))
+        .collect()
 }
 
 /// Takes pairs of a command's name and a line of Markdown. Returns each distinct line, in order of
@@ -152,6 +173,7 @@ fn code_list(names: &[String]) -> String {
     Vec::from_iter(names.iter().map(|name| code(name))).join(", ")
 }
 
+/// Formats a table. With `has_commands`, it has a fifth column, which `rows` must already include.
 fn table(rows: impl Iterator<Item = String>, has_commands: bool) -> String {
     let (title, rule) = if has_commands {
         (" Commands |", "---|")
@@ -164,26 +186,31 @@ fn table(rows: impl Iterator<Item = String>, has_commands: bool) -> String {
 
 /// If the table rows in `own` include several of `daemon`'s flags, removes those rows, and returns
 /// a phrase that links to the daemon's section instead.
-fn inherit(own: &mut Vec<String>, daemon: &Command) -> Option<String> {
-    let (shared, other): (Vec<&Arg>, Vec<&Arg>) = daemon
+fn link_to_daemon(own: &mut Vec<String>, daemon: &Command) -> Option<String> {
+    let (common, lacking): (Vec<&Arg>, Vec<&Arg>) = daemon
         .get_arguments()
-        .partition(|arg| own.contains(&row(arg, false)));
-    if shared.len() < 2 {
+        .partition(|arg| own.contains(&row(arg, ShowVariable::Always)));
+    if common.len() < 2 {
         return None;
     }
-    own.retain(|line| shared.iter().all(|arg| row(arg, false) != *line));
+    own.retain(|line| {
+        common
+            .iter()
+            .all(|arg| row(arg, ShowVariable::Always) != *line)
+    });
     let names = |args: &[&Arg]| Vec::from_iter(args.iter().map(|arg| usage(arg)));
-    let (shared, other) = (names(&shared), names(&other));
+    let (common, lacking) = (names(&common), names(&lacking));
     let link = format!("[caravel {0}](#caravel-{0})", daemon.get_name());
     let is_s3 = |name: &String| name.starts_with("--s3-");
-    Some(if other.is_empty() {
+    // Choose the phrase that lists the fewest names.
+    Some(if lacking.is_empty() {
         format!("the flags of {link}")
-    } else if other.len() < shared.len() {
-        format!("the flags of {link}, except {}", code_list(&other))
-    } else if shared.iter().all(is_s3) && !other.iter().any(is_s3) {
+    } else if lacking.len() < common.len() {
+        format!("the flags of {link}, except {}", code_list(&lacking))
+    } else if common.iter().all(is_s3) && !lacking.iter().any(is_s3) {
         format!("the `--s3-*` flags of {link}")
     } else {
-        format!("these flags of {link}: {}", code_list(&shared))
+        format!("these flags of {link}: {}", code_list(&common))
     })
 }
 
@@ -192,18 +219,23 @@ fn inherit(own: &mut Vec<String>, daemon: &Command) -> Option<String> {
 fn section(command: &Command, daemons: [&Command; 2], shared: &[&String]) -> String {
     let heading = format!("## caravel {}", command.get_name());
     let mut parts = vec![heading, sentence(command.get_about())];
+    // A daemon lists all its flags, even the shared ones. Other sections link to them.
     if daemons.iter().any(|daemon| std::ptr::eq(*daemon, command)) {
-        parts.push(table(
-            command.get_arguments().map(|arg| row(arg, true)),
-            false,
-        ));
+        let all_flags = command
+            .get_arguments()
+            .map(|arg| row(arg, ShowVariable::IfUnusual));
+        let has_commands = false;
+        parts.push(table(all_flags, has_commands));
         return parts.join("\n\n");
     }
     let leaves = leaves(command);
     let is_group = command.has_subcommands();
-    // `index` has a row for each subcommand. `links` and `lines` pair a subcommand's name with a
-    // link to a daemon's flags, and with the row of one of its own arguments.
-    let (mut index, mut links, mut lines) = (Vec::new(), Vec::new(), Vec::new());
+    // Any other section has up to three parts. The first is a table of the subcommands.
+    let mut index = Vec::new();
+    // The second links to the daemons' flags. Each item is (subcommand, phrase with a link).
+    let mut links = Vec::new();
+    // The third is a table of the remaining arguments. Each item is (subcommand, table row).
+    let mut lines = Vec::new();
     for (name, leaf) in &leaves {
         let words = std::iter::once(name.clone()).chain(leaf.get_positionals().map(usage));
         let synopsis = Vec::from_iter(words).join(" ");
@@ -215,7 +247,7 @@ fn section(command: &Command, daemons: [&Command; 2], shared: &[&String]) -> Str
         let mut own = rows(leaf);
         own.retain(|line| !shared.contains(&line));
         for daemon in daemons {
-            links.extend(inherit(&mut own, daemon).map(|link| (name.clone(), link)));
+            links.extend(link_to_daemon(&mut own, daemon).map(|link| (name.clone(), link)));
         }
         lines.extend(own.into_iter().map(|line| (name.clone(), line)));
     }
@@ -254,12 +286,13 @@ fn shared_flags(top: &[&Command]) -> Vec<(String, Vec<String>)> {
                 .map(|line| (leaf.clone(), line))
         });
         for (line, used_by) in grouped(lines) {
-            let used_by = if used_by.len() == leaves.len() {
+            // The label is `name` if all its subcommands have the flag, and else like `name a/b`.
+            let label = if used_by.len() == leaves.len() {
                 name.to_owned()
             } else {
                 format!("{name} {}", used_by.join("/"))
             };
-            uses.push((used_by, line));
+            uses.push((label, line));
         }
     }
     let mut flags = grouped(uses.into_iter());
@@ -280,7 +313,7 @@ fn generated() -> String {
     let shared = shared_flags(&top);
     let global = cli
         .get_arguments()
-        .map(|arg| format!("{} all |", row(arg, true)));
+        .map(|arg| format!("{} all |", row(arg, ShowVariable::IfUnusual)));
     let common = shared
         .iter()
         .map(|(line, used_by)| format!("{line} {} |", code_list(used_by)));

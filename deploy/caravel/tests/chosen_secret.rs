@@ -40,6 +40,7 @@ struct Server {
 impl Server {
     async fn start() -> Self {
         let directory = tempfile::tempdir().unwrap();
+        // Find two free ports. Both sockets are open at once, so that the ports differ.
         let free = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
         let [port, peer_port] = free.map(|socket| socket.local_addr().unwrap().port());
         let process = Command::new(env!("CARGO_BIN_EXE_caravel"))
@@ -61,6 +62,7 @@ impl Server {
             urls: vec![format!("https://127.0.0.1:{port}")],
             _directory: directory,
         };
+        // Wait up to two minutes for the server to answer.
         for _ in 0..1200 {
             match Box::pin(ca_hash(&server.urls, SECRET)).await {
                 Ok(_) => return server,

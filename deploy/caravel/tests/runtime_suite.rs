@@ -17,27 +17,41 @@ use caravel_runtime::{
 };
 
 const TIMEOUT: Duration = Duration::from_secs(60);
+const MAX_OUTPUT_BYTES: usize = 100;
+const SIGKILL: i32 = 9;
+const SIGTERM: i32 = 15;
+const KILLED_EXIT_CODE: i32 = 128 + SIGKILL;
 
 /// Returns a container that runs this machine's `sleep`. Because `sleep` is the first process of
 /// its PID namespace, it ignores SIGTERM.
 fn container(id: &str, image: &Path) -> ContainerSpec {
-    let system = ["/usr", "/bin", "/lib", "/lib64"].into_iter();
+    let mount_if_present = |path: &str| {
+        let source = std::fs::canonicalize(path).ok()?;
+        let read_only = true;
+        Some(Mount::bind(source, path, read_only))
+    };
+    let system_dirs = ["/usr", "/bin", "/lib", "/lib64"].into_iter();
     ContainerSpec {
         id: id.into(),
         pod_uid: "pod".into(),
         labels: [("name".into(), id.into())].into(),
         lower: vec![image.into()],
-        mounts: system
-            .filter_map(|path| Some(Mount::bind(std::fs::canonicalize(path).ok()?, path, true)))
-            .collect(),
+        mounts: system_dirs.filter_map(mount_if_present).collect(),
         args: vec!["/bin/sleep".into(), "300".into()],
         ..ContainerSpec::default()
     }
 }
 
-async fn suite<R: Runtime>(runtime: &R, image: &Path, reboot: impl AsyncFnOnce() -> Arc<R>) {
+/// Takes one pod through its life cycle. `reboot` simulates a reboot of the machine, and returns
+/// the runtime as it is afterwards.
+async fn life_cycle_suite<R: Runtime>(
+    runtime: &R,
+    image: &Path,
+    reboot: impl AsyncFnOnce() -> Arc<R>,
+) {
     let start = |id| runtime.start(container(id, image));
-    let exec = |id| runtime.exec_sync(id, vec!["/bin/true".into()], TIMEOUT, 100);
+    let exec = |id| runtime.exec_sync(id, vec!["/bin/true".into()], TIMEOUT, MAX_OUTPUT_BYTES);
+    // Before the sandbox exists, each call reports which object is missing.
     assert!(matches!(start("a").await, Err(RuntimeError::NoSandbox(_))));
     assert!(matches!(
         runtime.state("a").await,
@@ -48,6 +62,7 @@ async fn suite<R: Runtime>(runtime: &R, image: &Path, reboot: impl AsyncFnOnce()
         Err(RuntimeError::NoSandbox(_))
     ));
 
+    // Creating the same sandbox twice returns the first one.
     let spec = SandboxSpec {
         pod_uid: "pod".into(),
         hostname: "pod".into(),
@@ -58,17 +73,19 @@ async fn suite<R: Runtime>(runtime: &R, image: &Path, reboot: impl AsyncFnOnce()
     assert_eq!(runtime.create_sandbox(spec).await.unwrap(), sandbox);
     assert_eq!(runtime.sandboxes().await.unwrap(), [sandbox]);
 
+    // A container starts only once, accepts an exec, and survives SIGTERM.
     let mut exits = runtime.exits();
     let started = start("a").await.unwrap();
     assert!(matches!(start("a").await, Err(RuntimeError::Exists(_))));
     assert_eq!(exec("a").await.unwrap().code, 0);
-    runtime.signal("a", 15).await.unwrap();
+    runtime.signal("a", SIGTERM).await.unwrap();
     assert_eq!(
         runtime.state("a").await.unwrap(),
         ContainerState::Running(started)
     );
 
-    runtime.signal("a", 9).await.unwrap();
+    // SIGKILL terminates it, with an exit event.
+    runtime.signal("a", SIGKILL).await.unwrap();
     let exit_event = tokio::time::timeout(TIMEOUT, exits.recv())
         .await
         .unwrap()
@@ -76,12 +93,15 @@ async fn suite<R: Runtime>(runtime: &R, image: &Path, reboot: impl AsyncFnOnce()
     assert_eq!((&*exit_event.id, &*exit_event.pod_uid), ("a", "pod"));
     let killed = runtime.state("a").await.unwrap();
     assert!(
-        matches!(&killed, ContainerState::Exited(exit) if exit.code == 137),
+        matches!(&killed, ContainerState::Exited(exit) if exit.code == KILLED_EXIT_CODE),
         "{killed:?}"
     );
-    runtime.signal("a", 9).await.unwrap();
+    // Signalling an exited container is not an error, but an exec is.
+    runtime.signal("a", SIGKILL).await.unwrap();
     assert!(matches!(exec("a").await, Err(RuntimeError::NotRunning(_))));
 
+    // A reboot removes the sandbox. Both containers are still listed with their labels: `a` keeps
+    // its exit status, and `b`, which was running, is reported as interrupted.
     start("b").await.unwrap();
     let rebooted = reboot().await;
     assert_eq!(rebooted.sandboxes().await.unwrap(), []);
@@ -91,7 +111,9 @@ async fn suite<R: Runtime>(runtime: &R, image: &Path, reboot: impl AsyncFnOnce()
         matches!(&b.state, ContainerState::Interrupted(exit) if exit.code == 255),
         "{b:?}"
     );
-    assert!(a.earlier_boot && b.earlier_boot && b.spec.args.is_empty());
+    assert!(a.earlier_boot && b.earlier_boot);
+    // Of the spec, only the ID, the pod and the labels survive a reboot.
+    assert!(b.spec.args.is_empty());
     assert_eq!(b.labels()["name"], "b");
 
     // Removal is idempotent.
@@ -105,17 +127,16 @@ async fn suite<R: Runtime>(runtime: &R, image: &Path, reboot: impl AsyncFnOnce()
 }
 
 /// Tests fencing. A *fenced* pod has a deadline, and the `enforcer` must stop the pod's containers
-/// when the deadline passes. `Term::Stopped` records that the enforcer has done so. `run` is the
-/// node's run directory. `step` runs one round of the fake enforcer, which has no process of its
-/// own.
+/// when the deadline passes. `drive_enforcer` is called repeatedly until then, because the fake
+/// enforcer has no process of its own.
 async fn fencing_suite(
     runtime: &impl Runtime,
     enforcer: &impl Enforcer,
-    run: &Path,
+    run_dir: &Path,
     image: &Path,
-    step: impl Fn(),
+    drive_enforcer: impl Fn(),
 ) {
-    let deadlines = Deadlines::new(run);
+    let deadlines = Deadlines::new(run_dir);
     let distant = deadlines::now() + 10 * TIMEOUT;
     let start = |id, uid: &str| {
         runtime.start(ContainerSpec {
@@ -123,6 +144,7 @@ async fn fencing_suite(
             ..container(id, image)
         })
     };
+    // Start two pods with distant deadlines. Each has one container, which is named like the pod.
     for uid in ["expires", "lasts"] {
         deadlines.grant(uid, distant).unwrap();
         let spec = SandboxSpec {
@@ -137,20 +159,21 @@ async fn fencing_suite(
         assert_eq!(enforcer.ensure().await.unwrap(), Duration::ZERO);
     }
 
+    // Let one deadline pass. The enforcer must kill that pod's container, and leave the other.
     deadlines.set("expires", deadlines::now()).unwrap();
+    let is_recorded_as_stopped = || deadlines.term("expires") == Some(Term::Stopped);
     let stopped = async {
-        while deadlines.term("expires") != Some(Term::Stopped)
-            || runtime.state("expires").await.unwrap().is_running()
-        {
-            step();
+        while !is_recorded_as_stopped() || runtime.state("expires").await.unwrap().is_running() {
+            drive_enforcer();
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
     tokio::time::timeout(TIMEOUT, stopped).await.unwrap();
     assert!(
-        matches!(runtime.state("expires").await, Ok(ContainerState::Exited(exit)) if exit.code == 137)
+        matches!(runtime.state("expires").await, Ok(ContainerState::Exited(exit)) if exit.code == KILLED_EXIT_CODE)
     );
     assert!(runtime.state("lasts").await.unwrap().is_running());
+    // No new container may start in the expired pod.
     assert!(matches!(
         start("late", "expires").await,
         Err(RuntimeError::Start { .. })
@@ -166,22 +189,17 @@ async fn fencing_suite(
 #[tokio::test]
 async fn the_fake_runtime() {
     let fake = Arc::new(Fake::default());
-    let run = tempfile::tempdir().unwrap();
-    let enforcer = FakeEnforcer::new(
-        &run,
-        &run,
-        fake.clone(),
-        Arc::new(caravel_volumes::FakeMounter::default()),
-    );
-    fencing_suite(&*fake, &enforcer, run.path(), Path::new("/image"), || {
-        enforcer.enforce()
-    })
-    .await;
-    suite(&*fake, Path::new("/image"), async || {
+    let dir = tempfile::tempdir().unwrap();
+    let (run_dir, kubelet_dir) = (dir.path(), dir.path());
+    let mounter = Arc::new(caravel_volumes::FakeMounter::default());
+    let enforcer = FakeEnforcer::new(run_dir, kubelet_dir, fake.clone(), mounter);
+    let image = Path::new("/image");
+    fencing_suite(&*fake, &enforcer, run_dir, image, || enforcer.enforce()).await;
+    let reboot = async || {
         fake.reboot();
         fake.clone()
-    })
-    .await;
+    };
+    life_cycle_suite(&*fake, image, reboot).await;
 }
 
 #[tokio::test]
@@ -189,37 +207,48 @@ async fn the_real_runtime() {
     if caravel_support::skip::without_root() {
         return;
     }
+    // Only the inner run, which `rerun_in_new_namespaces` starts, has this variable.
     let Some(root) = std::env::var_os("SUITE_ROOT").map(PathBuf::from) else {
-        // The test runs itself again in new namespaces, so that no mount or process outlives it.
-        let script = r#"mount -t tmpfs suite "$SUITE_ROOT" && "$0" --exact the_real_runtime; exit"#;
-        let root = tempfile::tempdir().unwrap();
-        let status = Command::new("unshare")
-            .args([
-                "--mount-proc",
-                "--pid",
-                "--fork",
-                "--net",
-                "bash",
-                "-c",
-                script,
-            ])
-            .arg(std::env::current_exe().unwrap())
-            .env("SUITE_ROOT", root.path())
-            .status();
-        Hierarchy::detect().remove(&cgroup(root.path())).unwrap();
-        return assert!(status.unwrap().success());
-    };
-    let open = async |run| {
-        let config = ShimsConfig {
-            program: env!("CARGO_BIN_EXE_caravel").into(),
-            run: root.join(run),
-            data: root.join("data"),
-            cgroup_parent: cgroup(&root),
-        };
-        Shims::open(config).await.unwrap()
+        rerun_in_new_namespaces();
+        return;
     };
     let image = root.join("image");
     std::fs::create_dir(&image).unwrap();
+    check_real_fencing(&root, &image).await;
+    check_incomplete_sandbox_is_removed(&root).await;
+    // A reboot empties the run directory, so a new run directory simulates a reboot.
+    let reboot = async || open_runtime(&root, "next-run").await;
+    let runtime = open_runtime(&root, "run").await;
+    life_cycle_suite(&*runtime, &image, reboot).await;
+}
+
+/// Runs the test `the_real_runtime` again in new namespaces, so that no mount or process outlives
+/// it, and asserts that it passes.
+fn rerun_in_new_namespaces() {
+    let script = r#"mount -t tmpfs suite "$SUITE_ROOT" && "$0" --exact the_real_runtime; exit"#;
+    let root = tempfile::tempdir().unwrap();
+    let status = Command::new("unshare")
+        .args(["--mount-proc", "--pid", "--fork", "--net"])
+        .args(["bash", "-c", script])
+        .arg(std::env::current_exe().unwrap())
+        .env("SUITE_ROOT", root.path())
+        .status();
+    Hierarchy::detect().remove(&cgroup(root.path())).unwrap();
+    assert!(status.unwrap().success());
+}
+
+/// Opens the real runtime as a starting daemon would.
+async fn open_runtime(root: &Path, run_dir_name: &str) -> Arc<Shims> {
+    let config = ShimsConfig {
+        program: env!("CARGO_BIN_EXE_caravel").into(),
+        run: root.join(run_dir_name),
+        data: root.join("data"),
+        cgroup_parent: cgroup(root),
+    };
+    Shims::open(config).await.unwrap()
+}
+
+async fn check_real_fencing(root: &Path, image: &Path) {
     // The real enforcer is a pair of processes, each of which reads its instructions from an
     // `.order` file. A directory in place of the second file keeps the second process from
     // starting, which tests that one process is enough.
@@ -229,32 +258,32 @@ async fn the_real_runtime() {
         node: Node {
             run_dir: root.join("run"),
             kubelet_dir: root.join("kubelet"),
-            cgroup_parent: cgroup(&root),
+            cgroup_parent: cgroup(root),
         },
         settings: Default::default(),
     };
-    fencing_suite(
-        &*open("run").await,
-        &enforcer,
-        &root.join("run"),
-        &image,
-        || (),
-    )
-    .await;
-    // Simulate a daemon that was killed just before it saved a new sandbox. Opening the runtime
-    // again must remove the remains.
+    let runtime = open_runtime(root, "run").await;
+    let do_nothing = || ();
+    fencing_suite(&*runtime, &enforcer, &root.join("run"), image, do_nothing).await;
+}
+
+/// Simulates a daemon that was killed just before it saved a new sandbox. Opening the runtime again
+/// must remove the remains.
+async fn check_incomplete_sandbox_is_removed(root: &Path) {
     let spec = SandboxSpec {
         pod_uid: "incomplete".into(),
         hostname: "pod".into(),
         ..SandboxSpec::default()
     };
-    open("run").await.create_sandbox(spec).await.unwrap();
+    let runtime = open_runtime(root, "run").await;
+    runtime.create_sandbox(spec).await.unwrap();
+    drop(runtime);
     let incomplete = root.join("run/sandboxes/incomplete");
     std::fs::remove_file(incomplete.join("sandbox.json")).unwrap();
-    open("run").await;
+
+    let reopened = open_runtime(root, "run").await;
+    drop(reopened);
     assert!(!incomplete.exists());
-    // A reboot empties the run directory, so a new run directory simulates a reboot.
-    suite(&*open("run").await, &image, async || open("next-run").await).await;
 }
 
 fn cgroup(root: &Path) -> String {

@@ -119,17 +119,16 @@ fn time(text: &str) -> Result<Timestamp, &'static str> {
 }
 
 fn time_at(text: &str, now: &Zoned) -> Option<Timestamp> {
-    let ago = || {
-        now.timestamp()
-            .checked_sub(duration::parse(text).ok()?)
-            .ok()
-    };
-    let local = || {
-        now.time_zone()
-            .to_timestamp(text.parse::<civil::DateTime>().ok()?)
-            .ok()
-    };
-    text.parse().ok().or_else(ago).or_else(local)
+    if let Ok(timestamp) = text.parse::<Timestamp>() {
+        return Some(timestamp);
+    }
+    if let Ok(ago) = duration::parse(text)
+        && let Ok(timestamp) = now.timestamp().checked_sub(ago)
+    {
+        return Some(timestamp);
+    }
+    let local = text.parse::<civil::DateTime>().ok()?;
+    now.time_zone().to_timestamp(local).ok()
 }
 
 fn size(text: &str) -> Result<u64, &'static str> {

@@ -123,7 +123,7 @@ pub enum SnapshotCommand {
     },
     /// Restore a snapshot as a new cluster with this server as its only member. Stop the server first. Other servers must then
     /// rejoin.
-    #[command(mut_args(|arg| { let rare = arg.get_help_heading().is_some(); arg.hide_short_help(rare) }))]
+    #[command(mut_args(hide_server_flag_in_short_help))]
     Restore {
         /// Snapshot file; with --s3, its name in the bucket.
         file: PathBuf,
@@ -142,6 +142,12 @@ pub enum SnapshotCommand {
         )]
         server: Box<ServerArgs>,
     },
+}
+
+/// Leaves a server flag out of `-h`, but not out of `--help`. Only those flags have a heading.
+fn hide_server_flag_in_short_help(arg: clap::Arg) -> clap::Arg {
+    let is_server_flag = arg.get_help_heading().is_some();
+    arg.hide_short_help(is_server_flag)
 }
 
 fn nonzero_ttl(text: &str) -> Result<std::time::Duration, String> {

@@ -70,6 +70,8 @@ pub struct RemoteUpgradeArgs {
 
 fn timeout(text: &str) -> Result<Duration, String> {
     let timeout = duration::parse(text).map_err(|error| error.to_string())?;
-    let timeout = Some(timeout).filter(|value| (MIN_TIMEOUT..=MAX_TRIAL).contains(value));
-    timeout.ok_or_else(|| "expected a duration from 10s to 1h".to_owned())
+    if !(MIN_TIMEOUT..=MAX_TRIAL).contains(&timeout) {
+        return Err("expected a duration from 10s to 1h".to_owned());
+    }
+    Ok(timeout)
 }

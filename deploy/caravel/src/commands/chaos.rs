@@ -15,8 +15,11 @@ use std::process::ExitCode;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-/// The exit status if the test itself could not be completed. Status 1 means that the application
-/// failed the test.
+/// The exit status if the application passed the test.
+const PASSED: u8 = 0;
+/// The exit status if the application failed the test.
+const FAILED: u8 = 1;
+/// The exit status if the test itself could not be completed.
 const NO_VERDICT: u8 = 2;
 
 pub async fn run(lab: &Path, args: &ChaosArgs) -> ExitCode {
@@ -81,20 +84,23 @@ async fn test(lab: &Path, args: &ChaosArgs, interrupt: &CancellationToken) -> an
     };
     let (layout, options) = (Layout::new(lab)?, args.options());
     let report = caravel_lab_chaos::run::run(&layout, &options, interrupt, print_episode).await?;
-    let written = args
-        .report
-        .as_deref()
-        .map(|directory| write(&report, directory));
+    // The report is printed even if its files cannot be written.
+    let written = match &args.report {
+        Some(directory) => write(&report, directory),
+        None => Ok(()),
+    };
     if is_table {
         print!("{}", text::summary(&report));
     } else {
         println!("{}", serde_json::to_string(&report)?);
     }
-    written.transpose()?;
+    written?;
     Ok(if report.error.is_some() {
         NO_VERDICT
+    } else if report.passed {
+        PASSED
     } else {
-        u8::from(!report.passed)
+        FAILED
     })
 }
 

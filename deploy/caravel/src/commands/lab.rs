@@ -78,9 +78,10 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
             // This also runs if the lab's directory is gone, to remove whatever else the lab left
             // behind.
             take_down(&layout).await?;
-            match existed {
-                true => println!("removed the lab in {}", layout.dir().display()),
-                false => println!("there is no lab in {}", layout.dir().display()),
+            if existed {
+                println!("removed the lab in {}", layout.dir().display());
+            } else {
+                println!("there is no lab in {}", layout.dir().display());
             }
         }
         LabCommand::Status { dir, output } => {

@@ -47,13 +47,12 @@ pub async fn run(command: VolumeCommand) -> Result<ExitCode> {
             .await?;
             let ready = claim.ready_nodes().await?;
             // If the volume's node is not Ready, another node lists the backups.
-            let other = ready.first().filter(|_| !ready.contains(&claim.node));
-            table::backups(
-                &claim
-                    .run_operation(Request::List, other.unwrap_or(&claim.node))
-                    .await?
-                    .backups,
-            )
+            let node = if ready.contains(&claim.node) {
+                &claim.node
+            } else {
+                ready.first().unwrap_or(&claim.node)
+            };
+            table::backups(&claim.run_operation(Request::List, node).await?.backups)
         }
         VolumeCommand::Backup(args) => {
             let claim = Claim::find(args, None).await?;

@@ -4,6 +4,9 @@
 //! Flags and environment variables take precedence. Unlike a daemon, a command reads only the keys
 //! that it needs. A broken configuration file causes only a warning, because `doctor` and
 //! `snapshot` are needed most when something is wrong.
+//!
+//! For example, if the file has `server-data-dir: /data`, then `caravel snapshot list` becomes
+//! `caravel snapshot list --dir=/data/snapshots`.
 
 #[cfg(test)]
 mod tests;
@@ -31,6 +34,7 @@ pub fn apply(args: &mut Vec<OsString>, cli: &Command, host: &Host<'_>) -> Vec<St
     let Ok(root) = cli.clone().try_get_matches_from(&*args) else {
         return Vec::new();
     };
+    // Descend to the innermost subcommand, and collect the names on the way.
     let (mut command, mut matches, mut names) = (cli, &root, Vec::new());
     while let Some((name, below)) = matches.subcommand()
         && let Some(subcommand) = command.find_subcommand(name)
@@ -77,15 +81,15 @@ impl Defaults<'_> {
             kubeconfig = self.matches.get_one::<PathBuf>("kubeconfig").cloned();
             if !self.is_given("kubeconfig") {
                 let default = find_flag(self.command, "kubeconfig").and_then(default_path);
-                kubeconfig = default.map(|default| self.kubeconfig(default));
+                kubeconfig = default.map(|default| self.choose_kubeconfig(default));
                 flags.extend(path_flag("kubeconfig", kubeconfig.clone()));
             }
         }
         match names {
-            ["image", _] => flags.extend(self.shared_with("node")),
+            ["image", _] => flags.extend(self.flags_in_common_with("node")),
             // The local server's scheduler settings apply only if the command talks to that server.
             ["explain-pending"] if kubeconfig == self.admin_kubeconfig() => {
-                flags.extend(self.shared_with("server"));
+                flags.extend(self.flags_in_common_with("server"));
             }
             ["snapshot", "list"] if !self.is_given("dir") => {
                 let in_data_dir = || Some(self.server_path("server-data-dir")?.join("snapshots"));
@@ -103,9 +107,17 @@ impl Defaults<'_> {
         flags
     }
 
-    /// Chooses the kubeconfig. On a server, the root user gets that server's admin kubeconfig and
-    /// not `~/.kube/config`, unless `--context` is set. `default` is the default of `--kubeconfig`.
-    fn kubeconfig(&self, default: PathBuf) -> PathBuf {
+    /// Chooses the kubeconfig, as the first readable file in this list:
+    ///
+    /// 1. `~/.kube/config`, if `--context` is set.
+    /// 2. `default`, the default of `--kubeconfig`.
+    /// 3. The admin kubeconfig at the path that the configuration file implies. With an explicit
+    ///    `--config`, it comes before `default`.
+    /// 4. `~/.kube/config`, unless the user can read a server's datastore. Root on a server must
+    ///    not silently reach another cluster.
+    ///
+    /// If there is none, it returns the admin kubeconfig's path, so that the error names that file.
+    fn choose_kubeconfig(&self, default: PathBuf) -> PathBuf {
         let is_readable = |path: &PathBuf| (self.host.is_readable)(path);
         let home = (self.host.variable)("HOME").filter(|home| !home.is_empty());
         let home = home
@@ -120,17 +132,24 @@ impl Defaults<'_> {
         let readable_admin = || self.admin_kubeconfig().filter(is_readable);
         if is_readable(&default) {
             // With an explicit `--config`, prefer the kubeconfig of the server that it configures.
-            let named = self.is_given("config").then(readable_admin).flatten();
-            return named.unwrap_or(default);
+            if self.is_given("config")
+                && let Some(admin) = readable_admin()
+            {
+                return admin;
+            }
+            return default;
         }
         let datastore = self
             .server_path("server-data-dir")
             .map(|data| data.join("db"));
         let is_server = datastore.as_ref().is_some_and(is_readable);
-        readable_admin()
-            .or(home.filter(|_| !is_server))
-            .or_else(|| self.admin_kubeconfig())
-            .unwrap_or(default)
+        if let Some(admin) = readable_admin() {
+            return admin;
+        }
+        if !is_server && let Some(home) = home {
+            return home;
+        }
+        self.admin_kubeconfig().unwrap_or(default)
     }
 
     /// Returns the path to which a server on this machine writes its admin kubeconfig.
@@ -141,12 +160,12 @@ impl Defaults<'_> {
 
     /// The configuration file's values for the unset flags that the command has in common with
     /// `daemon`.
-    fn shared_with(&self, daemon: &str) -> Vec<OsString> {
+    fn flags_in_common_with(&self, daemon: &str) -> Vec<OsString> {
         let unset = self
             .command
             .get_arguments()
             .filter(|arg| !self.is_given(arg.get_id().as_str()));
-        let flags = unset.filter_map(|arg| self.configured(daemon, arg.get_long()?));
+        let flags = unset.filter_map(|arg| self.flags_from_file(daemon, arg.get_long()?));
         flags.flatten().map(OsString::from).collect()
     }
 
@@ -158,13 +177,9 @@ impl Defaults<'_> {
             .get_env()
             .and_then(|name| (self.host.variable)(name.to_str()?));
         let configured = || {
-            Some(
-                self.configured("server", key)?
-                    .pop()?
-                    .split_once('=')?
-                    .1
-                    .into(),
-            )
+            let flag = self.flags_from_file("server", key)?.pop()?;
+            let (_, path) = flag.split_once('=')?;
+            Some(PathBuf::from(path))
         };
         let path = variable
             .filter(|value| !value.is_empty())
@@ -173,7 +188,7 @@ impl Defaults<'_> {
     }
 
     /// The flags, as `--NAME=VALUE`, that `daemon` gets from a key of the configuration file.
-    fn configured(&self, daemon: &str, key: &str) -> Option<Vec<String>> {
+    fn flags_from_file(&self, daemon: &str, key: &str) -> Option<Vec<String>> {
         let arg = find_flag(self.cli.find_subcommand(daemon)?, key)?;
         let setting = self
             .settings()
@@ -190,12 +205,13 @@ impl Defaults<'_> {
                 setting.place
             ));
         }
-        let flags = value::flags(arg, key, &setting.value);
-        flags
-            .inspect_err(|errors| {
-                self.warn(&format!("{}: {key} {}", setting.place, errors.join("; ")))
-            })
-            .ok()
+        match value::flags(arg, key, &setting.value) {
+            Ok(flags) => Some(flags),
+            Err(errors) => {
+                self.warn(&format!("{}: {key} {}", setting.place, errors.join("; ")));
+                None
+            }
+        }
     }
 
     fn settings(&self) -> &[Setting] {
@@ -205,9 +221,11 @@ impl Defaults<'_> {
                 .get_one::<PathBuf>("config")
                 .filter(|_| self.is_given("config"));
             let path = named.map(|path| path.display().to_string());
-            match load(path, self.host.read, &|_| None) {
-                // Translate k3s's keys as a server does, and not as a node.
-                Ok(files) => return k3s::translate(files.settings, false).settings,
+            // Translate k3s's keys as a server does.
+            let is_node = false;
+            // No daemon is being started, so no daemon flag has a value.
+            match load(path, self.host.read, &|_flag| None) {
+                Ok(files) => return k3s::translate(files.settings, is_node).settings,
                 // Only root can read the default file.
                 Err(FileError::Read { source, .. })
                     if named.is_none() && source.kind() == ErrorKind::PermissionDenied => {}
@@ -223,6 +241,7 @@ impl Defaults<'_> {
         warnings.dedup();
     }
 
+    /// Whether the flag is set on the command line, or by a non-empty environment variable.
     fn is_given(&self, id: &str) -> bool {
         match self.matches.value_source(id) {
             Some(ValueSource::CommandLine) => true,

@@ -18,22 +18,26 @@ pub(super) struct Files {
 /// if it has drop-ins.
 ///
 /// `read` supplies the main file, so that a caller can check a text that it has not saved yet.
-/// `given` returns the value of a flag or of its environment variable.
+/// `flag_value` returns the value of a flag or of its environment variable.
 pub(super) fn load(
     named: Option<String>,
     read: Reader<'_>,
-    given: Lookup<'_>,
+    flag_value: Lookup<'_>,
 ) -> Result<Files, FileError> {
     let path = named.clone().unwrap_or_else(|| DEFAULT.to_owned());
     let directory = format!("{path}.d");
-    let drop_ins = drop_ins(&directory);
+    let drop_ins = list_drop_ins(&directory);
     let is_optional = named.is_none() || drop_ins.as_ref().is_ok_and(|paths| !paths.is_empty());
     let mut settings = Vec::new();
-    match read(&path) {
-        Err(error) if error.kind() == ErrorKind::NotFound && is_optional => {}
-        text => add(&mut settings, path, text)?,
+    let main_text = read(&path);
+    let is_absent = main_text
+        .as_ref()
+        .is_err_and(|error| error.kind() == ErrorKind::NotFound);
+    let is_skipped = is_absent && is_optional;
+    if !is_skipped {
+        merge_file(&mut settings, path, main_text)?;
     }
-    if !upgraded::reads_k3s_sources(&mut settings, given) {
+    if !upgraded::reads_k3s_sources(&mut settings, flag_value) {
         let ignored = Some(drop_ins.unwrap_or_default());
         return Ok(Files { settings, ignored });
     }
@@ -43,7 +47,7 @@ pub(super) fn load(
     })?;
     for path in drop_ins {
         let text = caravel_yaml::read_file(&path);
-        add(&mut settings, path, text)?;
+        merge_file(&mut settings, path, text)?;
     }
     Ok(Files {
         settings,
@@ -51,7 +55,7 @@ pub(super) fn load(
     })
 }
 
-fn drop_ins(directory: &str) -> std::io::Result<Vec<String>> {
+fn list_drop_ins(directory: &str) -> std::io::Result<Vec<String>> {
     let entries = match std::fs::read_dir(directory) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
             return Ok(Vec::new());
@@ -70,7 +74,7 @@ fn drop_ins(directory: &str) -> std::io::Result<Vec<String>> {
     Ok(paths)
 }
 
-fn add(
+fn merge_file(
     settings: &mut Vec<Setting>,
     path: String,
     text: std::io::Result<String>,
@@ -87,15 +91,11 @@ fn add(
         let place = format!("{path}:{}", entry.line);
         let key = entry.key.trim_end_matches('+');
         let appends = entry.key.ends_with('+');
-        match settings
-            .iter_mut()
-            .find(|earlier| appends && earlier.key == key)
-        {
-            Some(earlier) => {
-                earlier.append(entry.value);
-                earlier.place = format!("{} and {place}", earlier.place);
-            }
-            None => settings.push(Setting::new(key, entry.value, &place)),
+        if appends && let Some(earlier) = settings.iter_mut().find(|earlier| earlier.key == key) {
+            earlier.append(entry.value);
+            earlier.place = format!("{} and {place}", earlier.place);
+        } else {
+            settings.push(Setting::new(key, entry.value, &place));
         }
     }
     Ok(())
@@ -120,11 +120,10 @@ mod tests {
         }
         let path = etc.path().join("c.yaml").display().to_string();
         let values = |read: Reader<'_>| {
-            // With directories that do not exist, this counts as a new machine, which reads
-            // drop-ins.
-            let files = load(Some(path.clone()), read, &|_| {
-                Some("/nonexistent".to_owned())
-            });
+            // The flags name Caravel's directories. If these do not exist, the machine counts as
+            // new, and reads drop-ins.
+            let flag_value = |_flag: &str| Some("/nonexistent".to_owned());
+            let files = load(Some(path.clone()), read, &flag_value);
             let settings = files.unwrap().settings.into_iter();
             serde_json::Value::from_iter(settings.map(|setting| (setting.key, setting.value)))
         };

@@ -21,20 +21,31 @@ use std::net::IpAddr;
 /// Lets a server join with `server` and `token`, as in k3s, by treating the key `server` as `join`.
 /// A server that has created its cluster, or is meant to create one, ignores the key `server`,
 /// because the key may be meant for a node on the same machine that shares the file.
+///
+/// A new server whose key `server` names another machine behaves as follows (`means_to_join`):
+///
+/// ```text
+/// other settings                  without cluster-init   with cluster-init
+/// a chosen secret                 joins                  joins
+/// a K10 token                     joins                  creates a cluster
+/// a token file that is missing    joins                  creates a cluster
+/// no token, or server-token set   creates a cluster      creates a cluster
+/// ```
 pub fn join_by_server_key(command: &mut Command, file: &Merged) {
     let args = match command {
         Command::Server(args) => args.as_mut(),
         Command::Up(args) => &mut args.server,
         _ => return,
     };
-    let Some(server) = file
-        .get("server")
-        .filter(|server| names_only_other_machines(server, args))
-    else {
+    let Some(server) = file.get("server") else {
         return;
     };
+    if !names_only_other_machines(server, args) {
+        return;
+    }
+    // A founder has created or restored its cluster. Any other member has joined one.
     if !is_founder(&args.server_data_dir, &args.etc_dir)
-        && (is_enrolled(args) || means_to_join(args))
+        && (has_been_member(args) || means_to_join(args))
     {
         args.join = urls(&server.value).into_iter().map(str::to_owned).collect();
     }
@@ -47,20 +58,20 @@ fn means_to_join(args: &ServerArgs) -> bool {
     if args.server_token.is_some() {
         return false;
     }
-    match token(args) {
+    match read_token(args) {
         // With `cluster-init` also set, k3s still joins, whereas release 0.5.0 created a cluster.
         // That release supported only `K10` tokens. So with a `K10` token the server still creates
         // a cluster, and with a chosen secret it joins, as in k3s.
-        Some(token) => !args.cluster_init || !token.starts_with("K10"),
+        Some(token) => !args.cluster_init || !is_issued_by_cluster(&token),
         // There is no token. A token file that cannot be read may be written later. If it is meant
         // for this server, the server counts as joining, and fails to start until the file exists.
-        None => !args.cluster_init && args.join_token_file.is_some() && !names_own_token(args),
+        None => !args.cluster_init && args.join_token_file.is_some() && !token_file_is_own(args),
     }
 }
 
 /// Whether `token-file` is the `node-token` that this server writes itself. In that case,
 /// `token-file` is meant for a node that shares the configuration file.
-fn names_own_token(args: &ServerArgs) -> bool {
+fn token_file_is_own(args: &ServerArgs) -> bool {
     args.join_token_file == Some(args.etc_dir.join("node-token"))
 }
 
@@ -72,26 +83,32 @@ pub fn refuse_second_cluster(command: &Command, file: &Merged) -> anyhow::Result
     // If the key `server` is set, the token may belong to a node on this machine that shares the
     // file.
     let has_url = !args.join.is_empty() || file.get("server").is_some();
-    if has_url || has_state(args) || args.cluster_init || args.server_token.is_some() {
+    let means_to_create = args.cluster_init || args.server_token.is_some();
+    if has_url || has_started_before(args) || means_to_create {
         return Ok(());
     }
     anyhow::ensure!(
-        token(args).is_none_or(|token| !token.starts_with("K10")),
+        read_token(args).is_none_or(|token| !is_issued_by_cluster(&token)),
         "--token is a join token of an existing cluster, but --join is not set. To join that cluster as a server, set \"join\" to its URL. To create a new cluster, set \"cluster-init: true\""
     );
     Ok(())
 }
 
-fn has_state(args: &ServerArgs) -> bool {
-    args.server_data_dir.join("db").exists() || is_enrolled(args)
+fn has_started_before(args: &ServerArgs) -> bool {
+    args.server_data_dir.join("db").exists() || has_been_member(args)
 }
 
 /// Whether this server has already been a member of a cluster.
-fn is_enrolled(args: &ServerArgs) -> bool {
+fn has_been_member(args: &ServerArgs) -> bool {
     args.etc_dir.join("peer/server.json").exists()
 }
 
-fn token(args: &ServerArgs) -> Option<String> {
+fn is_issued_by_cluster(token: &str) -> bool {
+    token.starts_with("K10")
+}
+
+/// Returns the join token, from its flag or else from its file.
+fn read_token(args: &ServerArgs) -> Option<String> {
     let from_file = || std::fs::read_to_string(args.join_token_file.as_ref()?).ok();
     let text = args.join_token.clone().or_else(from_file)?;
     Some(text.trim().to_owned())
@@ -99,9 +116,11 @@ fn token(args: &ServerArgs) -> Option<String> {
 
 /// Whether the key `server` names only other machines, and the key `join` is not set.
 fn names_only_other_machines(server: &Setting, args: &ServerArgs) -> bool {
-    let mut urls = urls(&server.value);
-    urls.retain(|url| !url.is_empty());
-    args.join.is_empty() && !urls.is_empty() && !urls.iter().any(|url| is_this_server(url, args))
+    let mut listed = urls(&server.value);
+    listed.retain(|url| !url.is_empty());
+    args.join.is_empty()
+        && !listed.is_empty()
+        && !listed.iter().any(|url| is_this_server(url, args))
 }
 
 /// Raises a warning, which lasts until a restart, for each setting that has no effect.
@@ -132,9 +151,12 @@ pub fn warn(command: &Command, file: &Merged) {
     if let Command::Node(args) = command {
         warn_node(&args.settings, file);
     }
-    let Some(args) = server_args(command) else {
-        return;
-    };
+    if let Some(args) = server_args(command) {
+        warn_server(args, file);
+    }
+}
+
+fn warn_server(args: &ServerArgs, file: &Merged) {
     if let Some(server) = ignored_server(args, file) {
         let message = format!(
             "{}: this server ignores \"server\", and has created a cluster of its own",
@@ -143,9 +165,14 @@ pub fn warn(command: &Command, file: &Merged) {
         let remedy = "if that is intended, remove the key. Otherwise uninstall this server, and install it again with \"join\" and without \"cluster-init\"";
         Warning::notice(message, remedy).until_restart();
     }
-    let is_unused =
+    let disables_proxy_in_vain =
         |own: &ClusterSettings| own.disable_kube_proxy && own.pod_network != PodNetwork::Cni;
-    if args.cluster.own_settings().as_ref().is_some_and(is_unused) {
+    if args
+        .cluster
+        .own_settings()
+        .as_ref()
+        .is_some_and(disables_proxy_in_vain)
+    {
         let message = file
             .with_setting_locations("--disable-kube-proxy has no effect on the built-in network");
         Warning::notice(message, "remove it, or set \"pod-network: cni\"").until_restart();
@@ -169,13 +196,16 @@ pub fn warn(command: &Command, file: &Merged) {
 /// Returns the key `server` if it suggests that this server was meant to join another machine,
 /// although it creates or has created a cluster of its own.
 pub(super) fn ignored_server<'a>(args: &ServerArgs, file: &'a Merged) -> Option<&'a Setting> {
-    let is_suspect = if has_state(args) {
+    let is_suspect = if has_started_before(args) {
         // Playbooks for k3s add `server` to the first server once the others run, which is
         // harmless. The key is suspect only if the first start was with release 0.5.0 or earlier,
         // because those releases ignored the key and created a cluster.
         !args.cluster_init && is_from_early_release(&args.etc_dir)
     } else {
-        !args.cluster_init || !names_own_token(args)
+        // At the first start, the key is harmless only if it is clearly meant for a node that
+        // shares the file.
+        let is_for_local_node = args.cluster_init && token_file_is_own(args);
+        !is_for_local_node
     };
     let server = file.get("server")?;
     (is_suspect && names_only_other_machines(server, args)).then_some(server)
@@ -199,7 +229,9 @@ fn warn_node(node: &NodeSettings, file: &Merged) {
     let encryption = file
         .get("pod-encryption")
         .filter(|setting| setting.value == "wireguard");
-    if let Some(setting) = encryption.filter(|_| !node.node_data_dir.join("wireguard").exists()) {
+    if let Some(setting) = encryption
+        && !node.node_data_dir.join("wireguard").exists()
+    {
         let message = format!("{}: a node ignores \"pod-encryption\"", setting.place);
         let remedy =
             "set it on the servers. `caravel doctor --network` shows whether traffic is encrypted";
@@ -232,6 +264,7 @@ fn urls(value: &Value) -> Vec<&str> {
     }
 }
 
+/// Whether `url` has an address or the hostname of this machine, and this server's port if any.
 fn is_this_server(url: &str, args: &ServerArgs) -> bool {
     let address = url.strip_prefix("https://").unwrap_or(url);
     let Ok(url) = url::Url::parse(&format!("https://{address}")) else {

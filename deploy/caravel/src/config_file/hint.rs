@@ -8,6 +8,13 @@ use std::collections::BTreeSet;
 /// suggest a Caravel key with a similar name but another meaning.
 const RKE2_KEYS: [&str; 4] = ["cni", "profile", "ingress-controller", "enable-servicelb"];
 
+/// The program that has a key, in the order of preference.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Origin {
+    Caravel,
+    K3s,
+}
+
 /// The long flags of `caravel server`, `caravel node` and `caravel up`, which are also the keys.
 fn known_keys(cli: &Command) -> BTreeSet<&str> {
     super::daemons(cli)
@@ -49,10 +56,11 @@ pub(super) fn for_unknown(cli: &Command, key: &str) -> String {
     if (1..=3).contains(&same_suffix.len()) {
         return format!(" (did you mean {}?)", same_suffix.join(" or "));
     }
-    // Suggest the closest key, if it is at most three edits away. The `bool` makes Caravel's key
-    // win a tie with a key of k3s.
-    let own = known.iter().map(|name| (distance(name, key), false, *name));
-    let of_k3s = super::k3s::keys().map(|name| (distance(name, key), true, name));
+    // Suggest the closest key, if it is at most three edits away. Caravel's keys win a tie.
+    let own = known
+        .iter()
+        .map(|name| (distance(name, key), Origin::Caravel, *name));
+    let of_k3s = super::k3s::keys().map(|name| (distance(name, key), Origin::K3s, name));
     match own.chain(of_k3s).min() {
         Some((..=3, _, name)) => format!(" (did you mean {name:?}?)"),
         _ => " (keys are the flags of `caravel server` and `caravel node`: see their --help)"

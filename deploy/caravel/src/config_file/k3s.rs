@@ -1,9 +1,7 @@
 //! Translates k3s's settings to Caravel's, by the table in `docs/reference/k3s.md`.
 //!
-//! No setting is dropped silently. A setting that has no effect in Caravel produces a *notice*,
-//! which the daemon logs. A setting that Caravel cannot honour produces a *mistake*, an error that
-//! keeps the daemon from starting. A `place` says where a setting was written, such as a file and
-//! line.
+//! No setting is dropped silently. The daemon logs each one that has no effect in Caravel, and does
+//! not start with one that Caravel cannot honour.
 
 mod fate;
 mod sources;
@@ -21,6 +19,7 @@ use table::{Fate, TOP_LEVEL_SCOPE};
 
 /// The names of k3s's keys.
 pub(super) fn keys() -> impl Iterator<Item = &'static str> {
+    // A row of the table matches patterns of the form `KEY` or `KEY=VALUE`.
     let patterns = table::rows(TOP_LEVEL_SCOPE).flat_map(|row| &row.patterns);
     patterns.filter_map(|pattern| pattern.split('=').next())
 }
@@ -28,58 +27,47 @@ pub(super) fn keys() -> impl Iterator<Item = &'static str> {
 #[derive(Default)]
 pub(super) struct Translated {
     pub settings: Vec<Setting>,
-    /// Each notice is a message and its remedy.
+    /// A message and a remedy for each setting that has no effect.
     pub notices: Vec<(String, String)>,
+    /// An error message for each setting that Caravel cannot honour.
     pub mistakes: Vec<String>,
 }
 
-/// Replaces the keys that only k3s has with Caravel's settings. A node skips the keys that are for
-/// servers, just as it skips Caravel's server keys.
+/// The two settings that change the meaning of the other `etcd-s3-*` keys.
+#[derive(Clone, Copy)]
+struct S3Switches {
+    is_enabled: bool,
+    is_over_http: bool,
+}
+
+/// Replaces the keys that only k3s has with Caravel's settings, and keeps all other keys. A node
+/// skips k3s's keys for servers, just as it skips Caravel's.
 pub(super) fn translate(settings: Vec<Setting>, is_node: bool) -> Translated {
-    let is_on = |key: &str| {
-        let setting = settings.iter().rfind(|setting| setting.key == key);
-        setting.and_then(|setting| caravel_yaml::boolean(setting.value.as_str()?)) == Some(true)
+    let s3 = S3Switches {
+        is_enabled: is_true(&settings, "etcd-s3"),
+        is_over_http: is_true(&settings, "etcd-s3-insecure"),
     };
-    let (has_s3, is_s3_over_http) = (is_on("etcd-s3"), is_on("etcd-s3-insecure"));
     let mut translated = Translated::default();
-    for mut setting in settings {
-        // The key's row in the table, if k3s has this key.
-        let row = table::row_for_name(TOP_LEVEL_SCOPE, &setting.key);
+    for setting in settings {
         if !is_k3s_only(&setting.key) {
-            // Configuration templates, such as Ansible's, write an unset variable as an empty
-            // string.
-            if row.is_some() && setting.value == "" {
-                setting.value = Value::Null;
-            }
-            let unneeded = if setting.key == "disable" && !is_node {
-                remove_unneeded(&mut setting.value)
-            } else {
-                Vec::new()
-            };
-            translated.add(unneeded, &setting.place);
-            translated.settings.push(setting);
-            continue;
+            translated.keep(setting, is_node);
+        } else if !is_node || !is_for_servers(&setting.key) {
+            translated.replace(setting, s3);
         }
-        if is_node && row.is_some_and(|row| row.is_for_servers) {
-            continue;
-        }
-        if setting.key == "etcd-s3-endpoint"
-            && is_s3_over_http
-            && let Value::String(host) = &mut setting.value
-            && !host.contains("://")
-        {
-            host.insert_str(0, "http://");
-        }
-        let mut outcomes = translate_key(&setting.key, &setting.value);
-        if setting.key.starts_with("etcd-s3-") && !has_s3 && !outcomes.is_empty() {
-            outcomes = vec![Outcome::Harmless {
-                subject: setting.key,
-                reason: "`etcd-s3` is not true".to_owned(),
-            }];
-        }
-        translated.add(outcomes, &setting.place);
     }
     translated
+}
+
+/// Whether the last setting of `key` is a true value in YAML.
+fn is_true(settings: &[Setting], key: &str) -> bool {
+    let Some(last) = settings.iter().rfind(|setting| setting.key == key) else {
+        return false;
+    };
+    last.value.as_str().and_then(caravel_yaml::boolean) == Some(true)
+}
+
+fn is_for_servers(key: &str) -> bool {
+    table::row_for_name(TOP_LEVEL_SCOPE, key).is_some_and(|row| row.is_for_servers)
 }
 
 /// Whether this key's command-line flag adds to the list in the configuration file, instead of
@@ -89,29 +77,78 @@ pub(super) fn accumulates(key: &str) -> bool {
         || table::row_for_name(TOP_LEVEL_SCOPE, key).is_some_and(|row| row.fate == Fate::Entries)
 }
 
-/// Removes from the value of `disable` the k3s components that Caravel does not have, and returns a
-/// notice for each.
-fn remove_unneeded(value: &mut Value) -> Vec<Outcome> {
-    match value {
-        Value::Array(items) => items.iter_mut().flat_map(remove_unneeded).collect(),
-        Value::String(list) => {
-            let outcomes: Vec<Outcome> = list.split(',').flat_map(sources::unneeded).collect();
-            if !outcomes.is_empty() {
-                let is_kept = |item: &&str| sources::unneeded(item).is_empty();
-                let kept = Vec::from_iter(list.split(',').filter(is_kept)).join(",");
-                *value = if kept.is_empty() {
-                    Value::Null
-                } else {
-                    kept.into()
-                };
-            }
-            outcomes
+/// Removes from the value of `disable` the k3s components that Caravel does not have, and returns
+/// an `Outcome::Harmless` for each. For example, `runtimes,coredns` becomes `coredns`.
+fn remove_absent_components(value: &mut Value) -> Vec<Outcome> {
+    let list = match value {
+        Value::Array(items) => {
+            return items
+                .iter_mut()
+                .flat_map(remove_absent_components)
+                .collect();
         }
-        _ => Vec::new(),
+        Value::String(list) => list,
+        _ => return Vec::new(),
+    };
+    let mut remaining = Vec::new();
+    let mut outcomes = Vec::new();
+    for component in list.split(',') {
+        // This is empty unless Caravel lacks the component.
+        let harmless = sources::unneeded(component);
+        if harmless.is_empty() {
+            remaining.push(component);
+        }
+        outcomes.extend(harmless);
     }
+    let new_list = remaining.join(",");
+    if !outcomes.is_empty() {
+        *value = if new_list.is_empty() {
+            Value::Null
+        } else {
+            new_list.into()
+        };
+    }
+    outcomes
 }
 
 impl Translated {
+    /// Adds a setting whose key is Caravel's own, or unknown. Only its value may be corrected.
+    fn keep(&mut self, mut setting: Setting, is_node: bool) {
+        // Configuration templates, such as Ansible's, write an unset variable as an empty string.
+        let k3s_has_key = table::row_for_name(TOP_LEVEL_SCOPE, &setting.key).is_some();
+        if k3s_has_key && setting.value == "" {
+            setting.value = Value::Null;
+        }
+        if setting.key == "disable" && !is_node {
+            let outcomes = remove_absent_components(&mut setting.value);
+            self.add(outcomes, &setting.place);
+        }
+        self.settings.push(setting);
+    }
+
+    /// Adds the translation of a setting that only k3s has.
+    fn replace(&mut self, mut setting: Setting, s3: S3Switches) {
+        // Caravel has no switch for plain HTTP, so the scheme goes into the endpoint.
+        let needs_http_scheme = s3.is_over_http && setting.key == "etcd-s3-endpoint";
+        if needs_http_scheme
+            && let Value::String(endpoint) = &mut setting.value
+            && !endpoint.contains("://")
+        {
+            endpoint.insert_str(0, "http://");
+        }
+        let mut outcomes = translate_key(&setting.key, &setting.value);
+        // Without `etcd-s3: true`, an S3 key has no effect, even one that would be refused.
+        let is_unused_s3_key = setting.key.starts_with("etcd-s3-") && !s3.is_enabled;
+        if is_unused_s3_key && !outcomes.is_empty() {
+            outcomes = vec![Outcome::Harmless {
+                subject: setting.key,
+                reason: "`etcd-s3` is not true".to_owned(),
+            }];
+        }
+        self.add(outcomes, &setting.place);
+    }
+
+    /// Records the outcomes of the setting that was written at `place`, such as a file and line.
     fn add(&mut self, outcomes: Vec<Outcome>, place: &str) {
         for outcome in outcomes {
             match outcome {

@@ -141,7 +141,8 @@ fn parsed(daemon: &str, text: &str) -> (crate::cli::Command, Merged) {
         .map(OsString::from)
         .into();
     let text = format!("{text}\netc-dir: /nonexistent");
-    let file = merge(args, &crate::cli::Cli::command(), &|_| false, &|_| {
+    let is_variable_set = |_: &str| false;
+    let file = merge(args, &crate::cli::Cli::command(), &is_variable_set, &|_| {
         Ok(text.clone())
     })
     .unwrap();
@@ -229,6 +230,13 @@ fn an_ordinary_word_in_an_error_is_not_mistaken_for_a_key() {
     }
 }
 
+#[derive(Debug, PartialEq)]
+enum Startup {
+    JoinsAsServer,
+    DoesNotJoin,
+    FileRefused,
+}
+
 /// In k3s, the keys `server` and `token` make a server join an existing cluster. With those keys, a
 /// new server must not silently create a cluster of its own.
 #[test]
@@ -253,28 +261,28 @@ fn k3s_join_keys_create_no_second_cluster() {
     let own_token_file = "server: https://lb.test:6443\ntoken-file: /nonexistent/node-token";
     let token_file_not_yet_written =
         "server: https://lb.test:6443\ntoken-file: /nonexistent/secret";
-    // The columns are the daemon, its file, and whether the daemon joins an existing cluster as a
-    // server. The last column is `None` if the file is refused. `up` runs a server and a node. A
-    // token that begins with `K10` is from an existing cluster.
+    // The columns are the daemon, its file, and the expected outcome. `up` runs a server and a
+    // node. A token that begins with `K10` is from an existing cluster.
     #[rustfmt::skip] // a table
     let cases = [
-        ("server", join_keys, Some(true)),
-        ("up", join_keys, Some(true)),
-        ("up", "token: K10aa::server:b", None),
-        ("server", "server: https://127.0.0.1:7443\ntoken: t", Some(true)),
-        ("node", join_keys, Some(false)),
-        ("up", "token: secret", Some(false)),
-        ("up", "server: ''\ntoken: secret", Some(false)),
-        ("server", "server: https://127.0.0.1:6443\ntoken: t", Some(false)),
-        ("server", own_token_file, Some(false)),
-        ("up", token_file_not_yet_written, Some(true)),
-        ("up", &format!("{token_file_not_yet_written}\ncluster-init: true"), Some(false)),
-        ("server", &format!("{join_keys}\ncluster-init: true"), Some(true)),
-        ("server", "server: https://lb.test\ntoken: K10aa::a:b\ncluster-init: true", Some(false)),
-        ("server", &format!("{has_own_cluster}\ncluster-init: true"), Some(false)),
-        ("server", &format!("{join_keys}\njoin: https://192.0.2.77:6443"), Some(true)),
-        ("server", &has_own_cluster, Some(false)),
-        ("server", &interrupted, Some(false)),
+        ("server", join_keys, Startup::JoinsAsServer),
+        ("up", join_keys, Startup::JoinsAsServer),
+        ("up", "token: K10aa::server:b", Startup::FileRefused),
+        ("server", "server: https://127.0.0.1:7443\ntoken: t", Startup::JoinsAsServer),
+        ("node", join_keys, Startup::DoesNotJoin),
+        ("up", "token: secret", Startup::DoesNotJoin),
+        ("up", "server: ''\ntoken: secret", Startup::DoesNotJoin),
+        // This URL is the server's own address, unlike the one with port 7443.
+        ("server", "server: https://127.0.0.1:6443\ntoken: t", Startup::DoesNotJoin),
+        ("server", own_token_file, Startup::DoesNotJoin),
+        ("up", token_file_not_yet_written, Startup::JoinsAsServer),
+        ("up", &format!("{token_file_not_yet_written}\ncluster-init: true"), Startup::DoesNotJoin),
+        ("server", &format!("{join_keys}\ncluster-init: true"), Startup::JoinsAsServer),
+        ("server", "server: https://lb.test\ntoken: K10aa::a:b\ncluster-init: true", Startup::DoesNotJoin),
+        ("server", &format!("{has_own_cluster}\ncluster-init: true"), Startup::DoesNotJoin),
+        ("server", &format!("{join_keys}\njoin: https://192.0.2.77:6443"), Startup::JoinsAsServer),
+        ("server", &has_own_cluster, Startup::DoesNotJoin),
+        ("server", &interrupted, Startup::DoesNotJoin),
     ];
     for (daemon, text, expected) in cases {
         let empty_data_dir = if text.contains("data-dir") {
@@ -289,8 +297,12 @@ fn k3s_join_keys_create_no_second_cluster() {
             crate::cli::Command::Up(args) => !args.server.join.is_empty(),
             _ => false,
         };
-        let accepted = hazards::refuse_second_cluster(&command, &file).ok();
-        assert_eq!(accepted.map(|()| joins), expected, "{daemon}: {text}");
+        let outcome = match hazards::refuse_second_cluster(&command, &file) {
+            Err(_) => Startup::FileRefused,
+            Ok(()) if joins => Startup::JoinsAsServer,
+            Ok(()) => Startup::DoesNotJoin,
+        };
+        assert_eq!(outcome, expected, "{daemon}: {text}");
     }
 }
 
@@ -310,17 +322,16 @@ fn a_bind_address_produces_a_notice_if_the_daemon_runs_a_node() {
 
 #[test]
 fn an_ignored_server_key_is_reported_unless_it_was_added_after_the_first_start() {
-    let early = include_str!("../../../../tests/upgrade/formats/enrollment.json");
-    let later = include_str!("../../../../tests/upgrade/formats/enrollment-created-by.json");
-    // `enrollment` is the membership record that a server writes at its first start. `early` is the
-    // record of release 0.5.0 or before, which ignored the key `server` even at the first start.
-    // `later` is the record of a newer release. With `None`, the server has never started.
+    let up_to_0_5_0 = include_str!("../../../../tests/upgrade/formats/enrollment.json");
+    let after_0_5_0 = include_str!("../../../../tests/upgrade/formats/enrollment-created-by.json");
+    // `enrollment` is the membership record that a server writes at its first start. Releases up to
+    // 0.5.0 ignored the key `server` even then. With `None`, the server has never started.
     for (enrollment, extra_line, is_reported) in [
         (None, "", true),
         (None, "cluster-init: true", true),
-        (Some(later), "", false),
-        (Some(early), "", true),
-        (Some(early), "cluster-init: true", false),
+        (Some(after_0_5_0), "", false),
+        (Some(up_to_0_5_0), "", true),
+        (Some(up_to_0_5_0), "cluster-init: true", false),
     ] {
         let text =
             format!("server: https://192.0.2.77\nserver-data-dir: /nonexistent\n{extra_line}");

@@ -64,7 +64,7 @@ mod tests {
         // Columns: a file that the machine's first start wrote, its contents, a line of the main
         // configuration file, and whether drop-ins are read. Only the `new_*` contents record the
         // release that wrote them.
-        for (file, state, key, is_read) in [
+        for (file, state, setting, is_read) in [
             ("peer/other", "", "", true),
             ("peer/server.json", server, "", false),
             ("peer/server.json", server, "read-k3s-sources: true", true),
@@ -81,10 +81,17 @@ mod tests {
             let root = temporary.path().display();
             let line = format!("caravel up --config={root}/c --etc-dir {root}");
             let args = line.split(' ').map(OsString::from).collect();
-            let text = format!("node-data-dir: {root}\n{key}");
-            let merged = merge(args, &Cli::command(), &|_| false, &|_| Ok(text.clone())).unwrap();
-            let found = (merged.get("max-pods").is_some(), merged.notices.is_empty());
-            assert_eq!(found, (is_read, is_read), "{file} {key}");
+            let text = format!("node-data-dir: {root}\n{setting}");
+            let has_variable = |_: &str| false;
+            let merged =
+                merge(args, &Cli::command(), &has_variable, &|_| Ok(text.clone())).unwrap();
+            assert_eq!(
+                merged.get("max-pods").is_some(),
+                is_read,
+                "{file} {setting}"
+            );
+            // Drop-ins that are not read cause a notice.
+            assert_eq!(merged.notices.is_empty(), is_read, "{file} {setting}");
         }
     }
 }

@@ -1,5 +1,14 @@
 //! Converts the value of one key of the configuration file into command-line flags, and checks each
-//! flag's value with the flag's own clap parser.
+//! flag's value with the flag's own clap parser. The result depends on the kind of flag:
+//!
+//! ```text
+//! switch            log-json: yes                  --log-json
+//! single value      peer-port: 0x10                --peer-port=16
+//! repeatable        tls-san: a, b                  --tls-san=a --tls-san=b
+//! comma-separated   node-ip: [10.0.0.1, fd00::1]   --node-ip=10.0.0.1,fd00::1
+//! ```
+//!
+//! The file's scalars arrive as strings, even numbers and booleans. The flag gives them a type.
 
 use clap::{Arg, ArgAction, Command};
 use serde_json::Value;
@@ -9,59 +18,17 @@ use std::num::{IntErrorKind, ParseIntError};
 /// Returns the flags for `key: value`, or all errors. Each error is the rest of a sentence that
 /// begins with the key, such as "must be a single value, not a list".
 pub(super) fn flags(arg: &Arg, key: &str, value: &Value) -> Result<Vec<String>, Vec<String>> {
-    let is_switch = matches!(arg.get_action(), ArgAction::SetTrue);
-    // `yes` and `off` are read as booleans only if the flag takes a boolean, because a node, for
-    // example, may be named `no`.
-    let choices = arg.get_possible_values();
-    let is_boolean = is_switch
-        || choices
-            .iter()
-            .map(|choice| choice.get_name())
-            .eq(["true", "false"]);
-    let boolean = value
-        .as_str()
-        .and_then(caravel_yaml::boolean)
-        .filter(|_| is_boolean)
-        .map(Value::Bool);
-    let repeats = matches!(arg.get_action(), ArgAction::Append);
-    let delimiter = arg.get_value_delimiter();
-    let wrong = |expected: &str, found: &str| vec![format!("must be {expected}, not {found}")];
-    let texts: Vec<String> = match boolean.as_ref().unwrap_or(value) {
-        Value::Null => return Ok(Vec::new()),
-        Value::Bool(is_set) if is_switch => {
-            return Ok(Vec::from_iter(is_set.then(|| format!("--{key}"))));
-        }
-        _ if is_switch => {
-            return Err(wrong(
-                "true or false",
-                value.as_str().unwrap_or("a list or mapping"),
-            ));
-        }
-        Value::Array(items) if repeats || delimiter.is_some() => {
-            let items: Option<_> = items
-                .iter()
-                .filter(|item| !item.is_null())
-                .map(scalar)
-                .collect();
-            items.ok_or_else(|| wrong("a list of strings", "a nested list or mapping"))?
-        }
-        Value::Array(_) => return Err(wrong("a single value", "a list")),
-        other => vec![scalar(other).ok_or_else(|| wrong("a single value", "a mapping"))?],
-    };
-    let mut items: Vec<&str> = match delimiter {
-        Some(delimiter) => texts
-            .iter()
-            .flat_map(|text| text.split(delimiter))
-            .map(str::trim)
-            .collect(),
-        None => texts.iter().map(String::as_str).collect(),
-    };
-    // Drop the empty items that stray commas produce. A single empty value is kept, because it may
-    // mean "none".
-    if delimiter.is_some() && items.len() > 1 {
-        items.retain(|item| !item.is_empty());
+    if value.is_null() {
+        return Ok(Vec::new());
     }
-    let items: Vec<String> = items.into_iter().map(|item| decimal(arg, item)).collect();
+    if matches!(arg.get_action(), ArgAction::SetTrue) {
+        return switch_flags(key, value);
+    }
+    let texts = texts_of(arg, value)?;
+    let items: Vec<String> = split(&texts, arg.get_value_delimiter())
+        .into_iter()
+        .map(|item| decimal(arg, item))
+        .collect();
     let errors: Vec<String> = items
         .iter()
         .filter_map(|item| parse_error(arg, item))
@@ -69,10 +36,87 @@ pub(super) fn flags(arg: &Arg, key: &str, value: &Value) -> Result<Vec<String>, 
     if !errors.is_empty() {
         return Err(errors);
     }
-    if repeats || items.is_empty() {
+    // A repeatable flag is written once for each item. An empty list produces no flag.
+    if is_repeatable(arg) || items.is_empty() {
         return Ok(items.iter().map(|item| format!("--{key}={item}")).collect());
     }
     Ok(vec![format!("--{key}={}", items.join(","))])
+}
+
+/// Returns `--key` for a true value, and no flag for a false one.
+fn switch_flags(key: &str, value: &Value) -> Result<Vec<String>, Vec<String>> {
+    match value.as_bool().or_else(|| spelled_boolean(value)) {
+        Some(true) => Ok(vec![format!("--{key}")]),
+        Some(false) => Ok(Vec::new()),
+        None => {
+            let found = value.as_str().unwrap_or("a list or mapping");
+            Err(must_be("true or false", found))
+        }
+    }
+}
+
+/// Checks that the value has a shape that the flag accepts, and returns its strings.
+fn texts_of(arg: &Arg, value: &Value) -> Result<Vec<String>, Vec<String>> {
+    // `yes` and `off` are read as booleans only if the flag takes a boolean, because a node, for
+    // example, may be named `no`.
+    if takes_boolean(arg)
+        && let Some(boolean) = spelled_boolean(value)
+    {
+        return Ok(vec![boolean.to_string()]);
+    }
+    let takes_list = is_repeatable(arg) || arg.get_value_delimiter().is_some();
+    match value {
+        Value::Array(list) if takes_list => {
+            let texts: Option<Vec<String>> = list
+                .iter()
+                .filter(|item| !item.is_null())
+                .map(scalar)
+                .collect();
+            texts.ok_or_else(|| must_be("a list of strings", "a nested list or mapping"))
+        }
+        Value::Array(_) => Err(must_be("a single value", "a list")),
+        other => match scalar(other) {
+            Some(text) => Ok(vec![text]),
+            None => Err(must_be("a single value", "a mapping")),
+        },
+    }
+}
+
+/// Splits each text at the flag's delimiter, if the flag has one.
+fn split(texts: &[String], delimiter: Option<char>) -> Vec<&str> {
+    let Some(delimiter) = delimiter else {
+        return texts.iter().map(String::as_str).collect();
+    };
+    let mut items: Vec<&str> = texts
+        .iter()
+        .flat_map(|text| text.split(delimiter))
+        .map(str::trim)
+        .collect();
+    // Drop the empty items that stray commas produce. A single empty value is kept, because it may
+    // mean "none".
+    if items.len() > 1 {
+        items.retain(|item| !item.is_empty());
+    }
+    items
+}
+
+fn is_repeatable(arg: &Arg) -> bool {
+    matches!(arg.get_action(), ArgAction::Append)
+}
+
+fn takes_boolean(arg: &Arg) -> bool {
+    let choices = arg.get_possible_values();
+    let names = choices.iter().map(|choice| choice.get_name());
+    names.eq(["true", "false"])
+}
+
+/// Reads a string such as `true`, `yes` or `off` as a boolean.
+fn spelled_boolean(value: &Value) -> Option<bool> {
+    value.as_str().and_then(caravel_yaml::boolean)
+}
+
+fn must_be(expected: &str, found: &str) -> Vec<String> {
+    vec![format!("must be {expected}, not {found}")]
 }
 
 fn scalar(value: &Value) -> Option<String> {
@@ -99,6 +143,7 @@ fn decimal(arg: &Arg, text: &str) -> String {
 
 /// Returns the reason why the parser of `arg` rejects `text`, if it does.
 fn parse_error(arg: &Arg, text: &str) -> Option<String> {
+    // Run the parser through a command that has only this one flag.
     let alone = Arg::new("value")
         .long("value")
         .value_parser(arg.get_value_parser().clone())

@@ -122,7 +122,11 @@ impl Candidate {
                     generation: last.map(|last| last.generation),
                     ..Announcements::default()
                 };
-                wanted.send_if_modified(|old| std::mem::replace(old, new.clone()) != new);
+                wanted.send_if_modified(|current| {
+                    let is_changed = *current != new;
+                    *current = new;
+                    is_changed
+                });
                 // Log when this server gains or loses the address.
                 let holds_now = !owned.borrow().is_empty();
                 if holds != holds_now {

@@ -3,9 +3,6 @@
 //!
 //! It is a separate process, so that pods can still reach the API while the node daemon restarts.
 //! The daemon writes the list of servers to a file ([`caravel_bootstrap::servers`]).
-//!
-//! The [`Fence`] holds the ID of the node's cluster, and makes the load balancer refuse servers
-//! from before a restore or reset. [`pinned_cluster`] stores that ID across restarts.
 
 use crate::cli::BalancerArgs;
 use anyhow::Context as _;
@@ -36,12 +33,15 @@ pub const MEMORY_LIMIT: u64 = 512 << 20;
 
 pub async fn run(args: BalancerArgs) -> anyhow::Result<()> {
     let ca = watch::Sender::new(read_ca(&args.kubeconfig)?);
-    let list = watch::Sender::new(servers::read(&args.servers)?);
-    let pinned = args.servers.with_file_name(pinned_cluster::FILE);
+    let server_list = watch::Sender::new(servers::read(&args.servers)?);
+    let cluster_id_file = args.servers.with_file_name(pinned_cluster::FILE);
     // The file in which this process reports its cluster ID and refused servers to the daemon.
-    let status = OwnFiles(&args.kubeconfig).status();
+    let status_file = OwnFiles(&args.kubeconfig).status();
+    // The fence holds the ID of the node's own cluster. The load balancer uses it to refuse servers
+    // from before a restore or reset.
     let fence = watch::Sender::new(Fence::default());
-    fence.send_modify(|fence| fence.own = pinned_cluster::load(&pinned, &ca.borrow()));
+    let cluster_id = pinned_cluster::load(&cluster_id_file, &ca.borrow());
+    fence.send_modify(|fence| fence.own = cluster_id);
     let listen = |address| {
         caravel_dns::listener(address).with_context(|| {
             format!("listen on {address} for the API server load balancer (--balancer-port)")
@@ -49,14 +49,29 @@ pub async fn run(args: BalancerArgs) -> anyhow::Result<()> {
     };
     let listeners = args.listen.into_iter().map(listen);
     let listeners = listeners.collect::<anyhow::Result<_>>()?;
-    let end = CancellationToken::new();
-    caravel_bootstrap::signals::cancel_after(caravel_bootstrap::signals::terminated(), end.clone());
+    let shutdown = CancellationToken::new();
+    caravel_bootstrap::signals::cancel_after(
+        caravel_bootstrap::signals::terminated(),
+        shutdown.clone(),
+    );
+    let serve = balance::run_with_changing_ca(
+        listeners,
+        server_list.subscribe(),
+        ca.subscribe(),
+        fence.clone(),
+        shutdown.clone(),
+    );
+    let drain_timeout = async {
+        shutdown.cancelled().await;
+        tokio::time::sleep(DRAIN_TIMEOUT).await;
+    };
     tokio::select! {
-        () = balance::run_with_changing_ca(listeners, list.subscribe(), ca.subscribe(), fence.clone(), end.clone()) => {}
-        () = pinned_cluster::report(&fence, &pinned, &status, ca.subscribe()) => {}
-        () = poll_into(|| servers::read(&args.servers), &list, SERVERS_PERIOD) => {}
+        () = serve => {}
+        () = drain_timeout => {}
+        // The remaining branches keep the files and the values in step.
+        () = pinned_cluster::report(&fence, &cluster_id_file, &status_file, ca.subscribe()) => {}
+        () = poll_into(|| servers::read(&args.servers), &server_list, SERVERS_PERIOD) => {}
         () = poll_into(|| read_ca(&args.kubeconfig), &ca, CA_PERIOD) => {}
-        () = async { end.cancelled().await; tokio::time::sleep(DRAIN_TIMEOUT).await } => {}
     }
     Ok(())
 }
@@ -87,10 +102,11 @@ async fn poll_into<T: PartialEq>(
         match read() {
             Ok(new) => {
                 value.send_if_modified(|old| {
-                    *old != new && {
+                    let has_changed = *old != new;
+                    if has_changed {
                         *old = new;
-                        true
                     }
+                    has_changed
                 });
             }
             Err(error) => tracing::debug!("the last value stays in use: {}", describe(&error)),

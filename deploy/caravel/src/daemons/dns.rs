@@ -10,8 +10,9 @@
 //!
 //! This also works for a predecessor of release 0.3.0, which listens on port 53 itself.
 //!
-//! The run directory has the PID of the newest process in `dns.pid`, and that of its predecessor in
-//! `dns.old`.
+//! The two sides communicate through files in the run directory. `dns.pid` has the PID of the
+//! newest process, and `dns.old` that of its predecessor. The DNS process (`run`, `publish`) writes
+//! its ports to `dns.status`, and the node daemon (`component`, `supervise`) reads that file.
 
 use crate::cli::DnsArgs;
 use anyhow::Context as _;
@@ -86,7 +87,8 @@ async fn publish(args: &DnsArgs, mut status: watch::Receiver<Status>) -> anyhow:
         let current = status.borrow_and_update().clone();
         let predecessor = OwnFiles(&args.kubeconfig).predecessor();
         // Write the file only while this process listens, and has not become a predecessor itself.
-        if !current.is_listening || predecessor.is_some_and(|old| old.pid.unsigned_abs() == pid) {
+        let is_predecessor = predecessor.is_some_and(|old| old.pid.unsigned_abs() == pid);
+        if !current.is_listening || is_predecessor {
             continue;
         }
         let (namespace, name) = caravel_dns::CONFIG_MAP;
@@ -126,32 +128,45 @@ async fn publish(args: &DnsArgs, mut status: watch::Receiver<Status>) -> anyhow:
     }
 }
 
-fn read(status: &Path) -> Option<Serving> {
-    serde_json::from_slice(&std::fs::read(status).ok()?).ok()
+fn read_serving(status_file: &Path) -> Option<Serving> {
+    serde_json::from_slice(&std::fs::read(status_file).ok()?).ok()
+}
+
+/// The process that wrote `dns.status`, with the file's content.
+#[derive(Clone, Copy)]
+enum StatusWriter<'a> {
+    /// The file is missing or unreadable.
+    Nobody,
+    Newest(&'a Serving),
+    Older(&'a Serving),
 }
 
 /// Whether the newest DNS process wrote `serving`.
-fn is_newest(status: &Path, serving: &Serving) -> bool {
-    Process::load(&status.with_extension("pid"))
+fn is_newest(status_file: &Path, serving: &Serving) -> bool {
+    Process::load(&status_file.with_extension("pid"))
         .is_some_and(|newest| newest.pid.unsigned_abs() == serving.pid)
 }
 
 /// Returns the ports that the firewall rules must route to: the predecessor's ports until the
-/// successor listens, and then `wanted`. `predecessor` is a PID. `listening` has the content of
-/// `dns.status`, and whether the newest process wrote it.
+/// successor listens, and then `wanted`.
 fn serving_ports(
     wanted: DnsPorts,
-    predecessor: Option<u32>,
-    listening: Option<(&Serving, bool)>,
+    predecessor_pid: Option<u32>,
+    writer: StatusWriter<'_>,
 ) -> DnsPorts {
-    match (predecessor, listening) {
-        (None, _) | (_, Some((_, true))) => wanted,
-        (Some(pid), Some((serving, false))) if serving.pid == pid => DnsPorts {
+    let Some(predecessor_pid) = predecessor_pid else {
+        return wanted;
+    };
+    match writer {
+        // The successor already listens.
+        StatusWriter::Newest(_) => wanted,
+        // Only the predecessor listens, on the ports in its status.
+        StatusWriter::Older(serving) if serving.pid == predecessor_pid => DnsPorts {
             dns: serving.port,
             metrics: serving.metrics_port,
         },
-        // Release 0.3.0 writes no status.
-        (Some(_), _) => DnsPorts {
+        // The predecessor has written no status, so it is of release 0.3.0, and listens on port 53.
+        StatusWriter::Older(_) | StatusWriter::Nobody => DnsPorts {
             dns: DNS_PORT,
             ..wanted
         },
@@ -189,6 +204,9 @@ pub fn component(config: &NodeConfig, client: Config, memory_limit: u64) -> Comp
     })
 }
 
+/// Runs the node daemon's side of the replacement. It asks for firewall rules through `dns_ports`,
+/// and learns from `translated_to` which ports the applied rules route to. `Resident::run` stops
+/// the predecessor once `has_taken_over` returns true.
 async fn supervise(
     resident: Arc<Resident>,
     wanted: DnsPorts,
@@ -196,8 +214,10 @@ async fn supervise(
 ) -> std::convert::Infallible {
     if !is_enabled {
         resident.terminate();
-        // The first closure says that no process is needed, so this starts none. It never returns.
-        resident.run(|| false, || true).await;
+        // This starts no process, and never returns.
+        let is_needed = || false;
+        let has_taken_over = || true;
+        resident.run(is_needed, has_taken_over).await;
     }
     let residents = &resident.residents;
     let file = resident.run_dir.join("dns.status");
@@ -206,22 +226,27 @@ async fn supervise(
     // `Resident::run` calls this after each of its checks. It also publishes the ports for the
     // firewall rules, and turns the process's problems into warnings.
     let has_taken_over = move || {
-        let serving = read(&file);
-        let listening = serving
-            .as_ref()
-            .map(|serving| (serving, is_newest(&file, serving)));
+        let serving = read_serving(&file);
+        let writer = match &serving {
+            None => StatusWriter::Nobody,
+            Some(serving) if is_newest(&file, serving) => StatusWriter::Newest(serving),
+            Some(serving) => StatusWriter::Older(serving),
+        };
         let predecessor = Process::load(&file.with_extension("old"));
         let ports = serving_ports(
             wanted,
             predecessor.map(|old| old.pid.unsigned_abs()),
-            listening,
+            writer,
         );
-        residents
-            .dns_ports
-            .send_if_modified(|old| std::mem::replace(old, ports) != ports);
-        if let Some((serving, true)) = listening
-            && serving.problems != problems
-        {
+        residents.dns_ports.send_if_modified(|published| {
+            let has_changed = *published != ports;
+            *published = ports;
+            has_changed
+        });
+        let StatusWriter::Newest(serving) = writer else {
+            return false;
+        };
+        if serving.problems != problems {
             problems.clone_from(&serving.problems);
             warnings.clear();
             warnings.extend(
@@ -231,9 +256,10 @@ async fn supervise(
             );
         }
         // The successor has taken over once it listens and the applied rules route to its ports.
-        matches!(listening, Some((_, true))) && *residents.translated_to.borrow() == Some(wanted)
+        *residents.translated_to.borrow() == Some(wanted)
     };
-    resident.run(|| true, has_taken_over).await
+    let is_needed = || true;
+    resident.run(is_needed, has_taken_over).await
 }
 
 #[cfg(test)]
@@ -252,26 +278,26 @@ mod tests {
             metrics_port: 6454,
             problems: Vec::new(),
         };
-        for (case, predecessor, listening, expected) in [
-            ("a first start", None, None, 7000),
-            ("an upgrade from 0.3.0", Some(4), None, 53),
+        for (case, predecessor_pid, writer, expected_port) in [
+            ("a first start", None, StatusWriter::Nobody, 7000),
+            ("an upgrade from 0.3.0", Some(4), StatusWriter::Nobody, 53),
             (
                 "an upgrade from 0.3.0, with a stale status from before a rollback",
                 Some(4),
-                Some((&serving, false)),
+                StatusWriter::Older(&serving),
                 53,
             ),
-            ("a new port", Some(5), Some((&serving, false)), 6453),
+            ("a new port", Some(5), StatusWriter::Older(&serving), 6453),
             (
                 "the successor listens",
                 Some(4),
-                Some((&serving, true)),
+                StatusWriter::Newest(&serving),
                 7000,
             ),
         ] {
             assert_eq!(
-                serving_ports(wanted, predecessor, listening).dns,
-                expected,
+                serving_ports(wanted, predecessor_pid, writer).dns,
+                expected_port,
                 "{case}"
             );
         }

@@ -18,7 +18,7 @@ use std::time::Duration;
 pub async fn run(args: IngressArgs) -> anyhow::Result<()> {
     let text = caravel_yaml::read_file(&args.kubeconfig)
         .with_context(|| format!("read {}", args.kubeconfig.display()))?;
-    let config = Kubeconfig::parse(&text)?.config();
+    let client_config = Kubeconfig::parse(&text)?.config();
     let config = caravel_ingress::Config {
         node: args.node,
         listen: args.listen,
@@ -29,7 +29,7 @@ pub async fn run(args: IngressArgs) -> anyhow::Result<()> {
         },
         run_dir: OwnFiles(&args.kubeconfig).writable_directory(),
         feed_socket: args.kubeconfig.with_file_name(caravel_endpoints::SOCKET),
-        client: connect::multiplexed_client(&config, &config.servers[0])?,
+        client: connect::multiplexed_client(&client_config, &client_config.servers[0])?,
     };
     // This future waits for a shutdown signal. It then returns whether a newer proxy process is
     // replacing this one.
@@ -93,10 +93,11 @@ async fn supervise((resident, client, node): (Arc<Resident>, kube::Client, Strin
         was_excluded = is_excluded;
         std::future::ready(())
     });
-    // `run` starts the proxy while the first closure is true. The second closure says that an old
-    // proxy process may be stopped without waiting for its replacement.
+    let is_needed = || needed.load(Ordering::Relaxed);
+    // An old proxy process may be stopped without waiting for its replacement.
+    let has_taken_over = || true;
     tokio::select! {
         () = watch_demand => {}
-        never = resident.run(|| needed.load(Ordering::Relaxed), || true) => match never {},
+        never = resident.run(is_needed, has_taken_over) => match never {},
     }
 }

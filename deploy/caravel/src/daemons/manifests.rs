@@ -22,10 +22,10 @@ pub fn decode(bytes: &[u8]) -> anyhow::Result<Vec<Pod>> {
     for json in caravel_yaml::documents_to_json(bytes, &is_string)? {
         let mut value: Value = serde_json::from_slice(&json)?;
         match value["kind"].as_str() {
-            Some("Pod") => pods.push(pod(value)?),
+            Some("Pod") => pods.push(decode_pod(value)?),
             Some("PodList" | "List") => {
                 for item in value["items"].as_array_mut().into_iter().flatten() {
-                    pods.push(pod(item.take())?);
+                    pods.push(decode_pod(item.take())?);
                 }
             }
             _ => bail!("kind must be Pod or PodList"),
@@ -40,11 +40,9 @@ pub fn decode(bytes: &[u8]) -> anyhow::Result<Vec<Pod>> {
     Ok(pods)
 }
 
-fn pod(value: Value) -> anyhow::Result<Pod> {
-    let (resource_type, rules) = (
-        Pod::resource_type(),
-        caravel_registry::resource(Pod::resource_type()),
-    );
+fn decode_pod(value: Value) -> anyhow::Result<Pod> {
+    let resource_type = Pod::resource_type();
+    let rules = caravel_registry::resource(resource_type);
     let unknown = caravel_registry::unknown_fields(resource_type, value.to_string().as_bytes());
     if !unknown.is_empty() {
         bail!(unknown.join(", "));

@@ -60,10 +60,14 @@ fn field_bytes(text: &str, name: &str) -> Option<usize> {
 fn limit(read: &dyn Fn(&Path) -> Option<String>) -> Option<usize> {
     let mut lowest = field_bytes(&read(Path::new("/proc/meminfo"))?, "MemTotal:")?;
     let cgroups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
-    let hierarchies = cgroups
-        .lines()
-        .filter_map(|line| line.split_once(':')?.1.split_once(":/"));
-    for (controllers, own) in hierarchies {
+    // Each line is `ID:CONTROLLERS:/PATH`.
+    for line in cgroups.lines() {
+        let Some((_id, rest)) = line.split_once(':') else {
+            continue;
+        };
+        let Some((controllers, own)) = rest.split_once(":/") else {
+            continue;
+        };
         // The line for cgroup v2 names no controllers.
         let (root, files): (_, &[_]) = match controllers {
             "" => ("/sys/fs/cgroup", &["memory.max", "memory.high"]),

@@ -2,9 +2,14 @@
 //! configuration that the flags give.
 //!
 //! The node's *identity* is the certificates and cluster settings that it gets when it joins. A
-//! *component* is a supervised task of this daemon. A *resident* is a helper process that outlives
-//! the daemon, such as the DNS server or the node's local API load balancer. A `Drain` stops the
-//! node's pods when the machine shuts down.
+//! `Component` is a supervised task of this daemon.
+//!
+//! The daemon runs in layers, each of which calls the next:
+//!
+//! 1. `run` handles the shutdown signals.
+//! 2. `join_and_run` joins, and restarts the next layer when the certificates or addresses change.
+//! 3. `run_with_identity` starts the load balancer, and points the API clients at it.
+//! 4. `ApiClients::run` runs the agent, the DNS server, the Ingress proxy and WireGuard.
 
 pub mod inputs;
 mod offline;
@@ -16,7 +21,7 @@ use anyhow::Context as _;
 use caravel_agent::{DaemonState, Drain, NodeConfig, OfflineMode};
 use caravel_auth::join::JoinToken;
 use caravel_bootstrap::address::stable_address;
-use caravel_bootstrap::joining::{Identity, Joining, identity};
+use caravel_bootstrap::joining::{Identity, Joining};
 use caravel_bootstrap::pinned_cluster;
 use caravel_bootstrap::resident::Resident;
 use caravel_bootstrap::resident::confinement::Confinement;
@@ -41,6 +46,7 @@ pub async fn run(mut args: NodeArgs, state: DaemonState) -> anyhow::Result<()> {
     args.settings.embedded_registry = args.embedded_registry;
     let token = inputs::token(&args)?;
     let shutdown = CancellationToken::new();
+    // The drain stops the node's pods when the machine shuts down.
     let drain = Drain::new(args.settings.shutdown_grace_period);
     signals::cancel_after(
         crate::daemons::shutdown::requested(drain.clone()),
@@ -59,7 +65,7 @@ pub async fn check(settings: &NodeSettings, servers: &[String]) -> anyhow::Resul
     let inputs::Inputs { name, address, .. } = inputs::read(settings, servers).await?;
     if let Some(identity) = inputs::identity(settings)? {
         let drain = Drain::new(settings.shutdown_grace_period);
-        let config = config(settings.clone(), name, address, identity, servers, drain)?;
+        let config = node_config(settings.clone(), name, address, identity, servers, drain)?;
         // This parses the certificate and its key, and connects to nothing.
         caravel_client::connect::client(&config.client, "https://127.0.0.1")
             .context("load the node's identity")?;
@@ -99,13 +105,15 @@ pub async fn join_and_run(
     };
     let tls = caravel_bootstrap::joining::directory(&settings.node_data_dir);
     let mut identity = tokio::select! {
-        identity = identity(&tls, joining) => identity?,
+        joined = caravel_bootstrap::joining::identity(&tls, joining) => joined?,
         () = shutdown.cancelled() => return Ok(()),
     };
     // New certificates or a new address restart the agent within this process. Containers keep
     // running.
     loop {
-        let (reload, mut reloads) = tokio::sync::mpsc::channel(2);
+        // Two components request such a restart through this channel: `rotation` and
+        // `address_watch`.
+        let (reload_sender, mut reloads) = tokio::sync::mpsc::channel(2);
         let rotation = CertificateRotation {
             dir: tls.clone(),
             address,
@@ -113,7 +121,7 @@ pub async fn join_and_run(
             servers: servers.to_vec(),
             token: token.clone(),
             balancer_port: settings.balancer_port,
-            reload: reload.clone(),
+            reload: reload_sender.clone(),
         };
         let renewal = rotation.renewal();
         identity = tokio::select! {
@@ -124,10 +132,10 @@ pub async fn join_and_run(
         // In a dual-stack cluster, the address of the other IP family is detected unless it is set.
         let detects_second_ip = settings.node_ip.len() < 2
             && ranges.is_some_and(|ranges| ranges.of(Family::of(address).other()).is_some());
-        // With `false`, `stable_address` finds a non-temporary address of the other family.
-        let second_ip = (settings.node_ip.get(1).copied()).or(stable_address(address, false)
-            .await
-            .filter(|_| detects_second_ip));
+        let same_family = false;
+        let detected_ip = stable_address(address, same_family).await;
+        let configured_ip = settings.node_ip.get(1).copied();
+        let second_ip = configured_ip.or(detected_ip.filter(|_| detects_second_ip));
         let address_watch = AddressWatch {
             address,
             second_ip,
@@ -136,13 +144,13 @@ pub async fn join_and_run(
             first: initial_address,
             interface: settings.node_interface.clone(),
             server_url: server_url.clone(),
-            reload,
+            reload: reload_sender,
         };
         let triggers = vec![
             rotation.component(identity.clone()),
             address_watch.component(),
         ];
-        let mut config = config(
+        let mut config = node_config(
             settings.clone(),
             name.clone(),
             address,
@@ -159,16 +167,17 @@ pub async fn join_and_run(
             &identity,
             stop.clone(),
         ));
-        let next_reload = async {
+        let reload_requested = async {
             match reloads.recv().await {
                 // A daemon that is stopping its pods is not interrupted.
                 Some(reload) if !drain.is_requested() => Ok(reload),
                 _ => std::future::pending().await,
             }
         };
+        // Run the node until it exits or a restart is requested. Then stop it and apply the change.
         let next_reload = tokio::select! {
             result = &mut running => return result,
-            reload = supervise_during(triggers, &state.statuses, next_reload) => reload?,
+            reload = supervise_during(triggers, &state.statuses, reload_requested) => reload?,
         };
         stop.cancel();
         if let Err(error) = running.await {
@@ -234,12 +243,13 @@ async fn run_with_identity(
     // Create the node's directories, and restrict their permissions.
     caravel_agent::close_directories(&config)?;
     let servers = Servers::open(&tls, &config.client.servers);
+    // From here on, every client connects to the local load balancer, which knows the servers.
     let direct_servers = std::mem::replace(
         &mut config.client.servers,
         vec![format!("https://{balancer_address}")],
     );
     let (client, port) = (config.client.clone(), config.listen.port());
-    let balancer = balancer(&config, balancer_address, &servers);
+    let balancer = balancer_component(&config, balancer_address, &servers);
     let balancer_status = config.run_dir.join("balancer.status");
     // The DNS server and the Ingress proxy use the node's credential unless they have their own.
     let [dns_client, ingress_client] = match services {
@@ -312,7 +322,12 @@ impl ApiClients {
     }
 }
 
-fn balancer(config: &NodeConfig, balancer_address: SocketAddr, servers: &Servers) -> Component {
+/// Supervises the load balancer, which is a `Resident`: a process that outlives the daemon.
+fn balancer_component(
+    config: &NodeConfig,
+    balancer_address: SocketAddr,
+    servers: &Servers,
+) -> Component {
     const SERVERS: &str = "servers.json";
     let arguments = vec![
         format!("--listen={balancer_address},{}", config.api_for_pods),
@@ -359,7 +374,7 @@ async fn wait_for_balancer(balancer_address: SocketAddr) {
     }
 }
 
-fn config(
+fn node_config(
     settings: NodeSettings,
     name: String,
     address: IpAddr,
@@ -377,7 +392,7 @@ fn config(
             .cloned(),
     );
     let shared = settings.cni.network.resolve(&identity.network)?;
-    let network = |what: &str, text: &str| {
+    let parse_cidrs = |what: &str, text: &str| {
         text.parse::<Cidrs>()
             .with_context(|| format!("the cluster's {what} {text:?}"))
     };
@@ -420,7 +435,7 @@ fn config(
         program: caravel_lab::daemon::program()?,
         cgroup_parent: settings.cgroup_parent,
         cluster_domain: identity.domain,
-        cluster_cidr: network("cluster-cidr", &identity.cluster_cidr)?,
+        cluster_cidr: parse_cidrs("cluster-cidr", &identity.cluster_cidr)?,
         cluster_dns,
         api_for_pods: SocketAddr::new(cluster_dns, settings.balancer_port),
         residents: caravel_agent::Residents::new(settings.dns.ports(settings.balancer_port)?),
@@ -429,7 +444,10 @@ fn config(
         mtu: settings.mtu,
         vxlan_port: settings.vxlan_port,
         wireguard_port: settings.wireguard_port,
-        tunnels: (shared.overlay != Overlay::Auto).then_some(shared.overlay == Overlay::Always),
+        tunnels: match shared.overlay {
+            Overlay::Auto => None,
+            _ => Some(shared.overlay == Overlay::Always),
+        },
         allow_blocked_pods: settings.allow_blocked_pods,
         disable_peer_probes: settings.disable_peer_probes,
         resolv_conf: settings.resolv_conf,
@@ -461,6 +479,7 @@ mod tests {
     async fn components_stop_at_the_stop_token_while_the_work_continues() {
         let (stop, statuses) = (CancellationToken::new(), Statuses::default());
         let (alive, mut ended) = tokio::sync::mpsc::channel::<()>(1);
+        // The component owns the sender `alive`, so `recv` returns `None` once it has stopped.
         let dns = Component::restarting("dns", alive, |_| std::future::pending::<()>());
         let work = async {
             stop.cancel();

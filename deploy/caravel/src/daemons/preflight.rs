@@ -17,6 +17,7 @@ pub async fn check(daemon: &Command) -> anyhow::Result<Option<ServerConfig>> {
             config
         }
         Command::Node(args) => {
+            // The token is read only to see whether that fails.
             inputs::token(args)?;
             node::check(&args.settings, &args.server).await?;
             return Ok(None);

@@ -55,7 +55,9 @@ pub fn drop_unneeded(command: &Command) -> anyhow::Result<()> {
 fn server_capabilities(args: &ServerArgs) -> Vec<Capability> {
     // The server's kubeconfig, backups and audit log may be in any user's directory.
     let mut keep = vec![Capability::CAP_DAC_OVERRIDE, Capability::CAP_FOWNER];
-    keep.extend(args.write_kubeconfig_group.map(|_| Capability::CAP_CHOWN));
+    if args.write_kubeconfig_group.is_some() {
+        keep.push(Capability::CAP_CHOWN);
+    }
     keep.extend(capability_to_bind([args.https_listen_port, args.peer_port]));
     let data_dir = &args.server_data_dir;
     // Holding the API's virtual IP needs network capabilities, and a server may inherit

@@ -42,6 +42,7 @@ fn agent_token(args: &ServerArgs) -> anyhow::Result<Option<String>> {
 /// Like [`config`], but fails if `agent-token-file` is unreadable. It also fails if `token-file` is
 /// unreadable and the server has not joined the cluster yet.
 pub fn start_config(args: ServerArgs) -> anyhow::Result<ServerConfig> {
+    // The tokens are read here only for their errors, which `config` ignores.
     agent_token(&args)?;
     let token = join_token(&args);
     let config = config(args)?;

@@ -97,12 +97,13 @@ pub fn connect(role: &str) -> bool {
 
 pub fn send(report: &Report) {
     let mut installer = installer();
-    if let Some(socket) = &*installer
-        && let Ok(json) = serde_json::to_vec(report)
-        && socket
-            .send(&json)
-            .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
-    {
+    let Some(socket) = &*installer else { return };
+    let Ok(json) = serde_json::to_vec(report) else {
+        return;
+    };
+    let sent = socket.send(&json);
+    let has_installer_left = sent.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused);
+    if has_installer_left {
         *installer = None;
     }
 }
@@ -133,7 +134,11 @@ pub struct LogLayer;
 impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for LogLayer {
     fn on_event(&self, event: &tracing::Event<'_>, _: tracing_subscriber::layer::Context<'_, S>) {
         let metadata = event.metadata();
-        if *metadata.level() > tracing::Level::WARN
+        let is_warning_or_error = matches!(
+            *metadata.level(),
+            tracing::Level::WARN | tracing::Level::ERROR
+        );
+        if !is_warning_or_error
             || !metadata.target().starts_with("caravel")
             || installer().is_none()
         {

@@ -12,7 +12,7 @@ use caravel_client::{Kubeconfig, connect, describe};
 use caravel_exporter::warnings::Warning;
 use caravel_supervisor::Component;
 use std::net::{IpAddr, Ipv6Addr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -22,11 +22,9 @@ const WARN_EVERY: Duration = Duration::from_secs(60);
 pub async fn server_config(args: &UpArgs) -> anyhow::Result<caravel_server::ServerConfig> {
     let mut args = args.clone();
     let is_address_detected = server::detects_address(&args.server);
-    if let Some(name) = args
-        .node
-        .node_interface
-        .as_deref()
-        .filter(|_| is_address_detected)
+    // Unless a flag sets the server's address, take it from the node's network interface.
+    if let Some(name) = args.node.node_interface.as_deref()
+        && is_address_detected
     {
         // The address must be of the cluster's primary IP family, which this server may inherit
         // from the cluster. That family is known only once the configuration is built, and building
@@ -49,10 +47,12 @@ pub async fn server_config(args: &UpArgs) -> anyhow::Result<caravel_server::Serv
     Ok(config)
 }
 
+/// Runs the server and the node concurrently, until the token `shutdown` is cancelled and both have
+/// exited. The node first waits for the server, and reads the join token that the server writes.
 pub async fn run(mut args: UpArgs, state: DaemonState) -> anyhow::Result<()> {
     let config = server_config(&args).await?;
-    let detected = server::detects_address(&args.server).then_some(config.advertise);
-    if let Some(message) = other_than_node_ip(detected, &args.node.node_ip) {
+    let detected_address = server::detects_address(&args.server).then_some(config.advertise);
+    if let Some(message) = other_than_node_ip(detected_address, &args.node.node_ip) {
         let remedy =
             "set \"advertise-address\" to the address at which other machines reach this server";
         Warning::notice(message, remedy).until_restart();
@@ -63,43 +63,29 @@ pub async fn run(mut args: UpArgs, state: DaemonState) -> anyhow::Result<()> {
     let own_settings = args.server.cluster.own_settings();
     args.node.embedded_registry =
         own_settings.is_some_and(|own| own.embedded_registry) && config.cluster.embedded_registry;
-    let (kubeconfig, url, token_file) = (
-        config.kubeconfig_path(),
-        config.node_url(),
-        config.node_token_path(),
-    );
+    let kubeconfig = config.kubeconfig_path();
+    let node_url = config.node_url();
+    let token_file = config.node_token_path();
     let local_url = config.local_url();
     let shutdown = CancellationToken::new();
-    // The server stays up while the node stops its pods.
+    // If the machine shuts down, `drain` stops the node's pods before `shutdown` is cancelled, so
+    // the server stays up meanwhile.
     let drain = Drain::new(args.node.shutdown_grace_period);
     signals::cancel_after(
         crate::daemons::shutdown::requested(drain.clone()),
         shutdown.clone(),
     );
-    let node = async {
+    let run_node = async {
         let token = tokio::select! {
-            token = server_and_token(&kubeconfig, &local_url, &token_file) => token?,
+            token = wait_for_join_token(&kubeconfig, &local_url, &token_file) => token?,
             () = shutdown.cancelled() => return Ok(()),
         };
         tracing::info!("kubectl --kubeconfig {} get nodes", kubeconfig.display());
         let name = node::inputs::name(&args.node)?;
         let identity = caravel_bootstrap::joining::identity_file(&args.node.node_data_dir);
-        // This background task labels the Node as a control-plane node.
-        let label = Component::restarting(
-            "control-plane-label",
-            (kubeconfig, local_url, name, identity),
-            |(kubeconfig, server, node, identity)| async move {
-                Box::pin(control_plane_label::run(
-                    &kubeconfig,
-                    &server,
-                    &node,
-                    &identity,
-                ))
-                .await
-            },
-        );
-        let urls = [url];
-        let node = Box::pin(node::join_and_run(
+        let labeller = control_plane_labeller(kubeconfig, local_url, name, identity);
+        let urls = [node_url];
+        let joined_node = Box::pin(node::join_and_run(
             args.node,
             &urls,
             Some(token),
@@ -107,11 +93,12 @@ pub async fn run(mut args: UpArgs, state: DaemonState) -> anyhow::Result<()> {
             &state,
             shutdown.clone(),
         ));
-        node::supervise_during(vec![label.auxiliary()], &state.statuses, node).await
+        // An auxiliary component does not count towards the node's readiness.
+        node::supervise_during(vec![labeller.auxiliary()], &state.statuses, joined_node).await
     };
     // If the server or the node exits, the other shuts down too.
-    let both = async {
-        let (server, node) = tokio::join!(
+    let run_both = async {
+        let (server_result, node_result) = tokio::join!(
             async {
                 let result = Box::pin(crate::daemons::api_address::run_server(
                     config,
@@ -122,21 +109,46 @@ pub async fn run(mut args: UpArgs, state: DaemonState) -> anyhow::Result<()> {
                 result
             },
             async {
-                let result = Box::pin(node).await;
+                let result = Box::pin(run_node).await;
                 shutdown.cancel();
                 result
             }
         );
-        server.context("the server")?;
-        node.context("the node")
+        server_result.context("the server")?;
+        node_result.context("the node")
     };
+    // If the detected address changes, the program restarts.
     caravel_bootstrap::address::restart_on_address_change(
-        detected,
+        detected_address,
         interface.as_deref(),
         shutdown.clone(),
-        both,
+        run_both,
     )
     .await
+}
+
+/// Returns the background task that labels the Node as a control-plane node.
+fn control_plane_labeller(
+    kubeconfig: PathBuf,
+    server_url: String,
+    node_name: String,
+    identity_file: PathBuf,
+) -> Component {
+    // Each restart of the task gets a clone of these inputs.
+    let inputs = (kubeconfig, server_url, node_name, identity_file);
+    Component::restarting(
+        "control-plane-label",
+        inputs,
+        |(kubeconfig, server_url, node_name, identity_file)| async move {
+            Box::pin(control_plane_label::run(
+                &kubeconfig,
+                &server_url,
+                &node_name,
+                &identity_file,
+            ))
+            .await
+        },
+    )
 }
 
 /// Returns a warning if the server advertises a `detected` address that is not its `node-ip`. k3s
@@ -151,8 +163,12 @@ fn other_than_node_ip(detected: Option<IpAddr>, node_ips: &[IpAddr]) -> Option<S
 }
 
 /// Waits until this machine's server responds at `url`, and then reads the join token that the
-/// server has written to the file `token`.
-async fn server_and_token(kubeconfig: &Path, url: &str, token: &Path) -> anyhow::Result<JoinToken> {
+/// server has written to `token_file`.
+async fn wait_for_join_token(
+    kubeconfig: &Path,
+    url: &str,
+    token_file: &Path,
+) -> anyhow::Result<JoinToken> {
     let cause = tokio::sync::watch::Sender::new("it has not responded".to_owned());
     let wait = async {
         while let Err(error) = ready(kubeconfig, url).await {
@@ -167,9 +183,10 @@ async fn server_and_token(kubeconfig: &Path, url: &str, token: &Path) -> anyhow:
         let cause = cause.borrow().clone();
         tracing::warn!("the node still waits for this machine's server: {cause}");
     }
-    let text =
-        std::fs::read_to_string(token).with_context(|| format!("read {}", token.display()))?;
-    text.parse().with_context(|| format!("{}", token.display()))
+    let text = std::fs::read_to_string(token_file)
+        .with_context(|| format!("read {}", token_file.display()))?;
+    text.parse()
+        .with_context(|| format!("{}", token_file.display()))
 }
 
 /// Checks that this machine's own server, at `url`, responds.

@@ -48,7 +48,7 @@ pub async fn run(
     // Child processes that were started before this process last called `exec` must still be reaped
     // when they exit.
     let inherited = caravel_upgrade::children::inherited();
-    let daemon = async {
+    let daemon_with_reaper = async {
         let reap = async {
             caravel_upgrade::children::reap(inherited).await;
             std::future::pending().await
@@ -58,11 +58,12 @@ pub async fn run(
             never = reap => never,
         }
     };
-    let mut daemon = Box::pin(daemon);
+    let mut running = Box::pin(daemon_with_reaper);
     let result = tokio::select! {
         biased;
-        _ = signals::received() => return daemon.await,
-        result = &mut daemon => result,
+        // After a shutdown signal, let the daemon finish, and skip any pending upgrade.
+        _ = signals::received() => return running.await,
+        result = &mut running => result,
     };
     // The order is the request to run a new binary. It exists only if the daemon has shut down for
     // an upgrade.

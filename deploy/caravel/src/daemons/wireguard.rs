@@ -42,9 +42,15 @@ pub fn run(args: &WireGuardArgs) -> anyhow::Result<()> {
     let (implementation, port) = (config.implementation, config.port);
     let service = caravel_wireguard::Service::open(config, key)
         .with_context(|| format!("start WireGuard on UDP port {port} (--wireguard-port)"))?;
-    let keep = (implementation == Implementation::Kernel).then_some(Capability::CAP_NET_ADMIN);
-    // Enter the process's cgroup and drop root privileges, except for the capability in `keep`.
-    super::privileges::confine(Service::WireGuard, &args.confinement, Vec::new(), keep)?;
+    let kept_capability =
+        (implementation == Implementation::Kernel).then_some(Capability::CAP_NET_ADMIN);
+    // Enter the process's cgroup and drop root privileges.
+    super::privileges::confine(
+        Service::WireGuard,
+        &args.confinement,
+        Vec::new(),
+        kept_capability,
+    )?;
     tracing::info!(
         ?implementation,
         port,

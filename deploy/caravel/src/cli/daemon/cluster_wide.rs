@@ -4,6 +4,10 @@
 //! A *cluster-wide* setting, such as `--cluster-cidr`, has one value for all servers. A server that
 //! is not given the flag *inherits* the value from the cluster. Nodes inherit some network settings
 //! in the same way, but may override them.
+//!
+//! [`ClusterArgs`] has a server's flags, and [`NetworkArgs`] has the subset that a node accepts.
+//! Both implement clap's traits by hand: `augment_args` declares a flag for each declaration, and
+//! `from_arg_matches` keeps the values that were given, as a map from flag name to text.
 
 use crate::cli::{Command, UpArgs};
 use crate::config_file::Setting;
@@ -40,20 +44,21 @@ impl ClusterArgs {
 
 impl FromArgMatches for ClusterArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let given = matches.ids().filter_map(|id| {
-            let name = id.as_str().replace('_', "-");
-            // Skip the flags that are not cluster-wide, for which `default_of` returns `None`.
-            default_of(&name)?;
-            if matches.value_source(id.as_str())? == ValueSource::DefaultValue {
-                return None;
+        let mut given = Values::new();
+        for id in matches.ids().map(clap::Id::as_str) {
+            let name = id.replace('_', "-");
+            let is_cluster_wide = default_of(&name).is_some();
+            if !is_cluster_wide {
+                continue;
             }
-            let values = matches.get_raw(id.as_str())?;
-            let values: Vec<_> = values.map(std::ffi::OsStr::to_string_lossy).collect();
-            Some((name, values.join(",")))
-        });
-        Ok(Self {
-            given: given.collect(),
-        })
+            let source = matches.value_source(id);
+            let is_explicit = source.is_some_and(|source| source != ValueSource::DefaultValue);
+            if is_explicit && let Some(raw) = matches.get_raw(id) {
+                let values: Vec<_> = raw.map(std::ffi::OsStr::to_string_lossy).collect();
+                given.insert(name, values.join(","));
+            }
+        }
+        Ok(Self { given })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -121,7 +126,7 @@ impl Args for NetworkArgs {
         };
         let new = DECLARATIONS
             .iter()
-            .filter(|setting| setting.kind == Kind::Node && is_new(setting.name));
+            .filter(|declaration| declaration.kind == Kind::Node && is_new(declaration.name));
         let flags = Vec::from_iter(new.map(flag));
         command.args(flags)
     }
@@ -134,39 +139,40 @@ impl Args for NetworkArgs {
 fn is_for_nodes(name: &str) -> bool {
     DECLARATIONS
         .iter()
-        .any(|setting| setting.name == name && setting.kind == Kind::Node)
+        .any(|declaration| declaration.name == name && declaration.kind == Kind::Node)
 }
 
-fn flag(setting: &Declaration) -> Arg {
-    let scope = match setting.kind {
+fn flag(declaration: &Declaration) -> Arg {
+    let scope = match declaration.kind {
         Kind::Node => "Cluster-wide, unless a node sets its own",
         _ => "Cluster-wide",
     };
-    let arg = Arg::new(setting.name)
-        .long(setting.name)
-        .env(setting.variable)
-        .help(format!("{} {scope}", setting.help));
-    let arg = match setting.form {
+    let arg = Arg::new(declaration.name)
+        .long(declaration.name)
+        .env(declaration.variable)
+        .help(format!("{} {scope}", declaration.help));
+    let arg = match declaration.form {
         Form::Switch => return arg.action(ArgAction::SetTrue),
         Form::Single => arg.action(ArgAction::Set),
         Form::PerFamily => arg.action(ArgAction::Set).value_delimiter(','),
         Form::List => arg.action(ArgAction::Append).value_delimiter(','),
     };
-    let mut arg = arg.value_name(setting.placeholder);
-    if !setting.default.is_empty() {
-        arg = arg.default_value(setting.default);
+    let mut arg = arg.value_name(declaration.placeholder);
+    if !declaration.default.is_empty() {
+        arg = arg.default_value(declaration.default);
     }
-    if setting.choices.is_empty() {
-        arg.value_parser(setting.value_parser())
+    if declaration.choices.is_empty() {
+        arg.value_parser(declaration.value_parser())
     } else {
-        arg.value_parser(PossibleValuesParser::new(setting.choices.clone()))
+        arg.value_parser(PossibleValuesParser::new(declaration.choices.clone()))
     }
 }
 
 /// Handles the keys of the configuration file that turn a setting off. clap never sees those keys,
 /// because `false`, `[]` and `null` produce no flag. This function records the setting's default as
-/// an explicit value, so that the setting is not inherited.
-pub fn mark_disabled_settings_explicit(command: &mut Command, keys: &[Setting]) {
+/// an explicit value, so that the setting is not inherited. For example,
+/// `disable-kube-proxy: false` must win over the cluster's `true`.
+pub fn mark_disabled_settings_explicit(command: &mut Command, file_settings: &[Setting]) {
     let (server, node) = match command {
         Command::Server(args) => (Some(&mut args.cluster), None),
         Command::Node(args) => (None, Some(&mut args.settings.cni.network)),
@@ -177,7 +183,7 @@ pub fn mark_disabled_settings_explicit(command: &mut Command, keys: &[Setting]) 
         _ => return,
     };
     let mut defaults = Values::new();
-    for Setting { key, value, .. } in keys {
+    for Setting { key, value, .. } in file_settings {
         // `null` turns a setting off only if the setting's default is empty.
         if let Some(default) = default_of(key)
             && (default.is_empty() || !value.is_null())
@@ -185,17 +191,18 @@ pub fn mark_disabled_settings_explicit(command: &mut Command, keys: &[Setting]) 
             defaults.insert(key.clone(), default);
         }
     }
-    // A value that is already given takes precedence over the default.
-    let add = |given: &mut Values, mut defaults: Values| {
-        defaults.append(given);
-        *given = defaults;
+    // A key that did produce a flag is already in `given`, and keeps its value.
+    let add_missing = |given: &mut Values, defaults: Values| {
+        for (name, default) in defaults {
+            given.entry(name).or_insert(default);
+        }
     };
     if let Some(server) = server {
-        add(&mut server.given, defaults.clone());
+        add_missing(&mut server.given, defaults.clone());
     }
     if let Some(node) = node {
         defaults.retain(|name, _| is_for_nodes(name));
-        add(&mut node.given, defaults);
+        add_missing(&mut node.given, defaults);
     }
 }
 

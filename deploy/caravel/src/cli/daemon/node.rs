@@ -49,7 +49,7 @@ pub struct NodeSettings {
     #[arg(long, env = "CARAVEL_NODE_IP", value_delimiter = ',', action = ArgAction::Set)]
     pub node_ip: Vec<IpAddr>,
     /// Public IP address of this node, or one of each IP family. LoadBalancer Services and Ingresses are published at it.
-    #[arg(long, env = "CARAVEL_NODE_EXTERNAL_IP", value_name = "IP", value_delimiter = ',', action = ArgAction::Set, value_parser = external_ip)]
+    #[arg(long, env = "CARAVEL_NODE_EXTERNAL_IP", value_name = "IP", value_delimiter = ',', action = ArgAction::Set, value_parser = parse_external_ip)]
     pub node_external_ip: Vec<IpAddr>,
     /// Network interface whose address is the default for `node-ip` and `advertise-address`.
     #[arg(
@@ -65,7 +65,7 @@ pub struct NodeSettings {
         env = "CARAVEL_NODE_LABEL",
         value_delimiter = ',',
         value_name = "KEY=VALUE",
-        value_parser = label
+        value_parser = parse_label
     )]
     pub node_label: Vec<(String, String)>,
     /// Taints to register the node with, as `KEY[=VALUE]:EFFECT`. Applied at the first registration only.
@@ -74,7 +74,7 @@ pub struct NodeSettings {
         env = "CARAVEL_NODE_TAINT",
         value_delimiter = ',',
         value_name = "KEY=VALUE:EFFECT",
-        value_parser = taint
+        value_parser = parse_taint
     )]
     pub node_taint: Vec<Taint>,
     /// With `external`, a new Node takes no pods until a cloud controller manager has initialized it.
@@ -214,7 +214,7 @@ pub struct NodeSettings {
     pub kubelet_port: u16,
 }
 
-fn external_ip(text: &str) -> Result<IpAddr, String> {
+fn parse_external_ip(text: &str) -> Result<IpAddr, String> {
     let address = text.parse::<IpAddr>().map_err(|error| error.to_string())?;
     let address = address.to_canonical();
     if address.is_unspecified() || address.is_loopback() || address.is_multicast() {
@@ -223,18 +223,19 @@ fn external_ip(text: &str) -> Result<IpAddr, String> {
     Ok(address)
 }
 
-fn label(text: &str) -> anyhow::Result<(String, String)> {
+fn parse_label(text: &str) -> anyhow::Result<(String, String)> {
     let (key, value) = text.trim().split_once('=').context("expected KEY=VALUE")?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
-fn taint(text: &str) -> anyhow::Result<Taint> {
+fn parse_taint(text: &str) -> anyhow::Result<Taint> {
     const EXPECTED: &str =
         "expected KEY[=VALUE]:EFFECT, where EFFECT is NoSchedule, PreferNoSchedule or NoExecute";
-    let (rest, effect) = text.trim().rsplit_once(':').context(EXPECTED)?;
-    let (key, value) = rest
-        .split_once('=')
-        .map_or((rest, None), |(key, value)| (key, Some(value.to_owned())));
+    let (key_and_value, effect) = text.trim().rsplit_once(':').context(EXPECTED)?;
+    let (key, value) = match key_and_value.split_once('=') {
+        Some((key, value)) => (key, Some(value.to_owned())),
+        None => (key_and_value, None),
+    };
     anyhow::ensure!(
         !key.is_empty() && ["NoSchedule", "PreferNoSchedule", "NoExecute"].contains(&effect),
         EXPECTED
@@ -260,7 +261,7 @@ mod tests {
             ("a:Never", None),
             (":NoSchedule", None),
         ] {
-            let found = taint(text).ok();
+            let found = parse_taint(text).ok();
             assert_eq!(
                 found
                     .as_ref()
@@ -269,6 +270,6 @@ mod tests {
                 "{text}"
             );
         }
-        assert!(label("a").is_err());
+        assert!(parse_label("a").is_err());
     }
 }

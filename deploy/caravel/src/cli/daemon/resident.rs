@@ -56,9 +56,10 @@ pub struct MemoryLimitArgs {
 
 fn memory_limit(text: &str) -> Result<u64, &'static str> {
     let bytes = text.parse::<ByteCount>().map_or(0, |count| count.0);
-    (bytes >= 64 << 20)
-        .then_some(bytes)
-        .ok_or("expected a size of at least 64Mi, such as 2Gi")
+    if bytes < 64 * 1024 * 1024 {
+        return Err("expected a size of at least 64Mi, such as 2Gi");
+    }
+    Ok(bytes)
 }
 
 #[derive(Args, Debug)]

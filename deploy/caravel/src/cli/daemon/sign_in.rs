@@ -83,7 +83,8 @@ fn read(path: &Path, what: &str) -> anyhow::Result<String> {
 
 impl SignInArgs {
     pub fn into_settings(self) -> anyhow::Result<AuthenticationSettings> {
-        let mut settings = match (self.authentication_config, self.oidc != OidcArgs::default()) {
+        let has_oidc_flags = self.oidc != OidcArgs::default();
+        let mut settings = match (self.authentication_config, has_oidc_flags) {
             (Some(_), true) => {
                 bail!("authentication-config file and oidc-* flags are mutually exclusive")
             }

@@ -1,4 +1,5 @@
-//! Flags for backups in an S3-compatible store. No flag takes a secret, since other users can read a command line.
+//! Flags for backups in an S3-compatible store. No flag takes a secret, since other users can read
+//! a command line.
 
 use anyhow::Context as _;
 use caravel_server::backups::s3::{Lookup, S3Config};
@@ -93,10 +94,9 @@ impl S3Args {
         Ok(Some(config))
     }
 
-    /// Returns the S3 settings for a `caravel snapshot` command, or `None` if `s3`, the value of
-    /// the flag `--s3`, is false.
-    pub fn if_selected(self, s3: bool) -> anyhow::Result<Option<S3Config>> {
-        if !s3 {
+    /// Returns the S3 settings for a `caravel snapshot` command, or `None` without `--s3`.
+    pub fn if_selected(self, has_s3_flag: bool) -> anyhow::Result<Option<S3Config>> {
+        if !has_s3_flag {
             return Ok(None);
         }
         let config = self.into_config()?;

@@ -1,10 +1,7 @@
 //! `caravel certificate`: lists the cluster's certificates with their expiry, and rotates the CA,
 //! the service account token key and the keys for encryption at rest.
 //!
-//! The gRPC API calls encryption at rest *sealing*. The encryption keys are numbered. For each
-//! server (*member*), the API reports the `key` that encrypts new data, all keys that the server
-//! `holds`, and whether the server is still `resealing`, which means re-encrypting older data.
-//! `next` is a new key that is being distributed, or 0.
+//! The gRPC API calls encryption at rest *sealing*, and identifies each key by a number.
 
 mod ca;
 mod revoke;
@@ -53,7 +50,7 @@ pub async fn run(command: CertificateCommand) -> anyhow::Result<()> {
         } => token_key::rotate(&admin, finish, force).await?,
         CertificateCommand::Keys { admin, output } => {
             let (_, mut client) = member::connect(&admin).await?;
-            let sealing = sealing(&mut client).await?;
+            let sealing = fetch_sealing(&mut client).await?;
             match output {
                 Output::Table => print!("{}", keys_table(&sealing)),
                 Output::Json => println!("{:#}", keys_document(&sealing)),
@@ -67,7 +64,7 @@ pub async fn run(command: CertificateCommand) -> anyhow::Result<()> {
                 .into_inner()
                 .key;
             if !no_wait {
-                wait(&mut client, key).await?;
+                wait_for_rotation(&mut client, key).await?;
             }
             println!("key {key}");
         }
@@ -75,7 +72,7 @@ pub async fn run(command: CertificateCommand) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn sealing(client: &mut ClusterClient<Channel>) -> anyhow::Result<SealingResponse> {
+async fn fetch_sealing(client: &mut ClusterClient<Channel>) -> anyhow::Result<SealingResponse> {
     let response = client.sealing(SealingRequest {}).await;
     Ok(response
         .map_err(|status| member::refused(&status))?
@@ -83,12 +80,12 @@ async fn sealing(client: &mut ClusterClient<Channel>) -> anyhow::Result<SealingR
 }
 
 /// Waits until every server encrypts with `key` or a later one, and needs no other key.
-async fn wait(client: &mut ClusterClient<Channel>, key: u32) -> anyhow::Result<()> {
+async fn wait_for_rotation(client: &mut ClusterClient<Channel>, key: u32) -> anyhow::Result<()> {
     let deadline = Instant::now() + ROTATION_TIMEOUT;
     let mut last_printed = String::new();
     loop {
-        let pending = match sealing(client).await {
-            Ok(sealing) => progress(&sealing, key),
+        let pending = match fetch_sealing(client).await {
+            Ok(sealing) => pending_step(&sealing, key),
             Err(error) => Some(describe(&error)),
         };
         let Some(pending) = pending else {
@@ -108,7 +105,7 @@ async fn wait(client: &mut ClusterClient<Channel>, key: u32) -> anyhow::Result<(
 }
 
 /// Describes what the rotation to `key` still waits for. Returns `None` once it is complete.
-fn progress(sealing: &SealingResponse, key: u32) -> Option<String> {
+fn pending_step(sealing: &SealingResponse, key: u32) -> Option<String> {
     let names_where = |pick: &dyn Fn(&caravel_rpc::cluster::v1::MemberSealing) -> bool| -> String {
         let members = sealing.members.iter().filter(|member| pick(member));
         let names: Vec<&str> = members.map(|member| member.name.as_str()).collect();
@@ -123,6 +120,7 @@ fn progress(sealing: &SealingResponse, key: u32) -> Option<String> {
             }
         });
     }
+    // A server is done once it has re-encrypted its older data and holds only the new key.
     let behind = names_where(&|member| {
         !member.reached || member.key < key || member.resealing || member.holds.len() > 1
     });
@@ -196,13 +194,13 @@ fn table(certificates: &[CertificateStatus]) -> String {
 }
 
 fn document(certificates: &[CertificateStatus]) -> serde_json::Value {
-    let all = certificates.iter().map(|certificate| match &certificate.span {
+    let entries = certificates.iter().map(|certificate| match &certificate.span {
         Ok(span) => {
             json!({ "certificate": certificate.whose, "begins": format_time(span.from), "ends": format_time(span.until) })
         }
         Err(why) => json!({ "certificate": certificate.whose, "error": why.to_string() }),
     });
-    json!({ "certificates": all.collect::<Vec<_>>() })
+    json!({ "certificates": entries.collect::<Vec<_>>() })
 }
 
 #[cfg(test)]
@@ -212,40 +210,45 @@ mod tests {
 
     #[test]
     fn a_rotation_is_done_when_no_server_needs_the_old_key() {
-        // A member with key 0 is one that did not respond.
-        let member = |name: &str, key: u32, holds: &[u32], resealing: bool| MemberSealing {
+        const OLD: u32 = 1;
+        const NEW: u32 = 2;
+        let using = |name: &str, key: u32| MemberSealing {
             id: 1,
             name: name.into(),
-            reached: key > 0,
+            reached: true,
             key,
-            holds: holds.to_vec(),
-            resealing,
+            holds: vec![key],
+            resealing: false,
         };
-        let sealing = |key, members: Vec<MemberSealing>| SealingResponse {
+        let silent = MemberSealing {
+            reached: false,
+            holds: Vec::new(),
+            ..using("b", 0)
+        };
+        let reencrypting = MemberSealing {
+            holds: vec![OLD, NEW],
+            resealing: true,
+            ..using("a", NEW)
+        };
+        let cluster_using = |key, members: Vec<MemberSealing>| SealingResponse {
             key,
             next: 0,
             members,
         };
         let cases = [
             (
-                sealing(1, vec![member("a", 1, &[1], false)]),
+                cluster_using(OLD, vec![using("a", OLD)]),
                 Some("distributing"),
             ),
+            (cluster_using(OLD, vec![silent]), Some("no response from b")),
             (
-                sealing(1, vec![member("b", 0, &[], false)]),
-                Some("no response from b"),
-            ),
-            (
-                sealing(
-                    2,
-                    vec![member("a", 2, &[1, 2], true), member("b", 2, &[2], false)],
-                ),
+                cluster_using(NEW, vec![reencrypting, using("b", NEW)]),
                 Some("re-encrypting data on a"),
             ),
-            (sealing(2, vec![member("a", 2, &[2], false)]), None),
+            (cluster_using(NEW, vec![using("a", NEW)]), None),
         ];
         for (sealing, expected) in cases {
-            let message = progress(&sealing, 2);
+            let message = pending_step(&sealing, NEW);
             match expected {
                 Some(expected) => assert!(
                     message

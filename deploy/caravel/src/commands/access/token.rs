@@ -24,12 +24,12 @@ pub async fn run(command: TokenCommand) -> anyhow::Result<()> {
         TokenCommand::Create {
             admin,
             role,
-            ttl_hours,
+            ttl_hours: ttl,
             description,
             kubeadm,
         } => {
             if kubeadm {
-                let command = Box::pin(kubeadm::join_command(&admin, ttl_hours, &description));
+                let command = Box::pin(kubeadm::join_command(&admin, ttl, &description));
                 println!("{}", command.await?);
                 return Ok(());
             }
@@ -39,7 +39,7 @@ pub async fn run(command: TokenCommand) -> anyhow::Result<()> {
             };
             println!(
                 "{}",
-                create_join_token(&admin, scope, ttl_hours, &description).await?
+                create_join_token(&admin, scope, ttl, &description).await?
             );
         }
         TokenCommand::List { admin } => {

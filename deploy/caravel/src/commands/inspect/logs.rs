@@ -48,17 +48,16 @@ pub async fn run(args: LogsArgs) -> Result<ExitCode> {
         }
     }
     let missing_sources = matches.missing_sources();
-    for warning in matches
-        .truncated
-        .map(truncation)
-        .iter()
-        .chain(missing_sources.values())
-    {
+    if let Some(truncated) = matches.truncated {
+        warn(&truncation(truncated));
+    }
+    for warning in missing_sources.values() {
         warn(warning);
     }
     // `Limit::Lines` is the user's own `--tail`, so reaching it is not a failure.
-    let hit_search_limit =
-        (matches.truncated).is_some_and(|truncated| truncated.limit != Limit::Lines);
+    let hit_search_limit = matches
+        .truncated
+        .is_some_and(|truncated| truncated.limit != Limit::Lines);
     if hit_search_limit || !missing_sources.is_empty() {
         return Ok(INCOMPLETE.into());
     }
@@ -72,15 +71,16 @@ fn warn(warning: &str) {
 /// One line of output for each entry.
 fn render(entries: &[Entry], args: &LogsArgs) -> Result<String> {
     let lines = entries.iter().map(|entry| match args.output {
-        Format::Text => Ok(format(entry, args.all_namespaces)),
+        Format::Text => Ok(text_line(entry, args.all_namespaces)),
         Format::Json => Ok(escape_json(&serde_json::to_string(entry)?) + "\n"),
     });
     lines.collect()
 }
 
-fn format(Entry { namespace, line }: &Entry, with_namespace: bool) -> String {
+fn text_line(Entry { namespace, line }: &Entry, with_namespace: bool) -> String {
     let text = without_colours(&line.text);
-    let pieces = Vec::from_iter(text.trim_end_matches('\r').split('\t').map(plain));
+    // Escape each column by itself, so that the tabs between them are kept.
+    let columns = Vec::from_iter(text.trim_end_matches('\r').split('\t').map(plain));
     let mut source = format!("{}/{}", line.pod, line.container);
     if with_namespace {
         source = format!("{namespace}/{source}");
@@ -89,7 +89,7 @@ fn format(Entry { namespace, line }: &Entry, with_namespace: bool) -> String {
         "{:.3} {} {}\n",
         line.time,
         plain(&source),
-        pieces.join("\t")
+        columns.join("\t")
     )
 }
 

@@ -76,7 +76,7 @@ pub async fn run(args: UiArgs) -> Result<()> {
         let port = address.port();
         eprintln!("From another computer, first run: ssh -L {port}:127.0.0.1:{port} THIS-MACHINE");
     }
-    let (_servers, servers) = tokio::sync::watch::channel(balanced_servers);
+    let (_servers_sender, servers) = tokio::sync::watch::channel(balanced_servers);
     tokio::select! {
         () = caravel_client::balance::run(vec![balancer], servers, config.ca.clone(), CancellationToken::new()) => {}
         () = listener::serve(listener, relay) => {}
@@ -87,9 +87,9 @@ pub async fn run(args: UiArgs) -> Result<()> {
 
 /// Opens `url` in a browser, and returns whether one was started.
 fn open(url: &str) -> bool {
-    let set = |name| std::env::var_os(name).filter(|value| !value.is_empty());
-    let desktop = set("DISPLAY").or(set("WAYLAND_DISPLAY"));
-    let Some(program) = set("BROWSER").or(desktop.map(|_| "xdg-open".into())) else {
+    let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
+    let desktop = variable("DISPLAY").or(variable("WAYLAND_DISPLAY"));
+    let Some(program) = variable("BROWSER").or(desktop.map(|_| "xdg-open".into())) else {
         return false;
     };
     let mut browser = tokio::process::Command::new(program);

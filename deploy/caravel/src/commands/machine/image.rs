@@ -25,9 +25,10 @@ pub async fn run(command: ImageCommand) -> anyhow::Result<()> {
         ImageCommand::List { store, output } => list(&open(&store)?, output)?,
         ImageCommand::Pull { store, reference } => {
             let store = open(&store)?;
-            let image = pull(&store, &reference).await;
+            let pulled = pull(&store, &reference).await;
             collect_leftovers(&store);
-            println!("{}", image.with_context(|| format!("pull {reference}"))?.id);
+            let image = pulled.with_context(|| format!("pull {reference}"))?;
+            println!("{}", image.id);
         }
         ImageCommand::Remove { store, reference } => {
             anyhow::ensure!(

@@ -59,12 +59,12 @@ impl MachineRole {
 }
 
 /// The facts about this machine that [`plan`] depends on.
-struct Machine {
+struct MachineFacts {
     /// The path of the running binary.
     program: PathBuf,
-    systemd: bool,
+    has_systemd: bool,
     /// Whether a package has already installed the systemd unit.
-    packaged: bool,
+    has_packaged_unit: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -106,13 +106,14 @@ fn config_flag(config: &Path) -> String {
 /// of the configuration file.
 fn plan(
     role: MachineRole,
-    machine: &Machine,
+    machine: &MachineFacts,
     (config, before, after): (&Path, &str, &str),
 ) -> Vec<InstallAction> {
     let mut steps = Vec::new();
     let in_path = ["/usr/bin", "/usr/local/bin", "/usr/sbin", "/usr/local/sbin"]
         .iter()
         .any(|dir| machine.program.parent() == Some(Path::new(dir)));
+    // A binary that is anywhere else, such as a download, is copied to `PROGRAM`.
     let program = if in_path {
         machine.program.clone()
     } else {
@@ -130,12 +131,14 @@ fn plan(
     if before != after {
         steps.push(write_config(config, after));
     }
-    if !machine.systemd {
+    if !machine.has_systemd {
         return steps;
     }
     let flag = config_flag(config);
     // A packaged unit is enough only if it runs this binary with the default configuration file.
-    if !machine.packaged || !flag.is_empty() || program != Path::new(PACKAGED_PROGRAM) {
+    let is_packaged_unit_enough =
+        machine.has_packaged_unit && flag.is_empty() && program == Path::new(PACKAGED_PROGRAM);
+    if !is_packaged_unit_enough {
         steps.push(InstallAction::Write {
             path: Path::new(UNIT_DIRECTORY).join(role.unit()),
             text: role.unit_text().replace(
@@ -157,7 +160,7 @@ fn plan(
 }
 
 /// Returns the path of the configuration file, and the settings to save in it.
-fn requested(role: MachineRole) -> anyhow::Result<(PathBuf, settings::Mapping)> {
+fn requested_config(role: MachineRole) -> anyhow::Result<(PathBuf, settings::Mapping)> {
     // Removing `install`, `--dry-run` and `--` from this process's arguments gives the daemon's
     // command line. `install` is searched for, because global flags may precede it.
     let mut words =
@@ -167,10 +170,13 @@ fn requested(role: MachineRole) -> anyhow::Result<(PathBuf, settings::Mapping)> 
     }
     let mut given = settings::of_flags(role.command(), &words)?;
     let lookup = |name: &str| std::env::var(name).ok();
-    let config = given.get("config").and_then(|path| path.as_str());
-    let config = config
-        .map(str::to_owned)
-        .or_else(|| config_file::k3s_file(&lookup, &|_| None));
+    let config = match given.get("config").and_then(|path| path.as_str()) {
+        Some(path) => Some(path.to_owned()),
+        None => {
+            let no_flags = |_: &str| None;
+            config_file::k3s_file(&lookup, &no_flags)
+        }
+    };
     let config = PathBuf::from(config.as_deref().unwrap_or(config_file::DEFAULT));
     given.retain(|key, _| key != "config");
     // Also save the settings from k3s's environment variables, unless a flag overrides them.
@@ -192,46 +198,52 @@ fn requested(role: MachineRole) -> anyhow::Result<(PathBuf, settings::Mapping)> 
     Ok((config, given))
 }
 
+/// Installs the daemon in four phases:
+///
+/// 1. Compute the new text of the configuration file, and parse it as the daemon would.
+/// 2. Check for conflicts with an existing installation, and check that the daemon could start.
+/// 3. List the steps (`plan`) and perform them. Without systemd, the command stops here.
+/// 4. Restart the daemon, and wait for its reports. If it fails, undo the change of the
+///    configuration as far as the error allows.
 pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
     // After the first daemon flag, clap puts every argument into `flags`, even `--dry-run`.
     let dry_run = args.dry_run || args.flags.iter().any(|flag| flag == "--dry-run");
-    let command = args.part.command();
-    let (config, given) = &requested(args.part)?;
-    let machine = detect_machine(args.part)?;
-    if machine.systemd {
+    let role = args.part;
+    let command = role.command();
+    let (config, given) = &requested_config(role)?;
+    let machine = detect_machine(role)?;
+    if machine.has_systemd {
         // systemd starts the daemon in `/`, so the configuration's relative paths are checked from
         // there.
         std::env::set_current_dir("/")?;
     }
-    // These are three texts of the configuration file. `base` is `before` without the join settings
-    // that the flags replace, and `after` is `base` with the flags appended.
+    // The configuration file goes through three texts. For example, with `--token=new`:
+    //
+    //   before   mtu: 1400, token: old   the file as it is
+    //   base     mtu: 1400               without the join settings that the flags replace
+    //   after    mtu: 1400, token: new   with the flags appended
     let before = read_config(config)?;
     let base = settings::without_earlier_join(&before, given);
     let after = settings::append_settings(&base, given, config)?;
     // The daemon's parsed command, with the new settings.
     let daemon = settings::parse_for_start(command, &after, config)?;
     existing::check_cluster(&daemon, &settings::new_in(&before, given)).await?;
-    if machine.systemd {
-        existing::check_role(args.part)?;
+    if machine.has_systemd {
+        existing::check_role(role)?;
     }
     // The same command with the old settings, if that daemon has joined a cluster.
     let earlier = settings::parse_daemon(command, &before, config)
         .ok()
         .filter(settings::has_joined);
-    let is_running = earlier.is_some() && machine.systemd && existing::is_installed(args.part);
-    // A machine has the directory `peer`, with its Raft certificate, only once it is a server.
-    let is_new_server =
-        matches!(&daemon, Command::Up(args) if !args.server.etc_dir.join("peer").exists());
-    // Once a daemon has joined, its join settings must not be replaced. The exception is a node
-    // that becomes a server, because a server needs a different token.
-    if settings::has_joined(&daemon) && !is_new_server {
+    let was_running = earlier.is_some() && machine.has_systemd && existing::is_installed(role);
+    if must_keep_join_settings(&daemon) {
         // The result is unused. The call fails if a flag differs from a join setting in `before`.
         settings::append_settings(&before, given, config)?;
     }
     let server = Box::pin(preflight::check(&daemon)).await?;
     check_requirements(&daemon, dry_run).await?;
-    let mut steps = plan(args.part, &machine, (config, &before, &after));
-    if machine.systemd {
+    let mut steps = plan(role, &machine, (config, &before, &after));
+    if machine.has_systemd {
         steps.splice(..0, proxy_step()?);
     }
     if dry_run {
@@ -242,7 +254,11 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     // With systemd, the last step restarts the daemon. It must wait until the listener is bound.
-    let restart = steps.pop_if(|_| machine.systemd);
+    let restart = if machine.has_systemd {
+        steps.pop()
+    } else {
+        None
+    };
     steps.iter().try_for_each(perform)?;
     let Some(restart) = restart else {
         if let Some(server) = &server {
@@ -256,10 +272,10 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
     };
     let timeout = verify::timeout(&daemon);
     // The started daemon reports its status to this listener.
-    let listener = Listener::bind(args.part)?;
+    let listener = Listener::bind(role)?;
     perform(&restart)?;
     let expected = Expected {
-        role: args.part,
+        role,
         config,
         given,
         // Only newly configured taints are verified, because a controller may have removed a taint
@@ -276,37 +292,61 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
             let server = Box::pin(preflight::check(&daemon)).await?;
             announce::running(&daemon, server.as_ref(), &status);
         }
+        // The daemon keeps trying and may still succeed, so nothing is undone.
         Err(error @ StartError::Timeout(..)) => return Err(error.into()),
-        Err(error) if is_running && before != after => {
+        // The new settings broke an installation that worked, so return to the old ones.
+        Err(error) if was_running && before != after => {
             let restored = perform(&write_config(config, &before)).and_then(|()| perform(&restart));
             restored.with_context(|| format!("{error}. Restoring the configuration failed too"))?;
             anyhow::bail!("{error}. The previous configuration was restored");
         }
         Err(error) => {
-            // If the daemon's error names one of the given settings, remove that setting again.
-            let kept = settings::without_refused(given, &error.to_string());
-            let corrected = settings::append_settings(&base, &kept, config)?;
-            anyhow::ensure!(
-                corrected != after,
-                "{error}. The unit stays enabled, and its settings are in {}",
-                config.display()
-            );
-            // Disable the unit first: without the refused setting, a restarted daemon would join on
-            // its own.
-            let disable = ["systemctl", "disable", "--now", args.part.unit()];
-            perform(&InstallAction::Run(disable.map(str::to_owned).into()))?;
-            perform(&write_config(config, &corrected))?;
+            remove_refused_setting(&error, role, config, given, &base, &after)?;
             anyhow::bail!("{error}. That setting was removed from the file: run `install` again");
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn detect_machine(role: MachineRole) -> anyhow::Result<Machine> {
-    Ok(Machine {
+/// Once a daemon has joined, its join settings must not be replaced. The exception is a node that
+/// becomes a server, because a server needs a different token.
+fn must_keep_join_settings(daemon: &Command) -> bool {
+    // A machine has the directory `peer`, with its Raft certificate, only once it is a server.
+    let is_new_server =
+        matches!(daemon, Command::Up(args) if !args.server.etc_dir.join("peer").exists());
+    settings::has_joined(daemon) && !is_new_server
+}
+
+/// Disables the unit, and removes the given setting that the daemon's error names. If the error
+/// names none, this fails and changes nothing. `base` and `after` are the text of the configuration
+/// file without and with the `given` settings.
+fn remove_refused_setting(
+    error: &StartError,
+    role: MachineRole,
+    config: &Path,
+    given: &settings::Mapping,
+    base: &str,
+    after: &str,
+) -> anyhow::Result<()> {
+    let kept = settings::without_refused(given, &error.to_string());
+    let corrected = settings::append_settings(base, &kept, config)?;
+    anyhow::ensure!(
+        corrected != after,
+        "{error}. The unit stays enabled, and its settings are in {}",
+        config.display()
+    );
+    // Disable the unit first: without the refused setting, a restarted daemon would join on its
+    // own.
+    let disable = ["systemctl", "disable", "--now", role.unit()];
+    perform(&InstallAction::Run(disable.map(str::to_owned).into()))?;
+    perform(&write_config(config, &corrected))
+}
+
+fn detect_machine(role: MachineRole) -> anyhow::Result<MachineFacts> {
+    Ok(MachineFacts {
         program: std::env::current_exe().context("find this binary's path")?,
-        systemd: Path::new("/run/systemd/system").is_dir(),
-        packaged: PACKAGED_UNITS
+        has_systemd: Path::new("/run/systemd/system").is_dir(),
+        has_packaged_unit: PACKAGED_UNITS
             .iter()
             .any(|dir| Path::new(dir).join(role.unit()).exists()),
     })
@@ -410,10 +450,10 @@ mod tests {
 
     #[test]
     fn a_unit_passes_the_path_of_a_non_default_configuration_file() {
-        let machine = Machine {
+        let machine = MachineFacts {
             program: "/usr/bin/caravel".into(),
-            systemd: true,
-            packaged: true,
+            has_systemd: true,
+            has_packaged_unit: true,
         };
         let steps = plan(
             MachineRole::Node,
@@ -428,29 +468,39 @@ mod tests {
 
     #[test]
     fn the_planned_steps_depend_on_the_machine() {
-        let machine = |program: &str, systemd, packaged| Machine {
-            program: program.into(),
-            systemd,
-            packaged,
+        let download = MachineFacts {
+            program: "/root/caravel".into(),
+            has_systemd: true,
+            has_packaged_unit: false,
+        };
+        let package = MachineFacts {
+            program: "/usr/bin/caravel".into(),
+            has_systemd: true,
+            has_packaged_unit: true,
+        };
+        let without_systemd = MachineFacts {
+            program: "/usr/bin/caravel".into(),
+            has_systemd: false,
+            has_packaged_unit: false,
         };
         let config = Path::new("/etc/caravel/config.yaml");
         // `after` is the desired text of the configuration file.
         for (case, machine, after, expected) in [
             (
                 "a download, with systemd",
-                machine("/root/caravel", true, false),
+                download,
                 "a: 1\n",
                 "copy /root/caravel to /usr/local/bin/caravel; write /etc/caravel/.program-copied; write /etc/caravel/config.yaml; write /etc/systemd/system/caravel-node.service; systemctl daemon-reload; systemctl enable caravel-node.service; systemctl restart caravel-node.service",
             ),
             (
                 "a package, nothing to set",
-                machine("/usr/bin/caravel", true, true),
+                package,
                 "",
                 "systemctl daemon-reload; systemctl enable caravel-node.service; systemctl restart caravel-node.service",
             ),
             (
                 "no systemd",
-                machine("/usr/bin/caravel", false, false),
+                without_systemd,
                 "a: 1\n",
                 "write /etc/caravel/config.yaml",
             ),

@@ -49,7 +49,11 @@ pub async fn run(args: MigrateArgs, config: &Path) -> Result<ExitCode> {
             Box::pin(forward::run(&args, config)).await?
         }
     };
-    Ok(ExitCode::from(u8::from(!has_succeeded)))
+    Ok(if has_succeeded {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// Whether an earlier run exited at the confirmation prompt, before any step was done. That run's

@@ -94,8 +94,8 @@ impl InstallPaths {
         // Another kubelet on this machine would name its pod directories the same way, so only the
         // pods that Caravel recorded may match. The node's directory `pods` records every pod.
         // `network` and `sandboxes` cover the pods that release 0.2.0 started.
-        for owned in &mut all {
-            owned.pod_records = vec![
+        for files in &mut all {
+            files.pod_records = vec![
                 self.node_data_dir.join("pods"),
                 self.node_data_dir.join("network"),
                 Path::new(RUN).join("sandboxes"),
@@ -146,6 +146,14 @@ pub fn server_directory(config: &Path) -> anyhow::Result<PathBuf> {
     Ok(InstallPaths::read(config)?.server_data_dir)
 }
 
+/// Lists what will be removed, and prompts. It then removes things in this order, so that nothing
+/// is still in use when it is removed:
+///
+/// 1. The systemd units, the daemons and the containers.
+/// 2. The pods' CNI attachments, mounts, cgroups and network.
+/// 3. The files, the binary, and the directories that are left empty.
+///
+/// `is_revert` is set by `shut_down`. Containers then get time to exit, and the binary is kept.
 async fn uninstall(
     args: &UninstallArgs,
     config: &Path,
@@ -157,7 +165,7 @@ async fn uninstall(
     );
     let install_paths = InstallPaths::read(config)?;
     let (mut to_remove, data) = (install_paths.node_files(), install_paths.data());
-    let loses_data = !args.keep_data && data.iter().any(|owned| !owned.paths().is_empty());
+    let loses_data = !args.keep_data && data.iter().any(|files| !files.paths().is_empty());
     if !args.keep_data {
         to_remove.extend(data);
     }
@@ -171,8 +179,8 @@ async fn uninstall(
         return Ok(ExitCode::FAILURE);
     }
     // The marker shows that `caravel install`, and not the user, has copied the binary.
-    let copied = config.with_file_name(COPIED_MARKER).exists();
-    let installed = stop_units()?;
+    let is_binary_copied = config.with_file_name(COPIED_MARKER).exists();
+    let had_own_units = stop_units()?;
     stop_processes(&install_paths, is_revert)?;
     remove_cni(&install_paths).await;
     // List the paths again: the daemon may have created more while the prompt was open.
@@ -189,7 +197,7 @@ async fn uninstall(
         remove(path)?;
     }
     remove_dangling_log_links()?;
-    if !is_revert && (installed || copied) {
+    if !is_revert && (had_own_units || is_binary_copied) {
         remove(Path::new(PROGRAM))?;
         remove(&config.with_file_name(COPIED_MARKER))?;
     }
@@ -202,13 +210,13 @@ async fn uninstall(
 
 fn print_removals(to_remove: &[FilePattern]) {
     println!("This stops Caravel and all its containers on this machine, and removes:");
-    for owned in to_remove {
-        match owned.paths().as_slice() {
+    for files in to_remove {
+        match files.paths().as_slice() {
             [] => {}
             [path] => println!("    {}", path.display()),
             all => println!(
                 "    {} ({})",
-                owned.root.join(owned.pattern).display(),
+                files.root.join(files.pattern).display(),
                 all.len()
             ),
         }
@@ -272,6 +280,7 @@ fn remove_cgroups(install_paths: &InstallPaths) -> anyhow::Result<()> {
     if cgroups::remove(&install_paths.volume_clients_cgroup).is_err() {
         println!("a client of a shared volume still waits for its servers");
     }
+    // The parent cgroup is removed only if it is the default one, and only if it is empty.
     if install_paths.pods_cgroup.strip_suffix("/kubepods") == Some(DEFAULT_CGROUP) {
         for directory in caravel_runtime::cgroup::Hierarchy::detect().directories(DEFAULT_CGROUP) {
             let _ = fs::remove_dir(directory);
@@ -289,8 +298,8 @@ fn remove_leftovers(install_paths: &InstallPaths, to_remove: &[FilePattern]) {
     for name in caravel_agent::PLUGIN_DIRECTORIES {
         let _ = fs::remove_dir(Path::new(KUBELET).join(name));
     }
-    for owned in to_remove {
-        owned.remove_empty_directories();
+    for files in to_remove {
+        files.remove_empty_directories();
     }
     for if_empty in [DATA, LOG_LINKS] {
         let _ = fs::remove_dir(if_empty);
@@ -299,7 +308,7 @@ fn remove_leftovers(install_paths: &InstallPaths, to_remove: &[FilePattern]) {
 
 /// Names the directories that still contain files which Caravel did not create.
 fn print_kept(to_remove: &[FilePattern]) {
-    let roots = to_remove.iter().map(|owned| owned.root.as_path());
+    let roots = to_remove.iter().map(|files| files.root.as_path());
     let has_files = |root: &&Path| fs::read_dir(root).is_ok_and(|mut all| all.next().is_some());
     let left = roots
         .filter(|root| *root != Path::new("/run"))
@@ -329,13 +338,14 @@ pub fn confirmed(loses_data: bool) -> anyhow::Result<bool> {
 /// Disables the units, removes those that `caravel install` wrote, and returns whether it removed
 /// any. Units from a package are left to the package manager.
 fn stop_units() -> anyhow::Result<bool> {
-    let mounts = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/mnt")).ok();
+    let mount_namespace = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/mnt")).ok();
     // A simulated host of `caravel lab` has another mount namespace than PID 1. There, systemctl
     // would act on the real machine.
-    if !Path::new("/run/systemd/system").is_dir() || mounts("1") != mounts("self") {
+    if !Path::new("/run/systemd/system").is_dir() || mount_namespace("1") != mount_namespace("self")
+    {
         return Ok(false);
     }
-    let mut installed = false;
+    let mut has_removed_unit = false;
     let systemctl = |words: &[&str]| {
         let output = std::process::Command::new("systemctl").args(words).output();
         output.context("run systemctl")
@@ -344,14 +354,13 @@ fn stop_units() -> anyhow::Result<bool> {
         // The exit status is ignored, because this fails for a unit that was never installed.
         systemctl(&["disable", "--now", role.unit()])?;
         match fs::remove_file(Path::new(UNIT_DIRECTORY).join(role.unit())) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(error).context("remove the unit");
-            }
-            removed => installed |= removed.is_ok(),
+            Ok(()) => has_removed_unit = true,
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error).context("remove the unit"),
         }
     }
     systemctl(&["daemon-reload"])?;
-    Ok(installed)
+    Ok(has_removed_unit)
 }
 
 /// Returns the Caravel processes that run one of `commands` in this network namespace.

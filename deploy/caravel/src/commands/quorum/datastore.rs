@@ -26,7 +26,7 @@ fn execute(command: DatastoreCommand) -> anyhow::Result<()> {
             let matches = |wanted: &Option<String>, found: &str| {
                 wanted.as_ref().is_none_or(|wanted| wanted == found)
             };
-            let config = config(*server)?;
+            let config = server_config(*server)?;
             let objects = stored_objects::list(&config)?.filter(|object| {
                 matches(&resource, &object.resource) && matches(&namespace, &object.name.namespace)
             });
@@ -45,7 +45,7 @@ fn execute(command: DatastoreCommand) -> anyhow::Result<()> {
                 namespace,
                 names,
             };
-            let deleted = stored_objects::delete(&config(*server)?, &selection, may_reset)?;
+            let deleted = stored_objects::delete(&server_config(*server)?, &selection, may_reset)?;
             println!(
                 "deleted {} {} ({} KiB)",
                 deleted.objects,
@@ -56,7 +56,7 @@ fn execute(command: DatastoreCommand) -> anyhow::Result<()> {
         }
         DatastoreCommand::Salvage { server } => {
             let may_reset = server.cluster_reset;
-            let Some(salvaged) = salvage::run(&config(*server)?, may_reset)? else {
+            let Some(salvaged) = salvage::run(&server_config(*server)?, may_reset)? else {
                 println!("the datastore is not damaged, so nothing was changed");
                 return Ok(());
             };
@@ -108,18 +108,18 @@ fn print_loss(loss: &Loss) {
 }
 
 /// `old` is the directory that the previous datastore was moved to, if any.
-fn print_next_steps(old: Option<PathBuf>, is_reset: bool) {
+fn print_next_steps(old: Option<PathBuf>, may_reset: bool) {
     if let Some(old) = old {
         println!("the old datastore is now {}", old.display());
     }
-    if is_reset {
+    if may_reset {
         println!(
             "start this server. For each other server, move its data directory away and run the command that `caravel member add` prints"
         );
     }
 }
 
-fn config(mut args: ServerArgs) -> anyhow::Result<ServerConfig> {
+fn server_config(mut args: ServerArgs) -> anyhow::Result<ServerConfig> {
     // These commands join no cluster, so the join settings of the first start are ignored. Their
     // token file may no longer exist.
     args.join.clear();

@@ -33,14 +33,16 @@ pub async fn run(command: MemberCommand) -> anyhow::Result<()> {
                 token::create_join_token(&admin, Scope::Server, ttl_hours, "for a new server")
                     .await?;
             let members = members(&mut client).await?;
-            let urls: Vec<&str> = voters(&members)
+            let voter_urls: Vec<&str> = voters(&members)
                 .map(|voter| voter.api_url.as_str())
                 .collect();
             // Prefer the URL that all servers share, then the voters' URLs, then the kubeconfig's.
-            let urls = match urls.is_empty() {
-                _ if !members.shared_url.is_empty() => members.shared_url.clone(),
-                true => kubeconfig.server.clone(),
-                false => urls.join(","),
+            let urls = if !members.shared_url.is_empty() {
+                members.shared_url.clone()
+            } else if !voter_urls.is_empty() {
+                voter_urls.join(",")
+            } else {
+                kubeconfig.server.clone()
             };
             let shared = shared_flags(&members);
             let flags = format!("--join {urls} --token {token}{shared}");

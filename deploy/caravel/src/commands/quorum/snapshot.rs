@@ -143,7 +143,7 @@ async fn save(
         .map_err(|status| member::refused(&status))?
         .context("the server sent nothing")?;
     let info = first.info.context("the server sent no snapshot header")?;
-    let path = file.unwrap_or_else(|| backups::file_name(&head(&info)).into());
+    let path = file.unwrap_or_else(|| backups::file_name(&head_of(&info)).into());
     let writing = || format!("write {}", path.display());
     // Remove the temporary files that interrupted saves have left in the target's directory.
     caravel_host::files::remove_abandoned(&path.with_file_name("."));
@@ -171,12 +171,12 @@ async fn save(
         "Saved {} ({:.1} MiB): {}",
         path.display(),
         mib(bytes as u64),
-        summarize(&head(&info))
+        summarize(&head_of(&info))
     );
-    Ok((head(&info), path))
+    Ok((head_of(&info), path))
 }
 
-fn head(info: &SnapshotInfo) -> BackupHead {
+fn head_of(info: &SnapshotInfo) -> BackupHead {
     BackupHead {
         cluster: info.cluster.clone(),
         revision: info.revision,
@@ -197,7 +197,7 @@ fn restore_progress() -> impl FnMut(u64, u64) {
     }
 }
 
-fn proof(proof: &Proof) -> &'static str {
+fn proof_label(proof: &Proof) -> &'static str {
     match proof {
         Proof::Proven => "proven",
         Proof::Failed(_) => "failed",
@@ -235,7 +235,7 @@ fn table(found: &[backups::BackupFile]) -> String {
             head.map_or_else(String::new, |head| head.revision.to_string()),
             head.map_or_else(String::new, |head| head.objects.to_string()),
             mib(file.bytes),
-            proof(&file.proof),
+            proof_label(&file.proof),
             file.path.display()
         ));
     }
@@ -252,7 +252,7 @@ fn json_output(found: &[backups::BackupFile]) -> serde_json::Value {
             "path": file.path,
             "bytes": file.bytes,
             "snapshot": file.head,
-            "proof": proof(&file.proof),
+            "proof": proof_label(&file.proof),
             "proofFailure": failure,
         })
     });

@@ -32,7 +32,9 @@ pub(super) struct Claim {
     client: kube::Client,
     namespace: String,
     name: String,
+    /// The name of the claim's PersistentVolume.
     pub volume: String,
+    /// The node that has the volume's data.
     pub node: String,
     pub is_moving: bool,
 }
@@ -41,13 +43,18 @@ pub(super) fn with_timeout<T>(
     request: impl Future<Output = kube::Result<T>>,
 ) -> impl Future<Output = Result<T>> {
     let request = Box::pin(timeout(REQUEST_TIMEOUT, request));
-    async { Ok(request.await.context("wait for the API server")??) }
+    async {
+        let response = request.await.context("wait for the API server")?;
+        Ok(response?)
+    }
 }
 
 /// The node of a local-path volume.
 pub(super) fn node_of(volume: &PersistentVolume) -> Option<&str> {
+    if annotation(&volume.metadata, PROVISIONED_BY) != Some(LOCAL_PATH) {
+        return None;
+    }
     annotation(&volume.metadata, ON_NODE)
-        .filter(|_| annotation(&volume.metadata, PROVISIONED_BY) == Some(LOCAL_PATH))
 }
 
 /// The pods that use a claim and have not finished.
@@ -68,6 +75,80 @@ fn without_kind(claim: &str) -> &str {
         Some(("pvc" | "persistentvolumeclaim" | "persistentvolumeclaims", name)) => name,
         _ => claim,
     }
+}
+
+/// Polls a claim until it is bound, and returns the name of its volume. If the claim is unbound,
+/// `SELECTED_NODE` is set to `bind_to`, as the scheduler would do, so that the provisioner creates
+/// the volume.
+async fn wait_until_bound(
+    client: &kube::Client,
+    namespace: &str,
+    name: &str,
+    bind_to: Option<&str>,
+) -> Result<String> {
+    let claims = Api::<PersistentVolumeClaim>::namespaced(client.clone(), namespace);
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    let mut has_sent_annotation = false;
+    loop {
+        let claim = with_timeout(claims.get_opt(name)).await?;
+        let claim = claim.with_context(|| format!("claim {name:?} not found in namespace {namespace:?}. `caravel volume recover` brings back a deleted claim"))?;
+        // Before the claim is bound, `volumeName` is unchecked user input, and may name another
+        // namespace's volume.
+        if claim.status.and_then(|status| status.phase).as_deref() == Some("Bound") {
+            let volume_name = claim.spec.and_then(|spec| spec.volume_name);
+            return Ok(volume_name.unwrap_or_default());
+        }
+        let node = bind_to.context(
+            "the claim has no volume. To restore one, run `caravel volume restore` with --to NODE",
+        )?;
+        let is_annotated = annotation(&claim.metadata, SELECTED_NODE).is_some();
+        // A provisioner that cannot create the volume removes the annotation again.
+        let is_rejected = has_sent_annotation && !is_annotated;
+        ensure!(
+            Instant::now() < deadline && !is_rejected,
+            "the claim got no volume on {node}: see `kubectl describe pvc {name}`"
+        );
+        if !is_annotated {
+            let patch = json!({"metadata": {"annotations": {SELECTED_NODE: node}}});
+            with_timeout(claims.patch(name, &PatchParams::default(), &Patch::Merge(&patch)))
+                .await?;
+            has_sent_annotation = true;
+        }
+        sleep(POLL).await;
+    }
+}
+
+/// Whether the volume's `claimRef` names this claim.
+fn refers_to_claim(volume: &PersistentVolume, namespace: &str, name: &str) -> bool {
+    let claim_ref = volume
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.claim_ref.as_ref());
+    claim_ref.is_some_and(|claim| {
+        claim.namespace.as_deref() == Some(namespace) && claim.name.as_deref() == Some(name)
+    })
+}
+
+/// Says where a cancelled operation leaves the data. A restore or a move first makes a `copy`, and
+/// then switches the volume to it. `source` is set after the switch, to the previous location.
+fn cancellation_message(operation: &Operation) -> String {
+    if let Some((node, path)) = &operation.source {
+        format!(
+            "cancelled after the switch to {}; the previous data may remain on {node} in {path}",
+            operation.node
+        )
+    } else if let Some(copy) = &operation.copy {
+        format!(
+            "cancelled; the volume is unchanged, and an unused copy remains on {} in {}",
+            operation.node, copy.path
+        )
+    } else {
+        "cancelled; the volume is unchanged".to_owned()
+    }
+}
+
+fn is_conflict(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(kube::Error::Api(status)) if status.code == 409)
 }
 
 impl Claim {
@@ -91,49 +172,20 @@ impl Claim {
         bind_to: Option<&str>,
     ) -> Result<Self> {
         let ObjectName { namespace, name } = name;
-        let claims = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &namespace);
-        let deadline = Instant::now() + WAIT_TIMEOUT;
-        let mut is_selected = false;
-        let volume = loop {
-            let claim = with_timeout(claims.get_opt(&name)).await?;
-            let claim = claim.with_context(|| format!("claim {name:?} not found in namespace {namespace:?}. `caravel volume recover` brings back a deleted claim"))?;
-            // Before the claim is bound, `volumeName` is unchecked user input, and may name another
-            // namespace's volume.
-            if claim.status.and_then(|status| status.phase).as_deref() == Some("Bound") {
-                break claim
-                    .spec
-                    .and_then(|spec| spec.volume_name)
-                    .unwrap_or_default();
-            }
-            let node = bind_to.context("the claim has no volume. To restore one, run `caravel volume restore` with --to NODE")?;
-            let has_node = annotation(&claim.metadata, SELECTED_NODE).is_some();
-            ensure!(
-                Instant::now() < deadline && (has_node || !is_selected),
-                "the claim got no volume on {node}: see `kubectl describe pvc {name}`"
-            );
-            if !has_node {
-                let patch = json!({"metadata": {"annotations": {SELECTED_NODE: node}}});
-                with_timeout(claims.patch(&name, &PatchParams::default(), &Patch::Merge(&patch)))
-                    .await?;
-                is_selected = true;
-            }
-            sleep(POLL).await;
+        let volume_name = wait_until_bound(&client, &namespace, &name, bind_to).await?;
+        let volumes = Api::<PersistentVolume>::all(client.clone());
+        let volume = with_timeout(volumes.get(&volume_name)).await?;
+        let node = match node_of(&volume) {
+            Some(node) if refers_to_claim(&volume, &namespace, &name) => node,
+            _ => bail!("the claim is not bound to a volume of the local-path provisioner"),
         };
-        let found = with_timeout(Api::<PersistentVolume>::all(client.clone()).get(&volume)).await?;
-        let owner = found.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
-        let is_own = owner.is_some_and(|owner| {
-            owner.namespace.as_ref() == Some(&namespace) && owner.name.as_ref() == Some(&name)
-        });
-        let node = node_of(&found)
-            .filter(|_| is_own)
-            .context("the claim is not bound to a volume of the local-path provisioner")?;
-        let is_moving = Operation::of(&found, OPERATION)
+        let is_moving = Operation::of(&volume, OPERATION)
             .is_some_and(|operation| operation.is_active() && operation.request == Request::Move);
         Ok(Self {
             client,
             namespace,
             name,
-            volume,
+            volume: volume_name,
             node: node.to_owned(),
             is_moving,
         })
@@ -178,27 +230,31 @@ impl Claim {
     pub async fn run_operation(&self, request: Request, node: &str) -> Result<Operation> {
         // A listing has an annotation of its own, and all other operations share one.
         let key = request.annotation();
-        let is_ready = self.ready_nodes().await?.iter().any(|ready| ready == node);
-        let started = self.update(key, |active| match active {
-            // A running backup or listing is replaced instead of joined. A backup may have captured
-            // the data before this command began.
-            Some(active) if !matches!(active.request, Request::Backup | Request::List) => {
+        let is_node_ready = self.ready_nodes().await?.iter().any(|ready| ready == node);
+        let join_or_start = |active: Option<Operation>| -> Result<Operation> {
+            // A running backup or listing is replaced, because a backup may have captured the data
+            // before this command began. Any other running operation must be the requested one.
+            if let Some(active) = active
+                && !matches!(active.request, Request::Backup | Request::List)
+            {
                 ensure!(
                     active.request == request && active.node == node,
                     "the operation {} is running on {}: wait for it, or run `caravel volume cancel`",
                     active.request.name(),
                     active.node
                 );
-                Ok(active)
+                return Ok(active);
             }
-            _ if !is_ready => bail!("node {node} is not ready, or does not exist"),
-            _ => Ok(Operation::new(
-                caravel_host::random::value(),
-                request.clone(),
-                node,
-            )),
-        });
-        let id = started.await?.id;
+            ensure!(is_node_ready, "node {node} is not ready, or does not exist");
+            let id = caravel_host::random::value();
+            Ok(Operation::new(id, request.clone(), node))
+        };
+        let id = self.update_operation(key, join_or_start).await?.id;
+        self.wait_for_operation(key, id).await
+    }
+
+    /// Polls the annotation `key` until the operation `id` has finished, and shows its progress.
+    async fn wait_for_operation(&self, key: &str, id: u32) -> Result<Operation> {
         let mut progress = Progress::begin();
         let mut deadline = Instant::now() + WAIT_TIMEOUT;
         while Instant::now() < deadline {
@@ -227,41 +283,39 @@ impl Claim {
     }
 
     pub async fn cancel(&self) -> Result<Operation> {
-        let cancelled = self.update(OPERATION, |active| {
-            let active = active.context("no operation is running on this volume")?;
-            // A restore or a move first makes a `copy`, and then switches the volume to it.
-            // `source` is the volume's location before the switch.
-            let message = match (&active.source, &active.copy) {
-                (Some((node, path)), _) => format!("cancelled after the switch to {}; the previous data may remain on {node} in {path}", active.node),
-                (None, Some(copy)) => format!("cancelled; the volume is unchanged, and an unused copy remains on {} in {}", active.node, copy.path),
-                (None, None) => "cancelled; the volume is unchanged".to_owned(),
-            };
-            Ok(Operation { phase: Phase::Failed, message, updated: Some(caravel_api::time::now()), ..active })
-        });
-        cancelled.await
+        let mark_cancelled = |active: Option<Operation>| -> Result<Operation> {
+            let mut operation = active.context("no operation is running on this volume")?;
+            operation.message = cancellation_message(&operation);
+            operation.phase = Phase::Failed;
+            operation.updated = Some(caravel_api::time::now());
+            Ok(operation)
+        };
+        self.update_operation(OPERATION, mark_cancelled).await
     }
 
     /// Passes the active operation to `decide`, and stores the result in the annotation `key`.
     /// Retries on a conflict.
-    async fn update(
+    async fn update_operation(
         &self,
         key: &str,
         decide: impl Fn(Option<Operation>) -> Result<Operation>,
     ) -> Result<Operation> {
+        let volumes = self.volumes();
         for _ in 0..MAX_CONFLICTS {
-            let volume = Box::new(with_timeout(self.volumes().get(&self.volume)).await?);
-            let operation = decide(Operation::of(&volume, key).filter(Operation::is_active))?;
-            let patch = json!({"metadata": {"resourceVersion": volume.metadata.resource_version, "annotations": {key: serde_json::to_string(&operation)?}}});
-            match with_timeout(self.volumes().patch(
-                &self.volume,
-                &PatchParams::default(),
-                &Patch::Merge(&patch),
-            ))
-            .await
-            {
-                Err(error) if matches!(error.downcast_ref(), Some(kube::Error::Api(status)) if status.code == 409) =>
-                    {}
-                result => return result.map(|_| operation),
+            // The box keeps this function's future small.
+            let volume = Box::new(with_timeout(volumes.get(&self.volume)).await?);
+            let active = Operation::of(&volume, key).filter(Operation::is_active);
+            let operation = decide(active)?;
+            // The resourceVersion makes the patch fail with a conflict if the volume has changed.
+            let change = json!({"metadata": {
+                "resourceVersion": volume.metadata.resource_version,
+                "annotations": {key: serde_json::to_string(&operation)?},
+            }});
+            let (params, patch) = (PatchParams::default(), Patch::Merge(&change));
+            match with_timeout(volumes.patch(&self.volume, &params, &patch)).await {
+                Ok(_) => return Ok(operation),
+                Err(error) if is_conflict(&error) => {}
+                Err(error) => return Err(error),
             }
         }
         bail!("the PersistentVolume keeps changing: try again")

@@ -89,12 +89,12 @@ fn list(claims: &[StoredClaim]) -> Result<String> {
     // Warn of each claim whose backups are unreadable, or for which a restore could not choose a
     // backup without `--backup`.
     for StoredClaim { name, backups } in claims {
-        match backups
-            .as_ref()
-            .map(|backups| choice::backup(backups, None))
-        {
-            Ok(Ok(_)) => {}
-            Ok(Err(error)) => warn(name, &describe(&error)),
+        match backups {
+            Ok(backups) => {
+                if let Err(error) = choice::backup(backups, None) {
+                    warn(name, &describe(&error));
+                }
+            }
             Err(error) => warn(name, &describe(error)),
         }
     }

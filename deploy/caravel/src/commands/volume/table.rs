@@ -10,6 +10,9 @@ use caravel_backup::{LAST_PAUSE, last_backup, mib};
 use caravel_controllers::storage::indexes::claim_name;
 use k8s_openapi::api::core::v1::PersistentVolume;
 
+/// A longer cell is printed in full, but does not widen its column further.
+const MAX_COLUMN_WIDTH: usize = 255;
+
 pub(super) fn volumes(volumes: &[PersistentVolume], namespace: Option<&str>) -> String {
     let row = |volume: &PersistentVolume| {
         let claim = claim_name(volume)
@@ -72,7 +75,7 @@ pub(super) fn aligned<const N: usize>(header: [&str; N], mut rows: Vec<[String; 
     rows.insert(0, header.map(str::to_owned));
     let widths: [usize; N] = std::array::from_fn(|column| {
         rows.iter()
-            .map(|row| row[column].len().min(255))
+            .map(|row| row[column].len().min(MAX_COLUMN_WIDTH))
             .max()
             .unwrap_or(0)
     });

@@ -53,6 +53,7 @@ fn the_local_servers_kubeconfig_is_preferred_unless_a_context_is_named() {
             SERVER_KUBECONFIG,
         ),
         ("doctor", "[broken", &[SERVER_KUBECONFIG], SERVER_KUBECONFIG),
+        // A named context is looked up in the user's own file, if that is readable.
         ("logs --context a", "", &[SERVER_KUBECONFIG, HOME], HOME),
         (
             "logs --context=",
@@ -73,6 +74,7 @@ fn the_local_servers_kubeconfig_is_preferred_unless_a_context_is_named() {
             &["/k", SERVER_KUBECONFIG],
             SERVER_KUBECONFIG,
         ),
+        // `write-kubeconfig` beats a readable default only if `--config` names the file.
         (
             "--config c member list",
             custom_path,

@@ -42,15 +42,28 @@ pub fn translate_key(key: &str, value: &Value) -> Vec<Outcome> {
 
 /// Translates the key or entry `name` by its row in `scope`. `parent` is the subject of the
 /// enclosing key or entry, and is empty for a top-level key.
+///
+/// It calls itself for each entry, with `name` as the new scope. For example,
+/// `kubelet-arg: feature-gates=ImageVolume=true` takes three calls:
+///
+/// ```text
+/// scope           name            value                            fate
+/// (top level)     kubelet-arg     feature-gates=ImageVolume=true   Entries
+/// kubelet-arg     feature-gates   ImageVolume=true                 Entries
+/// feature-gates   ImageVolume     true                             Harmless
+/// ```
 pub(super) fn apply(scope: &str, parent: &str, name: &str, value: &str) -> Vec<Outcome> {
     // `row_value` is set if the row is about one specific value, as in `name=value`.
     let Some((row, row_value)) = table::find(scope, name, value) else {
         return Vec::new();
     };
     let is_off = value.is_empty() || caravel_yaml::boolean(value) == Some(false);
+    // A key that is switched off, such as `selinux: false`, asks for nothing. The exception is a
+    // value with a row of its own, such as `tls-san-security=false`.
     if scope == TOP_LEVEL_SCOPE && is_off && row_value.is_none() {
         return Vec::new();
     }
+    // The subject shows a value only if the table has it, because any other value may be secret.
     let shown = row_value
         .map(|value| format!("={value}"))
         .unwrap_or_default();
@@ -66,7 +79,8 @@ pub(super) fn apply(scope: &str, parent: &str, name: &str, value: &str) -> Vec<O
             // Each value of a key such as `kubelet-arg` is one entry, even if it has commas. Only
             // within an entry, such as `feature-gates=A=true,B=false`, do commas separate further
             // entries.
-            let entries = value.split(|letter: char| letter == ',' && scope != TOP_LEVEL_SCOPE);
+            let commas_separate = scope != TOP_LEVEL_SCOPE;
+            let entries = value.split(|letter: char| commas_separate && letter == ',');
             let entries = entries.filter(|entry| !entry.trim().is_empty()).map(split);
             let outcomes = entries.flat_map(|(entry, value)| apply(name, &subject, entry, value));
             outcomes.collect()

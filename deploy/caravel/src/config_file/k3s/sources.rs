@@ -1,7 +1,6 @@
 //! Collects the settings that are given as k3s's command-line flags and `K3S_*` environment
-//! variables. They are later translated like keys of k3s's configuration file, by the table in
-//! `docs/reference/k3s.md`. The table's `ALIAS_SCOPE` rows map each variable and short flag to a
-//! key, the row's `target`.
+//! variables. The `ALIAS_SCOPE` rows of the table in `docs/reference/k3s.md` give the key of
+//! each variable and short flag.
 
 use super::fate::{self, is_k3s_only};
 use super::table::{self, ALIAS_SCOPE};
@@ -11,39 +10,51 @@ use serde_json::Value;
 use std::ffi::OsString;
 
 /// Removes from `args` the flags that only k3s would accept, and returns them as one setting for
-/// each key. Short flags become long ones. `daemon` is the subcommand that is being run, and `at`
-/// is the position of its name in `args`.
+/// each key. Short flags become long ones. `daemon` is the subcommand that is being run, and
+/// `daemon_index` is the position of its name in `args`.
+///
+/// ```text
+/// before     up --flannel-backend none -t secret
+/// after      up --token secret
+/// returned   flannel-backend: none
+/// ```
 pub(in crate::config_file) fn take_flags(
     args: &mut Vec<OsString>,
-    at: usize,
+    daemon_index: usize,
     daemon: &Command,
 ) -> Vec<Setting> {
     let mut taken: Vec<Setting> = Vec::new();
-    let mut words = args.split_off(at + 1).into_iter().peekable();
+    // Take all words after the subcommand out of `args`, and push back those that stay.
+    let mut words = args.split_off(daemon_index + 1).into_iter().peekable();
     while let Some(word) = words.next() {
-        let Some((key, inline)) = word.to_str().and_then(|word| long_flag(word, daemon)) else {
+        let Some((key, inline_value)) = word.to_str().and_then(|word| long_flag(word, daemon))
+        else {
             args.push(word);
             continue;
         };
         // A daemon has no positional arguments, so the next word is another flag or this flag's
         // value.
-        let next = words.peek().and_then(|next| next.to_str());
-        let next = next.filter(|next| inline.is_none() && !next.starts_with('-'));
-        let has_next = next.is_some();
-        let value = inline.or(next).unwrap_or("true").to_owned();
-        // These need translation: `--disable` of a component that only k3s has, a Boolean flag with
-        // `=VALUE`, and a flag that only k3s has.
+        let next_word = words.peek().and_then(|next| next.to_str());
+        let separate_value =
+            next_word.filter(|next| inline_value.is_none() && !next.starts_with('-'));
+        let has_separate_value = separate_value.is_some();
+        let value = inline_value.or(separate_value).unwrap_or("true").to_owned();
         let needs_translation = match find_flag(daemon, key) {
+            // `--disable` may name a component that only k3s has.
             Some(_) if key == "disable" => value.split(',').any(|item| !unneeded(item).is_empty()),
-            Some(arg) => inline.is_some() && !arg.get_action().takes_values(),
+            // k3s accepts a value for a switch, as in `--cluster-init=false`, and clap does not.
+            Some(arg) => inline_value.is_some() && !arg.get_action().takes_values(),
             None => is_k3s_only(key),
         };
         if !needs_translation {
-            let inline = inline.map(|value| format!("={value}")).unwrap_or_default();
-            args.push(format!("--{key}{inline}").into());
+            // If the value is the next word, the next round pushes it back.
+            let suffix = inline_value
+                .map(|value| format!("={value}"))
+                .unwrap_or_default();
+            args.push(format!("--{key}{suffix}").into());
             continue;
         }
-        if has_next {
+        if has_separate_value {
             words.next();
         }
         match taken.iter_mut().find(|setting| setting.key == key) {
@@ -59,18 +70,21 @@ pub(in crate::config_file) fn take_flags(
 
 /// The name of the long flag that `word` stands for, and the value after its `=`.
 fn long_flag<'a>(word: &'a str, daemon: &Command) -> Option<(&'a str, Option<&'a str>)> {
-    let (name, inline) = match word.split_once('=') {
+    let (name, inline_value) = match word.split_once('=') {
         Some((name, value)) => (name, Some(value)),
         None => (word, None),
     };
     let key = match name.strip_prefix("--") {
         Some(key) => key,
-        None if name.starts_with('-') => table::row_for_name(ALIAS_SCOPE, name)?.target().0,
+        None if name.starts_with('-') => {
+            let (key, _) = table::row_for_name(ALIAS_SCOPE, name)?.target();
+            key
+        }
         None => return None,
     };
     // k3s's `--server` is `--join` for a Caravel server, which has no flag `--server`.
     let is_join = key == "server" && find_flag(daemon, key).is_none();
-    Some((if is_join { "join" } else { key }, inline))
+    Some((if is_join { "join" } else { key }, inline_value))
 }
 
 /// If k3s has `component` and Caravel does not, returns the notice that disabling it is
@@ -90,26 +104,47 @@ pub fn variables(
 ) -> Vec<Setting> {
     let mut settings: Vec<Setting> = Vec::new();
     for row in table::rows(ALIAS_SCOPE) {
-        let key = row.target().0;
+        let (key, _) = row.target();
         let base_key = key.trim_end_matches("-file");
         let is_taken = |key: &str| is_set(key) || settings.iter().any(|setting| setting.key == key);
         let is_excluded = key == "config" || (key == "cluster-init" && is_set("join"));
         if is_excluded || is_taken(base_key) || is_taken(&format!("{base_key}-file")) {
             continue;
         }
-        let names = row.patterns.iter().filter(|name| name.starts_with("K3S_"));
-        let mut values = names.filter_map(|name| Some((name, lookup(name)?)));
-        if let Some((name, value)) = values.find(|(_, value)| !value.is_empty()) {
-            let is_switch = ["cluster-init", "cluster-reset", "debug", "selinux"].contains(&key);
-            let value = match value.as_str() {
-                "1" if is_switch => "true",
-                off if is_switch && (off == "0" || caravel_yaml::boolean(off) == Some(false)) => {
-                    continue;
-                }
-                other => other,
-            };
-            settings.push(Setting::new(key, Value::from(value), name));
+        let Some((name, value)) = first_non_empty(&row.patterns, lookup) else {
+            continue;
+        };
+        let is_switch = ["cluster-init", "cluster-reset", "debug", "selinux"].contains(&key);
+        // A switch also accepts `1` and `0`. A switch that is off produces no setting.
+        if is_switch && is_off(&value) {
+            continue;
         }
+        let value = if is_switch && value == "1" {
+            "true"
+        } else {
+            value.as_str()
+        };
+        settings.push(Setting::new(key, Value::from(value), name));
     }
     settings
+}
+
+/// Returns the first `K3S_*` variable among a key's `aliases` that is not empty, with its value.
+fn first_non_empty<'a>(
+    aliases: &[&'a str],
+    lookup: &dyn Fn(&str) -> Option<String>,
+) -> Option<(&'a str, String)> {
+    for &name in aliases {
+        if name.starts_with("K3S_")
+            && let Some(value) = lookup(name)
+            && !value.is_empty()
+        {
+            return Some((name, value));
+        }
+    }
+    None
+}
+
+fn is_off(value: &str) -> bool {
+    value == "0" || caravel_yaml::boolean(value) == Some(false)
 }

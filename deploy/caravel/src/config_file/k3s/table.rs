@@ -53,7 +53,7 @@ pub(super) static ROWS: LazyLock<Vec<Row>> = LazyLock::new(|| {
 impl Row {
     fn parse(heading: &'static str, line: &'static str) -> Option<Self> {
         let mut cells = line.strip_prefix('|')?.split('|').map(str::trim);
-        let patterns = quoted(cells.next()?);
+        let patterns = in_backticks(cells.next()?);
         let fate = match cells.next()? {
             "same" => Fate::Same,
             "mapped" => Fate::Mapped,
@@ -63,7 +63,7 @@ impl Row {
             "refused" => Fate::Refused,
             _ => return None,
         };
-        let mut scopes = quoted(heading);
+        let mut scopes = in_backticks(heading);
         if scopes.is_empty() {
             scopes.push(TOP_LEVEL_SCOPE);
         }
@@ -130,6 +130,6 @@ fn matches_name(pattern: &str, name: &str) -> bool {
     }
 }
 
-fn quoted(text: &'static str) -> Vec<&'static str> {
+fn in_backticks(text: &'static str) -> Vec<&'static str> {
     text.split('`').skip(1).step_by(2).collect()
 }

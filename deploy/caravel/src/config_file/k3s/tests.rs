@@ -1,63 +1,81 @@
 //! Tests the translation of k3s's settings to Caravel's flags. The translation is defined by the
 //! table in `docs/reference/k3s.md`.
-//!
-//! A row's *fate* says how its setting is translated. Its *scope* says where the setting appears:
-//! as a key of the configuration file (`TOP_LEVEL_SCOPE`), as an environment variable or short flag
-//! (`ALIAS_SCOPE`), or as an entry in the value of a key such as `kubelet-arg`.
 
-use super::table::{ALIAS_SCOPE, Fate, ROWS, TOP_LEVEL_SCOPE, row_for_name};
+use super::table::{ALIAS_SCOPE, Fate, ROWS, Row, TOP_LEVEL_SCOPE, row_for_name};
 use super::variables;
 use crate::cli::Cli;
 use crate::config_file::{Merged, daemons, find_flag, merge};
 use clap::{CommandFactory as _, Parser as _};
 use std::ffi::OsString;
 
-fn merged(line: &str, text: &str) -> Result<Merged, String> {
+/// Merges a command line with the text of a configuration file that is named `c`.
+fn try_merge(line: &str, file_text: &str) -> Result<Merged, String> {
     let words = ["caravel", "--config=c"].into_iter().chain(line.split(' '));
     let args = words.map(OsString::from).collect();
-    let merged = merge(args, &Cli::command(), &|_| false, &|_| Ok(text.to_owned()));
+    let is_variable_set = |_: &str| false;
+    let merged = merge(args, &Cli::command(), &is_variable_set, &|_path| {
+        Ok(file_text.to_owned())
+    });
     merged.map_err(|error| error.to_string())
 }
 
-/// Returns the daemon's flags for the command `line` and the configuration file `text`, and checks
-/// that they parse.
-fn flags(line: &str, text: &str) -> String {
-    let merged = merged(line, text).unwrap();
+/// Returns the daemon's flags for a command line and a configuration file, and checks that they
+/// parse.
+fn flags(line: &str, file_text: &str) -> String {
+    let merged = try_merge(line, file_text).unwrap();
     Cli::try_parse_from(&merged.args).unwrap();
-    let flags = merged.args[3..].iter().map(|arg| arg.display().to_string());
-    Vec::from_iter(flags).join(" ")
+    let [_program, _config, _subcommand, daemon_args @ ..] = &merged.args[..] else {
+        panic!("the subcommand is missing");
+    };
+    Vec::from_iter(daemon_args.iter().map(|arg| arg.display().to_string())).join(" ")
+}
+
+fn is_caravel_flag(cli: &clap::Command, key: &str) -> bool {
+    let mut commands = daemons(cli).chain([cli]);
+    commands.any(|command| find_flag(command, key).is_some())
+}
+
+/// Whether the row's `Fate`, which says how the setting `name` is translated, is possible with
+/// Caravel's flags.
+fn is_consistent(cli: &clap::Command, row: &Row, name: &str) -> bool {
+    // The scope says where the setting appears: as an environment variable or short flag (an
+    // alias), as a top-level key, or as an entry in the value of a key such as `kubelet-arg`.
+    let scope = row.scopes[0];
+    let (target_key, _) = row.target();
+    if scope == ALIAS_SCOPE {
+        let is_only_a_flag = ["config", "cluster-reset"].contains(&target_key);
+        return is_only_a_flag || row_for_name(TOP_LEVEL_SCOPE, target_key).is_some();
+    }
+    if scope == TOP_LEVEL_SCOPE && is_caravel_flag(cli, name) {
+        return row.fate == Fate::Same;
+    }
+    match row.fate {
+        // An entry of `disable` names a component, and a wildcard names no single flag.
+        Fate::Same => scope == "disable" || name.ends_with('*') || is_caravel_flag(cli, name),
+        Fate::Mapped => is_caravel_flag(cli, target_key),
+        // The key's entries need a catch-all row, or an unknown entry would be dropped silently.
+        Fate::Entries => row_for_name(name, "unknown").is_some(),
+        // These rows must have an explanation.
+        Fate::Converted | Fate::Harmless | Fate::Refused => !row.text.is_empty(),
+    }
 }
 
 #[test]
 fn the_table_agrees_with_the_flags() {
     let cli = Cli::command();
-    let is_caravel_flag = |key: &str| {
-        daemons(&cli)
-            .chain([&cli])
-            .any(|command| find_flag(command, key).is_some())
-    };
     let page = include_str!("../../../../../docs/reference/k3s.md");
     let lines = page.lines().filter(|line| line.starts_with("| `"));
+    // `ROWS` is parsed from that page, and leaves out any line that does not parse.
     assert_eq!(lines.count(), ROWS.len(), "a row has an unknown fate");
     for row in ROWS.iter() {
-        let (scope, (target, _)) = (row.scopes[0], row.target());
         for pattern in &row.patterns {
+            // A pattern is `name` or `name=value`.
             let name = pattern.split('=').next().unwrap();
-            let is_valid = match row.fate {
-                _ if scope == ALIAS_SCOPE => {
-                    row_for_name(TOP_LEVEL_SCOPE, target).is_some()
-                        || ["config", "cluster-reset"].contains(&target)
-                }
-                Fate::Same => scope == "disable" || name.ends_with('*') || is_caravel_flag(name),
-                // A key that is also a flag of Caravel must have the fate `Same`.
-                _ if scope == TOP_LEVEL_SCOPE && is_caravel_flag(name) => false,
-                Fate::Mapped => is_caravel_flag(target),
-                // The key's scope needs a catch-all row, or an unknown entry would be dropped
-                // silently.
-                Fate::Entries => row_for_name(name, "unknown").is_some(),
-                _ => !row.text.is_empty(),
-            };
-            assert!(is_valid, "{scope} {pattern}");
+            assert!(
+                is_consistent(&cli, row, name),
+                "{} {pattern}",
+                row.scopes[0]
+            );
         }
     }
 }
@@ -66,17 +84,22 @@ fn the_table_agrees_with_the_flags() {
 fn keys_become_their_equivalents() {
     #[rustfmt::skip] // a table
     let cases = [
+        // Caravel has no component `runtimes` to disable.
         ("disable: [traefik, servicelb, coredns, runtimes]", "--disable=traefik --disable=servicelb --disable=coredns"),
         ("disable: runtimes, local-storage", "--disable=local-storage"),
         ("flannel-backend: none\ndisable-kube-proxy: true", "--pod-network=cni --disable-kube-proxy"),
         ("flannel-backend: wireguard-native", "--pod-encryption=wireguard"),
         ("write-kubeconfig-mode: 0644\ncluster-dns: 10.43.0.10", "--write-kubeconfig-mode=0644 --cluster-dns=10.43.0.10"),
+        // Empty values and switches that are off set nothing. k3s ignores `disable-servicelb` too.
         ("node-external-ip: ''\ncluster-dns: ''\ndisable-servicelb: true", ""),
         ("selinux: false\ndocker: no\ndatastore-endpoint: ''", ""),
+        // The interval is the shortest time between two runs: four hours, from 20:00 to 0:00.
         ("etcd-snapshot-schedule-cron: 0 */5 * * *", "--snapshot-interval=14400s"),
         ("etcd-s3: true\netcd-s3-insecure: true\netcd-s3-endpoint: s3:9000", "--s3-endpoint=http://s3:9000"),
+        // The S3 keys have no effect without `etcd-s3: true`.
         ("etcd-s3-bucket: unused\netcd-s3-secret-key: unused", ""),
         ("node-label: a=1\nkubelet-arg: ['node-labels=b=2,c=3', --max-pods=250]", "--node-label=a=1 --node-label=b=2 --node-label=c=3 --max-pods=250"),
+        // `bind-address` and `NodeRestriction` are accepted, but need no flag.
         ("kube-controller-manager-arg: [bind-address=0.0.0.0, terminated-pod-gc-threshold=10]", "--terminated-pod-gc-threshold=10"),
         ("kube-apiserver-arg: enable-admission-plugins=NodeRestriction,DenyServiceExternalIPs", "--enable-admission-plugins=DenyServiceExternalIPs"),
     ];
@@ -126,7 +149,7 @@ fn unsupported_settings_are_refused_by_name_without_their_secrets() {
         ("kube-apiserver-arg: ['enable-admission-plugins=PodSecurity,AlwaysPullImages']", "kube-apiserver-arg enable-admission-plugins AlwaysPullImages"),
     ];
     for (text, subject) in cases {
-        let error = merged("up", text).unwrap_err();
+        let error = try_merge("up", text).unwrap_err();
         // `c:1` is the configuration file's name and line.
         let start = format!("c:1: k3s's {subject} is not supported: ");
         assert!(
@@ -139,7 +162,7 @@ fn unsupported_settings_are_refused_by_name_without_their_secrets() {
 #[test]
 fn a_setting_without_effect_produces_a_notice() {
     let text = "secrets-encryption: true\nkubelet-arg: [feature-gates=ImageVolume=true]";
-    let notices = merged("up", text).unwrap().notices;
+    let notices = try_merge("up", text).unwrap().notices;
     let expected = [
         "c:1: k3s's secrets-encryption has no effect",
         "c:2: k3s's kubelet-arg feature-gates ImageVolume=true has no effect",
@@ -176,7 +199,10 @@ fn any_other_source_overrides_a_k3s_variable() {
         _ => None,
     };
     // `token-file` and `join` are already set. They override `K3S_TOKEN` and `K3S_CLUSTER_INIT`.
-    let settings = variables(&lookup, &|key| key == "token-file" || key == "join");
+    let is_set = |key: &str| key == "token-file" || key == "join";
+    let settings = variables(&lookup, &is_set);
     let keys = Vec::from_iter(settings.iter().map(|setting| setting.key.as_str()));
+    // `K3S_URL` becomes `server`, and `K3S_AGENT_TOKEN` wins over its `_FILE` variant. An empty
+    // value and a switch that is off set nothing.
     assert_eq!(keys, ["server", "agent-token"]);
 }

@@ -67,8 +67,10 @@ pub fn name(settings: &NodeSettings) -> anyhow::Result<String> {
 /// refused, so it may start without a valid token.
 pub fn token(args: &NodeArgs) -> anyhow::Result<Option<JoinToken>> {
     let text = join_token::read(args.token.as_deref(), args.token_file.as_deref());
-    let token =
-        text.and_then(|text| Ok(text.as_deref().map(JoinToken::from_setting).transpose()?));
+    let token = text.and_then(|text| match text.as_deref() {
+        Some(text) => Ok(Some(JoinToken::from_setting(text)?)),
+        None => Ok(None),
+    });
     if identity(&args.settings)?.is_some() {
         return Ok(token.unwrap_or_else(|error| {
             tracing::info!(

@@ -70,7 +70,14 @@ struct ModeSwitch {
 }
 
 /// Like [`ApiClients::run`], with the offline cache. `cluster_file` is the file that identifies the
-/// node's cluster.
+/// node's cluster. The node switches modes as follows:
+///
+/// ```text
+/// boot      -> offline   there is a cache, and no server responds for WAIT_AT_BOOT
+/// start     -> online    in every other case
+/// online    -> offline   there is a cache, and an outage precedes the first synchronization
+/// offline   -> online    a server responds
+/// ```
 pub(super) async fn run(
     api_clients: ApiClients,
     cluster_file: PathBuf,
@@ -87,6 +94,7 @@ pub(super) async fn run(
         shutdown: shutdown.clone(),
         api_clients,
     };
+    // `cache` is `Some` if the next mode is offline.
     let mut cache = None;
     if !switch.synced_marker.exists() {
         let waiting = switch.cache_unless_reachable(WAIT_AT_BOOT);
@@ -108,11 +116,15 @@ impl ModeSwitch {
 
     /// Runs the node from the API servers. Returns the cache if the node must switch to it, because
     /// the servers became unreachable before the first synchronization finished.
+    ///
+    /// Three things run concurrently until `stop`: the API clients, the recorder, and `fallback`,
+    /// which cancels `stop` in such an outage.
     async fn run_online(&self) -> anyhow::Result<Option<Snapshot>> {
         let stop = self.shutdown.child_token();
         // The recorder publishes its snapshot here, from the first synchronization on.
-        let (sender, mut synced) = watch::channel(None::<Snapshot>);
-        let latest_snapshot = synced.clone();
+        let (sender, mut snapshots) = watch::channel(None::<Snapshot>);
+        let latest_snapshot = snapshots.clone();
+        // The online agent can fall back on the snapshot for ConfigMaps and Secrets.
         let lookup = move |resource: &str, namespace: &str, name: &str| {
             latest_snapshot
                 .borrow()
@@ -141,41 +153,46 @@ impl ModeSwitch {
         } else {
             WAIT_AT_BOOT
         };
-        // Completes with the cache once no server has responded for `max_wait`.
-        let cache_after_outage = async {
-            loop {
-                sleep(WAIT_AT_BOOT).await;
-                if timeout(max_wait, self.until_reachable()).await.is_err() {
-                    break;
-                }
-            }
-            match self.load().await {
-                Some(snapshot) => snapshot,
-                None => std::future::pending().await,
-            }
-        };
+        let first_sync = async { snapshots.wait_for(Option::is_some).await.is_ok() };
         // Whichever comes first decides: the first synchronization, or an outage.
         let fallback = async {
             tokio::select! {
-                true = async { synced.wait_for(Option::is_some).await.is_ok() } => {
+                // The result is false if the recorder has ended, which disables this branch.
+                true = first_sync => {
                     drop(std::fs::write(&self.synced_marker, ""));
                     None
                 }
-                snapshot = cache_after_outage => {
-                    self.restart_agent(&stop).await;
+                snapshot = self.cache_after_outage(max_wait) => {
+                    self.stop_for_switch(&stop).await;
                     Some(snapshot)
                 }
             }
         };
         let mut api_clients = self.api_clients.clone();
         api_clients.agent.offline = OfflineMode::Standby(CachedObjects(Arc::new(lookup)));
-        let (result, recorder_result, cache) = tokio::join!(
+        let (clients_result, recorder_result, cache) = tokio::join!(
             Box::pin(api_clients.run(stop.clone())),
             supervise(recording, &self.config().daemon.statuses, stop.clone()),
             stop.run_until_cancelled(fallback)
         );
         recorder_result?;
-        result.map(|()| cache.flatten())
+        clients_result?;
+        Ok(cache.flatten())
+    }
+
+    /// Returns the cache once no server has responded for `max_wait`. Without a cache, it never
+    /// returns.
+    async fn cache_after_outage(&self, max_wait: Duration) -> Snapshot {
+        loop {
+            sleep(WAIT_AT_BOOT).await;
+            if timeout(max_wait, self.until_reachable()).await.is_err() {
+                break;
+            }
+        }
+        match self.load_cache().await {
+            Some(snapshot) => snapshot,
+            None => std::future::pending().await,
+        }
     }
 
     /// Runs the node from the cache until a server is reachable.
@@ -184,6 +201,8 @@ impl ModeSwitch {
         drop(std::fs::remove_file(&self.synced_marker));
         let server = LocalServer::bind(snapshot).context("serve the offline cache")?;
         let pods = Pods::default();
+        // Point all three clients at the local server. The agent publishes its pods in `pods`, and
+        // the local server derives the endpoints of Services from them.
         let mut api_clients = self.api_clients.clone();
         api_clients.agent.offline = OfflineMode::Active(pods.clone());
         api_clients.agent.client = server.client(Consumer::Agent);
@@ -191,23 +210,24 @@ impl ModeSwitch {
         api_clients.ingress = server.client(Consumer::Ingress);
         let serving = self.thread.run(server.run(move || pods.with_status()));
         let serving = async { serving.await.context("serve the offline cache") };
-        let server = vec![Component::essential("offline-cache-server", serving)];
+        let components = vec![Component::essential("offline-cache-server", serving)];
         let stop = self.shutdown.child_token();
         let until_online = async {
             self.until_reachable().await;
             tracing::info!("a server is reachable: leaving the offline cache");
-            self.restart_agent(&stop).await;
+            self.stop_for_switch(&stop).await;
+            // Never complete, so that the `select!` waits for the agent's orderly stop.
             std::future::pending().await
         };
         tokio::select! {
-            result = supervise_during(server, &self.config().daemon.statuses, Box::pin(api_clients.run(stop.clone()))) => result,
+            result = supervise_during(components, &self.config().daemon.statuses, Box::pin(api_clients.run(stop.clone()))) => result,
             never = until_online => never,
         }
     }
 
     /// Stops the agent, so that it restarts in the other mode. If the node is already stopping its
     /// pods for a shutdown, this never returns.
-    async fn restart_agent(&self, stop: &CancellationToken) {
+    async fn stop_for_switch(&self, stop: &CancellationToken) {
         if self.config().drain.is_requested() {
             std::future::pending::<()>().await;
         }
@@ -216,12 +236,12 @@ impl ModeSwitch {
 
     /// Returns the cache, if there is one and no server responds within `max_wait`.
     async fn cache_unless_reachable(&self, max_wait: Duration) -> Option<Snapshot> {
-        let snapshot = self.load().await?;
+        let snapshot = self.load_cache().await?;
         let is_reachable = timeout(max_wait, self.until_reachable()).await.is_ok();
         (!is_reachable).then_some(snapshot)
     }
 
-    async fn load(&self) -> Option<Snapshot> {
+    async fn load_cache(&self) -> Option<Snapshot> {
         let (file, cluster) = (self.file.clone(), self.cluster.clone());
         let node = self.config().name.clone();
         let load = move || file.load(cluster().map(|cluster| Owner { node, cluster }).as_ref());

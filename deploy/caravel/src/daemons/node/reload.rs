@@ -48,8 +48,9 @@ impl CertificateRotation {
 
     pub fn component(self, identity: Identity) -> Component {
         // The rotation blocks while it generates keys and flushes files.
-        let run = move |rotation: Self| caravel_host::offload(rotation.run(identity.clone()));
-        Component::restarting("certificate-rotation", self, run)
+        let run_offloaded =
+            move |rotation: Self| caravel_host::offload(rotation.run(identity.clone()));
+        Component::restarting("certificate-rotation", self, run_offloaded)
             .finite()
             .auxiliary()
     }
@@ -73,7 +74,7 @@ pub(super) struct AddressWatch {
     pub detects_address: bool,
     /// Whether `second_ip`, a dual-stack node's address of the other IP family, was detected.
     pub detects_second_ip: bool,
-    /// The address with which the process started.
+    /// The address with which the process started. The node returns to it if it is detected again.
     pub first: IpAddr,
     pub interface: Option<String>,
     /// The URL of a server. The node's address is detected as the source address of the route to
@@ -100,8 +101,10 @@ impl AddressWatch {
             server_address,
         );
         let address = tokio::select! {
+            // If only the second IP has changed, the agent restarts with the same primary address.
             () = wait_for_second_address_change(self.address, self.second_ip), if self.detects_second_ip => self.address,
             address = address_changed, if self.detects_address => address,
+            // Both addresses are configured, so there is nothing to watch.
             else => return,
         };
         _ = self.reload.send(Reload::Address(address)).await;

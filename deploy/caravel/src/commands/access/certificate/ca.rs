@@ -25,22 +25,21 @@ const MAX_NAMES: usize = 5;
 /// complete it.
 pub async fn rotate(admin: &AdminArgs, finish: bool, force: bool, wait: u32) -> anyhow::Result<()> {
     let (_, mut client) = member::connect(admin).await?;
-    let done = match finish {
-        true => (client
+    if finish {
+        let response = client
             .finish_ca_rotation(FinishCaRotationRequest { force })
-            .await)
-            .map(drop),
-        false => client.rotate_ca(RotateCaRequest {}).await.map(drop),
-    };
-    done.map_err(|status| to_error(&status))?;
-    match finish {
-        true => println!(
+            .await;
+        response.map_err(|error| explain(&error))?;
+        println!(
             "The old CA is dropped. Save a snapshot now: restoring an earlier one brings the old CA back."
-        ),
-        false => println!(
+        );
+    } else {
+        let response = client.rotate_ca(RotateCaRequest {}).await;
+        response.map_err(|error| explain(&error))?;
+        println!(
             "The new CA signs, and the old one is still trusted. Replace every copy of /etc/caravel/kubeconfig.yaml and every user's \
              certificate, then run `caravel certificate rotate-ca --finish`."
-        ),
+        );
     }
     if wait == 0 {
         return Ok(());
@@ -48,20 +47,15 @@ pub async fn rotate(admin: &AdminArgs, finish: bool, force: bool, wait: u32) -> 
     let deadline = Instant::now() + Duration::from_secs(wait.into());
     let mut last_printed = String::new();
     loop {
-        let status = status(admin).await;
-        let progress = match &status {
-            Ok(status) => pending(status, finish),
-            Err(error) => Some(describe(error)),
-        };
-        let Some(progress) = progress else {
-            let mut nodes = status.iter().flat_map(|status| &status.nodes);
-            if nodes.any(|node| node.state() == State::MustRejoin) {
-                eprintln!(
-                    "stock kubelets must join again (docs/operate/stock-kubelet.md); `caravel certificate ca` lists them"
-                );
-            }
-            eprintln!("no server or node is left to wait for");
-            return Ok(());
+        let progress = match fetch_status(admin).await {
+            Ok(status) => match pending(&status, finish) {
+                Some(progress) => progress,
+                None => {
+                    report_completion(&status);
+                    return Ok(());
+                }
+            },
+            Err(error) => describe(&error),
         };
         if Instant::now() > deadline {
             bail!(
@@ -76,8 +70,21 @@ pub async fn rotate(admin: &AdminArgs, finish: bool, force: bool, wait: u32) -> 
     }
 }
 
+fn report_completion(status: &CaStatusResponse) {
+    if status
+        .nodes
+        .iter()
+        .any(|node| node.state() == State::MustRejoin)
+    {
+        eprintln!(
+            "stock kubelets must join again (docs/operate/stock-kubelet.md); `caravel certificate ca` lists them"
+        );
+    }
+    eprintln!("no server or node is left to wait for");
+}
+
 pub async fn show(admin: &AdminArgs, output: Output) -> anyhow::Result<()> {
-    let status = status(admin).await?;
+    let status = fetch_status(admin).await?;
     match output {
         Output::Table => print!("{}", table(&status)),
         Output::Json => println!("{:#}", document(&status)),
@@ -87,20 +94,20 @@ pub async fn show(admin: &AdminArgs, output: Output) -> anyhow::Result<()> {
 
 /// Fetches the rotation's status over a new connection, because during a rotation the kubeconfig is
 /// rewritten, and a server may fail.
-async fn status(admin: &AdminArgs) -> anyhow::Result<CaStatusResponse> {
+async fn fetch_status(admin: &AdminArgs) -> anyhow::Result<CaStatusResponse> {
     let (_, mut client) = member::connect(admin).await?;
     let response = timeout(RESPONSE_TIMEOUT, client.ca_status(CaStatusRequest {})).await?;
-    Ok(response.map_err(|status| to_error(&status))?.into_inner())
+    Ok(response.map_err(|error| explain(&error))?.into_inner())
 }
 
-fn to_error(status: &tonic::Status) -> anyhow::Error {
-    match status.code() {
+fn explain(error: &tonic::Status) -> anyhow::Error {
+    match error.code() {
         tonic::Code::Unimplemented => {
             anyhow::anyhow!(
                 "this server runs a release that cannot rotate the CA: upgrade every server first"
             )
         }
-        _ => refused(status),
+        _ => refused(error),
     }
 }
 
@@ -122,7 +129,7 @@ fn pending(status: &CaStatusResponse, finished: bool) -> Option<String> {
     match names.len() {
         0 => None,
         1..=MAX_NAMES => Some(format!("waiting for {}", names.join(", "))),
-        all => Some(format!("waiting for {all} servers and nodes")),
+        count => Some(format!("waiting for {count} servers and nodes")),
     }
 }
 

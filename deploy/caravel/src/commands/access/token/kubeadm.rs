@@ -14,6 +14,8 @@ use kube::api::{DeleteParams, PostParams};
 use std::time::Duration;
 
 const POLL: Duration = Duration::from_millis(250);
+const CLUSTER_INFO_NAMESPACE: &str = CLUSTER_INFO.0;
+const CLUSTER_INFO_NAME: &str = CLUSTER_INFO.1;
 
 /// Creates a bootstrap token, and returns the `kubeadm join` command. With a `ttl` of zero, the
 /// token never expires.
@@ -33,17 +35,8 @@ pub(super) async fn join_command(
         .await?
         .context("store the bootstrap token")?;
 
-    // `CLUSTER_INFO` is the namespace and the name of the ConfigMap `kube-public/cluster-info`.
-    let config_maps = Api::<ConfigMap>::namespaced(client, CLUSTER_INFO.0);
-    let signed = tokio::time::timeout(TIMEOUT, Box::pin(signed_kubeconfig(&config_maps, id)));
-    let timeout_message = "the servers have not signed the ConfigMap kube-public/cluster-info: upgrade all of them, and run `caravel doctor`";
-    let kubeconfig = signed
-        .await
-        .context(timeout_message)
-        .and_then(std::convert::identity);
-    let command = kubeconfig.and_then(|kubeconfig| {
-        command(&token, &kubeconfig).context("kube-public/cluster-info names no server or no CA")
-    });
+    let config_maps = Api::<ConfigMap>::namespaced(client, CLUSTER_INFO_NAMESPACE);
+    let command = command_once_signed(&config_maps, &token, id).await;
     if command.is_err() {
         let (name, params) = (bootstrap_token::secret_name(id), DeleteParams::default());
         // Delete the unused token. A failure to delete it is harmless, because the token was never
@@ -53,12 +46,24 @@ pub(super) async fn join_command(
     command
 }
 
+/// Waits until the servers have signed `cluster-info` with the token, and builds the command.
+async fn command_once_signed(
+    config_maps: &Api<ConfigMap>,
+    token: &str,
+    id: &str,
+) -> anyhow::Result<String> {
+    let signed = tokio::time::timeout(TIMEOUT, Box::pin(signed_kubeconfig(config_maps, id)));
+    let timeout_message = "the servers have not signed the ConfigMap kube-public/cluster-info: upgrade all of them, and run `caravel doctor`";
+    let kubeconfig = signed.await.context(timeout_message)??;
+    format_command(token, &kubeconfig).context("kube-public/cluster-info names no server or no CA")
+}
+
 /// Waits until the ConfigMap `cluster-info` has the token's signature, and returns the kubeconfig
 /// from it. The servers add the signature last, so everything else that kubeadm reads is then in
 /// place.
 async fn signed_kubeconfig(config_maps: &Api<ConfigMap>, id: &str) -> anyhow::Result<String> {
     loop {
-        let info = config_maps.get_opt(CLUSTER_INFO.1).await?;
+        let info = config_maps.get_opt(CLUSTER_INFO_NAME).await?;
         let mut data = info.and_then(|info| info.data).unwrap_or_default();
         if data.contains_key(&format!("{SIGNATURE_PREFIX}{id}")) {
             return Ok(data.remove(KUBECONFIG_KEY).unwrap_or_default());
@@ -69,7 +74,8 @@ async fn signed_kubeconfig(config_maps: &Api<ConfigMap>, id: &str) -> anyhow::Re
 
 /// Builds the `kubeadm join` command from the `kubeconfig` in `cluster-info`. The administrator's
 /// own kubeconfig is not used, because it may name a loopback address or a former CA.
-fn command(token: &str, kubeconfig: &str) -> Option<String> {
+fn format_command(token: &str, kubeconfig: &str) -> Option<String> {
+    // The predicate says where a scalar must be read as a string, which is everywhere.
     let documents = caravel_yaml::documents_to_json(kubeconfig.as_bytes(), &|_| true).ok()?;
     let document: serde_json::Value = serde_json::from_slice(documents.first()?).ok()?;
     let cluster = &document["clusters"][0]["cluster"];

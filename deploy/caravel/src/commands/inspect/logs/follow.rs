@@ -6,7 +6,13 @@
 //!
 //! A *source* is a node or a namespace. Its lines are missing from a search during an *outage*, as
 //! when the node is unreachable. When the outage ends, an extra search of only that source fetches
-//! the missed lines.
+//! the missed lines:
+//!
+//! ```text
+//! search 1   node-2 does not respond   warn, and record when its outage began
+//! search 2   node-2 does not respond   print the lines of the other nodes
+//! search 3   node-2 responds           search node-2 again, from the start of its outage
+//! ```
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write as _};
@@ -25,7 +31,9 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The command fails when no search has succeeded for this long.
 const RETRY_FOR: Duration = Duration::from_secs(120);
 
-/// Prints `matches`, whose search began at `started`, and then new lines until standard output is closed.
+/// Prints `matches`, whose search began at `started`, and then new lines until standard output is
+/// closed. Each round of the loop prints the last search, runs the next one, and catches up on the
+/// sources that have recovered.
 pub async fn run(
     mut search: Search<'_>,
     kubeconfig: &Kubeconfig,
@@ -36,12 +44,13 @@ pub async fn run(
     let mut kubeconfig = kubeconfig.clone();
     // Remembers how far each container's log was printed, so that no line is printed twice.
     let mut positions = Positions::default();
-    // Maps each node or namespace whose lines are missing to the time when its outage began.
+    // The start of each current outage, by source.
     let mut outages = BTreeMap::new();
     // The time from which the current search looked for lines.
-    let mut since = started;
+    let mut window_start = started;
     // Lines up to this time were cut off by `--tail`, and must not be printed after an outage.
     let tail_cutoff = matches.truncated.map(|truncated| truncated.until);
+    // The lines to print next. A round starts with the lines that the last round caught up on.
     let mut lines: Vec<Entry> = Vec::new();
     // The user asked for the limit on lines, so only the other limits deserve a warning.
     if let Some(truncated) = matches.truncated
@@ -50,14 +59,16 @@ pub async fn run(
         warn(&truncation(truncated));
     }
     loop {
+        // Record each new outage, and warn of it once.
         for (source, warning) in matches.missing_sources() {
             outages.entry(source).or_insert_with(|| {
                 warn(&warning);
-                since
+                window_start
             });
         }
         lines.extend(positions.advance(matches, Instant::now()));
         lines.sort_by_key(|entry| entry.line.time);
+        // Searches overlap, so they can reach back before `--since`.
         lines.retain(|entry| Some(entry.line.time) >= args.since);
         match std::io::stdout().write_all(render(&lines, args)?.as_bytes()) {
             Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(()),
@@ -65,31 +76,23 @@ pub async fn run(
         }
         lines.clear();
         tokio::time::sleep(INTERVAL).await;
-        since = std::mem::replace(&mut started, Instant::now());
-        matches = retry(&mut search, &mut kubeconfig, since).await?;
+        // The next search covers the time since the previous one began.
+        window_start = started;
+        started = Instant::now();
+        matches = search_with_retries(&mut search, &mut kubeconfig, window_start).await?;
         let missing_sources = matches.missing_sources();
-        let mut ended = outages.clone();
-        ended.retain(|source, _| !missing_sources.contains_key(source));
-        for (source, start) in ended {
-            search.only_source = Some(source.clone());
-            let missed = retry(&mut search, &mut kubeconfig, start).await?;
-            search.only_source = None;
-            if missed.missing_sources().contains_key(&source) {
-                // The extra search failed too, so hold back this source's newest lines. Printing
-                // them would advance the source's position, and the older, missed lines would never
-                // be printed.
-                matches.lines.retain(|entry| !source.has(entry));
-                continue;
+        let mut recovered = outages.clone();
+        recovered.retain(|source, _| !missing_sources.contains_key(source));
+        for (source, outage_start) in recovered {
+            match search_missed(&mut search, &mut kubeconfig, &source, outage_start).await? {
+                Some(missed) => {
+                    outages.remove(&source);
+                    lines.extend(positions.catch_up(missed, tail_cutoff, Instant::now()));
+                }
+                // Hold back this source's newest lines. Printing them would advance its position,
+                // and the older, missed lines would never be printed.
+                None => matches.lines.retain(|entry| !source.has(entry)),
             }
-            outages.remove(&source);
-            if let Some(truncated) = missed.truncated {
-                let (Source::Namespace(name) | Source::Node(name)) = &source;
-                warn(&format!(
-                    "{name} has too many lines to catch up on; some up to {} were skipped",
-                    truncated.until
-                ));
-            }
-            lines.extend(positions.catch_up(missed.lines, tail_cutoff, Instant::now()));
         }
         // Warn if the search was truncated before it reached back to the lines already printed.
         if let Some(truncated) = matches.truncated
@@ -103,9 +106,32 @@ pub async fn run(
     }
 }
 
+/// Returns the lines of one source since `outage_start`, or `None` if the source is missing again.
+async fn search_missed(
+    search: &mut Search<'_>,
+    kubeconfig: &mut Kubeconfig,
+    source: &Source,
+    outage_start: Instant,
+) -> Result<Option<Vec<Entry>>> {
+    search.only_source = Some(source.clone());
+    let missed = search_with_retries(search, kubeconfig, outage_start).await?;
+    search.only_source = None;
+    if missed.missing_sources().contains_key(source) {
+        return Ok(None);
+    }
+    if let Some(truncated) = missed.truncated {
+        let (Source::Namespace(name) | Source::Node(name)) = source;
+        warn(&format!(
+            "{name} has too many lines to catch up on; some up to {} were skipped",
+            truncated.until
+        ));
+    }
+    Ok(Some(missed.lines))
+}
+
 /// Searches, and retries transient errors on a random server. Reloads the kubeconfig once if the
 /// credentials have expired.
-async fn retry(
+async fn search_with_retries(
     search: &mut Search<'_>,
     kubeconfig: &mut Kubeconfig,
     since: Instant,
@@ -121,7 +147,8 @@ async fn retry(
                 has_reloaded = true;
             }
             Err(error) if is_transient(&error) && Instant::now() < deadline => {
-                if !std::mem::replace(&mut has_warned, true) {
+                if !has_warned {
+                    has_warned = true;
                     warn(&format!(
                         "{}; retrying",
                         anyhow::Error::from(error).root_cause()
@@ -131,6 +158,7 @@ async fn retry(
             }
             Err(error) => return Err(error.into()),
         }
+        // Shuffle the servers, and reconnect.
         let mut config = kubeconfig.config();
         config
             .servers

@@ -18,9 +18,30 @@ use jiff::Timestamp;
 
 use super::search::{Entry, MAX_AGE, Matches};
 
-/// Identifies a log: the node, namespace, pod and container; the restart count; and whether the
-/// stream is stderr. Timestamps never decrease within one log.
-type Log = ([String; 4], u32, bool);
+/// Identifies a log. Timestamps never decrease within one log.
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct Log {
+    node: String,
+    namespace: String,
+    pod: String,
+    container: String,
+    restart_count: u32,
+    is_stderr: bool,
+}
+
+impl Log {
+    fn of(entry: &Entry) -> Self {
+        Self {
+            node: entry.line.node.clone(),
+            namespace: entry.namespace.clone(),
+            pod: entry.line.pod.clone(),
+            container: entry.line.container.clone(),
+            restart_count: entry.line.restart,
+            is_stderr: entry.line.stream == Stream::Stderr,
+        }
+    }
+}
+
 /// A line's timestamp, and its index among the lines of its log with that timestamp.
 type Position = (Timestamp, usize);
 
@@ -39,16 +60,20 @@ impl Positions {
     /// Whether lines are missing between the earlier searches and this one. A search with too many
     /// matches is *truncated*: it drops its oldest lines, up to the time `truncated.until`.
     pub fn has_gap(&self, matches: &Matches) -> bool {
-        matches.truncated.map(|truncated| truncated.until) > self.newest.max(self.skipped_until)
+        let Some(truncated) = matches.truncated else {
+            return false;
+        };
+        let covered_until = later(self.newest, self.skipped_until);
+        covered_until.is_none_or(|covered| truncated.until > covered)
     }
 
     /// Returns the lines that were not returned before.
     pub fn advance(&mut self, matches: Matches, now: Instant) -> Vec<Entry> {
         let lines = self.catch_up(matches.lines, self.skipped_until, now);
-        self.newest = self.newest.max(lines.last().map(|entry| entry.line.time));
-        self.skipped_until = self
-            .skipped_until
-            .max(matches.truncated.map(|truncated| truncated.until));
+        let last_returned = lines.last().map(|entry| entry.line.time);
+        self.newest = later(self.newest, last_returned);
+        let truncated_until = matches.truncated.map(|truncated| truncated.until);
+        self.skipped_until = later(self.skipped_until, truncated_until);
         // Forget the logs that were last printed long before any time that a search reaches back
         // to.
         self.printed
@@ -67,27 +92,37 @@ impl Positions {
         after: Option<Timestamp>,
         now: Instant,
     ) -> Vec<Entry> {
-        let mut current: HashMap<Log, Position> = HashMap::new();
-        lines.retain(|Entry { namespace, line }| {
-            let names = [&line.node, namespace, &line.pod, &line.container].map(String::clone);
-            let log = (names, line.restart, line.stream == Stream::Stderr);
-            let position = match current.get(&log) {
-                Some((time, number)) if *time == line.time => (line.time, number + 1),
-                _ => (line.time, 0),
+        let mut previous_positions: HashMap<Log, Position> = HashMap::new();
+        lines.retain(|entry| {
+            let log = Log::of(entry);
+            let time = entry.line.time;
+            let index = match previous_positions.get(&log) {
+                Some((previous_time, index)) if *previous_time == time => index + 1,
+                _ => 0,
             };
-            current.insert(log.clone(), position);
-            let is_new = Some(line.time) > after
-                && self
-                    .printed
-                    .get(&log)
-                    .is_none_or(|(printed, _)| position > *printed);
-            if is_new {
-                self.printed.insert(log, (position, now));
+            previous_positions.insert(log.clone(), (time, index));
+            if after.is_some_and(|after| time <= after) {
+                return false;
             }
-            is_new
+            self.record_if_new(log, (time, index), now)
         });
         lines
     }
+
+    /// Records `position` as printed, and returns true, unless it has been printed already.
+    fn record_if_new(&mut self, log: Log, position: Position, now: Instant) -> bool {
+        let last_printed = self.printed.get(&log);
+        let is_new = last_printed.is_none_or(|(printed, _)| position > *printed);
+        if is_new {
+            self.printed.insert(log, (position, now));
+        }
+        is_new
+    }
+}
+
+/// Returns the later time. Any time is later than `None`.
+fn later(a: Option<Timestamp>, b: Option<Timestamp>) -> Option<Timestamp> {
+    a.max(b)
 }
 
 #[cfg(test)]
@@ -95,7 +130,11 @@ mod tests {
     use super::*;
     use caravel_log_search::{Line, Results};
 
-    /// Each word is a line: a letter for its namespace, and a digit for its time.
+    /// A limit that is above the number of lines in every test.
+    const ALL: usize = 9;
+
+    /// Returns the result of a search that keeps its last `limit` lines. Each word is a line: a
+    /// letter for its namespace, and a digit for its time.
     fn matches(words: &str, limit: usize) -> Matches {
         let mut matches = Matches::default();
         for word in words.split_whitespace() {
@@ -123,11 +162,11 @@ mod tests {
         // `first` and `second` are the lines that two searches find. The first search is limited to
         // its last `tail` lines.
         for (case, tail, first, second, expected) in [
-            ("an overlap", 9, "a1 a2", "a2 a3", "a1 a2 a3"),
-            ("equal lines", 9, "a1 a1", "a1 a1 a1", "a1 a1 a1"),
+            ("an overlap", ALL, "a1 a2", "a2 a3", "a1 a2 a3"),
+            ("equal lines", ALL, "a1 a1", "a1 a1 a1", "a1 a1 a1"),
             (
                 "older lines of another log arrive late",
-                9,
+                ALL,
                 "a5",
                 "b3 a5",
                 "a5 b3",
@@ -150,7 +189,7 @@ mod tests {
         ] {
             let mut positions = Positions::default();
             let mut lines = positions.advance(matches(first, tail), Instant::now());
-            lines.extend(positions.advance(matches(second, 9), Instant::now()));
+            lines.extend(positions.advance(matches(second, ALL), Instant::now()));
             let texts = Vec::from_iter(lines.into_iter().map(|entry| entry.line.text));
             assert_eq!(texts.join(" "), expected, "{case}");
         }
@@ -159,7 +198,7 @@ mod tests {
     #[test]
     fn truncation_is_a_gap_only_if_it_drops_unprinted_lines() {
         let mut positions = Positions::default();
-        positions.advance(matches("a1 a2", 9), Instant::now());
+        positions.advance(matches("a1 a2", ALL), Instant::now());
         assert!(!positions.has_gap(&matches("a1 a2 a3 a4", 2)));
         assert!(positions.has_gap(&matches("a1 a2 a3 a4", 1)));
     }
@@ -169,8 +208,8 @@ mod tests {
         let (mut positions, now) = (Positions::default(), Instant::now());
         positions.advance(matches("a5 a6 a7", 2), now);
         let before_tail = Timestamp::from_second(1).ok();
-        let mut lines = positions.catch_up(matches("b1 b2 b9", 9).lines, before_tail, now);
-        lines.extend(positions.advance(matches("a7 a8 b9", 9), now));
+        let mut lines = positions.catch_up(matches("b1 b2 b9", ALL).lines, before_tail, now);
+        lines.extend(positions.advance(matches("a7 a8 b9", ALL), now));
         let texts = Vec::from_iter(lines.into_iter().map(|entry| entry.line.text));
         assert_eq!(texts, ["b2", "b9", "a8"]);
     }

@@ -97,14 +97,16 @@ impl Matches {
             }));
         self.lines.sort_by_key(|entry| entry.line.time);
         let surplus = self.lines.len().saturating_sub(limit);
-        let dropped = self.lines.drain(..surplus).next_back();
-        let dropped = dropped.map(|entry| Truncated {
+        let newest_dropped = self.lines.drain(..surplus).next_back();
+        let by_merge = newest_dropped.map(|entry| Truncated {
             limit: Limit::Lines,
             until: entry.line.time,
         });
         // Keep the newest of the three truncations. Only the lines after it are complete.
-        self.truncated =
-            Truncated::later(Truncated::later(self.truncated, results.truncated), dropped);
+        self.truncated = Truncated::later(
+            Truncated::later(self.truncated, results.truncated),
+            by_merge,
+        );
         self.failed_nodes.extend(results.failed_nodes);
         self.failed_nodes
             .sort_by(|one, other| one.node.cmp(&other.node));
@@ -177,7 +179,7 @@ impl Search<'_> {
             return Ok(vec![self.namespace.to_owned()]);
         }
         let api = Api::<Namespace>::all(self.client.clone());
-        let list = response(api.list(&ListParams::default())).await?;
+        let list = send(api.list(&ListParams::default())).await?;
         Ok(list
             .items
             .into_iter()
@@ -187,7 +189,7 @@ impl Search<'_> {
 
     async fn request(&self, namespace: &str, window: Window) -> Result<Results, SearchError> {
         let request = http::Request::get(self.path(namespace, window)).body(Vec::new())?;
-        let json = response(self.client.request_text(request)).await?;
+        let json = send(self.client.request_text(request)).await?;
         // An older server ignores the parameters, and returns a pod's log.
         serde_json::from_str(&json).map_err(|_| SearchError::OldServer)
     }
@@ -238,7 +240,8 @@ impl Search<'_> {
     }
 }
 
-async fn response<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T, SearchError> {
+/// Awaits the request with a timeout, and classifies its error.
+async fn send<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T, SearchError> {
     let result = tokio::time::timeout(TIMEOUT, request).await;
     result
         .map_err(|_| SearchError::Timeout)?

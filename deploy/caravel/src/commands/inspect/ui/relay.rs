@@ -48,12 +48,15 @@ pub(super) struct Relay {
     is_redeemed: AtomicBool,
 }
 
-/// The two ends of a relayed WebSocket: the browser's and the API server's.
-pub(super) struct Tunnel(OnUpgrade, OnUpgrade);
+/// The two ends of a relayed WebSocket.
+pub(super) struct Tunnel {
+    browser: OnUpgrade,
+    server: OnUpgrade,
+}
 
 impl Tunnel {
     pub(super) async fn run(self) -> anyhow::Result<()> {
-        let (browser, server) = tokio::try_join!(self.0, self.1)?;
+        let (browser, server) = tokio::try_join!(self.browser, self.server)?;
         tokio::io::copy_bidirectional(&mut TokioIo::new(browser), &mut TokioIo::new(server))
             .await?;
         Ok(())
@@ -91,14 +94,19 @@ impl Relay {
             (failure(StatusCode::UNAUTHORIZED, message), None)
         };
         if path == "/ui/ticket" {
-            if !equals_secret(&token, &self.ticket) || self.is_redeemed.swap(true, Ordering::SeqCst)
-            {
+            if !equals_secret(&token, &self.ticket) {
+                return refused();
+            }
+            let was_redeemed = self.is_redeemed.swap(true, Ordering::SeqCst);
+            if was_redeemed {
                 return refused();
             }
             let key = serde_json::json!({"key": self.key}).to_string();
             return (Response::new(key.into_bytes().into()), None);
         }
-        if !(equals_secret(&token, &self.key) || request.method() == Method::GET && is_file(path)) {
+        let has_key = equals_secret(&token, &self.key);
+        let is_public = request.method() == Method::GET && is_file(path);
+        if !has_key && !is_public {
             return refused();
         }
         if path == "/ui/cluster" {
@@ -152,7 +160,10 @@ impl Relay {
             );
         }
         let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-        let tunnel = is_upgraded.then(|| Tunnel(browser, hyper::upgrade::on(&mut response)));
+        let tunnel = is_upgraded.then(|| Tunnel {
+            browser,
+            server: hyper::upgrade::on(&mut response),
+        });
         Ok((response, tunnel))
     }
 }
@@ -219,6 +230,7 @@ mod tests {
             ("authorization", "Bearer key", true),
             ("authorization", "Bearer ke", false),
             ("authorization", "Bearer ", false),
+            // `a2V5` is `key` in Base64.
             (
                 "sec-websocket-protocol",
                 "v5.channel.k8s.io, base64url.bearer.authorization.k8s.io.a2V5",

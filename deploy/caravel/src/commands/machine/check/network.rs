@@ -32,24 +32,33 @@ pub struct Outcome {
     pub remedy: Option<String>,
 }
 
-/// Runs the network checks for a machine that will run `daemon`. Returns nothing if the daemon
-/// runs no node, or if `daemon` is `None`. Another check reports an invalid configuration file.
+/// Runs the network checks for a machine that will run `daemon`. Returns nothing if there is no
+/// daemon, or if it runs no node.
 pub async fn outcomes(daemon: Option<Command>) -> Vec<Outcome> {
     let (node, server) = match &daemon {
         Some(Command::Node(args)) => (&args.settings, None),
         Some(Command::Up(args)) => (&args.node, Some(&args.server)),
         _ => return Vec::new(),
     };
-    // The cluster settings in this machine's own configuration, if it is a server.
-    let configured = server.and_then(|server| server.cluster.own_settings());
-    let configured = configured.unwrap_or_default();
-    // A node that has joined a cluster has stored that cluster's settings in its identity.
+    // A server has cluster settings in its own configuration.
+    let server_settings = server
+        .and_then(|server| server.cluster.own_settings())
+        .unwrap_or_default();
+    // A node that has joined a cluster has stored that cluster's settings in its identity. Its
+    // ranges take precedence over the configured ones.
     let identity = joining::stored(&joining::directory(&node.node_data_dir));
     let identity = identity.ok().flatten();
-    let inherited = identity.as_ref().map_or("", |identity| &identity.network);
-    let network = node.cni.network.resolve(inherited).unwrap_or_default();
-    let joined = identity.as_ref().and_then(joined_ranges);
-    let [pods, services] = joined.unwrap_or([configured.cluster_cidr, configured.service_cidr]);
+    let [pods, services] = match identity.as_ref().and_then(joined_ranges) {
+        Some(ranges) => ranges,
+        None => [server_settings.cluster_cidr, server_settings.service_cidr],
+    };
+    // The node's own network settings are completed with those of the cluster.
+    let stored_settings = identity.as_ref().map_or("", |identity| &identity.network);
+    let node_settings = node
+        .cni
+        .network
+        .resolve(stored_settings)
+        .unwrap_or_default();
     // The traffic that the firewall must allow. The DNS server has the tenth Service address.
     let needs = Needs {
         pods,
@@ -57,23 +66,26 @@ pub async fn outcomes(daemon: Option<Command>) -> Vec<Outcome> {
         dns: nth(services.primary(), 10),
         api_port: node.balancer_port,
     };
+    let mut ranges: Vec<IpNet> = Vec::new();
     // The pod ranges are skipped with a CNI plugin, because its routes cannot be distinguished from
     // the host's.
-    let pod_ranges = pods
-        .iter()
-        .filter(|_| network.pod_network != PodNetwork::Cni);
-    let ranges: Vec<IpNet> = pod_ranges.chain(services.iter()).collect();
+    if node_settings.pod_network != PodNetwork::Cni {
+        ranges.extend(pods.iter());
+    }
+    ranges.extend(services.iter());
     let mut all = vec![
-        ports(node, &needs),
-        firewall(&needs),
-        overlaps(&ranges, &node.bridge).await,
+        check_ports(node, &needs),
+        check_firewall(&needs),
+        check_overlaps(&ranges, &node.bridge).await,
     ];
-    all.extend(cni(&node.cni, &network));
+    if let Some(outcome) = check_cni(&node.cni, &node_settings) {
+        all.push(outcome);
+    }
     all
 }
 
 /// Checks the CNI configuration and its plugins. Returns `None` if the node calls no plugins.
-fn cni(args: &CniArgs, settings: &ClusterSettings) -> Option<Outcome> {
+fn check_cni(args: &CniArgs, settings: &ClusterSettings) -> Option<Outcome> {
     let directory = &args.cni_conf_dir;
     let outcome = |found: String, remedy: Option<&str>| {
         Some(Outcome {
@@ -85,7 +97,7 @@ fn cni(args: &CniArgs, settings: &ClusterSettings) -> Option<Outcome> {
     if let Err(error) = args.config(settings) {
         return outcome(error.to_string(), Some("correct the node's configuration"));
     }
-    let network = match settings.pod_network {
+    let loaded = match settings.pod_network {
         PodNetwork::Cni => caravel_cni::config::first(directory),
         // The built-in network's CNI file exists only once the node has started.
         PodNetwork::Chained if directory.join(caravel_cni::builtin::FILE).exists() => {
@@ -93,21 +105,23 @@ fn cni(args: &CniArgs, settings: &ClusterSettings) -> Option<Outcome> {
         }
         PodNetwork::Chained | PodNetwork::Builtin => return None,
     };
-    match network {
+    let cni_network = match loaded {
+        Ok(cni_network) => cni_network,
+        Err(error) => {
+            let remedy =
+                "install a network plugin, or correct its file; the node is NotReady until then";
+            return outcome(error.to_string(), Some(remedy));
+        }
+    };
+    match caravel_cni::find_plugins(&cni_network, &args.cni_bin_dir) {
+        Ok(()) => outcome(
+            format!("the network {} and its plugins", cni_network.name),
+            None,
+        ),
         Err(error) => outcome(
             error.to_string(),
-            Some("install a network plugin, or correct its file; the node is NotReady until then"),
+            Some("install that plugin, or set cni-bin-dir"),
         ),
-        Ok(network) => match caravel_cni::find_plugins(&network, &args.cni_bin_dir) {
-            Ok(()) => outcome(
-                format!("the network {} and its plugins", network.name),
-                None,
-            ),
-            Err(error) => outcome(
-                error.to_string(),
-                Some("install that plugin, or set cni-bin-dir"),
-            ),
-        },
     }
 }
 
@@ -119,14 +133,13 @@ fn joined_ranges(identity: &Identity) -> Option<[Cidrs; 2]> {
     ])
 }
 
-fn ports(node: &NodeSettings, needs: &Needs) -> Outcome {
-    let open = listeners::read(&BTreeSet::new()).ports(&[needs.dns, Ipv4Addr::LOCALHOST.into()]);
+fn check_ports(node: &NodeSettings, needs: &Needs) -> Outcome {
+    let ignored_sockets = BTreeSet::new();
+    let open = listeners::read(&ignored_sockets).ports(&[needs.dns, Ipv4Addr::LOCALHOST.into()]);
     let is_running = |command: &str| {
         Process::load(&Path::new("/run/caravel").join(format!("{command}.pid"))).is_some()
     };
-    // Each row has a port, its setting, and the Caravel process that may be listening on it. The
-    // kubelet port belongs to the node daemon, which has no PID file. The API load balancer's PID
-    // file is used instead, because the load balancer is the first process that the daemon starts.
+    // Each row has a port, its setting, and the Caravel process that may be listening on it.
     let wanted = [
         (Port::udp(node.dns.dns_port), "dns-port", "dns"),
         (Port::tcp(node.dns.dns_port), "dns-port", "dns"),
@@ -136,30 +149,37 @@ fn ports(node: &NodeSettings, needs: &Needs) -> Outcome {
             "dns",
         ),
         (Port::tcp(node.balancer_port), "balancer-port", "balancer"),
+        // The node daemon has this port, but no PID file. The API load balancer stands in for it,
+        // because it is the first process that the daemon starts.
         (Port::tcp(node.kubelet_port), "kubelet-port", "balancer"),
     ];
-    let taken = wanted
-        .iter()
-        .filter(|(port, _, owner)| open.contains(port) && !is_running(owner));
-    let (ports, mut keys): (Vec<String>, Vec<&str>) =
-        taken.map(|(port, key, _)| (port.to_string(), *key)).unzip();
-    keys.dedup();
-    let remedy = format!(
-        "stop that program (`ss -lptun` names it), or set {}",
-        keys.join(" and ")
-    );
+    let mut taken_ports: Vec<String> = Vec::new();
+    let mut settings_to_change: Vec<&str> = Vec::new();
+    for (port, setting, process) in wanted {
+        if open.contains(&port) && !is_running(process) {
+            taken_ports.push(port.to_string());
+            settings_to_change.push(setting);
+        }
+    }
+    if taken_ports.is_empty() {
+        return Outcome {
+            name: PORTS,
+            found: "no other program has one".to_owned(),
+            remedy: None,
+        };
+    }
+    settings_to_change.dedup();
     Outcome {
         name: PORTS,
-        found: if ports.is_empty() {
-            "no other program has one".to_owned()
-        } else {
-            format!("another program has {}", ports.join(", "))
-        },
-        remedy: (!ports.is_empty()).then_some(remedy),
+        found: format!("another program has {}", taken_ports.join(", ")),
+        remedy: Some(format!(
+            "stop that program (`ss -lptun` names it), or set {}",
+            settings_to_change.join(" and ")
+        )),
     }
 }
 
-fn firewall(needs: &Needs) -> Outcome {
+fn check_firewall(needs: &Needs) -> Outcome {
     // The commands that would open the firewall, if it probably blocks pods.
     let remedy = firewall::suspects(needs);
     let found = match remedy {
@@ -176,18 +196,15 @@ fn firewall(needs: &Needs) -> Outcome {
     }
 }
 
-async fn overlaps(ranges: &[IpNet], bridge: &str) -> Outcome {
-    let find = async {
-        let links = Links::open()?;
-        Ok::<_, LinkError>(
-            links
-                .overlaps(ranges, &links.interfaces().await?, bridge)
-                .await?
-                .into_iter()
-                .next(),
-        )
-    };
-    let (found, remedy) = match find.await {
+async fn first_overlap(ranges: &[IpNet], bridge: &str) -> Result<Option<Overlap>, LinkError> {
+    let links = Links::open()?;
+    let interfaces = links.interfaces().await?;
+    let overlaps = links.overlaps(ranges, &interfaces, bridge).await?;
+    Ok(overlaps.into_iter().next())
+}
+
+async fn check_overlaps(ranges: &[IpNet], bridge: &str) -> Outcome {
+    let (found, remedy) = match first_overlap(ranges, bridge).await {
         Ok(None) => (
             Vec::from_iter(ranges.iter().map(IpNet::to_string)).join(", ") + " are free",
             None,

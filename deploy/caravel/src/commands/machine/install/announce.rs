@@ -1,5 +1,4 @@
-//! Prints the result of an installation, and the command that joins the next machine. `plain`
-//! escapes the control characters in text that the daemon has reported.
+//! Prints the result of an installation, and the command that joins the next machine.
 
 use crate::cli::Command;
 use crate::daemons::start_report::{NodeStatus, Status};
@@ -8,6 +7,7 @@ use caravel_server::ServerConfig;
 
 /// Reports that the installed daemon is running. `server` is `None` if the machine is only a node.
 pub fn running(daemon: &Command, server: Option<&ServerConfig>, status: &Status) {
+    // `plain` escapes the control characters in text that the daemon has reported.
     for warning in &status.warnings {
         eprintln!(
             "warning: {}: {}",
@@ -15,7 +15,6 @@ pub fn running(daemon: &Command, server: Option<&ServerConfig>, status: &Status)
             plain(&warning.remedy)
         );
     }
-    let mut headline = "The cluster is ready";
     match &status.node {
         Some(NodeStatus {
             name,
@@ -26,7 +25,6 @@ pub fn running(daemon: &Command, server: Option<&ServerConfig>, status: &Status)
                 "\nThis machine has joined as {name}, but is not Ready yet: {}",
                 plain(reason)
             );
-            headline = "The API server is ready";
         }
         Some(node) if server.is_none() => {
             println!(
@@ -38,6 +36,15 @@ pub fn running(daemon: &Command, server: Option<&ServerConfig>, status: &Status)
     }
     let Some(config) = server else {
         return;
+    };
+    let is_node_unready = status
+        .node
+        .as_ref()
+        .is_some_and(|node| node.not_ready.is_some());
+    let headline = if is_node_unready {
+        "The API server is ready"
+    } else {
+        "The cluster is ready"
     };
     println!(
         "\n{headline}:\n\n    kubectl --kubeconfig {} get nodes",
@@ -75,6 +82,7 @@ pub fn join_commands(config: &ServerConfig, token: Option<&str>) {
     );
 }
 
+/// Quotes `text` for a shell, if it needs that.
 fn shell_word(text: &str) -> String {
     if text
         .chars()

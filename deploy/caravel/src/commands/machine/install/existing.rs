@@ -61,9 +61,12 @@ pub fn check_role(role: MachineRole) -> Result<(), Conflict> {
     }
 }
 
-/// Refuses settings that would join or create a cluster other than this machine's. `new` holds the
-/// settings that this installation adds to the configuration file.
-pub async fn check_cluster(daemon: &Command, new: &Mapping) -> anyhow::Result<()> {
+/// Refuses settings that would join or create a cluster other than this machine's. `added` holds
+/// the settings that this installation adds to the configuration file.
+///
+/// A cluster is recognized by its CA. A machine has one stored CA for its server and one for its
+/// node, once these have joined. The join token or the join URLs must match each stored CA.
+pub async fn check_cluster(daemon: &Command, added: &Mapping) -> anyhow::Result<()> {
     let (server, node) = match daemon {
         Command::Server(args) => (Some(args.as_ref()), None),
         Command::Up(args) => (Some(&args.server), Some(&args.node)),
@@ -71,12 +74,15 @@ pub async fn check_cluster(daemon: &Command, new: &Mapping) -> anyhow::Result<()
         _ => return Ok(()),
     };
     let (urls, token) = join_settings(daemon);
-    let identity = node.map(inputs::identity).transpose()?.flatten();
-    let node_ca = identity.map(|identity| identity.ca);
-    if node_ca.is_some()
+    let node_ca = match node {
+        Some(args) => inputs::identity(args)?.map(|identity| identity.ca),
+        None => None,
+    };
+    // The node has joined a cluster, but the server has neither data nor a URL to join at.
+    let creates_second_cluster = node_ca.is_some()
         && urls.is_empty()
-        && server.is_some_and(|args| !has_datastore(&args.server_data_dir))
-    {
+        && server.is_some_and(|args| !has_datastore(&args.server_data_dir));
+    if creates_second_cluster {
         return Err(Conflict::SecondCluster.into());
     }
     // A "chosen" token is a secret that the administrator made up. It has no CA hash, so without a
@@ -84,22 +90,23 @@ pub async fn check_cluster(daemon: &Command, new: &Mapping) -> anyhow::Result<()
     if urls.is_empty() && token.as_ref().is_some_and(JoinToken::is_chosen) {
         return Ok(());
     }
-    let is_new = ["server", "join", "token", "token-file"]
+    let has_new_join_settings = ["server", "join", "token", "token-file"]
         .iter()
-        .any(|key| new.contains_key(*key));
+        .any(|key| added.contains_key(*key));
     // Join settings that are left from the first start may name a removed server or a rotated CA.
     // Such old settings are checked only if they include a token and one of their servers is
     // listening.
-    if !is_new && (token.is_none() || !is_any_listening(urls).await) {
+    if !has_new_join_settings && (token.is_none() || !is_any_listening(urls).await) {
         return Ok(());
     }
-    for ca in server.and_then(server_ca).into_iter().chain(node_ca) {
-        let is_pinned = token
+    let stored_cas = [server.and_then(server_ca), node_ca];
+    for ca in stored_cas.into_iter().flatten() {
+        let token_names_ca = token
             .as_ref()
             .is_some_and(|token| certificate::hashes(&ca).contains(&token.ca_hash));
         // A token with a different CA hash may still belong to this cluster, if the CA was rotated.
         // So also check whether this machine's CA signed the certificate of one of the servers.
-        if !is_pinned && !has_signed_any(ca, urls).await {
+        if !token_names_ca && !has_signed_any(ca, urls).await {
             return Err(Conflict::OtherCluster.into());
         }
     }

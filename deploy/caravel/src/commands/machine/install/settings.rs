@@ -1,5 +1,10 @@
 //! Converts the flags of `caravel install` to lines of the configuration file, and parses the
-//! resulting file as the daemon would.
+//! resulting file as the daemon would. `install` calls these functions in order:
+//!
+//! 1. `of_flags` turns flags into settings, such as `--max-pods=5` into `max-pods: 5`.
+//! 2. `without_earlier_join` removes from the file's text the join settings that they replace.
+//! 3. `append_settings` adds them to the text, which keeps the user's comments.
+//! 4. `parse_for_start` parses the result.
 
 use crate::cli::{Cli, Command};
 use crate::config_file;
@@ -34,13 +39,17 @@ pub fn role(words: &[OsString]) -> Option<&'static str> {
             .iter()
             .any(|flag| word == flag)
     };
-    let is_command = |pair: &&[OsString]| {
-        !takes_value(&pair[0]) && !pair[1].as_encoded_bytes().starts_with(b"-")
-    };
-    let command = &words.windows(2).find(is_command)?[1];
-    ["server", "node", "up"]
-        .into_iter()
-        .find(|role| command == role)
+    // The subcommand is the first word that is not a flag, and does not follow a flag that takes a
+    // value. For example, it is `node` in `caravel --config up node`.
+    for [previous, word] in words.array_windows() {
+        let is_flag = word.as_encoded_bytes().starts_with(b"-");
+        if !is_flag && !takes_value(previous) {
+            return ["server", "node", "up"]
+                .into_iter()
+                .find(|role| word == role);
+        }
+    }
+    None
 }
 
 /// Collects the settings from the command line `words` of `caravel <command>`. Settings from
@@ -48,6 +57,7 @@ pub fn role(words: &[OsString]) -> Option<&'static str> {
 pub fn of_flags(command: &str, words: &[OsString]) -> anyhow::Result<Mapping> {
     let cli = Cli::command();
     let mut words = words.to_vec();
+    // clap would refuse the flags of k3s, so they are taken out here and added back at the end.
     let k3s_flags = config_file::take_k3s_flags(&mut words, &cli);
     let matches = cli.clone().try_get_matches_from(words).map_err(|error| {
         let hinted = config_file::hint::for_flag(&cli, command, &error);
@@ -58,21 +68,22 @@ pub fn of_flags(command: &str, words: &[OsString]) -> anyhow::Result<Mapping> {
     let mut settings = Mapping::new();
     for arg in daemon.get_arguments().chain(cli.get_arguments()) {
         let id = arg.get_id().as_str();
-        let (Some(long), Some(ValueSource::CommandLine | ValueSource::EnvVariable)) =
-            (arg.get_long(), given.value_source(id))
-        else {
+        // Skip the flags that are unset, or have only their default value.
+        let is_from_environment = match given.value_source(id) {
+            Some(ValueSource::CommandLine) => false,
+            Some(ValueSource::EnvVariable) => true,
+            _ => continue,
+        };
+        let Some(long) = arg.get_long() else {
             continue;
         };
         // Global variables such as `CARAVEL_LOG` apply to this run only, and are not saved.
-        if arg.is_global_set()
-            && long != "config"
-            && given.value_source(id) == Some(ValueSource::EnvVariable)
-        {
+        if is_from_environment && arg.is_global_set() && long != "config" {
             continue;
         }
         let values = given.get_raw(id).into_iter().flatten();
         let mut values = values
-            .map(|value| saved(arg, value.to_str().context("it is not valid UTF-8")?))
+            .map(|value| value_to_save(arg, value.to_str().context("it is not valid UTF-8")?))
             .collect::<anyhow::Result<Vec<Value>>>()
             .with_context(|| format!("--{long}"))?;
         let value = match arg.get_action() {
@@ -94,7 +105,7 @@ pub fn of_flags(command: &str, words: &[OsString]) -> anyhow::Result<Mapping> {
 
 /// Returns a flag's value as the file stores it. Paths become absolute, because systemd starts the
 /// daemon in `/`.
-fn saved(arg: &Arg, text: &str) -> anyhow::Result<Value> {
+fn value_to_save(arg: &Arg, text: &str) -> anyhow::Result<Value> {
     // This one flag may have the form `ISSUER_URL=PATH`. The prefix is then kept as it is.
     let (prefix, path) = if arg.get_id() == "ui_oidc_client_secret_file" {
         let issuer = text.find('=').filter(|_| text.starts_with("https://"));
@@ -125,6 +136,8 @@ pub fn without_earlier_join(before: &str, settings: &Mapping) -> String {
     let Ok(mut expected) = caravel_yaml::from_str::<Mapping>(before) else {
         return before.to_owned();
     };
+    // A key is stale if the file and `settings` disagree on it. For example, a new `token` makes
+    // both the file's `token` and its `token-file` stale.
     let given = JOIN_KEYS
         .iter()
         .filter(|(key, _)| settings.contains_key(*key));
@@ -133,23 +146,36 @@ pub fn without_earlier_join(before: &str, settings: &Mapping) -> String {
         .filter(|key| expected.get(*key) != settings.get(*key))
         .collect();
     expected.retain(|key, _| !stale.contains(&key.as_str()));
-    let mut dropping = false;
-    let kept = before.split_inclusive('\n').filter(|line| {
-        if line.trim().is_empty() || line.starts_with('#') {
-            return true;
-        }
-        if !line.starts_with([' ', '-']) {
-            dropping = stale.contains(&line.split(':').next().unwrap_or_default().trim());
-        }
-        !dropping
-    });
-    let text: String = kept.collect();
+    // `expected` is now the desired mapping. The keys are removed line by line instead of printing
+    // that mapping, so that comments and formatting are kept.
+    let text = without_keys(before, &stale);
     // If removing lines did not give the expected mapping, the text is left unchanged. The function
     // `append_settings` then reports the conflict.
     match caravel_yaml::from_str(&text) == Ok(expected) {
         true => text,
         false => before.to_owned(),
     }
+}
+
+/// Removes the lines of the top-level `keys` from the text `yaml`. Comments and empty lines stay.
+fn without_keys(yaml: &str, keys: &[&str]) -> String {
+    let mut kept = String::new();
+    let mut is_in_removed_key = false;
+    for line in yaml.split_inclusive('\n') {
+        if line.trim().is_empty() || line.starts_with('#') {
+            kept.push_str(line);
+            continue;
+        }
+        // An indented line or a list item belongs to the key above it.
+        if !line.starts_with([' ', '-']) {
+            let key = line.split(':').next().unwrap_or_default().trim();
+            is_in_removed_key = keys.contains(&key);
+        }
+        if !is_in_removed_key {
+            kept.push_str(line);
+        }
+    }
+    kept
 }
 
 /// The settings that the file does not have yet.
@@ -160,7 +186,12 @@ pub fn new_in(before: &str, settings: &Mapping) -> Mapping {
     new
 }
 
-/// Returns `settings` without those that a daemon's `error` names as "KEY is set in FILE".
+/// Returns `settings` without those that a daemon's `error` names as "KEY is set in FILE". For
+/// example, this error removes `cluster-cidr`:
+///
+/// ```text
+/// the cluster has another cluster-cidr (cluster-cidr is set in c.yaml:1)
+/// ```
 pub fn without_refused(settings: &Mapping, error: &str) -> Mapping {
     let mut kept = settings.clone();
     kept.retain(|key, _| {
@@ -224,15 +255,16 @@ pub fn append_settings(before: &str, settings: &Mapping, path: &Path) -> anyhow:
 /// Parses `caravel <command>` with the settings in the text `config`. `path` names that file in
 /// error messages.
 pub fn parse_daemon(command: &str, config: &str, path: &Path) -> anyhow::Result<Command> {
-    Ok(parse(command, config, path)?.0)
+    let (daemon, _) = parse(command, config, path)?;
+    Ok(daemon)
 }
 
 /// Like [`parse_daemon`], for a daemon that is about to start: also refuses settings that would
 /// create a second cluster by mistake.
 pub fn parse_for_start(command: &str, config: &str, path: &Path) -> anyhow::Result<Command> {
-    let (command, file) = parse(command, config, path)?;
-    config_file::hazards::refuse_second_cluster(&command, &file)?;
-    Ok(command)
+    let (daemon, file) = parse(command, config, path)?;
+    config_file::hazards::refuse_second_cluster(&daemon, &file)?;
+    Ok(daemon)
 }
 
 fn parse(
@@ -241,21 +273,21 @@ fn parse(
     path: &Path,
 ) -> anyhow::Result<(Command, config_file::Merged)> {
     let cli = Cli::command();
-    let from = format!("--config={}", path.display());
-    let words = vec!["caravel".into(), from.into(), command.into()];
-    // The two closures say that no environment variable is set, and that the file contains
-    // `config`.
-    let file = config_file::merge(words, &cli, &|_| false, &|_| Ok(config.to_owned()))?;
+    let config_flag = format!("--config={}", path.display());
+    let words = vec!["caravel".into(), config_flag.into(), command.into()];
+    let is_variable_set = |_: &str| false;
+    // The last argument reads the file, and returns `config` in its place.
+    let file = config_file::merge(words, &cli, &is_variable_set, &|_| Ok(config.to_owned()))?;
     let matches = cli.try_get_matches_from(&file.args);
     let matches = matches.map_err(|error| {
         anyhow::anyhow!("{}: {}", path.display(), file.describe_usage_error(&error))
     })?;
-    let mut command = Cli::from_arg_matches(&matches)?.command;
+    let mut daemon = Cli::from_arg_matches(&matches)?.command;
     // A key that turns a setting off produces no flag, so clap has not seen it.
-    crate::cli::daemon::cluster_wide::mark_disabled_settings_explicit(&mut command, &file.settings);
+    crate::cli::daemon::cluster_wide::mark_disabled_settings_explicit(&mut daemon, &file.settings);
     // As in k3s, a server may join with the key `server` instead of `join`.
-    config_file::hazards::join_by_server_key(&mut command, &file);
-    Ok((command, file))
+    config_file::hazards::join_by_server_key(&mut daemon, &file);
+    Ok((daemon, file))
 }
 
 #[cfg(test)]

@@ -93,9 +93,13 @@ impl Expected<'_> {
         Ok(())
     }
 
+    /// Whether each part of the role is up: the server serves, and the node has reported its Node.
     fn is_running(&self, status: &Status) -> bool {
-        (status.is_serving || self.role == MachineRole::Node)
-            && (status.node.is_some() || self.role == MachineRole::Server)
+        match self.role {
+            MachineRole::Server => status.is_serving,
+            MachineRole::Node => status.node.is_some(),
+            MachineRole::Up => status.is_serving && status.node.is_some(),
+        }
     }
 
     /// Fails if the status shows that a requested label, setting or taint is not in effect.
@@ -123,6 +127,7 @@ impl Expected<'_> {
                 taint.effect.clone(),
             )
         };
+        // Find a requested taint that the Node lacks.
         if let Some(node) = &status.node
             && let Some((key, value, effect)) = (self.taints.iter().map(identity))
                 .find(|wanted| !node.taints.iter().any(|taint| identity(taint) == *wanted))
@@ -160,6 +165,10 @@ impl Listener {
         Ok(Self { socket, path })
     }
 
+    /// Reads the daemon's reports until it has started, and returns its status.
+    ///
+    /// Each daemon process sends `Started` once, and then a `Status` several times a second. It
+    /// also sends `Logged` for each warning, and `Failed` before it exits with an error.
     pub async fn wait(
         self,
         expected: &Expected<'_>,
@@ -171,7 +180,7 @@ impl Listener {
         let mut starts = 0;
         let mut running_since = None;
         let mut last_warning: Option<String> = None;
-        let mut printed = BTreeSet::new();
+        let mut printed = BTreeSet::<String>::new();
         while began.elapsed() < timeout {
             let Ok(Ok(size)) =
                 tokio::time::timeout(WARNING_DELAY, self.socket.recv(&mut buffer)).await
@@ -179,6 +188,7 @@ impl Listener {
                 continue;
             };
             match serde_json::from_slice(&buffer[..size]) {
+                // systemd restarts a daemon that crashes, and each new process reports its start.
                 Ok(Report::Started(_)) if starts == MAX_STARTS => {
                     return Err(StartError::Crashing(unit));
                 }
@@ -191,17 +201,20 @@ impl Listener {
                 Ok(Report::Status(status)) if expected.is_running(&status) => {
                     let is_ready = status.node.iter().all(|node| node.not_ready.is_none());
                     let running = running_since.get_or_insert_with(Instant::now).elapsed();
+                    // A node that stays NotReady for `NODE_READY_TIMEOUT` counts as started too.
                     if running >= NODE_READY_TIMEOUT || (is_ready && running >= MIN_UPTIME) {
                         return expected.check_applied(&status).map(|()| status);
                     }
                 }
+                // The daemon is still starting. Print its latest warning once, as a likely cause.
                 Ok(Report::Status(_)) => {
                     running_since = None;
                     if let Some(line) = &last_warning
                         && began.elapsed() >= WARNING_DELAY
                         && printed.len() < MAX_PRINTED_WARNINGS
-                        && printed.insert(line.clone())
+                        && !printed.contains(line)
                     {
+                        printed.insert(line.clone());
                         eprintln!("the daemon warns: {}", plain(line));
                     }
                 }

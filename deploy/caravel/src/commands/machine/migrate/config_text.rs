@@ -27,11 +27,11 @@ fn extended(text: &str, settings: &Mapping, path: &Path) -> Result<String> {
     if text.contains(MARKER) {
         return Ok(text.to_owned());
     }
-    let own: Mapping =
+    let existing: Mapping =
         caravel_yaml::from_str(text).with_context(|| format!("parse {}", path.display()))?;
     let mut settings = settings.clone();
     settings.retain(|key, _| {
-        !own.contains_key(key) || key == "node-name" || JOIN.contains(&key.as_str())
+        !existing.contains_key(key) || key == "node-name" || JOIN.contains(&key.as_str())
     });
     let separator = if text.is_empty() { "" } else { "\n" };
     // This fails if the file has a different value for one of the remaining settings.
@@ -41,7 +41,7 @@ fn extended(text: &str, settings: &Mapping, path: &Path) -> Result<String> {
 /// Replaces the join URL and token of `before` with those of `after`, in the settings that the
 /// migration has added. Returns `None` if the migration has not added any settings yet.
 pub fn rejoined(text: &str, before: &Mapping, after: &Mapping) -> Option<String> {
-    let (own, migrated) = text.split_once(MARKER)?;
+    let (user_text, migrated) = text.split_once(MARKER)?;
     let mut migrated = migrated.to_owned();
     for key in JOIN {
         let value = |settings: &Mapping| Some(settings.get(key)?.as_str()?.to_owned());
@@ -49,7 +49,7 @@ pub fn rejoined(text: &str, before: &Mapping, after: &Mapping) -> Option<String>
             migrated = migrated.replace(&old, &new);
         }
     }
-    Some(format!("{own}{MARKER}{migrated}"))
+    Some(format!("{user_text}{MARKER}{migrated}"))
 }
 
 #[cfg(test)]

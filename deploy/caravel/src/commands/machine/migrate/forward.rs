@@ -1,16 +1,12 @@
 //! `caravel migrate`: performs the steps of the migration from k3s or kubeadm that this machine has
-//! not completed yet. The [`Journal`] is a file that records the completed steps. A *survey* is
-//! the set of checks that precede the migration.
+//! not completed yet. The [`Journal`] is a file that records the completed steps.
 //!
-//! - The *first server* is the server on which the user began. It *freezes* the old cluster by
-//!   making an admission policy deny all writes. It then exports the objects, and writes them to
-//!   Caravel's datastore.
-//! - Each server *announces* its phase in an annotation of that policy. `Ready` means that it waits
-//!   for the export. `Released` means that it has learned that the export is complete, and so no
-//!   longer needs the old cluster. Deleting the policy cancels the migration.
-//! - For a while, neither the old API server nor Caravel's is running. A server whose old
-//!   containers have stopped then runs a [`Witness`], a small listener on the old API's port. The
-//!   witness responds with a [`Proof`] that the old installation has stopped.
+//! The *first server* is the server on which the user began. It exports the old cluster's objects,
+//! and writes them to Caravel's datastore. The other machines wait for it, and then join it.
+//! [`perform`] shows the order of the steps.
+//!
+//! While the old cluster runs, the servers announce their progress to each other in the annotations
+//! of an admission policy. Deleting that policy cancels the migration.
 
 use super::survey::{self, Import, Survey};
 use super::{
@@ -44,52 +40,27 @@ const IMAGE_ARCHIVE: &str = "/var/lib/caravel/migrated-image.tar";
 /// How long the old API must fail to respond before a server concludes that the other old servers
 /// have stopped.
 const OLD_API_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a server keeps running after all servers have announced `Released`. The other servers
-/// need that time to read the last announcement, before the old cluster loses its quorum.
+/// How long an old server keeps running at the end of [`release`]. The other servers need that time
+/// to read the last announcement, before the old cluster loses its quorum.
 const LINGER: Duration = Duration::from_secs(1);
 const CANCELLED: &str =
     "the migration was cancelled on another server: run `caravel migrate revert` here too";
 
-/// Returns whether this machine now runs Caravel.
+/// Performs each remaining step of this machine's role. Returns whether this machine now runs
+/// Caravel.
 pub async fn run(args: &MigrateArgs, config: &Path) -> Result<bool> {
     if let Some(token) = &args.token {
         token.parse::<JoinToken>().context("--token")?;
     }
-    let mut journal = match Journal::load()? {
-        Some(journal) => {
-            let journal = Box::pin(resume(journal, args, config)).await?;
-            // If the earlier run exited at the confirmation prompt, repeat the checks.
-            if journal.role == Role::FirstServer && is_unconfirmed(&journal) {
-                let survey = Box::pin(survey::run(args, config)).await?;
-                survey.print();
-                if survey.report.is_blocked() {
-                    return Ok(false);
-                }
-            }
-            journal
-        }
-        None => {
-            let survey = Box::pin(survey::run(args, config)).await?;
-            ensure!(
-                survey.journal.role != Role::Node || args.server.is_some(),
-                "run `caravel migrate` on a server first. It prints the command for this node"
-            );
-            survey.print();
-            if survey.report.is_blocked() {
-                return Ok(false);
-            }
-            Box::pin(begin(survey)).await?
-        }
+    let Some(mut journal) = resume_or_begin(args, config).await? else {
+        return Ok(false);
     };
     journal.save()?;
     // Only the first server has a `founding`: the new cluster's CA and join tokens, and the
     // commands to run on the other machines.
-    print_lines(
-        journal
-            .founding
-            .iter()
-            .flat_map(|founding| &founding.instructions),
-    );
+    if let Some(founding) = &journal.founding {
+        print_lines(&founding.instructions);
+    }
     let steps = steps::forward(journal.role);
     for (index, step) in steps.iter().enumerate() {
         if journal.done.contains(step) {
@@ -114,6 +85,34 @@ pub async fn run(args: &MigrateArgs, config: &Path) -> Result<bool> {
         journal.installation.name()
     );
     Ok(true)
+}
+
+/// Returns the journal of an interrupted migration or a new one. Returns `None` if the *survey*,
+/// which checks the machine and the cluster before a migration, has found and printed a blocker.
+async fn resume_or_begin(args: &MigrateArgs, config: &Path) -> Result<Option<Journal>> {
+    if let Some(saved) = Journal::load()? {
+        let journal = Box::pin(resume(saved, args, config)).await?;
+        // If the earlier run exited at the confirmation prompt, repeat the checks.
+        if journal.role == Role::FirstServer && is_unconfirmed(&journal) {
+            let survey = Box::pin(survey::run(args, config)).await?;
+            survey.print();
+            if survey.report.is_blocked() {
+                return Ok(None);
+            }
+        }
+        return Ok(Some(journal));
+    }
+    let survey = Box::pin(survey::run(args, config)).await?;
+    ensure!(
+        survey.journal.role != Role::Node || args.server.is_some(),
+        "run `caravel migrate` on a server first. It prints the command for this node"
+    );
+    survey.print();
+    if survey.report.is_blocked() {
+        return Ok(None);
+    }
+    let journal = Box::pin(begin(survey)).await?;
+    Ok(Some(journal))
 }
 
 fn confirm_restart() -> Result<bool> {
@@ -166,10 +165,10 @@ async fn resume(mut journal: Journal, args: &MigrateArgs, config: &Path) -> Resu
 /// The journal keeps the tokens and the new CA until they are written to the datastore.
 async fn begin(survey: Survey) -> Result<Journal> {
     let mut journal = survey.journal;
-    let Some(authority) = survey
-        .authority
-        .filter(|_| journal.role == Role::FirstServer)
-    else {
+    if journal.role != Role::FirstServer {
+        return Ok(journal);
+    }
+    let Some(authority) = survey.authority else {
         return Ok(journal);
     };
     freeze::claim(&old_api(&journal)?, &journal.node).await?;
@@ -179,11 +178,7 @@ async fn begin(survey: Survey) -> Result<Journal> {
         instructions: Vec::new(),
     };
     let expires = time::now().as_second().unsigned_abs() + TTL_HOURS * 3600;
-    let storage = journal.installation.storage.as_deref();
-    let storage = storage.filter(|storage| *storage != Path::new(K3S_STORAGE));
-    let flag = storage
-        .map(|storage| format!(" --storage-dir {}", storage.display()))
-        .unwrap_or_default();
+    let storage_flag = storage_dir_flag(&journal);
     let servers = journal.cluster.servers.len();
     for (is_needed, scope, machines) in [
         (servers > 1, Scope::Server, "each other server"),
@@ -200,7 +195,7 @@ async fn begin(survey: Survey) -> Result<Journal> {
             founding.instructions.extend([
                 String::new(),
                 format!("Now run this on {machines}. It waits for this server, and its token is valid for a day:"),
-                format!("    caravel migrate --server {} --token {token}{flag}", journal.url),
+                format!("    caravel migrate --server {} --token {token}{storage_flag}", journal.url),
             ]);
         }
     }
@@ -209,79 +204,137 @@ async fn begin(survey: Survey) -> Result<Journal> {
     Ok(journal)
 }
 
-async fn perform(step: Step, journal: &mut Journal, config: &Path) -> Result<()> {
-    match step {
-        Step::Confirm => Ok(()),
-        Step::ImportImages => Box::pin(import_images(journal, config)).await,
-        Step::AwaitServers | Step::AwaitExport => Box::pin(await_servers(step, journal)).await,
-        Step::Export => {
-            let api = old_api(journal)?;
-            let result = Box::pin(export_and_import(&api, journal, config)).await;
-            if result.is_err() {
-                // Nothing has been stopped yet, so the old cluster can continue once it is
-                // unfrozen.
-                freeze::unfreeze(&api)
-                    .await
-                    .context("unfreeze the old cluster after a failed export")?;
-            }
-            result
+/// The flag that tells the other machines where the local volumes are. It is empty for k3s's
+/// default directory.
+fn storage_dir_flag(journal: &Journal) -> String {
+    match journal.installation.storage.as_deref() {
+        Some(storage) if storage != Path::new(K3S_STORAGE) => {
+            format!(" --storage-dir {}", storage.display())
         }
-        Step::Release => Box::pin(release(journal)).await,
-        Step::AwaitCaravel => {
-            let waiting = Box::pin(poll_while_pending(async || {
-                let is_up = proof::is_caravel(&journal.url, &journal.old_ca).await;
-                Ok((!is_up).then(|| format!("waiting for {}", journal.url)))
-            }));
-            // The first server starts Caravel only once all old servers have stopped. So while
-            // another server waits here, its witness proves that it has stopped. A machine that is
-            // only a node has no `api_urls`, so its witness listens on no port.
-            let witness = Witness::of_old_stop(&journal.cluster.api_urls).await;
-            witness.during(waiting).await
-        }
-        Step::StopOld => {
-            service::disable(&journal.installation).await?;
-            let failures = Box::pin(containers::stop_all(&journal.installation)).await?;
-            print_lines(
-                failures
-                    .iter()
-                    .map(|failure| format!("      warning: {failure}")),
-            );
-            volumes::set_pods_aside()?;
-            Box::pin(network::remove(&journal.installation)).await
-        }
-        Step::MoveVolumes => {
-            let Some(storage) = journal.installation.storage.clone() else {
-                return Ok(());
-            };
-            if journal.volumes.is_empty() {
-                journal.volumes = volumes::names(&storage);
-                journal.save()?;
-            }
-            volumes::rename_all(&journal.volumes, &storage, Path::new(CARAVEL_STORAGE))
-        }
-        Step::AwaitOldServers => {
-            let urls = &journal.cluster.api_urls;
-            let waiting = Box::pin(poll_while_pending(async || {
-                let proofs = proof::collect(urls, &journal.old_ca).await;
-                let mut running = Vec::from_iter(urls.iter().map(String::as_str));
-                running.retain(|url| proofs.get(*url) != Some(&Proof::OldStopped));
-                Ok(waiting_for(&running))
-            }));
-            Witness::of_old_stop(urls).await.during(waiting).await
-        }
-        Step::StartCaravel => {
-            write_config(config, &config_text::of(journal, config)?)?;
-            let mut install = caravel(config)?;
-            install
-                .args(["install", survey::daemon_name(journal)])
-                .envs(&journal.environment);
-            ensure!(install.status().await?.success(), "Caravel did not start");
-            Ok(())
-        }
+        _ => String::new(),
     }
 }
 
-fn caravel(config: &Path) -> Result<Command> {
+/// Performs one step. Every machine begins with `Confirm` and `ImportImages`. The other steps run
+/// from top to bottom, and the `Await` steps and `Release` keep the machines in this order:
+///
+/// ```text
+/// first server      other servers     nodes
+/// AwaitServers      AwaitExport       AwaitCaravel
+/// Export              (waits)           (waits)
+/// Release           Release
+/// StopOld           StopOld
+/// MoveVolumes       MoveVolumes
+/// AwaitOldServers   AwaitCaravel
+/// StartCaravel        (waits)
+///                   StartCaravel      StopOld, MoveVolumes, StartCaravel
+/// ```
+async fn perform(step: Step, journal: &mut Journal, config: &Path) -> Result<()> {
+    match step {
+        // `run` has already prompted the user.
+        Step::Confirm => Ok(()),
+        Step::ImportImages => Box::pin(import_images(journal, config)).await,
+        Step::AwaitServers | Step::AwaitExport => Box::pin(await_servers(step, journal)).await,
+        Step::Export => export_or_unfreeze(journal, config).await,
+        Step::Release => Box::pin(release(journal)).await,
+        Step::AwaitCaravel => await_caravel(journal).await,
+        Step::StopOld => stop_old_installation(journal).await,
+        Step::MoveVolumes => move_volumes(journal),
+        Step::AwaitOldServers => await_old_servers(journal).await,
+        Step::StartCaravel => start_caravel(journal, config).await,
+    }
+}
+
+/// The result of one poll for `poll_while_pending`: the message to show while it waits, or `None`
+/// to end the wait.
+fn pending_unless(is_done: bool, message: &str) -> Option<String> {
+    if is_done {
+        None
+    } else {
+        Some(message.to_owned())
+    }
+}
+
+async fn export_or_unfreeze(journal: &mut Journal, config: &Path) -> Result<()> {
+    let api = old_api(journal)?;
+    let result = Box::pin(export_and_import(&api, journal, config)).await;
+    if result.is_err() {
+        // Nothing has been stopped yet, so the old cluster can continue once it accepts writes
+        // again.
+        freeze::unfreeze(&api)
+            .await
+            .context("unfreeze the old cluster after a failed export")?;
+    }
+    result
+}
+
+/// Waits until the first server runs Caravel.
+///
+/// That happens only once all old servers have stopped. So a server that waits here runs a
+/// [`Witness`], a small listener on the old API's port, which tells the first server that this old
+/// server has stopped. On a machine that is only a node, the witness listens on no port.
+async fn await_caravel(journal: &Journal) -> Result<()> {
+    let waiting = Box::pin(poll_while_pending(async || {
+        let is_up = proof::is_caravel(&journal.url, &journal.old_ca).await;
+        Ok(pending_unless(
+            is_up,
+            &format!("waiting for {}", journal.url),
+        ))
+    }));
+    let witness = Witness::of_old_stop(&journal.cluster.api_urls).await;
+    witness.during(waiting).await
+}
+
+async fn stop_old_installation(journal: &Journal) -> Result<()> {
+    service::disable(&journal.installation).await?;
+    let failures = Box::pin(containers::stop_all(&journal.installation)).await?;
+    print_lines(
+        failures
+            .iter()
+            .map(|failure| format!("      warning: {failure}")),
+    );
+    volumes::set_pods_aside()?;
+    Box::pin(network::remove(&journal.installation)).await
+}
+
+fn move_volumes(journal: &mut Journal) -> Result<()> {
+    let Some(storage) = journal.installation.storage.clone() else {
+        return Ok(());
+    };
+    // Record the names before any volume moves, for a repeated run and for a revert.
+    if journal.volumes.is_empty() {
+        journal.volumes = volumes::names(&storage);
+        journal.save()?;
+    }
+    volumes::rename_all(&journal.volumes, &storage, Path::new(CARAVEL_STORAGE))
+}
+
+/// Waits until a [`Witness`] on each old server, including this one, reports that the old
+/// installation there has stopped.
+async fn await_old_servers(journal: &Journal) -> Result<()> {
+    let urls = &journal.cluster.api_urls;
+    let waiting = Box::pin(poll_while_pending(async || {
+        let proofs = proof::collect(urls, &journal.old_ca).await;
+        let mut running = Vec::from_iter(urls.iter().map(String::as_str));
+        running.retain(|url| proofs.get(*url) != Some(&Proof::OldStopped));
+        Ok(waiting_for(&running))
+    }));
+    let witness = Witness::of_old_stop(urls).await;
+    witness.during(waiting).await
+}
+
+async fn start_caravel(journal: &Journal, config: &Path) -> Result<()> {
+    write_config(config, &config_text::of(journal, config)?)?;
+    let mut install = caravel_command(config)?;
+    install
+        .args(["install", survey::daemon_name(journal)])
+        .envs(&journal.environment);
+    ensure!(install.status().await?.success(), "Caravel did not start");
+    Ok(())
+}
+
+/// A command that runs this binary with the configuration file `config`.
+fn caravel_command(config: &Path) -> Result<Command> {
     let mut command = Command::new(std::env::current_exe().context("find this binary's path")?);
     command.arg("--config").arg(config).kill_on_drop(true);
     Ok(command)
@@ -301,7 +354,7 @@ async fn import_images(journal: &Journal, config: &Path) -> Result<()> {
         progress.update(|| format!("      {index} of {} images", images.len()));
         let import = async {
             containers::export_image(&journal.installation, names, IMAGE_ARCHIVE).await?;
-            let output = caravel(config)?
+            let output = caravel_command(config)?
                 .args(["image", "import", IMAGE_ARCHIVE])
                 .stdin(Stdio::null())
                 .output()
@@ -327,21 +380,22 @@ async fn import_images(journal: &Journal, config: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Announces that this server is `Ready`. The first server then waits until all servers are
-/// `Ready`. The other servers wait until the first server has exported the objects.
+/// Announces that this server is `Ready` for the export. The first server then waits until all
+/// servers are `Ready`. The other servers wait until the first server has exported the objects.
 async fn await_servers(step: Step, journal: &Journal) -> Result<()> {
     let (api, servers) = (old_api(journal)?, &journal.cluster.servers);
     poll_while_pending(
         async || match freeze::announce(&api, &journal.node, Phase::Ready).await {
-            Ok(progress) if step == Step::AwaitServers => {
-                Ok(waiting_for(&progress.behind(servers, Phase::Ready)))
+            Ok(phases) if step == Step::AwaitServers => {
+                Ok(waiting_for(&phases.behind(servers, Phase::Ready)))
             }
-            Ok(progress) => {
+            Ok(phases) => {
                 // `behind` lists the servers that have not reached a phase. The export is complete
                 // as soon as any server has announced `Released`.
-                let is_exported = progress.behind(servers, Phase::Released).len() < servers.len();
-                Ok((!is_exported).then(|| "waiting for the first server".to_owned()))
+                let is_exported = phases.behind(servers, Phase::Released).len() < servers.len();
+                Ok(pending_unless(is_exported, "waiting for the first server"))
             }
+            // The policy was deleted. Any other error is shown as progress, and retried.
             Err(error) if error.code == Some(404) => Err(anyhow::anyhow!(CANCELLED)),
             Err(error) => Ok(Some(error.to_string())),
         },
@@ -349,23 +403,26 @@ async fn await_servers(step: Step, journal: &Journal) -> Result<()> {
     .await
 }
 
+/// *Freezes* the old cluster, by making the admission policy deny all writes. It then exports the
+/// objects, checks them once more, and writes them to Caravel's datastore, together with the new CA
+/// and the join tokens.
 async fn export_and_import(api: &Api, journal: &mut Journal, config: &Path) -> Result<()> {
     let mut founding = journal
         .founding
         .clone()
         .context("the record of the migration has no CA")?;
-    let (_, server) = Box::pin(survey::daemon(journal, config)).await?;
-    let server = server.context("this machine is not a server")?;
+    let (_, server_config) = Box::pin(survey::daemon(journal, config)).await?;
+    let server_config = server_config.context("this machine is not a server")?;
     freeze::freeze(api, &journal.cluster.api_urls).await?;
-    let export = export(api).await?;
-    credentials::add_secret_tokens(&mut founding.authority, &export);
-    let revision = export.revision();
+    let exported = export(api).await?;
+    credentials::add_secret_tokens(&mut founding.authority, &exported);
+    let revision = exported.revision();
     let mut report = Report::default();
-    let mut import = Import::of(export, &journal.installation, &mut report);
+    let mut import = Import::of(exported, &journal.installation, &mut report);
     findings::of_objects(
         &import.selection,
         &journal.installation,
-        Some(server.dns_ip()),
+        Some(server_config.dns_ip()),
         &mut report,
     );
     if report.is_blocked() {
@@ -387,7 +444,7 @@ async fn export_and_import(api: &Api, journal: &mut Journal, config: &Path) -> R
     }
     let records = import.records;
     caravel_host::blocking(|| {
-        caravel_server::import::run(&server, founding.authority, records, revision)
+        caravel_server::import::run(&server_config, founding.authority, records, revision)
     })
     .context("write the datastore")?;
     println!("      {} objects", import.selection.kept.len());
@@ -396,21 +453,28 @@ async fn export_and_import(api: &Api, journal: &mut Journal, config: &Path) -> R
     Ok(())
 }
 
-/// Announces `Released`, and waits until all servers have done so. If a server stopped any earlier,
-/// the old cluster could lose its quorum before the other servers have learned of the export.
+/// Announces `Released`, which means that this server knows that the export is complete, and waits
+/// until all servers have done so. If a server stopped any earlier, the old cluster could lose its
+/// quorum before the other servers have learned of the export.
 async fn release(journal: &Journal) -> Result<()> {
     let (api, servers) = (old_api(journal)?, &journal.cluster.servers);
     let mut last_response = Instant::now();
     poll_while_pending(async || {
         let announcement = freeze::announce(&api, &journal.node, Phase::Released);
         match tokio::time::timeout(OLD_API_TIMEOUT, announcement).await {
-            Ok(Ok(progress)) => {
+            Ok(Ok(phases)) => {
                 last_response = Instant::now();
-                Ok(waiting_for(&progress.behind(servers, Phase::Released)))
+                Ok(waiting_for(&phases.behind(servers, Phase::Released)))
             }
             Ok(Err(error)) if error.code == Some(404) => Err(anyhow::anyhow!(CANCELLED)),
-            _ => Ok((last_response.elapsed() < OLD_API_TIMEOUT)
-                .then(|| "the old API does not respond".to_owned())),
+            // An old API that stays silent has lost its quorum: other servers have already stopped.
+            _ => {
+                let has_lost_quorum = last_response.elapsed() >= OLD_API_TIMEOUT;
+                Ok(pending_unless(
+                    has_lost_quorum,
+                    "the old API does not respond",
+                ))
+            }
         }
     })
     .await?;

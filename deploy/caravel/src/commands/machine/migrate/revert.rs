@@ -160,8 +160,8 @@ async fn perform(
             poll_while_pending(async || {
                 // k3s writes its kubeconfig again when it starts.
                 let api = Api::open(&journal.installation.admin_kubeconfig);
-                let cancelled = async { anyhow::Ok(freeze::cancel(&api?).await?) }.await;
-                Ok(cancelled
+                let unfrozen = async { anyhow::Ok(freeze::cancel(&api?).await?) }.await;
+                Ok(unfrozen
                     .err()
                     .map(|error| format!("waiting for the old API: {}", describe(&error))))
             })

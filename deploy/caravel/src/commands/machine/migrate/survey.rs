@@ -22,6 +22,7 @@ use caravel_migration::installation::{
 use caravel_migration::journal::{Cluster, Direction, Journal};
 use caravel_migration::machine;
 use caravel_migration::report::{Report, Section};
+use caravel_migration::settings::Mapping;
 use caravel_migration::steps::Role;
 use caravel_server::ServerConfig;
 use clap::CommandFactory as _;
@@ -46,11 +47,12 @@ pub struct Import {
 }
 
 impl Import {
-    pub fn of(export: Export, installation: &Installation, report: &mut Report) -> Self {
-        findings::of_machines(&export, report);
-        let (servers, api_urls, listeners) =
-            (export.servers(), export.api_urls(), export.listeners());
-        let selection = select(export.objects, installation);
+    pub fn of(exported: Export, installation: &Installation, report: &mut Report) -> Self {
+        findings::of_machines(&exported, report);
+        let servers = exported.servers();
+        let api_urls = exported.api_urls();
+        let listeners = exported.listeners();
+        let selection = select(exported.objects, installation);
         let mut records = Vec::new();
         for object in &selection.kept {
             match caravel_server::import::records(object.plural(), &object.json) {
@@ -79,12 +81,22 @@ impl Import {
     }
 }
 
-pub async fn run(args: &MigrateArgs, config: &Path) -> Result<Survey> {
+/// The findings that only a server has, because only it can read the old cluster.
+struct ClusterSurvey {
+    import: Import,
+    nodes: usize,
+    /// The new cluster's CA. It is `None` if the old CA could not sign it.
+    authority: Option<Authority>,
+}
+
+/// Runs the checks, and collects their findings in one report. `config_path` is the path of
+/// Caravel's configuration file.
+pub async fn run(args: &MigrateArgs, config_path: &Path) -> Result<Survey> {
     let (mut installation, old_settings) = installation::detect()?;
-    if args.server.is_some() && installation.storage.is_some() {
-        // This machine joins an existing server. On every node, k3s puts local volumes below the
-        // `data-dir` that the servers are configured with, so this machine's own `data-dir` is
-        // irrelevant.
+    let joins_a_server = args.server.is_some();
+    if joins_a_server && installation.storage.is_some() {
+        // On every node, k3s puts local volumes below the `data-dir` that the servers are
+        // configured with, so this machine's own `data-dir` is irrelevant.
         installation.storage = Some(
             args.storage_dir
                 .clone()
@@ -99,36 +111,24 @@ pub async fn run(args: &MigrateArgs, config: &Path) -> Result<Survey> {
     for (setting, remedy) in old_settings.omitted {
         report.add(Section::Warning, setting, remedy);
     }
-    let mut keys = old_settings.keys;
-    keys.insert("node-name".into(), node.as_str().into());
-    let (mut import, mut authority, mut nodes) = (None, None, 0);
+    let mut new_settings = old_settings.keys;
+    // The Node keeps its name.
+    new_settings.insert("node-name".into(), node.as_str().into());
+    let mut cluster_survey = None;
     if installation.is_server {
-        keys.insert("name".into(), node.as_str().into());
-        let api = Api::open(&installation.admin_kubeconfig)?;
-        let export = export(&api).await.context("read the old cluster")?;
-        nodes = export.nodes();
-        let imported = import.insert(Import::of(export, &installation, &mut report));
-        imported
-            .selection
-            .add_settings(installation.distribution, &mut keys);
-        match credentials::authority(&installation, &api, &mut report).await {
-            Ok(created) => authority = Some(created),
-            Err(error) => {
-                let message = "The old CA must sign the new one. Put its key on this server for the migration.";
-                report.add(Section::Blocker, describe(&error), message);
-            }
-        }
+        new_settings.insert("name".into(), node.as_str().into());
+        cluster_survey = Some(survey_cluster(&installation, &mut new_settings, &mut report).await?);
     }
-    let config_before = read_config(config)?;
+    let config_before = read_config(config_path)?;
     ensure!(
         !config_before.contains(config_text::MARKER),
         "{} has the settings of an earlier migration: remove them, with their comment",
-        config.display()
+        config_path.display()
     );
     let mut journal = Journal {
-        role: match (installation.is_server, &args.server) {
-            (true, None) => Role::FirstServer,
-            (true, Some(_)) => Role::Server,
+        role: match (installation.is_server, joins_a_server) {
+            (true, false) => Role::FirstServer,
+            (true, true) => Role::Server,
             (false, _) => Role::Node,
         },
         installation,
@@ -136,7 +136,7 @@ pub async fn run(args: &MigrateArgs, config: &Path) -> Result<Survey> {
         old_ca,
         url: String::new(),
         config_before,
-        settings: keys,
+        settings: new_settings,
         environment: old_settings.environment,
         cluster: Cluster::default(),
         founding: None,
@@ -145,41 +145,88 @@ pub async fn run(args: &MigrateArgs, config: &Path) -> Result<Survey> {
         direction: Direction::Forward,
     };
     set_join(&mut journal, args);
-    let server = match check_settings(&journal, config, &mut report).await {
-        Ok(server) => server,
+    let server_config = match check_settings(&journal, config_path, &mut report).await {
+        Ok(server_config) => server_config,
         Err(error) => {
-            let message = format!(
-                "Caravel refuses these settings. Change them in the old installation, or override their keys in {}.",
-                config.display()
-            );
-            match error.downcast_ref::<FileError>() {
-                Some(FileError::Mistakes(mistakes)) => {
-                    for mistake in mistakes {
-                        report.add(Section::Blocker, without_location(mistake), &message);
-                    }
-                }
-                _ => report.add(Section::Blocker, describe(&error), &message),
-            }
+            report_refused_settings(&error, config_path, &mut report);
             None
         }
     };
-    if let Some(server) = server
-        .as_ref()
-        .filter(|_| journal.role == Role::FirstServer)
+    // `url` is the first server's URL. The other machines have got it from `--server`.
+    if journal.role == Role::FirstServer
+        && let Some(server_config) = &server_config
     {
-        journal.url = server.node_url();
+        journal.url = server_config.node_url();
     }
-    if let Some(import) = import {
-        let dns = server.as_ref().map(ServerConfig::dns_ip);
-        findings::of_objects(&import.selection, &journal.installation, dns, &mut report);
-        journal.cluster = import.cluster;
-    }
+    let Some(ClusterSurvey {
+        import,
+        nodes,
+        authority,
+    }) = cluster_survey
+    else {
+        return Ok(Survey {
+            report,
+            journal,
+            nodes: 0,
+            authority: None,
+        });
+    };
+    // The objects are checked last, because that needs the DNS address from the settings.
+    let dns = server_config.as_ref().map(ServerConfig::dns_ip);
+    findings::of_objects(&import.selection, &journal.installation, dns, &mut report);
+    journal.cluster = import.cluster;
     Ok(Survey {
         report,
         journal,
         nodes,
         authority,
     })
+}
+
+/// Exports and converts the old cluster's objects as a trial, and creates the new CA. It adds the
+/// settings that those objects call for to `new_settings`.
+async fn survey_cluster(
+    installation: &Installation,
+    new_settings: &mut Mapping,
+    report: &mut Report,
+) -> Result<ClusterSurvey> {
+    let api = Api::open(&installation.admin_kubeconfig)?;
+    let exported = export(&api).await.context("read the old cluster")?;
+    let nodes = exported.nodes();
+    let import = Import::of(exported, installation, report);
+    import
+        .selection
+        .add_settings(installation.distribution, new_settings);
+    let authority = match credentials::authority(installation, &api, report).await {
+        Ok(created) => Some(created),
+        Err(error) => {
+            let message =
+                "The old CA must sign the new one. Put its key on this server for the migration.";
+            report.add(Section::Blocker, describe(&error), message);
+            None
+        }
+    };
+    Ok(ClusterSurvey {
+        import,
+        nodes,
+        authority,
+    })
+}
+
+/// Adds a blocker for each mistake that an error of [`check_settings`] describes.
+fn report_refused_settings(error: &anyhow::Error, config_path: &Path, report: &mut Report) {
+    let message = format!(
+        "Caravel refuses these settings. Change them in the old installation, or override their keys in {}.",
+        config_path.display()
+    );
+    match error.downcast_ref::<FileError>() {
+        Some(FileError::Mistakes(mistakes)) => {
+            for mistake in mistakes {
+                report.add(Section::Blocker, without_location(mistake), &message);
+            }
+        }
+        _ => report.add(Section::Blocker, describe(error), &message),
+    }
 }
 
 /// Removes the leading `FILE:LINE: ` from a message about a setting. That location would mislead,
@@ -218,33 +265,40 @@ pub fn daemon_name(journal: &Journal) -> &'static str {
 
 /// Returns the parsed command that the daemon will run with. On a server, it also returns the
 /// server's configuration.
-pub async fn daemon(journal: &Journal, config: &Path) -> Result<(Command, Option<ServerConfig>)> {
-    let daemon = settings::parse_for_start(
+pub async fn daemon(
+    journal: &Journal,
+    config_path: &Path,
+) -> Result<(Command, Option<ServerConfig>)> {
+    let command = settings::parse_for_start(
         daemon_name(journal),
-        &config_text::of(journal, config)?,
-        config,
+        &config_text::of(journal, config_path)?,
+        config_path,
     )?;
-    let Command::Up(args) = &daemon else {
-        return Ok((daemon, None));
+    let Command::Up(args) = &command else {
+        return Ok((command, None));
     };
-    let server = Box::pin(up::server_config(args)).await?;
-    server.check()?;
-    Ok((daemon, Some(server)))
+    let server_config = Box::pin(up::server_config(args)).await?;
+    server_config.check()?;
+    Ok((command, Some(server_config)))
 }
 
+/// Fails if Caravel refuses the settings, and adds to `report` whatever else keeps the daemon from
+/// running here. On a server, it returns the server's configuration.
 async fn check_settings(
     journal: &Journal,
-    config: &Path,
+    config_path: &Path,
     report: &mut Report,
 ) -> Result<Option<ServerConfig>> {
-    let text = config_text::of(journal, config)?;
-    let words = vec![
+    let text = config_text::of(journal, config_path)?;
+    let command_line = vec![
         "caravel".into(),
-        format!("--config={}", config.display()).into(),
+        format!("--config={}", config_path.display()).into(),
         daemon_name(journal).into(),
     ];
     // Parse `text` as the configuration file, as if no environment variable were set.
-    let file = config_file::merge(words, &Cli::command(), &|_| false, &|_| Ok(text.clone()))?;
+    let is_variable_set = |_name: &str| false;
+    let read_file = |_path: &str| -> std::io::Result<String> { Ok(text.clone()) };
+    let file = config_file::merge(command_line, &Cli::command(), &is_variable_set, &read_file)?;
     for (message, _) in &file.notices {
         report.add(
             Section::Warning,
@@ -252,9 +306,9 @@ async fn check_settings(
             "These settings have no effect on Caravel.",
         );
     }
-    let (daemon, server) = Box::pin(daemon(journal, config)).await?;
-    let data = data_directory::of(&daemon).context("the daemon runs no node")?;
-    let has_datastore = server
+    let (command, server_config) = Box::pin(daemon(journal, config_path)).await?;
+    let data = data_directory::of(&command).context("the daemon runs no node")?;
+    let has_datastore = server_config
         .as_ref()
         .is_some_and(|server| caravel_server::preflight::has_datastore(&server.data_dir));
     if has_datastore || caravel_bootstrap::joining::identity_file(&data).exists() {
@@ -273,7 +327,7 @@ async fn check_settings(
             "This machine lacks what Caravel needs.",
         );
     }
-    Ok(server)
+    Ok(server_config)
 }
 
 impl Survey {

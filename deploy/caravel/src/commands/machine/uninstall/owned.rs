@@ -123,8 +123,11 @@ impl FilePattern {
     pub fn paths(&self) -> Vec<PathBuf> {
         let (directory, last) = self.pattern.rsplit_once('/').unwrap_or(("", self.pattern));
         let entries = fs::canonicalize(self.root.join(directory)).and_then(fs::read_dir);
-        let entries = entries.into_iter().flatten().flatten();
+        let Ok(entries) = entries else {
+            return Vec::new();
+        };
         entries
+            .filter_map(Result::ok)
             .filter(|entry| {
                 entry
                     .file_name()

@@ -1,4 +1,9 @@
-//! `caravel upgrade apply`: upgrades every machine through the API (ADR 57). [`run`] lists the steps.
+//! `caravel upgrade apply`: upgrades every machine through the API (ADR 57).
+//!
+//! 1. Query each machine (`survey`), and run the new binary's `upgrade check` (`programs`).
+//! 2. Decide which machines to upgrade (`plan`), prompt the user, and save a datastore snapshot.
+//! 3. Upload the binary to all of those machines (`distribute`).
+//! 4. Restart the servers one at a time, and then the nodes (`Upgrade::restart_all`).
 //!
 //! A machine first runs the new binary *on trial*, and rolls back unless this command confirms it
 //! in time. The command stores no state: it asks each machine which binary that machine is
@@ -116,6 +121,7 @@ impl Upgrade {
             ));
             anyhow::Ok(())
         };
+        // Adds to an error how far the upgrade has come, and how to resume it.
         let stopped = |error: anyhow::Error| {
             let done = done.get();
             anyhow::anyhow!(
@@ -131,17 +137,27 @@ impl Upgrade {
             let next = servers.remove(next.map_err(stopped)?);
             restart(next).await.map_err(stopped)?;
         }
+        // Once `failure` is set, no further node is restarted. If several concurrent restarts fail,
+        // the last error is returned and the earlier ones are printed.
         let failure = RefCell::new(None);
         let parallel = usize::from(self.args.parallel);
-        let nodes = futures::stream::iter(nodes).for_each_concurrent(parallel, async |node| {
-            if failure.borrow().is_none()
-                && let Err(error) = restart(node).await
-                && let Some(earlier) = failure.replace(Some(error))
-            {
-                self.report(&describe(&earlier));
-            }
-        });
-        nodes.await;
-        failure.into_inner().map(stopped).map_or(Ok(()), Err)
+        let node_restarts =
+            futures::stream::iter(nodes).for_each_concurrent(parallel, async |node| {
+                if failure.borrow().is_some() {
+                    return;
+                }
+                let Err(error) = restart(node).await else {
+                    return;
+                };
+                let earlier = failure.replace(Some(error));
+                if let Some(earlier) = earlier {
+                    self.report(&describe(&earlier));
+                }
+            });
+        node_restarts.await;
+        match failure.into_inner() {
+            Some(error) => Err(stopped(error)),
+            None => Ok(()),
+        }
     }
 }

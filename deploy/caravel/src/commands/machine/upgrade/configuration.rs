@@ -17,39 +17,43 @@ pub fn check(path: &Path) -> Result<(), String> {
 
 /// As [`check`], with one mistake on each line.
 pub fn mistakes(path: &Path) -> Result<(), String> {
-    let mut verdict = Err(String::new());
+    let mut is_accepted_by_any = false;
+    let mut usage_error = String::new();
     for daemon in ["up", "node", "server"] {
-        let args = ["caravel", daemon, "--config"]
-            .map(OsString::from)
-            .into_iter()
-            .chain([path.into()]);
+        let mut args = Vec::from(["caravel", daemon, "--config"].map(OsString::from));
+        args.push(path.into());
         let read = |name: &str| match caravel_yaml::read_file(name) {
-            // Without a configuration file the check continues, because a node still reads
-            // registries.yaml.
+            // A missing default file counts as empty, so that registries.yaml is still checked.
             Err(error)
                 if name == config_file::DEFAULT && error.kind() == std::io::ErrorKind::NotFound =>
             {
                 Ok(String::new())
             }
-            read => read,
+            result => result,
         };
         // `merge` inserts the file's settings into the arguments as flags.
         let is_in_environment = |_: &str| false;
-        let merged = config_file::merge(args.collect(), &Cli::command(), &is_in_environment, &read);
+        let merged = config_file::merge(args, &Cli::command(), &is_in_environment, &read);
         let merged = merged.map_err(|error| match error {
-            config_file::FileError::Mistakes(mistakes) => mistakes.join("\n"),
+            config_file::FileError::Mistakes(lines) => lines.join("\n"),
             other => describe(&anyhow::Error::from(other)),
         })?;
         match Cli::try_parse_from(&merged.args) {
             Ok(cli) => {
                 load_files(cli.command)
                     .map_err(|error| merged.with_setting_locations(&describe(&error)))?;
-                verdict = Ok(());
+                is_accepted_by_any = true;
             }
-            Err(error) => verdict = verdict.map_err(|_| merged.describe_usage_error(&error)),
+            // A usage error, such as a missing key, counts only if no daemon accepts the file.
+            Err(_) if is_accepted_by_any => {}
+            Err(error) => usage_error = merged.describe_usage_error(&error),
         }
     }
-    verdict
+    if is_accepted_by_any {
+        Ok(())
+    } else {
+        Err(usage_error)
+    }
 }
 
 /// Checks a running daemon's arguments, with its environment and its configuration file.
@@ -58,7 +62,7 @@ pub async fn of_daemon(arguments: Vec<OsString>) -> anyhow::Result<()> {
     let is_set = |name: &str| std::env::var_os(name).is_some();
     let read = |name: &str| caravel_yaml::read_file(name);
     let merged = match config_file::merge(arguments.collect(), &Cli::command(), &is_set, &read) {
-        Err(config_file::FileError::Mistakes(mistakes)) => anyhow::bail!(mistakes.join("; ")),
+        Err(config_file::FileError::Mistakes(lines)) => anyhow::bail!(lines.join("; ")),
         merged => merged?,
     };
     let cli = Cli::try_parse_from(&merged.args);

@@ -89,9 +89,11 @@ pub(super) fn backup<'a>(backups: &'a [Backup], id: Option<&str>) -> Result<&'a 
 /// Returns the size to request for the claim: the recorded capacity, or else the data's size plus a
 /// tenth. The estimate is low because a claim can be expanded later, but not shrunk.
 pub(super) fn size(backup: &Backup) -> String {
-    let estimate = (backup.bytes.saturating_add(backup.bytes / 10) >> 20) + 1;
-    let bytes = backup.capacity.unwrap_or(estimate.saturating_mul(1 << 20));
+    const MIB: u64 = 1 << 20;
+    let estimated_mib = backup.bytes.saturating_add(backup.bytes / 10) / MIB + 1;
+    let bytes = backup.capacity.unwrap_or(estimated_mib.saturating_mul(MIB));
     let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
+    // Use the shorter spelling: `10Gi` for 10 GiB, but `10G` for 10 GB.
     let binary = Quantity::from_bytes(bytes).canonical();
     let decimal = Quantity::from_value(bytes).canonical();
     std::cmp::min_by_key(binary, decimal, String::len)
@@ -99,7 +101,12 @@ pub(super) fn size(backup: &Backup) -> String {
 
 /// Returns the recovery state of a claim whose volume is `volume`. A restore or a move puts the
 /// data in a new directory. So if the volume's path differs from the path at provisioning, the
-/// volume has been restored, or moved to another node.
+/// volume has been restored, or moved to another node:
+///
+/// ```text
+/// /volumes/pvc-1_shop_data      as provisioned for the claim shop/data
+/// /volumes/pvc-1_shop_data_07   replaced by a restore or a move
+/// ```
 pub(super) fn state(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> State {
     let name = volume.metadata.name();
     let local = volume.spec.as_ref().and_then(|spec| spec.local.as_ref());
@@ -112,12 +119,15 @@ pub(super) fn state(claim: &PersistentVolumeClaim, volume: &PersistentVolume) ->
     let is_restoring = operation.is_some_and(|operation| {
         operation.is_active() && matches!(operation.request, Request::Restore { .. })
     });
-    match annotation(&claim.metadata, RECOVERY_ANNOTATION)
-        .filter(|_| is_provisioned_for(claim, name))
-    {
+    // The annotation says nothing about a volume that existed before the claim.
+    let recovery = annotation(&claim.metadata, RECOVERY_ANNOTATION)
+        .filter(|_| is_provisioned_for(claim, name));
+    match recovery {
         Some(FINISHED) if is_replaced => State::Restored,
         Some(STARTED) if is_restoring => State::Restoring,
+        // The recovery was interrupted before the restore, or the restore has failed.
         Some(STARTED) if !is_replaced => State::Empty,
+        // The restore has succeeded, but the recovery was interrupted before it wrote `FINISHED`.
         Some(STARTED) if !is_moved => State::Restored,
         _ => State::Occupied,
     }
@@ -145,17 +155,20 @@ pub(super) fn node<'a>(
         let disks = annotation(&node.metadata, FREE_SPACE)
             .and_then(|text| serde_json::from_str::<Disks>(text).ok());
         let reported = disks.and_then(|disks| disks.get(&node_path).copied());
-        // A node that reports nothing is assumed to have room. An inner `None` means that the
-        // volumes' directory is missing or not writable.
-        let lacks_room =
-            reported.is_some_and(|disk| disk.is_none_or(|disk| disk.available < bytes));
+        let lacks_room = match reported {
+            // A node that reports nothing is assumed to have room.
+            None => false,
+            // The volumes' directory is missing or not writable.
+            Some(None) => true,
+            Some(Some(disk)) => disk.available < bytes,
+        };
         let local = volumes
             .iter()
             .filter(|volume| node_of(volume) == Some(node.metadata.name()));
         let claims = local.clone().filter_map(claim_name);
         let neighbours = claims.filter(|claim| claim.namespace == namespace).count();
-        let committed = local.map(volume_bytes).fold(0, u64::saturating_add);
-        (lacks_room, neighbours, committed)
+        let total_size = local.map(volume_bytes).fold(0, u64::saturating_add);
+        (lacks_room, neighbours, total_size)
     };
     let candidates = nodes.iter().filter(|node| {
         takes_pods(node) && allowed(class, &node.metadata.labels.clone().unwrap_or_default())
@@ -207,9 +220,11 @@ mod tests {
                 None,
                 Some("0"),
             ),
+            // The new volume has less than half the data of an earlier one.
             (vec![("new", 49), ("old", 100)], None, None),
             (vec![("new", 0), ("old", 0), ("older", 1)], None, None),
             (vec![("new", 0), ("old", 100)], Some("0"), Some("0")),
+            // A full ID selects the backup whose short ID it starts with.
             (vec![("new", 0), ("old", 100)], Some("1abc"), Some("1")),
             (vec![("new", 0)], Some("7"), None),
         ] {
@@ -279,6 +294,7 @@ mod tests {
                 restore(Phase::Succeeded),
                 State::Restored,
             ),
+            // A move has changed the path, so no restore is known to have happened.
             (STARTED, "pvc-1", "_07", moved.clone(), State::Occupied),
             (FINISHED, "pvc-1", "_07", moved, State::Restored),
             (FINISHED, "pvc-1", "", None, State::Occupied),
@@ -335,6 +351,7 @@ mod tests {
         // the namespace "own".
         for (volumes, bytes, expected) in [
             (vec![], 1, "small"),
+            // Only the large node has room for 11 bytes.
             (vec![("large", "own", "1")], 11, "large"),
             (
                 vec![("small", "own", "1"), ("large", "other", "9")],

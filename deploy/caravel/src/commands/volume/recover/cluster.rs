@@ -74,6 +74,13 @@ impl<'a> Cluster<'a> {
         Ok(cluster)
     }
 
+    /// Recovers one claim from its `backups`:
+    ///
+    /// 1. Check that the claim is missing or empty, or that an earlier run began to restore it.
+    /// 2. Choose the backup, the StorageClass and the node.
+    /// 3. Give the class access to the repository (`configure`).
+    /// 4. Create or annotate the claim as `STARTED`, and wait for its empty volume.
+    /// 5. Restore the backup into that volume, and annotate the claim as `FINISHED`.
     pub async fn recover(&self, name: &ObjectName, backups: &[Backup]) -> Result<Recovered> {
         let claims = Api::<PersistentVolumeClaim>::namespaced(self.client.clone(), &name.namespace);
         let existing = with_timeout(claims.get_opt(&name.name)).await?;
@@ -86,9 +93,9 @@ impl<'a> Cluster<'a> {
             // An earlier run was interrupted, and this run repeats the restore.
             State::Restoring => {}
             State::Empty => {
-                existing
-                    .iter()
-                    .try_for_each(|claim| self.check_options(claim))?;
+                if let Some(claim) = &existing {
+                    self.check_options(claim)?;
+                }
                 let pods = pods_using(&self.client, &name.namespace, &name.name).await?;
                 if let Some(pod) = pods.first() {
                     bail!(
@@ -160,7 +167,10 @@ impl<'a> Cluster<'a> {
     }
 
     async fn state(&self, claim: Option<&PersistentVolumeClaim>) -> Result<State> {
-        let Some((claim, volume)) = claim.zip(claim.and_then(volume_of)) else {
+        let Some(claim) = claim else {
+            return Ok(State::Empty);
+        };
+        let Some(volume) = volume_of(claim) else {
             return Ok(State::Empty);
         };
         let volumes = Api::<PersistentVolume>::all(self.client.clone());
@@ -170,6 +180,8 @@ impl<'a> Cluster<'a> {
         ))
     }
 
+    /// Returns the class of an existing claim. For a new claim, it returns the class that `--class`
+    /// names, or else the one that the backup records. The fallback is the cluster's default class.
     async fn class(
         &self,
         claim: Option<&PersistentVolumeClaim>,
@@ -214,12 +226,15 @@ impl<'a> Cluster<'a> {
     }
 
     /// Points the StorageClass at the repository, because a restore reads from the class's
-    /// repository.
+    /// repository. Two annotations of the class name the repository, and the Secret in
+    /// `kube-system` that has its credentials. Whichever of the three is missing is created.
     async fn configure(&self, claim: &ObjectName, class: &StorageClass) -> Result<()> {
         let name = class.metadata.name();
         let repository = self.source.policy.repository.as_str();
-        let current = annotation(&class.metadata, REPOSITORY);
-        if let Some(other) = current.filter(|current| current.trim_end_matches('/') != repository) {
+        let named_repository = annotation(&class.metadata, REPOSITORY);
+        if let Some(other) =
+            named_repository.filter(|named| named.trim_end_matches('/') != repository)
+        {
             bail!(
                 "StorageClass {name} backs up to {other}: choose another with --class, or change its annotation {REPOSITORY}"
             );
@@ -241,7 +256,7 @@ impl<'a> Cluster<'a> {
                 == claim_repository(&policy, &secret, claim)?.password,
             "the Secret kube-system/{secret_name} has another password: name a new Secret in the annotation {SECRET} of StorageClass {name}"
         );
-        if current.is_none() || named_secret.is_none() {
+        if named_repository.is_none() || named_secret.is_none() {
             let annotations = json!({REPOSITORY: repository, SECRET: secret_name});
             let metadata = json!({"resourceVersion": class.metadata.resource_version, "annotations": annotations});
             patch(

@@ -19,31 +19,42 @@ pub(super) struct Password {
 
 impl Password {
     pub fn read(file: Option<&Path>) -> Result<Self> {
-        let password = if let Some(file) = file {
-            let mut bytes = Vec::new();
-            std::fs::File::open(file)
-                .and_then(|opened| opened.take(MAX_BYTES).read_to_end(&mut bytes))
-                .map_err(anyhow::Error::new)
-                .and_then(|_| Self::of_file(&bytes))
-                .with_context(|| format!("read {}", file.display()))?
-        } else {
-            let variable = std::env::var(VARIABLE).ok().filter(|text| !text.is_empty());
-            let text = variable.map_or_else(prompt, Ok)?;
-            Self {
-                text: text.trim_end_matches('\n').to_owned(),
-                untrimmed: None,
+        let password = match file {
+            Some(file) => {
+                Self::read_file(file).with_context(|| format!("read {}", file.display()))?
             }
+            None => Self::read_variable_or_terminal()?,
         };
         ensure!(!password.text.is_empty(), "the password is empty");
         Ok(password)
     }
 
+    fn read_variable_or_terminal() -> Result<Self> {
+        let text = match std::env::var(VARIABLE) {
+            Ok(text) if !text.is_empty() => text,
+            _ => prompt()?,
+        };
+        Ok(Self {
+            text: text.trim_end_matches('\n').to_owned(),
+            untrimmed: None,
+        })
+    }
+
+    fn read_file(file: &Path) -> Result<Self> {
+        let mut bytes = Vec::new();
+        std::fs::File::open(file)?
+            .take(MAX_BYTES)
+            .read_to_end(&mut bytes)?;
+        Self::of_file(&bytes)
+    }
+
     /// Parses a password file as restic does: accepts UTF-16, and drops a byte order mark and the
     /// white space at both ends.
     fn of_file(bytes: &[u8]) -> Result<Self> {
+        // This only decodes the characters, and does not parse YAML.
         let text = caravel_yaml::decode(bytes)?.trim().to_owned();
-        let untrimmed = str::from_utf8(bytes).ok();
-        let untrimmed = untrimmed.map(|untrimmed| untrimmed.trim_end_matches('\n').to_owned());
+        let as_utf8 = str::from_utf8(bytes).ok();
+        let untrimmed = as_utf8.map(|content| content.trim_end_matches('\n').to_owned());
         Ok(Self {
             untrimmed: untrimmed.filter(|untrimmed| *untrimmed != text),
             text,
@@ -76,7 +87,9 @@ mod tests {
         for (bytes, untrimmed) in [
             (&b"a b\n"[..], None),
             (b"a b\r\n", Some("a b\r")),
+            // This is UTF-8 with a byte order mark.
             (b"\xef\xbb\xbfa b \n", Some("\u{feff}a b ")),
+            // This is UTF-16, which has no untrimmed form because it is not valid UTF-8.
             (b"\xff\xfea\0 \0b\0\r\0\n\0", None),
         ] {
             let password = super::Password::of_file(bytes).unwrap();

@@ -53,17 +53,7 @@ pub(super) struct StoredClaim {
 
 impl BackupRepository {
     pub fn open(args: &RecoverArgs) -> Result<Self> {
-        // A cluster reads its backup policy from a StorageClass's annotations, so build such a
-        // class to parse the repository in the same way.
-        let mut class = StorageClass {
-            provisioner: LOCAL_PATH.to_owned(),
-            ..StorageClass::default()
-        };
-        annotate(&mut class.metadata, REPOSITORY, &args.repository);
-        annotate(&mut class.metadata, SECRET, SECRET_NAME);
-        let policy = Policy::of(&class).ok().flatten();
-        let policy = policy
-            .context("the repository must be an absolute path or s3:https://HOST/BUCKET/FOLDER")?;
+        let policy = parse_policy(args)?;
         let ca_file = args.s3_endpoint_ca.clone();
         let mut data = BTreeMap::new();
         if let Some(file) = &ca_file {
@@ -78,7 +68,7 @@ impl BackupRepository {
             data.extend(
                 S3_VARIABLES
                     .into_iter()
-                    .filter_map(|name| Some((name, variable(name)?))),
+                    .filter_map(|name| Some((name, non_empty_env(name)?))),
             );
             let [id, key, ..] = S3_VARIABLES;
             ensure!(
@@ -123,7 +113,8 @@ impl BackupRepository {
         }
     }
 
-    /// The folders `NAMESPACE/CLAIM`, in order. Folders whose names are not valid in Kubernetes are left out.
+    /// The folders `NAMESPACE/CLAIM`, in order. Folders whose names are not valid in Kubernetes are
+    /// left out.
     pub async fn claims(&self) -> Result<Vec<ObjectName>> {
         let mut claims = Vec::new();
         let mut namespaces = self.folders("").await?;
@@ -161,8 +152,8 @@ impl BackupRepository {
         let directory = Path::new(&self.policy.repository).join(path);
         let operation = format!("list {}", directory.display());
         let listing = caravel_host::spawn_blocking(move || subdirectories(&directory));
-        let listing = timeout(TIMEOUT, listing).await;
-        listing.context(operation.clone())?.context(operation)
+        let finished = timeout(TIMEOUT, listing).await.context(operation.clone())?;
+        finished.context(operation)
     }
 
     pub async fn read(&self, claims: Vec<ObjectName>) -> Vec<StoredClaim> {
@@ -205,23 +196,42 @@ impl BackupRepository {
         let output = timeout(TIMEOUT, restic.output()).await;
         let output = output.context("wait for restic")?;
         let output = output.context("run restic, which must be installed on this machine too")?;
-        let errors = String::from_utf8_lossy(&output.stderr);
-        let errors = format!("{:.600}", errors.trim().replace('\n', "; "));
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let errors = format!("{:.600}", stderr.trim().replace('\n', "; "));
         ensure!(output.status.success(), "restic failed: {errors}");
         if !errors.is_empty() {
             // restic skips a snapshot that it cannot load, and the skipped snapshot may be the
             // newest. `plain` escapes control characters.
             eprintln!("{claim}: restic warns: {}", plain(&errors));
         }
-        let mut lines = output.stdout.split(|byte| *byte == b'\n');
-        let snapshots =
-            lines.find_map(|line| serde_json::from_slice::<Option<Vec<Snapshot>>>(line).ok());
-        let snapshots =
-            snapshots.context("restic's output is not that of version 0.14 or later")?;
-        let mut backups = Vec::from_iter(snapshots.iter().flatten().filter_map(Snapshot::backup));
-        backups.sort_by_key(|backup| std::cmp::Reverse(backup.time));
-        Ok(backups)
+        parse_backups(&output.stdout)
     }
+}
+
+/// A cluster reads its backup policy from a StorageClass's annotations. This builds such a class,
+/// to parse the repository in the same way.
+fn parse_policy(args: &RecoverArgs) -> Result<Policy> {
+    let mut class = StorageClass {
+        provisioner: LOCAL_PATH.to_owned(),
+        ..StorageClass::default()
+    };
+    annotate(&mut class.metadata, REPOSITORY, &args.repository);
+    annotate(&mut class.metadata, SECRET, SECRET_NAME);
+    let policy = Policy::of(&class).ok().flatten();
+    policy.context("the repository must be an absolute path or s3:https://HOST/BUCKET/FOLDER")
+}
+
+/// Returns the backups, newest first, from the first line of restic's output that is a JSON list of
+/// snapshots. The line `null` counts as an empty list.
+fn parse_backups(stdout: &[u8]) -> Result<Vec<Backup>> {
+    let mut lines = stdout.split(|byte| *byte == b'\n');
+    let snapshots = lines
+        .find_map(|line| serde_json::from_slice::<Option<Vec<Snapshot>>>(line).ok())
+        .context("restic's output is not that of version 0.14 or later")?
+        .unwrap_or_default();
+    let mut backups = Vec::from_iter(snapshots.iter().filter_map(Snapshot::backup));
+    backups.sort_by_key(|backup| std::cmp::Reverse(backup.time));
+    Ok(backups)
 }
 
 fn subdirectories(directory: &Path) -> std::io::Result<Vec<String>> {
@@ -244,7 +254,7 @@ fn s3_config(url: &str, ca_file: Option<PathBuf>) -> Result<S3Config> {
         endpoint: endpoint.context("parse the repository's URL")?,
         bucket: bucket.to_owned(),
         folder: Vec::from_iter(segments).join("/"),
-        region: variable("AWS_DEFAULT_REGION").unwrap_or_else(|| "us-east-1".to_owned()),
+        region: non_empty_env("AWS_DEFAULT_REGION").unwrap_or_else(|| "us-east-1".to_owned()),
         lookup: Lookup::Auto,
         ca_file,
         skip_verify: false,
@@ -256,7 +266,7 @@ fn s3_config(url: &str, ca_file: Option<PathBuf>) -> Result<S3Config> {
     })
 }
 
-fn variable(name: &str) -> Option<String> {
+fn non_empty_env(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 

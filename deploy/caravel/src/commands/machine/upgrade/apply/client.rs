@@ -17,6 +17,7 @@ use std::time::Duration;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(15);
 /// The timeout for other calls. It is longer than the server's own timeout of a minute.
 const CALL_TIMEOUT: Duration = Duration::from_secs(70);
+const MAX_MESSAGE_CHARS: usize = 1200;
 
 /// The target of a call: a server by member ID, or a node by name.
 #[derive(Clone, Copy)]
@@ -35,6 +36,14 @@ pub enum Failure {
     Forbidden(String),
     #[error("its release is too old for this command: upgrade it by hand")]
     TooOld,
+}
+
+/// The reason why a call through one server failed. The most informative reason sorts first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Cause {
+    TargetUnreachable,
+    ServerTooOld,
+    ServerUnreachable,
 }
 
 pub struct Client {
@@ -90,26 +99,29 @@ impl Client {
             CALL_TIMEOUT
         };
         let first = self.current.get();
-        // Each failure has a rank, and the lowest is reported: 0 if a server could not reach the
-        // target machine, 1 if a server lacks this API, and 2 if a server itself did not respond.
         let mut failures = Vec::new();
         for index in (first..self.clients.len()).chain(0..first) {
-            let sent = send(&self.clients[index], call, &uri, body);
-            let sent = tokio::time::timeout(timeout, sent).await;
-            match sent.context("no response").flatten() {
-                Ok((404 | 405, _)) => failures.push((1, Failure::TooOld)),
-                Ok((code, body)) => match interpret(code, &body) {
-                    Err(failure @ Failure::Unreachable(_)) => failures.push((0, failure)),
+            let request = send(&self.clients[index], call, &uri, body);
+            let response = tokio::time::timeout(timeout, request).await;
+            match response.context("no response").flatten() {
+                Ok((404 | 405, _)) => failures.push((Cause::ServerTooOld, Failure::TooOld)),
+                Ok((code, response_body)) => match interpret(code, &response_body) {
+                    Err(failure @ Failure::Unreachable(_)) => {
+                        failures.push((Cause::TargetUnreachable, failure))
+                    }
                     result => {
                         self.current.set(index);
                         return result;
                     }
                 },
-                Err(error) => failures.push((2, Failure::Unreachable(describe(&error)))),
+                Err(error) => failures.push((
+                    Cause::ServerUnreachable,
+                    Failure::Unreachable(describe(&error)),
+                )),
             }
         }
-        let best = failures.into_iter().min_by_key(|(rank, _)| *rank);
-        Err(best.map_or(Failure::TooOld, |(_, failure)| failure))
+        let most_informative = failures.into_iter().min_by_key(|(cause, _)| *cause);
+        Err(most_informative.map_or(Failure::TooOld, |(_, failure)| failure))
     }
 }
 
@@ -143,7 +155,7 @@ async fn send(
     Ok((if is_gone { 409 } else { code }, body.into()))
 }
 
-/// Whether `body` is a Status about one object, as opposed to one about an unknown path.
+/// Whether `body` is a Kubernetes Status about one object, and not about an unknown path.
 fn names_an_object(body: &[u8]) -> bool {
     let status = serde_json::from_slice::<kube::core::Status>(body);
     let details = status.ok().and_then(|status| status.details);
@@ -168,7 +180,7 @@ fn message(body: &[u8]) -> String {
         |_| String::from_utf8_lossy(body).into(),
         |status| status.message,
     );
-    plain(&text).chars().take(1200).collect()
+    plain(&text).chars().take(MAX_MESSAGE_CHARS).collect()
 }
 
 #[cfg(test)]

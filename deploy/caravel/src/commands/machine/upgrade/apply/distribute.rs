@@ -48,17 +48,19 @@ pub async fn to_one(
 ) -> anyhow::Result<()> {
     let program = upgrade.programs.for_architecture(machine.architecture())?;
     let (checksum, size) = (&program.checksum, program.size);
-    let status = call(upgrade, machine, Call::Status, &[]).await?;
+    let status = call_with_retries(upgrade, machine, Call::Status, &[]).await?;
     // The machine already runs this binary.
     if status.sha256 == checksum.as_str() {
         advance(size);
         return Ok(());
     }
     // An interrupted upload of the same binary is resumed.
-    let mut upload = status
+    let earlier_upload = status
         .upload
         .filter(|upload| upload.sha256 == checksum.as_str());
-    let present = upload.as_ref().map_or(0, |upload| upload.bytes.min(size));
+    let present = earlier_upload
+        .as_ref()
+        .map_or(0, |upload| upload.bytes.min(size));
     advance(present);
     for offset in (present..size).step_by(CHUNK) {
         let mut chunk = vec![0; CHUNK.min(usize::try_from(size - offset)?)];
@@ -69,18 +71,22 @@ pub async fn to_one(
             offset,
             size,
         };
-        call(upgrade, machine, part, &chunk).await?;
+        call_with_retries(upgrade, machine, part, &chunk).await?;
         advance(chunk.len() as u64);
     }
     // The machine reports an upload's version only once it has verified the upload.
-    if upload
-        .as_ref()
-        .is_none_or(|upload| upload.version.is_none())
-    {
-        let verify = Call::Verify(checksum.clone());
-        upload = call(upgrade, machine, verify, &[]).await?.upload;
-    }
-    let version = upload.and_then(|upload| upload.version).unwrap_or_default();
+    let version = match earlier_upload.and_then(|upload| upload.version) {
+        Some(version) => version,
+        None => {
+            let verify = Call::Verify(checksum.clone());
+            let verified = call_with_retries(upgrade, machine, verify, &[])
+                .await?
+                .upload;
+            verified
+                .and_then(|upload| upload.version)
+                .unwrap_or_default()
+        }
+    };
     anyhow::ensure!(
         version == upgrade.programs.version,
         "the file for its architecture is of release {}, not {}",
@@ -90,7 +96,8 @@ pub async fn to_one(
     Ok(())
 }
 
-async fn call(
+/// Makes up to `ATTEMPTS` attempts, as long as the machine is unreachable.
+async fn call_with_retries(
     upgrade: &Upgrade,
     machine: &Machine,
     call: Call,
@@ -102,5 +109,6 @@ async fn call(
             result => return result,
         }
     }
+    // The result of the last attempt is final.
     upgrade.client.call(machine.daemon(), &call, body).await
 }

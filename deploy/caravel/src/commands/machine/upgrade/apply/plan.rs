@@ -1,10 +1,7 @@
 //! Decides what `caravel upgrade apply` does with each machine. Does no I/O.
 //!
 //! A machine is *on trial* while it runs a new binary that has not been confirmed yet, and would
-//! roll back after a timeout. An *obstacle* is a reason why a machine cannot accept a binary. The
-//! obstacle is `intended` if remote upgrades are disabled or a package manager owns the binary.
-//!
-//! Text that comes from a machine is printed through `plain`, which escapes control characters.
+//! roll back after a timeout.
 
 use super::client::Daemon;
 use caravel_diagnostics::plain::plain;
@@ -80,7 +77,7 @@ impl Machine {
         self.status.as_ref().is_ok_and(|status| status.on_trial)
     }
 
-    fn runs(&self, version: &str) -> bool {
+    fn runs_version(&self, version: &str) -> bool {
         self.status
             .as_ref()
             .is_ok_and(|status| status.version == version)
@@ -109,19 +106,32 @@ fn decide(machine: &Machine, target: &Target, skipped: &[String]) -> Action {
         Ok(status) => status,
         Err(why) => return Action::Blocked(why.clone()),
     };
-    let checksum = target.checksums.get(status.architecture.as_str());
-    match (checksum == Some(&status.sha256), &status.obstacle) {
-        // The machine runs the target binary, but an interrupted run has not confirmed it.
-        (true, _) if status.on_trial => Action::Upgrade,
-        (true, _) => Action::Current,
-        _ if status.on_trial => Action::Blocked("it has another binary on trial".to_owned()),
-        (_, Some(obstacle)) if obstacle.intended => Action::Skip(obstacle.message.clone()),
-        (_, Some(obstacle)) => Action::Blocked(obstacle.message.clone()),
-        _ if checksum.is_none() => {
-            Action::Blocked(format!("no file is for {}", status.architecture))
-        }
-        _ => Action::Upgrade,
+    let target_checksum = target.checksums.get(status.architecture.as_str());
+    let runs_target = target_checksum == Some(&status.sha256);
+    if status.on_trial {
+        return if runs_target {
+            // An interrupted run has installed the binary, but has not confirmed it.
+            Action::Upgrade
+        } else {
+            Action::Blocked("it has another binary on trial".to_owned())
+        };
     }
+    if runs_target {
+        return Action::Current;
+    }
+    if let Some(obstacle) = &status.obstacle {
+        // An obstacle is intended if remote upgrades are disabled, or a package manager owns the
+        // binary.
+        return if obstacle.intended {
+            Action::Skip(obstacle.message.clone())
+        } else {
+            Action::Blocked(obstacle.message.clone())
+        };
+    }
+    if target_checksum.is_none() {
+        return Action::Blocked(format!("no file is for {}", status.architecture));
+    }
+    Action::Upgrade
 }
 
 impl Plan {
@@ -146,25 +156,31 @@ impl Plan {
 
     /// Returns a skipped server that does not run the target release.
     fn skipped_old_server(&self) -> Option<&Machine> {
-        let mut skipped = self.with(|action| matches!(action, Action::Skip(_)));
-        skipped.find(|machine| machine.server.is_some() && !machine.runs(&self.version))
+        let mut skipped = self.machines_whose(|action| matches!(action, Action::Skip(_)));
+        skipped.find(|machine| machine.server.is_some() && !machine.runs_version(&self.version))
     }
 
-    fn with(&self, matches: fn(&Action) -> bool) -> impl Iterator<Item = &Machine> {
-        let found = self.machines.iter().filter(move |entry| matches(&entry.1));
+    fn machines_whose(
+        &self,
+        action_matches: fn(&Action) -> bool,
+    ) -> impl Iterator<Item = &Machine> {
+        let found = self
+            .machines
+            .iter()
+            .filter(move |(_, action)| action_matches(action));
         found.map(|(machine, _)| machine)
     }
 
     /// Returns the machines to upgrade. Those that an interrupted run left on trial come first,
     /// because their trials are about to time out.
     pub fn pending(&self) -> Vec<&Machine> {
-        let mut pending = Vec::from_iter(self.with(|action| *action == Action::Upgrade));
+        let mut pending = Vec::from_iter(self.machines_whose(|action| *action == Action::Upgrade));
         pending.sort_by_key(|machine| !machine.is_on_trial());
         pending
     }
 
     pub fn refuse_if_blocked(&self) -> anyhow::Result<()> {
-        let blocked = self.with(|action| matches!(action, Action::Blocked(_)));
+        let blocked = self.machines_whose(|action| matches!(action, Action::Blocked(_)));
         let names = Vec::from_iter(blocked.map(|machine| plain(&machine.name)));
         anyhow::ensure!(
             names.is_empty(),
@@ -174,9 +190,11 @@ impl Plan {
         Ok(())
     }
 
+    /// Formats the plan. Text that comes from a machine is cut to a maximum length, and `plain`
+    /// escapes its control characters.
     pub fn table(&self) -> String {
-        let names = self.machines.iter().map(|(machine, _)| machine.name.len());
-        let width = names.max().unwrap_or(0).clamp(7, 64);
+        let lengths = self.machines.iter().map(|(machine, _)| machine.name.len());
+        let width = lengths.max().unwrap_or(0).clamp("MACHINE".len(), 64);
         let mut text = format!("{:<width$}  {:<15}  VERSION   PLAN\n", "MACHINE", "ROLE");
         for (machine, action) in &self.machines {
             let version = machine
@@ -202,24 +220,29 @@ impl Plan {
     pub fn summary(&self) -> anyhow::Result<String> {
         let version = &self.version;
         if let Some(server) = self.skipped_old_server()
-            && self.with(|action| *action == Action::Wait).next().is_some()
+            && self
+                .machines_whose(|action| *action == Action::Wait)
+                .next()
+                .is_some()
         {
             anyhow::bail!(
                 "the nodes wait for {server}: upgrade it to {version} on that machine, and run this command again"
             );
         }
         let skipped = self
-            .with(|action| matches!(action, Action::Skip(_)))
+            .machines_whose(|action| matches!(action, Action::Skip(_)))
             .count();
-        match self.machines.len() - skipped {
-            0 => anyhow::bail!(
-                "every machine is skipped: on each one, install the newer package or replace the binary"
-            ),
-            _ if skipped == 0 => Ok(format!("All machines run this build of {version}.")),
-            done => Ok(format!(
-                "Machines that run this build of {version}: {done}. Skipped: {skipped}."
-            )),
+        let done = self.machines.len() - skipped;
+        anyhow::ensure!(
+            done > 0,
+            "every machine is skipped: on each one, install the newer package or replace the binary"
+        );
+        if skipped == 0 {
+            return Ok(format!("All machines run this build of {version}."));
         }
+        Ok(format!(
+            "Machines that run this build of {version}: {done}. Skipped: {skipped}."
+        ))
     }
 }
 
@@ -228,29 +251,53 @@ mod tests {
     use super::*;
     use caravel_upgrade::protocol::Obstacle;
 
-    /// Builds a machine from words joined by `+`. Without any, it is an x86 machine that runs the
-    /// old binary, of version 1.0. `new` means that it runs the target binary, and `2.0` that it
-    /// has the target's version.
-    fn machine(server: Option<u64>, traits: &str) -> Machine {
-        let has = |word| traits.split('+').any(|name| name == word);
-        let pick = |word, yes: &str, no: &str| if has(word) { yes } else { no }.to_owned();
+    const ESCAPE_SEQUENCE: &str = "\u{1b}[2J";
+
+    /// A way in which a machine differs from an x86 machine that runs the old binary.
+    #[derive(Debug, PartialEq)]
+    enum Quirk {
+        TargetBinary,
+        TargetVersion,
+        OnTrial,
+        /// The target has no binary for this architecture.
+        Arm,
+        Packaged,
+        ReadOnly,
+        Down,
+        /// `--skip` names the machine.
+        Skipped,
+    }
+    use Quirk::{Arm, Down, OnTrial, Packaged, ReadOnly, Skipped, TargetBinary, TargetVersion};
+
+    fn machine(server: Option<u64>, quirks: &[Quirk]) -> Machine {
+        let has = |quirk: Quirk| quirks.contains(&quirk);
         let status = Status {
-            version: pick("2.0", "2.0", "1.0"),
-            architecture: pick("arm", "aarch64", "x86_64"),
-            sha256: pick("new", "new", "old"),
-            on_trial: has("trial"),
-            obstacle: (has("packaged") || has("read-only")).then(|| Obstacle {
-                intended: has("packaged"),
-                message: "\u{1b}[2J".to_owned(),
+            version: String::from(if has(TargetVersion) { "2.0" } else { "1.0" }),
+            architecture: String::from(if has(Arm) { "aarch64" } else { "x86_64" }),
+            sha256: String::from(if has(TargetBinary) { "new" } else { "old" }),
+            on_trial: has(OnTrial),
+            obstacle: (has(Packaged) || has(ReadOnly)).then(|| Obstacle {
+                intended: has(Packaged),
+                message: ESCAPE_SEQUENCE.to_owned(),
             }),
             ..Status::default()
         };
         Machine {
-            name: pick("skipped", "skipped", "other"),
+            name: String::from(if has(Skipped) { "skipped" } else { "other" }),
             server,
-            status: (!has("down")).then_some(status).ok_or_else(String::new),
+            status: if has(Down) {
+                Err(String::new())
+            } else {
+                Ok(status)
+            },
             ..Machine::default()
         }
+    }
+
+    /// Returns the name of the action's variant, without its reason.
+    fn variant_name(action: &Action) -> String {
+        let text = format!("{action:?}");
+        text.split('(').next().unwrap().to_owned()
     }
 
     #[test]
@@ -259,33 +306,36 @@ mod tests {
             version: "2.0".to_owned(),
             checksums: [("x86_64", "new".to_owned())].into(),
         };
-        // The columns are the traits of a server and of a node, their expected actions, and whether
+        // The columns are the quirks of a server and of a node, their expected actions, and whether
         // the command succeeds.
         #[rustfmt::skip]
         let cases = [
-            ("", "", "Upgrade Upgrade", true),
-            ("new", "new+trial", "Current Upgrade", true),
-            ("new+packaged", "packaged", "Current Skip", true),
-            ("", "down+skipped", "Upgrade Skip", true),
-            ("packaged+2.0", "", "Skip Upgrade", true),
-            ("packaged", "", "Skip Wait", false),
-            ("down+skipped", "", "Skip Wait", false),
-            ("packaged", "packaged", "Skip Skip", false),
-            ("", "down", "Upgrade Blocked", false),
-            ("read-only", "arm", "Blocked Blocked", false),
-            ("trial", "arm+packaged", "Blocked Skip", false),
+            (vec![], vec![], "Upgrade Upgrade", true),
+            // The node's trial must still be confirmed.
+            (vec![TargetBinary], vec![TargetBinary, OnTrial], "Current Upgrade", true),
+            (vec![TargetBinary, Packaged], vec![Packaged], "Current Skip", true),
+            (vec![], vec![Down, Skipped], "Upgrade Skip", true),
+            // A node waits for a skipped server, unless that has the target's version.
+            (vec![Packaged, TargetVersion], vec![], "Skip Upgrade", true),
+            (vec![Packaged], vec![], "Skip Wait", false),
+            (vec![Down, Skipped], vec![], "Skip Wait", false),
+            // The command fails if it skips every machine.
+            (vec![Packaged], vec![Packaged], "Skip Skip", false),
+            (vec![], vec![Down], "Upgrade Blocked", false),
+            (vec![ReadOnly], vec![Arm], "Blocked Blocked", false),
+            (vec![OnTrial], vec![Arm, Packaged], "Blocked Skip", false),
         ];
         for (server, node, expected, succeeds) in cases {
-            let machines = vec![machine(Some(1), server), machine(None, node)];
+            let machines = vec![machine(Some(1), &server), machine(None, &node)];
             let plan = Plan::new(machines, &target, &["skipped".to_owned()]);
-            let actions = plan
-                .machines
-                .iter()
-                .map(|(_, action)| format!("{action:?}"));
-            let actions = actions.map(|action| action.split('(').next().unwrap().to_owned());
+            let actions = plan.machines.iter().map(|(_, action)| variant_name(action));
             let found = Vec::from_iter(actions).join(" ");
             let is_ok = plan.refuse_if_blocked().is_ok() && plan.summary().is_ok();
-            assert_eq!((&*found, is_ok), (expected, succeeds), "{server} {node}");
+            assert_eq!(
+                (&*found, is_ok),
+                (expected, succeeds),
+                "{server:?} {node:?}"
+            );
             assert!(!plan.table().contains('\u{1b}'));
         }
     }

@@ -79,7 +79,7 @@ impl Programs {
         let local = local.with_context(|| {
             format!("the new binary runs the check here, so also name its file for {here}")
         })?;
-        let version = version(&local).await;
+        let version = query_version(&local).await;
         Ok(Self {
             version: version.with_context(|| format!("run {} version", local.display()))?,
             by_architecture,
@@ -123,7 +123,7 @@ impl Programs {
     }
 }
 
-async fn version(program: &Path) -> anyhow::Result<String> {
+async fn query_version(program: &Path) -> anyhow::Result<String> {
     let mut command = Command::new(program);
     command.arg("version").stdin(Stdio::null());
     let output = command.kill_on_drop(true).output();

@@ -35,15 +35,22 @@ enum Step {
 /// Decides the next step. `checksum` is that of the new binary. `old_instance` is the daemon's
 /// instance ID from before the restart; a daemon picks a new ID at each start. `healthy_for` is
 /// `None` unless the new binary is healthy.
-fn next(
+fn next_step(
     status: &Status,
     checksum: &str,
     old_instance: &str,
     healthy_for: Option<Duration>,
 ) -> Step {
+    let runs_new_binary = status.sha256 == checksum;
+    if !runs_new_binary {
+        let has_restarted = status.instance != old_instance;
+        return if has_restarted {
+            Step::RolledBack
+        } else {
+            Step::Start
+        };
+    }
     match healthy_for {
-        _ if status.sha256 != checksum && status.instance == old_instance => Step::Start,
-        _ if status.sha256 != checksum => Step::RolledBack,
         Some(_) if !status.on_trial => Step::Done,
         Some(time) if time >= MIN_HEALTHY_TIME && !status.must_lead => Step::Confirm,
         _ => Step::Wait,
@@ -52,15 +59,23 @@ fn next(
 
 /// Restarts `machine` and waits until it is upgraded. `position`, such as `[2/5]`, starts the
 /// progress line.
+///
+/// Each round of the loop polls the machine's status, tracks how long the new binary has been
+/// healthy, and carries out the step that `next_step` chooses.
 pub async fn run(upgrade: &Upgrade, machine: &Machine, position: &str) -> anyhow::Result<()> {
-    let program = upgrade.programs.for_architecture(machine.architecture())?;
-    let (checksum, timeout) = (&program.checksum, upgrade.args.timeout);
+    let binary = upgrade.programs.for_architecture(machine.architecture())?;
+    let (checksum, timeout) = (&binary.checksum, upgrade.args.timeout);
     // The machine may have restarted since the upload, and lost the uploaded binary. Upload
     // whatever it lacks.
-    distribute::to_one(upgrade, machine, &|_| ()).await?;
-    let call = async |call| upgrade.client.call(machine.daemon(), &call, &[]).await;
+    distribute::to_one(upgrade, machine, &|_progress| ()).await?;
+    let send = async |call| upgrade.client.call(machine.daemon(), &call, &[]).await;
     let mut deadline = Instant::now() + timeout + ROLLBACK_TIME;
-    let (mut old_instance, mut healthy_since, mut is_confirmed) = (None, None, false);
+    // The instance ID in the first status, which is polled before `Start` is sent.
+    let mut old_instance = None;
+    // The time since which the new binary has been healthy without interruption.
+    let mut healthy_since = None;
+    let mut is_confirmed = false;
+    // The text of the progress line.
     let mut state = "restarting".to_owned();
     // The latest reason why the new binary was not healthy.
     let mut last_problem = None;
@@ -68,30 +83,36 @@ pub async fn run(upgrade: &Upgrade, machine: &Machine, position: &str) -> anyhow
         let text = || format!("{position} {machine}: {state}");
         upgrade.progress.borrow_mut().update(text);
         tokio::time::sleep(POLL).await;
-        let status = match call(Call::Status).await {
+        let status = match send(Call::Status).await {
             Ok(status) => status,
+            // The daemon does not respond while it restarts.
             Err(failure) => {
-                (healthy_since, last_problem) = (None, Some(failure.to_string()));
+                healthy_since = None;
+                last_problem = Some(failure.to_string());
                 continue;
             }
         };
         let old_instance = old_instance.get_or_insert_with(|| status.instance.clone());
         let problem = node_problem(upgrade, machine, &status).await;
-        healthy_since = match problem {
-            None if status.sha256 == checksum.as_str() => healthy_since.or(Some(Instant::now())),
-            _ => None,
-        };
+        let is_healthy = problem.is_none() && status.sha256 == checksum.as_str();
+        if !is_healthy {
+            healthy_since = None;
+        } else if healthy_since.is_none() {
+            healthy_since = Some(Instant::now());
+        }
         let healthy_for = healthy_since.map(|since| since.elapsed());
-        let sent = match next(&status, checksum.as_str(), old_instance, healthy_for) {
+        let reply = match next_step(&status, checksum.as_str(), old_instance, healthy_for) {
             Step::Done => return Ok(()),
-            Step::RolledBack => anyhow::bail!(rolled_back(&status, &state)),
-            Step::Start => call(Call::Start(checksum.clone(), timeout)).await,
+            Step::RolledBack => anyhow::bail!(rollback_message(&status, &state)),
+            Step::Start => send(Call::Start(checksum.clone(), timeout)).await,
             Step::Confirm => {
-                if !std::mem::replace(&mut is_confirmed, true) {
+                // The first confirmation restarts the timeout, to leave time for the installation.
+                if !is_confirmed {
+                    is_confirmed = true;
                     deadline = Instant::now() + timeout + ROLLBACK_TIME;
                 }
                 "installing".clone_into(&mut state);
-                call(Call::Confirm(checksum.clone())).await
+                send(Call::Confirm(checksum.clone())).await
             }
             Step::Wait => {
                 if status.must_lead {
@@ -105,7 +126,7 @@ pub async fn run(upgrade: &Upgrade, machine: &Machine, position: &str) -> anyhow
         };
         // Only a refusal is an error. Other failures are ignored, because a daemon that accepts the
         // call may exit before it responds.
-        if let Err(failure @ (Failure::Refused(_) | Failure::Forbidden(_))) = sent {
+        if let Err(failure @ (Failure::Refused(_) | Failure::Forbidden(_))) = reply {
             return Err(failure.into());
         }
     }
@@ -118,7 +139,7 @@ pub async fn run(upgrade: &Upgrade, machine: &Machine, position: &str) -> anyhow
     anyhow::bail!("it did not return: {last_problem}. {outlook}")
 }
 
-fn rolled_back(status: &Status, state: &str) -> String {
+fn rollback_message(status: &Status, state: &str) -> String {
     let reason = status.rollback.as_deref();
     let reason = reason.unwrap_or("the daemon was restarted during the trial");
     let reason: String = plain(reason).chars().take(1200).collect();
@@ -134,9 +155,11 @@ async fn node_problem(upgrade: &Upgrade, machine: &Machine, status: &Status) -> 
     }
     // If the machine is a server too, `status` came from the server, so the node is asked for its
     // status separately.
-    machine.server?;
-    let status = upgrade.client.call(Daemon::Node(node), &Call::Status, &[]);
-    status.await.err().map(|failure| failure.to_string())
+    if machine.server.is_some() {
+        let reply = upgrade.client.call(Daemon::Node(node), &Call::Status, &[]);
+        return reply.await.err().map(|failure| failure.to_string());
+    }
+    None
 }
 
 /// Waits until all voters respond and none is on trial, so that the quorum survives a restart.
@@ -196,7 +219,7 @@ mod tests {
         // Each case has the running binary, the daemon's instance ID, whether it is on trial, how
         // long it has been healthy, and the next step. The instance ID before the restart is
         // "first".
-        for (program, instance, on_trial, healthy_for, expected) in [
+        for (binary, instance, on_trial, healthy_for, expected) in [
             ("old", "first", false, None, Step::Start),
             ("new", "second", true, None, Step::Wait),
             (
@@ -207,23 +230,29 @@ mod tests {
                 Step::Wait,
             ),
             ("new", "second", true, Some(MIN_HEALTHY_TIME), Step::Confirm),
+            // A resumed upgrade finds the machine already on trial.
             ("new", "first", true, Some(MIN_HEALTHY_TIME), Step::Confirm),
+            // After the installation, the daemon must be healthy once more.
             ("new", "third", false, None, Step::Wait),
             ("new", "third", false, Some(Duration::ZERO), Step::Done),
             ("old", "third", false, None, Step::RolledBack),
         ] {
             let status = Status {
-                sha256: program.to_owned(),
+                sha256: binary.to_owned(),
                 instance: instance.to_owned(),
                 on_trial,
                 ..Status::default()
             };
-            assert_eq!(next(&status, "new", "first", healthy_for), expected);
+            assert_eq!(next_step(&status, "new", "first", healthy_for), expected);
+            // A server that has yet to work as the leader is never confirmed.
             let follower = Status {
                 must_lead: true,
                 ..status
             };
-            assert_ne!(next(&follower, "new", "first", healthy_for), Step::Confirm);
+            assert_ne!(
+                next_step(&follower, "new", "first", healthy_for),
+                Step::Confirm
+            );
         }
     }
 }

@@ -13,74 +13,37 @@ use kube::api::ListParams;
 const CONCURRENCY: usize = 32;
 const PAGE_SIZE: u32 = 500;
 
+struct ListedNode {
+    name: String,
+    is_ready: bool,
+    /// Whether the node runs Caravel and not an upstream kubelet.
+    is_caravel: bool,
+}
+
 /// Returns the machines in this order: the followers, the leader, and then the nodes, sorted by
 /// name. A process that is both a server and a node counts as one machine.
 pub async fn machines(client: &Client, skipped: &[String]) -> anyhow::Result<Vec<Machine>> {
-    let mut members = client.members().await?;
-    // Keep only the current voters and learners.
-    members.members.retain(is_there);
-    members
-        .members
-        .sort_by_key(|member| member.id == members.leader);
-    let mut machines = Vec::new();
-    for member in members.members {
-        machines.push(Machine {
-            status: inspect(client, Daemon::Server(member.id)).await?,
-            name: member.name,
-            server: Some(member.id),
-            ..Machine::default()
-        });
-    }
-    let servers = machines.len();
-    let nodes = nodes(client).await.context("list the nodes")?;
+    let mut machines = inspect_servers(client).await?;
+    let server_count = machines.len();
+    let nodes = list_nodes(client).await.context("list the nodes")?;
     let (total, mut progress) = (nodes.len(), Progress::begin());
-    let inspected = nodes.into_iter().map(async |(name, is_ready, is_caravel)| {
-        // A skipped node is not queried, so it has no status and no error message.
-        let status = if skipped.contains(&name) {
-            Err(String::new())
-        } else if !is_caravel {
-            Ok(Status {
-                version: "-".to_owned(),
-                obstacle: Some(Obstacle {
-                    intended: true,
-                    message: "it is a stock kubelet".to_owned(),
-                }),
-                ..Status::default()
-            })
-        } else {
-            inspect(client, Daemon::Node(&name)).await?
-        };
-        // A node is *on trial* if an interrupted upgrade left it running a binary that is not
-        // confirmed yet. That binary may be the reason why the node is not Ready. The node is
-        // therefore treated as if it had been Ready, so the upgrade requires it to become Ready
-        // again.
-        let was_ready = is_ready || status.as_ref().is_ok_and(|status| status.on_trial);
-        anyhow::Ok(Machine {
-            status,
-            node: Some(name.clone()),
-            name,
-            server: None,
-            was_ready,
-        })
-    });
-    let mut inspected = futures::stream::iter(inspected).buffered(CONCURRENCY);
-    while let Some(node) = inspected.next().await.transpose()? {
-        // A server and a node that run in one process report the same instance ID.
-        let instance = |machine: &Machine| {
-            machine
-                .status
-                .as_ref()
-                .ok()
-                .map(|status| status.instance.clone())
-        };
-        let same = machines[..servers]
+    let inspections = nodes
+        .into_iter()
+        .map(|node| inspect_node(client, node, skipped));
+    let mut results = futures::stream::iter(inspections).buffered(CONCURRENCY);
+    while let Some(result) = results.next().await {
+        let node = result?;
+        let same_process = machines[..server_count]
             .iter_mut()
-            .find(|server| instance(server).is_some() && instance(server) == instance(&node));
-        match same {
-            Some(server) => (server.node, server.was_ready) = (node.node, node.was_ready),
+            .find(|server| is_same_process(server, &node));
+        match same_process {
+            Some(server) => {
+                server.node = node.node;
+                server.was_ready = node.was_ready;
+            }
             None => machines.push(node),
         }
-        progress.update(|| format!("reached {} of {total} nodes", machines.len() - servers));
+        progress.update(|| format!("reached {} of {total} nodes", machines.len() - server_count));
     }
     if let Some(unknown) = skipped
         .iter()
@@ -89,6 +52,66 @@ pub async fn machines(client: &Client, skipped: &[String]) -> anyhow::Result<Vec
         anyhow::bail!("--skip: no server or node is named {unknown:?}");
     }
     Ok(machines)
+}
+
+/// Inspects the followers, and then the leader.
+async fn inspect_servers(client: &Client) -> anyhow::Result<Vec<Machine>> {
+    let mut membership = client.members().await?;
+    // Keep only the current voters and learners.
+    membership.members.retain(is_there);
+    membership
+        .members
+        .sort_by_key(|member| member.id == membership.leader);
+    let mut servers = Vec::new();
+    for member in membership.members {
+        servers.push(Machine {
+            status: inspect(client, Daemon::Server(member.id)).await?,
+            name: member.name,
+            server: Some(member.id),
+            ..Machine::default()
+        });
+    }
+    Ok(servers)
+}
+
+async fn inspect_node(
+    client: &Client,
+    node: ListedNode,
+    skipped: &[String],
+) -> anyhow::Result<Machine> {
+    let status = if skipped.contains(&node.name) {
+        // A skipped node is not queried, so it has no status and no error message.
+        Err(String::new())
+    } else if !node.is_caravel {
+        Ok(Status {
+            version: "-".to_owned(),
+            obstacle: Some(Obstacle {
+                intended: true,
+                message: "it is a stock kubelet".to_owned(),
+            }),
+            ..Status::default()
+        })
+    } else {
+        inspect(client, Daemon::Node(&node.name)).await?
+    };
+    // A node is *on trial* if an interrupted upgrade left it running a binary that is not confirmed
+    // yet. That binary may be the reason why the node is not Ready. The node is therefore treated
+    // as if it had been Ready, so the upgrade requires it to become Ready again.
+    let was_ready = node.is_ready || status.as_ref().is_ok_and(|status| status.on_trial);
+    Ok(Machine {
+        status,
+        node: Some(node.name.clone()),
+        name: node.name,
+        server: None,
+        was_ready,
+    })
+}
+
+fn is_same_process(server: &Machine, node: &Machine) -> bool {
+    match (&server.status, &node.status) {
+        (Ok(of_server), Ok(of_node)) => of_server.instance == of_node.instance,
+        _ => false,
+    }
 }
 
 /// Requests a daemon's status. The outer error, for a forbidden request, aborts the command. The
@@ -100,9 +123,7 @@ async fn inspect(client: &Client, daemon: Daemon<'_>) -> anyhow::Result<Result<S
     }
 }
 
-/// Returns each node's name, whether it is Ready, and whether it runs Caravel and not an upstream
-/// kubelet.
-async fn nodes(client: &Client) -> kube::Result<Vec<(String, bool, bool)>> {
+async fn list_nodes(client: &Client) -> kube::Result<Vec<ListedNode>> {
     let api = caravel_client::Api::<Node>::all(client.api());
     let mut parameters = ListParams::default().limit(PAGE_SIZE);
     let mut nodes = Vec::new();
@@ -111,7 +132,11 @@ async fn nodes(client: &Client) -> kube::Result<Vec<(String, bool, bool)>> {
         for node in page.items {
             let is_ready = caravel_net::node::is_ready(&node);
             let is_caravel = caravel_net::node::is_caravel(&node);
-            nodes.push((node.metadata.name.unwrap_or_default(), is_ready, is_caravel));
+            nodes.push(ListedNode {
+                name: node.metadata.name.unwrap_or_default(),
+                is_ready,
+                is_caravel,
+            });
         }
         parameters.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
         if parameters.continue_token.is_none() {
