@@ -36,9 +36,11 @@ fn of_node(name: &str, before: &NodeState, now: &NodeState) -> Vec<String> {
         let state = if now.is_ready { "Ready" } else { "NotReady" };
         lines.push(format!("{name} is {state}"));
     }
-    for (verb, from, to) in [("gets", before, now), ("loses", now, before)] {
-        let taints = to.taints.difference(&from.taints);
-        lines.extend(taints.map(|taint| format!("{name} {verb} the taint {taint}")));
+    for taint in now.taints.difference(&before.taints) {
+        lines.push(format!("{name} gets the taint {taint}"));
+    }
+    for taint in before.taints.difference(&now.taints) {
+        lines.push(format!("{name} loses the taint {taint}"));
     }
     lines
 }

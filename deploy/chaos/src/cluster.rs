@@ -41,6 +41,7 @@ impl Cluster {
         })
     }
 
+    /// Calls `send` with a client, under `TIMEOUT`. The client is kept only if the call succeeds.
     async fn request<T, F>(&self, send: impl FnOnce(kube::Client) -> F) -> anyhow::Result<T>
     where
         F: Future<Output = Result<T, kube::Error>>,
@@ -72,7 +73,9 @@ impl Cluster {
         });
         let leader = async {
             // Skip the query if there is no second server, because the leader then cannot change.
-            self.record.servers().nth(1)?;
+            if self.record.servers().count() < 2 {
+                return None;
+            }
             status::leader(&self.layout, &self.record, LEADER_TIMEOUT).await
         };
         let (lists, leader) = tokio::join!(lists, Box::pin(leader));
@@ -96,6 +99,7 @@ impl Cluster {
 
     /// Cordons or uncordons a Node. It is not an error if the Node has been deleted.
     pub async fn set_cordoned(&self, name: &str, is_cordoned: bool) -> anyhow::Result<()> {
+        // To uncordon, the patch has `null`, which removes the field.
         let patch = json!({"spec": {"unschedulable": is_cordoned.then_some(true)}});
         self.request(|client| async move {
             let nodes = Api::<Node>::all(client);
@@ -133,7 +137,7 @@ impl Cluster {
     /// renewed its Lease after `since`. The Node's Ready condition would not do, because it stays
     /// true during a short fault.
     pub async fn is_back(&self, host: &Host, since: Timestamp) -> bool {
-        if host.role == Role::Server && self.is_ready(host).await.is_none() {
+        if host.role == Role::Server && !self.is_ready(host).await {
             return false;
         }
         if !self.record.runs_node(host) {
@@ -148,11 +152,15 @@ impl Cluster {
         renewed.is_some_and(|time| time.0 > since)
     }
 
-    async fn is_ready(&self, server: &Host) -> Option<()> {
+    async fn is_ready(&self, server: &Host) -> bool {
         let url = format!("https://{}:6443", server.address);
-        let client = connect::client(&self.kubeconfig.config(), &url).ok()?;
-        let request = http::Request::get("/readyz").body(Vec::new()).ok()?;
-        let response = tokio::time::timeout(TIMEOUT, Box::pin(client.request_text(request)));
-        response.await.ok()?.ok().map(drop)
+        let Ok(client) = connect::client(&self.kubeconfig.config(), &url) else {
+            return false;
+        };
+        let Ok(request) = http::Request::get("/readyz").body(Vec::new()) else {
+            return false;
+        };
+        let in_time = tokio::time::timeout(TIMEOUT, Box::pin(client.request_text(request))).await;
+        in_time.is_ok_and(|response| response.is_ok())
     }
 }

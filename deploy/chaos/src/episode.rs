@@ -1,12 +1,15 @@
-//! Runs one *episode* of a chaos test: one fault on one host of the *lab*, the cluster on this
-//! machine. A [`Step`] names the fault and the host.
+//! Runs one *episode* of a chaos test, which puts one fault on one host of the local test cluster
+//! (the lab). A [`Step`] names the fault and the host.
 //!
 //! A *check* is a request or command, given by the user, that shows whether the application works.
-//! Checks are *steady* once they have passed for two seconds. An episode waits for steady checks,
-//! injects the fault, keeps it in place for a while, repairs it, and waits for the lab to *settle*
-//! (recover). Meanwhile the checks are repeated, and the cluster's state is read every second. A
-//! [`Recording`] collects these results for the episode's report. Times are seconds since the start
-//! of the run.
+//! An episode has three parts:
+//!
+//! 1. Wait until the checks are steady, that is, have passed for two seconds (`await_baseline`).
+//! 2. Inject the fault, and keep it in place for a while (`hold`, and `drain` for a drain).
+//! 3. Repair the fault, and wait for the lab to recover (`settle`).
+//!
+//! Meanwhile the checks are repeated, and `observe` reads the cluster's state every second. A
+//! [`Recording`] collects the results for the report. Times are seconds since the start of the run.
 
 use crate::check::{Checker, Nodes};
 use crate::cluster::Cluster;
@@ -91,13 +94,14 @@ impl Runner<'_> {
                 .lock()
                 .add_check(at, duration.as_secs_f64(), error);
         };
-        let unsettled = tokio::select! {
+        // Only the first branch completes. The other two fill the recording meanwhile.
+        let why_unsettled = tokio::select! {
             result = Box::pin(self.inject_and_repair(step, &recording, is_first)) => result?,
             never = Box::pin(self.checker.repeat(&nodes, faulty_host, record_check)) => match never {},
             never = Box::pin(self.observe(&recording)) => match never {},
         };
         let recording = std::mem::take(&mut *recording.lock());
-        Ok(recording.finish(step, self.now(), unsettled, &self.options.thresholds))
+        Ok(recording.finish(step, self.now(), why_unsettled, &self.options.thresholds))
     }
 
     async fn observe(&self, recording: &Mutex<Recording>) -> Infallible {
@@ -128,6 +132,7 @@ impl Runner<'_> {
         };
         self.print_progress(&format!("injecting {} on {name}", step.fault));
         recording.lock().inject(self.now(), prediction);
+        // An error is kept until after the repair.
         let hold_result = async {
             let injected = self.injector.inject(step, self.cluster, self.options).await;
             injected.with_context(|| format!("inject {} on {name}", step.fault))?;
@@ -159,11 +164,15 @@ impl Runner<'_> {
             self.or_interrupt(sleep(TICK)).await?;
             let (now, recording) = (self.now(), recording.lock());
             let is_starting = !recording.cluster.unready().is_empty();
+            // `max_wait` counts from the last time that a pod was starting. `--settle` limits this
+            // extension.
             if is_starting && now - begun < self.options.settle.as_secs_f64() {
                 last_seen_starting = now;
             }
             if recording.is_steady(begun) {
-                if !(is_first && is_starting) || now - begun > MAX_STARTUP_WAIT_SECONDS {
+                // Before the first fault, starting pods get some time even though the checks pass.
+                let awaits_pods = is_first && is_starting;
+                if !awaits_pods || now - begun > MAX_STARTUP_WAIT_SECONDS {
                     return Ok(());
                 }
             } else if now - last_seen_starting > max_wait {
@@ -177,7 +186,10 @@ impl Runner<'_> {
     /// on when the cluster reacts, by marking the node NotReady or by finishing the node's drain.
     async fn hold(&self, step: &Step, recording: &Mutex<Recording>) -> anyhow::Result<()> {
         let begun = self.now();
-        let (mut reaction, mut reported_at, mut restarted_at) = (Reaction::Awaited, 0.0, 0.0);
+        // `reported_at` and `restarted_at` are seconds since `begun`. They space out the progress
+        // lines and the restarts of the daemon.
+        let (mut reported_at, mut restarted_at) = (0.0, 0.0);
+        let mut reaction = Reaction::Awaited;
         loop {
             if reaction == Reaction::Awaited {
                 reaction = recording.lock().reaction(step.fault);
@@ -198,7 +210,8 @@ impl Runner<'_> {
             // Keep the host short of memory or disk space, if that is the fault. If the shortage
             // makes the daemon exit, restart it as systemd would.
             self.injector.sustain(step).await?;
-            if elapsed - restarted_at >= RESTART_SECONDS && self.injector.revive(step).await {
+            let may_restart = elapsed - restarted_at >= RESTART_SECONDS;
+            if may_restart && self.injector.revive(step).await {
                 restarted_at = elapsed;
                 let text = format!(
                     "the daemon of {} has exited, and is started again",
@@ -215,18 +228,23 @@ impl Runner<'_> {
         if step.fault != Fault::Drain {
             std::future::pending::<!>().await;
         }
-        let mut refused = BTreeSet::new();
+        let mut noted = BTreeSet::new();
         loop {
-            let cluster: Snapshot = recording.lock().cluster.clone();
-            let mut pods = cluster.to_drain(&step.host.name);
+            let snapshot: Snapshot = recording.lock().cluster.clone();
+            let mut pods = snapshot.to_drain(&step.host.name);
             pods.retain(|pod| pod.phase != Phase::Terminating);
             let results = join_all(pods.iter().map(|pod| self.cluster.evict(pod))).await;
             for (pod, result) in pods.iter().zip(results) {
+                if result.is_ok() {
+                    continue;
+                }
                 let text = format!(
                     "the eviction of pod {}/{} is not accepted yet",
                     pod.namespace, pod.name
                 );
-                if result.is_err() && refused.insert(text.clone()) {
+                // Note each pod's refused eviction only once.
+                let is_new = noted.insert(text.clone());
+                if is_new {
                     recording.lock().note(self.now(), &text);
                 }
             }
@@ -236,15 +254,17 @@ impl Runner<'_> {
         }
     }
 
-    /// Waits until the host is back, the cluster is no worse than before, and the checks are steady.
+    /// Waits until the host is back, the cluster is no worse than before, and the checks are
+    /// steady. If that takes longer than `--settle`, returns the reason.
     async fn settle(&self, step: &Step, recording: &Mutex<Recording>) -> Option<String> {
         let (begun, repaired) = (self.now(), caravel_host::clock::machine_now());
         // The daemon keeps running during these faults, so there is no need to wait up to 10 s for
         // its next Lease renewal.
-        let mut is_back = matches!(
+        let kept_running = matches!(
             step.fault,
             Fault::Drain | Fault::SlowLink | Fault::LossyLink
         );
+        let mut is_back = kept_running;
         let (mut recovered_since, mut reported_at) = (begun, begun);
         loop {
             sleep(TICK).await;
@@ -253,6 +273,7 @@ impl Runner<'_> {
             let absence =
                 (!is_back).then(|| format!("the daemon of {} is not back", step.host.name));
             let why = match absence.or_else(|| recording.unsettled(begun)) {
+                // The lab has not recovered yet, so the checks until now do not count as steady.
                 Some(why) => {
                     recovered_since = now;
                     why

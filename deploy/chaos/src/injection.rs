@@ -51,7 +51,7 @@ impl Injector {
         })
     }
 
-    fn journal(&self, host: &Host) -> PathBuf {
+    fn journal_path(&self, host: &Host) -> PathBuf {
         self.layout.host(&host.name).join("fault.json")
     }
 
@@ -75,13 +75,11 @@ impl Injector {
     ) -> anyhow::Result<()> {
         let (fault, name) = (step.fault, &step.host.name);
         let was_cordoned = fault == Fault::Drain && cluster.is_cordoned(name).await?;
-        let (path, journal) = (
-            self.journal(&step.host),
-            Journal {
-                fault,
-                was_cordoned,
-            },
-        );
+        let path = self.journal_path(&step.host);
+        let journal = Journal {
+            fault,
+            was_cordoned,
+        };
         caravel_host::files::replace_unflushed(&path, serde_json::to_vec(&journal)?, 0o600)
             .with_context(|| format!("write {}", path.display()))?;
         if fault == Fault::Drain {
@@ -138,7 +136,7 @@ impl Injector {
     pub async fn repair_all(&self) -> anyhow::Result<Vec<(Fault, String)>> {
         let mut repaired = Vec::new();
         for host in &self.record.hosts {
-            let path = self.journal(host);
+            let path = self.journal_path(host);
             let journal: Journal = match std::fs::read(&path) {
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
                 text => serde_json::from_slice(&text?)

@@ -58,7 +58,7 @@ impl Options {
             .duration
             .map_or(MAX_REACTION_WAIT_SECONDS, |given| given.as_secs_f64());
         let round_trip = self.round_trip_ms as f64;
-        for (flag, value, range, words) in [
+        for (flag, value, range, range_text) in [
             ("--interval", interval, 0.02..=10.0, "20ms to 10s"),
             (
                 "--timeout",
@@ -77,7 +77,7 @@ impl Options {
                 "0 to 100",
             ),
         ] {
-            ensure!(range.contains(&value), "{flag} must be {words}");
+            ensure!(range.contains(&value), "{flag} must be {range_text}");
         }
         ensure!(
             steps as f64 * (duration + settle) / interval <= MAX_CHECKS,
@@ -95,7 +95,7 @@ mod tests {
     fn the_error_names_the_flag_that_is_out_of_range() {
         type Change = fn(&mut Options);
         // Columns: the change to the default options, the number of faults, and the first word of
-        // the expected error. The last case makes too many checks.
+        // the expected error. The last case fails with "this run could make more than ...".
         let cases: [(Change, usize, &str); 7] = [
             (|_| {}, 1000, ""),
             (|options| options.interval = Duration::ZERO, 1, "--interval"),

@@ -40,11 +40,13 @@ impl Prediction {
     pub(crate) fn new(report: failure::Report, host: &str, cluster: &Snapshot) -> Self {
         let incomplete = report.incomplete.iter();
         let incomplete = String::from_iter(incomplete.map(|why| format!(" (incomplete: {why})")));
+        // The report was requested for `host` alone, so it has at most one machine.
         let Some(machine) = report.machines.into_iter().next() else {
             return Self::missing(&format!("the servers made none{incomplete}"));
         };
+        let has_pods = |about: &Reference| pods(cluster, about).next().is_some();
         let impact = |impact: failure::Impact| Impact {
-            observed: pods(cluster, &impact.about).next().map(|_| Observed {
+            observed: has_pods(&impact.about).then(|| Observed {
                 ready_elsewhere: ready_elsewhere(cluster, &impact.about, host),
                 replaced_after_seconds: None,
                 unschedulable: false,
@@ -75,8 +77,10 @@ impl Prediction {
             };
             let ready = ready_elsewhere(now, &impact.about, host);
             observed.ready_elsewhere = observed.ready_elsewhere.min(ready);
+            // This flag describes only the latest snapshot, so it is computed anew.
             observed.unschedulable = false;
             for (uid, pod) in pods(now, &impact.about) {
+                // Only a new pod that is not on the faulty host counts as a replacement.
                 if before.pods.contains_key(uid) || pod.node == host {
                     continue;
                 }
@@ -121,14 +125,14 @@ impl Impact {
     }
 }
 
+/// Returns the workload's pods, each with its UID.
 fn pods<'a>(
     cluster: &'a Snapshot,
     workload: &'a Reference,
 ) -> impl Iterator<Item = (&'a String, &'a PodState)> {
     cluster.pods.iter().filter(move |(_, pod)| {
-        pod.namespace == workload.namespace
-            && pod.workload.0 == workload.kind
-            && pod.workload.1 == workload.name
+        let (kind, name) = &pod.workload;
+        pod.namespace == workload.namespace && *kind == workload.kind && *name == workload.name
     })
 }
 

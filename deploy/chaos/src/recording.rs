@@ -93,7 +93,9 @@ impl Recording {
         for warning in new_warnings(&self.cluster, &snapshot) {
             self.add_line(end, warning, Repeats::Skip);
         }
-        if let Some(injected_at) = self.injected_at.filter(|_| self.is_faulty()) {
+        if let Some(injected_at) = self.injected_at
+            && self.is_faulty()
+        {
             let seconds = round_to_millis(end - injected_at);
             self.prediction
                 .observe(&self.host, &self.before, &snapshot, seconds);
@@ -166,9 +168,10 @@ impl Recording {
         let first = latest
             .take_while(|sample| sample.error.is_none() && sample.at >= since)
             .last();
-        first
-            .zip(self.samples.last())
-            .is_some_and(|(first, last)| last.end() - first.at >= STEADY_SECONDS)
+        let (Some(first), Some(last)) = (first, self.samples.last()) else {
+            return false;
+        };
+        last.end() - first.at >= STEADY_SECONDS
     }
 
     pub fn last_error(&self) -> Option<&str> {

@@ -30,6 +30,7 @@ pub struct Report {
     pub thresholds: Thresholds,
     /// The duration of the whole run.
     pub seconds: f64,
+    /// One episode for each fault that was tested.
     pub faults: Vec<Episode>,
     pub skipped: Vec<Skipped>,
 }
@@ -64,6 +65,7 @@ pub struct Episode {
 /// One line of the timeline.
 #[derive(Debug, Serialize)]
 pub struct Entry {
+    /// The seconds since the fault's injection.
     pub at: f64,
     pub text: String,
 }

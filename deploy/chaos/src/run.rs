@@ -1,8 +1,7 @@
 //! Runs a chaos test: injects each selected fault in order, until one cannot be completed.
 //!
-//! The cluster under test is a *lab*, whose hosts are Linux namespaces on this machine. A *step* is
-//! one fault on one host, and an [`Episode`] is its result. A *check* is a request or command that
-//! is repeated to show whether the application works.
+//! The cluster under test is a *lab*, whose hosts are Linux namespaces on this machine. Each step
+//! of the test injects one fault on one host, and its result is an [`Episode`].
 
 use crate::check::Checker;
 use crate::cluster::Cluster;
@@ -18,8 +17,8 @@ use std::io::Write as _;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-/// Runs the test, and calls `finished` after each episode. If `interrupt` is cancelled, the current
-/// fault is repaired and the run ends.
+/// Runs the test, and calls `on_episode` after each episode. If `interrupt` is cancelled, the
+/// current fault is repaired and the run ends.
 ///
 /// # Errors
 /// Fails if the run cannot begin. A later error is returned in [`Report::error`].
@@ -27,13 +26,14 @@ pub async fn run(
     layout: &Layout,
     options: &Options,
     interrupt: &CancellationToken,
-    finished: impl Fn(&Episode),
+    on_episode: impl Fn(&Episode),
 ) -> anyhow::Result<Report> {
     let start = Instant::now();
     // The `Record` describes the lab's hosts, and the `Layout` gives the paths of the lab's files.
-    let (record, injector) = (Record::load(layout)?, Injector::lock(layout)?);
+    let record = Record::load(layout)?;
+    let injector = Injector::lock(layout)?;
     let cluster = Cluster::new(layout, &record)?;
-    heal(&record, &injector, &cluster, options, interrupt).await?;
+    repair_leftover_faults(&record, &injector, &cluster, options, interrupt).await?;
     let is_running = |host: &Host| {
         let has_daemon = daemon::running(layout, host).is_some_and(|daemon| !daemon.is_stopped());
         let is_connected =
@@ -42,6 +42,7 @@ pub async fn run(
     };
     let steps = schedule(&record, &options.selection, is_running)?;
     options.validate(steps.len())?;
+    // The checker repeats a request or a command, which shows whether the application works.
     let checker = Checker::new(layout, &record, &cluster, options).await?;
     let runner = Runner {
         layout,
@@ -69,7 +70,7 @@ pub async fn run(
         let is_first = index == 0;
         match Box::pin(runner.episode(step, is_first)).await {
             Ok(episode) => {
-                finished(&episode);
+                on_episode(&episode);
                 report.faults.push(episode);
             }
             Err(error) => report.error = Some(describe(&error)),
@@ -80,8 +81,8 @@ pub async fn run(
             break;
         }
     }
-    let rest = steps.into_iter().skip(report.faults.len());
-    report.skipped = rest
+    let steps_not_run = steps.into_iter().skip(report.faults.len());
+    report.skipped = steps_not_run
         .map(|step| Skipped {
             fault: step.fault,
             host: step.host.name,
@@ -94,7 +95,7 @@ pub async fn run(
 
 /// Repairs the faults that an earlier run left because it was killed, and waits until the daemons
 /// of the affected hosts work again.
-async fn heal(
+async fn repair_leftover_faults(
     record: &Record,
     injector: &Injector,
     cluster: &Cluster,

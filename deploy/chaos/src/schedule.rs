@@ -39,30 +39,30 @@ pub(crate) fn schedule(
         !hosts.is_empty(),
         "no host is running: `caravel lab up` starts them"
     );
-    let mut pairs = Vec::new();
+    let mut one_pass = Vec::new();
     for fault in faults(record, selection)? {
         let affected = hosts.iter().filter(|host| fault.applies_to(record, host));
-        let before = pairs.len();
-        pairs.extend(affected.map(|host| Step {
+        let before = one_pass.len();
+        one_pass.extend(affected.map(|host| Step {
             fault,
             host: (*host).clone(),
         }));
         ensure!(
-            pairs.len() > before || selection.faults.is_empty(),
+            one_pass.len() > before || selection.faults.is_empty(),
             "the fault {fault} applies to none of the selected hosts"
         );
     }
-    let rounds = selection.rounds.unwrap_or(pairs.len());
+    let rounds = selection.rounds.unwrap_or(one_pass.len());
     ensure!(
         (1..=MAX_ROUNDS).contains(&rounds),
         "--rounds must be 1 to {MAX_ROUNDS}"
     );
-    let (mut steps, mut state) = (Vec::new(), selection.seed);
+    let (mut steps, mut random_state) = (Vec::new(), selection.seed);
     while steps.len() < rounds {
-        if let Some(state) = &mut state {
-            pairs.sort_by_cached_key(|_| split_mix(state));
+        if let Some(state) = &mut random_state {
+            one_pass.sort_by_cached_key(|_| split_mix(state));
         }
-        steps.extend_from_slice(&pairs);
+        steps.extend_from_slice(&one_pass);
     }
     steps.truncate(rounds);
     Ok(steps)

@@ -71,7 +71,7 @@ impl Snapshot {
     /// The pods of long-running workloads that are starting or terminating.
     pub fn unready(&self) -> Vec<&PodState> {
         let is_unready = |pod: &&PodState| {
-            LONG_RUNNING.contains(&pod.workload.0.as_str())
+            LONG_RUNNING.contains(&pod.workload_kind())
                 && matches!(
                     pod.phase,
                     Phase::Unschedulable | Phase::NotReady | Phase::Terminating
@@ -85,7 +85,7 @@ impl Snapshot {
     pub fn to_drain(&self, node: &str) -> Vec<&PodState> {
         let is_drained = |pod: &&PodState| {
             pod.node == node
-                && !matches!(pod.workload.0.as_str(), "DaemonSet" | "Node")
+                && !matches!(pod.workload_kind(), "DaemonSet" | "Node")
                 && !matches!(pod.phase, Phase::Succeeded | Phase::Failed(_))
         };
         self.pods.values().filter(is_drained).collect()
@@ -105,8 +105,12 @@ impl Snapshot {
             }
         }
         let unready = self.unready();
-        // Indexing by the earlier count returns a pod only if more pods are unready than before.
-        let pod = unready.get(before.unready().len())?;
+        let unready_before = before.unready().len();
+        if unready.len() <= unready_before {
+            return None;
+        }
+        // Name the first pod beyond the earlier number.
+        let pod = unready[unready_before];
         Some(format!(
             "the pod {}/{} is not ready",
             pod.namespace, pod.name
@@ -130,6 +134,11 @@ impl NodeState {
 }
 
 impl PodState {
+    fn workload_kind(&self) -> &str {
+        let (kind, _name) = &self.workload;
+        kind
+    }
+
     fn of(pod: &Pod) -> Self {
         let statuses = pod
             .status
@@ -176,39 +185,48 @@ fn phase(pod: &Pod) -> Phase {
     }
 }
 
+/// Returns the key and the text of an entry of `Snapshot::warnings`.
 fn warning(event: &Event) -> (String, String) {
     let about = &event.involved_object;
-    let [version, kind, name, reason, message] = [
-        &event.metadata.resource_version,
-        &about.kind,
-        &about.name,
-        &event.reason,
-        &event.message,
-    ]
-    .map(|text| text.as_deref().unwrap_or_default());
+    let version = event
+        .metadata
+        .resource_version
+        .as_deref()
+        .unwrap_or_default();
+    let kind = about.kind.as_deref().unwrap_or_default();
+    let name = about.name.as_deref().unwrap_or_default();
+    let reason = event.reason.as_deref().unwrap_or_default();
+    let message = event.message.as_deref().unwrap_or_default();
     (
         format!("{} {version}", event.metadata.uid()),
         format!("warning {reason} for {kind} {name}: {message}"),
     )
 }
 
-/// Builds a snapshot from a list of words. `n` is a Ready node, `n:down` a NotReady one, and
-/// `n:TAINT` a tainted one. `a@n` is the ready pod `a` of the Deployment `default/web` on the node
-/// `n`, and `a@` has no node. A pod may have the suffix `:starting`, `:pending` or `:terminating`.
-/// Any other suffix is the reason for which it failed.
+/// Builds a snapshot from a list of words, each of which is a node or a pod. All pods belong to the
+/// Deployment `default/web`.
+///
+/// ```text
+/// n              the Ready node n
+/// n:down         a NotReady node; any other suffix is a taint
+/// a@n            the ready pod a on the node n
+/// a@:pending     a pod without a node
+/// a@n:starting   also :terminating; any other suffix is the reason for which the pod failed
+/// ```
 #[cfg(test)]
 pub(crate) fn parse_snapshot(text: &str) -> Snapshot {
     let mut snapshot = Snapshot::default();
     for word in text.split_whitespace() {
         let (subject, state) = word.split_once(':').unwrap_or((word, ""));
         let Some((name, node)) = subject.split_once('@') else {
-            let taints = [state]
-                .into_iter()
-                .filter(|state| !matches!(*state, "" | "down"));
+            let taints = match state {
+                "" | "down" => BTreeSet::new(),
+                taint => BTreeSet::from([taint.to_owned()]),
+            };
             let node = NodeState {
                 is_ready: state != "down",
                 address: None,
-                taints: taints.map(String::from).collect(),
+                taints,
             };
             snapshot.nodes.insert(subject.into(), node);
             continue;
@@ -239,11 +257,16 @@ mod tests {
 
     #[test]
     fn a_cluster_has_recovered_when_it_is_no_worse_than_before() {
+        // `parse_snapshot` explains the notation.
+        const RECOVERED: &str = "";
         for (before, now, expected) in [
-            ("n a@n", "n b@n a@n:Evicted", ""),
-            ("n:down a@:pending", "n:down b@:pending", ""),
+            // A failed pod does not count, and its replacement is ready.
+            ("n a@n", "n b@n a@n:Evicted", RECOVERED),
+            // The node was down before too, and as many pods were pending.
+            ("n:down a@:pending", "n:down b@:pending", RECOVERED),
             ("n", "n:down", "n is NotReady"),
             ("n", "n:full", "n has the taint full"),
+            // A terminating pod counts, even if its replacement is ready.
             (
                 "n a@n",
                 "n a@n:terminating b@n",

@@ -2,7 +2,12 @@
 //! is repeated to show whether the application works, and a [`Sample`] is its result.
 //!
 //! A *gap* lasts from the start of a failed check until the next check has passed. Times are
-//! seconds since the fault's injection, so they are negative before it.
+//! seconds since the fault's injection, so they are negative before it. For example:
+//!
+//! ```text
+//! start of the check   0     1     2     3       each check takes 0.5 s
+//! result               pass  fail  fail  pass    the gap is from 1 to 3.5, the recovery takes 3.5
+//! ```
 
 use serde::Serialize;
 
@@ -50,6 +55,7 @@ impl Statistics {
     /// injection are not counted. `end` is the time at which the observation ended.
     pub(crate) fn of(samples: &[Sample], end: f64) -> Self {
         let mut statistics = Self::default();
+        // `gap_start` is set while a gap is open. `recovery` is the end of the latest closed gap.
         let (mut gap_start, mut recovery) = (None, 0.0_f64);
         let mut longest: f64 = 0.0;
         for sample in samples.iter().filter(|sample| sample.end() >= 0.0) {
@@ -62,12 +68,14 @@ impl Statistics {
                 longest = longest.max(recovery - start);
             }
         }
-        for (start, end) in stalls(samples) {
-            recovery = end.max(recovery);
-            longest = longest.max(end - start);
+        // A check that hung before it passed can be a gap too.
+        for (stall_start, stall_end) in stalls(samples) {
+            recovery = stall_end.max(recovery);
+            longest = longest.max(stall_end - stall_start);
         }
-        statistics.longest_gap_seconds =
-            round_to_millis(longest.max(end - gap_start.unwrap_or(end)));
+        // A gap that is still open lasts until the end of the observation.
+        let open_gap = end - gap_start.unwrap_or(end);
+        statistics.longest_gap_seconds = round_to_millis(longest.max(open_gap));
         statistics.recovery_seconds = gap_start.is_none().then_some(round_to_millis(recovery));
         statistics
     }
@@ -79,21 +87,24 @@ impl Statistics {
 
 /// Returns the starts and ends of the periods in which a check hung, and no other check passed.
 /// Only checks that passed in the end are considered.
+///
+/// A check's period begins at its start, or when the previous check passed if that is later. If a
+/// check runs from 1 to 9 and another passes at 4, the first check's period is from 4 to 9.
 fn stalls(samples: &[Sample]) -> Vec<(f64, f64)> {
     let mut passed = Vec::from_iter(samples.iter().filter(|sample| sample.error.is_none()));
     passed.sort_by(|one, other| one.end().total_cmp(&other.end()));
     let before = passed.iter().filter(|sample| sample.end() < 0.0);
     let slowest_before = before.map(|sample| sample.seconds).fold(0.0, f64::max);
     let mut last_end = f64::MIN;
-    let periods = passed.iter().map(|sample| {
-        let start = sample
-            .at
-            .max(std::mem::replace(&mut last_end, sample.end()));
-        (start, sample.end())
-    });
+    let mut periods = Vec::new();
+    for sample in passed {
+        let (start, end) = (sample.at.max(last_end), sample.end());
+        if end - start > slowest_before + STALL_SECONDS {
+            periods.push((start, end));
+        }
+        last_end = end;
+    }
     periods
-        .filter(|(start, end)| end - start > slowest_before + STALL_SECONDS)
-        .collect()
 }
 
 /// Returns the start time and a description of each burst of failed checks. The description has the
@@ -158,6 +169,7 @@ mod tests {
 
     #[test]
     fn a_check_that_hangs_is_a_gap_unless_others_pass() {
+        // The fourth check hangs from second 1 to 9. In the longer pattern, others pass meanwhile.
         for (pattern, gap, recovery) in [("....", 8.0, 9.0), ("............", 0.0, 0.0)] {
             let mut samples = samples(pattern);
             samples[3].seconds = 8.0;

@@ -53,10 +53,9 @@ pub(super) async fn run(
         .process_group(0)
         .spawn()
         .with_context(|| format!("run {}", program.display()))?;
-    let group = KillGroupOnDrop(Pid::from_raw(i32::try_from(
-        child.id().context("the command has no ID")?,
-    )?));
-    let errors = child
+    let pid = child.id().context("the command has no ID")?;
+    let group = KillGroupOnDrop(Pid::from_raw(i32::try_from(pid)?));
+    let stderr = child
         .stderr
         .take()
         .context("the command has no standard error")?;
@@ -67,7 +66,7 @@ pub(super) async fn run(
         drop(group);
         status
     };
-    let (status, line) = tokio::join!(exit, last_line(errors));
+    let (status, line) = tokio::join!(exit, last_line(stderr));
     match status? {
         status if status.success() => Ok(()),
         status if line.is_empty() => bail!("{status}"),

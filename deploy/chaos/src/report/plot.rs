@@ -32,14 +32,23 @@ fn round_up(value: f64) -> f64 {
     steps.find(|step| *step >= value).unwrap_or(value)
 }
 
+/// The checks that fall into one column of pixels.
+#[derive(Default)]
+struct Column<'a> {
+    /// The duration of the slowest passed check, in milliseconds.
+    slowest: Option<f64>,
+    /// The error of the last failed check.
+    error: Option<&'a str>,
+}
+
 pub(super) fn svg(episode: &Episode) -> String {
     let span = episode.seconds + LEAD_SECONDS;
+    // `x` maps seconds since the injection to a horizontal position.
     let x =
         |seconds: f64| LEFT + (RIGHT - LEFT) * ((seconds + LEAD_SECONDS) / span).clamp(0.0, 1.0);
-    // Each column has its slowest passed check in milliseconds, and one of its errors.
-    let mut columns = BTreeMap::<u32, (Option<f64>, Option<&str>)>::new();
+    let mut columns = BTreeMap::<u32, Column<'_>>::new();
     for sample in &episode.samples {
-        let (slowest, error) = columns
+        let Column { slowest, error } = columns
             .entry((x(sample.at) / COLUMN_WIDTH) as u32)
             .or_default();
         match &sample.error {
@@ -47,18 +56,21 @@ pub(super) fn svg(episode: &Episode) -> String {
             None => *slowest = Some(slowest.unwrap_or_default().max(sample.seconds * 1000.0)),
         }
     }
+    // The vertical axis reaches at least 10 ms. `y` maps a duration to a vertical position.
     let highest = round_up(
         columns
             .values()
-            .filter_map(|column| column.0)
+            .filter_map(|column| column.slowest)
             .fold(10.0, f64::max),
     );
     let y = |milliseconds: f64| BOTTOM - (BOTTOM - TOP) * milliseconds / highest;
     let (height, injected) = (BOTTOM - TOP, x(0.0));
+    // Shade the time from the injection to the repair.
     let mut shapes = vec![format!(
         "<rect class=\"held\" x=\"{injected:.1}\" y=\"{TOP}\" width=\"{:.1}\" height=\"{height}\"/>",
         x(episode.repaired_after_seconds) - injected
     )];
+    // Draw three horizontal grid lines with their labels.
     for milliseconds in [0.0, highest / 2.0, highest] {
         let level = y(milliseconds);
         shapes.push(format!(
@@ -67,6 +79,7 @@ pub(super) fn svg(episode: &Episode) -> String {
             level + 4.0
         ));
     }
+    // Label the time axis at round intervals.
     let step = round_up(span / 12.0);
     for seconds in (0..=12).map(|tick| f64::from(tick) * step) {
         if seconds <= episode.seconds {
@@ -76,8 +89,9 @@ pub(super) fn svg(episode: &Episode) -> String {
             ));
         }
     }
-    for (column, (slowest, error)) in columns {
-        let left = f64::from(column) * COLUMN_WIDTH;
+    // Draw each column's checks: a bar if one failed, and a dot for the slowest that passed.
+    for (index, Column { slowest, error }) in columns {
+        let left = f64::from(index) * COLUMN_WIDTH;
         if let Some(error) = error {
             shapes.push(format!(
                 "<rect class=\"bad\" x=\"{left}\" y=\"{TOP}\" width=\"{COLUMN_WIDTH}\" height=\"{BAR_HEIGHT}\"><title>{}</title></rect>",
@@ -91,6 +105,7 @@ pub(super) fn svg(episode: &Episode) -> String {
             ));
         }
     }
+    // Draw a triangle below the plot for each line of the timeline.
     for entry in &episode.timeline {
         shapes.push(format!(
             "<path class=\"entry\" d=\"M{:.1} {}l4 8h-8z\"><title>{}</title></path>",
