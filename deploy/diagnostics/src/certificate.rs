@@ -103,10 +103,8 @@ pub async fn all(kubeconfig: &Kubeconfig) -> Vec<CertificateStatus> {
         .list(&ListParams::default())
         .await;
     let nodes = listed.map(|list| list.items).unwrap_or_default();
-    for (node, span) in nodes
-        .iter()
-        .zip(of_nodes(&client, &kubeconfig.ca, &nodes).await)
-    {
+    let spans = of_nodes(&client, &kubeconfig.ca, &nodes).await;
+    for (node, span) in nodes.iter().zip(spans) {
         statuses.push(CertificateStatus {
             whose: format!("node {}", node.metadata.name.as_deref().unwrap_or_default()),
             span,

@@ -16,6 +16,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+/// The values of [`Finding::required`].
+const REQUIRED: bool = true;
+const OPTIONAL: bool = false;
+
 #[derive(Debug, Serialize)]
 pub struct Finding {
     pub name: &'static str,
@@ -65,7 +69,8 @@ pub async fn container(data: anyhow::Result<PathBuf>) -> Option<Finding> {
     if !nix::unistd::geteuid().is_root() {
         return None;
     }
-    let outcome = |ok, found: String, remedy| Some(finding("container", ok, true, &found, remedy));
+    let outcome =
+        |ok, found: String, remedy| Some(finding("container", ok, REQUIRED, &found, remedy));
     let (data, program) = match data.and_then(|data| Ok((data, caravel_lab::daemon::program()?))) {
         Ok(paths) => paths,
         Err(error) => {
@@ -89,7 +94,7 @@ pub fn all() -> Vec<Finding> {
     let mut findings = vec![finding(
         "root",
         root,
-        true,
+        REQUIRED,
         if root { "yes" } else { "no" },
         "run as root: containers need namespaces, mounts and cgroups",
     )];
@@ -105,7 +110,7 @@ pub fn all() -> Vec<Finding> {
         findings.push(finding(
             name,
             is_available,
-            true,
+            REQUIRED,
             if is_available {
                 "yes"
             } else {
@@ -121,7 +126,7 @@ pub fn all() -> Vec<Finding> {
     findings.push(finding(
         "overlayfs",
         overlay,
-        true,
+        REQUIRED,
         if overlay { "yes" } else { "not in this kernel" },
         "modprobe overlay; or a kernel with CONFIG_OVERLAY_FS",
     ));
@@ -138,26 +143,26 @@ pub fn all() -> Vec<Finding> {
                 "modprobe veth; or a kernel with CONFIG_VETH",
             ),
         ] {
-            findings.push(link(name, kind, true, remedy));
+            findings.push(link(name, kind, REQUIRED, remedy));
         }
         findings.push(link(
             "vxlan",
             "vxlan",
-            false,
+            OPTIONAL,
             "not needed: pod traffic is routed, so all nodes must share a network segment",
         ));
         findings.push(nftables());
     }
     for (name, required, remedy) in [
-        ("nft", true, "install the package nftables"),
+        ("nft", REQUIRED, "install the package nftables"),
         (
             "ip",
-            false,
+            OPTIONAL,
             "only for `caravel lab`: install the package iproute2",
         ),
         (
             "nsenter",
-            false,
+            OPTIONAL,
             "only for `caravel lab`: install the package util-linux",
         ),
     ] {
@@ -192,7 +197,7 @@ fn kernel() -> Finding {
     finding(
         "kernel",
         version >= MINIMUM_KERNEL,
-        true,
+        REQUIRED,
         release.trim(),
         caravel_runtime::trial::TrialError::Kernel.remedy(),
     )
@@ -219,7 +224,7 @@ fn cgroups() -> Finding {
     finding(
         "cgroups",
         has_v1 || has_v2,
-        true,
+        REQUIRED,
         found,
         "mount -t cgroup2 cgroup2 /sys/fs/cgroup, or boot with systemd",
     )
@@ -233,7 +238,7 @@ fn selinux() -> Option<Finding> {
         _ => "permissive",
     };
     let found = format!("{mode}; containers get no label, so it does not confine them");
-    Some(finding("selinux", true, false, &found, ""))
+    Some(finding("selinux", true, OPTIONAL, &found, ""))
 }
 
 /// Whether the kernel supports this type of file system, after loading its module if necessary.
@@ -288,7 +293,7 @@ fn nftables() -> Finding {
     finding(
         "nftables",
         is_available,
-        true,
+        REQUIRED,
         if is_available {
             "yes"
         } else {

@@ -13,11 +13,12 @@ const CONTROLLERS: [(&str, &str); 5] = [
     ("cpuset", "cgroup cpuset"),
     ("devices", "cgroup devices"),
 ];
+const USUAL_CMDLINE_FILE: &str = "boot/firmware/cmdline.txt";
 /// The locations of `cmdline.txt`, with those of the newest systems first. The order matters,
 /// because Raspberry Pi OS 12 leaves a stub at the old path.
 const CMDLINE_FILES: [&str; 3] = [
     "boot/firmware/current/cmdline.txt",
-    "boot/firmware/cmdline.txt",
+    USUAL_CMDLINE_FILE,
     "boot/cmdline.txt",
 ];
 
@@ -39,13 +40,17 @@ fn read(root: &Path, path: &str) -> String {
 
 fn is_enabled(root: &Path, name: &str) -> bool {
     // The fourth column of /proc/cgroups says whether the controller is enabled.
-    let v1 = read(root, "proc/cgroups").lines().any(|line| {
+    let is_enabled_in_v1 = read(root, "proc/cgroups").lines().any(|line| {
         let mut words = line.split_whitespace();
         words.next() == Some(name) && words.nth(2) == Some("1")
     });
-    let v2 = read(root, "sys/fs/cgroup/cgroup.controllers");
+    let v2_controllers = read(root, "sys/fs/cgroup/cgroup.controllers");
     // v2 has no devices controller: BPF programs do its job.
-    v1 || name == "devices" || v2.split_whitespace().any(|listed| listed == name)
+    is_enabled_in_v1
+        || name == "devices"
+        || v2_controllers
+            .split_whitespace()
+            .any(|listed| listed == name)
 }
 
 fn remedy(root: &Path, name: &str) -> String {
@@ -55,7 +60,7 @@ fn remedy(root: &Path, name: &str) -> String {
         let file = files.find(|file| root.join(file).exists());
         return format!(
             "a Raspberry Pi boots without it: add `cgroup_memory=1 cgroup_enable=memory` to the end of the single line in /{}, and reboot",
-            file.unwrap_or(CMDLINE_FILES[1])
+            file.unwrap_or(USUAL_CMDLINE_FILE)
         );
     }
     let command_line = read(root, "proc/cmdline");

@@ -171,10 +171,11 @@ async fn server(kubeconfig: &Kubeconfig, member: &Member) -> Server {
         let health = health.into_inner();
         let server_time = i64::try_from(health.unix_ms).unwrap_or(0);
         let round_trip = received_at - sent_at;
-        Ok((
-            health,
-            (server_time - sent_at - round_trip / 2, round_trip / 2 + 1),
-        ))
+        // Assume that the server read its clock halfway through the round trip. For a request sent
+        // at 1000 and answered at 1040, a server time of 1520 is 500 ms ahead, give or take 21.
+        let ahead = server_time - sent_at - round_trip / 2;
+        let margin_of_error = round_trip / 2 + 1;
+        Ok((health, (ahead, margin_of_error)))
     };
     let (result, certificate) = tokio::join!(
         timeout(REQUEST_TIMEOUT, query),
@@ -236,9 +237,10 @@ fn clock_skew_ms(lease: &Lease) -> Option<i64> {
     let spec = lease.spec.as_ref()?;
     // When a server revokes a node's Lease, it clears `holderIdentity`. That write can use the
     // node's field manager, but is not a renewal, so its time says nothing about the node's clock.
-    spec.holder_identity.as_ref()?;
+    let _holder = spec.holder_identity.as_ref()?;
     let renewed = spec.renew_time.as_ref()?.0;
     let writes = lease.metadata.managed_fields.iter().flatten();
+    // Find the time of the latest write that set `renewTime`.
     let stored_at = writes
         .filter(|write| {
             let fields = write.fields_v1.as_ref();

@@ -119,7 +119,7 @@ fn quorum(facts: &Facts, found: &mut Findings) {
         found.problem("no-server", "", format!("{message}: {why}"), remedy);
         return;
     }
-    let (reachable, voters) = voters(facts);
+    let (reachable, voters) = count_voters(facts);
     let leaders: BTreeSet<u64> = facts
         .servers
         .iter()
@@ -162,7 +162,7 @@ fn quorum(facts: &Facts, found: &mut Findings) {
 }
 
 /// Returns the number of voters that respond, and the total number of voters.
-fn voters(facts: &Facts) -> (usize, usize) {
+fn count_voters(facts: &Facts) -> (usize, usize) {
     let all = facts.servers.iter();
     let voters = all.filter(|server| server.member.role() == Role::Voter);
     let reachable = voters
@@ -191,8 +191,8 @@ fn servers(facts: &Facts, found: &mut Findings) {
 /// Reports the servers that were replaced or do not respond, and returns their IDs.
 fn unreachable_servers(facts: &Facts, found: &mut Findings) -> BTreeSet<u64> {
     let named = |server: &Server| format!("server {} ({})", server.member.id, server.member.name);
-    let (reachable, all) = voters(facts);
-    let majority = reachable > all / 2;
+    let (reachable, all) = count_voters(facts);
+    let has_quorum = reachable > all / 2;
     let mut unreachable = BTreeSet::new();
     for server in &facts.servers {
         if let Some(new_id) = successor(facts, server) {
@@ -220,7 +220,7 @@ fn unreachable_servers(facts: &Facts, found: &mut Findings) -> BTreeSet<u64> {
                     named(server),
                     server.member.api_url
                 ),
-                if majority {
+                if has_quorum {
                     format!(
                         "{START_SERVER_REMEDY}. If it is permanently lost, run `caravel member remove {}` and add a new server",
                         server.member.id
@@ -257,6 +257,7 @@ fn current_alarms(facts: &Facts) -> BTreeMap<(i32, u64), Alarm> {
 fn alarms(facts: &Facts, unreachable: &BTreeSet<u64>, found: &mut Findings) {
     for ((_, member), alarm) in current_alarms(facts) {
         let subject = match member {
+            // The ID 0 stands for the whole cluster.
             0 => String::new(),
             member => facts
                 .servers
@@ -434,14 +435,14 @@ fn nodes(facts: &Facts, found: &mut Findings) {
     for node in nodes {
         if !is_ready(node) {
             let (status, reason, message) = node.ready.clone().unwrap_or_default();
-            let word = match status.as_str() {
+            let state = match status.as_str() {
                 "Unknown" => "does not send heartbeats",
                 _ => "is not ready",
             };
             found.problem(
                 "node-not-ready",
                 &node.name,
-                format!("node {} {word}: {reason} {message}", node.name),
+                format!("node {} {state}: {reason} {message}", node.name),
                 if node.is_caravel {
                     node_remedies::not_ready(&status, &message)
                 } else {
@@ -498,14 +499,14 @@ fn certificates(facts: &Facts, found: &mut Findings) {
         match validity {
             Ok(validity) if is_overdue(validity, facts.now) => {
                 let days = (validity.until - facts.now).div_euclid(86_400);
-                let word = match days < 0 {
+                let expiry = match days < 0 {
                     true => "has expired".to_owned(),
                     false => format!("expires in {days} days"),
                 };
                 found.problem(
                     "certificate-ends",
                     &whose,
-                    format!("the certificate of {name} {word}"),
+                    format!("the certificate of {name} {expiry}"),
                     remedy,
                 );
             }

@@ -3,6 +3,15 @@
 //!
 //! Each client pod reports its results in its termination message, which reaches the API even if
 //! the kubelet's port is blocked.
+//!
+//! `observe` has these steps:
+//!
+//! 1. Create a Service and the server pods, and wait until they serve.
+//! 2. Create a client pod on each node whose server pod serves. It requests every target.
+//! 3. Meanwhile, check that the API server reaches each node.
+//! 4. Fetch the nodes' WireGuard status, and find the nodes that are reached through a tunnel.
+//!
+//! The modules `paths` and `verdicts` then turn the results into findings.
 
 mod paths;
 mod pods;
@@ -24,38 +33,11 @@ use verdicts::{Observed, finding};
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const RUN_TIMEOUT: Duration = Duration::from_secs(240);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const PARALLEL_REQUESTS: usize = 32;
 const POLL: Duration = Duration::from_millis(300);
 
 pub async fn findings(kubeconfig: &Kubeconfig, image: &str) -> Vec<Finding> {
-    let tested = async {
-        let client = connect::connect(&kubeconfig.config()).await?;
-        let namespaces = Api::<Namespace>::all(client.clone());
-        let labels = json!({"pod-security.kubernetes.io/enforce": "baseline"});
-        let namespace = from_value(
-            &json!({"metadata": {"generateName": "caravel-doctor-", "labels": labels}}),
-        )?;
-        let namespace = namespaces
-            .create(&PostParams::default(), &namespace)
-            .await?;
-        let name = namespace.metadata.name.unwrap_or_default();
-        eprintln!("testing the network from pods in the namespace {name}");
-        let observed = tokio::select! {
-            observed = tokio::time::timeout(START_TIMEOUT + RUN_TIMEOUT + START_TIMEOUT, Box::pin(observe(&client, &name, image))) => {
-                observed.context("the API server stopped responding").flatten()
-            }
-            () = caravel_bootstrap::signals::terminated() => Err(anyhow::anyhow!("it was interrupted")),
-        };
-        let deleted = tokio::time::timeout(
-            REQUEST_TIMEOUT,
-            namespaces.delete(&name, &DeleteParams::default()),
-        )
-        .await;
-        if !matches!(deleted, Ok(Ok(()))) {
-            eprintln!("remove it with: kubectl delete namespace {name}");
-        }
-        observed
-    };
-    match tested.await {
+    match observe_in_new_namespace(kubeconfig, image).await {
         Ok(observed) => [paths::findings(&observed), verdicts::findings(&observed)]
             .into_iter()
             .flatten()
@@ -71,6 +53,40 @@ pub async fn findings(kubeconfig: &Kubeconfig, image: &str) -> Vec<Finding> {
             )]
         }
     }
+}
+
+/// Creates a namespace, runs [`observe`] in it, and deletes it.
+async fn observe_in_new_namespace(
+    kubeconfig: &Kubeconfig,
+    image: &str,
+) -> anyhow::Result<Observed> {
+    let client = connect::connect(&kubeconfig.config()).await?;
+    let namespaces = Api::<Namespace>::all(client.clone());
+    let labels = json!({"pod-security.kubernetes.io/enforce": "baseline"});
+    let namespace =
+        from_value(&json!({"metadata": {"generateName": "caravel-doctor-", "labels": labels}}))?;
+    let namespace = namespaces
+        .create(&PostParams::default(), &namespace)
+        .await?;
+    let name = namespace.metadata.name.unwrap_or_default();
+    eprintln!("testing the network from pods in the namespace {name}");
+    let time_limit = START_TIMEOUT + RUN_TIMEOUT + START_TIMEOUT;
+    let observed = tokio::select! {
+        observed = tokio::time::timeout(time_limit, Box::pin(observe(&client, &name, image))) => {
+            observed.context("the API server stopped responding").flatten()
+        }
+        () = caravel_bootstrap::signals::terminated() => Err(anyhow::anyhow!("it was interrupted")),
+    };
+    // Delete the namespace even after a timeout or an interruption.
+    let deleted = tokio::time::timeout(
+        REQUEST_TIMEOUT,
+        namespaces.delete(&name, &DeleteParams::default()),
+    )
+    .await;
+    if !matches!(deleted, Ok(Ok(()))) {
+        eprintln!("remove it with: kubectl delete namespace {name}");
+    }
+    observed
 }
 
 async fn observe(client: &kube::Client, namespace: &str, image: &str) -> anyhow::Result<Observed> {
@@ -97,84 +113,102 @@ async fn observe(client: &kube::Client, namespace: &str, image: &str) -> anyhow:
             .await?;
     }
     let servers = wait_for_pods(&api, "server", START_TIMEOUT, pods::is_serving).await?;
-    let serving = Vec::from_iter(servers.iter().filter(|entry| pods::is_serving(entry.1)));
+    let serving = Vec::from_iter(servers.iter().filter(|(_, pod)| pods::is_serving(pod)));
     let targets = pods::targets(&serving, &nodes, &service);
     for (node, _) in &serving {
         api.create(&post, &from_value(&pods::client(node, image, &targets))?)
             .await?;
     }
-    let clients = wait_for_pods(&api, "client", RUN_TIMEOUT, |pod| {
+    let client_pods = wait_for_pods(&api, "client", RUN_TIMEOUT, |pod| {
         pods::report(pod).is_some()
     });
-    // While the clients run, check that the API server can reach each node's kubelet port.
+    let (client_pods, unreachable) = tokio::join!(client_pods, unreachable_nodes(client, &names));
+    let client_pods = client_pods?;
+    let wireguard = wireguard_statuses(client, &nodes).await;
+    let responding = Vec::from_iter(
+        names
+            .iter()
+            .filter(|name| !unreachable.contains(name))
+            .cloned(),
+    );
+    let tunnelled = tunnelled_nodes(client, &responding).await;
+    let stuck_servers = servers.iter().filter(|(_, pod)| !pods::is_serving(pod));
+    let stuck_clients = client_pods
+        .iter()
+        .filter(|(_, pod)| pods::report(pod).is_none());
+    let stuck = stuck_servers.chain(stuck_clients);
+    Ok(Observed {
+        stuck: stuck
+            .map(|(node, pod)| (node.clone(), pods::why_stuck(pod)))
+            .collect(),
+        reports: client_pods
+            .iter()
+            .filter_map(|(node, pod)| Some((node.clone(), pods::report(pod)?)))
+            .collect(),
+        wireguard,
+        tunnelled,
+        unreachable,
+        nodes: names.into_iter().zip(nodes).collect(),
+    })
+}
+
+/// Returns the nodes whose kubelet port the API server cannot reach.
+async fn unreachable_nodes(client: &kube::Client, names: &[String]) -> Vec<String> {
     let name_if_unreachable = async |node: &String| {
         let request = http::Request::get(format!("/api/v1/nodes/{node}/proxy/healthz/ping"))
             .body(Vec::new())
             .ok()?;
         let answered = tokio::time::timeout(REQUEST_TIMEOUT, client.request_text(request)).await;
-        (!matches!(answered, Ok(Ok(_)))).then(|| node.clone())
+        match answered {
+            Ok(Ok(_)) => None,
+            _ => Some(node.clone()),
+        }
     };
-    let unreachable = futures::stream::iter(&names)
+    let checks = futures::stream::iter(names)
         .map(name_if_unreachable)
-        .buffered(32)
-        .collect::<Vec<_>>();
-    let (clients, unreachable) = tokio::join!(clients, unreachable);
-    let clients = clients?;
-    // Fetch the WireGuard status of each node that has published a key.
-    let wireguard = async |(name, node): (&String, &Node)| {
-        node.metadata
-            .annotations
-            .as_ref()?
-            .get(caravel_net::node::WIREGUARD_KEY)?;
-        let request = http::Request::get(format!("/api/v1/nodes/{name}/proxy/debug/wireguard"));
-        let response = tokio::time::timeout(
-            REQUEST_TIMEOUT,
-            client.request_text(request.body(Vec::new()).ok()?),
-        );
-        Some((
-            name.clone(),
-            serde_json::from_str(&response.await.ok()?.ok()?).ok()?,
-        ))
+        .buffered(PARALLEL_REQUESTS);
+    checks.filter_map(std::future::ready).collect().await
+}
+
+/// Fetches the WireGuard status of each node that has published a key. A node whose status cannot
+/// be fetched is left out.
+async fn wireguard_statuses(
+    client: &kube::Client,
+    nodes: &[Node],
+) -> BTreeMap<String, caravel_wireguard::Status> {
+    let fetch = async |node: &Node| {
+        let name = node.metadata.name.as_ref()?;
+        let annotations = node.metadata.annotations.as_ref()?;
+        if !annotations.contains_key(caravel_net::node::WIREGUARD_KEY) {
+            return None;
+        }
+        let request = http::Request::get(format!("/api/v1/nodes/{name}/proxy/debug/wireguard"))
+            .body(Vec::new())
+            .ok()?;
+        let answered = tokio::time::timeout(REQUEST_TIMEOUT, client.request_text(request)).await;
+        let Ok(Ok(text)) = answered else {
+            return None;
+        };
+        let status: caravel_wireguard::Status = serde_json::from_str(&text).ok()?;
+        Some((name.clone(), status))
     };
-    let wireguard = futures::stream::iter(names.iter().zip(&nodes))
-        .map(wireguard)
-        .buffered(32);
-    let wireguard = wireguard.filter_map(std::future::ready).collect().await;
-    // A node that the API server cannot connect to, as behind NAT, opens a tunnel to the API server
-    // instead. Find those nodes.
-    let tunnelled = async |name: &String| match node_route::of(client, name).await? {
+    let fetches = futures::stream::iter(nodes)
+        .map(fetch)
+        .buffered(PARALLEL_REQUESTS);
+    fetches.filter_map(std::future::ready).collect().await
+}
+
+/// Returns the nodes that have opened a tunnel to the API server, because it cannot connect to
+/// them, as behind NAT.
+async fn tunnelled_nodes(client: &kube::Client, names: &[String]) -> Vec<String> {
+    let name_if_tunnelled = async |name: &String| match node_route::of(client, name).await? {
         Route::Reached { is_tunnelled, .. } => is_tunnelled.then(|| name.clone()),
         Route::Failed(_) => None,
     };
-    let responding = Vec::from_iter(
-        names
-            .iter()
-            .zip(&unreachable)
-            .filter(|pair| pair.1.is_none())
-            .map(|pair| pair.0),
-    );
-    let tunnelled = futures::stream::iter(responding)
-        .map(tunnelled)
-        .buffered(32);
-    let tunnelled = tunnelled.filter_map(std::future::ready).collect().await;
-    let waiting = servers.iter().filter(|entry| !pods::is_serving(entry.1));
-    let stuck = waiting.chain(
-        clients
-            .iter()
-            .filter(|entry| pods::report(entry.1).is_none()),
-    );
-    Ok(Observed {
-        stuck: stuck
-            .map(|(node, pod)| (node.clone(), pods::why_stuck(pod)))
-            .collect(),
-        reports: (clients.iter())
-            .filter_map(|(node, pod)| Some((node.clone(), pods::report(pod)?)))
-            .collect(),
-        wireguard,
-        tunnelled,
-        unreachable: unreachable.into_iter().flatten().collect(),
-        nodes: names.into_iter().zip(nodes).collect(),
-    })
+    let checks = futures::stream::iter(names)
+        .map(name_if_tunnelled)
+        .buffered(PARALLEL_REQUESTS);
+    checks.filter_map(std::future::ready).collect().await
 }
 
 /// Waits until every pod of `role` is `done` or has failed, or for `max_wait`. Returns the pods by

@@ -23,6 +23,7 @@ pub fn redact(text: &str) -> String {
     let mut in_key = false;
     for line in text.split_inclusive('\n') {
         if line.contains("-----BEGIN") && line.contains("PRIVATE KEY") {
+            // A whole key may be on one line, as in a JSON string.
             in_key = !line.contains("-----END");
             out.push_str(REDACTED);
             out.push('\n');
@@ -35,30 +36,39 @@ pub fn redact(text: &str) -> String {
     out
 }
 
+/// Scans the line from left to right. At each position, the first of three cases applies.
 fn redact_line(line: &str) -> String {
+    // ASCII lowercasing keeps every byte offset, so `at` indexes both strings.
     let lower = line.to_ascii_lowercase();
     let mut out = String::with_capacity(line.len());
     let mut at = 0;
     while at < line.len() {
         let rest = &lower[at..];
-        if let Some(word) = SECRET_PREFIXES.iter().find(|word| rest.starts_with(**word)) {
-            let after = &line[at + word.len()..];
+        // Case 1: a prefix starts here. Keep it and any opening quote, and replace the value:
+        // `password: "a b"` becomes `password: "<redacted>"`.
+        if let Some(prefix) = SECRET_PREFIXES
+            .iter()
+            .find(|prefix| rest.starts_with(**prefix))
+        {
+            let after = &line[at + prefix.len()..];
             let (quote_len, value_len) =
                 quoted_value(after).unwrap_or_else(|| (0, value_length(after)));
-            out.push_str(&line[at..at + word.len() + quote_len]);
-            at += word.len() + quote_len;
+            out.push_str(&line[at..at + prefix.len() + quote_len]);
+            at += prefix.len() + quote_len;
             if value_len > 0 {
                 out.push_str(REDACTED);
             }
             at += value_len;
             continue;
         }
+        // Case 2: a token starts here, without a prefix. Replace all of it.
         let is_word_start = at == 0 || !line.as_bytes()[at - 1].is_ascii_alphanumeric();
         if is_word_start && let Some(length) = token_length(&line[at..]) {
             out.push_str(REDACTED);
             at += length;
             continue;
         }
+        // Case 3: no secret starts here. Copy one character.
         let Some(character) = line[at..].chars().next() else {
             break;
         };

@@ -172,15 +172,15 @@ pub const CHANGES: &[Change] = &[
     (
         "0.4.0",
         "Ingress",
-        |ingress| ingress_options(ingress).is_some_and(|(_, denies_all)| denies_all),
+        |ingress| annotation_effect(ingress).is_some_and(|effect| effect.denies_all),
         "it has another controller's access rule that the proxy cannot enforce, so every request gets 403",
     ),
     (
         "0.4.0",
         "Ingress",
         |ingress| {
-            ingress_options(ingress)
-                .is_some_and(|(has_effect, denies_all)| has_effect && !denies_all)
+            annotation_effect(ingress)
+                .is_some_and(|effect| effect.changes_options && !effect.denies_all)
         },
         "its annotations for ingress-nginx take effect",
     ),
@@ -242,15 +242,23 @@ pub const CHANGES: &[Change] = &[
     ),
 ];
 
-/// For an Ingress of the built-in controller, returns whether its annotations for other controllers
-/// have an effect, and whether they make it deny all requests.
-fn ingress_options(ingress: &Value) -> Option<(bool, bool)> {
+/// The effect of an Ingress's annotations for other controllers.
+struct AnnotationEffect {
+    changes_options: bool,
+    denies_all: bool,
+}
+
+/// Returns `None` unless the Ingress belongs to the built-in controller and has annotations.
+fn annotation_effect(ingress: &Value) -> Option<AnnotationEffect> {
     let ingress = caravel_codec::from_value(ingress)
         .ok()
         .filter(caravel_ingress_rules::is_ours)?;
     let namespace = ingress.metadata.namespace.as_deref().unwrap_or_default();
     let options = Options::of_other_controllers(namespace, ingress.metadata.annotations.as_ref()?);
-    Some((options != Options::default(), options.is_closed))
+    Some(AnnotationEffect {
+        changes_options: options != Options::default(),
+        denies_all: options.is_closed,
+    })
 }
 
 fn contains_cri_socket(volume: &Value) -> bool {

@@ -160,18 +160,18 @@ pub async fn report_removed_apis(
     served: &Served,
     report: &mut Report,
 ) -> anyhow::Result<()> {
-    let resource_type = |kind: &str| {
+    let served_type = |kind: &str| {
         let mut resource_types = kinds::KINDS.iter().copied();
         resource_types.find(|resource_type| resource_type.kind == kind && served.has(resource_type))
     };
     let mut extensions = Extensions::default();
-    if let Some(resource_type) = resource_type("CustomResourceDefinition") {
+    if let Some(resource_type) = served_type("CustomResourceDefinition") {
         for_each_object(client, resource_type, |crd| {
             extensions.add_crd(&crd, report)
         })
         .await?;
     }
-    if let Some(resource_type) = resource_type("APIService") {
+    if let Some(resource_type) = served_type("APIService") {
         for_each_object(client, resource_type, |service| {
             extensions.add_service(&service)
         })
@@ -182,7 +182,7 @@ pub async fn report_removed_apis(
 }
 
 /// The names of the CRDs that are still served after the upgrade, and of the APIServices that an
-/// aggregated server backs.
+/// aggregated server backs. A CRD is named `PLURAL.GROUP`, and an APIService `VERSION.GROUP`.
 #[derive(Default)]
 struct Extensions(BTreeSet<String>);
 

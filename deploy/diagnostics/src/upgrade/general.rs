@@ -3,11 +3,8 @@
 
 use super::report::{Report, Severity};
 
-/// Each entry is a release, and the message that tells the user about its new behaviour. Hyphenated
-/// words such as `datastore-quota` are Caravel's settings, except that `trusted-address` is a node
-/// label and `auth-url` is an Ingress annotation. An "access rule" is an Ingress annotation that
-/// restricts access, and an "open" Ingress rule has no such annotation. A node's "bridge address"
-/// is its own address in its pod CIDR.
+/// Each entry is a release, and the message that tells the user about its new behaviour. A name
+/// such as `datastore-quota` is one of Caravel's settings, unless a comment says otherwise.
 const GENERAL: &[(&str, &str)] = &[
     (
         "0.4.0",
@@ -68,6 +65,7 @@ const GENERAL: &[(&str, &str)] = &[
     ),
     (
         "0.5.0",
+        // An access rule is an Ingress annotation that restricts access. An open rule has none.
         "Ingresses and Gateways match paths in normal form, and an access rule also holds if its rule is invalid, over budget or newer than an open one for the same path",
     ),
     (
@@ -84,6 +82,7 @@ const GENERAL: &[(&str, &str)] = &[
     ),
     (
         "0.5.0",
+        // A node's bridge address is its own address in its pod CIDR. `trusted-address` is a label.
         "with pod-encryption, a node whose WireGuard does not respond at its node IP is dialed at its bridge address: label it trusted-address if a hostNetwork pod listens only on the node IP, or on port 53 or 9153",
     ),
     (
@@ -92,6 +91,7 @@ const GENERAL: &[(&str, &str)] = &[
     ),
     (
         "0.5.0",
+        // `auth-url` is an Ingress annotation.
         "an auth-url reaches only ports 80 and 443 of a node's secondary addresses",
     ),
     (
@@ -132,10 +132,9 @@ const GENERAL: &[(&str, &str)] = &[
 
 /// Reports the changes of `releases`, which are those that the upgrade applies.
 pub fn report(releases: &[&str], report: &mut Report) {
-    for (_, change) in GENERAL
-        .iter()
-        .filter(|(release, _)| releases.contains(release))
-    {
-        report.add(Severity::Change, "general", "cluster", change);
+    for (release, change) in GENERAL {
+        if releases.contains(release) {
+            report.add(Severity::Change, "general", "cluster", change);
+        }
     }
 }

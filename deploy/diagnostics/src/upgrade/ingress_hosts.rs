@@ -1,6 +1,11 @@
 //! Finds the Ingresses whose behaviour changes in release 0.4.0 because of another Ingress with the
 //! same namespace and host. That release applies the annotations of ingress-nginx, and some of them
 //! affect a whole host.
+//!
+//! An *access rule* is an annotation that restricts access. For example, the Ingresses `admin` and
+//! `shop` share a host, and `admin` has the access rule `auth-tls-secret`, which Caravel's Ingress
+//! proxy cannot enforce. The proxy then denies all requests for the host. So `shop` is reported,
+//! although it has no annotation itself.
 
 use caravel_ingress_rules::{Options, is_ours};
 use serde_json::Value;
@@ -19,13 +24,15 @@ enum Effect {
     None,
 }
 
-/// The Ingresses of each namespace and host, the strongest effect first.
+/// Maps each (namespace, host) to the effects and names of its Ingresses, the strongest effect
+/// first.
 #[derive(Default)]
 pub struct IngressHosts(BTreeMap<(String, String), BTreeSet<(Effect, String)>>);
 
 impl IngressHosts {
     /// Records an Ingress. `subject` is the name by which the report refers to it.
     pub fn add(&mut self, subject: &str, object: &Value) {
+        // `is_ours` selects the Ingresses that the built-in controller serves.
         let Some(ingress) = caravel_codec::from_value(object).ok().filter(is_ours) else {
             return;
         };
@@ -41,7 +48,9 @@ impl IngressHosts {
         let rules = &object["spec"]["rules"];
         let hosts = items(rules).map(|rule| text(rule, "/host"));
         // An Ingress without rules, like a rule without a host, applies to every host.
-        for host in hosts.chain(rules[0].is_null().then_some("")) {
+        let has_no_rules = rules[0].is_null();
+        let implied_host = has_no_rules.then_some("*");
+        for host in hosts.chain(implied_host) {
             let host = if host.is_empty() { "*" } else { host };
             let ingresses = self.0.entry((namespace.to_owned(), host.to_owned()));
             ingresses.or_default().insert((effect, subject.to_owned()));
@@ -99,6 +108,7 @@ mod tests {
             .changes()
             .into_iter()
             .map(|(name, message)| (name, message.contains("403")));
+        // `guest` is in another namespace, and `alone` shares its host with no other Ingress.
         assert_eq!(
             Vec::from_iter(found),
             [("closed", true), ("rerouted", false)]

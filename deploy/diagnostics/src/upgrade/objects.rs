@@ -1,5 +1,12 @@
 //! Finds the stored objects that, after an upgrade to this binary, would behave differently or
 //! could no longer be updated.
+//!
+//! [`check`] lists each kind once, and finds three types of problem:
+//!
+//! 1. `changes` matches each object against the behaviour changes of the new releases.
+//! 2. `validate` tests whether this binary would accept an update of the object.
+//! 3. Some changes depend on several objects, such as nested pod CIDRs. Their data is collected
+//!    during the listing, and they are reported at the end.
 
 use super::changes::CHANGES;
 use super::discovery::{Served, for_each_object, items, text};
@@ -28,7 +35,7 @@ pub fn subject(resource_type: &ResourceType, object: &Value) -> String {
 
 /// Reports the nodes' versions and readiness, and returns the oldest version.
 pub async fn nodes(client: &kube::Client, report: &mut Report) -> anyhow::Result<Option<Version>> {
-    let mut oldest = None;
+    let mut oldest: Option<Version> = None;
     let visit = |node: Value| {
         let subject = subject(Node::resource_type(), &node);
         let version = Version::parse(text(&node, "/status/nodeInfo/kubeletVersion"));
@@ -36,12 +43,17 @@ pub async fn nodes(client: &kube::Client, report: &mut Report) -> anyhow::Result
             || "another program".to_owned(),
             |version| version.to_string(),
         );
-        if version > Some(Version::own()) {
-            let why = format!("it runs {shown}, and no node may be newer than the servers");
-            report.add(Severity::Blocker, "downgrade", &subject, why);
+        // `version` is `None` for a kubelet that is not Caravel.
+        if let Some(version) = version {
+            if version > Version::own() {
+                let why = format!("it runs {shown}, and no node may be newer than the servers");
+                report.add(Severity::Blocker, "downgrade", &subject, why);
+            }
+            if oldest.is_none_or(|oldest| version < oldest) {
+                oldest = Some(version);
+            }
         }
         *report.nodes.entry(shown).or_default() += 1;
-        oldest = oldest.into_iter().chain(version).min();
         let mut conditions = items(&node["status"]["conditions"]);
         if !conditions
             .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
@@ -76,6 +88,7 @@ pub async fn check(
         let visit = |object: Value| {
             report.objects += 1;
             let subject = subject(resource_type, &object);
+            // Collect the data for the checks that follow this loop.
             match (resource_type.kind.as_str(), text(&object, "/status/phase")) {
                 ("Pod", phase) if is_terminal_phase(phase) => terminated_pods += 1,
                 ("Ingress", _) => ingress_hosts.add(&subject, &object),
@@ -114,16 +127,21 @@ pub async fn check(
 /// Reports each Node whose pod CIDR is inside another Node's.
 fn report_nested(mut pod_cidrs: Vec<(Cidrs, String)>, report: &mut Report) {
     pod_cidrs.sort_by_key(|(range, _)| range.primary().trunc());
-    // After sorting, a nested range follows the range that contains it. `dedup_by` compares each
-    // range with the last range that was not nested.
-    pod_cidrs.dedup_by(|(inner, node), (outer, owner)| {
-        let is_nested = outer.primary().contains(&inner.primary());
-        if is_nested {
-            let why = format!("its pod CIDR {inner} is inside that of {owner}, and is not routed if that Node is older");
-            report.add(Severity::Change, "behaviour", node, why);
+    // After sorting, a nested range follows the range that contains it. So each range is compared
+    // only with the last range that was not nested.
+    let mut last_outer: Option<&(Cidrs, String)> = None;
+    for entry in &pod_cidrs {
+        let (range, node) = entry;
+        match last_outer {
+            Some((outer, owner)) if outer.primary().contains(&range.primary()) => {
+                let why = format!(
+                    "its pod CIDR {range} is inside that of {owner}, and is not routed if that Node is older"
+                );
+                report.add(Severity::Change, "behaviour", node, why);
+            }
+            _ => last_outer = Some(entry),
         }
-        is_nested
-    });
+    }
 }
 
 /// Describes each way in which `object` behaves differently after the upgrade. `fields` are the
@@ -137,23 +155,35 @@ fn changes(
     if releases.is_empty() || is_from_template(object) {
         return Vec::new();
     }
-    // A workload is checked twice: its pod template is checked against the rules for pods, and the
-    // object itself against the rules for its kind. A CronJob is checked as its Job template.
+    // A rule applies to one kind, so the object is checked in two views:
+    //
+    //   object       as_pod                       as_workload
+    //   Service      ("Service", the object)      the same
+    //   Deployment   ("Pod", its pod template)    ("Deployment", the object)
+    //   CronJob      ("Pod", its pod template)    ("Job", its Job template)
+    //
+    // `pod_in` returns the JSON pointer to a kind's pod or pod template.
     let pod = support::pod_in(resource_type).and_then(|pointer| object.pointer(pointer));
-    let (kind, part) = pod.map_or((resource_type.kind.as_str(), object), |pod| ("Pod", pod));
+    let kind = resource_type.kind.as_str();
+    let as_pod = match pod {
+        Some(pod) => ("Pod", pod),
+        None => (kind, object),
+    };
+    let as_workload = match kind {
+        "CronJob" => ("Job", &object["spec"]["jobTemplate"]),
+        _ => (kind, object),
+    };
     let mut found = Vec::new();
-    if matches!(kind, "Pod" | "Service") {
+    if pod.is_some() || matches!(kind, "Pod" | "Service") {
         let all = fields.in_object(resource_type, object).into_iter();
         found.extend(all.map(|(path, effect)| format!("{path}: {effect}")));
     }
-    let as_workload = match resource_type.kind.as_str() {
-        "CronJob" => ("Job", &object["spec"]["jobTemplate"]),
-        kind => (kind, object),
-    };
     let rules = [CHANGES, release_0_5::CHANGES, release_0_6::CHANGES];
+    // `applies` is a rule's predicate, and `effect` is its message for the user.
     for (release, rule_kind, applies, effect) in rules.into_iter().flatten() {
-        let is_affected = |(kind, part): (&str, &Value)| *rule_kind == kind && applies(part);
-        if releases.contains(release) && (is_affected((kind, part)) || is_affected(as_workload)) {
+        let is_affected =
+            |(view_kind, part): (&str, &Value)| *rule_kind == view_kind && applies(part);
+        if releases.contains(release) && (is_affected(as_pod) || is_affected(as_workload)) {
             found.push((*effect).to_owned());
         }
     }
@@ -202,19 +232,19 @@ mod tests {
         let cron_job =
             json!({"spec": {"jobTemplate": {"spec": {"podFailurePolicy": {}, "template": {}}}}});
         let critical = json!({"spec": {"priorityClassName": "system-cluster-critical"}});
-        let (both, last) = (&["0.2.0", "0.3.0"][..], &["0.3.0"][..]);
+        let (from_0_1, from_0_2) = (&["0.2.0", "0.3.0"][..], &["0.3.0"][..]);
         // Columns: the object's API version and kind, the object, the releases that the upgrade
         // applies, and the number of expected changes.
         for (version, kind, object, releases, count) in [
-            ("v1", "Pod", &pod, both, 2),
-            ("v1", "Pod", &pod, last, 1),
+            ("v1", "Pod", &pod, from_0_1, 2),
+            ("v1", "Pod", &pod, from_0_2, 1),
             ("v1", "Pod", &pod, &[], 0),
-            ("v1", "Pod", &owned, both, 0),
-            ("apps/v1", "Deployment", &template, last, 1),
+            ("v1", "Pod", &owned, from_0_1, 0),
+            ("apps/v1", "Deployment", &template, from_0_2, 1),
             ("batch/v1", "CronJob", &cron_job, &["0.5.0"], 1),
             ("v1", "Pod", &critical, &["0.6.0"], 1),
-            ("v1", "Service", &pending, last, 1),
-            ("v1", "Service", &classed, last, 0),
+            ("v1", "Service", &pending, from_0_2, 1),
+            ("v1", "Service", &classed, from_0_2, 0),
         ] {
             let resource_type = kinds::by_api_version(version, kind).unwrap();
             let found = changes(

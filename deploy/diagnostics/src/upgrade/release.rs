@@ -21,8 +21,11 @@ impl Version {
         let text = text
             .split_once("+caravel-")
             .map_or(text, |(_, release)| release);
-        let mut parts = text.split(['.', '-', '+']).map(|part| part.parse().ok());
-        Some(Self(parts.next()??, parts.next()??, parts.next()??))
+        let mut parts = text.split(['.', '-', '+']);
+        let major = parts.next()?.parse().ok()?;
+        let minor = parts.next()?.parse().ok()?;
+        let patch = parts.next()?.parse().ok()?;
+        Some(Self(major, minor, patch))
     }
 }
 
@@ -44,15 +47,17 @@ pub fn not_yet_applied(
     let has_runtime_classes = KINDS
         .iter()
         .any(|resource_type| resource_type.kind == "RuntimeClass" && is_served(resource_type));
-    lacking(
-        oldest.unwrap_or_default(),
-        has_runtime_classes,
-        has_whole_api,
-    )
+    // An unknown version counts as 0.0.0, which lacks every release.
+    let oldest = oldest.unwrap_or_default();
+    missing_releases(oldest, has_runtime_classes, has_whole_api)
 }
 
-fn lacking(oldest: Version, has_runtime_classes: bool, has_whole_api: bool) -> Vec<&'static str> {
-    let lacks = |release: Version| match oldest {
+fn missing_releases(
+    oldest: Version,
+    has_runtime_classes: bool,
+    has_whole_api: bool,
+) -> Vec<&'static str> {
+    let is_missing = |release: Version| match oldest {
         // Release 0.2.0 reports its version as 0.1.0. It can be recognized because it serves
         // RuntimeClasses.
         Version(0, 1, 0) if has_runtime_classes => release > Version(0, 2, 0),
@@ -63,7 +68,7 @@ fn lacking(oldest: Version, has_runtime_classes: bool, has_whole_api: bool) -> V
         _ => release > oldest,
     };
     let all = RELEASES.iter().copied();
-    Vec::from_iter(all.filter(|release| Version::parse(release).is_some_and(lacks)))
+    Vec::from_iter(all.filter(|release| Version::parse(release).is_some_and(is_missing)))
 }
 
 #[cfg(test)]
@@ -77,6 +82,7 @@ mod tests {
         // this binary's whole API, and the first release that it lacks.
         for (version, runtime_classes, whole_api, first) in [
             ("0.1.0", false, false, Some("0.2.0")),
+            // This is release 0.2.0, which reports the wrong version.
             ("v1.37.0+caravel-0.1.0", true, false, Some("0.3.0")),
             ("0.3.0", true, true, Some("0.4.0")),
             ("0.4.0", true, true, Some("0.5.0")),
@@ -84,7 +90,8 @@ mod tests {
             (&own, true, true, None),
             ("10.0.0-rc.1", true, false, None),
         ] {
-            let found = lacking(Version::parse(version).unwrap(), runtime_classes, whole_api);
+            let found =
+                missing_releases(Version::parse(version).unwrap(), runtime_classes, whole_api);
             assert_eq!(found.first().copied(), first, "{version}");
         }
         assert_eq!(Version::parse("v1.36.2"), None);

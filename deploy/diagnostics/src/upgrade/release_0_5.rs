@@ -240,8 +240,10 @@ fn has_new_annotation(ingress: &Value) -> bool {
         "rewrite-target",
         "app-root",
     ];
+    let redirects_host_without_paths =
+        has_host_without_paths && redirects.iter().any(|name| value(name).is_some());
     NEW_ANNOTATIONS.iter().any(|name| value(name).is_some())
-        || has_host_without_paths && redirects.iter().any(|name| value(name).is_some())
+        || redirects_host_without_paths
         || value("proxy-request-buffering") == Some("on")
         || value("upstream-vhost").is_some_and(|host| host.contains('$'))
 }

@@ -151,13 +151,13 @@ fn is_restriction(entry: &Value) -> bool {
 
 fn selects_traefiks_https_port(ingress: &Value) -> bool {
     let annotations = ingress["metadata"]["annotations"].as_object();
-    let traefiks = annotations
+    let traefik_annotations = annotations
         .into_iter()
         .flatten()
         .filter(|(key, _)| key.starts_with(TRAEFIK))
         .filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())));
     let namespace = text(ingress, "/metadata/namespace");
-    Options::of_other_controllers(namespace, &traefiks.collect()).force_ssl_redirect
+    Options::of_other_controllers(namespace, &traefik_annotations.collect()).force_ssl_redirect
 }
 
 /// Whether `host` is a wildcard such as `*.0.2.10`, which used to match `192.0.2.10`.
@@ -203,6 +203,7 @@ mod tests {
             (json!({"spec": {"priorityClassName": "system-cluster-critical"}}), json!({"spec": {"priorityClassName": "system-node-critical"}})),
             (json!({"metadata": {"annotations": {"kubernetes.io/config.mirror": "a"}}, "spec": {"volumes": [{"csi": {}}]}}), json!({"spec": {"volumes": [{"csi": {}}]}})),
             (json!({"spec": {"local": {}, "mountOptions": ["noatime,ro"]}}), json!({"spec": {"local": {}, "mountOptions": ["noatime"]}})),
+            // An Ingress that also selects the entry point `web` is still served over HTTP.
             (annotated(&format!("{TRAEFIK}router.tls"), "1"), annotated(&entry_points, "web,websecure")),
             (json!({"spec": {"rules": [{"host": "*.0.2.10"}]}}), json!({"spec": {"rules": [{"host": "*.0.2.test"}]}})),
             (json!({"spec": {"tls": [{"hosts": ["a"]}], "rules": [{"http": {}}]}}), json!({"spec": {"tls": [{"hosts": ["b"]}], "rules": [{"host": "a", "http": {}}]}})),

@@ -12,6 +12,7 @@ use std::fmt::Display;
 const MAX_PER_CODE: usize = 500;
 /// A message is cut to this many characters, because it may quote a value of any size.
 const MAX_MESSAGE_CHARS: usize = 500;
+const MAX_SUBJECT_WIDTH: usize = 48;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub enum Severity {
@@ -53,7 +54,8 @@ impl Report {
         let count = self.counts.entry((severity, code)).or_default();
         *count += 1;
         if *count <= MAX_PER_CODE {
-            let at = self
+            // The findings stay sorted by severity.
+            let position = self
                 .findings
                 .partition_point(|finding| finding.severity <= severity);
             let finding = Finding {
@@ -66,7 +68,7 @@ impl Report {
                     .take(MAX_MESSAGE_CHARS)
                     .collect(),
             };
-            self.findings.insert(at, finding);
+            self.findings.insert(position, finding);
         }
     }
 
@@ -107,7 +109,7 @@ impl Report {
             .map(|finding| finding.subject.len())
             .max()
         {
-            let width = longest.clamp(7, 48);
+            let width = longest.clamp("SUBJECT".len(), MAX_SUBJECT_WIDTH);
             text += &format!("SEVERITY  {:<20} {:<width$}  MESSAGE\n", "CODE", "SUBJECT");
             for finding in &self.findings {
                 let severity = format!("{:?}", finding.severity);

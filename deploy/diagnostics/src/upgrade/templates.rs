@@ -35,10 +35,10 @@ pub async fn check(
         .iter()
         .copied()
         .filter(|kind| kind.is_storage_version() && served.has(kind));
-    for kind in kinds
+    let admission_kinds = kinds
         .clone()
-        .filter(|kind| READ_BY_ADMISSION.contains(&kind.kind.as_str()))
-    {
+        .filter(|kind| READ_BY_ADMISSION.contains(&kind.kind.as_str()));
+    for kind in admission_kinds {
         let mut pages = Pages::of(kind);
         while let Some(page) = pages.next(client).await? {
             for mut object in page {
@@ -49,9 +49,9 @@ pub async fn check(
         }
     }
     // `pod_in` returns the JSON pointer to a kind's pod template. For a Pod, the pointer is empty.
-    for kind in
-        kinds.filter(|kind| support::pod_in(kind).is_some_and(|pointer| !pointer.is_empty()))
-    {
+    let workload_kinds =
+        kinds.filter(|kind| support::pod_in(kind).is_some_and(|pointer| !pointer.is_empty()));
+    for kind in workload_kinds {
         let mut pages = Pages::of(kind);
         while let Some(page) = pages.next(client).await? {
             for workload in page {

@@ -17,6 +17,7 @@ fn valid_certificate() -> Result<Span, String> {
 }
 
 fn server(id: u64) -> Server {
+    let (clock_offset_ms, margin_of_error_ms) = (3, 5);
     Server {
         member: Member {
             id,
@@ -35,7 +36,7 @@ fn server(id: u64) -> Server {
             }),
             ..HealthResponse::default()
         }),
-        skew: Some((3, 5)),
+        skew: Some((clock_offset_ms, margin_of_error_ms)),
         certificate: valid_certificate(),
     }
 }

@@ -19,12 +19,14 @@ pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
         .iter()
         .flatten()
         .filter(|node| !node.has_stopped_heartbeats());
-    let findings = duplicates(running.filter_map(|node| Some((node.name.as_str(), node.address?))));
-    if findings.is_empty() {
-        return findings;
+    let addresses = running.filter_map(|node| Some((node.name.as_str(), node.address?)));
+    let problems = duplicates(addresses);
+    if problems.is_empty() {
+        return problems;
     }
     match tokio::time::timeout(TIMEOUT, is_encrypted(kubeconfig)).await {
-        Ok(Ok(false)) => findings,
+        Ok(Ok(is_on)) if !is_on => problems,
+        // Encryption is on, or the request failed or timed out.
         _ => Vec::new(),
     }
 }

@@ -21,6 +21,8 @@ const PARALLEL: usize = 32;
 const MAX_RESPONSE_BYTES: u64 = 8192;
 /// A smaller clock difference does not make certificates look invalid.
 const TOLERANCE_MS: i64 = 60_000;
+const KUBELET_PORT: u16 = 10250;
+const DEFAULT_API_PORT: u16 = 6443;
 
 struct Machine {
     role: &'static str,
@@ -67,7 +69,7 @@ fn unresponsive(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Machine> {
             add(
                 "node",
                 node.name.clone(),
-                format!("https://{}", SocketAddr::new(address, 10250)),
+                format!("https://{}", SocketAddr::new(address, KUBELET_PORT)),
             );
         }
     }
@@ -75,9 +77,9 @@ fn unresponsive(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Machine> {
 }
 
 async fn check(Machine { role, name, url }: Machine) -> Option<Finding> {
-    let date = tokio::time::timeout(PER_MACHINE_TIMEOUT, date(&url))
-        .await
-        .ok()??;
+    let Ok(Some(date)) = tokio::time::timeout(PER_MACHINE_TIMEOUT, fetch_date(&url)).await else {
+        return None;
+    };
     let ahead = date.as_millisecond() - caravel_host::clock::machine_now().as_millisecond();
     (ahead.abs() > TOLERANCE_MS).then(|| Finding {
         severity: Severity::Problem,
@@ -91,7 +93,7 @@ async fn check(Machine { role, name, url }: Machine) -> Option<Finding> {
     })
 }
 
-async fn date(url: &str) -> Option<Timestamp> {
+async fn fetch_date(url: &str) -> Option<Timestamp> {
     let uri: http::Uri = url.parse().ok()?;
     let config = caravel_tls::client();
     let verifier = caravel_tls::AnyCertificate(config.crypto_provider().clone());
@@ -100,7 +102,11 @@ async fn date(url: &str) -> Option<Timestamp> {
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
     let host = uri.host()?.trim_matches(['[', ']']);
-    let stream = caravel_tls::connect(Arc::new(config), host, uri.port_u16().unwrap_or(6443));
+    let stream = caravel_tls::connect(
+        Arc::new(config),
+        host,
+        uri.port_u16().unwrap_or(DEFAULT_API_PORT),
+    );
     let mut stream = stream.await.ok()?;
     stream
         .write_all(b"GET /healthz HTTP/1.0\r\n\r\n")
@@ -108,9 +114,10 @@ async fn date(url: &str) -> Option<Timestamp> {
         .ok()?;
     stream.flush().await.ok()?;
     let mut lines = BufReader::new(stream.take(MAX_RESPONSE_BYTES)).lines();
-    loop {
-        if let Some(date) = lines.next_line().await.ok()??.strip_prefix("date: ") {
+    while let Ok(Some(line)) = lines.next_line().await {
+        if let Some(date) = line.strip_prefix("date: ") {
             return DateTimeParser::new().parse_timestamp(date).ok();
         }
     }
+    None
 }

@@ -88,10 +88,10 @@ async fn fetch<T: DeserializeOwned>(
             .ok()?;
         serde_json::from_slice(&body.to_bytes()).ok()
     };
-    Some((
-        daemon,
-        timeout(DAEMON_TIMEOUT, Box::pin(exchange)).await.ok()??,
-    ))
+    let Ok(Some(report)) = timeout(DAEMON_TIMEOUT, Box::pin(exchange)).await else {
+        return None;
+    };
+    Some((daemon, report))
 }
 
 /// Returns the subject of a finding that concerns several daemons, such as

@@ -38,7 +38,7 @@ async fn search(kubeconfig: &Kubeconfig, facts: &Facts) -> anyhow::Result<Vec<Fi
     let mut used = BTreeSet::new();
     loop {
         let page = volumes.list(&parameters).await?;
-        used.extend(page.items.into_iter().filter_map(directory));
+        used.extend(page.items.into_iter().filter_map(directory_name));
         parameters.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
         if parameters.continue_token.is_none() {
             break;
@@ -64,7 +64,7 @@ fn report_path(classes: &[StorageClass]) -> String {
     format!("/debug/volumes?{}", query.finish())
 }
 
-fn directory(volume: PersistentVolume) -> Option<String> {
+fn directory_name(volume: PersistentVolume) -> Option<String> {
     let spec = volume.spec?;
     let local = spec.local.map(|local| local.path);
     let path = local.or(spec.host_path.map(|host| host.path))?;

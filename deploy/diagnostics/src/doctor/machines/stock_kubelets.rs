@@ -102,7 +102,10 @@ fn of_nodes(facts: &Facts, is_encrypted: bool) -> Vec<Finding> {
 fn is_supported(version: &str) -> bool {
     let minor = version.split('.').nth(1).unwrap_or_default().parse::<u32>();
     let api_minor = caravel_api::release::MINOR.parse::<u32>();
-    matches!((minor, api_minor), (Ok(minor), Ok(api_minor)) if minor <= api_minor && api_minor - minor <= MAX_SKEW)
+    let (Ok(minor), Ok(api_minor)) = (minor, api_minor) else {
+        return false;
+    };
+    minor <= api_minor && api_minor - minor <= MAX_SKEW
 }
 
 /// Reports the node's newest CertificateSigningRequest if it is neither approved nor denied. Older

@@ -31,9 +31,14 @@ pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
         let client = connect::client(&kubeconfig.config(), &server.member.api_url).ok()?;
         Some((server.member.name.clone(), client))
     }));
+    // Ask every healthy server how it reaches every Ready node.
     let mut requests = Vec::new();
     for node in facts.nodes.iter().flatten() {
-        if node.ready.as_ref().is_some_and(|ready| ready.0 == "True") {
+        if node
+            .ready
+            .as_ref()
+            .is_some_and(|(status, ..)| status == "True")
+        {
             for (server, client) in clients.iter().cloned() {
                 requests.push(observe(node.name.clone(), server, client));
             }
@@ -50,6 +55,7 @@ pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
     );
     let is_encrypted = matches!(setting.await, Ok(Ok(true)));
     let mut findings = grouped(routes.into_iter().flatten(), is_encrypted);
+    // A stock kubelet opens no tunnel, so its finding must not mention one.
     for finding in &mut findings {
         if facts
             .stock_kubelets()
@@ -72,13 +78,22 @@ async fn observe(node: String, server: String, client: kube::Client) -> Option<O
     Some((node, server, route))
 }
 
+/// Returns a problem for each node that some server cannot reach, and one notice for all nodes that
+/// some server reaches through a tunnel.
 fn grouped(routes: impl Iterator<Item = ObservedRoute>, is_encrypted: bool) -> Vec<Finding> {
     let mut tunnelled = BTreeSet::new();
+    // For each unreachable node: the error of each server that failed to reach it.
     let mut failed = BTreeMap::<String, BTreeMap<String, String>>::new();
     for (node, server, route) in routes {
         match route {
-            Route::Reached { is_tunnelled, .. } => tunnelled.extend(is_tunnelled.then_some(node)),
-            Route::Failed(why) => drop(failed.entry(node).or_default().insert(server, why)),
+            Route::Reached { is_tunnelled, .. } => {
+                if is_tunnelled {
+                    tunnelled.insert(node);
+                }
+            }
+            Route::Failed(why) => {
+                failed.entry(node).or_default().insert(server, why);
+            }
         }
     }
     let mut findings = Vec::from_iter(failed.into_iter().map(|(node, servers)| {

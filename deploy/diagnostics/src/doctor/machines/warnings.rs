@@ -69,10 +69,11 @@ mod tests {
             )
         };
         let found = grouped(vec![
-            report("server a", "1", "x"),
-            report("node a", "1", "x"),
-            report("node b", "2", "x"),
-            report("node c", "3", "y"),
+            report("server a", "process 1", "x"),
+            // This node runs in the same process as the server, so it is not named.
+            report("node a", "process 1", "x"),
+            report("node b", "process 2", "x"),
+            report("node c", "process 3", "y"),
         ]);
         let messages: Vec<_> = found
             .iter()

@@ -42,22 +42,22 @@ impl Observed {
             .any(|mode| mode == "cni")
     }
 
+    /// Describes how pod traffic travels between two nodes.
     fn path(&self, from: &str, to: &str) -> String {
         if self.has_plugin(from, to) {
             return "by the CNI plugin".to_owned();
         }
         if self.is_encrypted() {
-            return match self
-                .peer(from, to)
-                .or(self.peer(to, from))
-                .map(|peer| &peer.path)
-            {
-                Some(Some(Path::Direct(_))) => "WireGuard, direct".to_owned(),
-                Some(Some(Path::Relayed(relay))) => format!("WireGuard, relayed by {relay}"),
+            // Either node's status will do.
+            let peer = self.peer(from, to).or(self.peer(to, from));
+            return match peer.and_then(|peer| peer.path.as_ref()) {
+                Some(Path::Direct(_)) => "WireGuard, direct".to_owned(),
+                Some(Path::Relayed(relay)) => format!("WireGuard, relayed by {relay}"),
                 _ => "no path".to_owned(),
             };
         }
         let site = |name| self.nodes.get(name).map(Site::of).unwrap_or_default();
+        // Use the first IP family in which `to` has an address and a path exists.
         let mut paths = Family::BOTH
             .into_iter()
             .filter(|family| family.find(site(to).addresses).is_some())
@@ -75,12 +75,14 @@ pub(super) fn findings(observed: &Observed) -> Vec<Finding> {
     // For each description of a path: the number of node pairs that use it, and up to `MAX_LISTED`
     // of their names.
     let mut groups = BTreeMap::<String, (usize, Vec<String>)>::new();
+    // `label` is a closure, so that the names of unlisted pairs are never formatted.
     let mut add = |path: String, label: &dyn Fn() -> String| {
         let (count, labels) = groups.entry(path).or_default();
         *count += 1;
         labels.extend((*count <= MAX_LISTED).then(label));
     };
     let names = Vec::from_iter(observed.nodes.keys());
+    // Visit each pair of nodes once.
     for (position, from) in names.iter().enumerate() {
         for to in &names[position + 1..] {
             add(observed.path(from, to), &|| format!("{from} <-> {to}"));

@@ -62,7 +62,7 @@ pub(super) fn targets(
     for (name, pod) in servers {
         let server_node = nodes
             .iter()
-            .filter(|node| node.metadata.name.as_ref() == Some(name));
+            .filter(|machine| machine.metadata.name.as_ref() == Some(name));
         let addresses =
             Vec::from_iter(server_node.flat_map(|machine| node::addresses(machine, "InternalIP")));
         let ips = pod
@@ -77,12 +77,10 @@ pub(super) fn targets(
                 "pod {name} {} {host}",
                 host_port(&ip.to_string(), PORT)
             ));
-            targets.extend(node_ip.zip(node_port).map(|(node_ip, node_port)| {
-                format!(
-                    "nodeport {name} {}",
-                    std::net::SocketAddr::new(node_ip, node_port as u16)
-                )
-            }));
+            if let (Some(node_ip), Some(node_port)) = (node_ip, node_port) {
+                let address = std::net::SocketAddr::new(node_ip, node_port as u16);
+                targets.push(format!("nodeport {name} {address}"));
+            }
         }
     }
     targets

@@ -1,13 +1,14 @@
 //! Finds add-ons that depend on something their nodes do not provide: another runtime's socket,
 //! calls to a CNI plugin, or a kubelet process.
 //!
-//! Such an add-on installs without an error. It is recognized by the `hostPath` volumes or the command of its pods.
+//! Such an add-on installs without an error. It is recognized by the `hostPath` volumes or the
+//! command of its pods.
 
 use crate::doctor::findings::{Finding, Severity};
 use caravel_client::{Api, Kubeconfig, connect};
 use caravel_net::node::POD_NETWORK;
 use caravel_pod::status::{is_terminal, phase};
-use k8s_openapi::api::core::v1::{Container, HostPathVolumeSource, Node, Pod};
+use k8s_openapi::api::core::v1::{Container, HostPathVolumeSource, Node, Pod, PodSpec};
 use kube::api::ListParams;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -66,8 +67,8 @@ const UPSTREAM_KUBELET: &str = "stock";
 /// Findings by code and subject, so that a workload is reported once for all its pods.
 type Findings = BTreeMap<(&'static str, String), Finding>;
 
-/// Returns no findings if the user may not list nodes and pods. Another of doctor's checks already
-/// reports that missing permission.
+/// Returns what was found before any error or timeout. If the user may not list nodes and pods,
+/// another of doctor's checks reports that.
 pub async fn findings(kubeconfig: &Kubeconfig) -> Vec<Finding> {
     let mut found = Findings::new();
     let _ = tokio::time::timeout(TIMEOUT, Box::pin(search(kubeconfig, &mut found))).await;
@@ -79,22 +80,23 @@ async fn search(kubeconfig: &Kubeconfig, found: &mut Findings) -> anyhow::Result
     let nodes = Api::<Node>::all(client.clone())
         .list(&ListParams::default())
         .await?;
-    let modes = PodNetworkModes::from_iter(nodes.items.into_iter().filter_map(pod_network));
+    let modes = PodNetworkModes::from_iter(nodes.items.into_iter().filter_map(name_and_mode));
     let pods = Api::<Pod>::all(client);
-    let mut page = Some(ListParams::default().limit(PAGE_SIZE));
-    while let Some(params) = page {
+    let mut params = ListParams::default().limit(PAGE_SIZE);
+    loop {
         let list = pods.list(&params).await?;
         for finding in list.items.iter().flat_map(|pod| of_pod(pod, &modes)) {
             let key = (finding.code, finding.subject.clone());
             found.entry(key).or_insert(finding);
         }
-        let token = list.metadata.continue_.filter(|token| !token.is_empty());
-        page = token.map(|token| params.continue_token(&token));
+        match list.metadata.continue_ {
+            Some(token) if !token.is_empty() => params = params.continue_token(&token),
+            _ => return Ok(()),
+        }
     }
-    Ok(())
 }
 
-fn pod_network(node: Node) -> Option<(String, String)> {
+fn name_and_mode(node: Node) -> Option<(String, String)> {
     if !caravel_net::node::is_caravel(&node) {
         return Some((node.metadata.name?, UPSTREAM_KUBELET.to_owned()));
     }
@@ -109,114 +111,166 @@ fn pod_network(node: Node) -> Option<(String, String)> {
     ))
 }
 
+/// Runs three independent checks on a pod that has not terminated.
 fn of_pod(pod: &Pod, modes: &PodNetworkModes) -> Vec<Finding> {
-    let Some(spec) = (pod.spec.as_ref()).filter(|_| !is_terminal(pod)) else {
+    let Some(spec) = &pod.spec else {
         return Vec::new();
     };
-    let volumes = spec.volumes.iter().flatten();
-    let paths = Vec::from_iter(volumes.filter_map(|volume| volume.host_path.as_ref()));
-    let containers = spec
-        .init_containers
-        .iter()
-        .flatten()
-        .chain(&spec.containers);
-    let images = Vec::from_iter(containers.filter_map(|container| container.image.as_deref()));
-    let has_image = |part: &str| images.iter().any(|image| image.contains(part));
-    let mut owners = pod.metadata.owner_references.iter().flatten();
-    let owner = owners.find(|owner| owner.controller == Some(true) && owner.kind != "Node");
-    let (kind, name) = match owner {
-        Some(owner) => (owner.kind.as_str(), owner.name.as_str()),
-        None => ("Pod", pod.metadata.name.as_deref().unwrap_or_default()),
-    };
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let notice = |code, message: String, remedy: String| {
-        let subject = format!("{kind} {namespace}/{name}");
-        Finding {
-            severity: Severity::Notice,
-            code,
-            message: format!("{subject} {message}"),
-            subject,
-            remedy,
-        }
-    };
-
+    if is_terminal(pod) {
+        return Vec::new();
+    }
+    let add_on = AddOn::new(pod, spec);
     let mode = spec.node_name.as_ref().and_then(|node| modes.get(node));
     let is_on_caravel = mode.is_none_or(|mode| mode != UPSTREAM_KUBELET);
     let mut found = Vec::new();
-    if is_on_caravel && let Some((path, runtime)) = absent_runtime(&paths, phase(pod) == "Running")
-    {
-        let remedy = match NEED_MORE_THAN_CRI
+    if is_on_caravel {
+        found.extend(add_on.check_runtime_socket());
+    }
+    if let (Some(node), Some(mode)) = (&spec.node_name, mode) {
+        found.extend(add_on.check_cni_plugin(node, mode));
+    }
+    if is_on_caravel {
+        found.extend(add_on.check_kubelet_process());
+    }
+    found
+}
+
+/// A pod that may belong to an add-on.
+struct AddOn<'a> {
+    pod: &'a Pod,
+    spec: &'a PodSpec,
+    host_paths: Vec<&'a HostPathVolumeSource>,
+}
+
+impl<'a> AddOn<'a> {
+    fn new(pod: &'a Pod, spec: &'a PodSpec) -> Self {
+        let volumes = spec.volumes.iter().flatten();
+        let host_paths = Vec::from_iter(volumes.filter_map(|volume| volume.host_path.as_ref()));
+        Self {
+            pod,
+            spec,
+            host_paths,
+        }
+    }
+
+    /// Reports a pod that mounts the socket of another container runtime.
+    fn check_runtime_socket(&self) -> Option<Finding> {
+        let is_running = phase(self.pod) == "Running";
+        let (path, runtime) = missing_runtime_socket(&self.host_paths, is_running)?;
+        let known_add_on = NEED_MORE_THAN_CRI
             .iter()
-            .find(|(image, _)| has_image(image))
-        {
+            .find(|(fragment, _)| self.has_image(fragment));
+        let remedy = match known_add_on {
             Some((_, instead)) => format!("it needs more than the CRI: {instead}"),
             None => format!(
                 "if it can use a CRI socket, as Falco, Datadog and crictl can, give it {CRI_SOCKET} by mounting the directory /run/caravel/cri (docs/operate/add-ons.md)"
             ),
         };
         let message = format!("mounts {path:.200}, but Caravel runs no containers with {runtime}");
-        found.push(notice("addon-runtime-socket", message, remedy));
+        Some(self.notice("addon-runtime-socket", &message, &remedy))
     }
-    let configures_cni =
-        (paths.iter()).any(|source| Path::new(&source.path).ends_with("cni/net.d"));
-    let node = (spec.node_name.as_ref()).filter(|_| configures_cni && kind == "DaemonSet");
-    match node.and_then(|node| Some((node, modes.get(node)?.as_str()))) {
-        Some((node, "builtin" | "chained"))
-            if FULL_NETWORK_CNI_IMAGES.into_iter().any(has_image) =>
-        {
+
+    /// Reports a pod that installs a CNI plugin that its node does not call, or that crashes.
+    fn check_cni_plugin(&self, node: &str, mode: &str) -> Option<Finding> {
+        let (kind, _) = self.workload();
+        let mounts_cni_config = self
+            .host_paths
+            .iter()
+            .any(|source| Path::new(&source.path).ends_with("cni/net.d"));
+        if !mounts_cni_config || kind != "DaemonSet" {
+            return None;
+        }
+        let has_image = |fragment: &str| self.has_image(fragment);
+        let provides_whole_network = FULL_NETWORK_CNI_IMAGES.into_iter().any(has_image);
+        if provides_whole_network && matches!(mode, "builtin" | "chained") {
             let message = format!("installs a pod network, but node {node} uses the built-in one");
             let remedy =
                 "set `pod-network: cni` on the nodes, or uninstall it (docs/operate/add-ons.md)";
-            found.push(notice("addon-cni-unused", message, remedy.to_owned()));
+            return Some(self.notice("addon-cni-unused", &message, remedy));
         }
-        Some((node, "builtin")) => {
+        if mode == "builtin" {
             let remedy = if CHAINABLE_CNI_IMAGES.into_iter().any(has_image) {
                 "set `pod-network: chained` on the nodes (docs/operate/add-ons.md)"
             } else {
                 "set `pod-network: cni` on the nodes if it is to be their network, or `chained` if it adds to the built-in one (docs/operate/add-ons.md)"
             };
             let message = format!("installs a CNI plugin, but node {node} calls none");
-            found.push(notice("addon-cni-unused", message, remedy.to_owned()));
+            return Some(self.notice("addon-cni-unused", &message, remedy));
         }
         // The node is Ready as soon as the CNI configuration exists. An init container often writes
         // that file, so readiness does not show that the plugin works.
-        Some((node, _)) if is_crashing(pod) => {
-            let message = format!(
-                "installs a CNI plugin and keeps crashing on node {node}, where new pods may get no network"
-            );
-            let pod_name = pod.metadata.name.as_deref().unwrap_or_default();
-            let remedy = format!(
-                "see `kubectl logs -n {namespace} {pod_name}`. A common cause is an address range other than `cluster-cidr`"
-            );
-            found.push(Finding {
-                severity: Severity::Problem,
-                ..notice("addon-cni-crashing", message, remedy)
-            });
+        if !is_crashing(self.pod) {
+            return None;
         }
-        _ => {}
+        let message = format!(
+            "installs a CNI plugin and keeps crashing on node {node}, where new pods may get no network"
+        );
+        let namespace = self.pod.metadata.namespace.as_deref().unwrap_or_default();
+        let pod_name = self.pod.metadata.name.as_deref().unwrap_or_default();
+        let remedy = format!(
+            "see `kubectl logs -n {namespace} {pod_name}`. A common cause is an address range other than `cluster-cidr`"
+        );
+        Some(Finding {
+            severity: Severity::Problem,
+            ..self.notice("addon-cni-crashing", &message, &remedy)
+        })
     }
-    if is_on_caravel && spec.containers.iter().any(searches_for_kubelet) {
+
+    /// Reports a pod that needs a kubelet process.
+    fn check_kubelet_process(&self) -> Option<Finding> {
+        if !self.spec.containers.iter().any(searches_for_kubelet) {
+            return None;
+        }
         let message = "searches for a kubelet process, which Caravel does not have";
         let remedy = "install Longhorn with `csi.kubeletRootDir=/var/lib/kubelet`";
-        found.push(notice(
-            "addon-kubelet-process",
-            message.to_owned(),
-            remedy.to_owned(),
-        ));
+        Some(self.notice("addon-kubelet-process", message, remedy))
     }
-    found
+
+    fn has_image(&self, fragment: &str) -> bool {
+        let init_containers = self.spec.init_containers.iter().flatten();
+        init_containers
+            .chain(&self.spec.containers)
+            .filter_map(|container| container.image.as_deref())
+            .any(|image| image.contains(fragment))
+    }
+
+    /// Returns the kind and name of the pod's controller, or else of the pod itself. The Node that
+    /// owns a mirror pod does not count as a controller.
+    fn workload(&self) -> (&str, &str) {
+        let metadata = &self.pod.metadata;
+        let mut owners = metadata.owner_references.iter().flatten();
+        match owners.find(|owner| owner.controller == Some(true) && owner.kind != "Node") {
+            Some(owner) => (owner.kind.as_str(), owner.name.as_str()),
+            None => ("Pod", metadata.name.as_deref().unwrap_or_default()),
+        }
+    }
+
+    fn notice(&self, code: &'static str, message: &str, remedy: &str) -> Finding {
+        let (kind, name) = self.workload();
+        let namespace = self.pod.metadata.namespace.as_deref().unwrap_or_default();
+        let subject = format!("{kind} {namespace}/{name}");
+        Finding {
+            severity: Severity::Notice,
+            code,
+            message: format!("{subject} {message}"),
+            subject,
+            remedy: remedy.to_owned(),
+        }
+    }
 }
 
 fn is_crashing(pod: &Pod) -> bool {
-    let statuses = pod
-        .status
-        .iter()
-        .flat_map(|status| [&status.init_container_statuses, &status.container_statuses]);
-    statuses.flatten().flatten().any(|container| {
+    let Some(status) = &pod.status else {
+        return false;
+    };
+    let init_containers = status.init_container_statuses.iter().flatten();
+    let main_containers = status.container_statuses.iter().flatten();
+    init_containers.chain(main_containers).any(|container| {
         let state = container.state.clone().unwrap_or_default();
         let reason = state.waiting.and_then(|waiting| waiting.reason);
         let has_failed = state.terminated.is_some_and(|end| end.exit_code != 0);
-        reason.as_deref() == Some("CrashLoopBackOff") || has_failed && container.restart_count > 0
+        let has_failed_again = has_failed && container.restart_count > 0;
+        reason.as_deref() == Some("CrashLoopBackOff") || has_failed_again
     })
 }
 
@@ -235,10 +289,11 @@ fn searches_for_kubelet(container: &Container) -> bool {
 /// Returns the first of `paths` that is another runtime's socket, and that runtime. Returns `None`
 /// if Caravel's socket is also mounted: monitoring agents mount every socket that they support, and
 /// need only one.
-fn absent_runtime<'a>(
+fn missing_runtime_socket<'a>(
     paths: &[&'a HostPathVolumeSource],
     is_running: bool,
 ) -> Option<(&'a str, &'static str)> {
+    // `/var/run` is another name for `/run`.
     let is_below = |source: &HostPathVolumeSource, base: &str| {
         let path = Path::new(&source.path);
         path.starts_with(base) || path.starts_with(format!("/var{base}"))
@@ -262,7 +317,7 @@ mod tests {
 
     #[test]
     fn longhorn_needs_the_kubelets_directory() {
-        for (command, variable, findings) in [
+        for (command, env_name, expected_count) in [
             ("longhorn-manager -d deploy-driver", "NODE_NAME", 1),
             ("longhorn-manager -d deploy-driver", "KUBELET_ROOT_DIR", 0),
             (
@@ -273,11 +328,11 @@ mod tests {
             ("longhorn-manager -d daemon", "NODE_NAME", 0),
         ] {
             let command = Vec::from_iter(command.split(' '));
-            let container = json!({"name": "a", "command": command, "env": [{"name": variable}]});
+            let container = json!({"name": "a", "command": command, "env": [{"name": env_name}]});
             let pod = serde_json::from_value(json!({"spec": {"containers": [container]}})).unwrap();
             assert_eq!(
                 of_pod(&pod, &PodNetworkModes::new()).len(),
-                findings,
+                expected_count,
                 "{command:?}"
             );
         }
@@ -306,6 +361,7 @@ mod tests {
                 "Running",
                 Some(CRI_SOCKET),
             ),
+            // Caravel's socket is mounted too.
             (
                 "/run/containerd /run/caravel/cri",
                 "falco",
@@ -321,6 +377,7 @@ mod tests {
                 "Pending",
                 Some("embedded-registry"),
             ),
+            // The pod runs, so the socket exists.
             (
                 "/var/run/docker.sock:Socket",
                 "runner",
@@ -328,6 +385,7 @@ mod tests {
                 "Running",
                 None,
             ),
+            // These paths only resemble those of a runtime's socket.
             (
                 "/run /var/lib/docker/containers /run/containerd-x",
                 "fluent-bit",
@@ -378,7 +436,8 @@ mod tests {
             });
             let found = of_pod(&serde_json::from_value(pod).unwrap(), &modes);
             assert_eq!(found.len(), usize::from(remedy.is_some()), "{paths}");
-            for (finding, remedy) in found.iter().zip(remedy) {
+            if let Some(remedy) = remedy {
+                let finding = &found[0];
                 assert_eq!(finding.subject, "DaemonSet a/b");
                 assert!(finding.remedy.contains(remedy), "{finding:?}");
             }

@@ -42,9 +42,10 @@ pub(crate) async fn request<T: DeserializeOwned>(
                 .await?,
         )
     });
-    let response = tokio::time::timeout(TIMEOUT, response).await.ok();
-    let body =
-        response.with_context(|| format!("no response within {} s", TIMEOUT.as_secs()))??;
+    let Ok(result) = tokio::time::timeout(TIMEOUT, response).await else {
+        anyhow::bail!("no response within {} s", TIMEOUT.as_secs());
+    };
+    let body = result?;
     serde_json::from_str(&body)
         .ok()
         .context("a server runs a release without this check")

@@ -61,6 +61,7 @@ fn evaluate(report: &Report, now: i64) -> Vec<Finding> {
     findings
 }
 
+/// Replaces the findings beyond `MAX_NAMED` by one notice that counts them.
 fn truncated(mut findings: Vec<Finding>) -> Vec<Finding> {
     let omitted = findings.split_off(MAX_NAMED.min(findings.len()));
     findings.extend(omitted.first().map(|first| Finding {
@@ -124,6 +125,7 @@ mod tests {
             (json!({"sites": [site]}), 40, 1, "expires at 1970-01-01T00:01:00Z"),
             (json!({"sites": [site]}), 61, 1, "expired at 1970-01-01T00:01:00Z"),
             (json!({"failingOrders": [order]}), 0, 1, "shop/tls gets no new certificate: dns: NXDOMAIN"),
+            // The findings are 20 certificates, the notice about the other 10, and the order.
             (json!({"sites": vec![&site; 30], "failingOrders": [order]}), 61, 22, "at least 10 more"),
         ];
         for (report, now, count, expected) in cases {

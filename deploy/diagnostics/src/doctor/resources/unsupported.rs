@@ -49,14 +49,14 @@ async fn search(kubeconfig: &Kubeconfig, found: &mut Vec<Finding>) -> anyhow::Re
         );
         let resource = ApiResource::from_gvk_with_plural(&kind, &resource_type.plural);
         let api = Api::<DynamicObject>::all_with(client.clone(), &resource);
-        let mut page = Some(ListParams::default().limit(PAGE));
-        while let Some(params) = page {
+        let mut next_request = Some(ListParams::default().limit(PAGE));
+        while let Some(params) = next_request {
             let list = api.list(&params).await?;
             for object in &list.items {
                 found.extend(of_object(resource_type, &serde_json::to_value(object)?));
             }
             let token = list.metadata.continue_.filter(|token| !token.is_empty());
-            page = token.map(|token| params.continue_token(&token));
+            next_request = token.map(|token| params.continue_token(&token));
         }
     }
     Ok(())

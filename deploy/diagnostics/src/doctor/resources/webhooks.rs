@@ -38,6 +38,7 @@ pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
             tokio::time::timeout(TIMEOUT, report(kubeconfig, &server.member.api_url))
         }))
         .await;
+    // The two `flatten`s drop the timeouts and the failed requests.
     let webhooks = reports
         .into_iter()
         .flatten()
@@ -48,21 +49,26 @@ pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
 
 /// Returns one finding for all webhooks of a configuration that fail for the same reason.
 fn grouped(webhooks: impl Iterator<Item = Webhook>) -> Vec<Finding> {
-    let failing = webhooks.filter(|hook| hook.error.is_some());
-    let each = failing.map(|hook| {
-        (
-            (hook.kind.clone(), hook.name.clone(), hook.webhook.clone()),
-            hook,
-        )
-    });
+    // The map removes the duplicates that several servers report.
+    let mut distinct = BTreeMap::new();
+    for hook in webhooks.filter(|hook| hook.error.is_some()) {
+        let key = (hook.kind.clone(), hook.name.clone(), hook.webhook.clone());
+        distinct.insert(key, hook);
+    }
+    // A group is stored as its first webhook, and the others' names are appended to that webhook's
+    // name. So the webhooks `a` and `b` become one with the name `a, b`.
     let mut groups = BTreeMap::<_, Webhook>::new();
-    // Collecting into a map removes the duplicates that several servers report.
-    for ((kind, name, webhook), hook) in each.collect::<BTreeMap<_, _>>() {
+    for ((kind, name, hook_name), hook) in distinct {
         let key = (kind, name, hook.failure_policy.clone(), hook.error.clone());
-        let join = |first: &mut Webhook| {
-            first.webhook = (first.webhook.take().zip(webhook)).map(|(a, b)| format!("{a}, {b}"));
+        let append_name = |first: &mut Webhook| {
+            first.webhook = match (&first.webhook, hook_name) {
+                (Some(earlier_names), Some(hook_name)) => {
+                    Some(format!("{earlier_names}, {hook_name}"))
+                }
+                _ => None,
+            };
         };
-        groups.entry(key).and_modify(join).or_insert(hook);
+        groups.entry(key).and_modify(append_name).or_insert(hook);
     }
     groups.into_values().filter_map(finding).collect()
 }
