@@ -7,6 +7,7 @@ use crate::network::links;
 use crate::record::Record;
 use anyhow::Context as _;
 use std::fs;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 const KILL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -32,9 +33,13 @@ pub fn down(layout: &Layout) -> anyhow::Result<()> {
     if record.is_some_and(|record| record.forwarding_was_off) && !other_labs_exist()? {
         let _ = fs::write(FORWARDING, "0");
     }
-    match caravel_tree::remove(layout.dir()) {
+    remove_dir_if_present(layout.dir())
+}
+
+fn remove_dir_if_present(dir: &Path) -> anyhow::Result<()> {
+    match caravel_tree::remove(dir) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("remove {}", layout.dir().display()))
+            Err(error).with_context(|| format!("remove {}", dir.display()))
         }
         _ => Ok(()),
     }
@@ -44,25 +49,19 @@ pub fn down(layout: &Layout) -> anyhow::Result<()> {
 /// killed first, because they could create more mounts, links and cgroups.
 pub fn remove_all(layout: &Layout) -> anyhow::Result<()> {
     let begun = Instant::now();
-    let step = |what: &str| tracing::debug!(after = ?begun.elapsed(), "{what}");
+    let log_step = |what: &str| tracing::debug!(after = ?begun.elapsed(), "{what}");
     cgroups::kill_all(&layout.cgroup(), KILL_TIMEOUT)?;
-    step("stopped the processes");
+    log_step("stopped the processes");
     // Bind mounts in the lab's directory keep the Linux namespaces of the lab's hosts alive.
     // Removing the bind mounts releases each namespace, with all the mounts inside it.
     mounts::detach_below(layout.dir())?;
-    step("unpinned the namespaces");
+    log_step("unpinned the namespaces");
     links::remove(layout)?;
-    step("removed links and rules");
+    log_step("removed links and rules");
     cgroups::remove(&layout.cgroup())?;
-    step("removed the cgroups");
+    log_step("removed the cgroups");
     for dir in ["hosts", "pids", "ns"] {
-        let dir = layout.dir().join(dir);
-        match caravel_tree::remove(&dir) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(error).with_context(|| format!("remove {}", dir.display()));
-            }
-            _ => {}
-        }
+        remove_dir_if_present(&layout.dir().join(dir))?;
     }
     Ok(())
 }

@@ -31,7 +31,7 @@ pub fn exports(layout: &Layout) -> anyhow::Result<String> {
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
         Ok(path.to_string_lossy().into_owned())
     };
-    let mut all = vec![
+    let mut variables = vec![
         (
             "KUBECONFIG",
             layout.kubeconfig().to_string_lossy().into_owned(),
@@ -64,9 +64,9 @@ pub fn exports(layout: &Layout) -> anyhow::Result<String> {
         ("ACC_EXTERNAL_HOST", format!("www.{ZONE}")),
     ];
     if record.nodes().count() >= 3 {
-        all.push(("ACC_MULTI_NODE", "1".to_owned()));
+        variables.push(("ACC_MULTI_NODE", "1".to_owned()));
     }
-    Ok(all
+    Ok(variables
         .iter()
         .map(|(name, value)| format!("export {name}={}\n", quote(value)))
         .collect())

@@ -31,7 +31,8 @@ impl Layout {
     pub fn new(dir: &Path) -> anyhow::Result<Self> {
         let dir = std::path::absolute(dir)?;
         let dir = dir.canonicalize().unwrap_or(dir);
-        for (host_path, _) in PRIVATE_DIRECTORIES.iter().chain(&[("/run", "")]) {
+        let host_paths = PRIVATE_DIRECTORIES.iter().map(|(host_path, _)| *host_path);
+        for host_path in host_paths.chain(["/run"]) {
             anyhow::ensure!(
                 !dir.starts_with(host_path),
                 "a lab cannot be inside {host_path}: every host has its own; choose another --dir"
@@ -76,8 +77,8 @@ impl Layout {
         self.dir.join("hosts").join(host)
     }
 
-    /// Translates the path `on_host`, which must be in one of the [`PRIVATE_DIRECTORIES`]
-    /// directories, to its path outside the host.
+    /// Translates the path `on_host`, which must be in one of the [`PRIVATE_DIRECTORIES`], to
+    /// its path outside the host.
     pub fn host_file(&self, host: &str, on_host: &str) -> Option<PathBuf> {
         PRIVATE_DIRECTORIES.iter().find_map(|(host_path, dir)| {
             Path::new(on_host)

@@ -96,6 +96,7 @@ impl Record {
             .with_context(|| format!("the lab has no host {name:?}; its hosts are {}", names()))
     }
 
+    /// The position of the host in `hosts`, or 0 if there is no such host.
     pub fn index(&self, name: &str) -> usize {
         self.hosts
             .iter()
@@ -158,23 +159,37 @@ impl Record {
 /// are assigned to the segments round-robin. With several segments, `router` has the address .2 in
 /// each segment.
 pub fn hosts(subnets: &[Ipv4Net], servers: usize, nodes: usize) -> Vec<Host> {
-    let router = (subnets.len() > 1).then(|| Host {
-        name: "router".into(),
-        role: Role::Router,
-        address: nth(subnets[0], 2),
-        nat: None,
-    });
-    let host = |role: Role, i: usize, base: u32, subnet| Host {
-        name: format!("{}-{i}", role.command()),
+    let numbered = |role: Role, number: usize, address: Ipv4Addr| Host {
+        name: format!("{}-{number}", role.command()),
         role,
-        address: nth(subnet, base + i as u32),
+        address,
         nat: None,
     };
-    (1..=servers)
-        .map(|i| host(Role::Server, i, 10, subnets[0]))
-        .chain((1..=nodes).map(|i| host(Role::Node, i, 100, subnets[(i - 1) % subnets.len()])))
-        .chain(router)
-        .collect()
+    let mut all = Vec::new();
+    for number in 1..=servers {
+        all.push(numbered(
+            Role::Server,
+            number,
+            nth(subnets[0], 10 + number as u32),
+        ));
+    }
+    for number in 1..=nodes {
+        let subnet = subnets[(number - 1) % subnets.len()];
+        all.push(numbered(
+            Role::Node,
+            number,
+            nth(subnet, 100 + number as u32),
+        ));
+    }
+    if subnets.len() > 1 {
+        all.push(Host {
+            name: "router".into(),
+            role: Role::Router,
+            address: nth(subnets[0], 2),
+            nat: None,
+        });
+    }
+    all
 }
 
 /// Returns the IPv6 address that corresponds to a host's IPv4 address, with a /64 for each segment:
@@ -182,10 +197,12 @@ pub fn hosts(subnets: &[Ipv4Net], servers: usize, nodes: usize) -> Vec<Host> {
 pub fn ipv6(address: Ipv4Addr) -> Ipv6Addr {
     // Each decimal digit of an octet becomes a hexadecimal digit, so that both addresses look
     // alike.
-    let [_, b, c, d] = address
-        .octets()
-        .map(u16::from)
-        .map(|n| ((n / 100) << 8) | ((n / 10 % 10) << 4) | (n % 10));
+    let with_same_digits = |octet: u8| {
+        let octet = u16::from(octet);
+        let (hundreds, tens, ones) = (octet / 100, octet / 10 % 10, octet % 10);
+        hundreds * 0x100 + tens * 0x10 + ones
+    };
+    let [_, b, c, d] = address.octets().map(with_same_digits);
     Ipv6Addr::new(0xfdca, 0, b, c, 0, 0, 0, d)
 }
 

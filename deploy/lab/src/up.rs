@@ -5,6 +5,14 @@
 //! simulates a server, a node or a router. The namespaces are *pinned*, which means kept alive by
 //! bind mounts. The lab's `Record` is its saved description, `lab.json`, and its `Layout` gives the
 //! paths of its files.
+//!
+//! [`up`] is the entry point. It calls `resume` for a lab that already exists, and otherwise
+//! `build`:
+//!
+//! 1. `allocate` chooses the subnets and the API's port, saves the record, and creates the bridges.
+//! 2. `build` creates each host, and writes its configuration.
+//! 3. `start` starts the servers and then the nodes, and waits for them. `resume` repeats only
+//!    this.
 
 use crate::down;
 use crate::faults::disk;
@@ -126,12 +134,11 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> anyhow::Result<()> {
             .hosts
             .iter()
             .all(|host| layout.pin(&host.name, "mnt").exists());
-        if pinned
-            && record.servers().count() == options.servers
+        let has_same_topology = record.servers().count() == options.servers
             && record.nodes().count() == options.nodes
             && record.subnets().count() == options.segments
-            && record.has_nat() == options.nat
-        {
+            && record.has_nat() == options.nat;
+        if pinned && has_same_topology {
             check_config_unchanged(layout, &record, options)?;
             return resume(layout, &record, options.plugin()).await;
         }
@@ -253,6 +260,7 @@ async fn resume(layout: &Layout, record: &Record, plugin: Option<Cni>) -> anyhow
     Ok(())
 }
 
+/// Starts the daemons that are not running, and waits until the servers and nodes are up.
 async fn start(
     layout: &Layout,
     record: &Record,
@@ -263,14 +271,17 @@ async fn start(
     // An existing cluster needs a quorum, so all its servers start at once. A new cluster starts
     // with only its first server.
     let cluster_exists = layout.kubeconfig().exists();
-    for server in record
-        .servers()
-        .take(if cluster_exists { usize::MAX } else { 1 })
-    {
+    let starting_at_once = if cluster_exists {
+        record.servers().count()
+    } else {
+        1
+    };
+    for server in record.servers().take(starting_at_once) {
         progress.say(&format!("starting {}", server.name));
         daemon::start(layout, server)?;
     }
     let client = wait_for_server(layout, record, first, progress).await?;
+    // In a new cluster, the other servers join one at a time, each with a token of its own.
     for server in record.servers().skip(1) {
         if daemon::running(layout, server).is_none() {
             if !has_token(layout, server) {
@@ -314,13 +325,13 @@ fn allocate(layout: &Layout, options: &UpOptions) -> anyhow::Result<Record> {
     let seed = u32::from_str_radix(layout.id(), 16).unwrap_or_default();
     let (mut taken, mut subnets) = (subnet::taken(&routes, &addresses), Vec::new());
     for _ in 0..options.segments {
-        subnets.push(
-            subnet::choose(&taken, seed)
-                .context("no /24 of 10.200.0.0/13 is free on this machine")?,
-        );
-        taken.extend(subnets.last());
+        let chosen = subnet::choose(&taken, seed)
+            .context("no /24 of 10.200.0.0/13 is free on this machine")?;
+        subnets.push(chosen);
+        taken.push(chosen);
     }
     let config_has_ipv6 = options.server_config.iter().any(|line| line.contains("::"));
+    // Let the kernel choose a free port. The lab's load balancer binds it later.
     let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
         .and_then(|l| l.local_addr())
         .context("find a free port")?
@@ -388,6 +399,7 @@ async fn wait_for_server(
         );
         if let Ok(text) = fs::read_to_string(&server_kubeconfig) {
             let kubeconfig = Kubeconfig::parse(&text)?;
+            // Check this server directly. The lab's kubeconfig names the load balancer instead.
             let direct = kubeconfig
                 .clone()
                 .at(&format!("https://{}:6443", server.address));
@@ -457,7 +469,8 @@ async fn wait_for_nodes(
             .await
             .map(|l| l.items)
             .unwrap_or_default();
-        // `workers` are all hosts that run pods, which can include servers.
+        // These are the hosts whose Node is missing or not yet up. `workers` are all hosts that run
+        // pods, which can include servers.
         let waiting: Vec<&Host> = record
             .workers()
             .filter(|host| {

@@ -24,7 +24,10 @@ use std::net::Ipv4Addr;
 use std::process::{Command, Stdio};
 
 const TABLE: &str = "caravel_cut";
-const SET: &str = "silenced";
+/// The sets of blocked source addresses. Only the IPv4 set counts the dropped packets.
+const IPV4_SET: &str = "silenced";
+const IPV6_SET: &str = "silenced6";
+const MAC_SET: &str = "silenced_mac";
 
 /// One direction of a partition: host `to` drops the packets from host `from`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -42,46 +45,45 @@ pub fn cut(layout: &Layout, from: &Host, to: &Host) -> anyhow::Result<()> {
         "{} cannot be cut from itself",
         from.name
     );
-    change(layout, to, &drop_rules(from.source()))
+    apply(layout, to, &commands_to_block(from.source()))
 }
 
 /// Makes `to` accept the packets from `from` again. Idempotent.
 pub fn heal(layout: &Layout, from: &Host, to: &Host) -> anyhow::Result<()> {
-    let address = from.source();
-    // The elements are added first, because deleting a missing element fails.
-    let rules = format!(
-        "{}delete element inet {TABLE} {SET} {{ {address} }}\ndelete element inet {TABLE} {SET}6 {{ {} }}\n\
-         delete element inet {TABLE} {SET}_mac {{ {} }}\n",
-        drop_rules(address),
-        ipv6(address),
-        mac_address(address)
-    );
-    change(layout, to, &rules)
+    // The addresses are blocked first, because deleting a missing element fails.
+    let block = commands_to_block(from.source());
+    let unblock = commands_to_unblock(from.source());
+    apply(layout, to, &format!("{block}{unblock}"))
 }
 
 /// Makes `host` accept the packets from all hosts again.
 pub fn heal_all(layout: &Layout, host: &Host) -> anyhow::Result<()> {
-    let rules = format!("add table inet {TABLE}\ndelete table inet {TABLE}\n");
-    change(layout, host, &rules)
+    // The table is added first, because deleting a missing table fails.
+    let commands = format!("add table inet {TABLE}\ndelete table inet {TABLE}\n");
+    apply(layout, host, &commands)
 }
 
 /// Lists the current cuts, in the order of the hosts.
 pub fn cuts(layout: &Layout, record: &Record) -> anyhow::Result<Vec<Cut>> {
     let mut all = Vec::new();
     for to in &record.hosts {
-        // `pin` is the file that refers to the host's network namespace. Skip a host without one.
-        if !layout.pin(&to.name, "net").exists() {
+        let network_namespace = layout.pin(&to.name, "net");
+        if !network_namespace.exists() {
             continue;
         }
-        let listed = nft(layout, &to.name, &["-j", "list", "ruleset", "inet"], "")?;
-        let listed: Value =
-            serde_json::from_slice(&listed).context("read the packet rules of a host")?;
-        let blocked = blocked_sources(&listed);
-        // A NAT router has the same source address as the node behind it. The router, whose own
-        // address is the NAT address, is skipped, so that the cut is listed only once.
-        let is_not_nat_router = |host: &&Host| host.nat != Some(host.address);
-        for from in record.hosts.iter().filter(is_not_nat_router) {
-            if let Some((_, dropped)) = blocked.iter().find(|(a, _)| *a == from.source()) {
+        let output = nft(layout, &to.name, &["-j", "list", "ruleset", "inet"], "")?;
+        let ruleset: Value =
+            serde_json::from_slice(&output).context("read the packet rules of a host")?;
+        let blocked = blocked_sources(&ruleset);
+        for from in &record.hosts {
+            // The packets of a NAT router and of the node behind it have the same source address.
+            // The cut is listed only for the node.
+            let is_nat_router = from.nat == Some(from.address);
+            if is_nat_router {
+                continue;
+            }
+            let source = from.source();
+            if let Some((_, dropped)) = blocked.iter().find(|(address, _)| *address == source) {
                 all.push(Cut {
                     from: from.name.clone(),
                     to: to.name.clone(),
@@ -93,35 +95,45 @@ pub fn cuts(layout: &Layout, record: &Record) -> anyhow::Result<Vec<Cut>> {
     Ok(all)
 }
 
-fn change(layout: &Layout, host: &Host, rules: &str) -> anyhow::Result<()> {
-    nft(layout, &host.name, &["-f", "-"], rules).map(drop)
+fn apply(layout: &Layout, host: &Host, commands: &str) -> anyhow::Result<()> {
+    nft(layout, &host.name, &["-f", "-"], commands)?;
+    Ok(())
 }
 
-fn drop_rules(from: Ipv4Addr) -> String {
+/// The chain's priority of -300 puts it before connection tracking.
+fn commands_to_block(source: Ipv4Addr) -> String {
+    let (source_ipv6, source_mac) = (ipv6(source), mac_address(source));
     format!(
         "add table inet {TABLE}\n\
-         add set inet {TABLE} {SET} {{ type ipv4_addr; counter; }}\n\
+         add set inet {TABLE} {IPV4_SET} {{ type ipv4_addr; counter; }}\n\
          add chain inet {TABLE} prerouting {{ type filter hook prerouting priority -300; }}\n\
          flush chain inet {TABLE} prerouting\n\
-         add rule inet {TABLE} prerouting ip saddr @{SET} drop\n\
-         add element inet {TABLE} {SET} {{ {from} }}\n\
-         add set inet {TABLE} {SET}6 {{ type ipv6_addr; }}\n\
-         add rule inet {TABLE} prerouting ip6 saddr @{SET}6 drop\n\
-         add element inet {TABLE} {SET}6 {{ {} }}\n\
-         add set inet {TABLE} {SET}_mac {{ type ether_addr; }}\n\
-         add rule inet {TABLE} prerouting ether saddr @{SET}_mac drop\n\
-         add element inet {TABLE} {SET}_mac {{ {} }}\n",
-        ipv6(from),
-        mac_address(from)
+         add rule inet {TABLE} prerouting ip saddr @{IPV4_SET} drop\n\
+         add element inet {TABLE} {IPV4_SET} {{ {source} }}\n\
+         add set inet {TABLE} {IPV6_SET} {{ type ipv6_addr; }}\n\
+         add rule inet {TABLE} prerouting ip6 saddr @{IPV6_SET} drop\n\
+         add element inet {TABLE} {IPV6_SET} {{ {source_ipv6} }}\n\
+         add set inet {TABLE} {MAC_SET} {{ type ether_addr; }}\n\
+         add rule inet {TABLE} prerouting ether saddr @{MAC_SET} drop\n\
+         add element inet {TABLE} {MAC_SET} {{ {source_mac} }}\n"
+    )
+}
+
+fn commands_to_unblock(source: Ipv4Addr) -> String {
+    let (source_ipv6, source_mac) = (ipv6(source), mac_address(source));
+    format!(
+        "delete element inet {TABLE} {IPV4_SET} {{ {source} }}\n\
+         delete element inet {TABLE} {IPV6_SET} {{ {source_ipv6} }}\n\
+         delete element inet {TABLE} {MAC_SET} {{ {source_mac} }}\n"
     )
 }
 
 /// Extracts from nft's JSON output each blocked address and its number of dropped packets.
-fn blocked_sources(listed: &Value) -> Vec<(Ipv4Addr, u64)> {
-    let objects = listed["nftables"].as_array().into_iter().flatten();
+fn blocked_sources(ruleset: &Value) -> Vec<(Ipv4Addr, u64)> {
+    let objects = ruleset["nftables"].as_array().into_iter().flatten();
     let sets = objects
         .filter_map(|object| object.get("set"))
-        .filter(|set| set["table"] == TABLE && set["name"] == SET);
+        .filter(|set| set["table"] == TABLE && set["name"] == IPV4_SET);
     let elements = sets.flat_map(|set| set["elem"].as_array().into_iter().flatten());
     elements
         .filter_map(|element| {
@@ -170,13 +182,13 @@ mod tests {
     #[test]
     fn cuts_are_read_from_the_kernels_set() {
         let element = |address: &str, packets: u64| json!({"elem": {"val": address, "counter": {"packets": packets, "bytes": 1}}});
-        let listed = json!({"nftables": [
+        let ruleset = json!({"nftables": [
             {"metainfo": {}},
-            {"set": {"table": "other", "name": SET, "elem": [element("10.0.0.9", 1)]}},
-            {"set": {"table": TABLE, "name": SET, "elem": [element("10.0.0.1", 7), element("10.0.0.2", 0)]}},
+            {"set": {"table": "other", "name": IPV4_SET, "elem": [element("10.0.0.9", 1)]}},
+            {"set": {"table": TABLE, "name": IPV4_SET, "elem": [element("10.0.0.1", 7), element("10.0.0.2", 0)]}},
         ]});
         let expected = [("10.0.0.1", 7), ("10.0.0.2", 0)].map(|(a, n)| (a.parse().unwrap(), n));
-        assert_eq!(blocked_sources(&listed), expected);
+        assert_eq!(blocked_sources(&ruleset), expected);
         assert_eq!(blocked_sources(&json!({"nftables": []})), []);
     }
 }

@@ -9,8 +9,8 @@
 //! eth0 egress -> TAP device -> relay (waits, or drops) -> TAP device -> eth0
 //! ```
 //!
-//! A `Record` lists the lab's hosts, and a `Layout` gives the paths of its files. `cut::nft` runs
-//! `nft` on one host.
+//! [`set`] saves the [`Delay`] in a file, and starts the process `caravel lab relay` on the sending
+//! host. That process runs [`relay`], which reads the file and creates the device and the rules.
 
 use crate::faults::cut;
 use crate::hosts::process::Process;
@@ -42,6 +42,9 @@ pub const ALL: &str = "all";
 /// The delay of one direction of a link. This direction adds half of the round-trip time and half
 /// of the jitter, and the opposite direction adds the rest. A delay to [`ALL`] has no opposite
 /// direction, so it adds the whole round-trip time and the whole jitter.
+///
+/// With a round trip of 100 ms and a jitter of 20 ms, a frame waits 40 to 60 ms, or 80 to 120 ms if
+/// the delay is to [`ALL`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Delay {
@@ -53,11 +56,11 @@ pub struct Delay {
 }
 
 /// Returns the name of the relay process and of its nftables table.
-fn name(from: &str, to: &str) -> String {
+fn relay_name(from: &str, to: &str) -> String {
     format!("delay-{from}-{to}")
 }
 
-fn file(layout: &Layout, from: &str, to: &str) -> PathBuf {
+fn delay_file(layout: &Layout, from: &str, to: &str) -> PathBuf {
     layout.host(from).join(format!("delay-{to}.json"))
 }
 
@@ -82,7 +85,10 @@ pub fn set(layout: &Layout, record: &Record, delay: &Delay) -> anyhow::Result<()
         "--loss must be between 0 and 100"
     );
     remove(layout, from, to)?;
-    let (name, file) = (name(&from.name, to), file(layout, &from.name, to));
+    let (name, file) = (
+        relay_name(&from.name, to),
+        delay_file(layout, &from.name, to),
+    );
     let mut command = enter::command(layout, &from.name, daemon::program()?.as_os_str())?;
     command
         .args(["lab", "relay", &from.name, to, "--dir"])
@@ -107,25 +113,26 @@ pub fn set(layout: &Layout, record: &Record, delay: &Delay) -> anyhow::Result<()
 
 /// Removes the delay of one direction, if it has one.
 pub fn remove(layout: &Layout, from: &Host, to: &str) -> anyhow::Result<()> {
-    let (name, file) = (name(&from.name, to), file(layout, &from.name, to));
+    let (name, file) = (
+        relay_name(&from.name, to),
+        delay_file(layout, &from.name, to),
+    );
     if !file.exists() {
         return Ok(());
     }
-    // `lab chaos` uses delays to `ALL`. Stop diverting frames, and give the relay time to send its
-    // queued frames before it is killed. Otherwise `lab chaos` would blame the application under
-    // test for their loss.
+    // A delay to `ALL` must end without losing frames. `lab chaos` injects such delays, and would
+    // blame the application under test for the loss. So stop diverting frames, and give the relay
+    // time to send its queued frames before it is killed.
     if to == ALL
         && let Ok(delay) = load(layout, &from.name, to)
-        && cut::nft(
-            layout,
-            &from.name,
-            &["flush", "chain", "netdev", &name, "divert"],
-            "",
-        )
-        .is_ok()
     {
-        sleep(Duration::from_millis(delay.round_trip_ms + delay.jitter_ms));
+        let stop_diverting = ["flush", "chain", "netdev", &name, "divert"];
+        let stopped = cut::nft(layout, &from.name, &stop_diverting, "");
+        if stopped.is_ok() {
+            sleep(Duration::from_millis(delay.round_trip_ms + delay.jitter_ms));
+        }
     }
+    // The table is added first, because deleting a missing table fails.
     let rules = format!("add table netdev {name}\ndelete table netdev {name}\n");
     cut::nft(layout, &from.name, &["-f", "-"], &rules)?;
     if let Some(relay) = Process::load(&layout.pid_file(&name)) {
@@ -135,9 +142,8 @@ pub fn remove(layout: &Layout, from: &Host, to: &str) -> anyhow::Result<()> {
 }
 
 fn load(layout: &Layout, from: &str, to: &str) -> anyhow::Result<Delay> {
-    Ok(serde_json::from_slice(&std::fs::read(file(
-        layout, from, to,
-    ))?)?)
+    let json = std::fs::read(delay_file(layout, from, to))?;
+    Ok(serde_json::from_slice(&json)?)
 }
 
 /// The delays in effect.
@@ -149,7 +155,9 @@ pub fn all(layout: &Layout, record: &Record) -> Vec<Delay> {
                 .chain([ALL])
                 .filter_map(move |to| load(layout, from, to).ok())
         })
-        .filter(|delay| Process::load(&layout.pid_file(&name(&delay.from, &delay.to))).is_some())
+        .filter(|delay| {
+            Process::load(&layout.pid_file(&relay_name(&delay.from, &delay.to))).is_some()
+        })
         .collect()
 }
 
@@ -157,12 +165,13 @@ pub fn all(layout: &Layout, record: &Record) -> Vec<Delay> {
 /// error.
 pub fn relay(layout: &Layout, from: &str, to: &str) -> anyhow::Result<()> {
     let (record, delay) = (Record::load(layout)?, load(layout, from, to)?);
-    let (link, directions) = match to {
+    // `tap_name` names the TAP device. `directions` is how many directions share the round-trip time.
+    let (tap_name, directions) = match to {
         ALL => (format!("delay-{ALL}"), 1),
         _ => (format!("delay{}", record.index(to)), 2),
     };
     let builder = tun_rs::DeviceBuilder::new()
-        .name(&link)
+        .name(&tap_name)
         .layer(tun_rs::Layer::L2);
     let tap = Arc::new(
         builder
@@ -172,31 +181,18 @@ pub fn relay(layout: &Layout, from: &str, to: &str) -> anyhow::Result<()> {
     );
     // Disable IPv6, so that the device has no address and sends no packets of its own. A kernel
     // without IPv6 lacks the file.
-    let _ = std::fs::write(format!("/proc/sys/net/ipv6/conf/{link}/disable_ipv6"), "1");
+    let _ = std::fs::write(
+        format!("/proc/sys/net/ipv6/conf/{tap_name}/disable_ipv6"),
+        "1",
+    );
     links::ip(
-        &format!("link set {link} txqueuelen {MAX_QUEUED_FRAMES} up\n"),
+        &format!("link set {tap_name} txqueuelen {MAX_QUEUED_FRAMES} up\n"),
         Command::new("ip"),
     )?;
-    let table = name(from, to);
-    let divert = if to == ALL {
-        format!("fwd to {link}")
-    } else {
-        let address = record.host(to)?.source();
-        let (address6, mac) = (ipv6(address), links::mac_address(address));
-        format!(
-            "ether daddr {mac} fwd to {link}; ip daddr {address} fwd to {link}; ip6 daddr {address6} fwd to {link}"
-        )
-    };
-    links::nft(&format!(
-        "table netdev {table} {{
-           chain divert {{
-             type filter hook egress device eth0 priority 0; meta mark {RELAYED_MARK} accept
-             {divert}
-           }}
-           chain relayed {{ type filter hook ingress device {link} priority 0; meta mark set {RELAYED_MARK} fwd to eth0; }}
-         }}\n"
-    ))?;
+    divert_to_tap(&record, from, to, &tap_name)?;
 
+    // The loop at the end reads each frame, and queues it with the time at which it is due. A
+    // second thread waits for that time, and writes the frame back.
     let (queue, frames) = mpsc::sync_channel::<(Instant, Vec<u8>)>(MAX_QUEUED_FRAMES);
     let out = tap.clone();
     spawn::thread(move || {
@@ -210,7 +206,8 @@ pub fn relay(layout: &Layout, from: &str, to: &str) -> anyhow::Result<()> {
     let mut buffer = vec![0; 1 << 16];
     loop {
         let length = tap.recv(&mut buffer)?;
-        if caravel_host::random::range(0.0..100.0) >= delay.loss_percent {
+        let is_delivered = caravel_host::random::range(0.0..100.0) >= delay.loss_percent;
+        if is_delivered {
             let round_trip =
                 Duration::from_millis(caravel_host::random::range(round_trips.clone()));
             // A frame is also lost if the queue is full.
@@ -220,4 +217,32 @@ pub fn relay(layout: &Layout, from: &str, to: &str) -> anyhow::Result<()> {
             ));
         }
     }
+}
+
+/// Creates the nftables table that sends the frames for `to` through the TAP device.
+fn divert_to_tap(record: &Record, from: &str, to: &str, tap_name: &str) -> anyhow::Result<()> {
+    let table = relay_name(from, to);
+    let divert = if to == ALL {
+        format!("fwd to {tap_name}")
+    } else {
+        // Match the other host's MAC address as well as its IP addresses, because traffic to its
+        // pods carries the pods' IP addresses.
+        let address = record.host(to)?.source();
+        let (address6, mac) = (ipv6(address), links::mac_address(address));
+        format!(
+            "ether daddr {mac} fwd to {tap_name}; ip daddr {address} fwd to {tap_name}; ip6 daddr {address6} fwd to {tap_name}"
+        )
+    };
+    // The chain `divert` forwards unmarked frames from eth0 to the TAP device. The chain `relayed`
+    // marks the frames that this process writes back, and forwards them to eth0.
+    links::nft(&format!(
+        "table netdev {table} {{
+           chain divert {{
+             type filter hook egress device eth0 priority 0; meta mark {RELAYED_MARK} accept
+             {divert}
+           }}
+           chain relayed {{ type filter hook ingress device {tap_name} priority 0; meta mark set {RELAYED_MARK} fwd to eth0; }}
+         }}\n"
+    ))?;
+    Ok(())
 }

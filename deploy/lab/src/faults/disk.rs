@@ -58,10 +58,10 @@ pub(crate) fn create(layout: &Layout, host: &Host, bytes: u64) -> anyhow::Result
 pub fn fill(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<()> {
     let device = |path: PathBuf| fs::metadata(path).ok().map(|metadata| metadata.dev());
     let is_mounted = device(mount_point(layout, host)) != device(layout.host(&host.name));
-    let bytes = record
-        .disk_size
-        .filter(|_| is_mounted)
-        .with_context(|| format!("{} has no disk of its own", host.name))?;
+    let bytes = match record.disk_size {
+        Some(bytes) if is_mounted => bytes,
+        _ => anyhow::bail!("{} has no disk of its own", host.name),
+    };
     let path = filler(layout, host);
     let file = fs::OpenOptions::new()
         .create(true)

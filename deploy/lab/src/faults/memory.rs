@@ -31,6 +31,7 @@ struct Version {
 }
 
 static VERSIONS: [Version; 2] = [
+    // cgroup v1
     Version {
         limit: "memory.limit_in_bytes",
         unlimited: "-1",
@@ -39,6 +40,7 @@ static VERSIONS: [Version; 2] = [
         swap_limit: "memory.memsw.limit_in_bytes",
         swap_limit_includes_memory: true,
     },
+    // cgroup v2
     Version {
         limit: "memory.max",
         unlimited: "max",
@@ -123,7 +125,8 @@ impl Controller {
     }
 }
 
-fn own_meminfo(layout: &Layout, host: &Host) -> PathBuf {
+/// The path of the copy that is mounted over the host's `/proc/meminfo`.
+fn fake_meminfo(layout: &Layout, host: &Host) -> PathBuf {
     layout.host(&host.name).join("meminfo")
 }
 
@@ -139,7 +142,8 @@ fn in_mount_namespace(layout: &Layout, host: &Host, program: &str) -> Command {
 
 /// Caps the host's memory. Call [`refresh`] every second from then on.
 pub fn cap(layout: &Layout, host: &Host) -> anyhow::Result<()> {
-    let (controller, path) = (Controller::of(layout, host)?, own_meminfo(layout, host));
+    let controller = Controller::of(layout, host)?;
+    let path = fake_meminfo(layout, host);
     write_meminfo(&path, HEADROOM)?;
     let mut mount = in_mount_namespace(layout, host, "mount");
     run_with_input(mount.arg("--bind").arg(&path).arg(MEMINFO), "")?;
@@ -149,12 +153,12 @@ pub fn cap(layout: &Layout, host: &Host) -> anyhow::Result<()> {
 /// Updates the free memory that a capped host sees.
 pub fn refresh(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     let available = Controller::of(layout, host)?.available()?;
-    write_meminfo(&own_meminfo(layout, host), available)
+    write_meminfo(&fake_meminfo(layout, host), available)
 }
 
 /// Removes the cap. Idempotent.
 pub fn release(layout: &Layout, host: &Host) -> anyhow::Result<()> {
-    let path = own_meminfo(layout, host);
+    let path = fake_meminfo(layout, host);
     if !path.exists() {
         return Ok(());
     }
@@ -176,16 +180,23 @@ fn write_meminfo(path: &Path, available: u64) -> anyhow::Result<()> {
 
 /// Lowers the free memory in the text of `/proc/meminfo` to `available` bytes.
 fn with_available(meminfo: &str, available: u64) -> String {
-    let lowered = |line: &str| {
-        let (name, value) = line.split_once(':')?;
-        let kib: u64 = value.trim().strip_suffix(" kB")?.parse().ok()?;
-        let (kib, width) = (kib.min(available >> 10), value.len() - " kB".len());
-        matches!(name, "MemFree" | "MemAvailable").then(|| format!("{name}:{kib:>width$} kB\n"))
-    };
     meminfo
         .lines()
-        .map(|line| lowered(line).unwrap_or_else(|| format!("{line}\n")))
+        .map(|line| lowered_line(line, available).unwrap_or_else(|| format!("{line}\n")))
         .collect()
+}
+
+/// Lowers a line such as `MemFree:   10 kB` to at most `available` bytes, and keeps its length.
+/// Returns `None` if the line is not about free memory.
+fn lowered_line(line: &str, available: u64) -> Option<String> {
+    let (name, value) = line.split_once(':')?;
+    if !matches!(name, "MemFree" | "MemAvailable") {
+        return None;
+    }
+    let real_kib: u64 = value.trim().strip_suffix(" kB")?.parse().ok()?;
+    let kib = real_kib.min(available / 1024);
+    let width = value.len() - " kB".len();
+    Some(format!("{name}:{kib:>width$} kB\n"))
 }
 
 #[cfg(test)]
@@ -203,10 +214,10 @@ mod tests {
 
     #[test]
     fn the_cap_is_just_above_the_working_set_on_both_cgroup_versions() {
-        let cap = (700 + HEADROOM).to_string();
-        // The rows are cgroup v1 and v2. `files` are the usage, the memory limit and the swap
-        // limit. `stat` is the content of `memory.stat`. `capped` and `uncapped` are the expected
-        // contents of the two limit files.
+        // The working set is a usage of 1000 bytes, less 300 bytes of inactive files.
+        let cap = (1000 - 300 + HEADROOM).to_string();
+        // The rows are cgroup v1 and v2. `stat` is the content of `memory.stat`. `capped` and
+        // `uncapped` are the expected contents of the two limit files.
         for (files, stat, capped, uncapped) in [
             (
                 [
@@ -225,6 +236,7 @@ mod tests {
                 "max",
             ),
         ] {
+            let [usage_file, limit_file, swap_limit_file] = files;
             let directory = tempfile::tempdir().unwrap();
             assert!(Controller::at(directory.path().into()).is_none());
             for file in files {
@@ -232,10 +244,12 @@ mod tests {
             }
             fs::write(directory.path().join("memory.stat"), stat).unwrap();
             let controller = Controller::at(directory.path().into()).unwrap();
-            let limits = || [files[1], files[2]].map(|file| controller.read(file).unwrap());
+            let limits =
+                || [limit_file, swap_limit_file].map(|file| controller.read(file).unwrap());
             controller.cap().unwrap();
             assert_eq!(limits(), capped);
-            controller.write(files[0], "1200").unwrap();
+            // The usage grows by 200 bytes.
+            controller.write(usage_file, "1200").unwrap();
             assert_eq!(controller.available().unwrap(), HEADROOM - 200);
             controller.uncap().unwrap();
             assert_eq!(limits(), [uncapped; 2]);

@@ -1,6 +1,15 @@
 //! Reboots or powers off a simulated host of a lab, which is a test cluster on one machine. The
 //! host's processes, mounts, `/run`, links and packet rules are lost. Its disk and address stay,
-//! and it gets a new boot ID. While the host is off, a *marker* file exists in its directory.
+//! and it gets a new boot ID.
+//!
+//! While the host is off, a *marker* file exists in its directory. The marker's content decides
+//! what powers the host on again:
+//!
+//! ```text
+//! function      marker        powered on by
+//! power_off     empty         daemon::start
+//! power_cycle   "rebooting"   daemon::start, or resume_boot (which `lab exec` calls)
+//! ```
 //!
 //! The machine's page cache is not dropped, so unsynced writes survive. `tests/chaos` tests the
 //! loss of such writes with a simulated disk.
@@ -23,16 +32,17 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(600);
 /// Lets the host's daemon stop its pods and exit, as an init system does before it kills what is left.
 pub fn shut_down(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     let runs_node = Record::load(layout)?.runs_node(host);
-    let Some(process) = daemon::running(layout, host).filter(|_| runs_node) else {
-        return daemon::stop(layout, host);
+    let process = match daemon::running(layout, host) {
+        Some(process) if runs_node => process,
+        // There are no pods to stop gracefully, so an ordinary stop suffices.
+        _ => return daemon::stop(layout, host),
     };
     // Resume the daemon in case it is paused. SIGPWR tells it that the machine is shutting down.
     daemon::resume(layout, host)?;
     process.end(Signal::SIGPWR, SHUTDOWN_TIMEOUT)
 }
 
-/// The marker's content while a host is in the middle of a reboot. The command `lab exec` powers
-/// such a host on, whereas it leaves a host off whose marker is empty.
+/// The marker's content while a host is in the middle of a reboot.
 const REBOOTING: &str = "rebooting";
 
 /// Cuts the host's power for a reboot. The host responds to no packet until [`daemon::start`] or
@@ -65,6 +75,7 @@ pub fn power_off(layout: &Layout, record: &Record, host: &Host) -> anyhow::Resul
     for pid in cgroups::processes(&cgroup) {
         let _ = kill(Pid::from_raw(pid), Signal::SIGSTOP);
     }
+    // Remove the links before the processes are killed, so that no peer sees a connection close.
     links::disconnect(layout, record, host);
     cgroups::kill_all(&cgroup, KILL_TIMEOUT)?;
     cgroups::remove(&cgroup)?;
@@ -80,5 +91,6 @@ pub fn power_off(layout: &Layout, record: &Record, host: &Host) -> anyhow::Resul
     let boot_id = std::fs::read("/proc/sys/kernel/random/uuid").context("generate a boot ID")?;
     let file = layout.boot_id(&host.name);
     std::fs::write(&file, boot_id).with_context(|| format!("write {}", file.display()))?;
+    // The marker exists, so the host's new links are attached to a bridge that drops all frames.
     host::create(layout, record, host).with_context(|| format!("boot {}", host.name))
 }

@@ -116,12 +116,12 @@ pub fn start(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     if let Some(directory) = upgraded_binary.parent() {
         fs::create_dir_all(directory)?;
     }
-    let program = if upgraded_binary.exists() {
+    let binary = if upgraded_binary.exists() {
         upgraded_binary.clone()
     } else {
         program()?
     };
-    let mut command = enter::command(layout, &host.name, program.as_os_str())?;
+    let mut command = enter::command(layout, &host.name, binary.as_os_str())?;
     // In a lab with NAT, the servers also run a node, which `caravel up` does in one process.
     let also_runs_node = host.role == Role::Server && Record::load(layout)?.has_nat();
     command.arg(if also_runs_node {
@@ -204,8 +204,12 @@ pub fn resume(layout: &Layout, host: &Host) -> anyhow::Result<()> {
 /// Prints the last lines of a log, and returns a phrase that refers to them, so that the error
 /// message can stay on one line.
 pub fn show_tail(log: &Path) -> String {
+    const SHOWN_LINES: usize = 15;
     let text = fs::read_to_string(log).unwrap_or_default();
     let lines: Vec<&str> = text.lines().collect();
-    eprintln!("{}", lines[lines.len().saturating_sub(15)..].join("\n"));
+    eprintln!(
+        "{}",
+        lines[lines.len().saturating_sub(SHOWN_LINES)..].join("\n")
+    );
     format!("the lines above are the end of {}", log.display())
 }

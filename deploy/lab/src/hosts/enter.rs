@@ -49,10 +49,11 @@ pub fn in_network<T: Send>(
 ) -> anyhow::Result<T> {
     let pin = layout.pin(host, "net");
     let file = File::open(&pin).with_context(|| format!("open {}", pin.display()))?;
-    spawn::on_own_thread(|| {
+    let result = spawn::on_own_thread(|| {
         setns(&file, CloneFlags::CLONE_NEWNET).with_context(|| format!("enter {host}"))?;
         anyhow::Ok(work()?)
-    })?
+    });
+    result.flatten()
 }
 
 /// Returns a command that runs outside any host, but in the lab's cgroup, so that `caravel lab
@@ -64,6 +65,7 @@ pub fn machine_command(layout: &Layout, program: &std::ffi::OsStr) -> anyhow::Re
 }
 
 /// Returns a command that joins `cgroup` and enters the namespaces of `pins` before it executes.
+/// Each pin comes with the flag for its type of namespace.
 fn command_in(
     cgroup: &str,
     pins: Vec<(File, CloneFlags)>,
@@ -79,12 +81,14 @@ fn command_in(
         })
         .collect::<anyhow::Result<Vec<_>>>()?;
     let mut command = Command::new(program);
-    // SAFETY: runs between fork and exec. It only makes system calls on files opened before the fork: no allocation, no lock.
+    // SAFETY: runs between fork and exec. It only makes system calls on files opened before the
+    // fork: no allocation, no lock.
     unsafe {
         command.pre_exec(move || {
             for mut procs_file in &procs_files {
-                // A hierarchy may refuse the process, as cgroup v2 does when v1 is mounted too. The
-                // other hierarchies suffice to find the process later.
+                // Writing 0 to `cgroup.procs` moves the writing process. A hierarchy may refuse
+                // that, as cgroup v2 does when v1 is mounted too. The other hierarchies suffice to
+                // find the process later.
                 let _ = procs_file.write_all(b"0");
             }
             // A process cannot enter a mount namespace while it shares its root and working

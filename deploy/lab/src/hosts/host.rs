@@ -18,6 +18,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+/// An argument of `mount` that is left out.
 const NONE: Option<&str> = None;
 
 /// Mounts the tmpfs on which namespaces are pinned. The mount is private, because a mount namespace
@@ -37,45 +38,53 @@ pub fn create_pins(layout: &Layout) -> anyhow::Result<()> {
         .with_context(|| format!("make {} private", pins.display()))
 }
 
-/// Creates a host, without starting its daemon.
+/// Creates a host, without starting its daemon:
+///
+/// 1. It creates the host's cgroup, directories and files on this machine.
+/// 2. It creates and pins the namespaces. Inside them, `prepare` mounts those directories and
+///    files.
+/// 3. It connects the host to the lab's network.
 pub fn create(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<()> {
-    let system = format!("{}/{}", layout.host_cgroup(&host.name), cgroups::SYSTEM);
-    cgroups::create(&system)?;
-    for (host_path, backing_name) in PRIVATE_DIRECTORIES {
-        match fs::create_dir_all(host_path) {
+    let host_dir = layout.host(&host.name);
+    let system_cgroup = format!("{}/{}", layout.host_cgroup(&host.name), cgroups::SYSTEM);
+    cgroups::create(&system_cgroup)?;
+    // Each private directory needs a mount point on this machine, such as `/etc/caravel`, and a
+    // backing directory in the lab, such as `hosts/node-1/etc`.
+    for (mount_point, backing_name) in PRIVATE_DIRECTORIES {
+        match fs::create_dir_all(mount_point) {
             // A CNI directory may be on a read-only file system, such as /opt. No host can then
             // write there, so no host needs a private copy.
             Err(error)
                 if error.kind() == ErrorKind::ReadOnlyFilesystem
                     && backing_name.starts_with("cni-") => {}
-            created => created.with_context(|| format!("make {host_path}"))?,
+            created => created.with_context(|| format!("make {mount_point}"))?,
         }
-        fs::create_dir_all(layout.host(&host.name).join(backing_name))?;
+        fs::create_dir_all(host_dir.join(backing_name))?;
     }
-    let run = layout.host(&host.name).join("run");
-    fs::create_dir_all(&run)?;
+    fs::create_dir_all(host_dir.join("run"))?;
     fs::write(
-        layout.host(&host.name).join("resolv.conf"),
+        host_dir.join("resolv.conf"),
         format!("nameserver {}\n", record.gateway()),
     )?;
-    fs::write(
-        layout.host(&host.name).join("hosts"),
-        hosts_file(record, host),
-    )?;
+    fs::write(host_dir.join("hosts"), hosts_file(record, host))?;
+    // A pin needs an empty file as its mount point.
     for (namespace, _) in NAMESPACES {
         fs::write(layout.pin(&host.name, namespace), "")?;
     }
-    let resolver =
+    let resolv_conf_target =
         fs::canonicalize("/etc/resolv.conf").unwrap_or_else(|_| PathBuf::from("/etc/resolv.conf"));
-    let pin = |namespace: &str| layout.pin(&host.name, namespace);
-    namespaces::create(&|| prepare(layout, host, &resolver), &pin)?;
+    let run_inside = || prepare(layout, host, &resolv_conf_target);
+    let pin_path = |namespace: &str| layout.pin(&host.name, namespace);
+    namespaces::create(&run_inside, &pin_path)?;
     links::connect(layout, record, host)?;
     // If the lab uses a CNI plugin, apply the host's saved routes and masquerading rules.
     crate::network::cni::restore(layout, host)
 }
 
-/// Runs in the new namespaces, and puts the host's own files in place.
-fn prepare(layout: &Layout, host: &Host, resolver: &Path) -> anyhow::Result<()> {
+/// Runs in the new namespaces, and puts the host's own files in place. `resolv_conf_target` is
+/// the path of `/etc/resolv.conf` with its symbolic links resolved.
+fn prepare(layout: &Layout, host: &Host, resolv_conf_target: &Path) -> anyhow::Result<()> {
+    let host_dir = layout.host(&host.name);
     nix::unistd::sethostname(&host.name).context("set the host's name")?;
     // Stop mounts from propagating between this host and the machine, in both directions.
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE)
@@ -84,14 +93,11 @@ fn prepare(layout: &Layout, host: &Host, resolver: &Path) -> anyhow::Result<()> 
         mount(Some(from), to, NONE, MsFlags::MS_BIND, NONE)
             .with_context(|| format!("bind {} to {}", from.display(), to.display()))
     };
-    for (host_path, backing_name) in PRIVATE_DIRECTORIES
+    for (mount_point, backing_name) in PRIVATE_DIRECTORIES
         .iter()
-        .filter(|(host_path, _)| Path::new(host_path).exists())
+        .filter(|(mount_point, _)| Path::new(mount_point).exists())
     {
-        bind(
-            &layout.host(&host.name).join(backing_name),
-            Path::new(host_path),
-        )?;
+        bind(&host_dir.join(backing_name), Path::new(mount_point))?;
     }
     mount(
         Some("caravel-lab"),
@@ -101,20 +107,18 @@ fn prepare(layout: &Layout, host: &Host, resolver: &Path) -> anyhow::Result<()> 
         Some("mode=755"),
     )
     .context("mount /run")?;
-    let own_resolver = layout.host(&host.name).join("resolv.conf");
-    if resolver.starts_with("/run") {
+    let own_resolv_conf = host_dir.join("resolv.conf");
+    if resolv_conf_target.starts_with("/run") {
         // /etc/resolv.conf is a link into /run, which the new tmpfs has left empty.
-        fs::create_dir_all(resolver.parent().unwrap_or(Path::new("/run")))?;
-        fs::copy(&own_resolver, resolver)?;
-    } else if resolver.exists() {
-        bind(&own_resolver, resolver)?;
+        fs::create_dir_all(resolv_conf_target.parent().unwrap_or(Path::new("/run")))?;
+        fs::copy(&own_resolv_conf, resolv_conf_target)?;
+    } else if resolv_conf_target.exists() {
+        bind(&own_resolv_conf, resolv_conf_target)?;
     }
     if Path::new("/etc/hosts").exists() {
-        bind(
-            &layout.host(&host.name).join("hosts"),
-            Path::new("/etc/hosts"),
-        )?;
+        bind(&host_dir.join("hosts"), Path::new("/etc/hosts"))?;
     }
+    // A host has its own boot ID only after it has been rebooted.
     let boot_id = layout.boot_id(&host.name);
     if boot_id.exists() {
         bind(&boot_id, Path::new("/proc/sys/kernel/random/boot_id"))?;

@@ -18,9 +18,10 @@ const DEFAULT_DIR: &str = "/var/lib/caravel-lab/images";
 
 /// Returns `given`. If `given` is empty and `DEFAULT_DIR` exists, returns that directory instead.
 pub fn or_default(given: Vec<PathBuf>) -> Vec<PathBuf> {
-    match given.is_empty() && Path::new(DEFAULT_DIR).is_dir() {
-        true => vec![DEFAULT_DIR.into()],
-        false => given,
+    if given.is_empty() && Path::new(DEFAULT_DIR).is_dir() {
+        vec![DEFAULT_DIR.into()]
+    } else {
+        given
     }
 }
 
@@ -28,7 +29,7 @@ pub fn or_default(given: Vec<PathBuf>) -> Vec<PathBuf> {
 /// directory. `record` describes the lab's hosts, and `layout` locates their files.
 pub fn distribute(layout: &Layout, record: &Record, given: &[PathBuf]) -> anyhow::Result<()> {
     let shared = layout.dir().join("images");
-    let copies = copy(given, &shared)?;
+    let copies = copy_archives(given, &shared)?;
     for node in record.workers() {
         let dir = layout
             .host_file(&node.name, IMAGES)
@@ -53,7 +54,7 @@ pub fn distribute(layout: &Layout, record: &Record, given: &[PathBuf]) -> anyhow
 /// Copies the archives into `to`, each under a unique name. If two archives have the same name, the
 /// later one gets a suffix that makes it sort last. A node imports archives in name order, so the
 /// later archive's images replace those of the earlier one.
-fn copy(given: &[PathBuf], to: &Path) -> anyhow::Result<Vec<PathBuf>> {
+fn copy_archives(given: &[PathBuf], to: &Path) -> anyhow::Result<Vec<PathBuf>> {
     fs::create_dir_all(to).with_context(|| format!("make {}", to.display()))?;
     let mut copies: Vec<PathBuf> = Vec::new();
     for archive in archives(given)? {
@@ -108,7 +109,7 @@ mod tests {
             fs::create_dir_all(at(path).parent().unwrap()).unwrap();
             fs::write(at(path), text).unwrap();
         }
-        let copies = copy(&[at("a"), at("b"), at("a/x.tar")], &at("lab")).unwrap();
+        let copies = copy_archives(&[at("a"), at("b"), at("a/x.tar")], &at("lab")).unwrap();
         let texts: Vec<_> = copies
             .iter()
             .map(|copy| fs::read_to_string(copy).unwrap())

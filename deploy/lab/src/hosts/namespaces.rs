@@ -24,6 +24,7 @@ pub fn create(
     prepare: &(impl Fn() -> anyhow::Result<()> + Sync),
     pin: &impl Fn(&str) -> PathBuf,
 ) -> anyhow::Result<()> {
+    // The first attempt runs on any CPU.
     let mut result = attempt(None, prepare, pin);
     for cpu in 0..CpuSet::count() {
         let errno = result.as_ref().err().and_then(anyhow::Error::downcast_ref);
@@ -44,6 +45,11 @@ fn move_to(cpu: usize) -> nix::Result<()> {
     sched_setaffinity(Pid::from_raw(0), &set)
 }
 
+/// Makes one attempt, on `cpu` if it is given. Two threads take turns:
+///
+/// 1. A new thread creates and enters the namespaces, runs `prepare`, and sends its ID on `ready`.
+/// 2. The calling thread pins those namespaces from outside, and then drops `pinned`.
+/// 3. The new thread sees that channel close, and exits.
 fn attempt(
     cpu: Option<usize>,
     prepare: &(impl Fn() -> anyhow::Result<()> + Sync),
@@ -53,7 +59,9 @@ fn attempt(
     let (pinned, wait_pinned) = sync_channel::<()>(1);
     std::thread::scope(|scope| {
         let inside = scope.spawn(move || -> anyhow::Result<()> {
-            cpu.map(move_to).transpose()?;
+            if let Some(cpu) = cpu {
+                move_to(cpu)?;
+            }
             let flags = NAMESPACES
                 .iter()
                 .fold(CloneFlags::CLONE_FS, |all, (_, flag)| all | *flag);
@@ -64,6 +72,8 @@ fn attempt(
             _ = wait_pinned.recv();
             Ok(())
         });
+        // If the new thread fails before it is ready, `recv` fails too, and `join` below returns
+        // the thread's error.
         let result = wait_ready
             .recv()
             .map_or(Ok(()), |thread| pin_all(thread, pin));
@@ -107,6 +117,7 @@ mod tests {
         let mut cpus = (0..CpuSet::count()).filter(|cpu| allowed.is_set(*cpu).unwrap());
         let first = cpus.next().unwrap();
         let second = cpus.next().unwrap_or(first);
+        // It is unknown which CPU has the higher range of IDs, so both orders are tried.
         for (container_cpu, lab_cpu) in [(first, second), (second, first)] {
             let directory = tempfile::tempdir().unwrap();
             let pin = |name: &str| directory.path().join(name);
@@ -114,9 +125,11 @@ mod tests {
                 std::fs::write(pin(name), "").unwrap();
             }
             let mounts = spawn::on_own_thread(|| {
+                // Simulate the container with a mount namespace that is created on one CPU.
                 move_to(container_cpu).unwrap();
                 unshare(CloneFlags::CLONE_FS | CloneFlags::CLONE_NEWNS).unwrap();
                 mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE).unwrap();
+                // On the other CPU, the first attempt may fail with EINVAL, and must be repeated.
                 move_to(lab_cpu).unwrap();
                 create(&|| Ok(()), &pin).unwrap();
                 std::fs::read_to_string("/proc/thread-self/mounts").unwrap()

@@ -99,8 +99,11 @@ fn start_time(pid: i32) -> Option<u64> {
     let fields = fields(pid)?;
     let mut fields = fields.split(' ');
     let state = fields.next()?;
+    if state == "Z" || state == "X" {
+        return None;
+    }
     // The state is field 3, and the start time is field 22.
-    (state != "Z" && state != "X").then(|| fields.nth(18)?.parse().ok())?
+    fields.nth(18)?.parse().ok()
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use crate::network::links::run_with_input;
 use crate::record::{Host, Record, ipv6};
 use anyhow::Context as _;
 use caravel_net::node::pod_ranges;
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use std::fs;
 use std::net::IpAddr;
@@ -44,6 +45,7 @@ const CONFLIST: &str = r#"{
 }
 "#;
 
+/// Fails if the reference plugins are not installed on this machine.
 pub(crate) fn check() -> anyhow::Result<()> {
     anyhow::ensure!(
         PLUGIN_DIRS
@@ -62,8 +64,16 @@ pub(crate) fn configure(layout: &Layout, host: &Host) -> anyhow::Result<()> {
 }
 
 /// Adds the routes and the masquerading rules for pods. Every node must already have its pod
-/// ranges.
+/// ranges. Both are saved as scripts in each host's directory, which `restore` then applies. For
+/// the range 10.42.1.0/24 of the host at 10.200.5.102, the other hosts get:
+///
+/// ```text
+/// cni.ip    route replace 10.42.1.0/24 via 10.200.5.102
+/// cni.nft   ... ip daddr 10.42.1.0/24 return
+///           ... ip saddr 10.42.1.0/24 fib daddr type != multicast masquerade
+/// ```
 pub(crate) fn connect(layout: &Layout, record: &Record, nodes: &[Node]) -> anyhow::Result<()> {
+    // Each entry is a host and one of its pod ranges.
     let mut ranges = Vec::new();
     for host in record.workers() {
         let node = nodes
@@ -74,36 +84,49 @@ pub(crate) fn connect(layout: &Layout, record: &Record, nodes: &[Node]) -> anyho
             .with_context(|| format!("{} has no pod range", host.name))?;
         ranges.extend(own.iter().map(|range| (host, range)));
     }
-    // The bridge plugin's own `ipMasq` would also masquerade traffic to pods on other nodes.
-    let mut rules = "add table inet lab-cni\nflush table inet lab-cni\nadd chain inet lab-cni out { type nat hook postrouting priority srcnat + 1; }\n".to_owned();
-    // Traffic to a pod range is left alone, and other traffic from a pod range is masqueraded.
-    for (field, verdict) in [
-        ("daddr", "return"),
-        ("saddr", "fib daddr type != multicast masquerade"),
-    ] {
-        for (_, range) in &ranges {
-            let ip = if range.addr().is_ipv4() { "ip" } else { "ip6" };
-            rules += &format!("add rule inet lab-cni out {ip} {field} {range} {verdict}\n");
-        }
-    }
+    let rules = masquerading_rules(&ranges);
     for host in record.workers() {
-        let mut routes = String::new();
-        for (other, range) in ranges.iter().filter(|(other, _)| other.name != host.name) {
-            let via: IpAddr = if range.addr().is_ipv4() {
-                other.address.into()
-            } else {
-                ipv6(other.address).into()
-            };
-            routes += &format!("route replace {range} via {via}\n");
-        }
-        fs::write(script(layout, host, "ip"), routes)?;
-        fs::write(script(layout, host, "nft"), &rules)?;
+        fs::write(
+            script_path(layout, host, "ip"),
+            routes_to_others(host, &ranges),
+        )?;
+        fs::write(script_path(layout, host, "nft"), &rules)?;
         restore(layout, host)?;
     }
     Ok(())
 }
 
-fn script(layout: &Layout, host: &Host, program: &str) -> PathBuf {
+/// The `nft` script that masquerades traffic from a pod range, unless it goes to a pod range. The
+/// bridge plugin's own `ipMasq` would also masquerade traffic to pods on other nodes.
+fn masquerading_rules(ranges: &[(&Host, IpNet)]) -> String {
+    let mut rules = "add table inet lab-cni\nflush table inet lab-cni\nadd chain inet lab-cni out { type nat hook postrouting priority srcnat + 1; }\n".to_owned();
+    for (field, verdict) in [
+        ("daddr", "return"),
+        ("saddr", "fib daddr type != multicast masquerade"),
+    ] {
+        for (_, range) in ranges {
+            let family = if range.addr().is_ipv4() { "ip" } else { "ip6" };
+            rules += &format!("add rule inet lab-cni out {family} {field} {range} {verdict}\n");
+        }
+    }
+    rules
+}
+
+/// The `ip` script that gives `host` a route to each pod range of the other hosts.
+fn routes_to_others(host: &Host, ranges: &[(&Host, IpNet)]) -> String {
+    let mut routes = String::new();
+    for (other, range) in ranges.iter().filter(|(other, _)| other.name != host.name) {
+        let via: IpAddr = if range.addr().is_ipv4() {
+            other.address.into()
+        } else {
+            ipv6(other.address).into()
+        };
+        routes += &format!("route replace {range} via {via}\n");
+    }
+    routes
+}
+
+fn script_path(layout: &Layout, host: &Host, program: &str) -> PathBuf {
     layout.host(&host.name).join(format!("cni.{program}"))
 }
 
@@ -111,7 +134,7 @@ fn script(layout: &Layout, host: &Host, program: &str) -> PathBuf {
 /// reboots.
 pub(crate) fn restore(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     for (program, option) in [("ip", "-batch"), ("nft", "-f")] {
-        if let Ok(text) = fs::read_to_string(script(layout, host, program)) {
+        if let Ok(text) = fs::read_to_string(script_path(layout, host, program)) {
             let mut command = Command::new("nsenter");
             // `pin` is the path of the file that keeps the host's network namespace alive.
             command.arg(format!("--net={}", layout.pin(&host.name, "net").display()));

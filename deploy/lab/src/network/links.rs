@@ -2,13 +2,18 @@
 //! *segment* (a /24 network) is a bridge on this machine, and each host is attached to one with a
 //! veth pair. Firewall rules connect the lab to the outside, or cut it off.
 //!
-//! Each step runs `ip -batch` or `nft -f`, because these tools are installed wherever a lab runs
-//! and their errors are readable.
+//! ```text
+//! segment 0, 10.200.5.0/24   this machine .1, router .2, server-1 .11, node-1 .101
+//! segment 1, 10.200.6.0/24   this machine .1, router .2, node-2 .102
+//! ```
+//!
+//! In a lab with NAT, a NAT router takes each node's place on the segment. The node moves to a
+//! private bridge, where its router is .1. For both hosts, `host.nat` is the router's public
+//! address.
 //!
 //! The `Record` describes the lab's hosts and subnets, and the `Layout` names its links and files.
-//! `nth(subnet, n)` is the subnet's nth address. On a segment, this machine has the first address,
-//! and the router between the segments has the second. `host.nat` is set for a NAT router and the
-//! nodes behind it, and holds the router's public address.
+//! `nth(subnet, n)` is the subnet's nth address. Each step runs `ip -batch` or `nft -f`, because
+//! these tools are installed wherever a lab runs and their errors are readable.
 
 use crate::layout::Layout;
 use crate::network::nat;
@@ -19,6 +24,12 @@ use std::io::Write as _;
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::{Command, Stdio};
+
+/// The gateway's position in each subnet. On a segment, the gateway is this machine. On a private
+/// bridge, it is the NAT router.
+const GATEWAY: u32 = 1;
+/// The position in each segment's subnet of the router between the segments.
+const ROUTER: u32 = 2;
 
 /// Returns this machine's IPv4 routes and addresses, as the JSON output of `ip`.
 pub fn in_use() -> anyhow::Result<(Value, Value)> {
@@ -53,7 +64,7 @@ fn addresses(record: &Record, address: Ipv4Addr, link: &str) -> String {
 /// Creates the bridges, with this machine's addresses on them, and the firewall rules.
 pub fn create_bridge(layout: &Layout, record: &Record) -> anyhow::Result<()> {
     for (index, subnet) in record.subnets().enumerate() {
-        let (bridge, gateway) = (layout.segment(index), nth(subnet, 1));
+        let (bridge, gateway) = (layout.segment(index), nth(subnet, GATEWAY));
         // The MAC address is fixed. Otherwise a bridge takes the address of one of its ports, and
         // changes its address when that port is removed.
         let create = format!(
@@ -81,6 +92,7 @@ fn private_bridge(layout: &Layout, router: Ipv4Addr) -> String {
 /// Returns the lab's nftables rules. IPv4 traffic that leaves the lab is masqueraded; in an
 /// isolated lab it is rejected, so that it fails at once. IPv6 never leaves the lab.
 fn rules(layout: &Layout, record: &Record) -> String {
+    // `bridges` is a wildcard that matches the names of all of the lab's links.
     let (table, bridges) = (layout.table(), format!("\"{}*\"", layout.bridge()));
     let refuse = format!(
         "chain forward {{ type filter hook forward priority filter; iifname {bridges} oifname != {bridges} reject; }}"
@@ -120,22 +132,26 @@ pub(crate) fn links_of(
 ) -> Vec<(String, String, Ipv4Addr)> {
     let veth = layout.veth(record.index(&host.name));
     match (host.role, host.nat) {
+        // A NAT router has one link on the first segment, and one on its private bridge.
         (Role::Router, Some(router)) => {
             let inner = format!("{}-r{}", layout.bridge(), nat::number(router));
-            let address = nth(nat::network(router), 1);
+            let address = nth(nat::network(router), GATEWAY);
             vec![
                 (veth, layout.segment(0), router),
                 (inner, private_bridge(layout, router), address),
             ]
         }
+        // A node behind NAT is only on its router's private bridge.
         (_, Some(router)) => vec![(veth, private_bridge(layout, router), host.address)],
+        // The router between the segments has a link on each of them.
         (Role::Router, None) => {
             let link = |(index, subnet)| {
                 let veth = format!("{}-r{index}", layout.bridge());
-                (veth, layout.segment(index), nth(subnet, 2))
+                (veth, layout.segment(index), nth(subnet, ROUTER))
             };
             record.subnets().enumerate().map(link).collect()
         }
+        // Any other host is on the segment that contains its address.
         (_, None) => {
             let segment = record
                 .subnets()
@@ -153,6 +169,7 @@ pub(crate) fn dead_end(layout: &Layout) -> anyhow::Result<String> {
         &format!("link add {name} type bridge\n"),
         Command::new("ip"),
     );
+    // The command also fails if the bridge already exists, which is not an error here.
     if !Path::new("/sys/class/net").join(&name).exists() {
         created?;
     }
@@ -169,18 +186,10 @@ pub fn connect(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<
         nsenter.arg(format!("--net={}", pin.display())).arg(program);
         nsenter
     };
-    // Turn off duplicate address detection, so that link-local addresses are usable at once.
-    let mut settings = Vec::from_iter(record.has_ipv6.then_some("ipv6/conf/default/accept_dad 0"));
-    if host.role == Role::Router {
-        settings.push("ipv4/ip_forward 1");
-        settings.extend(record.has_ipv6.then_some("ipv6/conf/all/forwarding 1"));
-    }
-    for (name, value) in settings
-        .iter()
-        .filter_map(|setting| setting.split_once(' '))
-    {
+    for (name, value) in sysctls(record, host) {
         run_with_input(enter("tee").arg(format!("/proc/sys/net/{name}")), value)?;
     }
+    // `inside` collects the `ip` commands that run in the host's namespace at the end.
     let mut inside = "link set lo up\n".to_owned();
     for (number, (veth, bridge, address)) in links_of(layout, record, host).into_iter().enumerate()
     {
@@ -209,42 +218,61 @@ pub fn connect(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<
     ip(&(inside + &routes(record, host)), enter("ip"))
 }
 
-/// Returns a host's routes: to other segments through the router, and to everything else through
-/// this machine.
+/// Returns the values to write in the host's namespace, by their paths under `/proc/sys/net`.
+fn sysctls(record: &Record, host: &Host) -> Vec<(&'static str, &'static str)> {
+    let mut settings = Vec::new();
+    if record.has_ipv6 {
+        // Turn off duplicate address detection, so that link-local addresses are usable at once.
+        settings.push(("ipv6/conf/default/accept_dad", "0"));
+    }
+    if host.role == Role::Router {
+        settings.push(("ipv4/ip_forward", "1"));
+        if record.has_ipv6 {
+            settings.push(("ipv6/conf/all/forwarding", "1"));
+        }
+    }
+    settings
+}
+
+/// Returns the `ip` commands that add a host's routes: to other segments through the router, and to
+/// everything else through the gateway.
 fn routes(record: &Record, host: &Host) -> String {
-    // The subnet of the host's default route. The router between the segments needs no routes.
-    let own = match (host.role, host.nat) {
-        (Role::Router, None) => None,
+    let own_subnet = match (host.role, host.nat) {
+        // The router between the segments needs no routes.
+        (Role::Router, None) => return String::new(),
         (Role::Node, Some(router)) => Some(nat::network(router)),
         _ => record
             .subnets()
             .find(|subnet| subnet.contains(&host.address)),
     };
-    let Some(own) = own else {
+    let Some(own_subnet) = own_subnet else {
         return String::new();
     };
-    let (machine, router) = (nth(own, 1), nth(own, 2));
-    let mut routes = format!("route add default via {machine}\n");
+    let gateway = nth(own_subnet, GATEWAY);
+    let router = nth(own_subnet, ROUTER);
+    let mut commands = format!("route add default via {gateway}\n");
     if record.has_ipv6 {
-        routes += &format!("route add ::/0 via {}\n", ipv6(machine));
+        commands += &format!("route add ::/0 via {}\n", ipv6(gateway));
     }
-    for other in record
-        .subnets()
-        .filter(|subnet| *subnet != own && !record.has_nat())
-    {
-        routes += &format!(
-            "route add {other} via {router}\nroute add {} via {machine}\n",
-            nth(other, 1)
+    if record.has_nat() {
+        return commands;
+    }
+    for other in record.subnets().filter(|subnet| *subnet != own_subnet) {
+        // The other segment is reached through the router. This machine's own address on that
+        // segment is the exception, and is reached directly.
+        commands += &format!(
+            "route add {other} via {router}\nroute add {} via {gateway}\n",
+            nth(other, GATEWAY)
         );
         if record.has_ipv6 {
-            routes += &format!(
+            commands += &format!(
                 "route add {}/64 via {}\n",
                 ipv6(other.network()),
                 ipv6(router)
             );
         }
     }
-    routes
+    commands
 }
 
 /// Removes the host's links. Missing ones are not an error.
@@ -283,8 +311,7 @@ pub(crate) fn mac_address(address: Ipv4Addr) -> String {
     format!("02:cb:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
 }
 
-pub(crate) fn ip(batch: &str, command: Command) -> anyhow::Result<()> {
-    let mut command = command;
+pub(crate) fn ip(batch: &str, mut command: Command) -> anyhow::Result<()> {
     run_with_input(command.args(["-batch", "-"]), batch).context("configure the lab's links")
 }
 

@@ -117,8 +117,10 @@ async fn forward(query: &[u8], upstreams: &[SocketAddr]) -> Option<Vec<u8>> {
 }
 
 fn resolve_in_zone(record: &Record, name: &str) -> Option<Ipv4Addr> {
-    let host = name.strip_suffix(ZONE)?;
-    let host = host.strip_suffix('.').or(host.is_empty().then_some(""))?;
+    let host = match name.strip_suffix(ZONE)? {
+        "" => "",
+        subdomain => subdomain.strip_suffix('.')?,
+    };
     Some(
         record
             .hosts
@@ -155,9 +157,9 @@ fn parse_question(query: &[u8]) -> Option<(String, u16, usize)> {
         at += length;
     }
     let query_type = u16::from_be_bytes([*query.get(at)?, *query.get(at + 1)?]);
-    // The question must also have its two bytes for the class.
-    query.get(at + 3)?;
-    Some((name, query_type, at + 4))
+    // The question ends with two bytes for the type and two for the class.
+    let end = at + 4;
+    (end <= query.len()).then_some((name, query_type, end))
 }
 
 /// Builds a response. `query` must be truncated after its question.
@@ -208,13 +210,14 @@ mod tests {
     #[test]
     fn names_in_the_lab_zone_resolve() {
         let subnet = "10.9.8.0/24".parse().unwrap();
+        let (servers, nodes) = (1, 0);
         let record = Record {
             id: String::new(),
             subnet,
             port: 1,
             masquerade: false,
             forwarding_was_off: false,
-            hosts: crate::record::hosts(&[subnet], 1, 0),
+            hosts: crate::record::hosts(&[subnet], servers, nodes),
             ..Record::default()
         };
         for (name, expected) in [

@@ -7,19 +7,22 @@ use std::net::Ipv4Addr;
 /// The default pod and Service ranges, which the hosts' addresses must not overlap.
 const CLUSTER: [&str; 2] = ["10.42.0.0/16", "10.43.0.0/16"];
 
+/// The number of /24 subnets in 10.200.0.0/13.
+const SUBNETS: u32 = 2048;
+
 /// Returns the first free /24 of 10.200.0.0/13. The search starts at an offset given by `seed`, so
 /// that two labs rarely choose the same subnet.
 pub fn choose(taken: &[Ipv4Net], seed: u32) -> Option<Ipv4Net> {
     let cluster: Vec<Ipv4Net> = CLUSTER.iter().filter_map(|c| c.parse().ok()).collect();
-    (0..2048u32)
-        .map(|i| (seed.wrapping_add(i)) % 2048)
-        .find_map(|n| {
-            let base = Ipv4Addr::new(10, 200 + (n / 256) as u8, (n % 256) as u8, 0);
+    (0..SUBNETS)
+        .map(|step| seed.wrapping_add(step) % SUBNETS)
+        .find_map(|index| {
+            let base = Ipv4Addr::new(10, 200 + (index / 256) as u8, (index % 256) as u8, 0);
             let net = Ipv4Net::new(base, 24).ok()?;
             let free = taken
                 .iter()
                 .chain(&cluster)
-                .all(|t| !t.contains(&net) && !net.contains(t));
+                .all(|used| !used.contains(&net) && !net.contains(used));
             free.then_some(net)
         })
 }
