@@ -75,7 +75,10 @@ fn of_k3s(unit: &str) -> Result<(Installation, Settings)> {
             )
         })?;
     let config = service.config_file();
-    let mut files = Vec::from_iter(config.exists().then(|| read(&config)).transpose()?);
+    let mut files = Vec::new();
+    if config.exists() {
+        files.push(read(&config)?);
+    }
     let drop_ins = PathBuf::from(format!("{}.d", config.display()));
     files.extend(read_all(&drop_ins, &["yaml", "yml"])?);
     // The settings from the unit's flags and variables, merged with the configuration files.
@@ -205,6 +208,7 @@ impl Installation {
                 "/var/lib/kubelet/pki",
             ],
         };
+        // `join` leaves an absolute path as it is.
         names.iter().map(|name| self.root.join(name)).collect()
     }
 }

@@ -45,6 +45,7 @@ fn words(line: &str) -> Vec<String> {
             ('\\', _) => word.get_or_insert_default().extend(characters.next()),
             ('\'' | '"', None) => {
                 quote = Some(character);
+                // A quote starts a word, so that `""` gives an empty one.
                 word.get_or_insert_default();
             }
             (_, Some(open)) if character == open => quote = None,

@@ -1,6 +1,14 @@
 //! Lists the steps that migrate a machine from k3s or kubeadm to Caravel, and the steps that revert
 //! the migration. The steps depend on the machine's role (ADR 102). The `title` functions describe
 //! each step. This module does no I/O.
+//!
+//! The user runs the migration on every machine, and the `Await` steps keep the machines in order:
+//!
+//! 1. The first server waits until all servers are ready. It then *freezes* the old cluster, which
+//!    blocks writes, and exports the objects.
+//! 2. Once all servers know of the export, each stops its old installation.
+//! 3. The first server waits until all have stopped, and starts Caravel.
+//! 4. The other servers then start Caravel. Only now do the nodes stop their old pods, and follow.
 
 use serde::{Deserialize, Serialize};
 
@@ -85,6 +93,7 @@ pub fn has_begun(role: Role, done: &[Step], step: Step) -> bool {
 pub fn backward(role: Role, done: &[Step]) -> Vec<RevertStep> {
     let is_server = role != Role::Node;
     let is_stopped = has_begun(role, done, Step::StopOld);
+    // Each row is a step of the revert, and whether it is needed.
     let steps = [
         (
             RevertStep::StopCaravel,
@@ -137,18 +146,31 @@ mod tests {
     #[test]
     fn a_revert_undoes_every_step_that_has_begun() {
         let all = [StopCaravel, ReturnFiles, AwaitMachines, StartOld, Unfreeze];
+        // Each row has a role, the step during which the migration stopped, and the revert's steps.
         for (role, interrupted, expected) in [
             (
                 Role::FirstServer,
                 Step::Export,
                 &[ReturnFiles, Unfreeze][..],
             ),
-            (Role::FirstServer, Step::StopOld, &all[1..]),
+            (
+                Role::FirstServer,
+                Step::StopOld,
+                &[ReturnFiles, AwaitMachines, StartOld, Unfreeze],
+            ),
             (Role::FirstServer, Step::StartCaravel, &all[..]),
             (Role::Server, Step::Release, &[ReturnFiles, Unfreeze]),
-            (Role::Server, Step::AwaitCaravel, &all[1..]),
+            (
+                Role::Server,
+                Step::AwaitCaravel,
+                &[ReturnFiles, AwaitMachines, StartOld, Unfreeze],
+            ),
             (Role::Node, Step::AwaitCaravel, &[ReturnFiles]),
-            (Role::Node, Step::StartCaravel, &all[..4]),
+            (
+                Role::Node,
+                Step::StartCaravel,
+                &[StopCaravel, ReturnFiles, AwaitMachines, StartOld],
+            ),
         ] {
             let steps = forward(role).iter().copied();
             let done = Vec::from_iter(steps.take_while(|step| *step != interrupted));

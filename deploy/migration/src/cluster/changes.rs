@@ -30,6 +30,7 @@ pub fn inventory(objects: &[Object]) -> Inventory {
 /// Describes how `objects` differ from the inventory `before`, which was taken during the
 /// migration.
 pub fn since(before: &Inventory, objects: &[Object]) -> Vec<String> {
+    // Each existing object is removed from this copy, so that only the deleted ones remain.
     let mut deleted = before.clone();
     let mut changes = Vec::new();
     for object in objects {
@@ -39,6 +40,7 @@ pub fn since(before: &Inventory, objects: &[Object]) -> Vec<String> {
             // Caravel adds its own rules to the default roles, which is not a user's change.
             Some(_) if object.group() == "rbac.authorization.k8s.io" && is_built_in(object) => {}
             Some(old) if old != fingerprint(object) => changes.push(format!("changed {object}")),
+            // A new object counts unless the control plane created it for itself.
             None if !is_built_in(object) => changes.push(format!("created {object}")),
             _ => {}
         }
@@ -47,6 +49,8 @@ pub fn since(before: &Inventory, objects: &[Object]) -> Vec<String> {
     changes
 }
 
+/// Whether a change of the object can be a user's. This is false for objects that controllers
+/// maintain: owned objects, the `DERIVED` resources, the root CA's ConfigMap and token Secrets.
 fn is_tracked(object: &Object) -> bool {
     object.owners().is_empty()
         && !DERIVED.contains(&object.plural())

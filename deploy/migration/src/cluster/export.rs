@@ -37,6 +37,11 @@ struct Listing {
     is_served: bool,
 }
 
+/// Exports the cluster in three steps:
+///
+/// 1. It reads the discovery document of each API version whose objects the cluster stores.
+/// 2. `choose_versions` picks one version of each resource, so that no object is listed twice.
+/// 3. It lists each resource, and divides the objects by whether Caravel serves their kind.
 pub async fn export(api: &Api) -> Result<Export, RequestError> {
     let version = api.get("/version").await?;
     let minor = text(&version, "/minor").trim_end_matches('+');
@@ -95,7 +100,9 @@ fn is_stored(api_version: &str, api_services: &[Value]) -> bool {
     !group.ends_with("metrics.k8s.io") && !api_services.iter().any(is_aggregated)
 }
 
-/// Chooses one version of each resource in the discovery `documents`: one that Caravel has, or a CRD's storage version, or else the first.
+/// Chooses one version of each resource in the discovery `documents`. For a custom resource, that
+/// is the CRD's storage version. Otherwise it is the first version that Caravel serves, or failing
+/// that the first version. The result's keys are names such as `pods` and `deployments.apps`.
 fn choose_versions(documents: &[Value], crds: &[Value]) -> BTreeMap<String, Listing> {
     let mut chosen = BTreeMap::<String, Listing>::new();
     for document in documents {
@@ -105,7 +112,8 @@ fn choose_versions(documents: &[Value], crds: &[Value]) -> BTreeMap<String, List
             let plural = text(entry, "/name");
             let resource = format!("{plural}.{group}").trim_end_matches('.').to_owned();
             let is_listable = items(entry, "/verbs").iter().any(|verb| verb == "list");
-            if !is_listable || plural.contains('/') || SKIPPED.contains(&resource.as_str()) {
+            let is_subresource = plural.contains('/');
+            if !is_listable || is_subresource || SKIPPED.contains(&resource.as_str()) {
                 continue;
             }
             let crd = crds
@@ -200,13 +208,21 @@ impl Export {
         {
             let port = &slice.json["ports"][0]["port"];
             let endpoints = slice.items("/endpoints").iter();
-            urls.extend(endpoints.filter_map(|endpoint| url(text(endpoint, "/addresses/0"), port)));
+            urls.extend(
+                endpoints.filter_map(|endpoint| https_url(text(endpoint, "/addresses/0"), port)),
+            );
         }
         urls
     }
 
     /// Maps the URL of each API server and kubelet to the name of its Node. If no Node has an API
     /// server's address, that server's URL is mapped to itself.
+    ///
+    /// ```text
+    /// https://192.0.2.1:6443    server-1
+    /// https://192.0.2.1:10250   server-1
+    /// https://192.0.2.9:6443    https://192.0.2.9:6443
+    /// ```
     pub fn listeners(&self) -> BTreeMap<String, String> {
         let mut listeners =
             BTreeMap::from_iter(self.api_urls().into_iter().map(|url| (url.clone(), url)));
@@ -214,15 +230,15 @@ impl Export {
             let mut addresses = node.items("/status/addresses").iter();
             let internal = addresses.find(|entry| entry["type"] == "InternalIP");
             let port = &node.json["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"];
-            let Some(kubelet) = internal.and_then(|entry| url(text(entry, "/address"), port))
+            let Some(kubelet) = internal.and_then(|entry| https_url(text(entry, "/address"), port))
             else {
                 continue;
             };
-            // Strip the port number, to find the API servers at the same address.
-            let host = kubelet.trim_end_matches(char::is_numeric);
+            // The API servers at the same address share a prefix such as `https://192.0.2.1:`.
+            let url_prefix = kubelet.trim_end_matches(char::is_numeric);
             for (_, machine) in listeners
                 .iter_mut()
-                .filter(|(url, _)| url.starts_with(host))
+                .filter(|(url, _)| url.starts_with(url_prefix))
             {
                 node.name().clone_into(machine);
             }
@@ -232,7 +248,7 @@ impl Export {
     }
 }
 
-fn url(address: &str, port: &Value) -> Option<String> {
+fn https_url(address: &str, port: &Value) -> Option<String> {
     let address: IpAddr = address.parse().ok()?;
     let port = u16::try_from(port.as_u64()?).ok()?;
     Some(format!("https://{}", SocketAddr::new(address, port)))
@@ -249,6 +265,7 @@ mod tests {
         let versions = json!([{"name": "v2"}, {"name": "v1", "storage": true}]);
         let crd =
             json!({"metadata": {"name": "widgets.a.example"}, "spec": {"versions": versions}});
+        // Events are skipped, Caravel lacks `apps/v9` and `things`, and widgets are stored as v1.
         let documents = [
             document("v1", "events"),
             document("v1", "pods"),

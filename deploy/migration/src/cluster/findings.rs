@@ -92,11 +92,7 @@ pub fn of_objects(
         match object.resource.as_str() {
             "pods" => of_pod(object, installation, report),
             "persistentvolumes" => of_volume(object, installation, report),
-            "jobs.batch"
-                if object.json["status"]["active"]
-                    .as_u64()
-                    .is_some_and(|active| active > 0) =>
-            {
+            "jobs.batch" if has_active_pods(object) => {
                 report.add(Section::StoppedOrLost, object, "These Jobs are running. Their pods are stopped, which counts as a failure. Let them finish first.");
             }
             CRDS if !serves_a_version(object) => {
@@ -109,10 +105,7 @@ pub fn of_objects(
                     "These Plans would install k3s again. Delete them.",
                 );
             }
-            "services"
-                if object.name() != "kube-dns"
-                    && dns.is_some_and(|dns| dns.to_string() == object.text("/spec/clusterIP")) =>
-            {
+            "services" if occupies_dns_ip(object, dns) => {
                 report.add(Section::Blocker, object, "Cluster DNS needs this Service's cluster IP. Create the Service again with another.");
             }
             _ => {}
@@ -129,9 +122,9 @@ pub fn of_objects(
     for (component, object) in &selection.replaced {
         *replaced.entry(*component).or_default() += 1;
         // The charts that k3s bundles need no warning, unless Traefik keeps running.
-        let is_bundled = source_manifest(object) == Some("gateway-api-crd")
+        let needs_no_warning = source_manifest(object) == Some("gateway-api-crd")
             || (source_manifest(object) == Some("traefik") && selection.traefik_users.is_empty());
-        if object.resource == HELM_CHARTS && !is_bundled {
+        if object.resource == HELM_CHARTS && !needs_no_warning {
             let message = "The releases of HelmCharts keep running, but Caravel has no Helm controller. Upgrade them with these commands.";
             report.add(Section::Warning, helm::command(object), message);
         }
@@ -147,6 +140,16 @@ pub fn of_objects(
         let message = "Only Traefik understands these objects, so it keeps running, and the built-in Ingress proxy is turned off.";
         report.add(Section::Warning, user, message);
     }
+}
+
+fn has_active_pods(job: &Object) -> bool {
+    let active = job.json["status"]["active"].as_u64();
+    active.is_some_and(|count| count > 0)
+}
+
+fn occupies_dns_ip(service: &Object, dns: Option<IpAddr>) -> bool {
+    service.name() != "kube-dns"
+        && dns.is_some_and(|ip| ip.to_string() == service.text("/spec/clusterIP"))
 }
 
 fn serves_a_version(crd: &Object) -> bool {
@@ -184,10 +187,12 @@ fn is_deleted_by_finish(path: &str, installation: &Installation) -> bool {
 
 /// Whether `path` is in one of k3s's local volumes, which the migration moves to another directory.
 fn is_in_moved_volume(path: &str, installation: &Installation) -> bool {
-    let (parent, storage) = (Path::new(path).parent(), installation.storage.as_deref());
-    parent
-        .zip(storage)
-        .is_some_and(|(parent, storage)| parent.starts_with(storage))
+    let Some(storage) = installation.storage.as_deref() else {
+        return false;
+    };
+    // The parent is tested, because the storage directory itself is not a volume.
+    let parent = Path::new(path).parent();
+    parent.is_some_and(|parent| parent.starts_with(storage))
 }
 
 fn of_pod(pod: &Object, installation: &Installation, report: &mut Report) {
@@ -292,6 +297,7 @@ mod tests {
                 Some(Section::StoppedOrLost),
             ),
             ("jobs.batch a/b {status: {succeeded: 1}}", None),
+            // The migration moves this local volume, so it is not deleted.
             (
                 "persistentvolumes a {spec: {local: {path: /var/lib/rancher/k3s/storage/pvc-1}}}",
                 None,
@@ -317,6 +323,7 @@ mod tests {
                 None,
             ),
             ("plans.upgrade.cattle.io a/b", Some(Section::Blocker)),
+            // This is the IP of Caravel's DNS.
             (
                 "services a/b {spec: {clusterIP: 10.43.0.10}}",
                 Some(Section::Blocker),
@@ -351,7 +358,9 @@ mod tests {
         let docker = node.replace("containerd", "docker");
         for (minor, lines, is_blocked) in [
             (30, &[node, slice][..], false),
+            // The release is too old.
             (29, &[node, slice], true),
+            // There are two server Nodes, but only one API server is running.
             (30, &[node, node, slice], true),
             (30, &[docker.as_str(), slice], true),
         ] {

@@ -1,10 +1,16 @@
 //! *Freezes* the old cluster during a migration to Caravel: a ValidatingAdmissionPolicy denies
 //! writes, so that none is lost after the export (ADR 102).
 //!
-//! The *first server*, on which the migration began, creates the policy and exports the objects.
-//! Every server reports its progress in the policy's annotations. The annotations stay writable
-//! while the cluster is frozen, because admission policies do not apply to policy objects. Only
-//! administrators can write the policy, and it has no effect until its binding is created.
+//! The servers also coordinate through the policy. The *first server* is the one on which the
+//! migration began.
+//!
+//! 1. The first server creates the policy ([`claim`]). Without a binding, it has no effect yet.
+//! 2. Each server reports [`Phase::Ready`] in an annotation of the policy ([`announce`]).
+//! 3. Once all are ready, the first server binds the policy ([`freeze`]), and exports the objects.
+//! 4. The first server reports [`Phase::Released`]. The others see that, and report it too.
+//!
+//! The annotations stay writable while the cluster is frozen, because admission policies do not
+//! apply to policy objects. Only administrators can write the policy.
 
 use super::api::{Api, RequestError};
 use super::object::digest;
@@ -21,6 +27,8 @@ const FIRST_SERVER: &str = "caravel.io/first-server";
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The time for a write that was admitted before the freeze to be stored.
 const IN_FLIGHT_WRITE_DELAY: Duration = Duration::from_secs(1);
+const NOT_FOUND: u16 = 404;
+const ALREADY_EXISTS: u16 = 409;
 
 /// The old cluster's API server names the policy that denied a request only in the text of its response.
 fn is_denied_by_policy(error: &RequestError) -> bool {
@@ -92,7 +100,11 @@ pub async fn claim(api: &Api, node: &str) -> Result<()> {
             }],
         },
     });
-    ignore_status(409, api.send(Method::POST, POLICIES, Some(policy)).await)?;
+    // If the policy already exists, its annotation tells whether this server created it.
+    ignore_status(
+        ALREADY_EXISTS,
+        api.send(Method::POST, POLICIES, Some(policy)).await,
+    )?;
     let stored = api.get(&format!("{POLICIES}/{POLICY_NAME}")).await?;
     let first = stored["metadata"]["annotations"][FIRST_SERVER]
         .as_str()
@@ -128,10 +140,15 @@ pub async fn announce(api: &Api, node: &str, phase: Phase) -> Result<Progress, R
 /// Binds the policy, and returns once each API server in `urls` denies writes.
 pub async fn freeze(api: &Api, urls: &[String]) -> Result<()> {
     let binding = json!({"metadata": {"name": POLICY_NAME}, "spec": {"policyName": POLICY_NAME, "validationActions": ["Deny"]}});
-    ignore_status(409, api.send(Method::POST, BINDINGS, Some(binding)).await)?;
+    ignore_status(
+        ALREADY_EXISTS,
+        api.send(Method::POST, BINDINGS, Some(binding)).await,
+    )?;
     let deadline = Instant::now() + TIMEOUT;
     for url in urls {
         let server = api.at(url)?;
+        // Each API server loads the binding with a delay. Repeat a dry-run write until it is
+        // denied.
         loop {
             let path = "/api/v1/namespaces/kube-system/configmaps?dryRun=All";
             let object = json!({"metadata": {"generateName": "probe-"}});
@@ -153,7 +170,7 @@ pub async fn freeze(api: &Api, urls: &[String]) -> Result<()> {
 
 pub async fn unfreeze(api: &Api) -> Result<(), RequestError> {
     ignore_status(
-        404,
+        NOT_FOUND,
         api.send(Method::DELETE, &format!("{BINDINGS}/{POLICY_NAME}"), None)
             .await,
     )
@@ -163,7 +180,7 @@ pub async fn unfreeze(api: &Api) -> Result<(), RequestError> {
 /// migration is cancelled.
 pub async fn cancel(api: &Api) -> Result<(), RequestError> {
     ignore_status(
-        404,
+        NOT_FOUND,
         api.send(Method::DELETE, &format!("{POLICIES}/{POLICY_NAME}"), None)
             .await,
     )?;

@@ -6,6 +6,14 @@
 //! used, and sends one line of text to whoever connects. That listener is a [`Witness`], and what
 //! another machine learns by connecting is a [`Proof`]. A closed port proves nothing, because
 //! containers outlive a daemon.
+//!
+//! ```text
+//! probe finds at the port                     proof
+//! TLS, with a certificate of the old cluster  OldRunning
+//! "the old installation has stopped"          OldStopped
+//! "Caravel has stopped"                       CaravelStopped
+//! anything else, or nothing                   none
+//! ```
 
 use caravel_auth::authority::CLUSTER_CA;
 use caravel_auth::certificate::parse_pem;
@@ -24,7 +32,7 @@ use x509_parser::parse_x509_certificate;
 pub const TIMEOUT: Duration = Duration::from_secs(3);
 /// The kubelet's port on this machine, as a URL that a [`Witness`] can listen on.
 pub const KUBELET: &str = "https://0.0.0.0:10250";
-const PARALLEL: usize = 128;
+const MAX_CONCURRENT_PROBES: usize = 128;
 const OLD_STOPPED: &str = "the old installation has stopped\n";
 const CARAVEL_STOPPED: &str = "Caravel has stopped\n";
 
@@ -68,7 +76,9 @@ impl Witness {
                 Ipv4Addr::UNSPECIFIED.into(),
                 own.ip(),
             ] {
-                listeners.extend(TcpListener::bind(SocketAddr::new(ip, own.port())).await);
+                if let Ok(listener) = TcpListener::bind(SocketAddr::new(ip, own.port())).await {
+                    listeners.push(listener);
+                }
             }
         }
         Self { listeners, line }
@@ -80,6 +90,7 @@ impl Witness {
             .listeners
             .iter()
             .map(|listener| answer(listener, self.line));
+        // This future never completes, even if there are no listeners, so `work` gives the result.
         let answers = async {
             futures::future::join_all(all).await;
             std::future::pending::<T>().await
@@ -105,12 +116,18 @@ fn address(url: &str) -> Option<SocketAddr> {
     connect::authority(url).ok()?.parse().ok()
 }
 
+/// Probes all `urls` concurrently. `old_ca` is the old cluster's server CA, in PEM.
 pub async fn collect<'a>(urls: impl IntoIterator<Item = &'a String>, old_ca: &str) -> Proofs<'a> {
     let probes = futures::stream::iter(urls).map(|url| async move {
-        let proof = timeout(TIMEOUT, Box::pin(probe(url, old_ca))).await;
-        Some((url.as_str(), proof.ok()??))
+        match timeout(TIMEOUT, Box::pin(probe(url, old_ca))).await {
+            Ok(Some(proof)) => Some((url.as_str(), proof)),
+            Ok(None) | Err(_) => None,
+        }
     });
-    let found: Vec<_> = probes.buffer_unordered(PARALLEL).collect().await;
+    let found: Vec<_> = probes
+        .buffer_unordered(MAX_CONCURRENT_PROBES)
+        .collect()
+        .await;
     found.into_iter().flatten().collect()
 }
 
@@ -124,8 +141,10 @@ async fn probe(url: &str, old_ca: &str) -> Option<Proof> {
         .with_no_client_auth();
     let host = address.ip().to_string();
     if let Ok(stream) = caravel_tls::connect(Arc::new(config), &host, address.port()).await {
-        return is_old(&issuer(&stream)?, old_ca).then_some(Proof::OldRunning);
+        let issuer_name = issuer(&stream)?;
+        return is_old(&issuer_name, old_ca).then_some(Proof::OldRunning);
     }
+    // No TLS server responds. Connect again, and read the line that a witness would send.
     let stream = caravel_host::net::connect(address).await.ok()?;
     let mut line = String::new();
     stream.take(64).read_to_string(&mut line).await.ok()?;
@@ -137,7 +156,8 @@ async fn probe(url: &str, old_ca: &str) -> Option<Proof> {
 }
 
 fn issuer(stream: &caravel_tls::Stream) -> Option<String> {
-    let leaf = stream.get_ref().1.peer_certificates()?.first()?;
+    let (_, session) = stream.get_ref();
+    let leaf = session.peer_certificates()?.first()?;
     let (_, leaf) = parse_x509_certificate(leaf).ok()?;
     Some(leaf.issuer().to_string())
 }
@@ -166,14 +186,14 @@ pub async fn is_caravel(url: &str, old_ca: &str) -> bool {
     issuer(&stream).is_some_and(|issuer| issuer.contains(CLUSTER_CA))
 }
 
-/// The machines on which Caravel's containers may still run during a revert. `listeners` maps each
-/// URL to its machine.
+/// The machines on which Caravel's containers may still run during a revert. `machine_by_url` maps
+/// each probed URL to its machine.
 ///
 /// The result is empty if an old API server is running. That is safe, because an old API server
 /// runs in only two cases. Either Caravel never started, or the server's machine has already
 /// received a proof from every other machine.
 pub fn unproven<'a>(
-    listeners: &'a BTreeMap<String, String>,
+    machine_by_url: &'a BTreeMap<String, String>,
     api_urls: &[String],
     proofs: &Proofs<'_>,
 ) -> BTreeSet<&'a str> {
@@ -181,8 +201,10 @@ pub fn unproven<'a>(
     if api_urls.iter().any(|url| has(url, Proof::OldRunning)) {
         return BTreeSet::new();
     }
-    let mut machines = BTreeSet::from_iter(listeners.values().map(String::as_str));
-    for (url, machine) in listeners {
+    // One proof at any of a machine's URLs suffices. `OldStopped` is not enough, because it says
+    // nothing about Caravel's containers.
+    let mut machines = BTreeSet::from_iter(machine_by_url.values().map(String::as_str));
+    for (url, machine) in machine_by_url {
         if has(url, Proof::CaravelStopped) || has(url, Proof::OldRunning) {
             machines.remove(machine.as_str());
         }
@@ -232,8 +254,9 @@ mod tests {
     #[test]
     fn a_revert_waits_for_every_machine_without_a_proof() {
         // Each pair is a URL and its machine. "s" and "n" stand for the kubelets' URLs.
-        let listeners = [("api", "server"), ("s", "server"), ("n", "node")];
-        let listeners = BTreeMap::from(listeners.map(|(url, name)| (url.into(), name.into())));
+        let pairs = [("api", "server"), ("s", "server"), ("n", "node")];
+        let machine_by_url = BTreeMap::from(pairs.map(|(url, name)| (url.into(), name.into())));
+        // Each row has the proofs that were obtained, and the machines that remain unproven.
         for (proofs, expected) in [
             (vec![], vec!["node", "server"]),
             (vec![("api", CaravelStopped)], vec!["node"]),
@@ -242,7 +265,7 @@ mod tests {
             (vec![("api", OldRunning)], vec![]),
         ] {
             let proofs = Proofs::from_iter(proofs);
-            let found = unproven(&listeners, &["api".to_owned()], &proofs);
+            let found = unproven(&machine_by_url, &["api".to_owned()], &proofs);
             assert_eq!(Vec::from_iter(found), expected, "{proofs:?}");
         }
     }

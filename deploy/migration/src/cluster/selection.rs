@@ -1,6 +1,13 @@
 //! Decides which objects of a k3s or kubeadm cluster are carried over to Caravel, and which are
 //! dropped because Caravel has their component built in. It also adapts the objects that are
 //! carried over. It does no I/O.
+//!
+//! An object that is dropped is called *replaced*. [`select`] works in these steps:
+//!
+//! 1. It decides whether k3s's Traefik is replaced, which is so unless an object `needs_traefik`.
+//! 2. `component_of` finds the objects of each component that Caravel replaces.
+//! 3. `mark_dependents` adds the objects that they own, such as CoreDNS's ReplicaSets and Pods.
+//! 4. `adapt` rewrites the remaining objects where they depend on the old installation.
 
 use super::export::{API_SERVICES, CRDS};
 use super::freeze;
@@ -141,26 +148,25 @@ pub fn select(objects: Vec<Object>, installation: &Installation) -> Selection {
         .filter(|object| has_traefik && needs_traefik(object));
     let traefik_users = Vec::from_iter(users.map(Object::to_string));
     let replaces_traefik = has_traefik && traefik_users.is_empty();
-    let mut replacements = Vec::from_iter(objects.iter().map(|object| {
-        let of_distribution = match installation.distribution {
-            Distribution::K3s => of_k3s(object, replaces_traefik),
-            Distribution::Kubeadm => {
-                let id = object.to_string();
-                KUBEADM_OBJECTS
-                    .iter()
-                    .find(|(known, _)| *known == id)
-                    .map(|(_, component)| *component)
-            }
-        };
-        of_distribution.or_else(|| is_of_control_plane(object).then_some(Component::ControlPlane))
-    }));
-    while mark_dependents(&objects, &mut replacements) {}
+    // For each object, this is the component that it belongs to, or `None` if it is carried over.
+    let mut components = Vec::from_iter(
+        objects
+            .iter()
+            .map(|object| component_of(object, installation, replaces_traefik)),
+    );
+    // Each pass follows one level of ownership.
+    loop {
+        let has_marked_more = mark_dependents(&objects, &mut components);
+        if !has_marked_more {
+            break;
+        }
+    }
     let mut selection = Selection {
         traefik_users,
         ..Selection::default()
     };
-    for (mut object, replacement) in objects.into_iter().zip(replacements) {
-        if let Some(component) = replacement {
+    for (mut object, component) in objects.into_iter().zip(components) {
+        if let Some(component) = component {
             selection.replaced.push((component, object));
         } else {
             adapt(&mut object, installation.storage.as_deref());
@@ -170,9 +176,29 @@ pub fn select(objects: Vec<Object>, installation: &Installation) -> Selection {
     selection
 }
 
+/// The replaced component that the object belongs to, or `None` if the object is carried over.
+fn component_of(
+    object: &Object,
+    installation: &Installation,
+    replaces_traefik: bool,
+) -> Option<Component> {
+    let of_distribution = match installation.distribution {
+        Distribution::K3s => of_k3s(object, replaces_traefik),
+        Distribution::Kubeadm => of_kubeadm(object),
+    };
+    of_distribution.or_else(|| is_of_control_plane(object).then_some(Component::ControlPlane))
+}
+
+fn of_kubeadm(object: &Object) -> Option<Component> {
+    let id = object.to_string();
+    let (_, component) = KUBEADM_OBJECTS.iter().find(|(known, _)| *known == id)?;
+    Some(*component)
+}
+
 /// Whether the object belongs to the old control plane, in any distribution.
 fn is_of_control_plane(object: &Object) -> bool {
     let is_of_kind = match object.resource.as_str() {
+        // An APIService without a Service stands for an API that the API server serves itself.
         API_SERVICES => object.text("/spec/service/name").is_empty(),
         // An approved request would give an old kubelet a certificate of the new CA.
         "certificatesigningrequests.certificates.k8s.io" => {
@@ -184,27 +210,34 @@ fn is_of_control_plane(object: &Object) -> bool {
             .starts_with("kubernetes.io/"),
         "ipaddresses.networking.k8s.io" => object.text("/spec/parentRef/resource") == "services",
         "leases.coordination.k8s.io" => object.label("apiserver.kubernetes.io/identity").is_some(),
+        // A mirror pod only represents a static pod, such as kubeadm's etcd.
         "pods" => object.annotation("kubernetes.io/config.mirror").is_some(),
         "secrets" => object.text("/type") == "bootstrap.kubernetes.io/token",
         _ => false,
     };
-    // The freeze policy blocks writes to the old cluster during the migration.
+    // The API server maintains its default FlowSchemas and priority levels itself.
+    let is_default_flow_control =
+        object.annotation("apf.kubernetes.io/autoupdate-spec") == Some("true");
+    // This policy and its binding block writes to the old cluster during the migration.
+    let is_freeze_policy =
+        object.group() == "admissionregistration.k8s.io" && object.name() == freeze::POLICY_NAME;
     is_of_kind
-        || object.annotation("apf.kubernetes.io/autoupdate-spec") == Some("true")
-        || (object.group() == "admissionregistration.k8s.io"
-            && object.name() == freeze::POLICY_NAME)
+        || is_default_flow_control
+        || is_freeze_policy
         || CONTROL_PLANE_OBJECTS.contains(&object.to_string().as_str())
 }
 
 /// The k3s component that the object belongs to, or `None` if the object is carried over.
 fn of_k3s(object: &Object, replaces_traefik: bool) -> Option<Component> {
+    // A CRD counts as part of the API group that it defines.
     let group = if object.resource == CRDS {
         object.text("/spec/group")
     } else {
         object.group()
     };
     let name = object.name();
-    let is_state = object.namespace() == "kube-system"
+    // k3s keeps its own state in these objects.
+    let is_k3s_state = object.namespace() == "kube-system"
         && match object.plural() {
             "secrets" => name == "k3s-serving" || name.ends_with(".node-password.k3s"),
             "leases" | "configmaps" => {
@@ -218,7 +251,7 @@ fn of_k3s(object: &Object, replaces_traefik: bool) -> Option<Component> {
         || object.annotation(OWNER_KIND) == Some("helm.cattle.io/v1, Kind=HelmChart")
     {
         Some(Component::HelmController)
-    } else if group == "k3s.cattle.io" || is_state {
+    } else if group == "k3s.cattle.io" || is_k3s_state {
         Some(Component::ControlPlane)
     } else if object
         .label("svccontroller.k3s.cattle.io/svcname")
@@ -239,15 +272,13 @@ fn of_k3s(object: &Object, replaces_traefik: bool) -> Option<Component> {
 /// Whether the object is part of the Helm release of k3s's Traefik. Traefik's CRDs are in another
 /// release, and are carried over.
 fn is_of_traefik(object: &Object) -> bool {
-    let release = ["name", "namespace"]
-        .map(|part| object.annotation(&format!("meta.helm.sh/release-{part}")));
-    let release_secret = [
-        object.label("owner"),
-        object.label("name"),
-        Some(object.namespace()),
-    ];
-    release == [Some("traefik"), Some("kube-system")]
-        || release_secret == [Some("helm"), Some("traefik"), Some("kube-system")]
+    // Helm annotates each object of a release, and labels the Secrets that store the release.
+    let is_in_release = object.annotation("meta.helm.sh/release-name") == Some("traefik")
+        && object.annotation("meta.helm.sh/release-namespace") == Some("kube-system");
+    let stores_release = object.label("owner") == Some("helm")
+        && object.label("name") == Some("traefik")
+        && object.namespace() == "kube-system";
+    is_in_release || stores_release
 }
 
 fn needs_traefik(object: &Object) -> bool {
@@ -258,40 +289,48 @@ fn needs_traefik(object: &Object) -> bool {
 }
 
 /// Marks an object as replaced if all its owners are replaced, and an Endpoints object if its
-/// Service is replaced.
-/// `replacements` has an entry for each object: the replaced component that it belongs to, or
-/// `None` if it is carried over. Returns whether any entry changed.
-fn mark_dependents(objects: &[Object], replacements: &mut [Option<Component>]) -> bool {
+/// Service is replaced. `components` has an entry for each object, which is `None` while the object
+/// is carried over. Returns whether any entry changed.
+fn mark_dependents(objects: &[Object], components: &mut [Option<Component>]) -> bool {
     let mut by_uid = BTreeMap::new();
     let mut by_service = BTreeMap::new();
-    for (object, replacement) in objects.iter().zip(replacements.iter()) {
-        if let Some(component) = *replacement {
+    for (object, component) in objects.iter().zip(components.iter()) {
+        if let Some(component) = *component {
             by_uid.insert(object.uid(), component);
             if object.resource == "services" {
                 by_service.insert((object.namespace(), object.name()), component);
             }
         }
     }
-    let mut has_added = false;
-    for (object, replacement) in objects
-        .iter()
-        .zip(replacements)
-        .filter(|(_, replacement)| replacement.is_none())
-    {
-        let owners = object
-            .owners()
-            .iter()
-            .map(|owner| by_uid.get(text(owner, "/uid")).copied());
-        *replacement = match object.resource.as_str() {
-            "endpoints" => by_service
+    let mut has_marked = false;
+    for (object, component) in objects.iter().zip(components) {
+        if component.is_some() {
+            continue;
+        }
+        *component = if object.resource == "endpoints" {
+            by_service
                 .get(&(object.namespace(), object.name()))
-                .copied(),
-            // `None` sorts first, so one owner that is carried over keeps the object.
-            _ => owners.min().flatten(),
+                .copied()
+        } else {
+            component_of_owners(object, &by_uid)
         };
-        has_added |= replacement.is_some();
+        has_marked |= component.is_some();
     }
-    has_added
+    has_marked
+}
+
+/// The component of the object's owners, or `None` if it has no owner or one that is carried over.
+/// Of several components, the one that sorts first is returned.
+fn component_of_owners(
+    object: &Object,
+    replaced_by_uid: &BTreeMap<&str, Component>,
+) -> Option<Component> {
+    let mut components = Vec::new();
+    for owner in object.owners().iter() {
+        let component = replaced_by_uid.get(text(owner, "/uid"))?;
+        components.push(*component);
+    }
+    components.into_iter().min()
 }
 
 fn adapt(object: &mut Object, storage: Option<&Path>) {
@@ -299,6 +338,7 @@ fn adapt(object: &mut Object, storage: Option<&Path>) {
         finalizers.retain(|finalizer| !K3S_FINALIZERS.iter().any(|name| finalizer == name));
     }
     match object.resource.as_str() {
+        // Mark the Node as migrated, with the version of its old kubelet.
         "nodes" => {
             let version = object.text("/status/nodeInfo/kubeletVersion").to_owned();
             object.json["metadata"]["annotations"][MIGRATED_KUBELET] = version.into();

@@ -86,30 +86,9 @@ pub async fn export_image(
 /// Stops all pods. The kubelet must have exited. Fails if a process of a pod remains. If none
 /// remains, the errors of individual stop requests are returned as warnings.
 pub async fn stop_all(installation: &Installation) -> Result<Vec<String>> {
-    let is_k3s = installation.distribution == Distribution::K3s;
     let mut runtime =
         Runtime::new(channel(installation)?).max_decoding_message_size(MAX_MESSAGE_BYTES);
-    // k3s's containerd has exited with k3s, so it is started again below. It then reconnects to the
-    // containers' shims.
-    let mut started_containerd = None;
-    let deadline = Instant::now() + TIMEOUT;
-    let containers = loop {
-        let listed = timeout(
-            TIMEOUT,
-            runtime.list_containers(ListContainersRequest::default()),
-        )
-        .await?;
-        match listed {
-            Ok(listed) => break listed.into_inner().containers,
-            Err(status) if Instant::now() > deadline => {
-                return Err(status).context("list containerd's containers");
-            }
-            Err(_) if is_k3s && started_containerd.is_none() => {
-                started_containerd = Some(start_containerd(installation)?)
-            }
-            Err(_) => sleep(POLL).await,
-        }
-    };
+    let (containers, _started_containerd) = list_containers(installation, &mut runtime).await?;
     let sandboxes = timeout(
         TIMEOUT,
         runtime.list_pod_sandbox(ListPodSandboxRequest::default()),
@@ -131,25 +110,11 @@ pub async fn stop_all(installation: &Installation) -> Result<Vec<String>> {
         });
     let mut results = Vec::new();
     if !with_remote_volumes.is_empty() {
-        results.extend(
-            join_all(
-                with_remote_volumes
-                    .into_iter()
-                    .map(|container| stop(runtime.clone(), container)),
-            )
-            .await,
-        );
+        results.extend(stop_containers(&runtime, &with_remote_volumes).await);
         let kubelet_mount_prefixes = volumes::kubelet_mount_prefixes();
         volumes::unmount(&kubelet_mount_prefixes)?;
     }
-    results.extend(
-        join_all(
-            others
-                .into_iter()
-                .map(|container| stop(runtime.clone(), container)),
-        )
-        .await,
-    );
+    results.extend(stop_containers(&runtime, &others).await);
     // Stopping a sandbox also releases the pod's address and host ports.
     let stops = sandboxes.iter().map(|sandbox| {
         let mut runtime = runtime.clone();
@@ -162,16 +127,61 @@ pub async fn stop_all(installation: &Installation) -> Result<Vec<String>> {
         }
     });
     results.extend(join_all(stops).await);
+    // The responses do not prove that the pods have stopped, so check the processes themselves.
     let mut ids = Vec::from_iter(containers.iter().map(|container| container.id.as_str()));
     ids.extend(sandboxes.iter().map(|sandbox| sandbox.id.as_str()));
+    wait_for_no_pod_processes(&ids).await?;
+    kill_bundled(installation, &["containerd", "containerd-shim"]);
+    let errors = results.into_iter().filter_map(Result::err);
+    Ok(errors
+        .map(|error| caravel_client::describe(&error))
+        .collect())
+}
+
+/// Lists the containers, retrying until containerd responds. k3s's containerd has exited with k3s,
+/// so it is started again, and reconnects to the containers' shims. That process is returned too.
+async fn list_containers(
+    installation: &Installation,
+    runtime: &mut Runtime,
+) -> Result<(Vec<Container>, Option<tokio::process::Child>)> {
+    let is_k3s = installation.distribution == Distribution::K3s;
+    let mut started_containerd = None;
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let request = ListContainersRequest::default();
+        let listed = timeout(TIMEOUT, runtime.list_containers(request)).await?;
+        match listed {
+            Ok(listed) => return Ok((listed.into_inner().containers, started_containerd)),
+            Err(status) if Instant::now() > deadline => {
+                return Err(status).context("list containerd's containers");
+            }
+            Err(_) if is_k3s && started_containerd.is_none() => {
+                started_containerd = Some(start_containerd(installation)?)
+            }
+            Err(_) => sleep(POLL).await,
+        }
+    }
+}
+
+/// Stops the containers concurrently.
+async fn stop_containers(runtime: &Runtime, containers: &[&Container]) -> Vec<Result<()>> {
+    let mut stops = Vec::new();
+    for container in containers {
+        stops.push(stop(runtime.clone(), container));
+    }
+    join_all(stops).await
+}
+
+/// Waits until no process is in the cgroup of a pod, or of a container with one of these `ids`.
+async fn wait_for_no_pod_processes(ids: &[&str]) -> Result<()> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let left = processes(|directory| {
             let cgroups = fs::read_to_string(directory.join("cgroup")).unwrap_or_default();
-            is_in_pod(&cgroups, &ids)
+            is_in_pod(&cgroups, ids)
         });
         if left.is_empty() {
-            break;
+            return Ok(());
         }
         ensure!(
             Instant::now() < deadline,
@@ -179,11 +189,6 @@ pub async fn stop_all(installation: &Installation) -> Result<Vec<String>> {
         );
         sleep(POLL).await;
     }
-    kill_bundled(installation, &["containerd", "containerd-shim"]);
-    let errors = results.into_iter().filter_map(Result::err);
-    Ok(errors
-        .map(|error| caravel_client::describe(&error))
-        .collect())
 }
 
 fn start_containerd(installation: &Installation) -> Result<tokio::process::Child> {
@@ -241,6 +246,7 @@ async fn stop(mut runtime: Runtime, container: &Container) -> Result<()> {
     let hook = Box::pin(pre_stop::run(&mut runtime, container, grace));
     // As in the kubelet, a hook that fails does not prevent the stop.
     _ = timeout(period, hook).await;
+    // The container gets the rest of the grace period, but at least two seconds.
     let used = i64::try_from(started.elapsed().as_secs()).unwrap_or(grace);
     let request = StopContainerRequest {
         id: container.id.clone(),
@@ -275,6 +281,7 @@ fn processes(matches: impl Fn(&Path) -> bool) -> Vec<i32> {
         .filter_map(|name| name.parse::<i32>().ok());
     let is_match = |pid: &i32| {
         let directory = Path::new("/proc").join(pid.to_string());
+        // A process whose main thread has exited still runs if it has other threads.
         let is_zombie =
             |status: String| status.contains("State:\tZ") && status.contains("Threads:\t1\n");
         matches(&directory) && !fs::read_to_string(directory.join("status")).is_ok_and(is_zombie)
@@ -294,7 +301,9 @@ mod tests {
                 true,
             ),
             ("4:memory:/kubepods/pod1/ff\n0::/\n", true),
+            // This matches by the container's ID.
             ("0::/custom/kubepods/pod1/abc123\n", true),
+            // This pod belongs to a cluster that runs inside a Docker container.
             ("0::/system.slice/docker-ee.scope/kubepods/pod1/ff\n", false),
             ("0::/system.slice/containerd.service\n", false),
         ] {

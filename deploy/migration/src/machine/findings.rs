@@ -24,6 +24,14 @@ pub async fn check(installation: &Installation, report: &mut Report) -> anyhow::
             "The migration needs systemd.",
         );
     }
+    check_images(installation, report).await;
+    check_volumes(installation, report)?;
+    check_static_pods(installation, report);
+    check_k3s_files(installation, report);
+    Ok(())
+}
+
+async fn check_images(installation: &Installation, report: &mut Report) {
     match containers::images(installation).await {
         Ok(images) => report.add(
             Section::CarriedOver,
@@ -47,6 +55,9 @@ pub async fn check(installation: &Installation, report: &mut Report) -> anyhow::
             "containerd does not respond, so the images will be pulled.",
         ),
     }
+}
+
+fn check_volumes(installation: &Installation, report: &mut Report) -> anyhow::Result<()> {
     if let Some(storage) = &installation.storage {
         let (destination, mount_points) = (CARAVEL_STORAGE, volumes::mount_points()?);
         for name in volumes::names(storage) {
@@ -70,6 +81,10 @@ pub async fn check(installation: &Installation, report: &mut Report) -> anyhow::
             report.add(section, path.display(), message);
         }
     }
+    Ok(())
+}
+
+fn check_static_pods(installation: &Installation, report: &mut Report) {
     let static_pods = installation.static_pods();
     for name in names_in(&static_pods) {
         if !name.starts_with('.') && !CONTROL_PLANE.contains(&name.as_str()) {
@@ -82,6 +97,9 @@ pub async fn check(installation: &Installation, report: &mut Report) -> anyhow::
             );
         }
     }
+}
+
+fn check_k3s_files(installation: &Installation, report: &mut Report) {
     if installation.distribution == Distribution::K3s {
         for name in names_in(&installation.root.join(KUBELET_DROP_INS)) {
             // k3s writes these two from its defaults and flags.
@@ -115,5 +133,4 @@ pub async fn check(installation: &Installation, report: &mut Report) -> anyhow::
             }
         }
     }
-    Ok(())
 }

@@ -34,12 +34,19 @@ fn hook(annotations: &BTreeMap<String, String>) -> Option<Hook> {
         return Some(Hook::Sleep(Duration::from_secs(seconds)));
     }
     let action = handler.get("httpGet")?;
-    let ports = parse("ports").unwrap_or_default();
-    // `items` and `text` look up a list or a string by a JSON pointer, which is empty for the root.
-    let mut ports = items(&ports, "").iter();
-    let named = ports.find(|port| port["name"] == action["port"]);
-    let port = named.map_or(&action["port"], |port| &port["containerPort"]);
-    Some(Hook::Get(action.clone(), port.as_u64()?.try_into().ok()?))
+    let container_ports = parse("ports").unwrap_or_default();
+    let port = port_number(&action["port"], &container_ports)?;
+    Some(Hook::Get(action.clone(), port))
+}
+
+/// Resolves an action's `port`, which is a number or the name of one of the `container_ports`.
+fn port_number(port: &Value, container_ports: &Value) -> Option<u16> {
+    let mut declared = container_ports.as_array().into_iter().flatten();
+    let number = match declared.find(|candidate| candidate["name"] == *port) {
+        Some(named) => named["containerPort"].as_u64()?,
+        None => port.as_u64()?,
+    };
+    u16::try_from(number).ok()
 }
 
 /// Runs the container's hook, if it has one. `seconds` is the timeout of an exec hook. Sleep and
@@ -67,7 +74,7 @@ pub(super) async fn run(
             };
             let sandbox = runtime.pod_sandbox_status(request).await?.into_inner();
             let network = sandbox.status.and_then(|status| status.network);
-            let url = url(&action, port, &network.unwrap_or_default().ip)?;
+            let url = url_of(&action, port, &network.unwrap_or_default().ip)?;
             Box::pin(get(&url, &action)).await?;
         }
     }
@@ -76,7 +83,7 @@ pub(super) async fn run(
 
 /// The URL of an `httpGet` action. `ip` is the pod's address, which is empty for a pod in the
 /// host's network.
-fn url(action: &Value, port: u16, ip: &str) -> Result<Url> {
+fn url_of(action: &Value, port: u16, ip: &str) -> Result<Url> {
     let mut hosts = [text(action, "/host"), ip].into_iter();
     let host = hosts.find(|host| !host.is_empty()).unwrap_or("127.0.0.1");
     let scheme = action["scheme"].as_str().unwrap_or("http");
@@ -91,22 +98,19 @@ async fn get(url: &Url, action: &Value) -> Result<()> {
         request = request.header(text(header, "/name"), text(header, "/value"));
     }
     let mut request = request.body(http_body_util::Full::default())?;
-    let own_host = request.headers_mut().entry(http::header::HOST);
-    own_host.or_insert(url.authority().try_into()?);
+    let host_header = request.headers_mut().entry(http::header::HOST);
+    host_header.or_insert(url.authority().try_into()?);
     let host = url.host_str().context("the hook has no host")?;
     let port = url.port_or_known_default().unwrap_or_default();
     let stream = probe::dial(&format!("{host}:{port}")).await?;
-    let name = host.trim_matches(['[', ']']).to_owned();
-    let tls_name = (url.scheme() == "https").then(|| name.try_into());
+    let tls_name = if url.scheme() == "https" {
+        let unbracketed = host.trim_matches(['[', ']']).to_owned();
+        Some(unbracketed.try_into()?)
+    } else {
+        None
+    };
     let ignore_response = |_| async { anyhow::Ok(()) };
-    probe::exchange(
-        stream,
-        tls_name.transpose()?,
-        Protocol::Http1,
-        request,
-        ignore_response,
-    )
-    .await
+    probe::exchange(stream, tls_name, Protocol::Http1, request, ignore_response).await
 }
 
 #[cfg(test)]
@@ -116,7 +120,7 @@ mod tests {
 
     #[test]
     fn each_kind_of_hook_is_read_from_the_annotations() {
-        let get = |port: Value, number| {
+        let port_resolves_to = |port: Value, number| {
             let action = json!({"port": port});
             (json!({"httpGet": action}), Some(Hook::Get(action, number)))
         };
@@ -129,8 +133,8 @@ mod tests {
                 json!({"sleep": {"seconds": 5}}),
                 Some(Hook::Sleep(Duration::from_secs(5))),
             ),
-            get(json!(80), 80),
-            get(json!("admin"), 9901),
+            port_resolves_to(json!(80), 80),
+            port_resolves_to(json!("admin"), 9901),
             (json!({"httpGet": {"port": "unknown"}}), None),
         ] {
             let ports = json!([{"containerPort": 1}, {"name": "admin", "containerPort": 9901}]);
@@ -151,7 +155,7 @@ mod tests {
                 "https://a.example:9/",
             ),
         ] {
-            assert_eq!(url(&action, 9, ip).unwrap().as_str(), expected);
+            assert_eq!(url_of(&action, 9, ip).unwrap().as_str(), expected);
         }
     }
 }

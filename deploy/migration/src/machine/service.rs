@@ -64,7 +64,8 @@ pub async fn disable(installation: &Installation) -> Result<()> {
         "# `caravel migrate revert` removes this file.\n[Unit]\nConditionPathExists=!{}\n",
         path.display()
     );
-    fs::create_dir_all(path.with_file_name(""))
+    let directory = path.with_file_name("");
+    fs::create_dir_all(directory)
         .and_then(|()| files::replace(&path, text, 0o644))
         .with_context(|| format!("write {}", path.display()))?;
     systemctl(installation, &["daemon-reload"]).await?;

@@ -1,5 +1,15 @@
 //! Reads the settings of a k3s service, and converts them into keys of Caravel's configuration
 //! file. In k3s, flags override configuration files, which override environment variables.
+//!
+//! The caller runs [`Service::parse`] on the systemd unit, [`Service::merge`] to add the
+//! configuration files, and [`Service::settings`] to convert the result. For example:
+//!
+//! ```text
+//! variable   K3S_TOKEN=K10abc::server:secret
+//! file       disable: [coredns]
+//! flags      --disable=traefik --cluster-init
+//! result     {server-token: secret, disable: [coredns, traefik]}
+//! ```
 
 use super::{Mapping, Settings, append, flags, variables, words};
 use serde_json::Value;
@@ -60,54 +70,25 @@ impl Service {
     /// environment files.
     pub fn parse(unit: &str, environment: &str) -> Option<Self> {
         let unit = unit.replace("\\\n", " ");
+        // The last `ExecStart` counts, since a drop-in overrides the unit's.
         let line = unit
             .lines()
             .rev()
             .find_map(|line| line.trim().strip_prefix("ExecStart="))?;
-        let assignments = unit
-            .lines()
-            .filter_map(|line| line.trim().strip_prefix("Environment="));
-        let mut assigned = BTreeMap::<String, String>::new();
-        for word in assignments.flat_map(words) {
-            assigned.extend(
-                word.split_once('=')
-                    .map(|(name, value)| (name.to_owned(), value.to_owned())),
-            );
-        }
-        // In systemd, environment files override `Environment=` lines.
-        assigned.extend(variables(environment));
-        let variables = assigned;
-        let expanded = words(line).into_iter().flat_map(|word| {
-            let name = word
-                .strip_prefix('$')
-                .map(|name| name.trim_matches(['{', '}']));
-            match name {
-                Some(name) => words(variables.get(name).map_or("", String::as_str)),
-                None => vec![word.clone()],
-            }
-        });
-        let words = Vec::from_iter(expanded);
-        let role = words
+        let variables = service_variables(&unit, environment);
+        let command = expand_command(line, &variables);
+        let role = command
             .iter()
             .find(|word| matches!(word.as_str(), "server" | "agent"))?;
         let mut keys_from_flags = Mapping::new();
-        for (name, value) in flags(&words) {
-            set(&mut keys_from_flags, key_of(&name), scalar(&value));
-        }
-        let mut keys_from_variables = Mapping::new();
-        for (name, value) in &variables {
-            if let Some(name) = name.strip_prefix("K3S_").filter(|_| !value.is_empty()) {
-                let key = key_of(&name.to_lowercase().replace('_', "-"));
-                if VARIABLE_KEYS.split_whitespace().any(|known| known == key) {
-                    keys_from_variables.insert(key, scalar(value));
-                }
-            }
+        for (name, value) in flags(&command) {
+            set_from_flag(&mut keys_from_flags, key_of(&name), scalar(&value));
         }
         Some(Self {
-            program: words.first()?.into(),
+            program: command.first()?.into(),
             is_server: role == "server",
+            keys_from_variables: keys_set_by(&variables),
             variables,
-            keys_from_variables,
             keys_from_flags,
         })
     }
@@ -130,6 +111,7 @@ impl Service {
         for file in files {
             let keys: Option<Mapping> = caravel_yaml::from_str(file)?;
             for (key, value) in keys.unwrap_or_default() {
+                // A key such as `tls-san+` appends to the earlier value instead of replacing it.
                 if let Some(key) = key.strip_suffix('+') {
                     append(&mut merged, key, value);
                 } else {
@@ -138,7 +120,7 @@ impl Service {
             }
         }
         for (key, value) in self.keys_from_flags.clone() {
-            set(&mut merged, key, value);
+            set_from_flag(&mut merged, key, value);
         }
         Ok(merged)
     }
@@ -148,25 +130,20 @@ impl Service {
     pub fn settings(self, mut keys: Mapping, registries: Option<&str>) -> Settings {
         keys.retain(|key, _| !DROPPED_KEYS.contains(&key.as_str()));
         keys.extend(registries.map(|path| ("registries".to_owned(), Value::from(path))));
-        // Keep each token's secret, so that it still admits new machines. A full token is
-        // `K10HASH::USER:SECRET`, and the hash is dropped because it identifies k3s's CA.
-        for (old, new) in [("token", "server-token"), ("agent-token", "agent-token")] {
-            let token = keys.remove(old).filter(|_| self.is_server);
-            if let Some(token) = token.as_ref().and_then(Value::as_str) {
-                let full = token
-                    .strip_prefix("K10")
-                    .and_then(|rest| rest.rsplit(':').next());
-                keys.insert(new.to_owned(), full.unwrap_or(token).into());
+        for (k3s_key, caravel_key) in [("token", "server-token"), ("agent-token", "agent-token")] {
+            // An agent's tokens are dropped. A server keeps their secrets, so that they still admit
+            // new machines.
+            let token = keys.remove(k3s_key);
+            if self.is_server
+                && let Some(Value::String(token)) = token
+            {
+                keys.insert(caravel_key.to_owned(), secret_of(&token).into());
             }
         }
         // In k3s, `advertise-address` defaults to the first `node-ip`.
-        let address = keys
-            .get("node-ip")
-            .map(|given| given.get(0).unwrap_or(given));
-        let address = address
-            .and_then(Value::as_str)
-            .and_then(|all| all.split(',').next());
-        if let Some(address) = address.filter(|_| self.is_server).map(Value::from) {
+        if self.is_server
+            && let Some(address) = first_node_ip(&keys)
+        {
             keys.entry("advertise-address").or_insert(address);
         }
         let mut omitted = Vec::new();
@@ -185,9 +162,74 @@ impl Service {
     }
 }
 
+/// Returns the variables of the unit's `Environment=` lines and of its environment files. As in
+/// systemd, the files take precedence.
+fn service_variables(unit: &str, environment: &str) -> BTreeMap<String, String> {
+    let lines = unit
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("Environment="));
+    let mut assigned = BTreeMap::new();
+    for assignment in lines.flat_map(words) {
+        if let Some((name, value)) = assignment.split_once('=') {
+            assigned.insert(name.to_owned(), value.to_owned());
+        }
+    }
+    assigned.extend(variables(environment));
+    assigned
+}
+
+/// Splits a command line, and replaces each `$NAME` or `${NAME}` by that variable's words.
+fn expand_command(line: &str, variables: &BTreeMap<String, String>) -> Vec<String> {
+    let mut command = Vec::new();
+    for word in words(line) {
+        if let Some(reference) = word.strip_prefix('$') {
+            let name = reference.trim_matches(['{', '}']);
+            command.extend(words(variables.get(name).map_or("", String::as_str)));
+        } else {
+            command.push(word);
+        }
+    }
+    command
+}
+
+/// Returns the keys that `K3S_` variables set. For example, `K3S_DATA_DIR` sets `data-dir`.
+fn keys_set_by(variables: &BTreeMap<String, String>) -> Mapping {
+    let mut keys = Mapping::new();
+    for (name, value) in variables {
+        if let Some(name) = name.strip_prefix("K3S_")
+            && !value.is_empty()
+        {
+            let key = key_of(&name.to_lowercase().replace('_', "-"));
+            if VARIABLE_KEYS.split_whitespace().any(|known| known == key) {
+                keys.insert(key, scalar(value));
+            }
+        }
+    }
+    keys
+}
+
+/// Returns the secret of a token. A full token is `K10HASH::USER:SECRET`, whose hash identifies
+/// k3s's CA and so is of no further use. Any other token is only a secret.
+fn secret_of(token: &str) -> &str {
+    match token.strip_prefix("K10") {
+        Some(rest) => rest.rsplit_once(':').map_or(rest, |(_, secret)| secret),
+        None => token,
+    }
+}
+
+/// Returns the first address of the key `node-ip`. The key holds a string or a list of strings, and
+/// each string may have several addresses, separated by commas.
+fn first_node_ip(keys: &Mapping) -> Option<Value> {
+    let addresses = match keys.get("node-ip")? {
+        Value::Array(list) => list.first()?,
+        single => single,
+    };
+    addresses.as_str()?.split(',').next().map(Value::from)
+}
+
 /// Sets a key from a flag. A repeatable flag adds its value to the list, and any other flag
 /// replaces the earlier value.
-fn set(keys: &mut Mapping, key: String, value: Value) {
+fn set_from_flag(keys: &mut Mapping, key: String, value: Value) {
     let is_list = key.ends_with("-arg") || REPEATABLE_FLAGS.split(' ').any(|list| list == key);
     if is_list && keys.contains_key(&key) {
         append(keys, &key, value);

@@ -58,18 +58,7 @@ pub(crate) fn settings(files: &Files) -> Result<Settings> {
     ] {
         let pod: Value = caravel_yaml::from_str(manifest)
             .with_context(|| format!("parse the manifest of {component}"))?;
-        let container = &pod["spec"]["containers"][0];
-        let lists = ["command", "args"].map(|field| container[field].as_array());
-        let words = lists
-            .into_iter()
-            .flatten()
-            .flatten()
-            .filter_map(Value::as_str);
-        add_flags(
-            &mut keys,
-            component,
-            &Vec::from_iter(words.map(str::to_owned)),
-        );
+        add_flags(&mut keys, component, &command_line(&pod));
     }
     for line in variables(&files.kubelet_variables).values() {
         add_flags(&mut keys, "kubelet", &words(line));
@@ -78,13 +67,11 @@ pub(crate) fn settings(files: &Files) -> Result<Settings> {
         .context("parse the kubelet's configuration")?;
     // The fields of the kubelet's configuration that are carried over, each with Caravel's key.
     let mut carried = vec![("maxPods", "max-pods")];
-    if !files.api_server.is_empty() {
+    let is_control_plane = !files.api_server.is_empty();
+    if is_control_plane {
         carried.push(("clusterDomain", "cluster-domain"));
-        append(
-            &mut keys,
-            "tls-san",
-            names(&files.serving_certificate).into(),
-        );
+        let names = subject_alternative_names(&files.serving_certificate);
+        append(&mut keys, "tls-san", names.into());
         // kubeadm has no built-in equivalent of these components, so the cluster already has
         // add-ons for them. It keeps those, and Caravel's components are disabled.
         append(
@@ -96,11 +83,9 @@ pub(crate) fn settings(files: &Files) -> Result<Settings> {
         keys.insert("disable-network-policy".into(), true.into());
     }
     for (field, key) in carried {
-        keys.extend(
-            kubelet
-                .get(field)
-                .map(|value| (key.to_owned(), value.clone())),
-        );
+        if let Some(value) = kubelet.get(field) {
+            keys.insert(key.to_owned(), value.clone());
+        }
     }
     let remedy = "Only maxPods and clusterDomain are carried over. Add your other changes to Caravel's configuration file.";
     Ok(Settings {
@@ -110,51 +95,69 @@ pub(crate) fn settings(files: &Files) -> Result<Settings> {
     })
 }
 
-fn add_flags(keys: &mut Mapping, component: &str, words: &[String]) {
-    for (name, value) in flags(words) {
+/// The `command` and the `args` of a static pod's first container.
+fn command_line(pod: &Value) -> Vec<String> {
+    let container = &pod["spec"]["containers"][0];
+    let mut arguments = Vec::new();
+    for field in ["command", "args"] {
+        if let Some(items) = container[field].as_array() {
+            arguments.extend(items.iter().filter_map(Value::as_str).map(str::to_owned));
+        }
+    }
+    arguments
+}
+
+fn add_flags(keys: &mut Mapping, component: &str, arguments: &[String]) {
+    for (name, value) in flags(arguments) {
         let flag = format!("{name}={value}");
-        let is_wiring = WIRING
-            .split_whitespace()
-            .any(|start| flag.starts_with(start));
-        match RENAMED.iter().find(|(old, _)| *old == name) {
-            Some((_, key @ "service-account-issuer")) => append(keys, key, value.into()),
+        match RENAMED.iter().find(|(renamed, _)| *renamed == name) {
+            // This flag may be repeated, and all of its values are kept.
+            Some((_, key)) if *key == "service-account-issuer" => append(keys, key, value.into()),
             // The first value wins, so that the API server's `secure-port` is not replaced by the
             // controller manager's.
             Some((_, key)) => {
                 keys.entry(*key).or_insert(value.into());
             }
-            None if is_wiring || DEFAULTS.contains(&flag.as_str()) => {}
+            None if is_dropped(&flag) => {}
             None => append(keys, &format!("{component}-arg"), flag.into()),
         }
     }
 }
 
-/// The DNS names and addresses of a certificate.
-fn names(pem: &str) -> Vec<String> {
+/// `flag` has the form `NAME=VALUE`.
+fn is_dropped(flag: &str) -> bool {
+    let is_wiring = WIRING
+        .split_whitespace()
+        .any(|prefix| flag.starts_with(prefix));
+    is_wiring || DEFAULTS.contains(&flag)
+}
+
+/// The DNS names and IP addresses of the first certificate in `pem`.
+fn subject_alternative_names(pem: &str) -> Vec<String> {
     let chain = caravel_auth::certificate::parse_pem(pem);
-    let Some(Ok((_, leaf))) = chain
-        .first()
-        .map(|der| x509_parser::parse_x509_certificate(der))
-    else {
+    let Some(der) = chain.first() else {
+        return Vec::new();
+    };
+    let Ok((_, leaf)) = x509_parser::parse_x509_certificate(der) else {
         return Vec::new();
     };
     let Ok(Some(extension)) = leaf.subject_alternative_name() else {
         return Vec::new();
     };
-    let names = extension
-        .value
-        .general_names
-        .iter()
-        .filter_map(|name| match name {
-            GeneralName::DNSName(name) => Some((*name).to_owned()),
-            GeneralName::IPAddress(bytes) => {
-                let v4 = <[u8; 4]>::try_from(*bytes).map(std::net::IpAddr::from);
-                let v6 = <[u8; 16]>::try_from(*bytes).map(std::net::IpAddr::from);
-                v4.or(v6).ok().map(|address| address.to_string())
-            }
-            _ => None,
-        });
-    names.collect()
+    let names = extension.value.general_names.iter();
+    names.filter_map(dns_name_or_address).collect()
+}
+
+fn dns_name_or_address(name: &GeneralName<'_>) -> Option<String> {
+    match name {
+        GeneralName::DNSName(dns_name) => Some((*dns_name).to_owned()),
+        GeneralName::IPAddress(bytes) => {
+            let v4 = <[u8; 4]>::try_from(*bytes).map(std::net::IpAddr::from);
+            let v6 = <[u8; 16]>::try_from(*bytes).map(std::net::IpAddr::from);
+            v4.or(v6).ok().map(|address| address.to_string())
+        }
+        _ => None,
+    }
 }
 
 #[cfg(test)]

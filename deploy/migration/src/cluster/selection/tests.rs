@@ -152,9 +152,9 @@ fn the_add_ons_of_kubeadm_are_replaced_and_its_administrators_stay() {
         ("daemonsets.apps kube-system/kube-proxy", Some(KubeProxy)),
     ];
     assert!(check(Distribution::Kubeadm, &rows).is_empty());
-    // Without the last row, the cluster has no kube-proxy.
+    let without_kube_proxy = &rows[..rows.len() - 1];
     assert_eq!(
-        check(Distribution::Kubeadm, &rows[..5])["disable-kube-proxy"],
+        check(Distribution::Kubeadm, without_kube_proxy)["disable-kube-proxy"],
         true
     );
 }
