@@ -55,8 +55,13 @@ pub struct Adapter {
     pub rules: Rules,
     source: SeriesSource,
     began: Instant,
-    /// The cached registry, with the version of the series list that it was built from.
-    registry: Mutex<Option<(u64, Arc<MetricRegistry>)>>,
+    cached_registry: Mutex<Option<CachedRegistry>>,
+}
+
+struct CachedRegistry {
+    registry: Arc<MetricRegistry>,
+    /// The version of the nodes' families that it was built from. Prometheus has no such version.
+    version: Option<u64>,
 }
 
 enum SeriesSource {
@@ -105,7 +110,7 @@ impl Adapter {
             rules,
             source,
             began: Instant::now(),
-            registry: Mutex::default(),
+            cached_registry: Mutex::default(),
         }
     }
 
@@ -123,43 +128,45 @@ impl Adapter {
         u64::try_from(since).unwrap_or(u64::MAX)
     }
 
-    /// Returns the metrics that currently exist.
+    /// Returns the metrics that currently exist. The result is cached until the source's list of
+    /// *families* changes. A family is the series of one namespace with the same name and label
+    /// names.
     ///
     /// # Errors
     /// Prometheus has not returned its list of series yet.
     pub fn registry(&self) -> Result<Arc<MetricRegistry>, ListError> {
-        let mut cached = self.registry.lock();
+        let mut cached = self.cached_registry.lock();
         let (version, registry) = match &self.source {
             SeriesSource::Nodes(nodes) => {
                 let gathered = nodes.gathered.read();
-                let version = gathered.families.version();
-                match &*cached {
-                    Some((known, registry)) if *known == version => {
-                        return Ok(registry.clone());
-                    }
-                    cached => {
-                        let before = cached.as_ref().map(|(_, before)| &**before);
-                        (
-                            version,
-                            MetricRegistry::of_nodes(&self.rules, &gathered.families, before),
-                        )
-                    }
+                let version = Some(gathered.families.version());
+                if let Some(cached) = cached.as_ref()
+                    && cached.version == version
+                {
+                    return Ok(cached.registry.clone());
                 }
+                // Rebuild the registry, reusing the namespaces that have not changed.
+                let outdated: Option<&MetricRegistry> =
+                    cached.as_ref().map(|cached| &*cached.registry);
+                let registry = MetricRegistry::of_nodes(&self.rules, &gathered.families, outdated);
+                (version, registry)
             }
-            // `Self::follow` clears the cache whenever it has fetched a new list.
-            SeriesSource::Prometheus(_, families) => match &*cached {
-                Some((_, registry)) => return Ok(registry.clone()),
-                None => (
-                    0,
-                    MetricRegistry::new(
-                        &self.rules,
-                        families.read().as_ref().map_err(Clone::clone)?.iter(),
-                    ),
-                ),
-            },
+            SeriesSource::Prometheus(_, listed) => {
+                // `Self::follow` clears the cache whenever it has fetched a new list.
+                if let Some(cached) = cached.as_ref() {
+                    return Ok(cached.registry.clone());
+                }
+                let listed = listed.read();
+                let families = listed.as_ref().map_err(ListError::clone)?;
+                let registry = MetricRegistry::new(&self.rules, families.iter());
+                (None, registry)
+            }
         };
         let registry = Arc::new(registry);
-        *cached = Some((version, registry.clone()));
+        *cached = Some(CachedRegistry {
+            registry: registry.clone(),
+            version,
+        });
         Ok(registry)
     }
 
@@ -175,13 +182,16 @@ impl Adapter {
             SeriesSource::Nodes(nodes) => nodes,
         };
         let query = Query::parse(text)?;
+        // `wants` names the series that the query reads. The loop registers them, and evaluates the
+        // query once every node has been asked for them. Until then it requests an extra round,
+        // and waits for the next response. Series that are already collected need no wait.
         let wants = query.wants();
         let deadline = Instant::now() + NEW_SERIES_WAIT;
         loop {
+            // Subscribe before the check below, so that no response in between is missed.
             let node_responded = nodes.node_responded.notified();
             let now = self.clock_ms(Instant::now());
-            // Register the series that the query needs. The serial number identifies this
-            // registration, so that we can tell when every node has been asked for those series.
+            // Wants are numbered in order, and `serial` is the highest number among this query's.
             // Registering may block, because an evaluation on another thread can hold the lock for
             // a long time.
             let serial =
@@ -189,6 +199,7 @@ impl Adapter {
             {
                 let gathered = nodes.gathered.read();
                 if gathered.all_nodes_reached(serial) {
+                    // A size limit may have kept some of the values from being collected.
                     if wants.iter().any(|want| gathered.is_partial(want, now)) {
                         return Err(QueryError::TooLarge);
                     }
@@ -231,7 +242,7 @@ impl Adapter {
             match listed {
                 Ok(found) => {
                     *families.write() = Ok(found);
-                    *self.registry.lock() = None;
+                    *self.cached_registry.lock() = None;
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot list the metrics in Prometheus");

@@ -3,6 +3,11 @@
 //! grouped into *families*: the series of a [`Family`] have the same namespace, name and label
 //! names.
 //!
+//! ```text
+//! family   namespace shop, name http_requests_total, labels namespace and pod
+//! metric   http_requests, of the Pods in shop (by a default rule)
+//! ```
+//!
 //! Each namespace has its own metric names, so a series in one never changes the meaning of a
 //! metric in another. If several rules produce the same metric, the last rule wins. In contrast,
 //! prometheus-adapter has one list for the whole cluster (pkg/custom-provider/series_registry.go).
@@ -51,38 +56,55 @@ pub struct MetricRegistry {
     discovery_cache: Mutex<Option<(Catalog, discovery::ResourceNames)>>,
 }
 
+/// Ranks the families from which a metric could be computed. The fields are compared in order, and
+/// the greatest candidate wins.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate<'a> {
+    /// Whether the family is in the requested namespace or in none, or its rule is not namespaced.
+    applies: bool,
+    rule_index: usize,
+    is_in_requested_namespace: bool,
+    /// The first name in alphabetical order wins.
+    series: Reverse<&'a str>,
+}
+
 impl NamespaceMetrics {
     fn new(rules: &Rules, mut families: Vec<Arc<Family>>, version: u64) -> Self {
         families.sort_unstable();
         let selectors = rules.selectors();
-        let sources = |rules: &[Rule]| {
-            let mut sources = Sources::new();
-            for (rule_index, rule) in rules.iter().enumerate().rev() {
-                // A selector is a pair of the `seriesQuery` text and its parsed form.
-                let selector_index = selectors.iter().position(|known| known.0 == rule.series.0);
-                let selector_index =
-                    selector_index.and_then(|selector_index| u32::try_from(selector_index).ok());
-                let is_selected = |family: &&Arc<Family>| {
-                    selector_index
-                        .is_some_and(|selector_index| family.selectors.contains(&selector_index))
-                };
-                for family in families.iter().filter(is_selected) {
-                    if let Some(metric) = rule.metric(&family.name) {
-                        sources
-                            .entry(metric)
-                            .or_default()
-                            .push((rule_index, family.clone()));
-                    }
-                }
-            }
-            sources
-        };
+        let queries = Vec::from_iter(selectors.iter().map(|(query, _)| query.as_str()));
         NamespaceMetrics {
             version,
-            custom: sources(&rules.custom),
-            external: sources(&rules.external),
+            custom: apply_rules(&rules.custom, &queries, &families),
+            external: apply_rules(&rules.external, &queries, &families),
         }
     }
+}
+
+/// Returns the metrics that `rules` produce from `families`. `queries` has the `seriesQuery` of
+/// each selector. A family lists the selectors that match it as indexes into `queries`.
+fn apply_rules(rules: &[Rule], queries: &[&str], families: &[Arc<Family>]) -> Sources {
+    let mut sources = Sources::new();
+    for (rule_index, rule) in rules.iter().enumerate().rev() {
+        let (series_query, _) = &rule.series;
+        let position = queries
+            .iter()
+            .position(|query| *query == series_query.as_str());
+        let Some(selector_index) = position.and_then(|index| u32::try_from(index).ok()) else {
+            continue;
+        };
+        for family in families {
+            if family.selectors.contains(&selector_index)
+                && let Some(metric) = rule.metric(&family.name)
+            {
+                sources
+                    .entry(metric)
+                    .or_default()
+                    .push((rule_index, family.clone()));
+            }
+        }
+    }
+    sources
 }
 
 impl MetricRegistry {
@@ -140,6 +162,8 @@ impl MetricRegistry {
     ) -> Option<(Entry, String)> {
         let rules = &self.rules.custom;
         // CRDs can be added and removed, so labels are mapped to kinds on each request.
+        // `label(rule)` returns the label that names objects of this kind, such as `pod` for Pods.
+        // It is computed at most once for each rule. Only a family with that label is usable.
         let labels = vec![OnceCell::new(); rules.len()];
         let label = |rule: usize| {
             labels[rule]
@@ -169,7 +193,8 @@ impl MetricRegistry {
     }
 
     /// Finds the series and the rule from which a metric is computed, and returns them with the
-    /// rule's index.
+    /// rule's index. `sources_in` returns one namespace's rules and families for the metric. In
+    /// each namespace, the first of them that `is_usable` is a [`Candidate`].
     ///
     /// A family of another namespace may be chosen if the rule is not namespaced, or if `namespace`
     /// has no family for the metric. This exposes no data, because only the family's name is used.
@@ -177,7 +202,7 @@ impl MetricRegistry {
     fn find<'a>(
         &'a self,
         rules: &[Rule],
-        sources: impl Fn(&'a NamespaceMetrics) -> Option<&'a Vec<(usize, Arc<Family>)>>,
+        sources_in: impl Fn(&'a NamespaceMetrics) -> Option<&'a Vec<(usize, Arc<Family>)>>,
         namespace: &str,
         is_usable: impl Fn(usize, &Family) -> bool,
     ) -> Option<(usize, Entry)> {
@@ -185,22 +210,26 @@ impl MetricRegistry {
             .namespaces
             .iter()
             .filter_map(|(source_namespace, metrics)| {
-                let (rule_index, family) = sources(metrics)?
+                let (rule_index, family) = sources_in(metrics)?
                     .iter()
                     .find(|(rule, family)| is_usable(*rule, family))?;
                 let is_own = source_namespace == namespace;
                 let applies =
                     is_own || source_namespace.is_empty() || !rules[*rule_index].is_namespaced();
-                // The greatest tuple wins: a source that applies to the namespace, then the last
-                // rule, then the namespace's own family, then the first series name.
-                Some((applies, *rule_index, is_own, Reverse(&family.name)))
+                Some(Candidate {
+                    applies,
+                    rule_index: *rule_index,
+                    is_in_requested_namespace: is_own,
+                    series: Reverse(family.name.as_str()),
+                })
             });
-        let (_, rule_index, _, Reverse(series)) = candidates.max()?;
+        let best = candidates.max()?;
+        let Reverse(series) = best.series;
         let entry = Entry {
-            series: series.clone(),
-            rule: rules[rule_index].clone(),
+            series: series.to_owned(),
+            rule: rules[best.rule_index].clone(),
         };
-        Some((rule_index, entry))
+        Some((best.rule_index, entry))
     }
 }
 

@@ -12,9 +12,6 @@
 //! build_request(n2), store_response(n2)     all_nodes_reached(7) is true: the query can run
 //! ```
 //!
-//! Nodes also list all series that they have, without values, grouped into families. A *family* is
-//! the series of one namespace that have the same name and the same label names.
-//!
 //! Limits apply to each namespace separately. A node may report only the pods that are bound to it,
 //! which are looked up in an [`Inventory`] of the API's objects. Times are milliseconds on a clock
 //! of the caller's choice.
@@ -39,10 +36,14 @@ pub use wants::TooMany;
 const STALE_MS: u64 = 60_000;
 /// The memory limit for one namespace's values, from all nodes.
 const MAX_NAMESPACE_BYTES: usize = 128 << 20;
+/// The [`Node::families_version`] that makes a node send its list of families again.
+const NO_FAMILIES: u64 = 0;
 
 #[derive(Debug, Default)]
 pub struct Gathered {
     nodes: HashMap<String, Node>,
+    /// All series that the nodes have, without values. A *family* is the series of one namespace
+    /// that have the same name and the same label names.
     pub(crate) families: Families,
     wants: wants::Subscriptions,
     /// The memory in use by namespace: the sum of all nodes' [`Node::bytes`].
@@ -53,8 +54,8 @@ pub struct Gathered {
 
 #[derive(Debug, Default)]
 struct Node {
-    /// The version of the stored list of this node's families, or 0 if the node must send the list
-    /// again. Requests and responses carry this version in the field `known`.
+    /// The version of the stored list of this node's families. Requests and responses carry it in
+    /// the field `known`.
     families_version: u64,
     /// The pods that are bound to the node, according to the API.
     pods: pods::Pods,
@@ -164,16 +165,16 @@ impl Gathered {
 
     /// Records that a node did not respond. Its earlier values remain valid until they are stale.
     pub fn missed(&mut self, name: &str, pending: &PendingRequest) {
-        if let Some(serial) = self
-            .nodes
-            .get_mut(name)
-            .and_then(|node| node.serial.as_mut())
+        // A node that has never responded keeps `None`, so that queries do not wait for it.
+        if let Some(node) = self.nodes.get_mut(name)
+            && node.serial.is_some()
         {
-            *serial = pending.serial;
+            node.serial = Some(pending.serial);
         }
     }
 
-    /// Stores a node's response, which was received at `now`.
+    /// Stores a node's response, which was received at `now`. It replaces all of the node's earlier
+    /// values.
     pub fn store_response(
         &mut self,
         name: &str,
@@ -182,52 +183,65 @@ impl Gathered {
         cluster: &dyn Inventory,
         now: u64,
     ) {
-        let mut node = self.remove(name);
+        let mut node = self.take_node(name);
         node.pods.refresh(cluster, name, now);
-        (node.serial, node.responded_at) = (Some(pending.serial), now);
+        node.serial = Some(pending.serial);
+        node.responded_at = now;
+        // A want can be left out in three places: the request, the response, or `store_pod`.
         let omitted_by_node = answer
             .omitted
             .into_iter()
             .filter(|want| node.pods.has_any_in(&want.namespace));
         node.omitted = omitted_by_node.chain(pending.omitted).collect();
         for pod in answer.pods {
+            // `verified` drops the pods and Services that the API does not confirm.
             if let Some(pod) = node.pods.verified(pod, cluster, now) {
                 self.store_pod(name, &mut node, pod);
             }
         }
+        // The response has the list of families only if the list's version has changed.
         if answer.known != node.families_version {
             let is_complete = self.families.replace(name, answer.families, &node.pods);
             // If a limit kept some families from being stored, reset the version so that the node
             // sends the list again.
-            node.families_version = if is_complete { answer.known } else { 0 };
+            node.families_version = if is_complete {
+                answer.known
+            } else {
+                NO_FAMILIES
+            };
         }
         self.nodes.insert(name.to_owned(), node);
     }
 
     /// Drops all data of a deleted node.
     pub fn forget(&mut self, name: &str) {
-        let node = self.remove(name);
+        let node = self.take_node(name);
         self.families.replace(name, Vec::new(), &node.pods);
     }
 
     /// Removes a node's entry and returns it, after dropping its values.
-    fn remove(&mut self, name: &str) -> Node {
+    fn take_node(&mut self, name: &str) -> Node {
         let mut node = self.nodes.remove(name).unwrap_or_default();
         node.series = HashMap::new();
         for (namespace, bytes) in node.bytes.drain() {
             let left = self.bytes.remove(&namespace).unwrap_or(0) - bytes;
-            self.bytes.extend((left > 0).then_some((namespace, left)));
+            if left > 0 {
+                self.bytes.insert(namespace, left);
+            }
         }
         node
     }
 
-    fn store_pod(&mut self, name: &str, node: &mut Node, pod: PodSeries) {
+    /// Adds one pod's series to `node`. A series that would exceed its namespace's memory limit is
+    /// recorded in `node.omitted` instead.
+    fn store_pod(&mut self, node_name: &str, node: &mut Node, pod: PodSeries) {
+        // Nodes send ages instead of times, so that no two clocks are compared.
         let times = pod
             .ages_ms
             .iter()
             .map(|age| node.responded_at.saturating_sub(u64::from(*age)));
         let stored_pod = Arc::new(Pod {
-            node: name.to_owned(),
+            node: node_name.to_owned(),
             namespace: pod.namespace,
             name: pod.pod,
             services: pod.services,
@@ -244,11 +258,13 @@ impl Gathered {
             let Some(series) = Series::from_wire(reported.series.to_vec().into()) else {
                 continue;
             };
-            let (name, namespace) = (series.name().to_owned(), stored_pod.namespace.clone());
-            let size = series.size() + 8 * reported.values.len() + size_of::<StoredSeries>();
+            let series_name = series.name().to_owned();
+            let namespace = stored_pod.namespace.clone();
+            let values_size = size_of::<f64>() * reported.values.len();
+            let size = series.size() + values_size + size_of::<StoredSeries>();
             if used + added + size > MAX_NAMESPACE_BYTES {
                 node.omitted.insert(Want {
-                    series: name,
+                    series: series_name,
                     namespace,
                 });
                 continue;
@@ -257,7 +273,7 @@ impl Gathered {
             let (pod, values) = (stored_pod.clone(), reported.values);
             let stored = node
                 .series
-                .entry(name)
+                .entry(series_name)
                 .or_default()
                 .entry(namespace)
                 .or_default();

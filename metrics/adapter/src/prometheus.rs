@@ -103,7 +103,7 @@ impl Prometheus {
             .saturating_sub(300)
             .to_string();
         // For each family, the indexes of the selectors that match it.
-        let mut found: BTreeMap<SeriesKey, Vec<u32>> = BTreeMap::new();
+        let mut found: BTreeMap<FamilyKey, Vec<u32>> = BTreeMap::new();
         for (index, selector) in (0..).zip(selectors) {
             let parameters = [("match[]", *selector), ("start", &start)];
             let Families(families) = self
@@ -113,10 +113,10 @@ impl Prometheus {
                 found.entry(family).or_default().push(index);
             }
         }
-        let family = |(SeriesKey(name, labels, namespace), selectors)| Family {
-            name,
-            namespace,
-            labels,
+        let family = |(key, selectors): (FamilyKey, Vec<u32>)| Family {
+            name: key.name,
+            namespace: key.namespace,
+            labels: key.label_names,
             selectors,
         };
         Ok(found.into_iter().map(family).collect())
@@ -185,11 +185,15 @@ struct Point {
 
 /// The distinct families in a list of series. Duplicates are dropped during parsing, so that a list
 /// of 100,000 series needs memory for only a few hundred families.
-struct Families(BTreeSet<SeriesKey>);
+struct Families(BTreeSet<FamilyKey>);
 
-/// A series' name, the names of its labels, and its namespace.
+/// The parts of a series that identify its family.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct SeriesKey(String, Vec<String>, String);
+struct FamilyKey {
+    name: String,
+    label_names: Vec<String>,
+    namespace: String,
+}
 
 impl<'de> Deserialize<'de> for Families {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -213,17 +217,17 @@ impl<'de> Deserialize<'de> for Families {
     }
 }
 
-impl<'de> Deserialize<'de> for SeriesKey {
+impl<'de> Deserialize<'de> for FamilyKey {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct LabelsVisitor;
         impl<'de> Visitor<'de> for LabelsVisitor {
-            type Value = SeriesKey;
+            type Value = FamilyKey;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a series' labels")
             }
 
-            fn visit_map<A: MapAccess<'de>>(self, mut labels: A) -> Result<SeriesKey, A::Error> {
+            fn visit_map<A: MapAccess<'de>>(self, mut labels: A) -> Result<FamilyKey, A::Error> {
                 let (mut name, mut names) = (String::new(), Vec::new());
                 let mut namespace = String::new();
                 while let Some(label) = labels.next_key::<String>()? {
@@ -242,7 +246,11 @@ impl<'de> Deserialize<'de> for SeriesKey {
                     }
                 }
                 names.sort_unstable();
-                Ok(SeriesKey(name, names, namespace))
+                Ok(FamilyKey {
+                    name,
+                    label_names: names,
+                    namespace,
+                })
             }
         }
         deserializer.deserialize_map(LabelsVisitor)

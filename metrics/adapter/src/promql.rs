@@ -96,6 +96,18 @@ pub enum Operator {
     Divide,
 }
 
+/// Whether the selector's matchers for `namespace` contradict each other, so that it matches
+/// nothing. One can come from the request's path, and another from the client's label selector.
+fn has_contradictory_namespaces(selector: &Selector) -> bool {
+    let Some(namespace) = selector.exactly("namespace") else {
+        return false;
+    };
+    selector
+        .0
+        .iter()
+        .any(|matcher| matcher.label == "namespace" && !matcher.matches(namespace))
+}
+
 impl Query {
     /// # Errors
     /// The text is not a valid query, or uses an unsupported feature.
@@ -117,17 +129,7 @@ impl Query {
         self.selectors(&mut |selector| {
             // The value that an `=` matcher requires of a label, or else the empty string.
             let exactly = |label| selector.exactly(label).unwrap_or_default().to_owned();
-            // A selector can have contradictory matchers for `namespace`: one from the request's
-            // path, and one from the client's label selector. The selector then matches nothing, so
-            // no series is needed.
-            let mut conditions = selector
-                .0
-                .iter()
-                .filter(|matcher| matcher.label == "namespace");
-            if selector
-                .exactly("namespace")
-                .is_some_and(|named| conditions.any(|matcher| !matcher.matches(named)))
-            {
+            if has_contradictory_namespaces(selector) {
                 return;
             }
             wants.push(Want {

@@ -37,7 +37,7 @@ impl PodSeries {
     }
 
     /// Returns the adapter's gathered series, and the current time on its clock.
-    fn nodes(&self) -> Option<(&Nodes, u64)> {
+    fn nodes_and_time(&self) -> Option<(&Nodes, u64)> {
         let now = self.adapter.clock_ms(tokio::time::Instant::now());
         self.adapter.nodes().map(|nodes| (nodes, now))
     }
@@ -53,7 +53,7 @@ impl Reading for PodSeries {
     }
 
     fn request_body(&self, node: &str) -> Bytes {
-        let Some((nodes, now)) = self.nodes() else {
+        let Some((nodes, now)) = self.nodes_and_time() else {
             return Bytes::new();
         };
         let pending =
@@ -78,14 +78,12 @@ impl Reading for PodSeries {
     fn consume_response(&self, node: &str, answer: Answer) -> Result<(), Unreadable> {
         let response = SeriesResponse::decode_bounded(answer.body)
             .map_err(|error| Unreadable(error.to_string()))?;
-        let (request, received_at) = (
-            self.take_in_flight(node),
-            self.adapter.clock_ms(answer.received_at),
-        );
-        if let Some((nodes, _)) = self.nodes() {
+        let pending = self.take_in_flight(node);
+        let received_at = self.adapter.clock_ms(answer.received_at);
+        if let Some((nodes, _)) = self.nodes_and_time() {
             nodes.gathered.write().store_response(
                 node,
-                request,
+                pending,
                 response,
                 &*self.cluster,
                 received_at,
@@ -97,16 +95,16 @@ impl Reading for PodSeries {
 
     /// Called if the node did not respond.
     fn missed(&self, node: &str) {
-        let request = self.take_in_flight(node);
-        if let Some((nodes, _)) = self.nodes() {
-            nodes.gathered.write().missed(node, &request);
+        let pending = self.take_in_flight(node);
+        if let Some((nodes, _)) = self.nodes_and_time() {
+            nodes.gathered.write().missed(node, &pending);
             nodes.node_responded.notify_waiters();
         }
     }
 
     fn forget(&self, node: &str) {
         self.take_in_flight(node);
-        if let Some((nodes, _)) = self.nodes() {
+        if let Some((nodes, _)) = self.nodes_and_time() {
             nodes.gathered.write().forget(node);
         }
     }

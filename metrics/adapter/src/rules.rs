@@ -126,11 +126,10 @@ impl Rule {
             .all(|(regex, must_match)| regex.is_match(series) == *must_match);
         // Validate the series name: it becomes part of a query, and a node or Prometheus may send
         // any text.
-        let captures = self
-            .name
-            .matches
-            .captures(series)
-            .filter(|_| passes_filters && is_metric_name(series))?;
+        if !passes_filters || !is_metric_name(series) {
+            return None;
+        }
+        let captures = self.name.matches.captures(series)?;
         let mut metric = String::new();
         captures.expand(&self.name.becomes, &mut metric);
         // The name must be usable as a segment of an API path.
@@ -168,8 +167,8 @@ impl Rule {
     ) -> Result<String, TemplateError> {
         let mut conditions = matchers(selector)?;
         if !namespace.is_empty() {
-            let label = &self.resources.namespace_label;
-            conditions.push(template::Condition::one(label, namespace));
+            let namespace_label = &self.resources.namespace_label;
+            conditions.push(template::Condition::one(namespace_label, namespace));
         }
         conditions.push(template::Condition::names(label, names));
         self.query.fill(series, &conditions, label)

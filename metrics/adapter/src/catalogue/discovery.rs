@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use caravel_api::Catalog;
+use caravel_api::{Catalog, ResourceTypeRef};
 
 use super::{MetricRegistry, NamespaceMetrics};
 
@@ -23,58 +23,57 @@ impl MetricRegistry {
     /// it is namespaced.
     pub fn all_custom(&self, kinds: &Catalog) -> Arc<BTreeMap<String, bool>> {
         // The result is cached for as long as the served kinds stay the same.
-        let mut listed = self.discovery_cache.lock();
-        if let Some((_, known)) = listed
-            .as_ref()
-            .filter(|(cached_kinds, _)| cached_kinds.is(kinds))
+        let mut cache = self.discovery_cache.lock();
+        if let Some((cached_kinds, names)) = cache.as_ref()
+            && cached_kinds.is(kinds)
         {
-            return known.clone();
+            return names.clone();
         }
         // For each rule, a map from a series label to the kind of object that the label names.
         let rules = self.rules.custom.iter();
         let kinds_by_label: Vec<_> = rules.map(|rule| rule.kinds_by_label(kinds)).collect();
-        let kinds_by_label = &kinds_by_label;
         let by_namespace = self
             .namespaces
             .values()
-            .map(|metrics: &Arc<NamespaceMetrics>| {
-                // Each source of a metric is a pair: the index of a rule, and a family of series
-                // that the rule reads. The metric is listed once for each kind that a label of the
-                // family names, such as `pods` for the label `pod`.
-                metrics.custom.iter().flat_map(move |(metric, sources)| {
-                    let resource_types = sources.iter().flat_map(|(rule, family)| {
-                        family
-                            .labels
-                            .iter()
-                            .filter_map(|label| kinds_by_label[*rule].get(label))
-                    });
-                    let resource_types: BTreeSet<_> = resource_types
-                        .map(|resource_type| {
-                            (
-                                resource_type.group_resource(),
-                                resource_type.is_namespaced(),
-                            )
-                        })
-                        .collect();
-                    resource_types
-                        .into_iter()
-                        .map(move |(resource, namespaced)| {
-                            (format!("{resource}/{metric}"), namespaced)
-                        })
-                })
-            });
+            .map(|metrics| custom_entries(metrics, &kinds_by_label));
         let all = Arc::new(take_fairly(by_namespace));
-        *listed = Some((kinds.clone(), all.clone()));
+        *cache = Some((kinds.clone(), all.clone()));
         all
     }
 
     pub fn all_external(&self) -> impl Iterator<Item = String> + use<> {
+        let is_namespaced = true;
         let namespaces = self.namespaces.values();
-        take_fairly(
-            namespaces.map(|metrics| metrics.external.keys().map(|metric| (metric.clone(), true))),
-        )
+        take_fairly(namespaces.map(|metrics| {
+            metrics
+                .external
+                .keys()
+                .map(move |metric| (metric.clone(), is_namespaced))
+        }))
         .into_keys()
     }
+}
+
+/// Lists the custom metrics of one namespace. A metric is listed once for each kind that a label of
+/// its series names, such as `pods` for the label `pod`.
+fn custom_entries<'a>(
+    metrics: &'a NamespaceMetrics,
+    kinds_by_label: &'a [BTreeMap<String, &'a ResourceTypeRef>],
+) -> impl Iterator<Item = (String, bool)> + 'a {
+    metrics.custom.iter().flat_map(move |(metric, sources)| {
+        let mut resources = BTreeSet::new();
+        // Each source is the index of a rule, and a family of series that the rule reads.
+        for (rule, family) in sources.iter() {
+            for label in family.labels.iter() {
+                if let Some(kind) = kinds_by_label[*rule].get(label) {
+                    resources.insert((kind.group_resource(), kind.is_namespaced()));
+                }
+            }
+        }
+        resources
+            .into_iter()
+            .map(move |(resource, namespaced)| (format!("{resource}/{metric}"), namespaced))
+    })
 }
 
 /// Repeatedly takes an entry from the namespace that has used the fewest bytes, until the list is

@@ -79,14 +79,8 @@ fn each_namespace_has_its_own_metric_names() {
     let kinds = Catalog::built_in();
     let pods = resource(&kinds, "pods").unwrap();
     for (namespace, series) in [("gauge", "x"), ("counter", "x_total"), ("both", "x")] {
-        assert_eq!(
-            registry
-                .custom(&kinds, pods, namespace, "x")
-                .unwrap()
-                .0
-                .series,
-            series
-        );
+        let (custom, _) = registry.custom(&kinds, pods, namespace, "x").unwrap();
+        assert_eq!(custom.series, series);
         assert_eq!(registry.external(namespace, "x").unwrap().series, series);
     }
 }
@@ -120,18 +114,18 @@ fn the_last_rule_wins() {
 /// do not crowd out those of another namespace.
 #[test]
 fn metrics_discovery_is_bounded_and_shared_fairly_among_namespaces() {
-    let kinds = "namespace,pod,service,secret,configmap,deployment,job,role";
+    let labels = "namespace,pod,service,secret,configmap,deployment,job,role";
     // The greedy namespaces have 3000 metrics between them, each of which describes many kinds. The
     // single metric of the namespace `z` must still be listed.
     for (greedy_namespaces, max_listed) in [(1, 2500), (10, 6500)] {
-        let name = |index: usize| {
+        let greedy_family = |index: usize| {
             family(
                 &format!("a{}", index % greedy_namespaces),
                 &format!("a{index}"),
-                kinds,
+                labels,
             )
         };
-        let mut families: Vec<Family> = (0..3000).map(name).collect();
+        let mut families: Vec<Family> = (0..3000).map(greedy_family).collect();
         families.push(family("z", "zzz", "namespace,pod"));
         let registry = default_registry(&families);
         let listed = registry.all_custom(&Catalog::built_in());

@@ -1,5 +1,8 @@
 //! Tracks which families of metric series exist in each namespace, across all nodes. A [`Family`]
 //! is the set of a namespace's series that have the same name and the same label names.
+//!
+//! Many nodes report the same family, so each family is stored once, with a count of the nodes that
+//! have it. The family disappears when that count reaches zero.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -54,13 +57,16 @@ impl Families {
     /// limit.
     pub(super) fn replace(&mut self, node: &str, families: Vec<Family>, pods: &Pods) -> bool {
         let mut added: HashMap<String, Vec<Arc<Family>>> = HashMap::new();
+        // Add the new list before releasing the old one. A family that is in both then never
+        // reaches a count of zero, and so does not change the version.
         let (mut count, mut is_complete) = (0, true);
         for family in families.into_iter().map(Arc::new) {
             let namespaces: Vec<&String> = match &family.namespace {
                 // A node of an earlier release does not send the namespace, so the family is added
                 // to every namespace that has pods on the node.
-                unknown if unknown.is_empty() => pods.namespaces().collect(),
-                known if pods.has_any_in(known) => vec![known],
+                namespace if namespace.is_empty() => pods.namespaces().collect(),
+                namespace if pods.has_any_in(namespace) => vec![namespace],
+                // A node may not report families of a namespace in which it has no pod.
                 _ => continue,
             };
             for namespace in namespaces.into_iter().take(MAX_PER_NODE - count) {
@@ -83,40 +89,41 @@ impl Families {
     /// Counts one more node that has `family`, and returns the copy that all nodes share. Returns
     /// `None` if the namespace is at its size limit.
     fn add(&mut self, namespace: &str, family: &Arc<Family>) -> Option<Arc<Family>> {
-        let listed = self.namespaces.get(namespace);
-        let known = listed.and_then(|listed| listed.families.get_key_value(family));
+        let stored = self.namespaces.get(namespace);
+        let known = stored.and_then(|stored| stored.families.get_key_value(family));
+        // Only a family that is new to the namespace takes space, and changes the version.
         let size = if known.is_some() { 0 } else { family.size() };
-        if listed.map_or(0, |listed| listed.bytes) + size > MAX_NAMESPACE_BYTES {
+        if stored.map_or(0, |stored| stored.bytes) + size > MAX_NAMESPACE_BYTES {
             return None;
         }
         let shared = known.map_or(family, |(known, _)| known).clone();
-        let listed = self.namespaces.entry(namespace.to_owned()).or_default();
+        let stored = self.namespaces.entry(namespace.to_owned()).or_default();
         if size > 0 {
             self.version += 1;
-            listed.version = self.version;
-            listed.bytes += size;
+            stored.version = self.version;
+            stored.bytes += size;
         }
-        *listed.families.entry(shared.clone()).or_default() += 1;
+        *stored.families.entry(shared.clone()).or_default() += 1;
         Some(shared)
     }
 
     /// Counts one node fewer for each of `families`, and removes those that no node has any more.
     fn release(&mut self, namespace: &str, families: Vec<Arc<Family>>) {
-        let Some(listed) = self.namespaces.get_mut(namespace) else {
+        let Some(stored) = self.namespaces.get_mut(namespace) else {
             return;
         };
         for family in families {
-            if let Some(count) = listed.families.get_mut(&family) {
+            if let Some(count) = stored.families.get_mut(&family) {
                 *count -= 1;
                 if *count == 0 {
-                    listed.families.remove(&family);
-                    listed.bytes -= family.size();
+                    stored.families.remove(&family);
+                    stored.bytes -= family.size();
                     self.version += 1;
-                    listed.version = self.version;
+                    stored.version = self.version;
                 }
             }
         }
-        if listed.families.is_empty() {
+        if stored.families.is_empty() {
             self.namespaces.remove(namespace);
         }
     }

@@ -29,7 +29,7 @@ impl Gathered {
             spent: Cell::new(0),
         };
         let value = evaluate(query, &evaluation);
-        let is_within_budget = evaluation.spend(0);
+        let is_within_budget = evaluation.spent.get() <= MAX_QUERY_BYTES;
         is_within_budget.then_some(value)
     }
 }
@@ -76,9 +76,15 @@ impl Lookup for Evaluation<'_> {
         for stored in fresh {
             // A series with its own `service` label belongs to that Service only.
             let by_service = by_service && stored.series.label("service").is_none();
-            let services: Vec<Option<&str>> = match stored.pod.services.as_slice() {
-                services @ [_, ..] if by_service => services.iter().map(|s| Some(&**s)).collect(),
-                _ => vec![None],
+            let services: Vec<Option<&str>> = if by_service && !stored.pod.services.is_empty() {
+                stored
+                    .pod
+                    .services
+                    .iter()
+                    .map(|name| Some(&**name))
+                    .collect()
+            } else {
+                vec![None]
             };
             for service in services {
                 let matchers = selector.0.len();
@@ -91,7 +97,7 @@ impl Lookup for Evaluation<'_> {
                         SERIES_OVERHEAD
                             + LABEL_OVERHEAD * labels.len()
                             + stored.series.size()
-                            + 8 * times.len(),
+                            + size_of::<u64>() * times.len(),
                     );
                     found.push(SelectedSeries {
                         labels,

@@ -44,6 +44,8 @@ struct PodRecord {
 }
 
 impl Pods {
+    /// Updates the records from the API. A pod that is gone stays for `REMEMBERED_MS`, marked as
+    /// deleted.
     pub fn refresh(&mut self, cluster: &dyn Inventory, node: &str, now: u64) {
         let proxy = |namespace| Meta {
             namespace,
@@ -87,35 +89,48 @@ impl Pods {
     }
 
     /// Returns the report without the parts that the API does not confirm. A deleted pod has no
-    /// current values, and no samples after its deletion.
+    /// current values, and no samples after its deletion. Returns `None` for an unknown pod.
+    ///
+    /// For a deleted pod that was last seen at 30 s, with a scrape period of 15 s:
+    ///
+    /// ```text
+    /// scraped at   15 s   30 s   45 s   60 s      75 s
+    /// reported     1      2      3      4         5
+    /// returned     1      2      3      MISSING   MISSING
+    /// ```
     pub fn verified(
         &self,
-        mut pod: PodSeries,
+        mut report: PodSeries,
         cluster: &dyn Inventory,
         now: u64,
     ) -> Option<PodSeries> {
-        let record = self.0.get(&pod.namespace)?.get(&pod.pod)?;
-        if pod.pod.is_empty() {
+        let record = self.0.get(&report.namespace)?.get(&report.pod)?;
+        // The Ingress proxy may report only its own series, so that it cannot forge a pod's.
+        let is_ingress_proxy = report.pod.is_empty();
+        if is_ingress_proxy {
             let is_proxy_series = |series: Series| series.name().starts_with(INGRESS_PREFIX);
-            (pod.series).retain(|series| {
+            (report.series).retain(|series| {
                 Series::from_wire(series.series.clone()).is_some_and(is_proxy_series)
             });
         }
-        pod.services.sort_unstable();
-        pod.services.dedup();
-        pod.services
+        report.services.sort_unstable();
+        report.services.dedup();
+        report
+            .services
             .retain(|service| cluster.selects(service, &record.meta));
         if record.is_deleted {
             // The pod was deleted at most one scrape period after it was last seen.
             let deleted_at = u128::from(record.last_seen) + PERIOD.as_millis();
-            let earlier = pod
+            let before_deletion = report
                 .ages_ms
                 .iter()
                 .take_while(|age| u128::from(now.saturating_sub(u64::from(**age))) <= deleted_at);
             // The samples are ordered oldest first. The newest is always dropped, so that the pod
             // has no current value.
-            let kept = earlier.count().min(pod.ages_ms.len().saturating_sub(1));
-            for series in &mut pod.series {
+            let kept = before_deletion
+                .count()
+                .min(report.ages_ms.len().saturating_sub(1));
+            for series in &mut report.series {
                 series
                     .values
                     .iter_mut()
@@ -123,6 +138,6 @@ impl Pods {
                     .for_each(|value| *value = MISSING);
             }
         }
-        Some(pod)
+        Some(report)
     }
 }

@@ -13,6 +13,12 @@ use super::*;
 use crate::promql::{Query, Value};
 use crate::rules::Source;
 
+/// The indexes of the nodes `n1` and `n2` in `World::nodes`.
+const N1: usize = 0;
+const N2: usize = 1;
+/// The Services of a pod that no Service selects.
+const NO_SERVICES: &[&str] = &[];
+
 /// The pods that exist in the API. Every Service except the one named `foreign` selects every pod.
 #[derive(Default)]
 struct FakeInventory(Vec<Arc<Meta>>);
@@ -66,8 +72,14 @@ impl World {
             pod: name.into(),
             services: services.iter().map(|s| (*s).into()).collect(),
         };
-        let page = parse(Format::Text, text.as_bytes(), true, 10_000).unwrap();
-        self.nodes[node].1.record(source, now, page).unwrap();
+        let (is_complete, max_series) = (true, 10_000);
+        let page = parse(Format::Text, text.as_bytes(), is_complete, max_series).unwrap();
+        self.windows(node).record(source, now, page).unwrap();
+    }
+
+    fn windows(&mut self, node: usize) -> &mut Windows {
+        let (_name, windows) = &mut self.nodes[node];
+        windows
     }
 
     fn round(&mut self, now: u64) {
@@ -88,7 +100,8 @@ impl World {
         self.gathered.want(namespace, &wants, now)
     }
 
-    /// Evaluates a query. Each sample of the result is formatted as its label values and its value.
+    /// Evaluates a query. Each sample of the result is formatted as its label values and its value,
+    /// as in `all 6; web 2`. A sample without labels starts with the space.
     fn query(&self, text: &str, now: u64) -> String {
         let Some(Value::Vector(samples)) =
             self.gathered.evaluate(&Query::parse(text).unwrap(), now)
@@ -126,16 +139,17 @@ impl World {
 #[test]
 fn series_are_summed_by_service_and_each_pod_counts_once() {
     let mut world = World::new();
+    // The counter of pod `a` rises by 2 per second, and that of pod `b` by 4.
     for (now, hits) in [(15_000, 0), (30_000, 30)] {
         world.scrape(
-            0,
+            N1,
             "shop/a",
             &["all", "web"],
             now,
             &format!("hits_total {hits}\n"),
         );
         world.scrape(
-            1,
+            N2,
             "shop/b",
             &["all"],
             now,
@@ -145,6 +159,7 @@ fn series_are_summed_by_service_and_each_pod_counts_once() {
     let text = "sum(irate(hits_total{namespace=\"shop\"}[1m])) by (service)";
     world.round(30_000);
     let serial = world.want("shop", text, 30_000).unwrap();
+    // The round above preceded the want, so the query must wait for another round.
     assert!(!world.gathered.all_nodes_reached(serial));
     world.round(31_000);
     assert!(world.gathered.all_nodes_reached(serial));
@@ -161,6 +176,7 @@ fn series_are_summed_by_service_and_each_pod_counts_once() {
     // `n2` is deleted, and then `n1` stops responding.
     world.gathered.forget("n2");
     assert_eq!(world.query(text, 32_000), "all 2; web 2");
+    // The last scrape, at 30 s, is now more than a minute old.
     assert_eq!(world.query(text, 90_001), "");
     // The wants expire once no query has used them for a while.
     let later = world
@@ -174,8 +190,8 @@ fn series_are_summed_by_service_and_each_pod_counts_once() {
 #[test]
 fn a_family_is_listed_until_no_node_has_it() {
     let mut world = World::new();
-    world.scrape(0, "shop/a", &[], 0, "x 1\ny 1\n");
-    world.scrape(1, "shop/b", &[], 0, "x 1\n");
+    world.scrape(N1, "shop/a", NO_SERVICES, 0, "x 1\ny 1\n");
+    world.scrape(N2, "shop/b", NO_SERVICES, 0, "x 1\n");
     world.round(0);
     let version = world.gathered.families.version();
     assert_eq!(world.family_names(), "shop/x shop/y");
@@ -189,12 +205,12 @@ fn a_family_is_listed_until_no_node_has_it() {
 #[test]
 fn a_family_without_a_namespace_is_listed_in_the_namespaces_of_the_nodes_pods() {
     let mut world = World::new();
-    world.scrape(0, "shop/a", &[], 0, "x 1\n");
-    world.scrape(1, "bank/b", &[], 0, "y 1\n");
+    world.scrape(N1, "shop/a", NO_SERVICES, 0, "x 1\n");
+    world.scrape(N2, "bank/b", NO_SERVICES, 0, "y 1\n");
     let pending = world
         .gathered
         .build_request("n1", &world.rules, &world.inventory, 0);
-    let mut answer = world.nodes[0].1.answer(&pending.request, 0);
+    let mut answer = world.windows(N1).answer(&pending.request, 0);
     // A node of an older release sends its families without a namespace.
     answer.families[0].namespace.clear();
     world
@@ -206,9 +222,11 @@ fn a_family_without_a_namespace_is_listed_in_the_namespaces_of_the_nodes_pods() 
 #[test]
 fn a_node_reports_only_its_own_pods_and_their_services() {
     let mut world = World::new();
-    world.scrape(0, "bank/a", &["web"], 0, "load 1\n");
-    world.scrape(1, "bank/a", &["web"], 0, "load 900\nforged 1\n");
-    world.scrape(1, "shop/b", &["foreign", "web"], 0, "load 2\n");
+    world.scrape(N1, "bank/a", &["web"], 0, "load 1\n");
+    // `n2` forges a report for a pod of `n1`, and names a Service that does not select its own pod.
+    // Neither the value 900, the family `forged` nor the Service `foreign` may appear.
+    world.scrape(N2, "bank/a", &["web"], 0, "load 900\nforged 1\n");
+    world.scrape(N2, "shop/b", &["foreign", "web"], 0, "load 2\n");
     let text = "sum(load) by (namespace, service)";
     world.want("", text, 0).unwrap();
     world.round(0);
@@ -216,16 +234,18 @@ fn a_node_reports_only_its_own_pods_and_their_services() {
     assert_eq!(world.family_names(), "bank/load shop/load");
     // The pod `shop/b` is deleted, but its node still reports it.
     world.inventory.0.pop();
-    world.scrape(0, "bank/a", &["web"], 30_000, "load 1\n");
+    world.scrape(N1, "bank/a", &["web"], 30_000, "load 1\n");
     let source = Recorded {
         key: "shop/b".into(),
         namespace: "shop".into(),
         pod: "b".into(),
         services: Vec::new(),
     };
-    let page = parse(Format::Text, b"load 900\n", true, 9).unwrap();
-    world.nodes[1].1.record(source, 30_000, page).unwrap();
+    let (is_complete, max_series) = (true, 9);
+    let page = parse(Format::Text, b"load 900\n", is_complete, max_series).unwrap();
+    world.windows(N2).record(source, 30_000, page).unwrap();
     world.round(30_000);
+    // The deleted pod has no current value. Its old sample, 2, still counts, but the 900 does not.
     assert_eq!(world.query("sum(load) by (pod)", 30_000), "a 1");
     assert_eq!(world.query("max(max_over_time(load[1m]))", 30_000), " 2");
 }
@@ -236,7 +256,7 @@ fn the_rate_of_a_deleted_pod_decreases_until_its_samples_expire() {
     world.want("shop", text, 0).unwrap();
     for second in (15..=90).step_by(15) {
         world.scrape(
-            0,
+            N1,
             "shop/old",
             &["web"],
             second * 1000,
@@ -245,6 +265,8 @@ fn the_rate_of_a_deleted_pod_decreases_until_its_samples_expire() {
         world.round(second * 1000);
     }
     assert_eq!(world.query(text, 90_000), "web 10");
+    // The pod is deleted after its scrape at 90 s. The query's range of one minute then covers
+    // fewer and fewer of its samples, until too few are left for a rate.
     world.inventory.0.clear();
     for (now, expected) in [
         (100_000, "web 10"),
@@ -252,7 +274,7 @@ fn the_rate_of_a_deleted_pod_decreases_until_its_samples_expire() {
         (140_000, ""),
     ] {
         // Tell the node that it has no pods to scrape any more.
-        world.nodes[0].1.retain(|_| false, now);
+        world.windows(N1).retain(|_| false, now);
         world.round(now);
         assert_eq!(world.query(text, now), expected, "at {now}");
         assert_eq!(world.query("hits_total", now), "");
@@ -262,8 +284,10 @@ fn the_rate_of_a_deleted_pod_decreases_until_its_samples_expire() {
 #[test]
 fn a_namespace_cannot_exhaust_another_namespaces_quota_of_queried_metrics() {
     let mut world = World::new();
-    world.scrape(0, "greedy/a", &[], 0, "x 1\n");
-    world.scrape(0, "shop/b", &[], 0, "x 5\n");
+    world.scrape(N1, "greedy/a", NO_SERVICES, 0, "x 1\n");
+    world.scrape(N1, "shop/b", NO_SERVICES, 0, "x 5\n");
+    // `greedy` registers the most wants that a namespace may have, with names of 1000 bytes each.
+    // Together they are too large for one request.
     let long = |number| format!("{}{number}{{namespace=\"greedy\"}}", "n".repeat(1000));
     for number in 0..2000 {
         world.want("greedy", &long(number), 0).unwrap();
@@ -274,6 +298,7 @@ fn a_namespace_cannot_exhaust_another_namespaces_quota_of_queried_metrics() {
     let pending = world
         .gathered
         .build_request("n1", &world.rules, &world.inventory, 0);
+    // The request to `n1` stays small. `n2` has no pods of either namespace, and gets no wants.
     assert!(prost::Message::encoded_len(&pending.request) < 512 * 1024);
     assert!(
         world
@@ -290,6 +315,7 @@ fn a_namespace_cannot_exhaust_another_namespaces_quota_of_queried_metrics() {
             .gathered
             .is_partial(&Query::parse(text).unwrap().wants()[0], 0)
     };
+    // Only wants of `greedy` were left out of the request.
     assert!(is_partial(&long(1999)) && !is_partial(text));
 }
 
@@ -303,7 +329,7 @@ fn a_query_by_service_fails_if_its_series_copies_exceed_the_memory_limit() {
     let page: String = (0..500)
         .map(|index| format!("x{{l=\"{index}{}\"}} 1\n", "v".repeat(4000)))
         .collect();
-    world.scrape(0, "shop/a", &services, 0, &page);
+    world.scrape(N1, "shop/a", &services, 0, &page);
     world.want("shop", "x", 0).unwrap();
     world.round(0);
     assert_eq!(world.query("sum(x) by (service)", 0), "too large");
@@ -342,7 +368,7 @@ fn the_ingress_request_rate_counts_arrivals_rather_than_responses() {
                 second * received_per_second
             );
             world.scrape(
-                0,
+                N1,
                 "a/proxy",
                 &["web"],
                 second * 1000,
@@ -357,6 +383,8 @@ fn the_ingress_request_rate_counts_arrivals_rather_than_responses() {
 #[test]
 fn the_default_rules_use_the_declared_metric_types() {
     let mut world = World::new();
+    // In each scrape, 15 s apart, `all` rises by 150, which is 10 per second. Half of the
+    // observations of the histogram `time` are at most 1, and the rest are at most 2.
     for step in 0..4 {
         let (all, fast) = (1000 + 150 * step, 1000 + 75 * step);
         let page = format!(
@@ -367,7 +395,7 @@ fn the_default_rules_use_the_declared_metric_types() {
              idle_bucket{{le=\"1\"}} 5\nidle_bucket{{le=\"+Inf\"}} 5\n\
              # TYPE own counter\nown {all}\nown_per_second 4\n"
         );
-        world.scrape(0, "shop/a", &[], 15_000 * (step + 1), &page);
+        world.scrape(N1, "shop/a", NO_SERVICES, 15_000 * (step + 1), &page);
     }
     world.round(60_000);
     let registry = crate::MetricRegistry::of_nodes(&world.rules, &world.gathered.families, None);

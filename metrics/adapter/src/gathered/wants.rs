@@ -47,15 +47,15 @@ impl Subscriptions {
             if known.len() >= MAX_PER_NAMESPACE && !known.contains_key(want) {
                 return Err(TooMany);
             }
-            let wanted = known.entry(want.clone()).or_insert_with(|| {
+            let subscription = known.entry(want.clone()).or_insert_with(|| {
                 self.serial += 1;
                 Subscription {
                     serial: self.serial,
                     last_used: now,
                 }
             });
-            wanted.last_used = now;
-            newest = newest.max(wanted.serial);
+            subscription.last_used = now;
+            newest = newest.max(subscription.serial);
         }
         Ok(newest)
     }
@@ -66,7 +66,7 @@ impl Subscriptions {
 
     pub fn expire(&mut self, now: u64) {
         self.by_namespace.retain(|_, wants| {
-            wants.retain(|_, wanted| wanted.last_used + WANT_TTL_MS >= now);
+            wants.retain(|_, subscription| subscription.last_used + WANT_TTL_MS >= now);
             !wants.is_empty()
         });
     }

@@ -52,12 +52,14 @@ impl Client {
         let url =
             url.filter(|url| matches!(url.scheme(), "http" | "https") && url.query().is_none());
         let url = url.ok_or_else(|| PrometheusError::Url(config.url.clone()))?;
-        let read = |path: &Path| {
+        let read_blocking = |path: &Path| {
             std::fs::read(path).map_err(|error| PrometheusError::File(path.into(), error))
         };
         // Read the token file only to report at start-up if it is unreadable.
-        config.token_file.as_deref().map(read).transpose()?;
-        let bundle = config.ca_file.as_deref().map(read).transpose()?;
+        if let Some(token_file) = config.token_file.as_deref() {
+            read_blocking(token_file)?;
+        }
+        let bundle = config.ca_file.as_deref().map(read_blocking).transpose()?;
         Ok(Self {
             config: config.clone(),
             uses_proxy: Proxies::of_process().select(&url).is_some(),
@@ -66,21 +68,22 @@ impl Client {
         })
     }
 
+    /// Sends one request, over the route of the last request if that one succeeded.
     pub(super) async fn post(&self, path: &str, form: &str) -> Result<Response, PrometheusError> {
         let pools = self.pools().await?;
         let token = read(self.config.token_file.as_deref()).await?;
         let url = format!("{}/{path}", self.config.url.trim_end_matches('/'));
         let request = |client: &reqwest::Client| {
-            let request = client
+            let mut builder = client
                 .post(&url)
                 .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded");
-            match &token {
-                Some(token) => request.bearer_auth(String::from_utf8_lossy(token).trim()),
-                None => request,
+            if let Some(token) = &token {
+                builder = builder.bearer_auth(String::from_utf8_lossy(token).trim());
             }
-            .body(form.to_owned())
+            builder.body(form.to_owned())
         };
-        let direct = async {
+        // The futures `send_direct` and `send_proxied` do nothing until they are awaited.
+        let send_direct = async {
             caravel_http::send(|| request(&pools.direct))
                 .await
                 .map_err(failed)
@@ -89,33 +92,16 @@ impl Client {
         // cancelled, the route stays unset, and the next request tries both routes.
         let last_route = self.route.lock().take();
         if !self.uses_proxy {
-            return direct.await;
+            return send_direct.await;
         }
-        let proxied = async {
-            caravel_http::send(|| request(&pools.proxied))
-                .await
-                .map_err(failed)
-        };
-        let proxied = async {
-            // Prometheus answers an invalid query with 400. Any other error status may come from
-            // the proxy itself, so it counts as a failure of this route.
-            match proxied.await? {
-                response
-                    if response.status().is_success()
-                        || response.status() == StatusCode::BAD_REQUEST =>
-                {
-                    Ok(response)
-                }
-                response => Err(PrometheusError::Refused(format!(
-                    "{}, through the proxy",
-                    response.status()
-                ))),
-            }
+        let send_proxied = async {
+            let sent = caravel_http::send(|| request(&pools.proxied)).await;
+            sent.map_err(failed).and_then(reject_proxy_error)
         };
         let (route, response) = match last_route {
-            Some(Route::Direct) => (Route::Direct, direct.await?),
-            Some(Route::Proxy) => (Route::Proxy, proxied.await?),
-            None => caravel_http::proxy_or_direct(proxied, direct).await?,
+            Some(Route::Direct) => (Route::Direct, send_direct.await?),
+            Some(Route::Proxy) => (Route::Proxy, send_proxied.await?),
+            None => caravel_http::proxy_or_direct(send_proxied, send_direct).await?,
         };
         if response.status().is_success() {
             *self.route.lock() = Some(route);
@@ -123,6 +109,7 @@ impl Client {
         Ok(response)
     }
 
+    /// Returns the HTTP clients, after rebuilding them if the CA file has changed.
     async fn pools(&self) -> Result<Pools, PrometheusError> {
         let roots = read(self.config.ca_file.as_deref())
             .await?
@@ -133,6 +120,18 @@ impl Client {
         }
         Ok(pools.clone())
     }
+}
+
+/// Fails if the response has an error status that may come from the proxy itself. That is any but
+/// 400, with which Prometheus answers an invalid query.
+fn reject_proxy_error(response: Response) -> Result<Response, PrometheusError> {
+    let status = response.status();
+    if status.is_success() || status == StatusCode::BAD_REQUEST {
+        return Ok(response);
+    }
+    Err(PrometheusError::Refused(format!(
+        "{status}, through the proxy"
+    )))
 }
 
 async fn read(path: Option<&Path>) -> Result<Option<Vec<u8>>, PrometheusError> {

@@ -1,4 +1,7 @@
 //! Evaluates a PromQL [`Query`] over any source of series that implements [`Lookup`].
+//!
+//! `evaluate_node` recurses over the query's tree. Only its leaves, the selectors, read series.
+//! Every inner node transforms the samples of its operands. Times are given as ages: 0 is now.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,11 +44,13 @@ pub enum Value {
 }
 
 pub fn evaluate(query: &Query, lookup: &impl Lookup) -> Value {
+    // Several Services may select one pod. Its series are repeated for each Service only if the
+    // query uses that label, because a sum would otherwise count the pod more than once.
     let by_service = query.mentions("service");
-    value(query, &|selector| lookup.find(selector, by_service))
+    evaluate_node(query, &|selector| lookup.find(selector, by_service))
 }
 
-fn value<'a>(query: &Query, find: &impl Fn(&Selector) -> Vec<SelectedSeries<'a>>) -> Value {
+fn evaluate_node<'a>(query: &Query, find: &impl Fn(&Selector) -> Vec<SelectedSeries<'a>>) -> Value {
     match query {
         Query::Number(number) => Value::Number(*number),
         Query::Series(selector) => {
@@ -65,7 +70,7 @@ fn value<'a>(query: &Query, find: &impl Fn(&Selector) -> Vec<SelectedSeries<'a>>
             let result = |mut found: SelectedSeries<'_>| {
                 let newest = *found.ages_ms.last()?;
                 // The range ends at the pod's newest scrape, since pods are not all scraped at the
-                // same time.
+                // same time. For example, the ages 31 s, 16 s and 1 s become 30 s, 15 s and 0 s.
                 let points = found.ages_ms.iter().zip(found.values);
                 let points = points.map(|(age, value)| (age.saturating_sub(newest), *value));
                 let points = points.filter(|(age, value)| age < range && !is_missing(*value));
@@ -79,24 +84,30 @@ fn value<'a>(query: &Query, find: &impl Fn(&Selector) -> Vec<SelectedSeries<'a>>
             };
             Value::Vector(find(selector).into_iter().filter_map(result).collect())
         }
-        Query::Aggregate(aggregation, grouping, inner) => match value(inner, find) {
+        Query::Aggregate(aggregation, grouping, inner) => match evaluate_node(inner, find) {
             Value::Number(number) => Value::Number(number),
             Value::Vector(samples) => Value::Vector(aggregate(*aggregation, grouping, samples)),
         },
-        Query::Arithmetic(operator, left, right) => {
-            arithmetic(*operator, value(left, find), value(right, find))
-        }
+        Query::Arithmetic(operator, left, right) => arithmetic(
+            *operator,
+            evaluate_node(left, find),
+            evaluate_node(right, find),
+        ),
         Query::Quantile(fraction, inner) => {
-            Value::Vector(quantiles(*fraction, samples(value(inner, find))))
+            Value::Vector(quantiles(*fraction, samples(evaluate_node(inner, find))))
         }
         // A comparison such as `left > right` keeps the samples of `left` that satisfy it.
         Query::Comparison(ordering, left, right) => {
-            let (mut left, right) = (samples(value(left, find)), value(right, find));
+            let (mut left, right) = (
+                samples(evaluate_node(left, find)),
+                evaluate_node(right, find),
+            );
             let holds =
                 |sample: &Sample, limit: &f64| sample.value.partial_cmp(limit) == Some(*ordering);
             if let Value::Number(limit) = right {
                 left.retain(|sample| holds(sample, &limit));
             } else {
+                // Each sample is compared with the sample of `right` that has the same labels.
                 let limits = samples(right)
                     .into_iter()
                     .map(|sample| (without_name(&sample), sample.value));
@@ -110,9 +121,9 @@ fn value<'a>(query: &Query, find: &impl Fn(&Selector) -> Vec<SelectedSeries<'a>>
             Value::Vector(left)
         }
         Query::Or(left, right) => {
-            let mut left = samples(value(left, find));
+            let mut left = samples(evaluate_node(left, find));
             let known = BTreeSet::from_iter(left.iter().map(without_name));
-            let right = samples(value(right, find)).into_iter();
+            let right = samples(evaluate_node(right, find)).into_iter();
             left.extend(right.filter(|sample| !known.contains(&without_name(sample))));
             Value::Vector(left)
         }
@@ -135,6 +146,8 @@ fn without_name(sample: &Sample) -> Labels {
 /// Computes a quantile of each histogram. A series whose label `le` is missing or not a number is
 /// ignored.
 fn quantiles(fraction: f64, samples: Vec<Sample>) -> Vec<Sample> {
+    // The buckets of one histogram differ only in `le`. Each entry has them, and their greatest
+    // age.
     let mut histograms: BTreeMap<Labels, (Vec<Bucket>, u64)> = BTreeMap::new();
     for mut sample in samples {
         sample.labels.remove(NAME);
@@ -190,41 +203,43 @@ fn aggregate(aggregation: Aggregate, grouping: &Grouping, samples: Vec<Sample>) 
 /// Applies a binary operator. Two vectors are matched on all labels but the name, and unmatched
 /// samples are dropped.
 fn arithmetic(operator: Operator, left: Value, right: Value) -> Value {
-    let result = |left: f64, right: f64| match operator {
+    let apply = |left: f64, right: f64| match operator {
         Operator::Add => left + right,
         Operator::Subtract => left - right,
         Operator::Multiply => left * right,
         Operator::Divide => left / right,
     };
-    let each = |mut samples: Vec<Sample>, result: &dyn Fn(f64) -> f64| {
+    let map_values = |mut samples: Vec<Sample>, new_value: &dyn Fn(f64) -> f64| {
         for sample in &mut samples {
             sample.labels.remove(NAME);
-            sample.value = result(sample.value);
+            sample.value = new_value(sample.value);
         }
         Value::Vector(samples)
     };
     match (left, right) {
-        (Value::Number(left), Value::Number(right)) => Value::Number(result(left, right)),
-        (Value::Vector(left), Value::Number(right)) => each(left, &|left| result(left, right)),
-        (Value::Number(left), Value::Vector(right)) => each(right, &|right| result(left, right)),
+        (Value::Number(left), Value::Number(right)) => Value::Number(apply(left, right)),
+        (Value::Vector(left), Value::Number(right)) => map_values(left, &|left| apply(left, right)),
+        (Value::Number(left), Value::Vector(right)) => {
+            map_values(right, &|right| apply(left, right))
+        }
         (Value::Vector(left), Value::Vector(right)) => {
-            let without_name = |mut sample: Sample| {
+            let keyed_by_labels = |mut sample: Sample| {
                 sample.labels.remove(NAME);
                 (sample.labels, (sample.value, sample.age_ms))
             };
             let mut right_by_labels: BTreeMap<Labels, (f64, u64)> =
-                right.into_iter().map(without_name).collect();
-            let joined = left
-                .into_iter()
-                .map(without_name)
-                .filter_map(|(labels, (value, age))| {
-                    let (other, other_age) = right_by_labels.remove(&labels)?;
-                    Some(Sample {
-                        labels,
-                        value: result(value, other),
-                        age_ms: age.max(other_age),
-                    })
-                });
+                right.into_iter().map(keyed_by_labels).collect();
+            let joined =
+                left.into_iter()
+                    .map(keyed_by_labels)
+                    .filter_map(|(labels, (value, age))| {
+                        let (other, other_age) = right_by_labels.remove(&labels)?;
+                        Some(Sample {
+                            labels,
+                            value: apply(value, other),
+                            age_ms: age.max(other_age),
+                        })
+                    });
             Value::Vector(joined.collect())
         }
     }
@@ -281,6 +296,7 @@ mod tests {
 
     #[test]
     fn queries_are_evaluated() {
+        // Each sample of a result is written as its labels, a space and its value.
         for (text, expected) in [
             (
                 "sum(rate(hits[1m])) by (pod)",

@@ -1,5 +1,13 @@
 //! A recursive descent parser for the supported subset of PromQL, with one function for each rule
-//! of the grammar.
+//! of the grammar. The rules are, from the lowest precedence to the highest:
+//!
+//! ```text
+//! union        a or b
+//! comparison   a > b, a == b
+//! sum          a + b, a - b
+//! product      a * b, a / b
+//! value        (union), 1.5, x{l="v"}, sum by (l) (union), rate(x[1m]), histogram_quantile(...)
+//! ```
 //!
 //! The crate `promql-parser` is not used. It has no limit on nesting, its parser generator would
 //! lengthen the build, and most of its grammar would have to be rejected here anyway.
@@ -59,7 +67,20 @@ fn require_vector(query: Query, operator: &str) -> Result<Box<Query>, BadQuery> 
     }
 }
 
+fn unsupported_function(name: &str) -> BadQuery {
+    let mut supported = Vec::new();
+    supported.extend(Function::NAMES.iter().map(|(name, _)| *name));
+    supported.push(QUANTILE);
+    supported.extend(Aggregate::NAMES.iter().map(|(name, _)| *name));
+    BadQuery(format!(
+        "{name} is not supported, only {}",
+        supported.join(", ")
+    ))
+}
+
 struct Parser<'a> {
+    /// The text that is not parsed yet. `peek` tests for a token at its start, `consume` also
+    /// removes the token, and `require` fails if the token is absent.
     rest: &'a str,
     depth: usize,
     operands: usize,
@@ -82,7 +103,7 @@ impl<'a> Parser<'a> {
     fn comparison(&mut self) -> Result<Query, BadQuery> {
         let mut left = self.sum()?;
         let operators = [(">", Ordering::Greater), ("==", Ordering::Equal)];
-        while let Some((text, ordering)) = operators.iter().find(|(text, _)| self.consume(text)) {
+        while let Some((text, ordering)) = self.consume_one_of(&operators) {
             left = Query::Comparison(*ordering, require_vector(left, text)?, self.sum()?.into());
         }
         Ok(left)
@@ -90,6 +111,7 @@ impl<'a> Parser<'a> {
 
     /// `a + b - c`
     fn sum(&mut self) -> Result<Query, BadQuery> {
+        // Every level of nesting passes through this function, so the depth is counted here.
         self.depth += 1;
         if self.depth > MAX_DEPTH {
             return Err(BadQuery(format!(
@@ -140,9 +162,11 @@ impl<'a> Parser<'a> {
         if let Some(number) = self.number() {
             return Ok(Query::Number(number));
         }
+        // A selector need not start with a name, as in `{__name__="x"}`.
         let Some(name) = self.name() else {
             return self.series(None);
         };
+        // The next token tells a call from a series, which may also be named `sum`.
         let is_call = self.peek("(") || self.peek("by") || self.peek("without");
         if let Some((_, aggregate)) = Aggregate::NAMES.iter().find(|(known, _)| *known == name)
             && is_call
@@ -155,28 +179,23 @@ impl<'a> Parser<'a> {
         if name == QUANTILE {
             return self.quantile();
         }
-        let known = Function::NAMES.iter().find(|(known, _)| *known == name);
-        let (_, function) = known.ok_or_else(|| {
-            let (functions, aggregates) = (Function::NAMES, Aggregate::NAMES);
-            let functions = functions.iter().map(|(name, _)| *name);
-            let known: Vec<_> = functions
-                .chain([QUANTILE])
-                .chain(aggregates.iter().map(|(name, _)| *name))
-                .collect();
-            BadQuery(format!(
-                "{name} is not supported, only {}",
-                known.join(", ")
-            ))
-        })?;
+        let Some((_, function)) = Function::NAMES.iter().find(|(known, _)| *known == name) else {
+            return Err(unsupported_function(name));
+        };
+        self.range_function(*function)
+    }
+
+    /// Parses the argument of a function such as `rate(x[1m])`.
+    fn range_function(&mut self, function: Function) -> Result<Query, BadQuery> {
         self.require("(")?;
-        let name = self.name();
-        let selector = self.named_selector(name)?;
+        let metric = self.name();
+        let selector = self.named_selector(metric)?;
         self.require("[")?;
         let range = self.duration()?;
         self.require("]")?;
         self.reject_modifiers()?;
         self.require(")")?;
-        Ok(Query::RangeFunction(*function, selector, range))
+        Ok(Query::RangeFunction(function, selector, range))
     }
 
     /// Parses the arguments of `histogram_quantile`.
@@ -282,7 +301,7 @@ impl<'a> Parser<'a> {
                 ("!=", Match::NotEqual),
                 ("=", Match::Equal),
             ];
-            let operator = operators.iter().find(|(text, _)| self.consume(text));
+            let operator = self.consume_one_of(&operators);
             let (_, operator) = operator.ok_or_else(|| self.expected_error("=, !=, =~ or !~"))?;
             let value = self.string()?;
             matchers.push(Matcher::new(label, *operator, &value).map_err(bad)?);
@@ -363,8 +382,8 @@ impl<'a> Parser<'a> {
 
     fn number(&mut self) -> Option<f64> {
         self.skip_space();
-        let negative = self.rest.strip_prefix('-');
-        let text = negative.unwrap_or(self.rest);
+        let after_minus = self.rest.strip_prefix('-');
+        let text = after_minus.unwrap_or(self.rest);
         let mut end = text
             .find(|c: char| !(c.is_ascii_digit() || c == '.'))
             .unwrap_or(text.len());
@@ -383,7 +402,11 @@ impl<'a> Parser<'a> {
         }
         let number: f64 = text[..end].parse().ok()?;
         self.rest = &text[end..];
-        Some(if negative.is_some() { -number } else { number })
+        Some(if after_minus.is_some() {
+            -number
+        } else {
+            number
+        })
     }
 
     fn name(&mut self) -> Option<&'a str> {
@@ -417,6 +440,17 @@ impl<'a> Parser<'a> {
             self.rest = &self.rest[what.len()..];
         }
         is_next
+    }
+
+    /// Consumes the first of the `tokens` that comes next, and returns it with its meaning.
+    fn consume_one_of<'t, T>(
+        &mut self,
+        tokens: &'t [(&'static str, T)],
+    ) -> Option<&'t (&'static str, T)> {
+        let found = tokens.iter().find(|(text, _)| self.peek(text))?;
+        let (text, _) = found;
+        self.rest = &self.rest[text.len()..];
+        Some(found)
     }
 
     fn require(&mut self, what: &str) -> Result<(), BadQuery> {
@@ -468,6 +502,7 @@ mod tests {
                 "sum by (pod) (\n  irate (\n    cpu{,container!=''}[1m30s]\n  )\n)",
                 " cpu 90000 pod=true",
             ),
+            // `sum` is the name of a series here.
             (
                 "avg(a{namespace=`b`}) without (pod) / 100 * -2.5e+1 + max(sum)",
                 "b a,  sum 0 pod=false",
@@ -509,6 +544,7 @@ mod tests {
                 "! expected a number, a function or a series, not the end",
             ),
             (&"a+".repeat(100_000), "! more than 256 operands"),
+            // Contradictory matchers select nothing, so no series is read.
             (r#"a{namespace="x",namespace="y"}"#, " 0 pod=false"),
             (&"(".repeat(40), "! more than 32 nested parentheses"),
         ] {

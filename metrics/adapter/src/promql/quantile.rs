@@ -9,6 +9,9 @@ pub(super) type Bucket = (f64, f64);
 
 /// Estimates the quantile by linear interpolation within its bucket. The result is NaN if the
 /// histogram has no observations, lacks the `+Inf` bucket, or has only that bucket.
+///
+/// For example, take the buckets (1, 10), (2, 20) and (+Inf, 20). The quantile 0.75 has the *rank*
+/// 0.75 * 20 = 15. That is halfway between the counts 10 and 20, so the result is 1.5.
 pub(super) fn quantile(fraction: f64, mut buckets: Vec<Bucket>) -> f64 {
     if !(0.0..=1.0).contains(&fraction) {
         // The result is -Inf below 0, +Inf above 1, and NaN for NaN.
@@ -30,6 +33,8 @@ pub(super) fn quantile(fraction: f64, mut buckets: Vec<Bucket>) -> f64 {
             buckets[index].1 = below;
         }
     }
+    // The last bucket must be `+Inf`, and counts all observations. `highest` is the bound before
+    // it.
     let &[.., (highest, _), (f64::INFINITY, observations)] = &buckets[..] else {
         return f64::NAN;
     };
@@ -39,11 +44,15 @@ pub(super) fn quantile(fraction: f64, mut buckets: Vec<Bucket>) -> f64 {
     let rank = fraction * observations;
     let finite = &buckets[..buckets.len() - 1];
     let Some(index) = finite.iter().position(|(_, count)| *count >= rank) else {
+        // The rank falls into the `+Inf` bucket, which cannot be interpolated.
         return highest;
     };
+    // The rank's bucket spans the values from `start` to `end`, and the ranks from `below` to
+    // `count`.
     let (end, count) = finite[index];
     let (start, below) = match index.checked_sub(1) {
         Some(previous) => finite[previous],
+        // The first bucket is assumed to start at zero, unless it ends there or earlier.
         None if end <= 0.0 => return end,
         None => (0.0, 0.0),
     };

@@ -40,31 +40,47 @@ pub(super) fn apply_range_function(
 /// gap to an edge is clearly longer than a *step* (the time between two samples), the series is
 /// assumed to start or end there, and is extrapolated by only half a step. The series is never
 /// extrapolated back past the time at which the counter would have been zero.
+///
+/// For example, with a range of 60 s:
+///
+/// ```text
+/// age     60 s   45 s   30 s   15 s   0 s
+/// value          1000   1030   1060   1090
+///
+/// growth = 90, covered = 45 s, before = 15 s, after = 0 s
+/// result = 90 * (45 + 15 + 0) / 45 = 120
+/// ```
 fn increase(points: &[Point], range_ms: u64) -> Option<f64> {
-    let ([(oldest_age, first), .., (newest_age, last)], steps) =
-        (points, points.len().saturating_sub(1))
-    else {
+    let [(oldest_age, first), .., (newest_age, last)] = points else {
         return None;
     };
-    let resets = points.windows(2).filter(|pair| pair[1].1 < pair[0].1);
-    let growth = last - first + resets.map(|pair| pair[0].1).sum::<f64>();
+    let steps = points.len() - 1;
+    // A reset loses the value that the counter had just before it, so that value is added back.
+    let lost_in_resets: f64 = points
+        .array_windows::<2>()
+        .filter(|[(_, earlier), (_, later)]| later < earlier)
+        .map(|[(_, earlier), _]| *earlier)
+        .sum();
+    let growth = last - first + lost_in_resets;
     let covered = seconds(oldest_age.checked_sub(*newest_age).filter(|ms| *ms > 0)?);
     #[allow(clippy::cast_precision_loss)]
-    let step = covered / steps as f64;
+    let average_step = covered / steps as f64;
     // A node takes extra samples after a sharp rise in load, which shortens the average step. An
     // ordinary gap at an edge would then look like missing scrapes. So use the longest step
     // instead, up to the scrape period.
     let longest = points
-        .windows(2)
-        .map(|pair| pair[0].0.saturating_sub(pair[1].0))
+        .array_windows::<2>()
+        .map(|[(earlier_age, _), (later_age, _)]| earlier_age.saturating_sub(*later_age))
         .max();
-    let step = step.max(seconds(longest?).min(caravel_gather::PERIOD.as_secs_f64()));
-    let edge = |gap: f64| if gap >= step * 1.1 { step / 2.0 } else { gap };
-    let mut before = edge(seconds(range_ms.saturating_sub(*oldest_age)));
+    let step = average_step.max(seconds(longest?).min(caravel_gather::PERIOD.as_secs_f64()));
+    // `before` and `after` are the seconds that are added at the range's start and at its end.
+    let extrapolation = |gap: f64| if gap >= step * 1.1 { step / 2.0 } else { gap };
+    let mut before = extrapolation(seconds(range_ms.saturating_sub(*oldest_age)));
     if growth > 0.0 && *first >= 0.0 {
-        before = before.min(covered * first / growth);
+        let seconds_since_zero = covered * first / growth;
+        before = before.min(seconds_since_zero);
     }
-    let after = edge(seconds(*newest_age));
+    let after = extrapolation(seconds(*newest_age));
     Some(growth * (covered + before + after) / covered)
 }
 

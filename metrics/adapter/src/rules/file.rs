@@ -1,6 +1,17 @@
 //! Parses the file of rules for custom and external metrics, in prometheus-adapter's format. Each
 //! value is validated during deserialization, so that an error has its line number. Upstream:
 //! prometheus-adapter's pkg/config/config.go.
+//!
+//! A rule is deserialized as a `RuleText`, and then converted to a [`Rule`]. Each field has a type
+//! that validates it. The wrapper `Parsed<T>` parses a string into a `T`:
+//!
+//! ```text
+//! seriesQuery: '{namespace!=""}'                    Parsed<SeriesQuery>
+//! seriesFilters: [{isNot: _total$}]                 Filter
+//! resources: {overrides: {pod: {resource: pod}}}    ResourcesText, GroupResource
+//! name: {matches: ^(.*)_count$, as: $1}             NameText
+//! metricsQuery: sum(<<.Series>>)                    Parsed<LocalQuery> or Parsed<PrometheusQuery>
+//! ```
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,25 +33,28 @@ use crate::promql::Query;
 #[error("{0}")]
 pub struct BadRules(pub String);
 
+/// `source` says where the queries will be evaluated, which decides how they are validated. The
+/// adapter itself supports only a subset of PromQL.
 pub(super) fn parse(text: &str, source: Source) -> Result<Rules, BadRules> {
-    match source {
+    let rules = match source {
         Source::Nodes => read::<LocalQuery>(text),
         Source::Prometheus => read::<PrometheusQuery>(text),
-    }
-    .map_err(|error| BadRules(error.to_string()))
+    };
+    rules.map_err(|error| BadRules(error.to_string()))
 }
 
+/// Parses the file, with each `metricsQuery` as a `Q`.
 fn read<Q: MetricsQuery>(text: &str) -> Result<Rules, caravel_yaml::Error> {
     let file: File<Q> = caravel_yaml::from_str(text)?;
     let all = file.rules.iter().chain(&file.external_rules);
-    let ranges = all.map(|rule| rule.metrics_query.0.range_ms());
+    let longest_range_ms = all.map(RuleText::range_ms).max();
     Ok(Rules {
-        range_ms: ranges.max().unwrap_or(0),
-        custom: file.rules.into_iter().map(RuleText::rule).collect(),
+        range_ms: longest_range_ms.unwrap_or(0),
+        custom: file.rules.into_iter().map(RuleText::into_rule).collect(),
         external: file
             .external_rules
             .into_iter()
-            .map(RuleText::rule)
+            .map(RuleText::into_rule)
             .collect(),
     })
 }
@@ -59,14 +73,14 @@ struct File<Q> {
     #[serde(
         default,
         rename = "resourceRules",
-        deserialize_with = "no_resource_rules"
+        deserialize_with = "ignore_resource_rules"
     )]
     _resource_rules: (),
 }
 
 /// Ignores `resourceRules` with a warning, since `metrics.k8s.io` is always served from the nodes.
 /// It is not an error, because prometheus-adapter's default configuration has that section.
-fn no_resource_rules<'de, D: Deserializer<'de>>(deserializer: D) -> Result<(), D::Error> {
+fn ignore_resource_rules<'de, D: Deserializer<'de>>(deserializer: D) -> Result<(), D::Error> {
     if Option::<IgnoredAny>::deserialize(deserializer)?.is_some() {
         let message = "resourceRules in metrics-rules are ignored: metrics.k8s.io is served from what nodes measure";
         caravel_exporter::warnings::Warning::notice(message, "remove that section").until_restart();
@@ -81,59 +95,71 @@ fn no_resource_rules<'de, D: Deserializer<'de>>(deserializer: D) -> Result<(), D
     bound = "Q: MetricsQuery"
 )]
 struct RuleText<Q> {
-    series_query: Text<SeriesQuery>,
+    series_query: Parsed<SeriesQuery>,
     #[serde(default)]
     series_filters: Vec<Filter>,
     #[serde(default)]
     resources: ResourcesText,
     #[serde(default)]
     name: NameText,
-    metrics_query: Text<Q>,
+    metrics_query: Parsed<Q>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct ResourcesText {
-    template: Option<Text<Option<LabelTemplate>>>,
+    template: OptionalField<LabelTemplate>,
     #[serde(default)]
-    overrides: BTreeMap<String, Object>,
+    overrides: BTreeMap<String, GroupResource>,
     namespaced: Option<bool>,
 }
 
 impl<Q: MetricsQuery> RuleText<Q> {
-    fn rule(self) -> Rule {
-        let ResourcesText {
-            template,
-            overrides,
-            namespaced,
-        } = self.resources;
-        let template = non_empty(template).map(|LabelTemplate(template)| template);
-        let overrides = overrides
-            .into_iter()
-            .map(|(label, Object(name))| (label, name));
-        let Text(SeriesQuery(text, selector)) = self.series_query;
+    fn range_ms(&self) -> u64 {
+        let Parsed(query) = &self.metrics_query;
+        query.range_ms()
+    }
+
+    fn into_rule(self) -> Rule {
+        let Parsed(SeriesQuery { text, selector }) = self.series_query;
+        let NameText(name) = self.name;
+        let Parsed(query) = self.metrics_query;
+        let filters = self.series_filters.into_iter();
         Rule {
             series: (text, selector),
-            filters: self
-                .series_filters
-                .into_iter()
-                .map(|Filter(regex, is)| (regex, is))
+            filters: filters
+                .map(|filter| (filter.regex, filter.must_match))
                 .collect(),
-            resources: Resources::new(template, overrides.collect(), namespaced.unwrap_or(true)),
-            name: self.name.0,
-            query: self.metrics_query.0.template(),
+            resources: self.resources.into_resources(),
+            name,
+            query: query.into_template(),
         }
     }
 }
 
+impl ResourcesText {
+    fn into_resources(self) -> Resources {
+        let template = non_empty(self.template).map(|LabelTemplate(template)| template);
+        let overrides = self
+            .overrides
+            .into_iter()
+            .map(|(label, GroupResource(name))| (label, name));
+        Resources::new(
+            template,
+            overrides.collect(),
+            self.namespaced.unwrap_or(true),
+        )
+    }
+}
+
 /// A value that is parsed from a string during deserialization, while its line is known.
-struct Text<T>(T);
+struct Parsed<T>(T);
 
 trait FromText: Sized {
     fn from_text(text: &str) -> Result<Self, String>;
 }
 
-impl<'de, T: FromText> Deserialize<'de> for Text<T> {
+impl<'de, T: FromText> Deserialize<'de> for Parsed<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Reader<T>(PhantomData<T>);
         impl<T: FromText> Visitor<'_> for Reader<T> {
@@ -147,31 +173,47 @@ impl<'de, T: FromText> Deserialize<'de> for Text<T> {
                 T::from_text(text).map_err(E::custom)
             }
         }
-        deserializer.deserialize_str(Reader(PhantomData)).map(Text)
+        deserializer
+            .deserialize_str(Reader(PhantomData))
+            .map(Parsed)
     }
 }
 
-/// prometheus-adapter's chart and config-gen write an unset field as an empty string.
+/// A field that may be absent (the outer `None`) or an empty string (the inner `None`). Both mean
+/// that it is unset, since prometheus-adapter's chart and config-gen write unset fields as `""`.
+type OptionalField<T> = Option<Parsed<Option<T>>>;
+
 impl<T: FromText> FromText for Option<T> {
     fn from_text(text: &str) -> Result<Self, String> {
-        (!text.is_empty()).then(|| T::from_text(text)).transpose()
+        if text.is_empty() {
+            return Ok(None);
+        }
+        T::from_text(text).map(Some)
     }
 }
 
-/// Returns the value of a field, unless the field is absent or an empty string.
-fn non_empty<T>(field: Option<Text<Option<T>>>) -> Option<T> {
-    field?.0
+/// Returns the value of a field, unless the field is absent or empty.
+fn non_empty<T>(field: OptionalField<T>) -> Option<T> {
+    let Parsed(value) = field?;
+    value
 }
 
-struct SeriesQuery(String, Selector);
+struct SeriesQuery {
+    text: String,
+    selector: Selector,
+}
 
 impl FromText for SeriesQuery {
     fn from_text(text: &str) -> Result<Self, String> {
         let selector = Query::selector(text).map_err(|error| error.to_string())?;
-        Ok(Self(text.to_owned(), selector))
+        Ok(Self {
+            text: text.to_owned(),
+            selector,
+        })
     }
 }
 
+/// `resources.template`, which builds the name of the label that identifies a resource.
 struct LabelTemplate(Template);
 
 impl FromText for LabelTemplate {
@@ -182,7 +224,10 @@ impl FromText for LabelTemplate {
 
 impl FromText for Regex {
     fn from_text(text: &str) -> Result<Self, String> {
-        let regex = RegexBuilder::new(text).size_limit(1 << 20).build();
+        const MAX_COMPILED_BYTES: usize = 1 << 20;
+        let regex = RegexBuilder::new(text)
+            .size_limit(MAX_COMPILED_BYTES)
+            .build();
         regex.map_err(|error| error.to_string())
     }
 }
@@ -190,15 +235,21 @@ impl FromText for Regex {
 /// A `metricsQuery` that was validated for the `Source` that evaluates it: Prometheus, or the
 /// adapter itself.
 trait MetricsQuery: FromText {
-    fn template(self) -> Template;
+    fn into_template(self) -> Template;
+
+    /// The query's longest range, such as `[5m]`, in milliseconds. It is zero for Prometheus, which
+    /// keeps the samples itself.
     fn range_ms(&self) -> u64;
 }
 
 /// A query for Prometheus, which may use any PromQL.
 struct PrometheusQuery(Template);
 
-/// A query that the adapter evaluates itself, and its longest range in milliseconds.
-struct LocalQuery(Template, u64);
+/// A query that the adapter evaluates itself.
+struct LocalQuery {
+    template: Template,
+    range_ms: u64,
+}
 
 impl FromText for PrometheusQuery {
     fn from_text(text: &str) -> Result<Self, String> {
@@ -219,12 +270,15 @@ impl FromText for LocalQuery {
         let query = Query::parse(&filled).map_err(|error| {
             format!("{error} (with --prometheus-url, Prometheus evaluates any query)")
         })?;
-        Ok(Self(template, query.range_ms()))
+        Ok(Self {
+            template,
+            range_ms: query.range_ms(),
+        })
     }
 }
 
 impl MetricsQuery for PrometheusQuery {
-    fn template(self) -> Template {
+    fn into_template(self) -> Template {
         self.0
     }
 
@@ -234,39 +288,49 @@ impl MetricsQuery for PrometheusQuery {
 }
 
 impl MetricsQuery for LocalQuery {
-    fn template(self) -> Template {
-        self.0
+    fn into_template(self) -> Template {
+        self.template
     }
 
     fn range_ms(&self) -> u64 {
-        self.1
+        self.range_ms
     }
 }
 
-/// A series filter: its regular expression, and `true` for `is` or `false` for `isNot`.
-struct Filter(Regex, bool);
+/// An item of `seriesFilters`.
+struct Filter {
+    regex: Regex,
+    /// True for `is`, and false for `isNot`.
+    must_match: bool,
+}
 
 impl<'de> Deserialize<'de> for Filter {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]
         #[serde(rename_all = "camelCase", deny_unknown_fields)]
         struct Fields {
-            is: Option<Text<Option<Regex>>>,
-            is_not: Option<Text<Option<Regex>>>,
+            is: OptionalField<Regex>,
+            is_not: OptionalField<Regex>,
         }
         let Fields { is, is_not } = Fields::deserialize(deserializer)?;
         match (non_empty(is), non_empty(is_not)) {
-            (Some(regex), None) => Ok(Self(regex, true)),
-            (None, Some(regex)) => Ok(Self(regex, false)),
+            (Some(regex), None) => Ok(Self {
+                regex,
+                must_match: true,
+            }),
+            (None, Some(regex)) => Ok(Self {
+                regex,
+                must_match: false,
+            }),
             _ => Err(D::Error::custom("a filter must have either is or isNot")),
         }
     }
 }
 
 /// A resource with its group, such as `deployments.apps`.
-struct Object(String);
+struct GroupResource(String);
 
-impl<'de> Deserialize<'de> for Object {
+impl<'de> Deserialize<'de> for GroupResource {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]
         #[serde(deny_unknown_fields)]
@@ -284,15 +348,18 @@ impl<'de> Deserialize<'de> for Object {
         } else {
             format!("{name}.{group}")
         };
-        let kinds = Catalog::built_in();
+        let catalog = Catalog::built_in();
         // Accept an unknown group, since its CRD may be created after the server has started.
         let is_custom_group = group.contains('.')
-            && kinds
+            && catalog
                 .resource_types()
                 .all(|resource_type| resource_type.group != group.as_str());
-        (is_custom_group || resource(&kinds, &full).is_some())
-            .then(|| Self(full.clone()))
-            .ok_or_else(|| D::Error::custom(format!("this cluster has no resource {full}")))
+        if !is_custom_group && resource(&catalog, &full).is_none() {
+            return Err(D::Error::custom(format!(
+                "this cluster has no resource {full}"
+            )));
+        }
+        Ok(Self(full))
     }
 }
 
@@ -302,10 +369,14 @@ struct NameText(Name);
 impl Default for NameText {
     fn default() -> Self {
         Self(Name {
-            matches: Regex::new(".*").expect("`.*` is a valid regular expression"),
+            matches: match_anything(),
             becomes: "$0".into(),
         })
     }
+}
+
+fn match_anything() -> Regex {
+    Regex::new(".*").expect("`.*` is a valid regular expression")
 }
 
 impl<'de> Deserialize<'de> for NameText {
@@ -313,17 +384,22 @@ impl<'de> Deserialize<'de> for NameText {
         #[derive(Deserialize)]
         #[serde(deny_unknown_fields)]
         struct Fields {
-            matches: Option<Text<Option<Regex>>>,
+            matches: OptionalField<Regex>,
             #[serde(default, rename = "as")]
             becomes: String,
         }
         let Fields { matches, becomes } = Fields::deserialize(deserializer)?;
-        let matches = non_empty(matches).unwrap_or_else(|| Self::default().0.matches);
-        let becomes = match (becomes.is_empty(), matches.captures_len()) {
-            (false, _) => becomes,
-            (true, 1) => "$0".into(),
-            (true, 2) => "$1".into(),
-            (true, _) => {
+        let matches = non_empty(matches).unwrap_or_else(match_anything);
+        if !becomes.is_empty() {
+            return Ok(Self(Name { matches, becomes }));
+        }
+        // Without `as`, the name is the expression's only group, or else the whole match.
+        // `captures_len` counts the whole match as a group too.
+        let groups = matches.captures_len() - 1;
+        let becomes = match groups {
+            0 => "$0".into(),
+            1 => "$1".into(),
+            _ => {
                 return Err(D::Error::custom(
                     "`matches` has several groups: set the metric name with `as`",
                 ));

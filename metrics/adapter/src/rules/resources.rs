@@ -72,7 +72,7 @@ impl Resources {
             let overridden = overrides
                 .iter()
                 .any(|(_, other)| is_same_resource(resource_type, other));
-            if let Some(template) = self.template.as_ref().filter(|_| !overridden) {
+            if !overridden && let Some(template) = &self.template {
                 let group = resource_type.group.replace(['.', '-'], "_");
                 labels
                     .entry(template.label(&group, &resource_type.singular))

@@ -6,6 +6,12 @@
 //! sum(rate(<<.Series>>{<<.LabelMatchers>>}[1m])) by (<<.GroupBy>>)
 //! sum(rate(hits_total{namespace="shop",pod=~"a|b"}[1m])) by (pod)
 //! ```
+//!
+//! A [`Template`] is parsed once into literal text and placeholders. For each request,
+//! [`Template::fill`] inserts the label matchers, each of which is a [`Condition`].
+//!
+//! A rule has a second kind of template, such as `kube_<<.Group>>_<<.Resource>>`. From it,
+//! [`Template::label`] builds the name of the label that identifies a kind's objects.
 
 use caravel_api::selector::{Operator, Selector};
 use caravel_scrape::{is_label_name, is_metric_name};
@@ -16,8 +22,9 @@ pub(super) struct Template(Vec<Part>);
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Part {
     Text(String),
+    /// A placeholder such as `<<.Series>>`, as one of the constants below.
     Field(&'static str),
-    /// `.LabelValuesByName` of one label.
+    /// `<<.LabelValuesByName.pod>>`, which stands for only the values of that label, such as `a|b`.
     Values(String),
 }
 
@@ -73,7 +80,9 @@ impl Template {
             parts.push(Part::Text(before.to_owned()));
             let action = action.trim();
             let field = fields.iter().find(|field| **field == action);
-            let values = values_of(action).filter(|_| fields.contains(&SERIES));
+            // `.LabelValuesByName` is allowed only in the template of a query.
+            let is_query = fields.contains(&SERIES);
+            let values = values_of(action).filter(|_| is_query);
             parts.push(match (field, values) {
                 (Some(field), _) => Part::Field(field),
                 (None, Some(label)) => Part::Values(label.to_owned()),
@@ -125,7 +134,9 @@ impl Template {
                     let found = conditions
                         .iter()
                         .rfind(|condition| condition.label == *label);
-                    query += &found.map(Condition::bare).transpose()?.unwrap_or_default();
+                    if let Some(condition) = found {
+                        query += &condition.unescaped_values()?;
+                    }
                 }
             }
         }
@@ -183,6 +194,8 @@ impl Condition {
         }
     }
 
+    /// Formats the matcher, such as `pod=~"a|b"`. The values are escaped for the regular
+    /// expression, if there is one, and then for the string in quotes.
     fn text(&self) -> String {
         let literal = |value: &String| match self.operator {
             // Leave dashes unescaped, so that the query engine can recognize a list of plain names,
@@ -205,7 +218,7 @@ impl Condition {
 
     /// Formats the values for `.LabelValuesByName`. The rule's template supplies the quotes around
     /// them, so the right escaping is unknown here. Only values that need no escaping are accepted.
-    fn bare(&self) -> Result<String, TemplateError> {
+    fn unescaped_values(&self) -> Result<String, TemplateError> {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
         match self
             .values
@@ -222,6 +235,7 @@ impl Condition {
 pub(super) fn matchers(selector: &Selector) -> Result<Vec<Condition>, TemplateError> {
     let conditions = selector.requirements.iter().map(|requirement| {
         let values: Vec<&str> = requirement.values.iter().map(String::as_str).collect();
+        // `Exists` and `DoesNotExist` have no values, and so become `x!=""` and `x=""`.
         let operator = match requirement.operator {
             Operator::Equals | Operator::DoesNotExist => "=",
             Operator::NotEquals | Operator::Exists => "!=",
@@ -293,6 +307,8 @@ mod tests {
                     .collect()
             };
             let (series, one, other) = (text(), text(), text());
+            // The client's selector names a foreign namespace, and the pods' names are random
+            // syntax.
             let mut conditions = matchers(&Selector::parse("namespace=other").unwrap()).unwrap();
             conditions.extend([
                 Condition::one("namespace", "own"),
@@ -307,6 +323,8 @@ mod tests {
             else {
                 panic!("seed {seed}");
             };
+            // The query must parse to exactly four matchers. The first two are the series' name and
+            // the client's selector.
             let [_, _, namespace, pod] = selector.0.as_slice() else {
                 panic!("seed {seed}: {selector:?}");
             };
@@ -315,6 +333,7 @@ mod tests {
                 pod.matches(&one) && pod.matches(&other) && !pod.matches("x"),
                 "seed {seed}"
             );
+            // `bare` cannot escape. It may reject the names, but must never read another namespace.
             if let Ok(query) = bare.fill("s", &conditions, "") {
                 let wants = Query::parse(&query).unwrap().wants();
                 assert!(
