@@ -143,7 +143,10 @@ impl Connection {
                 answer = &mut exchange => {
                     // A response that was not read completely would block the next response, so the
                     // connection is reused only if the whole body was read.
-                    *open &= matches!(answer, Ok(_) | Err(ScrapeError::Status(..)));
+                    let was_body_read = matches!(answer, Ok(_) | Err(ScrapeError::Status(..)));
+                    if !was_body_read {
+                        *open = false;
+                    }
                     return answer;
                 }
                 // The connection has closed, but the data that has arrived can still be read.

@@ -76,7 +76,8 @@ pub(crate) async fn listen(
             }
         }
         let request = caravel_host::blocking(|| listener.request(node, is_first));
-        let response = timeout(listener.limits().1, transport.post(request, permits)).await;
+        let (_, poll_timeout) = listener.limits();
+        let response = timeout(poll_timeout, transport.post(request, permits)).await;
         let response = response.unwrap_or_else(|elapsed| Err(elapsed.to_string()));
         let result = response.and_then(|body| {
             let take = || listener.take(node, &body).map_err(|Unreadable(why)| why);
@@ -87,7 +88,9 @@ pub(crate) async fn listen(
             Ok((size, after_round)) => {
                 // If the queue is full, the extra round is skipped, and the next regular round
                 // picks up the change.
-                _ = after_round.map(|callback| rounds.try_send(callback));
+                if let Some(callback) = after_round {
+                    _ = rounds.try_send(callback);
+                }
                 backoff.reset();
                 sleep(PAUSE + PAUSE_PER_BYTE * u32::try_from(size).unwrap_or(u32::MAX)).await;
             }

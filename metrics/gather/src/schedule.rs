@@ -24,6 +24,7 @@ pub(crate) fn phase(name: &str, nodes: usize) -> Duration {
     let hash = name.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
     });
+    // The shift leaves 24 bits, which are scaled to a fraction of the spread below.
     let mixed = (hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40;
     let spread = SPREAD_PER_NODE.saturating_mul(u32::try_from(nodes).unwrap_or(u32::MAX));
     spread
@@ -33,12 +34,16 @@ pub(crate) fn phase(name: &str, nodes: usize) -> Duration {
 
 /// Returns when a node's next round begins. `rounds` is the number of rounds so far, and `last` is
 /// when the latest began. All times are relative to when this leader began to scrape.
+///
+/// From the third round on, a round begins at the node's `phase` plus a multiple of [`PERIOD`].
+/// With a phase of 1.5 s, the rounds begin at 0.75 s, 3.75 s, 16.5 s, 31.5 s and so on.
 pub(crate) fn next(phase: Duration, rounds: u32, last: Duration, now: Duration) -> Duration {
     match rounds {
         0 => now + phase / 2,
         // A rate needs two samples, so the second round follows soon.
         1 => (last + SECOND_ROUND_DELAY).max(now),
         _ => {
+            // Take the first such time that is neither past nor too close to the last round.
             let soonest = (last + MIN_INTERVAL).max(now).saturating_sub(phase);
             let periods = soonest.as_nanos().div_ceil(PERIOD.as_nanos());
             phase + PERIOD * u32::try_from(periods).unwrap_or(u32::MAX)
@@ -53,17 +58,21 @@ mod tests {
     #[test]
     fn rounds_keep_their_phase() {
         let seconds = Duration::from_secs_f64;
-        for (phase, rounds, last, now, expected) in [
-            (1.5, 0, 0.0, 0.0, 0.75),
-            (1.5, 0, 0.0, 100.0, 100.75),
-            (1.5, 1, 1.5, 1.6, 4.5),
-            (1.5, 2, 6.5, 6.6, 16.5),
+        let phase = 1.5;
+        for (rounds, last, now, expected) in [
+            // The first round begins half a phase from now.
+            (0, 0.0, 0.0, 0.75),
+            (0, 0.0, 100.0, 100.75),
+            // The second round follows after `SECOND_ROUND_DELAY`.
+            (1, 1.5, 1.6, 4.5),
+            // Later rounds begin at the phase plus a multiple of `PERIOD`.
+            (2, 6.5, 6.6, 16.5),
+            (3, 16.5, 16.6, 31.5),
             // The node was added late. The round at 16.5 would be too close to its second round, so
             // it is skipped.
-            (1.5, 2, 13.0, 13.1, 31.5),
-            (1.5, 3, 16.5, 16.6, 31.5),
+            (2, 13.0, 13.1, 31.5),
             // After a delay, missed rounds are skipped.
-            (1.5, 4, 31.5, 60.0, 61.5),
+            (4, 31.5, 60.0, 61.5),
         ] {
             let got = next(seconds(phase), rounds, seconds(last), seconds(now));
             assert_eq!(got, seconds(expected), "{phase} {rounds} {last} {now}");

@@ -6,8 +6,12 @@
 //! needs new series, and for one node when that node reports a change in load through the
 //! [`Listener`]'s long poll.
 //!
-//! `Gatherer::progress` tracks the nodes whose first scrapes are still awaited. Metrics are served
-//! only once no such node is left.
+//! ```text
+//! gather              keeps one task for each node
+//!   run_node          is that task: it runs `scrape` and the long poll concurrently
+//!     scrape          waits until the next regular or extra round is due
+//!       round         calls `scrape_endpoint` for each endpoint, under one deadline
+//! ```
 
 use crate::connection::Connection;
 use crate::listener::{self, AfterRound, Listener, Transport};
@@ -48,6 +52,17 @@ struct Shared {
 }
 
 impl Shared {
+    /// Starts or stops the long polls, depending on whether the listener needs them.
+    fn update_is_listening(&self) {
+        let listener = self.gatherer.listener.as_ref();
+        let is_needed = listener.is_some_and(|listener| listener.is_needed());
+        self.is_listening.send_if_modified(|is_listening| {
+            let has_changed = *is_listening != is_needed;
+            *is_listening = is_needed;
+            has_changed
+        });
+    }
+
     fn forget(&self, node: &str) {
         for handler in &self.gatherer.readings {
             handler.forget(node);
@@ -89,14 +104,13 @@ pub(crate) async fn gather(
     let mut tasks: BTreeMap<String, (Node, Task)> = BTreeMap::new();
     let mut current = nodes();
     let names = current.iter().map(|node| node.name.clone());
+    // `progress` tracks the nodes whose first scrapes are still awaited. Metrics are served only
+    // once no such node is left.
     shared.gatherer.progress.begin(names);
     loop {
         shared.nodes.store(current.len(), Ordering::Relaxed);
-        let is_needed =
-            (shared.gatherer.listener.as_ref()).is_some_and(|listener| listener.is_needed());
-        (shared.is_listening)
-            .send_if_modified(|current| std::mem::replace(current, is_needed) != is_needed);
-        let mut listed: BTreeMap<String, Node> = current
+        shared.update_is_listening();
+        let listed: BTreeMap<String, Node> = current
             .into_iter()
             .map(|node| (node.name.clone(), node))
             .collect();
@@ -104,26 +118,32 @@ pub(crate) async fn gather(
         for (name, (_, task)) in deleted.collect::<Vec<_>>() {
             stop_node(&shared, &name, task).await;
         }
-        // Start a task for each node that is new, whose address has changed, or whose task has
-        // panicked.
-        listed.retain(|name, node| {
-            let same = tasks
-                .get(name)
-                .is_some_and(|(known, task)| known == node && !task.is_finished());
-            !same
-        });
-        for (name, node) in listed {
-            if tasks.get(&name).is_some_and(|(_, task)| task.is_finished()) {
+        start_nodes(&shared, listed, &mut tasks);
+        sleep(NODE_LIST_PERIOD).await;
+        current = nodes();
+    }
+}
+
+/// Starts a task for each listed node that is new, whose address has changed, or whose task has
+/// panicked.
+fn start_nodes(
+    shared: &Arc<Shared>,
+    listed: BTreeMap<String, Node>,
+    tasks: &mut BTreeMap<String, (Node, Task)>,
+) {
+    for (name, node) in listed {
+        if let Some((known, task)) = tasks.get(&name) {
+            if task.is_finished() {
                 tracing::error!(node = name, "scraping a node panicked; this is a bug");
                 // The other nodes' metrics must not wait for this node.
                 shared.gatherer.progress.stop_waiting_for(&name);
+            } else if *known == node {
+                continue;
             }
-            shared.scraped.lock().insert(name.clone());
-            let task = caravel_host::spawn(run_node(shared.clone(), node.clone()));
-            tasks.insert(name, (node, AbortOnDropHandle::new(task)));
         }
-        sleep(NODE_LIST_PERIOD).await;
-        current = nodes();
+        shared.scraped.lock().insert(name.clone());
+        let task = caravel_host::spawn(run_node(shared.clone(), node.clone()));
+        tasks.insert(name, (node, AbortOnDropHandle::new(task)));
     }
 }
 
@@ -171,9 +191,10 @@ impl Transport for PollTransport<'_> {
                 .await
                 .map_err(|error| error.to_string())?,
         };
-        let (path, max_bytes) = (self.listener.path(), self.listener.limits().0);
-        let response =
-            (self.connection.insert(connection)).send(path, body.into(), max_bytes, permits);
+        let path = self.listener.path();
+        let (max_bytes, _timeout) = self.listener.limits();
+        let connection = self.connection.insert(connection);
+        let response = connection.send(path, body.into(), max_bytes, permits);
         let (answer, _) = response.await.map_err(|error| error.to_string())?;
         Ok(answer.body)
     }
@@ -183,22 +204,29 @@ impl Transport for PollTransport<'_> {
     }
 }
 
-/// Runs the regular and extra rounds of one node. `extra` delivers the node's requests for an extra
-/// round, each as a callback to run after that round.
-async fn scrape(shared: &Shared, node: &Node, mut extra: mpsc::Receiver<AfterRound>) {
-    let (mut after_round, mut earliest_extra) = (Vec::new(), Instant::now());
-    // `rounds` counts the regular rounds. `last` is when the latest one began, relative to
-    // `shared.began`.
-    let (mut rounds, mut last) = (0_u32, Duration::ZERO);
-    let (mut connection, mut planned) = (None, None);
+/// Runs the regular and extra rounds of one node. `requests` delivers the node's requests for an
+/// extra round, each as a callback to run after that round.
+async fn scrape(shared: &Shared, node: &Node, mut requests: mpsc::Receiver<AfterRound>) {
+    // The callbacks of the requests that the next round will satisfy.
+    let mut after_round = Vec::new();
+    let mut earliest_extra = Instant::now();
+    let mut regular_rounds = 0_u32;
+    // When the latest regular round began, relative to `shared.began`.
+    let mut last_start = Duration::ZERO;
+    let mut connection = None;
+    // The start of the next regular round. It is kept across extra rounds, which must not move it.
+    let mut planned = None;
     let mut failing = vec![false; shared.gatherer.readings.len()];
     loop {
         // The phase is this node's offset within the scrape period.
         let phase = schedule::phase(&node.name, shared.nodes.load(Ordering::Relaxed));
-        let due = || shared.began + schedule::next(phase, rounds, last, shared.began.elapsed());
-        let due = *planned.get_or_insert_with(due);
-        let requested = async {
-            after_round.push(extra.recv().await?);
+        let next_round = || {
+            shared.began + schedule::next(phase, regular_rounds, last_start, shared.began.elapsed())
+        };
+        let due = *planned.get_or_insert_with(next_round);
+        // This completes when the node has requested an extra round, and both rate limits allow it.
+        let requested_by_node = async {
+            after_round.push(requests.recv().await?);
             sleep_until(earliest_extra).await;
             let _guard = shared.pace.lock().await;
             sleep(EXTRA_INTERVAL_OVERALL).await;
@@ -208,15 +236,17 @@ async fn scrape(shared: &Shared, node: &Node, mut extra: mpsc::Receiver<AfterRou
         let is_extra = tokio::select! {
             biased;
             () = sleep_until(due) => false,
+            // A query needs new series from all nodes.
             () = shared.gatherer.extra_round.notified() => true,
-            Some(()) = requested => true,
+            Some(()) = requested_by_node => true,
         };
+        // This round also satisfies the other requests that are queued by now.
         after_round
-            .extend(std::iter::from_fn(|| extra.try_recv().ok()).take(MAX_QUEUED_EXTRA_ROUNDS));
+            .extend(std::iter::from_fn(|| requests.try_recv().ok()).take(MAX_QUEUED_EXTRA_ROUNDS));
         let began = Instant::now();
         // The first round times out when the second is due, which is soon. So a dead node, such as
         // the machine of the previous leader, cannot keep a new leader from serving metrics.
-        let time_limit = if rounds == 0 {
+        let time_limit = if regular_rounds == 0 {
             schedule::SECOND_ROUND_DELAY
         } else {
             ROUND_TIMEOUT
@@ -234,10 +264,12 @@ async fn scrape(shared: &Shared, node: &Node, mut extra: mpsc::Receiver<AfterRou
         if is_extra {
             continue;
         }
-        (last, planned) = (began - shared.began, None);
-        rounds = rounds.saturating_add(1);
+        last_start = began - shared.began;
+        planned = None;
+        regular_rounds = regular_rounds.saturating_add(1);
         // Metrics are not served until each node has been scraped twice, or has failed.
-        if rounds > 1 || failing.first() == Some(&true) {
+        let has_first_endpoint_failed = failing.first() == Some(&true);
+        if regular_rounds >= 2 || has_first_endpoint_failed {
             shared.gatherer.progress.stop_waiting_for(&node.name);
         }
     }

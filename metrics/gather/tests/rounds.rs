@@ -274,6 +274,7 @@ async fn nodes_are_forgotten_as_soon_as_the_gatherer_is_dropped() {
         listener: None,
     };
     let running = gatherer.run(move || vec![node.clone()]);
+    // The timeout polls the gatherer, and then drops it.
     timeout(Duration::ZERO, running).await.unwrap_err();
     assert_eq!(recorder.0.lock()["a"].last(), Some(&"forgotten"));
 }
