@@ -4,6 +4,9 @@
 //! An error discards the whole page, as in Prometheus. The timestamps in a page are not stored,
 //! because a pod's clock may be wrong. They only decide which sample is kept if a page has the same
 //! series more than once.
+//!
+//! The modules `text` and `protobuf` read the syntax, and pass each sample to `Page::add`. That
+//! function validates the labels, applies the caller's relabeling, and enforces the limits.
 
 pub(crate) mod protobuf;
 mod text;
@@ -93,13 +96,16 @@ pub(crate) fn parse_with(
         parsed_bytes: 0,
         kept_bytes: 0,
     };
-    match format {
+    let parsed = match format {
         Format::Protobuf => protobuf::parse(body, &mut page),
         Format::Text | Format::OpenMetrics => {
             text::parse(body, format == Format::OpenMetrics, is_complete, &mut page)
         }
+    };
+    if let Err(BadPage(why)) = parsed {
+        let end = why.floor_char_boundary(MAX_ERROR_BYTES);
+        return Err(BadPage(why[..end].to_owned()));
     }
-    .map_err(|BadPage(why)| BadPage(why[..why.floor_char_boundary(MAX_ERROR_BYTES)].to_owned()))?;
     let samples = page.samples.into_iter();
     Ok(samples
         .map(|(series, kept)| (series, kept.sample))
@@ -146,17 +152,13 @@ impl Page<'_> {
     ) -> Result<(), BadPage> {
         let too_large =
             |most: usize| BadPage(format!("more than {} MiB of names and labels", most >> 20));
-        let size = labels
-            .iter()
-            .map(|(label, value)| label.len() + value.len() + 4);
-        self.parsed_bytes += name.len() + 2 + size.sum::<usize>();
+        self.parsed_bytes += parsed_size(name, &labels);
         if self.parsed_bytes > MAX_PARSED_BYTES {
             return Err(too_large(MAX_PARSED_BYTES));
         }
-        // If a label occurs both with a value and empty, drop the empty one.
-        labels.sort_unstable_by(|one, other| one.0.cmp(&other.0).then(other.1.cmp(&one.1)));
-        labels.dedup_by(|later, earlier| later.0 == earlier.0 && later.1.is_empty());
-        if labels.windows(2).any(|pair| pair[0].0 == pair[1].0) {
+        sort_and_drop_empty_duplicates(&mut labels);
+        let has_duplicate_label = labels.windows(2).any(|pair| pair[0].0 == pair[1].0);
+        if has_duplicate_label {
             return Err(BadPage(format!("series {name} has a label twice")));
         }
         if has_label(&labels, NAME) {
@@ -170,13 +172,13 @@ impl Page<'_> {
         let Some(series) = (self.relabel)(name, labels).map_err(BadPage)? else {
             return Ok(());
         };
-        let full = self.samples.len() >= self.max_series;
+        let is_full = self.samples.len() >= self.max_series;
         match self.samples.entry(series) {
             Entry::Occupied(mut kept) if new.timestamp > kept.get().timestamp => {
                 kept.insert(new);
             }
             Entry::Occupied(_) => {}
-            Entry::Vacant(_) if full => {
+            Entry::Vacant(_) if is_full => {
                 return Err(BadPage(format!("more than {} series", self.max_series)));
             }
             Entry::Vacant(free) => {
@@ -189,6 +191,26 @@ impl Page<'_> {
         }
         Ok(())
     }
+}
+
+/// The size of a sample's name and labels. As in a stored series, each string counts with 2 bytes
+/// for its length.
+fn parsed_size(name: &str, labels: &ExposedLabels<'_>) -> usize {
+    let stored_size = |text: &str| text.len() + 2;
+    let label_sizes = labels
+        .iter()
+        .map(|(label, value)| stored_size(label) + stored_size(value));
+    stored_size(name) + label_sizes.sum::<usize>()
+}
+
+/// Sorts the labels by name. A label with an empty value is dropped if its name occurs again.
+fn sort_and_drop_empty_duplicates(labels: &mut ExposedLabels<'_>) {
+    // The values are sorted in descending order, so that an empty value is the last for its name.
+    labels.sort_unstable_by(|(name_a, value_a), (name_b, value_b)| {
+        name_a.cmp(name_b).then(value_b.cmp(value_a))
+    });
+    labels
+        .dedup_by(|(name, value), (previous_name, _)| *name == *previous_name && value.is_empty());
 }
 
 /// Builds a series. A label with an empty value is the same as no label.
@@ -230,6 +252,7 @@ pub(crate) fn export(labels: &mut ExposedLabels<'_>, name: &str) {
     while has_label(labels, &new_name) {
         new_name.insert_str(0, "exported_");
     }
+    // The new name may still occur with an empty value, which `has_label` ignores.
     labels.retain(|(label, _)| *label != new_name);
     if let Some((label, _)) = labels.iter_mut().find(|(label, _)| label == name) {
         *label = new_name.into();

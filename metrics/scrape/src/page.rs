@@ -77,12 +77,13 @@ pub fn samples(
         relabeler.series(name, &labels)
     };
     let samples = exposition::parse_with(format, &body, is_complete, MAX_SERIES, &mut relabel)?;
-    match monitored.sample_limit {
-        limit @ 1.. if samples.len() as u64 > limit => Err(BadPage(format!(
+    let limit = monitored.sample_limit;
+    if limit > 0 && samples.len() as u64 > limit {
+        return Err(BadPage(format!(
             "sample limit exceeded: more than {limit} series"
-        ))),
-        _ => Ok(samples),
+        )));
     }
+    Ok(samples)
 }
 
 fn decompressed(response: &Response) -> Result<Cow<'_, [u8]>, BadPage> {

@@ -1,9 +1,14 @@
 //! Prometheus' relabeling, of scrape targets and of series. No rule can change the labels
 //! `namespace`, `node` and `pod`, so a series cannot be attributed to another pod.
+//!
+//! A [`Relabeler`] is one compiled rule, and the function [`apply`] runs a list of them over a set
+//! of labels. Tenants write the rules, so their length, their compiled size and the size of the
+//! resulting labels are all limited.
 
 mod go_regex;
 mod page;
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use md5::{Digest as _, Md5};
@@ -23,6 +28,8 @@ const MAX_LABEL_BYTES: usize = 32 * 1024;
 /// expression of this size.
 const FOLDED_CLASS_BYTES: usize = 256 << 10;
 const MAX_FOLDED_CLASSES: usize = 16;
+const SMALL_REGEX_BYTES: usize = 8 << 10;
+const MAX_REGEX_BYTES: usize = 512 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Action {
@@ -105,19 +112,14 @@ impl Relabeler {
         if folded > MAX_FOLDED_CLASSES {
             return Err(RuleError::TooManyClasses);
         }
-        let compile = |size| {
-            (
-                size,
-                RegexBuilder::new(&format!("^(?s:{expression})$"))
-                    .size_limit(size)
-                    .build(),
-            )
-        };
-        // Try a small size limit first. The smaller limit that suffices serves as the estimate of
-        // the compiled expression's memory.
-        let (size, regex) = match compile(8 << 10) {
-            (_, Err(_)) => compile(512 << 10),
-            small => small,
+        // As in Prometheus, the expression is anchored, and a dot also matches a newline.
+        let anchored = format!("^(?s:{expression})$");
+        let compile = |size_limit| RegexBuilder::new(&anchored).size_limit(size_limit).build();
+        // Try the small size limit first. The limit that suffices serves as the estimate of the
+        // compiled expression's memory.
+        let (size, regex) = match compile(SMALL_REGEX_BYTES) {
+            Ok(regex) => (SMALL_REGEX_BYTES, Ok(regex)),
+            Err(_) => (MAX_REGEX_BYTES, compile(MAX_REGEX_BYTES)),
         };
         let regex = regex.map_err(RuleError::Regex)?;
         Ok(Self {
@@ -142,7 +144,7 @@ impl Relabeler {
             return labels.keys().map(String::len).sum();
         }
         let length = |name: &String| {
-            let value = labels.get(&*names::escaped(name, false));
+            let value = labels.get(&*escaped(name));
             value.map_or(0, String::len) + self.written.separator.len()
         };
         self.written.source_labels.iter().map(length).sum()
@@ -151,10 +153,10 @@ impl Relabeler {
     /// Applies the rule, and returns false if it drops the series or target.
     fn apply(&self, labels: &mut Labels) -> bool {
         let value = |name: &String| {
-            // `escaped` replaces the characters that are invalid in a label name.
-            let found = labels.get(&*names::escaped(name, false));
+            let found = labels.get(&*escaped(name));
             found.map_or("", String::as_str)
         };
+        // `source` is the joined values of the source labels, such as `shop;web`.
         let sources: Vec<&str> = self.written.source_labels.iter().map(value).collect();
         let source = sources.join(&self.written.separator);
         let (target, replacement) = (&self.written.target_label, &self.written.replacement);
@@ -165,6 +167,7 @@ impl Relabeler {
             Action::DropEqual => return source != value(target),
             Action::Replace => {
                 if let Some(new) = self.expand(&source, replacement) {
+                    // The target label's name may refer to the expression's groups too.
                     let target = self.expand(&source, target).unwrap_or_default();
                     set(labels, &target, new);
                 }
@@ -172,6 +175,7 @@ impl Relabeler {
             Action::Lowercase => set(labels, target, source.chars().map(lowercase).collect()),
             Action::Uppercase => set(labels, target, source.chars().map(uppercase).collect()),
             Action::HashMod => {
+                // The cast below keeps the last 8 bytes of the MD5 sum, as Prometheus does.
                 let hash = u128::from_be_bytes(Md5::digest(source.as_bytes()).into());
                 set(
                     labels,
@@ -194,10 +198,16 @@ impl Relabeler {
     }
 }
 
+/// Replaces the characters that are invalid in a label name.
+fn escaped(name: &str) -> Cow<'_, str> {
+    let allow_colons = false;
+    names::escaped(name, allow_colons)
+}
+
 /// Sets a label, with invalid characters in its name replaced by `_`. An empty value removes the
 /// label.
 fn set(labels: &mut Labels, name: &str, value: String) {
-    let name = names::escaped(name, false);
+    let name = escaped(name);
     if value.is_empty() {
         labels.remove(&*name);
     } else if !name.is_empty() {
@@ -269,12 +279,15 @@ pub fn apply(
         if !rule.apply(&mut labels) {
             return Ok(None);
         }
-        let before = std::mem::replace(&mut size, total_bytes(&labels));
-        *work += size.saturating_sub(before);
+        let new_size = total_bytes(&labels);
+        *work += new_size.saturating_sub(size);
+        size = new_size;
     }
+    // The limit bounds the cost of the rules, so it does not apply if there are none.
     if size > MAX_LABEL_BYTES && !rules.is_empty() {
         return Err(RelabelError::TooLarge);
     }
+    // A rule may delete one of the pod's labels, but must not give it another value.
     for (name, own) in TARGET_LABELS.iter().zip(pod_identity) {
         if labels.remove(*name).is_some_and(|value| value != *own) {
             return Err(RelabelError::TargetLabel(name));

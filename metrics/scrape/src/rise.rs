@@ -36,26 +36,19 @@ pub struct Detector {
     samples: VecDeque<f64>,
     /// The ticks that remain of the current measurement.
     measuring: u32,
-    /// The threshold that the last rise exceeded. If the load is back at or below it when this
-    /// countdown ends, the rise was a burst.
-    rising: Countdown,
-    /// The peak of earlier bursts.
-    burst: Countdown,
+    /// The last rise, until it is known whether it was a burst.
+    watched_rise: Option<WatchedRise>,
+    /// The peak of earlier bursts, or zero if none is remembered.
+    burst_peak: f64,
+    /// The ticks until `burst_peak` is forgotten.
+    burst_ticks_left: u32,
 }
 
-/// A load that is forgotten after some ticks.
-#[derive(Debug, Default)]
-struct Countdown {
-    load: f64,
-    ticks: u32,
-}
-
-impl Countdown {
-    /// Counts down one tick. On the last tick, returns the load and forgets it.
-    fn tick(&mut self) -> Option<f64> {
-        self.ticks = self.ticks.checked_sub(1)?;
-        (self.ticks == 0).then(|| std::mem::take(&mut self.load))
-    }
+/// A rise was a burst if the load is back at or below `threshold` when `ticks_left` reaches zero.
+#[derive(Debug)]
+struct WatchedRise {
+    threshold: f64,
+    ticks_left: u32,
 }
 
 impl Detector {
@@ -72,40 +65,69 @@ impl Detector {
     pub fn observe(&mut self, sample: f64, margin: f64) -> Option<f64> {
         // Exclude the previous sample from the peak, since the rise may have begun during its tick.
         let earlier = self.samples.iter().rev().skip(1);
-        let threshold = earlier.copied().fold(0.0, f64::max) * RISE_FACTOR + margin;
+        let recent_threshold = earlier.copied().fold(0.0, f64::max) * RISE_FACTOR + margin;
         if self.samples.len() == REMEMBERED_TICKS {
             self.samples.pop_front();
         }
         self.samples.push_back(sample);
-        self.note_bursts(sample, threshold);
-        let threshold = threshold.max(self.burst.load * RISE_FACTOR + margin);
+        self.age_burst_peak();
+        self.watch_for_burst(sample, recent_threshold);
+        let burst_threshold = self.burst_peak * RISE_FACTOR + margin;
+        let threshold = recent_threshold.max(burst_threshold);
+        // No further rise is reported while the caller measures the last one.
         if self.measuring > 0 {
             self.measuring -= 1;
             return None;
         }
-        (sample > threshold).then(|| {
+        if sample > threshold {
             self.measuring = MEASURED_TICKS;
-            threshold
-        })
+            return Some(threshold);
+        }
+        None
     }
 
-    fn note_bursts(&mut self, sample: f64, threshold: f64) {
-        self.burst.tick();
-        if self
-            .rising
-            .tick()
-            .is_some_and(|exceeded| sample <= exceeded)
-        {
-            let load = self.samples.iter().copied().fold(0.0, f64::max);
-            // A small burst must not replace a large one.
-            if load * RISE_FACTOR >= self.burst.load {
-                let ticks = BURST_REMEMBERED_TICKS;
-                self.burst = Countdown { load, ticks };
+    /// Counts down one tick, and forgets the peak of earlier bursts when its time is up.
+    fn age_burst_peak(&mut self) {
+        self.burst_ticks_left = self.burst_ticks_left.saturating_sub(1);
+        if self.burst_ticks_left == 0 {
+            self.burst_peak = 0.0;
+        }
+    }
+
+    /// Decides whether a rise was a burst, `BURST_TICKS` after it began. `threshold` is that of the
+    /// recent peak alone, so that a repeated burst is noticed again. With a margin of 5:
+    ///
+    /// ```text
+    /// tick 0     the sample 90 exceeds the threshold 5   the rise is watched
+    /// tick 20    the sample 0 is back below 5            `burst_peak` becomes 90
+    /// tick 120   the sample 90 is below 1.5 * 90 + 5     `observe` reports no rise
+    /// ```
+    fn watch_for_burst(&mut self, sample: f64, threshold: f64) {
+        if let Some(rise) = &mut self.watched_rise {
+            rise.ticks_left -= 1;
+            if rise.ticks_left > 0 {
+                return;
+            }
+            let was_burst = sample <= rise.threshold;
+            self.watched_rise = None;
+            if was_burst {
+                self.remember_burst();
             }
         }
-        if self.rising.ticks == 0 && sample > threshold {
-            let (load, ticks) = (threshold, BURST_TICKS);
-            self.rising = Countdown { load, ticks };
+        if sample > threshold {
+            self.watched_rise = Some(WatchedRise {
+                threshold,
+                ticks_left: BURST_TICKS,
+            });
+        }
+    }
+
+    /// Remembers the recent peak as that of a burst, unless a much larger burst is remembered.
+    fn remember_burst(&mut self) {
+        let peak = self.samples.iter().copied().fold(0.0, f64::max);
+        if peak * RISE_FACTOR >= self.burst_peak {
+            self.burst_peak = peak;
+            self.burst_ticks_left = BURST_REMEMBERED_TICKS;
         }
     }
 }
@@ -120,6 +142,7 @@ mod tests {
         // Returns the samples `first`, then `pause` ticks without load, then the sample `second`.
         let with_pause =
             |first: &[f64], pause, second| [first, &vec![0.0; pause], &[second]].concat();
+        // A minute has 120 ticks, of which the first four have load.
         let every_minute = with_pause(&[90.0; 4], 115, 0.0).repeat(100);
         // The columns are the case, the initial load, the samples, and the indexes of the samples
         // that are rises.

@@ -64,8 +64,12 @@ impl Matcher {
     /// The regular expression is invalid.
     pub fn new(label: &str, operator: Operator, value: &str) -> Result<Self, BadMatcher> {
         let is_exact = matches!(operator, Operator::Equal | Operator::NotEqual);
-        let pattern = match literals(value) {
-            _ if is_exact => Pattern::Literals(HashSet::from([value.to_owned()])),
+        let exact_values = if is_exact {
+            Some(HashSet::from([value.to_owned()]))
+        } else {
+            literals(value)
+        };
+        let pattern = match exact_values {
             Some(literals) => Pattern::Literals(literals),
             // As in Prometheus, the expression is anchored, and a dot also matches a newline.
             None => {
@@ -91,7 +95,10 @@ impl Matcher {
             Pattern::Literals(literals) => literals.contains(value),
             Pattern::Regex(regex) => regex.is_match(value),
         };
-        found == matches!(self.operator, Operator::Equal | Operator::Matches)
+        match self.operator {
+            Operator::Equal | Operator::Matches => found,
+            Operator::NotEqual | Operator::NotMatches => !found,
+        }
     }
 }
 

@@ -43,6 +43,7 @@ impl Series {
             rest = &rest[2 + length..];
             strings += 1;
         }
+        // One name and two strings for each label make an odd number.
         (strings % 2 == 1).then_some(Self(bytes))
     }
 

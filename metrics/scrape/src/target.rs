@@ -57,7 +57,10 @@ impl Target {
             Some(value.as_str()).filter(|value| !value.is_empty())
         };
         let phase = pod.status.as_ref().and_then(|s| s.phase.as_deref());
-        let (Some("true"), Some("Running"), Some(ip)) = (annotation(SCRAPE), phase, ip) else {
+        if annotation(SCRAPE) != Some("true") || phase != Some("Running") {
+            return Ok(None);
+        }
+        let Some(ip) = ip else {
             return Ok(None);
         };
         let refusal = |annotation, value: &str, problem| Refusal {
@@ -71,21 +74,17 @@ impl Target {
             Some(other) => return Err(refusal(SCHEME, other, "neither http nor https")),
         };
         let port = match annotation(PORT) {
-            Some(text) => text.parse().ok().filter(|port| *port > 0),
-            None => Some(first_tcp_port(pod).unwrap_or(match scheme {
+            Some(text) => match text.parse::<u16>() {
+                Ok(port) if port > 0 => port,
+                _ => return Err(refusal(PORT, text, "not a valid port number")),
+            },
+            None => first_tcp_port(pod).unwrap_or(match scheme {
                 Scheme::Http => 80,
                 Scheme::Https => 443,
-            })),
+            }),
         };
-        let port = port.ok_or_else(|| {
-            refusal(
-                PORT,
-                annotation(PORT).unwrap_or_default(),
-                "not a valid port number",
-            )
-        })?;
         let path = annotation(PATH).unwrap_or("/metrics");
-        if path.bytes().any(|b| b <= b' ' || b == 0x7f || b == b'#') {
+        if path.contains(|c: char| c.is_ascii_control() || c == ' ' || c == '#') {
             // "no path" means that the value is not a valid URL path.
             return Err(refusal(PATH, path, "no path"));
         }
@@ -208,9 +207,11 @@ mod tests {
             };
             assert_eq!(actual, expected, "{annotations:?}");
         }
-        let mut not_running = pod(&[opted_in], None);
-        assert_eq!(Target::of(&not_running, None), Ok(None));
-        not_running.status = None;
-        assert_eq!(Target::of(&not_running, "10.0.0.9".parse().ok()), Ok(None));
+        let mut unscraped = pod(&[opted_in], None);
+        let no_ip = None;
+        assert_eq!(Target::of(&unscraped, no_ip), Ok(None));
+        // Without a status, the pod is not Running.
+        unscraped.status = None;
+        assert_eq!(Target::of(&unscraped, "10.0.0.9".parse().ok()), Ok(None));
     }
 }

@@ -23,6 +23,7 @@ use std::collections::{HashMap, VecDeque};
 use crate::wire::Family;
 use crate::{MetricType, Samples, Series};
 pub use quota::QuotaError;
+use quota::QuotaFit;
 
 /// Marks a scrape in which a series was absent. It is Prometheus' staleness marker, a NaN that no
 /// calculation produces.
@@ -61,6 +62,53 @@ struct Window {
     cost: usize,
     /// Whether the page is no longer scraped. Its samples still count in rates.
     ended: bool,
+}
+
+impl Window {
+    fn drop_expired_scrapes(&mut self, keep_ms: u64, now: u64) {
+        let is_expired = |time: &&u64| **time + keep_ms < now;
+        let expired_count = self.times.iter().take_while(is_expired).count();
+        self.times.drain(..expired_count);
+        for history in self.series.values_mut() {
+            history.values.drain(..expired_count);
+        }
+    }
+
+    /// Appends a value to each series in the window, and removes that series from `samples`.
+    /// Returns whether the type of any series has changed.
+    ///
+    /// A series that `samples` lacks has *vanished*. It is kept only while it has older values, and
+    /// only if the quota has room for it.
+    fn append_to_known_series(&mut self, samples: &mut Samples, quota_fit: QuotaFit) -> bool {
+        let mut has_type_changed = false;
+        self.series.retain(|series, history| {
+            let Some(sample) = samples.remove(series) else {
+                history.values.push_back(MISSING);
+                return quota_fit == QuotaFit::WithVanishedSeries
+                    && !history.values.iter().copied().all(is_missing);
+            };
+            if history.metric_type != sample.metric_type {
+                history.metric_type = sample.metric_type;
+                has_type_changed = true;
+            }
+            history.values.push_back(sample.value);
+            true
+        });
+        has_type_changed
+    }
+
+    /// Adds series that were missing from all scrapes in `times`.
+    fn add_new_series(&mut self, samples: Samples) {
+        for (series, sample) in samples {
+            let mut values = VecDeque::from(vec![MISSING; self.times.len()]);
+            values.push_back(sample.value);
+            let history = History {
+                metric_type: sample.metric_type,
+                values,
+            };
+            self.series.insert(series, history);
+        }
+    }
 }
 
 /// The samples of one series in a window.
@@ -106,7 +154,8 @@ impl Windows {
         }
     }
 
-    /// Adds the samples of one scrape at `now`.
+    /// Adds the samples of one scrape of the page `source` at `now`. In the table above, this drops
+    /// the expired columns, appends one column, and adds a row for each new series.
     ///
     /// # Errors
     /// The pod or its namespace would exceed its quota of series.
@@ -117,46 +166,27 @@ impl Windows {
         mut samples: Samples,
     ) -> Result<(), QuotaError> {
         source.services.truncate(MAX_SERVICES);
+        // This may evict other pages.
         let quota_fit = self.make_room(&source, &samples)?;
         let window = self.by_key.entry(source.key.clone()).or_default();
-        let expired = window
-            .times
-            .iter()
-            .take_while(|time| **time + self.keep_ms < now);
-        let expired = expired.count();
-        window.times.drain(..expired);
-        let before = window.series.len();
-        let mut changed = window.source != source;
-        window.series.retain(|series, history| {
-            let sample = samples.remove(series);
-            if let Some(sample) = sample {
-                changed |= history.metric_type != sample.metric_type;
-                history.metric_type = sample.metric_type;
-            }
-            let values = &mut history.values;
-            values.drain(..expired);
-            values.push_back(sample.map_or(MISSING, |sample| sample.value));
-            // A series that this scrape lacks is kept while it has older values, if the quota has
-            // room for these vanished series too.
-            sample.is_some()
-                || (quota_fit == quota::QuotaFit::WithVanishedSeries
-                    && !values.iter().copied().all(is_missing))
-        });
-        changed |= before != window.series.len() || !samples.is_empty();
-        for (series, sample) in samples {
-            let mut values = VecDeque::from(vec![MISSING; window.times.len()]);
-            values.push_back(sample.value);
-            let history = History {
-                metric_type: sample.metric_type,
-                values,
-            };
-            window.series.insert(series, history);
-        }
+        let series_before = window.series.len();
+
+        window.drop_expired_scrapes(self.keep_ms, now);
+        let has_type_changed = window.append_to_known_series(&mut samples, quota_fit);
+        // `samples` now holds only the new series.
+        let are_families_outdated = has_type_changed
+            || window.source != source
+            || window.series.len() != series_before
+            || !samples.is_empty();
+        window.add_new_series(samples);
         window.times.push_back(now);
+
         window.cost = quota::cost(&source, window.series.keys());
         window.ended = false;
         window.source = source;
-        self.change_count += u64::from(changed);
+        if are_families_outdated {
+            self.change_count += 1;
+        }
         Ok(())
     }
 
@@ -171,7 +201,9 @@ impl Windows {
                 .back()
                 .is_some_and(|newest| newest + self.keep_ms >= now)
         });
-        self.change_count += u64::from(before != self.by_key.len());
+        if self.by_key.len() != before {
+            self.change_count += 1;
+        }
     }
 }
 

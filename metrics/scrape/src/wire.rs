@@ -250,14 +250,17 @@ impl Answer {
     /// # Errors
     /// The response is invalid or has too many parts.
     pub fn decode_bounded(body: Bytes) -> Result<Self, BadResponse> {
+        // These are the tags of the fields of `Answer` that contain nested messages.
+        const FAMILIES: u64 = 2;
+        const PODS: u64 = 3;
+        const OMITTED: u64 = 4;
         let mut overhead = 0;
         // `fields` yields the tag and the value of each field. A field that it cannot parse, such
         // as a protobuf group, must be an error. Otherwise `prost` would skip that field, and then
         // decode the rest of the body, whose overhead has not been counted.
         for field in fields(&body) {
             let (outer_tag, message) = field?;
-            // Only `families`, `pods` and `omitted` contain nested messages.
-            if !(2..=4).contains(&outer_tag) {
+            if !matches!(outer_tag, FAMILIES | PODS | OMITTED) {
                 continue;
             }
             overhead += MESSAGE_OVERHEAD;
@@ -265,11 +268,11 @@ impl Answer {
                 let (inner_tag, part) = field?;
                 overhead += match (outer_tag, inner_tag) {
                     // `PodSeries::series`.
-                    (3, 5) => MESSAGE_OVERHEAD,
+                    (PODS, 5) => MESSAGE_OVERHEAD,
                     // The packed lists `Family::selectors` and `PodSeries::ages_ms`.
-                    (2, 3) | (3, 4) => 8 * (1 + part.bytes().len()),
+                    (FAMILIES, 3) | (PODS, 4) => 8 * (1 + part.bytes().len()),
                     // The strings `Family::labels` and `PodSeries::services`.
-                    (2, 2) | (3, 3) => STRING_OVERHEAD,
+                    (FAMILIES, 2) | (PODS, 3) => STRING_OVERHEAD,
                     _ => 0,
                 };
             }

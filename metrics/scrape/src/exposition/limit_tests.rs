@@ -1,7 +1,5 @@
 //! Tests the parser's limits with *pages* (responses of a metrics endpoint) that are built to be
 //! expensive to parse, or to inject text into a query.
-//!
-//! The last two arguments of `parse` say that the body is complete, and limit the number of series.
 
 use prost::encoding::encode_varint;
 use rand::rngs::StdRng;
@@ -9,6 +7,21 @@ use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::{is_label_name, is_metric_name};
+
+/// The `is_complete` argument of `parse`.
+const COMPLETE: bool = true;
+const MANY_SERIES: usize = 10_000;
+const FEW_SERIES: usize = 9;
+
+// The protobuf field numbers of `MetricFamily`, `Metric`, `LabelPair` and `Histogram`.
+const FAMILY_NAME: u8 = 1;
+const FAMILY_METRIC: u8 = 4;
+const METRIC_LABEL: u8 = 1;
+const METRIC_GAUGE: u8 = 2;
+const METRIC_HISTOGRAM: u8 = 7;
+const LABEL_NAME: u8 = 1;
+const LABEL_VALUE: u8 = 2;
+const HISTOGRAM_BUCKET: u8 = 3;
 
 /// Prefixes `bytes` with their length.
 fn delimited(bytes: &[u8]) -> Vec<u8> {
@@ -27,20 +40,32 @@ fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
 fn page(name: &str, labels: &[(String, String)], samples: &[u8]) -> Vec<u8> {
     let label = |(name, value): &(String, String)| {
         field(
-            1,
-            &[field(1, name.as_bytes()), field(2, value.as_bytes())].concat(),
+            METRIC_LABEL,
+            &[
+                field(LABEL_NAME, name.as_bytes()),
+                field(LABEL_VALUE, value.as_bytes()),
+            ]
+            .concat(),
         )
     };
     let labels: Vec<u8> = labels.iter().flat_map(label).collect();
-    let metric = field(4, &[&labels, samples].concat());
-    delimited(&[field(1, name.as_bytes()), metric].concat())
+    let metric = field(FAMILY_METRIC, &[&labels, samples].concat());
+    delimited(&[field(FAMILY_NAME, name.as_bytes()), metric].concat())
 }
 
 /// Encodes the `histogram` field of a `Metric`, with `count` buckets.
 fn buckets(count: u32) -> Vec<u8> {
     // 0x11 is the tag of the bucket's `upper_bound`, a double.
-    let bucket = |index: u32| field(3, &[&[0x11][..], &f64::from(index).to_le_bytes()].concat());
-    field(7, &(0..count).flat_map(bucket).collect::<Vec<u8>>())
+    let bucket = |index: u32| {
+        field(
+            HISTOGRAM_BUCKET,
+            &[&[0x11][..], &f64::from(index).to_le_bytes()].concat(),
+        )
+    };
+    field(
+        METRIC_HISTOGRAM,
+        &(0..count).flat_map(bucket).collect::<Vec<u8>>(),
+    )
 }
 
 /// Returns `count` labels whose values have `size` bytes each.
@@ -53,7 +78,8 @@ fn labels(count: usize, size: usize) -> Vec<(String, String)> {
 #[test]
 fn scrapes_that_exceed_name_and_label_limits_are_rejected() {
     // An empty `gauge` field of a `Metric`, which counts as one sample.
-    let gauge = field(2, &[]);
+    let gauge = field(METRIC_GAUGE, &[]);
+    // The limit is 8 MiB for the series that are kept, and 32 MiB for all that are parsed.
     let parse_limit_error = "more than 32 MiB of names and labels";
     let repeated_label = vec![("pod".to_owned(), "a".to_owned()); 1000];
     for (body, expected) in [
@@ -82,13 +108,19 @@ fn scrapes_that_exceed_name_and_label_limits_are_rejected() {
             "a name of more than 4096 bytes",
         ),
     ] {
-        let BadPage(why) = parse(Format::Protobuf, &body, true, 10_000).unwrap_err();
+        let BadPage(why) = parse(Format::Protobuf, &body, COMPLETE, MANY_SERIES).unwrap_err();
         assert!(why.starts_with(expected), "{why}");
     }
     let text = format!("x{{{}}} 1\n", "a=\"\",".repeat(2000));
-    let BadPage(why) = parse(Format::Text, text.as_bytes(), true, 9).unwrap_err();
+    let BadPage(why) = parse(Format::Text, text.as_bytes(), COMPLETE, FEW_SERIES).unwrap_err();
     assert_eq!(why, "line 1: a series has more than 1024 labels");
-    let BadPage(why) = parse(Format::Text, "x".repeat(100_000).as_bytes(), true, 9).unwrap_err();
+    let BadPage(why) = parse(
+        Format::Text,
+        "x".repeat(100_000).as_bytes(),
+        COMPLETE,
+        FEW_SERIES,
+    )
+    .unwrap_err();
     assert_eq!(why.len(), MAX_ERROR_BYTES);
 }
 
@@ -107,7 +139,7 @@ fn an_accepted_page_is_within_the_size_limit_and_has_only_valid_names() {
         let mut labels = labels(random.random_range(0..10), random.random_range(1..4000));
         labels.push(label);
         let body = page(&name, &labels, &buckets(random.random_range(0..1000)));
-        let Ok(samples) = parse(Format::Protobuf, &body, true, 10_000) else {
+        let Ok(samples) = parse(Format::Protobuf, &body, COMPLETE, MANY_SERIES) else {
             continue;
         };
         accepted += 1;

@@ -3,11 +3,44 @@
 //!
 //! Fields are decoded in place, because `prost` cannot bound its allocations: 4 MB of empty
 //! messages would need hundreds of megabytes. Native histograms are skipped, and classic histograms
-//! become the same series as in the text format. The field numbers are those of
+//! become the same series as in the text format. The constants for field numbers follow
 //! github.com/prometheus/client_model/io/prometheus/client/metrics.proto.
 
 use super::{BadPage, ExposedLabels, Page, TimestampedSample, push_label};
 use crate::{MetricType, Series, names};
+
+// The fields of a `MetricFamily`.
+const FAMILY_NAME: u64 = 1;
+const FAMILY_TYPE: u64 = 3;
+const FAMILY_METRIC: u64 = 4;
+
+// The fields of a `Metric`. It has one of the five that are named after a type of metric.
+const METRIC_LABEL: u64 = 1;
+const METRIC_GAUGE: u64 = 2;
+const METRIC_COUNTER: u64 = 3;
+const METRIC_SUMMARY: u64 = 4;
+const METRIC_UNTYPED: u64 = 5;
+const METRIC_TIMESTAMP: u64 = 6;
+const METRIC_HISTOGRAM: u64 = 7;
+
+// The fields of a `LabelPair`.
+const LABEL_NAME: u64 = 1;
+const LABEL_VALUE: u64 = 2;
+
+// The field of a `Gauge`, a `Counter` and an `Untyped`.
+const SINGLE_VALUE: u64 = 1;
+
+// The fields of a `Summary` and a `Histogram`. A `Bucket` has the same two count fields.
+const COUNT: u64 = 1;
+const SUM: u64 = 2;
+const SUMMARY_QUANTILE: u64 = 3;
+const HISTOGRAM_BUCKET: u64 = 3;
+const FLOAT_COUNT: u64 = 4;
+
+// The fields of a `Quantile` and a `Bucket`.
+const QUANTILE_FRACTION: u64 = 1;
+const QUANTILE_VALUE: u64 = 2;
+const BUCKET_UPPER_BOUND: u64 = 2;
 
 /// The value of `MetricFamily.type` for a histogram whose bucket counts can decrease.
 const GAUGE_HISTOGRAM: u64 = 5;
@@ -31,7 +64,7 @@ impl<'a> Field<'a> {
         }
     }
 
-    fn number(self) -> f64 {
+    fn float(self) -> f64 {
         match self {
             #[allow(clippy::cast_precision_loss)]
             Self::Integer(number) => number as f64,
@@ -57,9 +90,8 @@ fn parse_family(message: &[u8], page: &mut Page<'_>) -> Result<(), BadPage> {
     // Find the name first. It usually precedes the metrics, but protobuf does not guarantee that.
     for field in fields(message) {
         match field? {
-            // Field 1 is the name, and field 3 the type.
-            (1, field) => name = field.text()?,
-            (3, Field::Integer(GAUGE_HISTOGRAM)) => histogram_type = MetricType::Gauge,
+            (FAMILY_NAME, field) => name = field.text()?,
+            (FAMILY_TYPE, Field::Integer(GAUGE_HISTOGRAM)) => histogram_type = MetricType::Gauge,
             _ => {}
         }
     }
@@ -72,10 +104,10 @@ fn parse_family(message: &[u8], page: &mut Page<'_>) -> Result<(), BadPage> {
             Series::MAX_STRING_BYTES
         )));
     }
-    let name = &names::escaped(name, true);
+    let allow_colons = true;
+    let name = &names::escaped(name, allow_colons);
     for field in fields(message) {
-        // Field 4 is one `Metric`.
-        if let (4, field) = field? {
+        if let (FAMILY_METRIC, field) = field? {
             Metric::read(name, field.bytes())?.add_to(page, histogram_type)?;
         }
     }
@@ -95,36 +127,42 @@ impl<'a> Metric<'a> {
     fn read(name: &'a str, message: &'a [u8]) -> Result<Self, BadPage> {
         let mut labels = ExposedLabels::new();
         for field in fields(message) {
-            // Field 1 is a label, with its name and its value.
-            if let (1, field) = field? {
+            if let (METRIC_LABEL, field) = field? {
                 let (mut label, mut value) = ("", "");
                 for part in fields(field.bytes()) {
                     match part? {
-                        (1, part) => label = part.text()?,
-                        (2, part) => value = part.text()?,
+                        (LABEL_NAME, part) => label = part.text()?,
+                        (LABEL_VALUE, part) => value = part.text()?,
                         _ => {}
                     }
                 }
-                push_label(&mut labels, names::escaped(label, false), value.into())?;
+                let allow_colons = false;
+                push_label(
+                    &mut labels,
+                    names::escaped(label, allow_colons),
+                    value.into(),
+                )?;
             }
         }
         Ok(Self {
             name,
             labels,
-            timestamp: numeric_field(message, 6)?.filter(|time| *time != 0.0),
+            timestamp: numeric_field(message, METRIC_TIMESTAMP)?.filter(|time| *time != 0.0),
             message,
         })
     }
 
+    /// Adds the metric's samples to `page`. A summary or a histogram gives several, such as `x_sum`
+    /// and `x_bucket{le="1.0"}`. `histogram_type` is `Gauge` if the family is a gauge histogram.
     fn add_to(&self, page: &mut Page<'_>, histogram_type: MetricType) -> Result<(), BadPage> {
         for field in fields(self.message) {
             let (number, field) = field?;
             let metric_type = match number {
-                2 => MetricType::Gauge,
-                3 => MetricType::Counter,
-                4 => MetricType::Summary,
-                5 => MetricType::Unknown,
-                7 => histogram_type,
+                METRIC_GAUGE => MetricType::Gauge,
+                METRIC_COUNTER => MetricType::Counter,
+                METRIC_SUMMARY => MetricType::Summary,
+                METRIC_UNTYPED => MetricType::Unknown,
+                METRIC_HISTOGRAM => histogram_type,
                 _ => continue,
             };
             let mut add = |suffix: &str, bound: Option<(&'static str, f64)>, value: f64| {
@@ -135,9 +173,9 @@ impl<'a> Metric<'a> {
                 page.add(&format!("{}{suffix}", self.name), labels, sample)
             };
             match number {
-                4 => summary(field.bytes(), &mut add)?,
-                7 => histogram(field.bytes(), &mut add)?,
-                _ => add("", None, numeric_field(field.bytes(), 1)?.unwrap_or(0.0))?,
+                METRIC_SUMMARY => add_summary(field.bytes(), &mut add)?,
+                METRIC_HISTOGRAM => add_histogram(field.bytes(), &mut add)?,
+                _ => add("", None, float_or_zero(field.bytes(), SINGLE_VALUE)?)?,
             }
         }
         Ok(())
@@ -147,42 +185,38 @@ impl<'a> Metric<'a> {
 /// Adds a sample, given the suffix of its name, its `le` or `quantile`, and its value.
 type Add<'a> = &'a mut dyn FnMut(&str, Option<(&'static str, f64)>, f64) -> Result<(), BadPage>;
 
-/// Adds the samples of a `Summary`, whose fields are the count (1), the sum (2) and the quantiles
-/// (3).
-fn summary(message: &[u8], add: Add<'_>) -> Result<(), BadPage> {
+fn add_summary(message: &[u8], add: Add<'_>) -> Result<(), BadPage> {
     for field in fields(message) {
-        if let (3, field) = field? {
-            let quantile = numeric_field(field.bytes(), 1)?.unwrap_or(0.0);
-            let value = numeric_field(field.bytes(), 2)?.unwrap_or(0.0);
-            add("", Some(("quantile", quantile)), value)?;
+        if let (SUMMARY_QUANTILE, quantile) = field? {
+            let fraction = float_or_zero(quantile.bytes(), QUANTILE_FRACTION)?;
+            let value = float_or_zero(quantile.bytes(), QUANTILE_VALUE)?;
+            add("", Some(("quantile", fraction)), value)?;
         }
     }
-    add("_count", None, numeric_field(message, 1)?.unwrap_or(0.0))?;
-    add("_sum", None, numeric_field(message, 2)?.unwrap_or(0.0))
+    add("_count", None, float_or_zero(message, COUNT)?)?;
+    add("_sum", None, float_or_zero(message, SUM)?)
 }
 
-/// Adds the samples of a `Histogram`. Field 2 is the sum, and field 3 a bucket, whose own field 2
-/// is its upper bound.
-fn histogram(message: &[u8], add: Add<'_>) -> Result<(), BadPage> {
+fn add_histogram(message: &[u8], add: Add<'_>) -> Result<(), BadPage> {
     for field in fields(message) {
-        if let (3, field) = field? {
-            let bound = numeric_field(field.bytes(), 2)?.unwrap_or(0.0);
-            add("_bucket", Some(("le", bound)), count(field.bytes())?)?;
+        if let (HISTOGRAM_BUCKET, bucket) = field? {
+            let bound = float_or_zero(bucket.bytes(), BUCKET_UPPER_BOUND)?;
+            add("_bucket", Some(("le", bound)), count(bucket.bytes())?)?;
         }
     }
     // A page may omit the `+Inf` bucket, so always add it. If the page already had that bucket,
     // `add` drops the duplicate.
     add("_bucket", Some(("le", f64::INFINITY)), count(message)?)?;
     add("_count", None, count(message)?)?;
-    add("_sum", None, numeric_field(message, 2)?.unwrap_or(0.0))
+    add("_sum", None, float_or_zero(message, SUM)?)
 }
 
-/// Returns the count of a histogram or a bucket. Both messages have a float count (field 4), which
-/// is used if it is set, and an integer count (field 1).
+/// Returns the count of a histogram or a bucket: the float count if it is set, or else the integer
+/// count.
 fn count(message: &[u8]) -> Result<f64, BadPage> {
-    match numeric_field(message, 4)? {
+    match numeric_field(message, FLOAT_COUNT)? {
         Some(counted) if counted > 0.0 => Ok(counted),
-        _ => Ok(numeric_field(message, 1)?.unwrap_or(0.0)),
+        _ => float_or_zero(message, COUNT),
     }
 }
 
@@ -204,10 +238,15 @@ fn numeric_field(message: &[u8], wanted: u64) -> Result<Option<f64>, BadPage> {
     for field in fields(message) {
         let (number, field) = field?;
         if number == wanted {
-            return Ok(Some(field.number()));
+            return Ok(Some(field.float()));
         }
     }
     Ok(None)
+}
+
+/// Like [`numeric_field`], but an absent field has protobuf's default value.
+fn float_or_zero(message: &[u8], wanted: u64) -> Result<f64, BadPage> {
+    Ok(numeric_field(message, wanted)?.unwrap_or(0.0))
 }
 
 /// Iterates over the fields of a message, each with its number. It stops after the first error.
@@ -218,7 +257,7 @@ pub(crate) fn fields(
         if message.is_empty() {
             return None;
         }
-        let field = field(&mut message);
+        let field = read_field(&mut message);
         if field.is_err() {
             message = &[];
         }
@@ -226,7 +265,8 @@ pub(crate) fn fields(
     })
 }
 
-fn field<'a>(message: &mut &'a [u8]) -> Result<(u64, Field<'a>), BadPage> {
+fn read_field<'a>(message: &mut &'a [u8]) -> Result<(u64, Field<'a>), BadPage> {
+    // The key's low three bits are the wire type, and the other bits are the field's number.
     let key = varint(message)?;
     let field = match key & 7 {
         0 => Field::Integer(varint(message)?),

@@ -4,7 +4,14 @@
 //! github.com/prometheus/prometheus/model/textparse (promlex.l, openmetricslex.l).
 //!
 //! The page is read as bytes, since a comment need not be UTF-8. It is not split into lines first,
-//! since a label's value may contain a newline.
+//! since a label's value may contain a newline. `parse` loops over the lines, and calls one
+//! method of `Parser` for each:
+//!
+//! ```text
+//! # TYPE hits counter               `comment`, which remembers the type for later samples
+//! hits_total{code="200"} 7 1700     `sample`: name, labels, value and optional timestamp
+//! {"http.hits",code="200"} 7        `sample`, with a quoted name inside the braces
+//! ```
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -16,6 +23,13 @@ use crate::{MetricType, names};
 /// are forgotten. That is usually harmless, because a `# TYPE` line directly precedes the series
 /// that it describes.
 const MAX_TYPES: usize = 10_000;
+
+/// The name of a metric may contain colons, and the name of a label may not.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NameOf {
+    Metric,
+    Label,
+}
 
 /// Adds the samples in `body` to `page`. `is_complete` is true if the HTTP framing proves that the
 /// body was not truncated.
@@ -40,21 +54,22 @@ pub(super) fn parse(
     if !is_complete && !open_metrics && body.last().is_some_and(|last| *last != b'\n') {
         return Err(error_at(&[], "the response is truncated".into()));
     }
-    let mut ended = false;
+    let mut has_seen_eof = false;
     while !parser.rest.is_empty() {
         let line = parser.rest;
-        if ended {
+        if has_seen_eof {
             return Err(error_at(line, "unexpected data after # EOF".into()));
         }
         if parser.consume(b'#') {
-            ended = parser.comment();
+            has_seen_eof = parser.comment();
         } else if !parser.is_at_end_of_line() {
             parser.sample(page).map_err(|what| error_at(line, what))?;
         }
+        // Skip the rest of the line, which is a comment's text or an exemplar.
         parser.take_while(|byte| byte != b'\n');
         parser.consume(b'\n');
     }
-    if open_metrics && !ended && !body.is_empty() {
+    if open_metrics && !has_seen_eof && !body.is_empty() {
         return Err(BadPage("the response is truncated: it has no # EOF".into()));
     }
     Ok(())
@@ -82,18 +97,23 @@ impl<'a> Parser<'a> {
 
     /// Parses the rest of a `# TYPE` line. An invalid one is ignored like a comment.
     fn declare_type(&mut self) {
+        // Restrict the parser to this line, so that an unclosed quote cannot consume later lines.
         let (line, after) = self.rest.split_at(self.line().len());
         self.rest = line;
-        if let Ok(Some((name, _))) = self.name(true) {
+        if let Ok(Some((name, _is_quoted))) = self.name(NameOf::Metric) {
             if self.types.len() >= MAX_TYPES {
                 self.types.clear();
             }
             let declared = self.token();
-            self.types.insert(sanitized_name(name, true), declared);
+            self.types
+                .insert(sanitized_name(name, NameOf::Metric), declared);
         }
         self.rest = after;
     }
 
+    /// Returns a series' type. The `# TYPE` line names either the series itself or its family,
+    /// which lacks the suffix: `# TYPE time histogram` covers `time_bucket`, `time_count` and
+    /// `time_sum`.
     fn type_of(&self, name: &str) -> MetricType {
         let declared = |family: &str| self.types.get(family).copied().unwrap_or_default();
         let (family, suffix) = name.rsplit_once('_').unwrap_or_default();
@@ -111,7 +131,7 @@ impl<'a> Parser<'a> {
     /// Parses a line such as `name{label="value"} 1.5 1700000000000`, up to its end or exemplar.
     fn sample(&mut self, page: &mut Page<'_>) -> Result<(), String> {
         let line = self.line();
-        let mut name = self.word(true).map(Cow::from);
+        let mut name = self.word(NameOf::Metric).map(Cow::from);
         let mut labels = ExposedLabels::new();
         if self.consume(b'{') {
             self.labels(&mut name, &mut labels)?;
@@ -122,19 +142,17 @@ impl<'a> Parser<'a> {
         let token = self.token();
         let value = number(token)
             .ok_or_else(|| format!("expected the value of {name} at {}", excerpt(token)))?;
-        let token = if self.is_at_end_of_sample() {
-            None
-        } else {
-            Some(self.token())
-        };
-        let timestamp = token.and_then(|token| self.timestamp(token));
-        if let Some(token) = token
-            && (timestamp.is_none() || !self.is_at_end_of_sample())
-        {
-            return Err(format!(
-                "expected a timestamp or the end of the line after the value of {name}, not {}",
-                excerpt(token)
-            ));
+        let mut timestamp = None;
+        if !self.is_at_end_of_sample() {
+            // Only one valid timestamp may follow the value.
+            let timestamp_token = self.token();
+            timestamp = self.timestamp(timestamp_token);
+            if timestamp.is_none() || !self.is_at_end_of_sample() {
+                return Err(format!(
+                    "expected a timestamp or the end of the line after the value of {name}, not {}",
+                    excerpt(timestamp_token)
+                ));
+            }
         }
         let sample = TimestampedSample::new(value, self.type_of(&name), timestamp);
         page.add(&name, labels, sample).map_err(|BadPage(why)| why)
@@ -153,17 +171,17 @@ impl<'a> Parser<'a> {
         labels: &mut ExposedLabels<'a>,
     ) -> Result<(), String> {
         while !self.consume(b'}') {
-            let Some((name, is_quoted)) = self.name(false)? else {
+            let Some((name, is_quoted)) = self.name(NameOf::Label)? else {
                 let line = excerpt(self.line());
                 return Err(format!("expected the name of a label at {line}"));
             };
             let has_value = self.consume(b'=');
             if has_value && self.consume(b'"') {
                 let value = self.string(&format_args!("the value of label {name}"))?;
-                push_label(labels, sanitized_name(name, false), value)
+                push_label(labels, sanitized_name(name, NameOf::Label), value)
                     .map_err(|BadPage(why)| why)?;
             } else if !has_value && is_quoted && metric.is_none() {
-                *metric = Some(sanitized_name(name, true));
+                *metric = Some(sanitized_name(name, NameOf::Metric));
             } else {
                 return Err(format!("expected =\" after label {name}"));
             }
@@ -174,11 +192,11 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses a name, which may be in quotes. Returns it, and whether it was quoted.
-    fn name(&mut self, allow_colons: bool) -> Result<Option<(Cow<'a, str>, bool)>, String> {
+    fn name(&mut self, kind: NameOf) -> Result<Option<(Cow<'a, str>, bool)>, String> {
         if self.consume(b'"') {
             return Ok(Some((self.string(&"a name")?, true)));
         }
-        Ok(self.word(allow_colons).map(|name| (name.into(), false)))
+        Ok(self.word(kind).map(|name| (name.into(), false)))
     }
 
     /// Parses a string up to its closing quote. `what` names the string in error messages.
@@ -196,9 +214,9 @@ impl<'a> Parser<'a> {
         Ok(unescaped(text))
     }
 
-    /// Parses an unquoted name: letters, `_`, digits except at the start, and colons if
-    /// `allow_colons`.
-    fn word(&mut self, allow_colons: bool) -> Option<&'a str> {
+    /// Parses an unquoted name: letters, `_`, digits except at the start, and a metric's colons.
+    fn word(&mut self, kind: NameOf) -> Option<&'a str> {
+        let allow_colons = kind == NameOf::Metric;
         self.take_while(is_blank);
         if self.rest.first()?.is_ascii_digit() {
             return None;
@@ -250,7 +268,8 @@ fn is_blank(byte: u8) -> bool {
 }
 
 /// Replaces each character that is invalid in a name with `_`.
-fn sanitized_name(name: Cow<'_, str>, allow_colons: bool) -> Cow<'_, str> {
+fn sanitized_name(name: Cow<'_, str>, kind: NameOf) -> Cow<'_, str> {
+    let allow_colons = kind == NameOf::Metric;
     match name {
         Cow::Borrowed(name) => names::escaped(name, allow_colons),
         Cow::Owned(name) => names::escaped(&name, allow_colons).into_owned().into(),
@@ -272,7 +291,8 @@ fn unescaped(text: &str) -> Cow<'_, str> {
         match characters.next() {
             Some('n') => value.push('\n'),
             Some(escaped @ ('"' | '\\')) => value.push(escaped),
-            other => value.extend(std::iter::once('\\').chain(other)),
+            Some(other) => value.extend(['\\', other]),
+            None => value.push('\\'),
         }
     }
     value.into()

@@ -27,7 +27,8 @@ fn outcome(monitored: Option<&Monitored>, response: &Response) -> String {
         has_services: true,
         monitored,
     };
-    match samples(response, &origin, || false) {
+    let is_past_deadline = || false;
+    match samples(response, &origin, is_past_deadline) {
         Ok(samples) => {
             let lines = samples.iter();
             let mut lines =
@@ -42,14 +43,17 @@ fn outcome(monitored: Option<&Monitored>, response: &Response) -> String {
 /// Builds a monitor with one relabeling rule. `rule` has five words: the action, the source label,
 /// the regex, the target label and the replacement. `-` fills a field that the action ignores.
 fn monitor(rule: &str) -> Monitored {
-    let word = |index| rule.split(' ').nth(index).unwrap().to_owned();
+    let words = Vec::from_iter(rule.split(' '));
+    let [action, source_label, regex, target_label, replacement] = words[..] else {
+        panic!("not five words: {rule}");
+    };
     let relabelings = vec![Relabeling {
-        action: word(0),
-        source_labels: vec![word(1)],
+        action: action.into(),
+        source_labels: vec![source_label.into()],
         separator: ";".into(),
-        regex: word(2),
-        target_label: word(3),
-        replacement: word(4),
+        regex: regex.into(),
+        target_label: target_label.into(),
+        replacement: replacement.into(),
         modulus: 1000,
     }];
     Monitored {
@@ -60,21 +64,25 @@ fn monitor(rule: &str) -> Monitored {
 
 #[test]
 fn relabeling_actions() {
+    let page = uncompressed("x{c=\"a\"} 1\nx{c=\"aB\"} 2\n");
     for (rule, expected) in [
         ("keep c a - -", "x{c=a}1"),
+        // The case of an action does not matter.
         ("Drop c a - -", "x{c=aB}2"),
         ("keepequal c - c -", "x{c=a}1 x{c=aB}2"),
         ("dropequal c - c -", ""),
         ("replace c a(.) __name__ y_$1", "x{c=a}1 y_B{c=aB}2"),
         ("replace pod (.*) p $1", "x{c=a,p=web}1 x{c=aB,p=web}2"),
+        // Characters that are invalid in a name become underscores.
         ("replace c a(.) __name__ y{$1}+z", "x{c=a}1 y_B__z{c=aB}2"),
         ("replace c a(.*) ${1} v", "x{B=v,c=aB}2 x{c=a}1"),
         ("lowercase c - c -", "x{c=a}1 x{c=ab}2"),
         ("uppercase c - c -", "x{c=A}1 x{c=AB}2"),
         ("labelmap - c - d.e", "x{c=a,d_e=a}1 x{c=aB,d_e=aB}2"),
         ("labelkeep - c|__name__ - -", "x{c=a}1 x{c=aB}2"),
+        // Without `c`, the two series are the same, and only the first is kept.
         ("labeldrop - c - -", "x1"),
-        // The last 8 bytes of the MD5 sum of "web" are 0xc2c984033e06189d.
+        // The last 8 bytes of the MD5 sum of "web" are 0xc2c984033e06189d, or 669 modulo 1000.
         ("hashmod pod - c -", "x{c=669}1"),
         (
             "labelmap - c - pod",
@@ -82,7 +90,6 @@ fn relabeling_actions() {
         ),
         ("shuffle c - d -", "action: \"shuffle\" is not supported"),
     ] {
-        let page = uncompressed("x{c=\"a\"} 1\nx{c=\"aB\"} 2\n");
         assert_eq!(outcome(Some(&monitor(rule)), &page), expected, "{rule}");
     }
 }
@@ -122,20 +129,53 @@ fn limits_count_only_the_series_that_relabeling_keeps() {
     assert!(outcome(Some(&monitored), &two_series).starts_with("sample limit exceeded"));
 
     let page = uncompressed("x{long_label=\"value\"} 1\n");
-    // A limit of 0 means no limit.
-    for ([labels, name_length, value_length, body_bytes], expected) in [
-        ([4, 10, 5, 25], "x{long_label=value}1"),
-        ([3, 0, 0, 0], "line 1: labelLimit exceeded: x has 4"),
-        ([0, 9, 0, 0], "line 1: labelNameLengthLimit exceeded"),
-        ([0, 0, 4, 0], "line 1: labelValueLengthLimit exceeded"),
-        ([0, 0, 0, 24], "bodySizeLimit exceeded"),
+    let unlimited = || Limits {
+        labels: 0,
+        name_length: 0,
+        value_length: 0,
+        body_bytes: 0,
+    };
+    for (limits, expected) in [
+        // The page just fits these limits. Each later row lowers one of them by 1.
+        (
+            Limits {
+                labels: 4,
+                name_length: 10,
+                value_length: 5,
+                body_bytes: 25,
+            },
+            "x{long_label=value}1",
+        ),
+        (
+            Limits {
+                labels: 3,
+                ..unlimited()
+            },
+            "line 1: labelLimit exceeded: x has 4",
+        ),
+        (
+            Limits {
+                name_length: 9,
+                ..unlimited()
+            },
+            "line 1: labelNameLengthLimit exceeded",
+        ),
+        (
+            Limits {
+                value_length: 4,
+                ..unlimited()
+            },
+            "line 1: labelValueLengthLimit exceeded",
+        ),
+        (
+            Limits {
+                body_bytes: 24,
+                ..unlimited()
+            },
+            "bodySizeLimit exceeded",
+        ),
     ] {
-        monitored.limits = Some(Limits {
-            labels,
-            name_length,
-            value_length,
-            body_bytes,
-        });
+        monitored.limits = Some(limits);
         let found = outcome(Some(&monitored), &page);
         assert!(found.starts_with(expected), "{found}");
     }

@@ -15,23 +15,23 @@ pub(super) fn translate(mut rest: &str) -> String {
         // The number of bytes that are copied unchanged, beginning with `character`.
         let length = match character {
             '\\' => {
-                rest = escape(after, &mut out);
+                rest = translate_escape(after, &mut out);
                 continue;
             }
             '[' if !in_class => {
                 in_class = true;
-                // A `]` right after `[` or `[^` is literal, and does not close the class.
-                let inner = after.strip_prefix('^').unwrap_or(after);
-                rest.len() - inner.strip_prefix(']').unwrap_or(inner).len()
+                class_opening_length(rest)
             }
             // A POSIX class, such as `[:digit:]`.
             '[' if after.starts_with(':') && after.contains(":]") => {
-                after.find(":]").unwrap_or_default() + 3
+                let name_end = after.find(":]").unwrap_or_default();
+                "[".len() + name_end + ":]".len()
             }
             ']' => {
                 in_class = false;
                 1
             }
+            // In `regex`, these would begin a nested class or a set operation.
             '[' | '&' | '~' if in_class => {
                 out.push('\\');
                 1
@@ -48,10 +48,20 @@ pub(super) fn translate(mut rest: &str) -> String {
     out
 }
 
+/// The length of the opening of the class with which `text` begins. It includes a `]` right after
+/// `[` or `[^`, because that `]` is literal and does not close the class.
+fn class_opening_length(text: &str) -> usize {
+    let longer_openings = ["[^]", "[^", "[]"];
+    let found = longer_openings
+        .into_iter()
+        .find(|opening| text.starts_with(*opening));
+    found.unwrap_or("[").len()
+}
+
 /// Translates the escape that follows a backslash, and returns the text after it.
-fn escape<'a>(text: &'a str, out: &mut String) -> &'a str {
+fn translate_escape<'a>(text: &'a str, out: &mut String) -> &'a str {
     let (name, after) = text.split_at(text.chars().next().map_or(0, char::len_utf8));
-    *out += match name {
+    let replacement = match name {
         "d" => "[0-9]",
         "D" => "[^0-9]",
         "s" => r"[\t\n\f\r ]",
@@ -69,12 +79,16 @@ fn escape<'a>(text: &'a str, out: &mut String) -> &'a str {
         _ => {
             // The braces of `\p{Greek}` and `\x{e9}` belong to the escape.
             let has_braces = matches!(name, "p" | "P" | "x") && after.starts_with('{');
-            let end = text.find('}').filter(|_| has_braces);
-            let (sequence, after) = text.split_at(end.map_or(name.len(), |end| end + 1));
+            let length = match text.find('}') {
+                Some(closing) if has_braces => closing + 1,
+                _ => name.len(),
+            };
+            let (sequence, after) = text.split_at(length);
             out.extend(["\\", sequence]);
             return after;
         }
     };
+    out.push_str(replacement);
     after
 }
 

@@ -39,12 +39,13 @@ impl<'a> PageRelabeler<'a> {
         name: &str,
         exposed: &ExposedLabels<'_>,
     ) -> Result<Option<Series>, String> {
-        // The last argument counts the work of the rules, which is not limited here.
+        // The work of the rules is not limited here.
+        let mut work_done = 0;
         let labels = apply(
             &self.rules,
             self.pod_identity,
             self.merged(name, exposed),
-            &mut 0,
+            &mut work_done,
         );
         let Some(mut labels) = labels.map_err(|why| format!("metricRelabelings: {why}"))? else {
             return Ok(None);
@@ -61,7 +62,8 @@ impl<'a> PageRelabeler<'a> {
             .iter()
             .map(|(label, value)| (label.into(), value.into()))
             .collect();
-        exposition::series(&names::escaped(&new_name, true), &labels).map(Some)
+        let allow_colons = true;
+        exposition::series(&names::escaped(&new_name, allow_colons), &labels).map(Some)
     }
 
     /// Combines the series' exposed labels with the monitor's. On a conflict, the exposed label

@@ -6,7 +6,8 @@
 //! - The values of the *wanted* series, which are those that the leader's queries use.
 //!
 //! A `Window` holds the recent samples of one metrics endpoint. `Windows` has all the windows of
-//! this node.
+//! this node. `list_families` builds the first part. For the second, `split_wanted` selects the
+//! series that fit, and `copy_values` copies them from each window.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::BuildHasher;
@@ -20,6 +21,8 @@ use crate::{MetricType, NAME, Selector, Series, TARGET_LABELS, TYPE};
 const MAX_FAMILY_BYTES: usize = 16 << 20;
 /// The size limit of the wanted series and their values.
 const MAX_VALUE_BYTES: usize = 24 << 20;
+/// In a [`Want`], this namespace stands for all namespaces.
+const ALL_NAMESPACES: &str = "";
 
 /// A namespace and a series name.
 type NamespaceAndName<'a> = (&'a str, &'a str);
@@ -39,8 +42,8 @@ impl Windows {
             self.families.list = self.list_families(&request.selectors);
             self.families.version = version;
         }
-        let (sent, omitted) = self.wanted(&request.wants);
-        let sent: HashSet<NamespaceAndName<'_>> = sent.into_iter().collect();
+        let (included, omitted) = self.split_wanted(&request.wants);
+        let included: HashSet<NamespaceAndName<'_>> = included.into_iter().collect();
         let omitted = omitted.into_iter().map(|(namespace, series)| Want {
             series: series.to_owned(),
             namespace: namespace.to_owned(),
@@ -48,7 +51,7 @@ impl Windows {
         let pods = self
             .by_key
             .values()
-            .filter_map(|window| self.values(window, &sent, now));
+            .filter_map(|window| self.copy_values(window, &included, now));
         Answer {
             known: version,
             pods: pods.collect(),
@@ -62,7 +65,10 @@ impl Windows {
     }
 
     /// Splits the wanted series into those that fit into the response and those that do not.
-    fn wanted(&self, wants: &[Want]) -> (Vec<NamespaceAndName<'_>>, Vec<NamespaceAndName<'_>>) {
+    fn split_wanted(
+        &self,
+        wants: &[Want],
+    ) -> (Vec<NamespaceAndName<'_>>, Vec<NamespaceAndName<'_>>) {
         let wants: HashSet<NamespaceAndName<'_>> = wants
             .iter()
             .map(|want| (&*want.namespace, &*want.series))
@@ -70,52 +76,58 @@ impl Windows {
         let mut sizes: BTreeMap<NamespaceAndName<'_>, usize> = BTreeMap::new();
         for window in self.by_key.values() {
             for (series, history) in &window.series {
-                let group = (&*window.source.namespace, series.name());
-                // An empty namespace stands for all namespaces.
-                if wants.contains(&group) || wants.contains(&("", group.1)) {
+                let (namespace, name) = (&*window.source.namespace, series.name());
+                if wants.contains(&(namespace, name)) || wants.contains(&(ALL_NAMESPACES, name)) {
                     // Estimate the encoded size: the labels, 8 bytes per value, and some overhead.
-                    *sizes.entry(group).or_default() +=
+                    *sizes.entry((namespace, name)).or_default() +=
                         series.size() + 8 * history.values.len() + 20;
                 }
             }
         }
         // `Demands` lists items with their sizes, by namespace.
         let mut demands = Demands::new();
-        for (group, size) in sizes {
-            demands.entry(group.0).or_default().push((size, group));
+        for ((namespace, name), size) in sizes {
+            demands
+                .entry(namespace)
+                .or_default()
+                .push((size, (namespace, name)));
         }
         share::split(MAX_VALUE_BYTES, demands)
     }
 
-    /// Returns a window's series that are in `sent`. If the endpoint is no longer scraped, each
+    /// Returns a window's series that are in `included`. If the endpoint is no longer scraped, each
     /// series gets a final staleness marker, as in Prometheus. The endpoint's gauges then disappear
     /// at once, and its rates fade as the samples leave the query's range.
-    fn values(
+    fn copy_values(
         &self,
         window: &Window,
-        sent: &HashSet<NamespaceAndName<'_>>,
+        included: &HashSet<NamespaceAndName<'_>>,
         now: u64,
     ) -> Option<PodSeries> {
         let ages = window.times.iter().map(|time| now.saturating_sub(*time));
-        let skipped = ages.clone().take_while(|age| *age > self.keep_ms).count();
+        // The oldest scrapes may have expired since the window was last written.
+        let expired = ages.clone().take_while(|age| *age > self.keep_ms).count();
+        let staleness_marker = window.ended.then_some(MISSING);
         let selected = window
             .series
             .iter()
-            .filter(|(series, _)| sent.contains(&(&*window.source.namespace, series.name())));
+            .filter(|(series, _)| included.contains(&(&*window.source.namespace, series.name())));
         let series: Vec<Values> = selected
             .map(|(series, history)| Values {
                 series: series.to_wire(),
                 values: history
                     .values
                     .iter()
-                    .skip(skipped)
+                    .skip(expired)
                     .copied()
-                    .chain(window.ended.then_some(MISSING))
+                    .chain(staleness_marker)
                     .collect(),
             })
             .collect();
-        let ages = ages.skip(skipped).chain(window.ended.then_some(0));
-        (!series.is_empty() && skipped < window.times.len()).then(|| PodSeries {
+        let staleness_marker_age = window.ended.then_some(0);
+        let ages = ages.skip(expired).chain(staleness_marker_age);
+        let has_values = !series.is_empty() && expired < window.times.len();
+        has_values.then(|| PodSeries {
             namespace: window.source.namespace.clone(),
             pod: window.source.pod.clone(),
             services: window.source.services.clone(),
@@ -133,32 +145,29 @@ impl Windows {
         // matches nothing.
         let selectors: Vec<Option<Selector>> =
             selectors.iter().map(|s| s.try_into().ok()).collect();
-        // Maps each family to the indexes of the selectors that match it.
+        // The key is a family: its namespace and name, and its label names. The value has the
+        // indexes of the selectors that match the family.
         let mut families: BTreeMap<(NamespaceAndName<'_>, Vec<&str>), BTreeSet<u32>> =
             BTreeMap::new();
         for window in self.by_key.values() {
             for (series, history) in &window.series {
-                let selected = (0u32..).zip(&selectors).filter(|(_, selector)| {
-                    selector.as_ref().is_some_and(|selector| {
-                        self.is_selected(selector, &window.source, series, history.metric_type)
-                    })
-                });
-                let selected: Vec<u32> = selected.map(|(index, _)| index).collect();
-                if selected.is_empty() {
+                let mut matching_indexes = Vec::new();
+                for (index, selector) in selectors.iter().enumerate() {
+                    if let Some(selector) = selector
+                        && self.is_selected(selector, &window.source, series, history.metric_type)
+                    {
+                        matching_indexes.push(index as u32);
+                    }
+                }
+                if matching_indexes.is_empty() {
                     continue;
                 }
-                let mut labels: Vec<&str> = series.labels().map(|(name, _)| name).collect();
-                labels.extend(TARGET_LABELS);
-                labels.retain(|label| *label != "pod" || !window.source.pod.is_empty());
-                if !window.source.services.is_empty() && !labels.contains(&"service") {
-                    labels.push("service");
-                }
-                labels.sort_unstable();
-                let group = (&*window.source.namespace, series.name());
+                let labels = label_names(series, &window.source);
+                let namespace_and_name = (&*window.source.namespace, series.name());
                 families
-                    .entry((group, labels))
+                    .entry((namespace_and_name, labels))
                     .or_default()
-                    .extend(selected);
+                    .extend(matching_indexes);
             }
         }
         let mut demands = Demands::new();
@@ -169,12 +178,15 @@ impl Windows {
                 selectors: selectors.into_iter().collect(),
                 namespace: namespace.to_owned(),
             };
-            let family = (family.size(), family);
-            demands.entry(namespace).or_default().push(family);
+            let size = family.size();
+            demands.entry(namespace).or_default().push((size, family));
         }
-        share::split(MAX_FAMILY_BYTES, demands).0
+        let (fitting, _) = share::split(MAX_FAMILY_BYTES, demands);
+        fitting
     }
 
+    /// Whether `selector` matches a series, together with the labels of its pod. Several Services
+    /// may select the pod, and it suffices if one of them matches as the label `service`.
     fn is_selected(
         &self,
         selector: &Selector,
@@ -205,4 +217,20 @@ impl Windows {
                 .any(|service| matches_with_service(service))
         }
     }
+}
+
+/// The sorted names of the labels that a query sees: the series' own, `namespace`, `node`, `pod`
+/// and `service`.
+fn label_names<'a>(series: &'a Series, source: &Recorded) -> Vec<&'a str> {
+    let mut labels: Vec<&str> = series.labels().map(|(name, _)| name).collect();
+    labels.extend(TARGET_LABELS);
+    // The series of the node's Ingress proxy belong to no pod.
+    if source.pod.is_empty() {
+        labels.retain(|label| *label != "pod");
+    }
+    if !source.services.is_empty() && !labels.contains(&"service") {
+        labels.push("service");
+    }
+    labels.sort_unstable();
+    labels
 }

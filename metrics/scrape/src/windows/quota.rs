@@ -1,13 +1,13 @@
 //! Limits the number of series that a node keeps for one pod, and for all its pods.
 //!
-//! A *page* is one metrics endpoint of a pod, and its *window* holds its recent samples. The *cost*
-//! of a page is what it counts toward the limits, measured in series. A page is *ended* if it is no
-//! longer scraped. `Windows` holds the windows of all pages on the node, and a `Recorded`
-//! identifies one page.
+//! A *page* is one metrics endpoint of a pod, and its *window* holds its recent samples. Each page
+//! counts toward the limits with its [`cost`], which is about its number of series.
 //!
 //! A namespace may use all of the node's free quota. When the node is full, a namespace that uses
 //! less of the quota evicts pages of the namespace that uses the most. Each namespace can therefore
-//! always get an equal share.
+//! always get an equal share. For example, namespace `a` uses all 100,000, and `b` scrapes a page
+//! that costs 10,000. Pages of `a` are evicted until that page fits. If `a` then scrapes an evicted
+//! page again, the scrape fails, because no namespace uses more than `a`.
 
 use std::collections::BTreeMap;
 
@@ -46,36 +46,35 @@ pub(super) enum QuotaFit {
 }
 
 /// The cost of a page with these series. Each Service that selects the pod adds 1.
-pub(super) fn cost<'a>(source: &Recorded, series: impl Iterator<Item = &'a Series>) -> usize {
+pub(super) fn cost<'a>(page: &Recorded, series: impl Iterator<Item = &'a Series>) -> usize {
     PAGE_COST
-        + source.services.len()
+        + page.services.len()
         + series
             .map(|series| 1 + series.size() / BYTES_PER_COST)
             .sum::<usize>()
 }
 
 impl Windows {
-    /// Makes room for a new scrape of the page `source`, by evicting pages of namespaces that use
-    /// more of the quota. Nothing is evicted unless the scrape then fits.
+    /// Makes room for a new scrape of `page`, by evicting pages of namespaces that use more of the
+    /// quota. Nothing is evicted unless the scrape then fits.
     pub(super) fn make_room(
         &mut self,
-        source: &Recorded,
+        page: &Recorded,
         scrape: &Samples,
     ) -> Result<QuotaFit, QuotaError> {
-        let earlier = self
-            .by_key
-            .get(&source.key)
-            .into_iter()
-            .flat_map(|window| window.series.keys());
+        let window = self.by_key.get(&page.key);
+        let earlier = window.into_iter().flat_map(|window| window.series.keys());
+        // A series has *vanished* if the window has it but this scrape does not. Try to make room
+        // for those too, and otherwise only for the scrape's own series.
         let vanished = earlier.filter(|series| !scrape.contains_key(series));
-        let (quota_fit, victims) =
-            match self.victims(source, cost(source, scrape.keys().chain(vanished))) {
-                Ok(victims) => (QuotaFit::WithVanishedSeries, victims),
-                Err(_) => (
-                    QuotaFit::NewScrapeOnly,
-                    self.victims(source, cost(source, scrape.keys()))?,
-                ),
-            };
+        let cost_with_vanished = cost(page, scrape.keys().chain(vanished));
+        let (quota_fit, victims) = match self.victims(page, cost_with_vanished) {
+            Ok(victims) => (QuotaFit::WithVanishedSeries, victims),
+            Err(_) => {
+                let victims = self.victims(page, cost(page, scrape.keys()))?;
+                (QuotaFit::NewScrapeOnly, victims)
+            }
+        };
         for key in victims {
             self.by_key.remove(&key);
             // This invalidates the cached list of metric families.
@@ -84,20 +83,22 @@ impl Windows {
         Ok(quota_fit)
     }
 
-    /// Returns the keys of the pages to evict, so that the page `source` fits with the given cost.
-    fn victims(&self, source: &Recorded, cost: usize) -> Result<Vec<String>, QuotaError> {
+    /// Returns the keys of the pages to evict, so that `page` fits with `new_cost`.
+    fn victims(&self, page: &Recorded, new_cost: usize) -> Result<Vec<String>, QuotaError> {
         let mut others: Vec<_> = self
             .by_key
             .values()
-            .filter(|window| window.source.key != source.key)
+            .filter(|window| window.source.key != page.key)
             .collect();
-        let (mut pod_cost, mut used) = (cost, BTreeMap::from([(&*source.namespace, cost)]));
+        // Add up the costs as if the scrape were stored: for its pod, and in `used` by namespace.
+        let mut pod_cost = new_cost;
+        let mut used = BTreeMap::from([(&*page.namespace, new_cost)]);
         for window in &others {
             *used.entry(&window.source.namespace).or_default() += window.cost;
-            if !window.ended
-                && (&window.source.namespace, &window.source.pod)
-                    == (&source.namespace, &source.pod)
-            {
+            let is_same_pod =
+                (&window.source.namespace, &window.source.pod) == (&page.namespace, &page.pod);
+            // A page has `ended` if it is no longer scraped.
+            if !window.ended && is_same_pod {
                 pod_cost += window.cost;
             }
         }
@@ -107,13 +108,15 @@ impl Windows {
         }
         let mut victims = Vec::new();
         while used.values().sum::<usize>() > MAX_PER_NODE {
-            let own_cost = used[&*source.namespace];
-            // A namespace may also evict its own ended pages in favour of a page that is still
-            // scraped.
+            let own_usage = used[&*page.namespace];
+            // A page can be evicted if its namespace uses more than this one. A namespace may also
+            // evict its own ended pages in favour of a page that is still scraped.
             let evictable = others.iter().enumerate().filter(|(_, window)| {
-                used[&*window.source.namespace] > own_cost
-                    || (window.ended && window.source.namespace == source.namespace)
+                used[&*window.source.namespace] > own_usage
+                    || (window.ended && window.source.namespace == page.namespace)
             });
+            // Prefer the namespace that uses the most, then an ended page, then the costliest page.
+            // The key only breaks ties.
             let largest = evictable.max_by_key(|(_, window)| {
                 (
                     used[&*window.source.namespace],
