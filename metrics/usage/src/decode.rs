@@ -130,20 +130,15 @@ fn split(line: &str) -> Option<(&str, f64, Option<i64>)> {
 fn by_pod<'a>(containers: &[(&'a str, Sample)]) -> Result<Vec<PodPoints<'a>>, Unreadable> {
     let mut named = Vec::with_capacity(containers.len());
     for (labels, sample) in containers {
-        let names = (|| {
-            Some((
-                label(labels, "namespace")?,
-                label(labels, "pod")?,
-                label(labels, "container")?,
-            ))
-        })();
-        let (namespace, pod, container) = names.ok_or_else(|| {
+        let (namespace, pod, container) = container_names(labels).ok_or_else(|| {
             Unreadable(format!("the labels do not identify a container: {labels}"))
         })?;
         named.push((namespace, pod, container, sample.complete()));
     }
     named.sort_unstable_by_key(|(namespace, pod, container, _)| (*namespace, *pod, *container));
-    let pods = named.chunk_by(|a, b| (a.0, a.1) == (b.0, b.1));
+    let pods = named.chunk_by(|(namespace, pod, ..), (next_namespace, next_pod, ..)| {
+        namespace == next_namespace && pod == next_pod
+    });
     Ok(pods
         .filter_map(|pod| {
             let containers = pod.iter().map(|(.., name, point)| Some((*name, (*point)?)));
@@ -154,6 +149,15 @@ fn by_pod<'a>(containers: &[(&'a str, Sample)]) -> Result<Vec<PodPoints<'a>>, Un
             })
         })
         .collect())
+}
+
+/// Returns the namespace, the pod and the container that the labels name.
+fn container_names(labels: &str) -> Option<(&str, &str, &str)> {
+    Some((
+        label(labels, "namespace")?,
+        label(labels, "pod")?,
+        label(labels, "container")?,
+    ))
 }
 
 /// Returns the value of a label. Kubernetes names contain nothing that needs escaping.

@@ -118,6 +118,7 @@ mod tests {
             record(&mut history, now, &names);
         }
         let samples = history.of_pod("n", "p7");
+        // The hour begins with the step from 900 s to 915 s, whose last scrape was at 910 s.
         assert_eq!((samples.len(), samples[0].at), (240, 910));
         assert_eq!((samples[0].cores, samples[0].bytes), (1.0, 2048.0));
         assert_eq!(history.of_node()[239].cores, 0.5);

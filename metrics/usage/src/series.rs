@@ -1,5 +1,15 @@
 //! Computes CPU rates from cumulative counters. Upstream: metrics-server's pkg/storage/pod.go and
 //! types.go.
+//!
+//! A server scrapes each node periodically. `Series::next` divides the growth of a container's CPU
+//! counter by the time between two samples:
+//!
+//! ```text
+//! node's clock   CPU counter   rate
+//! 100 s          10 s          none yet
+//! 115 s          13 s          3 s / 15 s = 200 millicores
+//! 3730 s         16 s          3 s / 15 s: the node's clock jumped, so the server's is used
+//! ```
 
 use std::time::Duration;
 
@@ -71,19 +81,23 @@ impl Gap {
 }
 
 impl Series {
-    /// Returns the series after adding `point`. `before` is the previous state of the series, with
-    /// the time between its last sample and `point`. `period` is the time between two scrapes.
-    pub(crate) fn next(before: Option<(&Self, Gap)>, point: Point, period: Duration) -> Self {
+    /// Returns the series after adding `point`. `previous` is the series so far, with the time
+    /// between its last sample and `point`. `period` is the time between two scrapes.
+    pub(crate) fn next(previous: Option<(&Self, Gap)>, point: Point, period: Duration) -> Self {
+        // A new container's rate comes from this sample alone. Any other rate needs two samples.
         let rate = rate_since_start(point, period).or_else(|| {
-            let (before, gap) = before?;
-            let last = before.last;
+            let (series, gap) = previous?;
+            let last = series.last;
             let restarted = point.started.is_some_and(|started| started > last.at)
                 && point.started != last.started;
+            // The two samples are not comparable if the counter was reset, or if they are far
+            // apart.
             if restarted || point.cpu_nanos < last.cpu_nanos || gap.min > MAX_GAP {
                 return None;
             }
+            // The node has sent the same sample again, so the rate stays as it is.
             if point == last {
-                return before.rate;
+                return series.rate;
             }
             let window = gap.interval(point.at.saturating_sub(last.at));
             rate_over(point.cpu_nanos - last.cpu_nanos, window)
@@ -102,7 +116,10 @@ impl Series {
         window: Duration,
     ) -> Option<Self> {
         let is_later = at > self.last.at && after >= self.last.cpu_nanos;
-        let rate = rate_over(after.checked_sub(before)?, window).filter(|_| is_later)?;
+        if !is_later {
+            return None;
+        }
+        let rate = rate_over(after.checked_sub(before)?, window)?;
         Some(Self {
             last: Point {
                 at,
@@ -124,14 +141,18 @@ impl Series {
     }
 }
 
+/// Returns the average rate since the container started, if the container's age is at least
+/// `MIN_FRESH_AGE` and less than `period`.
 fn rate_since_start(point: Point, period: Duration) -> Option<(u64, Duration)> {
     let age = u64::try_from(point.at.saturating_sub(point.started?)).ok()?;
     let age = Duration::from_millis(age);
-    (MIN_FRESH_AGE..period)
-        .contains(&age)
-        .then(|| rate_over(point.cpu_nanos, age))?
+    if !(MIN_FRESH_AGE..period).contains(&age) {
+        return None;
+    }
+    rate_over(point.cpu_nanos, age)
 }
 
+/// Returns the rate in nanocores and `window`, or `None` if `window` is shorter than a second.
 fn rate_over(cpu_nanos: u64, window: Duration) -> Option<(u64, Duration)> {
     let rate = u128::from(cpu_nanos) * 1_000_000_000 / window.as_nanos().max(1);
     (window >= Duration::from_secs(1)).then_some((u64::try_from(rate).ok()?, window))

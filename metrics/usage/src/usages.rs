@@ -3,11 +3,8 @@
 //! A [`Window`] is the usage of one node and its pods, as of one scrape. A new `Window` is built
 //! beside the old one and then swapped in, so readers never wait for a node. A *rise* is a sharp
 //! increase in a pod's CPU usage, which its node measures and reports between two scrapes.
-//!
-//! An `Answer` is a node's response to a scrape, which `decode::page` parses into a `Page`. A
-//! `Series` has the latest sample of one container or node, and its CPU rate.
 
-use crate::decode::{self, Page};
+use crate::decode::{self, Page, PodPoints};
 use crate::history::{History, Sample};
 use crate::series::{Gap, Point, Series, Usage};
 use caravel_gather::{Answer, PERIOD, Reading, Unreadable};
@@ -26,6 +23,13 @@ const MAX_RESPONSE_BYTES: usize = 4 * 1024 * 1024;
 /// For this long after a rise was reported, a scrape does not replace the rate that came with the
 /// rise. The new rate would cover only the time since the rise, and over so short an interval it
 /// would be noise.
+///
+/// ```text
+/// 115 s   scrape   the pod is idle
+/// 128 s   rise     the rate is 1 core, as the node has measured it
+/// 130 s   scrape   ignored for this pod, because the rise was only 2 s ago
+/// 145 s   scrape   the rate is computed over the 17 s since the rise
+/// ```
 const RISE_HOLD_TIME: Duration = Duration::from_secs(5);
 /// The longest time that a report of a rise is assumed to be in transit.
 const MAX_TRANSIT_TIME: Duration = Duration::from_secs(1);
@@ -49,7 +53,10 @@ impl Usages {
     /// pods keep their rates.
     pub fn rose(&self, node: &str, rises: &[PodRise]) {
         let mut windows = self.windows.write();
-        let Some(window) = windows.get_mut(node).filter(|_| !rises.is_empty()) else {
+        if rises.is_empty() {
+            return;
+        }
+        let Some(window) = windows.get_mut(node) else {
             return;
         };
         let window = Arc::make_mut(window);
@@ -82,20 +89,22 @@ impl Reading for Usages {
 
     fn consume_response(&self, node: &str, answer: Answer) -> Result<(), Unreadable> {
         let response_age_ms = i64::try_from(answer.received_at.elapsed().as_millis()).unwrap_or(0);
-        let now = caravel_host::clock::machine_now().as_millisecond() - response_age_ms;
-        let page = decode::page(&answer.body, now)?;
-        let before = self.windows.read().get(node).cloned();
-        let window = Window::next(before.as_deref(), &page, &answer);
+        let received_ms = caravel_host::clock::machine_now().as_millisecond() - response_age_ms;
+        let page = decode::page(&answer.body, received_ms)?;
+        let previous = self.windows.read().get(node).cloned();
+        let window = Window::next(previous.as_deref(), &page, &answer);
+        // The history gets only the pods whose containers all have a rate.
         let pods = window.pods.iter().filter_map(|pod| {
             let usages = pod
                 .containers
                 .iter()
                 .map(|container| container.series.usage());
-            Some((&*pod.namespace, &*pod.name, usages.collect::<Option<_>>()?))
+            let usages = usages.collect::<Option<Vec<Usage>>>()?;
+            Some((&*pod.namespace, &*pod.name, usages))
         });
         let mut histories = self.histories.write();
         let history = histories.entry(node.to_owned()).or_default();
-        history.record(now / 1000, window.node(), pods);
+        history.record(received_ms / 1000, window.node(), pods);
         drop(histories);
         self.windows
             .write()
@@ -134,6 +143,49 @@ struct Pod {
 }
 
 impl Pod {
+    /// Builds the pod's state after a scrape. `since_scrape` is the time since the previous scrape.
+    fn next(
+        previous: Option<&Self>,
+        points: &PodPoints<'_>,
+        answer: &Answer,
+        since_scrape: Option<Gap>,
+    ) -> Self {
+        let mut since_sample = since_scrape;
+        if let Some(previous) = previous
+            && let Some(reported) = previous.rise_reported
+        {
+            if answer.sent_at < reported + RISE_HOLD_TIME {
+                return previous.clone();
+            }
+            // The pod's last sample came with the rise, so the gap counts from that report.
+            since_sample = Some(Gap {
+                min: answer.sent_at - reported,
+                max: answer.received_at - reported + MAX_TRANSIT_TIME,
+            });
+        }
+        let containers = points.containers.iter().map(|(name, point)| {
+            let previous_series = previous.and_then(|pod| pod.series_of(name));
+            Container {
+                name: (*name).into(),
+                series: next_series(previous_series, since_sample, *point),
+            }
+        });
+        Self {
+            namespace: points.namespace.into(),
+            name: points.name.into(),
+            containers: containers.collect(),
+            rise_reported: None,
+        }
+    }
+
+    fn series_of(&self, name: &str) -> Option<&Series> {
+        let container = self
+            .containers
+            .iter()
+            .find(|container| &*container.name == name)?;
+        Some(&container.series)
+    }
+
     /// Replaces the containers' rates with those of the report. Nothing changes unless the report
     /// has a valid measurement for every container.
     fn apply_rise(&mut self, rise: &PodRise) {
@@ -146,8 +198,17 @@ impl Pod {
             Some(Container { name, series })
         });
         if let Some(containers) = containers.collect() {
-            (self.containers, self.rise_reported) = (containers, Some(Instant::now()));
+            self.containers = containers;
+            self.rise_reported = Some(Instant::now());
         }
+    }
+}
+
+/// Adds `point` to the `previous` series, whose last sample is `gap` older, or starts a new series.
+fn next_series(previous: Option<&Series>, gap: Option<Gap>, point: Point) -> Series {
+    match (previous, gap) {
+        (Some(previous), Some(gap)) => Series::next(Some((previous, gap)), point, PERIOD),
+        _ => Series::next(None, point, PERIOD),
     }
 }
 
@@ -202,50 +263,26 @@ impl Window {
     }
 
     /// Builds the window for a new response. Pods that are not in the response are dropped.
-    fn next(before: Option<&Self>, page: &Page<'_>, answer: &Answer) -> Self {
+    fn next(previous: Option<&Self>, page: &Page<'_>, answer: &Answer) -> Self {
         // Each sample was taken at an unknown time during its request. A `Gap` therefore gives
         // lower and upper bounds on the time between two samples.
-        let gap = before.map(|before| Gap {
-            min: answer.sent_at.duration_since(before.received_at),
-            max: answer.received_at.duration_since(before.sent_at),
+        let since_scrape = previous.map(|previous| Gap {
+            min: answer.sent_at.duration_since(previous.received_at),
+            max: answer.received_at.duration_since(previous.sent_at),
         });
-        let next = |last: Option<&Series>, gap: Option<Gap>, point: Point| {
-            Series::next(last.zip(gap), point, PERIOD)
-        };
-        let pods = page.pods.iter().map(|pod| {
-            let old = before.and_then(|before| before.find(pod.namespace, pod.name));
-            let gap = match old.and_then(|old| Some((old, old.rise_reported?))) {
-                Some((old, reported)) if answer.sent_at < reported + RISE_HOLD_TIME => {
-                    return old.clone();
-                }
-                Some((_, reported)) => Some(Gap {
-                    min: answer.sent_at - reported,
-                    max: answer.received_at - reported + MAX_TRANSIT_TIME,
-                }),
-                None => gap,
-            };
-            let containers = pod.containers.iter().map(|(name, point)| {
-                let old = old.map_or(&[][..], |old| &old.containers);
-                let old = old.iter().find(|old| &*old.name == *name);
-                Container {
-                    name: (*name).into(),
-                    series: next(old.map(|old| &old.series), gap, *point),
-                }
-            });
-            Pod {
-                namespace: pod.namespace.into(),
-                name: pod.name.into(),
-                containers: containers.collect(),
-                rise_reported: None,
-            }
+        let pods = page.pods.iter().map(|points| {
+            let previous_pod =
+                previous.and_then(|window| window.find(points.namespace, points.name));
+            Pod::next(previous_pod, points, answer, since_scrape)
         });
+        let previous_node = previous.and_then(|window| window.node.as_ref());
         Self {
             sent_at: answer.sent_at,
             received_at: answer.received_at,
             pods: pods.collect(),
             node: page
                 .node
-                .map(|point| next(before.and_then(|before| before.node.as_ref()), gap, point)),
+                .map(|point| next_series(previous_node, since_scrape, point)),
         }
     }
 }
@@ -318,8 +355,10 @@ mod tests {
         assert_eq!(rise("a", 114, 2, 3), 0, "older than the scrape");
         assert_eq!(rise("a", 128, 3, 2), 0, "a counter that fell");
         assert_eq!(rise("a", 128, 2, 3), 1000);
+        // This scrape is within `RISE_HOLD_TIME`, and is ignored for the pod.
         scrape(130, 5.0).await;
         assert_eq!(millicores(), 1000);
+        // The counter has grown by 17 s in the 17 s since the rise.
         scrape(145, 20.0).await;
         assert_eq!(millicores(), 1000);
     }
