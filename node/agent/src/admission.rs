@@ -136,9 +136,9 @@ pub(crate) fn admit_resize(
                 ),
             });
         }
-        if wanted > capacity.saturating_sub(used.get(name)) {
+        if result.is_ok() && wanted > capacity.saturating_sub(used.get(name)) {
             let refusal = insufficient(name, wanted, used.get(name), capacity);
-            result = result.and(Err(Pending::deferred(refusal.message)));
+            result = Err(Pending::deferred(refusal.message));
         }
     }
     result

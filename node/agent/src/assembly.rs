@@ -104,7 +104,8 @@ pub(crate) struct Assembly {
     shared: Shared,
     event_writer: EventWriter,
     machine_at_start: Arc<Machine>,
-    /// The Node that the configuration describes, replaced after registration by the one that the API server returned.
+    /// The Node that the configuration describes, replaced after registration by the one that the
+    /// API server returned.
     initial_node: watch::Sender<Node>,
     /// The health that was last written to the Node's status.
     reported_health: watch::Sender<Health>,
@@ -118,7 +119,7 @@ pub(crate) struct Assembly {
     start_failed: Arc<Notify>,
     /// The deadlines of *fenced* pods, which may run only while the node renews its Lease.
     fencing: Arc<Ledger>,
-    /// The runtime's container events, for CRI clients.
+    /// Publishes each container's transitions, such as its start, to CRI clients.
     transitions: Feed,
     /// The archive of the logs of removed containers.
     kept_logs: Arc<KeptLogs>,
@@ -136,7 +137,7 @@ impl Assembly {
         stop: CancellationToken,
     ) -> Result<Self, AssemblyError> {
         let transitions = Feed::default();
-        // Wrap the runtime, to record metrics of its operations and to publish its events.
+        // Wrap the runtime, to record metrics of its operations and to publish its transitions.
         platform.runtime = Arc::new(Measured(platform.runtime, transitions.clone()));
         let machine = platform.machine.read(&config.kubelet_dir);
         let (events, event_queue) = Events::new();
@@ -168,10 +169,13 @@ impl Assembly {
             kept_logs: kept_logs.clone(),
             statuses: config.daemon.statuses.clone(),
         };
+        // Only the built-in runtime, `shims`, has a parent cgroup of all pods that needs limits.
+        let has_pod_cgroup = platform.shims.is_some();
+        let imports_images = platform.image_store.is_some();
         Ok(Self {
             gates: Gates {
-                cgroup_limited: watch::Sender::new(platform.shims.is_none()),
-                images_imported: watch::Sender::new(platform.image_store.is_none()),
+                cgroup_limited: watch::Sender::new(!has_pod_cgroup),
+                images_imported: watch::Sender::new(!imports_images),
                 ..Gates::default()
             },
             network: shared.network(&config, &platform, &watches),
@@ -218,8 +222,8 @@ impl Shared {
             connectivity: Connectivity::new(config.is_offline()),
             annotations: Annotations::default(),
             heartbeat: Arc::default(),
-            // A node that starts without an API server runs from a cache. That cache reads the pod
-            // table too, so the agent must use the same table.
+            // On a node that starts without an API server, a local cache stands in for the API. It
+            // derives the endpoints of Services from these `Pods`, so the agent must share them.
             pods: match &config.offline {
                 OfflineMode::Active(pods) => pods.clone(),
                 OfflineMode::Disabled | OfflineMode::Standby(_) => Pods::default(),

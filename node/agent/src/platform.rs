@@ -56,6 +56,7 @@ impl NetworkBackend {
 
     /// Returns the task that runs the simulated network, or `None` on a real machine.
     pub(crate) fn fake(&self, network: &Network) -> Option<Component> {
+        // `network` is in the tuple so that it is also used in a build without `Fake`.
         match (self, network) {
             (Self::Kernel, _) => None,
             #[cfg(any(test, feature = "test-hooks"))]

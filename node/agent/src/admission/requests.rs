@@ -1,4 +1,5 @@
-//! A pod's effective resource requests, which are its peak over init containers, sidecars and app containers. Pure.
+//! A pod's effective resource requests, which are its peak over init containers, sidecars and app
+//! containers.
 
 use std::collections::BTreeMap;
 
@@ -60,6 +61,8 @@ mod tests {
     #[test]
     fn effective_requests_are_the_peak() {
         let container = |cpu: &str, policy: Option<&str>| json!({"name": "c", "restartPolicy": policy, "resources": {"requests": {"cpu": cpu}}});
+        // A sidecar (`Always`) runs beside both the later init containers and the app containers.
+        // Pod-level requests replace those of the containers. `cpu` is in millicores.
         for (spec, cpu) in [
             (
                 json!({"containers": [container("1", None), container("500m", None)]}),

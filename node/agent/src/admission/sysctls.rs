@@ -1,4 +1,4 @@
-//! Rejects a pod whose sysctls this node does not allow. Pure. Follows `pkg/kubelet/sysctl`.
+//! Rejects a pod whose sysctls this node does not allow. Follows `pkg/kubelet/sysctl`.
 //!
 //! `Sysctls` is the node's `--allowed-unsafe-sysctls`.
 

@@ -80,9 +80,11 @@ mod tests {
         };
         for (spec, has_run, has_apparmor, is_admitted) in [
             (with_profile("RuntimeDefault"), false, false, true),
+            // A `Localhost` profile needs AppArmor, unless the pod has already run.
             (with_profile("Localhost"), false, false, false),
             (with_profile("Localhost"), false, true, true),
             (with_profile("Localhost"), true, false, true),
+            // An unsupported volume matters only if it is mounted.
             (certificate("v"), false, true, false),
             (certificate("other"), false, true, true),
         ] {

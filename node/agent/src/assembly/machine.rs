@@ -3,10 +3,12 @@
 //! A *component* is a named task of the daemon, which a supervisor watches. `Assembly` holds the
 //! handles that components share, and each method here builds one component from them.
 //!
-//! A `restarting` component is restarted when it exits, whereas the exit of an `essential` one
-//! stops the daemon. `finite` means that the component is expected to return. `auxiliary` means
-//! that the node stays Ready if it fails. `gates` are the flags that components set when their
-//! start-up steps are complete.
+//! - `restarting`: the component is restarted when it exits.
+//! - `essential`: its exit stops the daemon.
+//! - `finite`: it is expected to return.
+//! - `auxiliary`: the node stays Ready if it fails.
+//!
+//! A component sets a flag in `gates` when its start-up step is complete.
 
 use std::sync::Arc;
 

@@ -1,10 +1,5 @@
-//! Assembles the components that run pods. A *component* is a named task of the daemon, which a
-//! supervisor watches and restarts. The node stays Ready if an *auxiliary* component fails. A
-//! *graceful* component gets time to finish at shutdown. The [`Assembly`] holds the configuration,
-//! channels and handles that the components share.
-//!
-//! Each pod is run by its own task. The *executors*, which all those tasks share, do the actual
-//! work, such as pulling images and mounting volumes.
+//! Assembles the *components* that run pods: named tasks of the daemon, which a supervisor watches
+//! and restarts. The [`Assembly`] holds the configuration, channels and handles that they share.
 
 use std::sync::Arc;
 
@@ -33,7 +28,8 @@ use crate::sources::static_pods::mirror::MirrorPods;
 use crate::sources::static_pods::sources::ManifestReader;
 
 impl Assembly {
-    /// Returns the component that watches this node's pods, and starts a task for each.
+    /// Returns the component that watches this node's pods, and starts a task for each. It is
+    /// `graceful`, so it gets time to finish at shutdown.
     pub fn pod_source(&self) -> Component {
         let inputs = PodSource {
             config: self.config.clone(),
@@ -62,6 +58,8 @@ impl Assembly {
         Component::restarting(caravel_node_server::SYNC_LOOP, inputs, PodSource::run).graceful()
     }
 
+    /// Returns the component that reads the manifests of static pods. It is `auxiliary`, so the
+    /// node stays Ready if it fails.
     pub fn static_pods(&self) -> Component {
         let inputs = ManifestReader::new(
             &self.config,
@@ -97,6 +95,8 @@ impl Assembly {
         )
     }
 
+    /// Builds the parts that all pods' tasks share for the actual work, such as pulling images and
+    /// mounting volumes.
     fn executors(&self) -> Executors {
         let paths = PodPaths::new(&self.config);
         let node = NodeInfo::new(&self.config, self.platform.machine.clone());

@@ -189,6 +189,7 @@ mod tests {
     fn reservations_reduce_allocatable_and_the_cgroup_limits() {
         for (flag, expected) in [
             ("", Ok(([2000, 4096, 9000, 4096], None))),
+            // Allocatable memory also excludes the eviction threshold of 100 MiB.
             ("cpu=500m, memory=1Gi", Ok(([1500, 2972, 9000, 3072], None))),
             (
                 "ephemeral-storage=1k,pid=1000",

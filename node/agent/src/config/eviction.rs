@@ -9,6 +9,7 @@ use caravel_api::Quantity;
 /// The cap on the default disk thresholds, in bytes. A file system with this much free space is not
 /// under pressure, however large it is.
 const ENOUGH_DISK: i64 = 10 << 30;
+const NO_CAP: i64 = i64::MAX;
 
 /// An eviction signal. The variants are in the order in which their resources are reclaimed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -105,7 +106,7 @@ impl FromStr for Amount {
             Some("100") => Some(Self::Absolute(0)),
             Some(percent) => (percent.parse().ok())
                 .filter(|percent| (0.0..=100.0).contains(percent))
-                .map(|percent| Self::Percent(percent, i64::MAX)),
+                .map(|percent| Self::Percent(percent, NO_CAP)),
             None => (Quantity::parse(text).ok().map(|quantity| quantity.value()))
                 .filter(|amount| *amount >= 0)
                 .map(Self::Absolute),
@@ -135,10 +136,10 @@ impl Default for EvictionPolicy {
             hard: BTreeMap::from([
                 (Signal::Memory, Amount::Absolute(100 << 20)),
                 (Signal::NodeFs, Amount::Percent(10.0, ENOUGH_DISK)),
-                (Signal::NodeFsInodes, Amount::Percent(5.0, i64::MAX)),
+                (Signal::NodeFsInodes, Amount::Percent(5.0, NO_CAP)),
                 (Signal::ImageFs, Amount::Percent(15.0, ENOUGH_DISK)),
-                (Signal::ImageFsInodes, Amount::Percent(5.0, i64::MAX)),
-                (Signal::Pids, Amount::Percent(5.0, i64::MAX)),
+                (Signal::ImageFsInodes, Amount::Percent(5.0, NO_CAP)),
+                (Signal::Pids, Amount::Percent(5.0, NO_CAP)),
             ]),
             soft: BTreeMap::new(),
             minimum_reclaim: BTreeMap::new(),

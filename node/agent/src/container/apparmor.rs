@@ -43,7 +43,7 @@ pub(crate) async fn profile(
 ) -> Result<Option<String>, AppArmorError> {
     let is_privileged = (container.security_context.as_ref())
         .is_some_and(|context| context.privileged == Some(true));
-    let cause = match of_container(pod, container) {
+    let why_unconfined = match of_container(pod, container) {
         None => return Ok(None),
         Some(Profile::RuntimeDefault) if is_privileged => return Ok(None),
         Some(_) if !is_enabled(machine) => DISABLED.to_owned(),
@@ -64,7 +64,7 @@ pub(crate) async fn profile(
             ),
         },
     };
-    let message = format!("{cause}; the container runs unconfined");
+    let message = format!("{why_unconfined}; the container runs unconfined");
     events.container(pod, &container.name, Kind::Warning, "AppArmor", message);
     Ok(None)
 }
@@ -87,9 +87,9 @@ fn load_default() -> Result<(), AppArmorError> {
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             .spawn()?;
-        parser.stdin.take().map_or(Ok(()), |mut stdin| {
-            stdin.write_all(DEFAULT_PROFILE.as_bytes())
-        })?;
+        if let Some(mut stdin) = parser.stdin.take() {
+            stdin.write_all(DEFAULT_PROFILE.as_bytes())?;
+        }
         parser.wait_with_output()
     };
     match run()? {

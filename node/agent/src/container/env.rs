@@ -1,8 +1,9 @@
 //! Builds a container's environment variables. As in upstream, `env` overrides `envFrom`, and both
 //! override the variables for Services.
 //!
-//! The only I/O is reading the files of `fileKeyRef`, because the caller has fetched the ConfigMaps and Secrets. Follows
-//! makeEnvironmentVariables of pkg/kubelet/kubelet_pods.go and pkg/kubelet/envvars.
+//! The caller has fetched the ConfigMaps and Secrets, so the only I/O is reading the files of
+//! `fileKeyRef`. Follows makeEnvironmentVariables of pkg/kubelet/kubelet_pods.go and
+//! pkg/kubelet/envvars.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,6 +42,7 @@ pub(crate) fn environment(
     let mut result = Bounded::default();
     let mut files = super::env_file::EnvFiles::new(pod, container, volumes);
 
+    // Step 1: `envFrom` adds every key of a ConfigMap or a Secret.
     for source in container.env_from.iter().flatten() {
         let prefix = source.prefix.as_deref().unwrap_or_default();
         if let Some(reference) = &source.config_map_ref {
@@ -72,6 +74,7 @@ pub(crate) fn environment(
         }
     }
 
+    // Step 2: `env` adds single variables, in order.
     for variable in container.env.iter().flatten() {
         let value = match (&variable.value, &variable.value_from) {
             (_, Some(source)) => {
@@ -81,9 +84,11 @@ pub(crate) fn environment(
                         .map_err(|error| EnvError(error.to_string()))?,
                     None => value_from(pod, container, namespace, source, objects, facts)?,
                 };
+                // An optional reference that cannot be resolved sets no variable.
                 let Some(value) = value else { continue };
                 value
             }
+            // In a literal value, `$(NAME)` refers to an earlier variable, or else to a Service's.
             (value, None) => expand(value.as_deref().unwrap_or_default(), |name| {
                 let own = result.variables.get(name).map(Vec::as_slice);
                 own.or_else(|| of_services.get(name).map(String::as_bytes))
@@ -93,11 +98,18 @@ pub(crate) fn environment(
         // A later variable replaces an earlier one of the same name.
         result.insert(variable.name.clone(), value)?;
     }
+    // Step 3: the variables for Services are added, unless their names are taken.
     let mut result = result.variables;
     for (name, value) in of_services {
         result.entry(name).or_insert(value.into());
     }
-    for (name, value) in &result {
+    check_passable(&result)?;
+    Ok(result)
+}
+
+/// Checks that Linux can pass each variable to a program.
+fn check_passable(variables: &Environment) -> Result<(), EnvError> {
+    for (name, value) in variables {
         if value.contains(&0) {
             return Err(invalid(name, ExpandError::Nul));
         }
@@ -106,7 +118,7 @@ pub(crate) fn environment(
             return Err(invalid(name, ExpandError::TooLong));
         }
     }
-    Ok(result)
+    Ok(())
 }
 
 /// An environment that refuses to grow beyond the total size that Linux passes to a program.
@@ -190,6 +202,14 @@ fn value_from(
 
 /// Returns the `NAME_SERVICE_HOST` and Docker link variables. The `kubernetes` Service always gets
 /// them. The Services of `namespace` get them if `links` (`enableServiceLinks`) is true.
+///
+/// For example, the Service `db` at 10.43.0.5, with the TCP port 5432 named `sql`, gives:
+///
+/// ```text
+/// DB_SERVICE_HOST=10.43.0.5   DB_PORT=tcp://10.43.0.5:5432            DB_PORT_5432_TCP_PROTO=tcp
+/// DB_SERVICE_PORT=5432        DB_PORT_5432_TCP=tcp://10.43.0.5:5432   DB_PORT_5432_TCP_PORT=5432
+/// DB_SERVICE_PORT_SQL=5432    DB_PORT_5432_TCP_ADDR=10.43.0.5
+/// ```
 fn service_variables(
     namespace: &str,
     links: bool,
@@ -283,6 +303,8 @@ mod tests {
         let copy = json!({"name": "B", "value": "<$(A)>"});
         let double = json!({"name": "A", "value": "$(A)$(A)"});
         let copies = (0..200).map(|n| json!({"name": format!("C{n}"), "value": "$(A)"}));
+        // Doubling `A` 14 times keeps it within the limit for one variable, but 200 copies of it
+        // exceed the total.
         let large = vec![double.clone(); 14].into_iter().chain(copies).collect();
         // `A` comes from a Secret. Each row has the Secret's value in base64, further variables,
         // and the expected value of `B` or a part of the error.

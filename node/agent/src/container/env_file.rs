@@ -80,13 +80,16 @@ impl<'a> EnvFiles<'a> {
 
     /// Returns the key's value, or `None` if the key is optional and is missing or empty. This
     /// blocks while it reads the file.
-    pub fn value(&mut self, source: &'a FileKeySelector) -> Result<Option<Vec<u8>>, EnvFileError> {
+    pub fn value(
+        &mut self,
+        selector: &'a FileKeySelector,
+    ) -> Result<Option<Vec<u8>>, EnvFileError> {
         let FileKeySelector {
             key,
             path,
             volume_name,
             optional,
-        } = source;
+        } = selector;
         let read_error = |source: ReadError| EnvFileError::Read {
             path: path.clone(),
             source,
@@ -150,7 +153,15 @@ impl Parsed {
     }
 }
 
-/// Calls `found` for each `KEY='value'`.
+/// Calls `found` for each `KEY='value'`, and stops at the first invalid line. A value is in single
+/// quotes, has no escapes, and may span lines:
+///
+/// ```text
+/// # Blank lines and comments are skipped.
+/// HOST='db'   # A comment may follow a value.
+/// TEXT='first line
+/// second line'
+/// ```
 fn parse(text: &str, mut found: impl FnMut(&str, String)) -> Result<(), SyntaxError> {
     let blank = [' ', '\t'];
     let mut lines = text.trim_start_matches('\u{feff}').lines().zip(1..);
@@ -172,17 +183,18 @@ fn parse(text: &str, mut found: impl FnMut(&str, String)) -> Result<(), SyntaxEr
         if !rest.starts_with(blank) {
             let mut rest = (rest.strip_prefix('\''))
                 .ok_or_else(|| invalid("value must be enclosed in single quotes"))?;
-            let (last, after) = loop {
+            // Append whole lines to the value until one has the closing quote.
+            let (last_line, after) = loop {
                 if let Some(parts) = rest.split_once('\'') {
                     break parts;
                 }
                 value.extend([rest, "\n"]);
-                rest = lines
+                let (next_line, _) = lines
                     .next()
-                    .ok_or_else(|| invalid("unclosed single quote"))?
-                    .0;
+                    .ok_or_else(|| invalid("unclosed single quote"))?;
+                rest = next_line;
             };
-            value.push_str(last);
+            value.push_str(last_line);
             let after = after.trim_start_matches(blank);
             if !after.is_empty() && !after.starts_with('#') {
                 return Err(invalid("unexpected content after closing quote"));
@@ -214,6 +226,8 @@ mod tests {
             optional: None,
         }));
         let mut files = EnvFiles::new(&pod, &pod.spec.as_ref().unwrap().containers[0], &volumes);
+        // The paths `env`, `./env`, `././env` and so on name the same file of 3 MiB. Five of them
+        // fit in the limit however often they are used, and the sixth does not.
         for source in sources[..5].iter().cycle().take(100) {
             assert_eq!(files.value(source).unwrap(), Some(b"v".into()));
         }

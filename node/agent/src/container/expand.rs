@@ -1,4 +1,14 @@
-//! Expands `$(NAME)` in commands, arguments, values and sub-paths. Pure. Upstream: third_party/forked/golang/expansion.
+//! Expands `$(NAME)` in commands, arguments, values and sub-paths. Upstream:
+//! third_party/forked/golang/expansion.
+//!
+//! For example, if `A` is `1` and `B` is not defined:
+//!
+//! ```text
+//! $(A)    1
+//! $(B)    $(B)   an undefined variable stays as it is
+//! $$(A)   $(A)   $$ is an escaped $
+//! $A      $A     only the form with parentheses is a reference
+//! ```
 
 use std::collections::BTreeSet;
 
@@ -50,22 +60,25 @@ pub(crate) fn expand<'a>(
     let mut out = Vec::new();
     let mut rest = text;
     let last_close = text.rfind(')').unwrap_or(0);
-    while let Some(at) = rest.find('$').filter(|_| out.len() < MAX_ARG_BYTES) {
+    // Each round handles one `$`. The loop stops early once the result is too long.
+    while out.len() < MAX_ARG_BYTES
+        && let Some(at) = rest.find('$')
+    {
         out.extend(rest[..at].bytes());
         rest = &rest[at + 1..];
         // If no `)` follows, do not search for one: repeating that search for each `$(` would take
         // quadratic time.
-        let can_close = text.len() - rest.len() < last_close;
+        let position = text.len() - rest.len();
+        let can_close = position < last_close;
         if let Some(after) = rest.strip_prefix('$') {
             out.push(b'$');
             rest = after;
-        } else if let Some((name, after)) = rest
-            .strip_prefix('(')
-            .filter(|_| can_close)
-            .and_then(|inner| inner.split_once(')'))
+        } else if can_close
+            && let Some(inner) = rest.strip_prefix('(')
+            && let Some((name, after)) = inner.split_once(')')
         {
             match value(name) {
-                Some(value) => out.extend(value),
+                Some(bytes) => out.extend(bytes),
                 None => out.extend(format!("$({name})").bytes()),
             }
             rest = after;
@@ -226,6 +239,7 @@ mod tests {
         };
         for (text, count, want) in [
             ("$(LARGE)$(LARGE)", 1, "args[0] is longer"),
+            // 63 arguments of 100,000 bytes are the first to exceed 6 MiB.
             ("$(LARGE)", 1000, "args[62] takes the total"),
             ("$(LATIN)", 1, "args[0] refers to a variable"),
             ("a\0", 1, "args[0] contains a NUL"),

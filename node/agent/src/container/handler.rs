@@ -56,7 +56,9 @@ pub(crate) fn default(directory: &Path) -> Option<PathBuf> {
 /// runtimes report no features, because the node cannot tell what they support.
 pub(crate) fn all(directory: &Path) -> Vec<NodeRuntimeHandler> {
     let mut external = installed(directory);
-    external.extend(default(directory).map(|_| String::new()));
+    if default(directory).is_some() {
+        external.push(String::new());
+    }
     let built_in = BUILT_IN.into_iter().chain([""]).map(String::from);
     let names = BTreeSet::from_iter(built_in.chain(external.clone()));
     let handler = |name: String| NodeRuntimeHandler {

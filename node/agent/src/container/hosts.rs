@@ -1,4 +1,5 @@
-//! A pod's `/etc/hosts`, `/etc/resolv.conf` and host name, as the kubelet writes them. Pure.
+//! A pod's `/etc/hosts`, `/etc/resolv.conf` and host name, as the kubelet writes them. This module
+//! does no I/O.
 //!
 //! Upstream: pkg/kubelet/kubelet_pods.go (managedHostsFileContent) and pkg/kubelet/network/dns.
 
@@ -131,8 +132,8 @@ pub(crate) fn hosts(pod: &Pod, ips: &[IpAddr], dns: &DnsEnvironment<'_>) -> Stri
 }
 
 pub(crate) fn resolv_conf(pod: &Pod, dns: &DnsEnvironment<'_>) -> String {
-    let none = PodSpec::default();
-    let spec = pod.spec.as_ref().unwrap_or(&none);
+    let empty_spec = PodSpec::default();
+    let spec = pod.spec.as_ref().unwrap_or(&empty_spec);
     let host = ResolvConf::parse(dns.host_resolv);
     let is_host_network = spec.host_network == Some(true);
     let base = match spec.dns_policy.as_deref() {

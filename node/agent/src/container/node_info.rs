@@ -13,9 +13,10 @@ use crate::config::NodeConfig;
 #[derive(Clone)]
 pub(crate) struct NodeInfo {
     config: Arc<NodeConfig>,
+    /// Reads the machine's capacity and system files.
     machine: Arc<dyn MachineInfo>,
     /// The machine's capacity when the daemon started.
-    at_start: Arc<Machine>,
+    capacity_at_start: Arc<Machine>,
 }
 
 /// The contents of the host's files for name resolution.
@@ -29,7 +30,7 @@ impl NodeInfo {
     pub fn new(config: &NodeConfig, machine: Arc<dyn MachineInfo>) -> Self {
         Self {
             config: Arc::new(config.clone()),
-            at_start: Arc::new(machine.read(&config.kubelet_dir)),
+            capacity_at_start: Arc::new(machine.read(&config.kubelet_dir)),
             machine,
         }
     }
@@ -39,13 +40,16 @@ impl NodeInfo {
     }
 
     pub fn capacity(&self) -> &Machine {
-        &self.at_start
+        &self.capacity_at_start
     }
 
     /// Returns the values of the downward API for a pod with these addresses.
     pub fn facts(&self, ips: &[IpAddr]) -> Facts {
-        let machine = caravel_host::blocking(|| self.machine.read(&self.config.kubelet_dir));
-        let allocatable = (self.config.reserved).allocatable(&machine, &self.config.eviction);
+        let capacity = caravel_host::blocking(|| self.machine.read(&self.config.kubelet_dir));
+        let allocatable = self
+            .config
+            .reserved
+            .allocatable(&capacity, &self.config.eviction);
         Facts {
             node: self.config.name.clone(),
             host_ips: self.config.node_ips().map(|ip| ip.to_string()).collect(),

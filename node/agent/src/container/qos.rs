@@ -12,7 +12,7 @@ use caravel_pod::resources::{ceiling, of_containers, requested, requests};
 use caravel_pod::spec::{containers, is_sidecar};
 use caravel_runtime::{Qos, Resources};
 use k8s_openapi::api::core::v1::{Container, PodSpec, ResourceRequirements};
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as QuantityText;
 
 use caravel_node_state::machine::huge_pages;
 
@@ -22,6 +22,7 @@ const MAX_SHARES: i64 = 262_144;
 const PERIOD: i64 = 100_000;
 /// The smallest CPU quota that the kernel accepts, in microseconds.
 const MIN_QUOTA: i64 = 1_000;
+const GUARANTEED_OOM_SCORE: i32 = -997;
 
 pub(crate) fn qos(spec: &PodSpec) -> Qos {
     match class(spec) {
@@ -31,7 +32,7 @@ pub(crate) fn qos(spec: &PodSpec) -> Qos {
     }
 }
 
-type Amounts<'a> = Option<&'a BTreeMap<String, Text>>;
+type Amounts<'a> = Option<&'a BTreeMap<String, QuantityText>>;
 
 /// Returns the container's requests and its limits.
 fn amounts(container: &Container) -> (Amounts<'_>, Amounts<'_>) {
@@ -55,12 +56,14 @@ fn cpu_request(container: &Container) -> i64 {
         .map_or(0, |cpu| cpu.milli())
 }
 
+/// Converts millicores to CPU shares. One core is 1024 shares.
 fn shares(milli: i64) -> u64 {
     (milli.saturating_mul(1024) / 1000)
         .clamp(MIN_SHARES, MAX_SHARES)
         .unsigned_abs()
 }
 
+/// Converts millicores to microseconds of CPU time in each `PERIOD`. 500m gives 50,000.
 fn quota(milli: i64) -> i64 {
     (milli.saturating_mul(PERIOD) / 1000).max(MIN_QUOTA)
 }
@@ -147,6 +150,7 @@ pub(crate) fn huge_pages_of_pod(
     let requested = requests(spec).into_iter();
     let requested = requested
         .filter_map(|(name, quantity)| Some((huge_pages::page_size(&name)?, quantity.value())));
+    // The requested sizes come last, so they replace the zeros in the map.
     let limits = sizes.keys().map(|size| (*size, 0)).chain(requested);
     limits
         .map(|(size, bytes)| (huge_pages::cgroup_name(size), bytes.unsigned_abs()))
@@ -161,8 +165,8 @@ pub(crate) fn closed_page_sizes(spec: &PodSpec, sizes: &huge_pages::Reserved) ->
         .iter()
         .flat_map(|resources| &resources.limits)
         .flatten();
-    let shared = Vec::from_iter(limits.filter_map(|limit| huge_pages::page_size(limit.0)));
-    let closed = sizes.keys().filter(|size| !shared.contains(size));
+    let with_pod_limit = Vec::from_iter(limits.filter_map(|(name, _)| huge_pages::page_size(name)));
+    let closed = sizes.keys().filter(|size| !with_pod_limit.contains(size));
     closed.map(|size| huge_pages::cgroup_name(*size)).collect()
 }
 
@@ -175,11 +179,15 @@ pub(crate) fn node(cpu_milli: i64, memory: i64) -> Resources {
     }
 }
 
-/// The container's `oom_score_adj`. The higher it is, the sooner the kernel kills the container when the machine is out of memory.
+/// The container's `oom_score_adj`. The higher it is, the sooner the kernel kills the container
+/// when the machine is out of memory. In a Burstable pod, a container that requests a quarter of
+/// the machine's memory gets 1000 - 250 = 750.
 pub(crate) fn oom_score(spec: &PodSpec, container: &Container, machine_memory: i64) -> i32 {
     match qos(spec) {
-        _ if spec.priority_class_name.as_deref() == Some("system-node-critical") => -997,
-        Qos::Guaranteed => -997,
+        _ if spec.priority_class_name.as_deref() == Some("system-node-critical") => {
+            GUARANTEED_OOM_SCORE
+        }
+        Qos::Guaranteed => GUARANTEED_OOM_SCORE,
         Qos::BestEffort => 1000,
         Qos::Burstable => {
             let protected = protected_memory(spec, &container.name);
@@ -189,15 +197,23 @@ pub(crate) fn oom_score(spec: &PodSpec, container: &Container, machine_memory: i
     }
 }
 
-/// The bytes that lower a container's OOM score: its memory request, plus an equal share of the
-/// amount by which the pod-level request exceeds the containers' requests. A sidecar's request is
-/// raised to that of the smallest main container, so that the sidecar is not killed before the
-/// containers that depend on it.
+/// The bytes that lower a container's OOM score. They are the sum of two parts:
+///
+/// - The container's own memory request. A sidecar's is raised to that of the smallest main
+///   container, so that the sidecar is not killed before the containers that depend on it.
+/// - An equal share of the *spare* memory, by which the pod-level request exceeds the containers'
+///   requests.
+///
+/// For example, if a pod requests 700 MiB and its two containers request 200 and 300 MiB, then 200
+/// MiB are spare. The results are 300 and 400 MiB.
 fn protected_memory(spec: &PodSpec, name: &str) -> i128 {
     let bytes = |amount: Option<Quantity>| amount.map_or(0, |amount| i128::from(amount.value()));
-    let request = |container: &Container| bytes(amount(amounts(container).0, "memory"));
+    let request = |container: &Container| {
+        let (own_requests, _) = amounts(container);
+        bytes(amount(own_requests, "memory"))
+    };
     let mut own = containers(spec)
-        .find(|own| own.name == name)
+        .find(|container| container.name == name)
         .map_or(0, request);
     let mut init = spec.init_containers.iter().flatten();
     if init.any(|init| init.name == name && is_sidecar(init)) {

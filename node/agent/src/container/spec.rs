@@ -67,8 +67,8 @@ pub(crate) struct SpecInputs<'a> {
 }
 
 pub(crate) fn sandbox(pod: &Pod, hostname: String) -> SandboxSpec {
-    let none = PodSpec::default();
-    let spec = pod.spec.as_ref().unwrap_or(&none);
+    let empty_spec = PodSpec::default();
+    let spec = pod.spec.as_ref().unwrap_or(&empty_spec);
     let sysctls = spec
         .security_context
         .as_ref()
@@ -109,31 +109,31 @@ fn pod_labels(pod: &Pod) -> BTreeMap<String, String> {
 pub(crate) fn container(
     pod: &Pod,
     container: &Container,
-    parts: SpecInputs<'_>,
+    inputs: SpecInputs<'_>,
 ) -> Result<ContainerSpec, SpecError> {
-    let none = PodSpec::default();
-    let spec = pod.spec.as_ref().unwrap_or(&none);
-    let image = &parts.image.config;
-    let args = command_line(container, image, &parts.env)?;
+    let empty_spec = PodSpec::default();
+    let spec = pod.spec.as_ref().unwrap_or(&empty_spec);
+    let image = &inputs.image.config;
+    let args = command_line(container, image, &inputs.env)?;
     let user = user(spec, container, image.user.clone());
     if let Some(message) = non_root::violation(pod, container, &user) {
         return Err(SpecError::config(message));
     }
-    let labels = container_labels(pod, container, &parts);
-    let (env, binary_env) = environment(image, parts.env);
+    let labels = container_labels(pod, container, &inputs);
+    let (env, binary_env) = environment(image, inputs.env);
     let cwd = container
         .working_dir
         .clone()
         .filter(|path| !path.is_empty())
         .or_else(|| Some(image.working_dir.clone()).filter(|path| !path.is_empty()));
-    let security = security(spec, container, &parts.seccomp_root);
-    let mut mounts = volume_mounts(spec, container, &parts.sources)?;
+    let security = security(spec, container, &inputs.seccomp_root);
+    let mut mounts = volume_mounts(spec, container, &inputs.sources)?;
     let taken = |path: &str, all: &[Mount]| {
         let path = absolute(path);
         all.iter().any(|mount| mount.target == path)
     };
 
-    for (source, target) in parts.files {
+    for (source, target) in inputs.files {
         if !taken(target, &mounts) {
             // This matches upstream. The kubelet mounts /etc/hosts writable, and containerd mounts
             // the other files read-only if the root file system is read-only.
@@ -147,17 +147,17 @@ pub(crate) fn container(
         .unwrap_or("/dev/termination-log");
     if !message_path.is_empty() && !taken(message_path, &mounts) {
         mounts.push(Mount::bind(
-            parts.termination,
+            inputs.termination,
             absolute(message_path),
             false,
         ));
     }
     Ok(ContainerSpec {
-        id: parts.id,
+        id: inputs.id,
         pod_uid: pod.metadata.uid().to_owned(),
         labels,
         // The lower directories of the container's overlay file system.
-        lower: parts.image.layers.clone(),
+        lower: inputs.image.layers.clone(),
         args,
         env,
         binary_env,
@@ -167,13 +167,13 @@ pub(crate) fn container(
         // The image's `VOLUME`s are writable even if the root file system is read-only.
         writable: image.volumes.clone(),
         resources: qos::container(container),
-        oom_score_adj: Some(qos::oom_score(spec, container, parts.machine_memory)),
+        oom_score_adj: Some(qos::oom_score(spec, container, inputs.machine_memory)),
         security,
         tty: container.tty == Some(true),
         stdin: container.stdin == Some(true),
         stdin_once: container.stdin_once == Some(true),
         log: LogSpec {
-            path: Some(parts.log),
+            path: Some(inputs.log),
             ..LogSpec::default()
         },
         ..ContainerSpec::default()
@@ -238,23 +238,23 @@ fn environment(image: &ImageConfig, own: Environment) -> (Variables<String>, Var
 fn container_labels(
     pod: &Pod,
     container: &Container,
-    parts: &SpecInputs<'_>,
+    inputs: &SpecInputs<'_>,
 ) -> BTreeMap<String, String> {
     let mut labels = pod_labels(pod);
     let signal = container
         .lifecycle
         .as_ref()
         .and_then(|lifecycle| lifecycle.stop_signal.clone())
-        .or_else(|| parts.image.config.stop_signal.clone());
+        .or_else(|| inputs.image.config.stop_signal.clone());
     for (name, value) in [
         (label::CONTAINER, container.name.clone()),
-        (label::RESTART_COUNT, parts.restart_count.to_string()),
+        (label::RESTART_COUNT, inputs.restart_count.to_string()),
         (
             label::CONSECUTIVE_RESTARTS,
-            parts.consecutive_restarts.to_string(),
+            inputs.consecutive_restarts.to_string(),
         ),
-        (label::IMAGE, status_image_name(parts.image, container)),
-        (label::IMAGE_ID, image_id(parts.image)),
+        (label::IMAGE, status_image_name(inputs.image, container)),
+        (label::IMAGE_ID, image_id(inputs.image)),
         (
             label::REQUESTED_IMAGE,
             container.image.clone().unwrap_or_default(),
@@ -262,7 +262,7 @@ fn container_labels(
         (label::STOP_SIGNAL, signal.unwrap_or_default()),
         (
             label::TERMINATION,
-            parts.termination.to_string_lossy().into_owned(),
+            inputs.termination.to_string_lossy().into_owned(),
         ),
     ] {
         labels.insert(name.to_owned(), value);
@@ -287,7 +287,7 @@ fn volume_mounts(
     }
     Ok(mounts
         .zip(sources)
-        .map(|(mount, source)| volume(spec, mount, source.clone()))
+        .map(|(mount, source)| volume_mount(spec, mount, source.clone()))
         .collect())
 }
 
@@ -352,7 +352,7 @@ fn outlives_the_pod(volume: &Volume) -> bool {
         || volume.image.is_some()
 }
 
-fn volume(spec: &PodSpec, mount: &VolumeMount, source: PathBuf) -> Mount {
+fn volume_mount(spec: &PodSpec, mount: &VolumeMount, source: PathBuf) -> Mount {
     let mut volumes = spec.volumes.iter().flatten();
     Mount {
         source,
@@ -495,7 +495,7 @@ mod tests {
                 read_only: Some(requested_read_only),
                 ..VolumeMount::default()
             };
-            let built = volume(&spec, &mount, "/source".into());
+            let built = volume_mount(&spec, &mount, "/source".into());
             assert_eq!(built.read_only, read_only, "{name}");
         }
     }
@@ -539,7 +539,7 @@ mod tests {
                 r#"{"metadata":{"name":"p","namespace":"n","uid":"u"},"spec":{"containers":[]}}"#,
             )
             .unwrap();
-            let parts = SpecInputs {
+            let inputs = SpecInputs {
                 id: "i".into(),
                 restart_count: 2,
                 consecutive_restarts: 1,
@@ -552,7 +552,7 @@ mod tests {
                 machine_memory: 1 << 30,
                 seccomp_root: "/s".into(),
             };
-            let got = container(&pod, &serde_json::from_str(spec).unwrap(), parts).unwrap();
+            let got = container(&pod, &serde_json::from_str(spec).unwrap(), inputs).unwrap();
             assert_eq!(got.args.join(" "), want);
             assert_eq!(
                 got.env

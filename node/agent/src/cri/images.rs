@@ -102,6 +102,7 @@ impl ImageService for Images {
         let request = request.into_inner();
         let name = request.image.unwrap_or_default().image;
         let reference = Reference::parse(&name);
+        // The message is cut off after 1200 characters.
         let reference = reference
             .map_err(|error| Status::invalid_argument(format!("{:.1200}", error.to_string())))?;
         let of_caller = image::credential(&request.auth.unwrap_or_default(), &reference)?;

@@ -42,6 +42,7 @@ pub(super) fn is_whole_id(id: &str) -> bool {
 pub(super) struct Inventory {
     pub runtime: Arc<dyn Runtime>,
     pub images: ImageStore,
+    /// The node's pods, with their Pod objects and IP addresses.
     pub pods: Pods,
     pub pod_logs: PathBuf,
     /// Limits the number of calls that read concurrently.
@@ -77,6 +78,7 @@ impl Inventory {
     /// Reads a snapshot in which the sandbox with this ID or ID prefix can be looked up. The
     /// snapshot may lack the sandbox's containers.
     pub(super) async fn for_sandbox(&self, prefix: &str) -> Result<Snapshot, Status> {
+        // A full ID of a known pod's sandbox needs only one read. Otherwise, everything is read.
         let mut pods = self.pods.list().into_iter();
         if let Some(view) = pods.find(|view| sandbox_id(&view.uid) == prefix) {
             let snapshot = self.only(Some(view.uid.as_str()), &[]).await?;
@@ -98,6 +100,8 @@ impl Inventory {
         }
     }
 
+    /// Joins the runtime's records with the node's pods and images. The sandboxes come first, so
+    /// that each container can refer to its sandbox.
     fn assemble(
         &self,
         runtime_sandboxes: Vec<caravel_runtime::Sandbox>,
@@ -131,14 +135,17 @@ impl Inventory {
             };
             let sandbox = sandboxes.entry(spec.pod_uid.clone());
             let sandbox = sandbox.or_insert_with(sandbox_from_labels).clone();
+            // The node stored these values as labels when it created the container.
             let label_value = |key: &str| spec.labels.get(key).cloned().unwrap_or_default();
             let name = label_value(label::CONTAINER);
             let attempt = label_value(label::RESTART_COUNT).parse().unwrap_or(0);
             let image_ref = label_value(label::IMAGE_ID);
+            // Each image is looked up once. If it is not found, its reference serves as its ID.
             let image_id = image_ids.entry(image_ref.clone()).or_insert_with(|| {
                 let image = self.images.get(&image_ref).ok().flatten();
                 image.map_or_else(|| image_ref.clone(), |image| image.id)
             });
+            // These are the image's name as the pod's spec has it, and its normalized form.
             let image_asked = label_value(label::REQUESTED_IMAGE);
             let image_name = label_value(label::IMAGE);
             let pod = sandbox.pod.as_deref();
@@ -170,6 +177,8 @@ impl Inventory {
         }
     }
 
+    /// Describes the sandbox of the pod `uid`, without the fields that come from the runtime's
+    /// record of the sandbox.
     fn sandbox(&self, uid: &str, labels: &Labels) -> Sandbox {
         let view = self.pods.by_uid(uid);
         let ips = view.iter().flat_map(|view| [view.ip, view.second_ip]);

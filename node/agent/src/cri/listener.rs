@@ -81,7 +81,7 @@ pub(super) async fn serve(server: Arc<CriServer>) -> Result<(), ListenError> {
                 }
                 Ok((stream, _)) => {
                     let budget = budget.for_another_connection();
-                    connections.spawn( connection(stream, services.clone(), budget));
+                    connections.spawn(connection(stream, services.clone(), budget));
                 }
                 Err(error) => {
                     tracing::warn!(%error, "accepting a CRI connection");
@@ -123,6 +123,7 @@ async fn call(
         return refusal.into_http();
     }
     let is_stream = path.ends_with("/GetContainerEvents");
+    // The services' error type is `Infallible`.
     let Ok(response) = if path.starts_with("/runtime.v1.ImageService/") {
         services.images.call(request).await
     } else {

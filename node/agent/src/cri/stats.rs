@@ -73,15 +73,11 @@ impl StatsReader {
                 containers.extend(self.container(container, deadline).await);
             }
             let pid = snapshot.containers_of(sandbox).find_map(Container::pid);
-            let interfaces = pid
-                .filter(|_| runtime_sandbox.netns.is_some())
-                .map(interfaces);
-            all.push(stats::of_sandbox(
-                sandbox,
-                &sample,
-                interfaces.unwrap_or_default(),
-                containers,
-            ));
+            let interfaces = match pid {
+                Some(pid) if runtime_sandbox.netns.is_some() => interfaces_of(pid),
+                _ => Vec::new(),
+            };
+            all.push(stats::of_sandbox(sandbox, &sample, interfaces, containers));
         }
         all
     }
@@ -91,8 +87,10 @@ impl StatsReader {
         container: &Container,
         deadline: Instant,
     ) -> Option<cri::ContainerStats> {
-        // A container without a PID is not running.
-        container.pid()?;
+        let is_running = container.pid().is_some();
+        if !is_running {
+            return None;
+        }
         let id = container.id();
         let sample = self.sample(id, self.runtime.stats(id).await.ok()?);
         let runtime = self.runtime.clone();
@@ -127,7 +125,7 @@ impl StatsReader {
     }
 }
 
-fn interfaces(pid: i32) -> Vec<cri::InterfaceUsage> {
+fn interfaces_of(pid: i32) -> Vec<cri::InterfaceUsage> {
     let all = network_use::of_process(pid).into_iter();
     let described = all.map(|(name, usage)| cri::InterfaceUsage {
         name,

@@ -203,7 +203,10 @@ fn disconnect_when_stalled(mut session: Session) -> Session {
     let stdout = relay(&mut session.stdout);
     let stderr = relay(&mut session.stderr);
     let exit = session.exit;
-    session.exit = Box::pin(async { Ok(tokio::try_join!(exit, stdout, stderr)?.0) });
+    session.exit = Box::pin(async {
+        let (exit_code, (), ()) = tokio::try_join!(exit, stdout, stderr)?;
+        Ok(exit_code)
+    });
     session
 }
 
@@ -260,8 +263,9 @@ mod tests {
                 exit: Box::pin(async { Ok(0) }),
             });
             let mut stdout = session.stdout;
-            let (bytes, exit) =
-                tokio::join!(read_limited(stdout.take_if(|_| is_read)), session.exit);
+            // An unread stream stays open in `stdout`, as that of a stalled client does.
+            let to_read = if is_read { stdout.take() } else { None };
+            let (bytes, exit) = tokio::join!(read_limited(to_read), session.exit);
             assert_eq!(exit.is_ok(), is_read);
             assert_eq!(bytes.len() as u64, if is_read { length } else { 0 });
         }

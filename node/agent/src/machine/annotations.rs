@@ -39,41 +39,54 @@ pub(crate) struct Annotator {
 }
 
 impl Annotator {
+    /// Patches the Node whenever its cached copy differs from the wanted annotations.
+    ///
+    /// The cache may not show the previous write yet, so that comparison alone can miss a change:
+    ///
+    /// ```text
+    /// wanted   cache   API server
+    /// B        A       A            B is written
+    /// A        A       B            the lagging cache shows no difference, but A must be written
+    /// ```
+    ///
+    /// So if the wanted annotations change within `PERIOD` after a difference was found, they are
+    /// written regardless of the cache.
     pub async fn run(self) -> Infallible {
         self.annotations
             .set(POD_NETWORK, pod_network(self.network_mode));
         let name = &self.node;
         let mut changes = self.annotations.subscribe();
-        let mut changed_after_write = false;
+        let mut may_cache_lag = false;
         loop {
             let wanted = changes.borrow_and_update().clone();
             if let Some(node) = self.nodes.get(&ObjectRef::new(name)) {
-                let has = |key: &str| node.metadata.annotations.as_ref()?.get(key);
-                let differs = wanted.iter().any(|(key, value)| has(key) != value.as_ref());
-                // `differs` compares with the cached Node, which may not show the previous write
-                // yet. So also write if the wanted values changed right after that write.
-                if differs || changed_after_write {
+                let cached = |key: &str| node.metadata.annotations.as_ref()?.get(key);
+                let differs = wanted
+                    .iter()
+                    .any(|(key, value)| cached(key) != value.as_ref());
+                if differs || may_cache_lag {
                     // The supervisor reports a stall if this guard is held for too long.
                     let _stall_guard = caravel_supervisor::busy();
                     let patch = serde_json::json!({"metadata": {"annotations": wanted}});
-                    let (api, params) = (
-                        caravel_client::Api::<Node>::all(self.api.client()),
-                        PatchParams::default(),
-                    );
+                    let node_api = caravel_client::Api::<Node>::all(self.api.client());
+                    let params = PatchParams::default();
                     let written = self
                         .api
-                        .request(api.patch(name, &params, &Patch::Merge(&patch)))
+                        .request(node_api.patch(name, &params, &Patch::Merge(&patch)))
                         .await;
                     if let Err(error) = written {
                         tracing::warn!(%error, "the node's annotations are not written");
                     }
                 }
-                // This stays true only if the wanted values change before the wait below times out.
-                changed_after_write = differs;
+                may_cache_lag = differs;
             }
-            changed_after_write &= tokio::time::timeout(PERIOD, changes.changed())
+            let has_timed_out = tokio::time::timeout(PERIOD, changes.changed())
                 .await
-                .is_ok();
+                .is_err();
+            if has_timed_out {
+                // The cache has had time to catch up with the last write.
+                may_cache_lag = false;
+            }
         }
     }
 }

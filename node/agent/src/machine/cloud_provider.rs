@@ -29,16 +29,16 @@ pub(super) fn prepare(node: &mut Node, own: &[IpAddr]) {
 }
 
 /// Adapts a patch of the Node's status, and keeps the annotation `PROVIDED_NODE_IP` up to date.
-/// `known` is the current Node. `own` has the machine's own IP addresses if the machine has a cloud
+/// `node` is the current Node. `own` has the machine's own IP addresses if the machine has a cloud
 /// provider, and is `None` otherwise.
 ///
 /// With a cloud provider, `status.addresses` is normally removed from the patch, so that the patch
 /// does not overwrite the addresses that the cloud controller has set. The field stays in the patch
 /// if the machine's own addresses have changed, because the cloud controller's addresses are then
 /// outdated too.
-pub(super) fn adapt(patch: &mut Value, known: &Node, own: Option<&[IpAddr]>) {
+pub(super) fn adapt(patch: &mut Value, node: &Node, own: Option<&[IpAddr]>) {
     let wanted = own.map(annotation);
-    let annotations = known.metadata.annotations.as_ref();
+    let annotations = node.metadata.annotations.as_ref();
     let current = annotations.and_then(|all| all.get(PROVIDED_NODE_IP));
     if current != wanted.as_ref() {
         patch["metadata"]["annotations"][PROVIDED_NODE_IP] = wanted.into();
@@ -66,7 +66,7 @@ mod tests {
         let plain = Node::default();
         let untouched = json!({"status": {"addresses": []}});
         let annotated = |value: Value| json!({"metadata": {"annotations": {PROVIDED_NODE_IP: value}}, "status": {"addresses": []}});
-        for (known, own, expected) in [
+        for (node, own, expected) in [
             (&plain, None, untouched.clone()),
             (&plain, Some(old), annotated(json!("192.0.2.1"))),
             (&prepared, Some(old), json!({"status": {}})),
@@ -74,7 +74,7 @@ mod tests {
             (&prepared, None, annotated(Value::Null)),
         ] {
             let mut patch = untouched.clone();
-            adapt(&mut patch, known, own.as_ref().map(|own| &own[..]));
+            adapt(&mut patch, node, own.as_ref().map(|own| &own[..]));
             assert_eq!(patch, expected, "{own:?}");
         }
     }

@@ -79,9 +79,9 @@ mod tests {
                 assert_eq!(failed_reporter(&statuses), None);
                 stop.cancel();
             };
-            tokio::join!(supervise(components, &statuses, stop.clone()), check)
-                .0
-                .unwrap();
+            let (supervised, ()) =
+                tokio::join!(supervise(components, &statuses, stop.clone()), check);
+            supervised.unwrap();
         }
     }
 }

@@ -1,11 +1,8 @@
 //! The node's heartbeat: a Lease in kube-node-lease, renewed every 10 s. An idle node sends nothing
 //! else.
 //!
-//! A *fenced* pod has opted in to run only while the node keeps renewing its Lease. Renewals are
-//! more frequent while such pods run. The *ledger* has each fenced pod's deadline, which every
-//! renewal extends. Its `time_left` is the time until the last of these deadlines. The *enforcer*
-//! is a process outside the daemon that kills the pod if the deadline passes, and can arm a
-//! watchdog device that resets the machine.
+//! A *fenced* pod has opted in to run only while the node keeps renewing its Lease. With such pods,
+//! renewals are more frequent, and each one extends their deadlines.
 //!
 //! The renewer has its own thread and its own connection, so a node that is busy with pods stays
 //! Ready. Follows pkg/kubelet's use of component-helpers/apimachinery/lease.
@@ -52,7 +49,10 @@ pub(crate) struct Renewer {
     pub connector: Arc<dyn Connector>,
     pub period: Duration,
     pub registered: watch::Receiver<bool>,
+    /// The deadline of each fenced pod.
     pub ledger: Arc<Ledger>,
+    /// A process outside the daemon that kills a fenced pod if its deadline passes. It can also arm
+    /// a watchdog device that resets the machine.
     pub enforcer: Arc<dyn Enforcer>,
     pub heartbeat: Arc<Mutex<Heartbeat>>,
     pub statuses: Statuses,
@@ -73,6 +73,8 @@ impl Renewer {
         // the registration keeps such a clone from renewing the original's Lease. A node with
         // running fenced pods does not wait, because it must renew immediately. It cannot be a
         // clone, since no deadline survives a boot.
+        //
+        // `time_left` is the time until the last of the fenced pods' deadlines.
         if self.ledger.time_left().is_zero() {
             _ = self
                 .registered
@@ -103,17 +105,18 @@ impl Renewer {
             self.heartbeat
                 .lock()
                 .record(failures == 0, std::time::Instant::now());
-            // With fenced pods, pause for at most the shorter renewal period of fencing. While a
-            // deadline is still running, also keep the back-off short.
-            let pause = if self.ledger.is_empty() {
+            let delay = if self.ledger.is_empty() {
+                // There are no fenced pods.
                 pause(period, failures)
             } else if self.ledger.time_left().is_zero() {
+                // All deadlines have passed. Pause for at most the shorter period of fencing.
                 pause(period, failures).min(self.ledger.settings().period())
             } else {
+                // A renewal can still save a pod, so the back-off also stops growing at 400 ms.
                 pause(period, failures.min(2)).min(self.ledger.settings().period())
             };
             // The pause ends early if a fenced pod needs a renewal before it can start.
-            _ = tokio::time::timeout(pause, self.ledger.until_urgent()).await;
+            _ = tokio::time::timeout(delay, self.ledger.until_urgent()).await;
         }
     }
 
@@ -131,13 +134,15 @@ impl Renewer {
         }
     }
 
+    /// Makes one attempt to renew. Returns the stored Lease, or `None` after a failure. `last` is
+    /// the Lease from the last success, and `failures` counts the failures since then.
     async fn try_renew(&self, api: &Api, last: Option<&Lease>, failures: u32) -> Option<Lease> {
         // The supervisor reports a stall if this guard is held for too long. That cannot happen
         // merely because a server is slow, since each request has a deadline.
         let _stall_guard = busy();
         // The enforcer runs only while there are fenced pods. `ensure` starts it if necessary, and
         // returns the watchdog's timeout, which is zero without a watchdog.
-        let watchdog = if self.ledger.is_empty() {
+        let enforcement = if self.ledger.is_empty() {
             self.enforcer.dismiss();
             Ok(None)
         } else {
@@ -149,12 +154,12 @@ impl Renewer {
             tracing::warn!("lease not renewed: the component {name} is down");
             return None;
         }
-        let renewed = if let Ok(Some(watchdog)) = watchdog {
+        let renewed = if let Ok(Some(watchdog_timeout)) = enforcement {
             let renewal = FencedRenewal {
                 api,
                 node: &self.node,
                 ledger: &self.ledger,
-                watchdog,
+                watchdog: watchdog_timeout,
                 timeout: self
                     .ledger
                     .settings()
@@ -163,15 +168,18 @@ impl Renewer {
             let version = last.and_then(|lease| lease.metadata.resource_version.clone());
             Box::pin(renewal.run(version)).await
         } else {
+            // There are no fenced pods, or their enforcer does not run. No deadline is extended.
             renew(api, &self.node, last).await
         };
         // Tell the fenced pods that this attempt is over, and why it failed if it did.
-        let problem = watchdog
-            .inspect_err(|error| tracing::error!(%error, "fenced pods cannot run"))
-            .err();
-        let problem = problem.map(|error| error.to_string());
-        self.ledger
-            .finish(problem.or(renewed.as_ref().err().map(message)));
+        let problem = match enforcement {
+            Err(error) => {
+                tracing::error!(%error, "fenced pods cannot run");
+                Some(error.to_string())
+            }
+            Ok(_) => renewed.as_ref().err().map(message),
+        };
+        self.ledger.finish(problem);
         renewed
             .inspect_err(|error| tracing::warn!(%error, "lease not renewed"))
             .ok()
@@ -202,16 +210,15 @@ async fn renew(api: &Api, name: &str, last: Option<&Lease>) -> kube::Result<Leas
     let leases = api.namespaced::<Lease>(NAMESPACE);
     let spec = spec(name, time::now_micro());
     let mut patch = serde_json::json!({"spec": spec});
-    if last
-        .and_then(|lease| lease.metadata.annotations.as_ref()?.get(Coverage::KEY))
-        .is_some()
-    {
+    let annotations = last.and_then(|lease| lease.metadata.annotations.as_ref());
+    if annotations.is_some_and(|annotations| annotations.contains_key(Coverage::KEY)) {
         patch["metadata"] = serde_json::json!({"annotations": {Coverage::KEY: null}});
     }
     match api
         .heartbeat(leases.patch(name, &PatchParams::default(), &Patch::Merge(&patch)))
         .await
     {
+        // The Lease does not exist, so it is created.
         Err(error) if code(&error) == Some(404) => {
             // The owner must be the current Node, or the Lease would be garbage collected.
             let nodes = caravel_client::Api::<Node>::all(api.client());

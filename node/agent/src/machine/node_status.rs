@@ -163,21 +163,27 @@ pub(crate) fn status(
 /// addresses of a dual-stack node have the same type.
 ///
 /// `sets_external` is whether this node is configured with external IPs. The annotation
-/// `SETS_EXTERNAL_IP` records this on the Node. If the setting is later removed, the annotation
-/// shows that the external IPs are the node's own and must be removed too. External IPs that a
-/// cloud controller has added to a node without the setting are kept.
+/// `SETS_EXTERNAL_IP` records this on the Node, and so tells who added the Node's `ExternalIP`
+/// addresses:
+///
+/// ```text
+/// configured   annotated   the Node's ExternalIP addresses
+/// yes          either      are replaced by the configured ones
+/// no           yes         are left from an earlier configuration, and are removed
+/// no           no          come from another client, such as a cloud controller, and are kept
+/// ```
 pub(crate) fn replace_addresses(patch: &mut serde_json::Value, known: &Node, sets_external: bool) {
     let annotations = known.metadata.annotations.as_ref();
     let has_set_external = annotations.is_some_and(|all| all.contains_key(SETS_EXTERNAL_IP));
     if sets_external != has_set_external {
         patch["metadata"]["annotations"][SETS_EXTERNAL_IP] = sets_external.then_some("true").into();
     }
-    let known = known
+    let current = known
         .status
         .iter()
         .flat_map(|status| &status.addresses)
         .flatten();
-    let foreign = known.filter(|address| match address.type_.as_str() {
+    let foreign = current.filter(|address| match address.type_.as_str() {
         "InternalIP" | "Hostname" => false,
         "ExternalIP" => !sets_external && !has_set_external,
         _ => true,
@@ -238,6 +244,7 @@ fn conditions(health: &Health, known: &Node, now: Timestamp) -> Vec<NodeConditio
         )
     };
     let problems = health.message();
+    // Each entry has a condition's type, whether the condition is true, and its reason and message.
     let verdicts = [
         pressure(
             "MemoryPressure",
@@ -285,6 +292,7 @@ fn conditions(health: &Health, known: &Node, now: Timestamp) -> Vec<NodeConditio
         .and_then(|status| status.conditions.as_ref());
     let condition = |(kind, is_true, [reason, message]): (&str, bool, [&str; 2])| {
         let status = if is_true { "True" } else { "False" };
+        // A condition whose status has not changed keeps its transition time.
         let unchanged = before.and_then(|all| {
             all.iter()
                 .find(|old| old.type_ == kind && old.status == status)
@@ -321,6 +329,7 @@ mod tests {
         let health = &Health::default();
         type Change = fn(&mut Vec<NodeCondition>);
         // Each case has a label, a change to the conditions, and whether the Node still matches.
+        // The conditions are MemoryPressure, DiskPressure, PIDPressure and Ready, in this order.
         let cases: [(&str, Change, bool); 5] = [
             ("unchanged", |_| {}, true),
             (

@@ -48,10 +48,11 @@ pub fn close_directories(config: &NodeConfig) -> anyhow::Result<()> {
 fn restrict(directory: &Path, allowed: u32) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     let mode = fs::metadata(directory)?.permissions().mode() & 0o7777;
-    if mode & !allowed == 0 {
+    let restricted = mode & allowed;
+    if restricted == mode {
         return Ok(());
     }
-    fs::set_permissions(directory, Permissions::from_mode(mode & allowed))
+    fs::set_permissions(directory, Permissions::from_mode(restricted))
 }
 
 #[cfg(test)]

@@ -32,9 +32,11 @@ pub(super) async fn find<F: Future<Output = kube::Result<()>>>(
         return refused;
     }
     for (key, value) in suspects {
-        let mut labels = others.clone();
-        labels.insert(key.clone(), value);
-        if let Some(error) = dry_run(labels).await.err().filter(is_refusal) {
+        let mut with_suspect = others.clone();
+        with_suspect.insert(key.clone(), value);
+        if let Err(error) = dry_run(with_suspect).await
+            && is_refusal(&error)
+        {
             refused.push((key, error));
         }
     }
@@ -69,7 +71,9 @@ mod tests {
             (403, vec![ROLE], vec![ROLE]),
             (422, vec!["worker"], vec!["worker"]),
             (403, vec![ROLE, "worker"], vec![ROLE, "worker"]),
+            // `team` is not a suspect.
             (403, vec!["team"], vec![]),
+            // A server error is not a refusal.
             (503, vec![ROLE], vec![]),
         ] {
             let dry_run = |labels: Labels| {

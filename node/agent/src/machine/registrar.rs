@@ -1,4 +1,5 @@
-//! Creates this machine's Node object, or updates the labels of an existing one. Upstream: pkg/kubelet/kubelet_node_status.go.
+//! Creates this machine's Node object, or updates the labels of an existing one.
+//! Upstream: pkg/kubelet/kubelet_node_status.go.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +21,8 @@ use super::{clone_guard, cloud_provider, node_status};
 use crate::config::NodeConfig;
 
 const RETRY: Duration = Duration::from_secs(1);
+const NOT_FOUND: u16 = 404;
+const ALREADY_EXISTS: u16 = 409;
 
 #[derive(Clone)]
 pub(crate) struct Registrar {
@@ -89,14 +92,14 @@ impl Registrar {
         let nodes = caravel_client::Api::<Node>::all(self.api.client());
         let name = &self.config.name;
         let node = match self.api.request(nodes.get(name)).await {
-            Err(error) if code(&error) == Some(404) => {
+            Err(error) if code(&error) == Some(NOT_FOUND) => {
                 let node = self.new_node(labels);
                 match self
                     .api
                     .request(nodes.create(&PostParams::default(), &node))
                     .await
                 {
-                    Err(error) if code(&error) == Some(409) => {
+                    Err(error) if code(&error) == Some(ALREADY_EXISTS) => {
                         self.api.request(nodes.get(name)).await?
                     }
                     created => created?,
@@ -160,7 +163,8 @@ impl Registrar {
             .into_iter()
             .filter_map(|(key, value)| Some((key.to_owned(), value?)));
         let mut status = node_status::initial(&self.config, &self.machine, &self.health.borrow());
-        // If the Node was deleted while volumes were mounted, the new one must still list them as in use.
+        // If the Node was deleted while volumes were mounted, the new one must still list them as
+        // in use.
         let in_use = Vec::from_iter(self.csi.in_use());
         status.volumes_in_use = (!in_use.is_empty()).then_some(in_use);
         let mut node = Node {

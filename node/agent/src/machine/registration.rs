@@ -33,17 +33,21 @@ pub(crate) struct Registration {
 }
 
 impl Registration {
+    /// Registers the node, and then sets `registered`. While the node is standalone,
+    /// `serve_static_pods` runs alongside the registration.
     pub async fn run(self) {
+        // This future retries until the node is registered. If that takes longer than
+        // `WAIT_FOR_SERVER`, it marks the node as standalone and keeps trying.
         let register = async {
-            let mut registering = Box::pin(self.registrar.register());
-            let node = match tokio::time::timeout(WAIT_FOR_SERVER, &mut registering).await {
+            let mut attempts = Box::pin(self.registrar.register());
+            let node = match tokio::time::timeout(WAIT_FOR_SERVER, &mut attempts).await {
                 Ok(node) => node,
                 Err(_) => {
                     tracing::warn!(
                         "no server has registered this node yet: starting its static pods"
                     );
                     self.connectivity.set_standalone(true);
-                    registering.await
+                    attempts.await
                 }
             };
             self.node.send_replace(node);
@@ -52,9 +56,11 @@ impl Registration {
         let mut register = Box::pin(register);
         tokio::select! {
             biased;
+            // `register` has marked the node as standalone, and continues from where it is.
             () = self.connectivity.until_standalone() => {
                 tokio::join!(register, self.serve_static_pods());
             }
+            // The node was registered in time.
             () = &mut register => {}
         }
         // An offline node has only talked to its local cache of the API, not to an API server.

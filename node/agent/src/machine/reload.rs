@@ -40,6 +40,8 @@ impl ImageFiles {
     }
 }
 
+/// Runs a round after each inotify event, and at least every `PERIOD`. An event only wakes the
+/// loop. Changes are detected by comparing the files' sizes and modification times.
 async fn follow(inputs: ImageFiles) -> Infallible {
     let ImageFiles {
         node,
@@ -49,42 +51,35 @@ async fn follow(inputs: ImageFiles) -> Infallible {
         directories,
         imported,
     } = inputs;
-    let events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok();
-    let events = events.and_then(|descriptor| caravel_runtime::async_fd(descriptor).ok());
+    // Without inotify, the loop only polls.
+    let notifier = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok();
+    let notifier = notifier.and_then(|descriptor| caravel_runtime::async_fd(descriptor).ok());
     let (mut loaded_version, mut imported_listing) = (None, None);
     // A `Warning` is shown to the administrator until it is dropped.
     let mut registries_warning = None;
     // Whether `registries.yaml` names a missing file. If so, it is loaded again in every round.
-    let mut lacks_files = false;
+    let mut names_missing_file = false;
     let mut archive_warnings = Vec::new();
     loop {
-        let watched = directories.iter().map(PathBuf::as_path);
-        for (events, directory) in events
-            .iter()
-            .cycle()
-            .zip(watched.chain(registries.parent()))
-        {
-            let flags = WatchFlags::CLOSE_WRITE | WatchFlags::MOVE | WatchFlags::DELETE;
-            let _ = inotify::add_watch(events.get_ref(), directory, flags);
+        // Step 1: add the watches. This is repeated, because a directory may have appeared.
+        if let Some(notifier) = &notifier {
+            let archives = directories.iter().map(PathBuf::as_path);
+            add_watches(notifier, archives.chain(registries.parent()));
         }
-        let current = Some(version(&registries));
-        if loaded_version != current || std::mem::take(&mut lacks_files) {
-            loaded_version = current;
+        // Step 2: load `registries.yaml` if it has changed.
+        let current_version = Some(version(&registries));
+        let has_changed = loaded_version != current_version;
+        if has_changed || names_missing_file {
+            if !has_changed {
+                // This round is the retry. A successful load decides whether another is needed.
+                names_missing_file = false;
+            }
+            loaded_version = current_version;
             drop(registries_warning.take());
             match Registries::load(&registries) {
                 Ok(valid) => {
-                    registries_warning = valid.missing_files().first().map(|path| {
-                        let message = format!(
-                            "{} names {}, which does not exist",
-                            registries.display(),
-                            path.display()
-                        );
-                        Warning::problem(
-                            message,
-                            "create the file, or correct its path: pulls from that registry fail",
-                        )
-                    });
-                    lacks_files = registries_warning.is_some();
+                    registries_warning = missing_file_warning(&registries, &valid);
+                    names_missing_file = registries_warning.is_some();
                     images.set_registries(valid);
                 }
                 Err(error) => {
@@ -98,19 +93,39 @@ async fn follow(inputs: ImageFiles) -> Infallible {
                 }
             }
         }
-        // The archives are also imported again when image sharing between nodes is turned on or
-        // off.
-        let current = Some((listing(&directories), images.is_sharing()));
-        if imported_listing != current {
-            imported_listing = current;
+        // Step 3: import the archives if any has changed, or if image sharing between nodes was
+        // turned on or off.
+        let current_listing = Some((listing(&directories), images.is_sharing()));
+        if imported_listing != current_listing {
+            imported_listing = current_listing;
             let failed = import(&images, &directories).await;
             archive_warnings.clear();
             archive_warnings.extend(failed);
             imported.send_replace(true);
         }
-        let _ = tokio::time::timeout(PERIOD, next_event(events.as_ref())).await;
+        let _ = tokio::time::timeout(PERIOD, next_event(notifier.as_ref())).await;
         tokio::time::sleep(DEBOUNCE).await;
     }
+}
+
+fn add_watches<'a>(notifier: &AsyncFd<OwnedFd>, directories: impl Iterator<Item = &'a Path>) {
+    let flags = WatchFlags::CLOSE_WRITE | WatchFlags::MOVE | WatchFlags::DELETE;
+    for directory in directories {
+        let _ = inotify::add_watch(notifier.get_ref(), directory, flags);
+    }
+}
+
+/// Returns a warning if `registries`, which was loaded from `path`, names a missing file.
+fn missing_file_warning(path: &Path, registries: &Registries) -> Option<Warning> {
+    let missing_files = registries.missing_files();
+    let missing = missing_files.first()?;
+    let message = format!(
+        "{} names {}, which does not exist",
+        path.display(),
+        missing.display()
+    );
+    let remedy = "create the file, or correct its path: pulls from that registry fail";
+    Some(Warning::problem(message, remedy))
 }
 
 /// Returns a warning for each archive that is not imported.
@@ -119,8 +134,8 @@ async fn import(images: &ImageStore, directories: &[PathBuf]) -> Vec<Warning> {
     for directory in directories {
         for result in images.import_directory(directory).await {
             match result {
-                Ok(images) => {
-                    tracing::info!(images = ?images.iter().flat_map(|image| &image.references).collect::<Vec<_>>(), "imported")
+                Ok(imported) => {
+                    tracing::info!(images = ?imported.iter().flat_map(|image| &image.references).collect::<Vec<_>>(), "imported")
                 }
                 Err(error) => {
                     tracing::error!(%error, "archive not imported");
@@ -133,12 +148,13 @@ async fn import(images: &ImageStore, directories: &[PathBuf]) -> Vec<Warning> {
     warnings
 }
 
-async fn next_event(events: Option<&AsyncFd<OwnedFd>>) {
-    if let Some(events) = events
-        && let Ok(mut ready) = events.readable().await
+/// Waits for inotify events, and discards them. Never returns if inotify is unavailable.
+async fn next_event(notifier: Option<&AsyncFd<OwnedFd>>) {
+    if let Some(notifier) = notifier
+        && let Ok(mut ready) = notifier.readable().await
     {
         ready.clear_ready();
-        while rustix::io::read(events.get_ref(), &mut [0; 4096]).is_ok_and(|read| read > 0) {}
+        while rustix::io::read(notifier.get_ref(), &mut [0; 4096]).is_ok_and(|read| read > 0) {}
         return;
     }
     std::future::pending().await
@@ -152,6 +168,7 @@ fn version(file: &Path) -> Version {
     Some((metadata.len(), metadata.modified().ok()?))
 }
 
+/// The version of every file in the directories. Unreadable directories are skipped.
 fn listing(directories: &[PathBuf]) -> Vec<(Version, PathBuf)> {
     let entries = directories.iter().flat_map(std::fs::read_dir).flatten();
     let paths = entries.flatten().map(|entry| entry.path());

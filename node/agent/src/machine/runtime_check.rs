@@ -39,26 +39,34 @@ impl RuntimeCheck {
     /// must not remove its pods from their Services.
     pub async fn run(self) -> Infallible {
         let sandboxes = self.runtime.sandboxes().await;
-        if sandboxes.is_ok_and(|sandboxes| !sandboxes.is_empty()) {
+        let has_sandboxes = sandboxes.is_ok_and(|sandboxes| !sandboxes.is_empty());
+        if has_sandboxes {
             self.checked.send_replace(true);
         }
         // A node that is known to run containers tolerates a few failures. Any other node is
         // NotReady after the first failure.
         let has_run_containers =
             *self.checked.borrow() && !self.health.borrow().problems.contains_key(&Part::Runtime);
-        let mut failures = if has_run_containers {
-            0
-        } else {
+        let mut failures_to_not_ready = if has_run_containers {
             FAILURE_THRESHOLD
+        } else {
+            1
         };
+        let mut failures = 0;
         loop {
-            let problem = problem(&*self.runtime, &self.runtimes_dir).await;
-            failures = problem.as_ref().map_or(0, |_| failures + 1);
-            health::report(
-                &self.health,
-                Part::Runtime,
-                problem.filter(|_| failures >= FAILURE_THRESHOLD),
-            );
+            let problem = run_trial(&*self.runtime, &self.runtimes_dir).await;
+            if problem.is_some() {
+                failures += 1;
+            } else {
+                failures = 0;
+                failures_to_not_ready = FAILURE_THRESHOLD;
+            }
+            let reported = if failures >= failures_to_not_ready {
+                problem
+            } else {
+                None
+            };
+            health::report(&self.health, Part::Runtime, reported);
             self.checked.send_replace(true);
             if failures == 0 {
                 tokio::time::sleep(COOLDOWN).await;
@@ -71,7 +79,7 @@ impl RuntimeCheck {
 }
 
 /// Runs one trial, and returns the NotReady message if it fails.
-async fn problem(runtime: &dyn Runtime, runtimes_dir: &Path) -> Option<String> {
+async fn run_trial(runtime: &dyn Runtime, runtimes_dir: &Path) -> Option<String> {
     // The supervisor reports a stall if this guard is held for too long.
     let _stall_guard = caravel_supervisor::busy();
     // If `runtimes_dir` configures an external OCI runtime as the default, the trial only tests

@@ -1,10 +1,11 @@
 //! Graceful node shutdown: stops pods in order of priority, lowest first, within one time budget.
 //!
-//! Upstream (`pkg/kubelet/nodeshutdown`) fails every pod. We fail only the pods that never restart,
-//! and those that a built-in controller replaces. The other pods are *suspended*: they are stopped
-//! now and run again after the boot. A node can keep an *offline cache* of API objects, in order to
-//! run its pods without an API server. Such a node also suspends the pods that a controller would
-//! replace, because the control plane may be unreachable after the boot.
+//! The pods of one priority form a *group*. For each group, `stop_pods` chooses a grace period,
+//! requests the stops, waits for them, and unmounts the CSI volumes. It then waits until the API
+//! server has the final statuses.
+//!
+//! Upstream (`pkg/kubelet/nodeshutdown`) fails every pod. Caravel *suspends* some instead: they are
+//! stopped now and run again after the boot. `stop_request` has the rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,7 +15,6 @@ use caravel_node_plugins::Csi;
 use caravel_node_state::health::{self, Health, Part};
 use caravel_node_state::phrases::SHUTTING_DOWN;
 use caravel_node_state::pods::{PodView, Pods, is_static};
-use caravel_pod::spec::priority;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -61,48 +61,64 @@ impl GracefulShutdown {
         let problem = SHUTTING_DOWN.to_owned();
         health::report(&self.health, Part::Shutdown, Some(problem));
         let deadline = Instant::now() + budget;
-        let mut stopped = BTreeSet::new();
-        let has_cache = !matches!(self.offline, OfflineMode::Disabled);
+        let mut stopping_uids = BTreeSet::new();
+        // Each round lists the remaining pods again, and stops the group with the lowest priority.
         loop {
-            let mut by_priority: BTreeMap<i32, Vec<Arc<PodView>>> = BTreeMap::new();
-            for view in self.pods.list() {
-                if !stopped.contains(&view.uid) {
-                    let priority = view.pod.spec.as_ref().map_or(0, priority);
-                    by_priority.entry(priority).or_default().push(view);
-                }
-            }
-            let wanted: Vec<i64> = by_priority
-                .values()
-                .map(|group| longest_grace(group))
-                .collect();
-            let Some((priority, group)) = by_priority.pop_first() else {
+            let mut groups = self.groups_except(&stopping_uids);
+            let wanted: Vec<i64> = groups.values().map(|group| longest_grace(group)).collect();
+            let Some((priority, group)) = groups.pop_first() else {
                 break;
             };
             let left = deadline.saturating_duration_since(Instant::now());
             let grace = grace_for_next_group(left.as_secs_f64().round() as i64, &wanted);
             tracing::info!(priority, pods = group.len(), grace, "stopping pods");
             for view in &group {
-                stopped.insert(view.uid.clone());
-                let stop_request = stop_request(&view.pod, grace, has_cache);
-                self.stop_requests
-                    .send_modify(|all| drop(all.insert(view.uid.clone(), stop_request)));
+                stopping_uids.insert(view.uid.clone());
+                self.request_stop(view, grace);
             }
-            let until = Instant::now() + Duration::from_secs(grace.unsigned_abs());
-            // `stopped` has the pods that were told to stop. Wait until none of them has a running
-            // container.
-            let has_stopped = |view: &PodView| !stopped.contains(&view.uid) || !view.runs;
-            self.wait_for_all(until.min(deadline) + SLACK, has_stopped)
+            let grace_end = Instant::now() + Duration::from_secs(grace.unsigned_abs());
+            // Wait until none of the pods that were told to stop has a running container.
+            let is_settled = |view: &PodView| !stopping_uids.contains(&view.uid) || !view.runs;
+            self.wait_for_all(grace_end.min(deadline) + SLACK, is_settled)
                 .await;
-            // Unmount now, while the CSI drivers' pods still run. They have a higher priority, so they are stopped later.
-            let until = (Instant::now() + UNMOUNT_TIMEOUT).min(deadline + SLACK);
-            let unmounted = futures::future::join_all(group.iter().map(|view| self.unmount(view)));
-            let _ = tokio::time::timeout_at(until, unmounted).await;
+            // Unmount now, while the CSI drivers' pods still run. They have a higher priority, so
+            // they are stopped later.
+            let unmount_deadline = (Instant::now() + UNMOUNT_TIMEOUT).min(deadline + SLACK);
+            let unmounts = futures::future::join_all(group.iter().map(|view| self.unmount(view)));
+            let _ = tokio::time::timeout_at(unmount_deadline, unmounts).await;
         }
         // A node that runs from its offline cache has no API server to report to.
-        if matches!(self.offline, OfflineMode::Active(_)) {
-            return;
+        if !matches!(self.offline, OfflineMode::Active(_)) {
+            self.wait_until_reported().await;
         }
-        // Wait until the API server has each pod's final status, and then the Node's condition.
+    }
+
+    /// Groups the node's pods by priority, leaving out those with one of these UIDs.
+    fn groups_except(&self, uids: &BTreeSet<String>) -> BTreeMap<i32, Vec<Arc<PodView>>> {
+        let mut groups: BTreeMap<i32, Vec<Arc<PodView>>> = BTreeMap::new();
+        for view in self.pods.list() {
+            if !uids.contains(&view.uid) {
+                let priority = view
+                    .pod
+                    .spec
+                    .as_ref()
+                    .map_or(0, caravel_pod::spec::priority);
+                groups.entry(priority).or_default().push(view);
+            }
+        }
+        groups
+    }
+
+    fn request_stop(&self, view: &PodView, grace: i64) {
+        let has_offline_cache = !matches!(self.offline, OfflineMode::Disabled);
+        let request = stop_request(&view.pod, grace, has_offline_cache);
+        self.stop_requests.send_modify(|requests| {
+            requests.insert(view.uid.clone(), request);
+        });
+    }
+
+    /// Waits until the API server has each pod's final status, and then the Node's condition.
+    async fn wait_until_reported(&self) {
         let is_reported = |view: &PodView| !view.runs && view.reported;
         let until = Instant::now() + REPORT_TIMEOUT;
         self.wait_for_all(until, is_reported).await;
@@ -110,6 +126,7 @@ impl GracefulShutdown {
         let _ = tokio::time::timeout_at(until, node.wait_for(Health::is_shutting_down)).await;
     }
 
+    /// Unmounts the pod's CSI volumes, unless one of its containers still runs.
     async fn unmount(&self, view: &PodView) {
         if self
             .pods
@@ -139,6 +156,13 @@ fn longest_grace(group: &[Arc<PodView>]) -> i64 {
 /// Returns the grace period for the next priority group. `wanted` has the seconds that each
 /// remaining group wants, and `left` is the remaining budget. The next group gets the budget minus
 /// what the later groups want, but at least an equal share, and never more than it wants.
+///
+/// ```text
+/// left   wanted         result
+/// 90     [30]           30       no more than it wants
+/// 90     [3600, 10]     80       the later group keeps its 10
+/// 90     [3600, 3600]   45       an equal share
+/// ```
 fn grace_for_next_group(left: i64, wanted: &[i64]) -> i64 {
     let Some((first, later)) = wanted.split_first() else {
         return 0;
@@ -151,14 +175,23 @@ fn grace_for_next_group(left: i64, wanted: &[i64]) -> i64 {
     left.saturating_sub(reserved).max(equal).min(*first)
 }
 
-/// Decides whether the pod is suspended or failed.
+/// Decides whether the pod is suspended or failed. The first rule that matches applies:
+///
+/// 1. A static pod is suspended.
+/// 2. A pod with `restartPolicy: Never` fails.
+/// 3. A pod that a built-in controller replaces fails, unless the node has an *offline cache*. That
+///    is a copy of API objects from which the node can run its pods without an API server. Such a
+///    node keeps its pods, because the control plane may be unreachable after the boot.
+/// 4. Any other pod is suspended.
 fn stop_request(pod: &Pod, grace: i64, has_offline_cache: bool) -> StopRequest {
     let policy = pod
         .spec
         .as_ref()
         .and_then(|spec| spec.restart_policy.as_deref());
     let is_static_pod = pod.metadata.uid.as_deref().is_some_and(is_static);
-    if is_static_pod || (has_offline_cache || !is_replaced(pod)) && policy != Some("Never") {
+    let is_left_to_controller = || !has_offline_cache && is_replaced(pod);
+    let runs_after_boot = is_static_pod || (!is_left_to_controller() && policy != Some("Never"));
+    if runs_after_boot {
         return StopRequest::Suspend(grace);
     }
     StopRequest::Terminate(Termination {

@@ -1,7 +1,8 @@
 //! Writes the Node's status: when the node's state changes, when another client has overwritten the
 //! status, and at long intervals otherwise.
 //!
-//! Never removes a label, taint or condition that somebody else set. Upstream: pkg/kubelet/kubelet_node_status.go.
+//! Never removes a label, taint or condition that somebody else set.
+//! Upstream: pkg/kubelet/kubelet_node_status.go.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -17,7 +18,7 @@ use caravel_node_state::api::{Api, code};
 use caravel_node_state::events::{Events, Kind};
 use caravel_node_state::health::Health;
 use caravel_node_state::machine::{Machine, MachineInfo};
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Node, NodeStatus};
 use kube::api::{Patch, PatchParams};
 use kube::runtime::reflector::{ObjectRef, Store};
 use tokio::sync::watch;
@@ -32,7 +33,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How often the machine's state is read.
 const PERIOD: Duration = Duration::from_secs(10);
 /// How often the cached Node is checked, which needs no API request.
-const WATCH_PERIOD: Duration = Duration::from_secs(1);
+const CACHE_CHECK_PERIOD: Duration = Duration::from_secs(1);
 /// The delay after a change of devices. It batches the updates of a device plugin that reports
 /// changes continuously.
 const DEVICE_DEBOUNCE: Duration = Duration::from_millis(250);
@@ -76,66 +77,110 @@ impl Observed {
     }
 }
 
+/// The stored Node as far as this task knows it, and the last write to it.
+struct Tracker {
+    /// The response to the last write, or a version from the watch cache.
+    node: Node,
+    /// The inputs of the last write. If it is `None`, the status must be written.
+    written_inputs: Option<Observed>,
+    /// The status in the response to the last write, and the time of that response.
+    written_status: Option<NodeStatus>,
+    written_at: Instant,
+    /// Whether the watch cache had the Node at the last check.
+    was_cached: bool,
+    /// The version from the watch cache that last replaced `node`.
+    last_adopted: Option<Arc<Node>>,
+}
+
+impl Tracker {
+    fn new(node: Node) -> Self {
+        Self {
+            written_inputs: None,
+            written_status: node.status.clone(),
+            written_at: Instant::now(),
+            was_cached: false,
+            last_adopted: None,
+            node,
+        }
+    }
+
+    /// Replaces `node` with the version from the watch cache, if that is more current. Each version
+    /// is adopted at most once.
+    fn adopt_if_current(&mut self, cached: Arc<Node>) {
+        if let Some(adopted) = &self.last_adopted
+            && Arc::ptr_eq(adopted, &cached)
+        {
+            return;
+        }
+        // A version that is still older a whole `PERIOD` after the last write is current too,
+        // because the datastore was then restored from a backup.
+        if revision(&cached) > revision(&self.node) || self.written_at.elapsed() >= PERIOD {
+            self.node = (*cached).clone();
+            self.last_adopted = Some(cached);
+        }
+    }
+
+    fn record_write(&mut self, response: Node, inputs: Observed) {
+        self.node = response;
+        self.written_status.clone_from(&self.node.status);
+        self.written_at = Instant::now();
+        self.written_inputs = Some(inputs);
+    }
+
+    fn have_inputs_changed(&self, observed: &Observed) -> bool {
+        self.written_inputs
+            .as_ref()
+            .is_none_or(|written| written.differs(observed))
+    }
+
+    /// Whether another client has changed the fields that this node writes.
+    fn was_overwritten(&self, health: &Health) -> bool {
+        let are_fields_intact = node_status::equal_except_conditions_and_volumes(
+            self.node.status.as_ref(),
+            self.written_status.as_ref(),
+        );
+        !are_fields_intact || !node_status::has_conditions_of(&self.node, health)
+    }
+}
+
 impl StatusReporter {
+    /// Repeats these steps:
+    ///
+    /// 1. Read the machine's state.
+    /// 2. Check the Node in the watch cache.
+    /// 3. Write the status if that is needed.
+    /// 4. Wait for a change, or for `PERIOD`.
     pub async fn run(mut self) -> Infallible {
-        let mut node = self.registered_node.borrow().clone();
-        if !self.has_started.swap(true, Ordering::Relaxed) {
+        let node = self.registered_node.borrow().clone();
+        let is_first_run = !self.has_started.swap(true, Ordering::Relaxed);
+        if is_first_run {
             self.start(&node).await;
         }
-        let mut last_written: Option<Observed> = None;
-        let mut was_cached = false;
-        // The status in the response to the last write, and the time of that response.
-        let mut stored = node.status.clone();
-        let mut written_at = Instant::now();
-        // The version from the watch cache that last replaced `node`.
-        let mut last_adopted: Option<Arc<Node>> = None;
-        let mut devices = self.devices.counts();
+        let mut tracker = Tracker::new(node);
+        let mut device_counts = self.devices.counts();
         loop {
             // The supervisor reports a stall if this guard is held for too long.
             let stall_guard = caravel_supervisor::busy();
-            devices.mark_unchanged();
+            device_counts.mark_unchanged();
             let observed = self.observe().await;
-            let watched = self.nodes.get(&ObjectRef::new(&self.config.name));
-            // If the Node has left the cache, write anyway: a 404 confirms the deletion, and the node then registers again.
-            let is_deleted = was_cached && watched.is_none();
-            was_cached = watched.is_some();
-            // Replace `node` with the watched Node if the watched one is newer. Also do so if it is
-            // still older a whole `PERIOD` after the last write, which means that the datastore was
-            // restored from a backup.
-            if let Some(watched) = watched
-                && last_adopted
-                    .as_ref()
-                    .is_none_or(|known| !Arc::ptr_eq(known, &watched))
-                && (revision(&watched) > revision(&node) || written_at.elapsed() >= PERIOD)
-            {
-                node = (*watched).clone();
-                last_adopted = Some(watched);
+
+            let cached = self.nodes.get(&ObjectRef::new(&self.config.name));
+            let has_left_cache = tracker.was_cached && cached.is_none();
+            tracker.was_cached = cached.is_some();
+            if let Some(cached) = cached {
+                tracker.adopt_if_current(cached);
             }
-            if is_deleted
-                || last_written
-                    .as_ref()
-                    .is_none_or(|last| last.differs(&observed))
-                || !node_status::equal_except_conditions_and_volumes(
-                    node.status.as_ref(),
-                    stored.as_ref(),
-                )
-                || !node_status::has_conditions_of(&node, &observed.health)
-                || !self.extended_resource_changes(&node).is_empty()
-                || written_at.elapsed() >= self.config.status_report
-            {
-                match Box::pin(self.write(&node, &observed)).await {
-                    Ok(written) => {
-                        node = written;
-                        stored.clone_from(&node.status);
-                        written_at = Instant::now();
-                        last_written = Some(observed);
-                    }
+
+            // A Node that has left the cache is probably deleted, which a write confirms with 404.
+            if has_left_cache || self.needs_write(&tracker, &observed) {
+                match Box::pin(self.write(&tracker.node, &observed)).await {
+                    Ok(response) => tracker.record_write(response, observed),
                     Err(error) => {
                         drop(stall_guard);
                         tracing::warn!(%error, "node status not written");
                         if code(&error) == Some(404) {
-                            node = self.registrar.register().await;
-                            last_written = None;
+                            tracker.node = self.registrar.register().await;
+                            tracker.written_inputs = None;
                         }
                         sleep(RETRY_DELAY).await;
                         continue;
@@ -143,16 +188,25 @@ impl StatusReporter {
                 }
             }
             drop(stall_guard);
+
             let mut health = self.health.clone();
             tokio::select! {
                 Ok(()) = health.changed() => {}
-                Ok(()) = devices.changed() => sleep(DEVICE_DEBOUNCE).await,
-                () = self.wait_for_wrong_status(&node) => {}
+                Ok(()) = device_counts.changed() => sleep(DEVICE_DEBOUNCE).await,
+                () = self.wait_for_wrong_status(&tracker.node) => {}
                 () = sleep(PERIOD) => {}
             }
         }
     }
 
+    fn needs_write(&self, tracker: &Tracker, observed: &Observed) -> bool {
+        tracker.have_inputs_changed(observed)
+            || tracker.was_overwritten(&observed.health)
+            || !self.extended_resource_changes(&tracker.node).is_empty()
+            || tracker.written_at.elapsed() >= self.config.status_report
+    }
+
+    /// Runs once before the first write, and emits the start-up Events.
     async fn start(&mut self, node: &Node) {
         if is_ready(node) {
             // The daemon has restarted on a Ready node, so give the health checks time to pass
@@ -236,17 +290,17 @@ impl StatusReporter {
         Ok(written)
     }
 
-    /// Waits until the watched Node is newer than `known` and needs correcting. That is the case if
+    /// Waits until the cached Node is newer than `known` and needs correcting. That is the case if
     /// the Node is not Ready, which would get its pods evicted, or if its extended resources have
     /// changed.
     async fn wait_for_wrong_status(&self, known: &Node) {
         let name = ObjectRef::new(&self.config.name);
-        let needs_correction = |watched: Arc<Node>| {
-            revision(&watched) > revision(known)
-                && (!is_ready(&watched) || !self.extended_resource_changes(&watched).is_empty())
+        let needs_correction = |cached: Arc<Node>| {
+            revision(&cached) > revision(known)
+                && (!is_ready(&cached) || !self.extended_resource_changes(&cached).is_empty())
         };
         loop {
-            sleep(WATCH_PERIOD).await;
+            sleep(CACHE_CHECK_PERIOD).await;
             if self.nodes.get(&name).is_some_and(needs_correction) {
                 return;
             }

@@ -1,11 +1,15 @@
 //! The ConfigMaps, Secrets and tokens that this node's pods use. They are fetched on demand, and
 //! fetched again when they change.
 //!
-//! An object counts as absent only if the API server responds with 404. Any other failure is an
-//! error. A token is reused for four fifths of its lifetime, as in the kubelet's token manager.
+//! - `of_volumes` reads the objects of a pod's volumes, and watches them. `stale` and `renewal`
+//!   tell the pod's task when to call it again.
+//! - `of_environment` reads the objects of a container's environment, without a watch. During an
+//!   outage of the API servers, it falls back to the *offline cache*, a local read-only copy of API
+//!   objects, and then to the previous read.
+//! - `token` reuses a token for four fifths of its lifetime, as the kubelet's token manager does.
 //!
-//! The *offline cache* is a local, read-only copy of API objects, which lets a node run its pods
-//! without an API server.
+//! An object counts as absent only if the API server responds with 404. Any other failure is an
+//! error.
 
 mod environments;
 
@@ -48,15 +52,14 @@ pub(crate) struct ObjectCache {
 
 struct Token {
     text: String,
-    /// When the token is due for renewal.
-    renew: Timestamp,
+    renew_at: Timestamp,
 }
 
 /// The behaviour if the API server does not respond.
 #[derive(Clone, Copy, Default)]
 struct Fallback<'a> {
     /// A request timeout that is shorter than usual.
-    deadline: Option<Duration>,
+    timeout: Option<Duration>,
     /// The offline cache, to read the object from instead.
     cache: Option<&'a CachedObjects>,
 }
@@ -119,6 +122,7 @@ impl ObjectCache {
                 token.map_err(|error| TokenFailure(Arc::new(error))),
             )
         });
+        // The first error is not needed, because `objects.failures` has all of them.
         let ((mut objects, _), tokens) = tokio::join!(
             fetch(
                 &self.api,
@@ -130,8 +134,10 @@ impl ObjectCache {
             futures::future::join_all(tokens)
         );
         for key in &watched_keys {
-            if let Some(read) = version(&objects, key) {
-                self.watches.used(uid, key, read);
+            // The read may be ahead of the watch. Record its revision, so that the pod does not
+            // become stale when the watch catches up.
+            if let Some(revision) = revision_of(&objects, key) {
+                self.watches.used(uid, key, revision);
             }
         }
         objects.tokens.extend(tokens);
@@ -174,13 +180,17 @@ impl ObjectCache {
             return Ok(Objects::default());
         }
         let uid = pod.metadata.uid();
-        let deadline = self
+        // If an earlier read is remembered, give up on the API server sooner.
+        let timeout = self
             .environments
             .has(uid, &container.name)
             .then_some(FALLBACK_TIMEOUT);
-        let fallback = Fallback { deadline, cache };
+        let fallback = Fallback { timeout, cache };
         let (objects, error) = fetch(&self.api, fallback, pod, maps, secrets).await;
-        let fetched = error.map_or(Ok(objects), Err);
+        let fetched = match error {
+            Some(error) => Err(error),
+            None => Ok(objects),
+        };
         // Remember a success. During an outage, fall back to the remembered objects.
         self.environments.resolve(uid, &container.name, fetched)
     }
@@ -189,15 +199,7 @@ impl ObjectCache {
     /// was started before the daemon restarted. Its containers can then restart during an outage of
     /// the API servers.
     pub async fn recall_environments(&self, pod: &Pod) {
-        let statuses = pod
-            .status
-            .iter()
-            .flat_map(|status| [&status.init_container_statuses, &status.container_statuses]);
-        if statuses
-            .flatten()
-            .flatten()
-            .all(|status| status.container_id.is_none())
-        {
+        if !has_ever_run(pod) {
             return;
         }
         let containers = pod.spec.iter().flat_map(caravel_pod::spec::containers);
@@ -223,8 +225,8 @@ impl ObjectCache {
         self.tokens
             .lock()
             .iter()
-            .filter(|((pod, _), _)| pod == uid)
-            .map(|(_, token)| token.renew)
+            .filter(|((pod_uid, _), _)| pod_uid == uid)
+            .map(|(_, token)| token.renew_at)
             .chain(self.bundles_due.lock().get(uid).copied())
             .min()
     }
@@ -233,21 +235,31 @@ impl ObjectCache {
         self.watches.release(&self.api, uid);
         self.environments.forget(uid);
         self.bundles_due.lock().remove(uid);
-        self.tokens.lock().retain(|(pod, _), _| pod != uid);
+        self.tokens.lock().retain(|(pod_uid, _), _| pod_uid != uid);
     }
 
     pub async fn token(&self, pod: &Pod, request: TokenRequest) -> Result<String, TokenError> {
-        let uid = pod.metadata.uid().to_owned();
-        let key = (uid.clone(), request.clone());
+        let key = (pod.metadata.uid().to_owned(), request.clone());
         let now = caravel_api::time::local();
-        if let Some(token) = self
-            .tokens
-            .lock()
-            .get(&key)
-            .filter(|token| token.renew > now)
+        if let Some(token) = self.tokens.lock().get(&key)
+            && token.renew_at > now
         {
             return Ok(token.text.clone());
         }
+        let text = self.create_token(pod, &request).await?;
+        // Use the requested lifetime, because the expiry time in the response is on the server's
+        // clock.
+        let reuse_for = SignedDuration::from_secs(request.expiration_seconds * 4 / 5);
+        let token = Token {
+            text: text.clone(),
+            renew_at: now.saturating_add(reuse_for).unwrap_or(now),
+        };
+        self.tokens.lock().insert(key, token);
+        Ok(text)
+    }
+
+    /// Asks the API server for a token of the pod's service account that is bound to the pod.
+    async fn create_token(&self, pod: &Pod, request: &TokenRequest) -> Result<String, TokenError> {
         let account = pod
             .spec
             .as_ref()
@@ -266,7 +278,7 @@ impl ObjectCache {
                     api_version: Some("v1".into()),
                     kind: Some("Pod".into()),
                     name: pod.metadata.name.clone(),
-                    uid: Some(uid),
+                    uid: Some(pod.metadata.uid().to_owned()),
                 }),
                 ..TokenRequestSpec::default()
             }),
@@ -275,32 +287,26 @@ impl ObjectCache {
         let accounts = self
             .api
             .namespaced::<ServiceAccount>(pod.metadata.namespace());
-        match self
+        let response = self
             .api
             .request(accounts.create_subresource("token", &account, &PostParams::default(), &body))
             .await
-        {
-            Ok(response) => match response.status.and_then(|status| status.token) {
-                Some(text) => {
-                    // Use the requested lifetime, because the expiry time in the response is on the server's clock.
-                    let lifetime = SignedDuration::from_secs(request.expiration_seconds);
-                    let renew = now
-                        .saturating_add(SignedDuration::from_secs(lifetime.as_secs() * 4 / 5))
-                        .unwrap_or(now);
-                    self.tokens.lock().insert(
-                        key,
-                        Token {
-                            text: text.clone(),
-                            renew,
-                        },
-                    );
-                    Ok(text)
-                }
-                None => Err(TokenError::Missing),
-            },
-            Err(error) => Err(TokenError::Request(Box::new(error))),
-        }
+            .map_err(|error| TokenError::Request(Box::new(error)))?;
+        response
+            .status
+            .and_then(|status| status.token)
+            .ok_or(TokenError::Missing)
     }
+}
+
+fn has_ever_run(pod: &Pod) -> bool {
+    let Some(status) = &pod.status else {
+        return false;
+    };
+    let init = status.init_container_statuses.iter().flatten();
+    let main = status.container_statuses.iter().flatten();
+    init.chain(main)
+        .any(|container| container.container_id.is_some())
 }
 
 /// The objects to watch for the pod. The cluster's CA is left out, because every pod has it and it never changes.
@@ -316,7 +322,7 @@ fn keys_to_watch(pod: &Pod, needs: &Needs) -> BTreeSet<Key> {
         .collect()
 }
 
-fn version(objects: &Objects, key: &Key) -> Option<u64> {
+fn revision_of(objects: &Objects, key: &Key) -> Option<u64> {
     let metadata = match key.kind {
         Kind::ConfigMap => &objects.config_maps.get(&key.name)?.metadata,
         Kind::Secret => &objects.secrets.get(&key.name)?.metadata,
@@ -366,7 +372,10 @@ fn existing<K>(
     let mut objects = BTreeMap::new();
     for result in results {
         match result {
-            Ok((name, object)) => objects.extend(object.map(|object| (name, object))),
+            Ok((name, Some(object))) => {
+                objects.insert(name, object);
+            }
+            Ok((_, None)) => {}
             Err(error) => errors.push((source(error.name.clone()), error)),
         }
     }
@@ -376,10 +385,12 @@ fn existing<K>(
 /// An object's name, and the object if it exists.
 type Named<K> = (String, Option<Arc<K>>);
 
+/// Whether no API server responded, or the server is overloaded or failing.
 fn is_outage(error: &kube::Error) -> bool {
     code(error).is_none_or(|code| code == 429 || code >= 500)
 }
 
+/// Reads one object from the API server or, during an outage, from the fallback's cache.
 async fn get<K>(
     api: &Api,
     fallback: Fallback<'_>,
@@ -392,7 +403,7 @@ where
 {
     let objects = api.namespaced::<K>(namespace);
     let request = api.request(objects.get(&name));
-    let response = tokio::time::timeout(fallback.deadline.unwrap_or(Duration::MAX), request).await;
+    let response = tokio::time::timeout(fallback.timeout.unwrap_or(Duration::MAX), request).await;
     let timed_out = |_| {
         Err(kube::Error::Service(
             "the API server did not respond in time".into(),
@@ -402,24 +413,25 @@ where
         Ok(object) => Ok((name, Some(Arc::new(object)))),
         Err(error) if code(&error) == Some(404) => Ok((name, None)),
         Err(error) => {
-            let cached = fallback
-                .cache
-                .filter(|_| is_outage(&error))
-                .and_then(|cache| {
-                    // The lookup returns `None` if the cache does not know, and `Some(None)` if it
-                    // knows that the object does not exist.
-                    let json = cache.0(K::URL_PATH_SEGMENT, namespace, &name)?;
-                    let decode = |json: String| caravel_codec::from_slice(json.as_bytes());
-                    caravel_host::blocking(|| json.map(decode)).transpose().ok()
-                });
-            match cached {
-                Some(object) => Ok((name, object.map(Arc::new))),
-                None => Err(FetchError {
-                    kind,
-                    name,
-                    source: Box::new(error),
-                }),
+            if is_outage(&error)
+                && let Some(cache) = fallback.cache
+                && let Some(cached) = cache.0(K::URL_PATH_SEGMENT, namespace, &name)
+            {
+                let Some(json) = cached else {
+                    // The cache knows that the object does not exist.
+                    return Ok((name, None));
+                };
+                let decoded =
+                    caravel_host::blocking(|| caravel_codec::from_slice::<K>(json.as_bytes()));
+                if let Ok(object) = decoded {
+                    return Ok((name, Some(Arc::new(object))));
+                }
             }
+            Err(FetchError {
+                kind,
+                name,
+                source: Box::new(error),
+            })
         }
     }
 }

@@ -65,7 +65,7 @@ impl Claims {
     /// claims and the published volumes to `objects`, the inputs for setting up the pod's volumes.
     pub async fn acquire(&self, pod: &Pod, objects: &mut Objects) -> Result<(), ClaimsError> {
         objects.claims = claims::of_pod(&self.api, pod).await?;
-        check_not_locked(&objects.claims)?;
+        check_not_held(&objects.claims)?;
         check_node_affinity(&self.api, &self.node_name, &objects.claims).await?;
         // Reserve the `ReadWriteOncePod` claims, unless another pod on this node has them.
         self.exclusive
@@ -79,9 +79,7 @@ impl Claims {
     /// empty local directory of the mount point.
     pub async fn repair_shares(&self, pod: &Pod, container: &str) -> Result<(), ClaimsError> {
         if Box::pin(self.csi.has_broken_share(pod.metadata.uid())).await {
-            // This copy of the pod declares only the volumes of its init and main containers, and
-            // those of `container` if that is an ephemeral container.
-            let restricted = Box::new(restrict(pod, used_with(pod, &|name| name == container)));
+            let restricted = Box::new(with_volumes_needed_by(pod, container));
             Box::pin(self.acquire(&restricted, &mut Objects::default())).await?;
         }
         Ok(())
@@ -98,6 +96,13 @@ impl Claims {
     }
 }
 
+/// Returns a copy of the pod that declares only the volumes of its init and main containers, and
+/// those of `container` if that is an ephemeral container.
+fn with_volumes_needed_by(pod: &Pod, container: &str) -> Pod {
+    let needed_volumes = used_with(pod, &|ephemeral_name| ephemeral_name == container);
+    restrict(pod, needed_volumes)
+}
+
 /// Corrects the paths of local-path volumes after the node's data directory was moved. The
 /// PersistentVolume objects still have the old path. This function blocks.
 pub(crate) fn follow_data_dir(claims: &mut BTreeMap<String, Claimed>, data_dir: &Path) {
@@ -107,28 +112,40 @@ pub(crate) fn follow_data_dir(claims: &mut BTreeMap<String, Claimed>, data_dir: 
         .filter_map(|claimed| claimed.volume.as_mut())
     {
         let volume = Arc::make_mut(volume);
-        // A volume with the annotation `NODE_PATH` is in a custom directory, outside `data_dir`.
-        if annotation(&volume.metadata, PROVISIONED_BY) == Some(LOCAL_PATH)
-            && annotation(&volume.metadata, NODE_PATH).is_none()
+        if is_in_data_dir(volume)
             && let Some(local) = volume.spec.as_mut().and_then(|spec| spec.local.as_mut())
-            && !Path::new(&local.path).starts_with(&root)
         {
-            let path = Path::new(&local.path);
-            if let Some(moved) = local_path::moved::find(&root, path) {
-                local.path = moved.to_string_lossy().into_owned();
-            } else if let Some(copy) = local_path::moved::stale_copy(&root, path) {
-                tracing::warn!(
-                    "pods write to {}, so its copy {} is stale: stop them and move it there before you delete the old data directory",
-                    path.display(),
-                    copy.display()
-                );
-            }
+            correct_path(&mut local.path, &root);
         }
     }
 }
 
-/// Fails if a volume is locked because it is being moved or restored.
-fn check_not_locked(claims: &BTreeMap<String, Claimed>) -> Result<(), ClaimsError> {
+/// Whether this is a local-path volume that was created in the node's data directory. One with the
+/// annotation `NODE_PATH` is in a custom directory instead.
+fn is_in_data_dir(volume: &PersistentVolume) -> bool {
+    annotation(&volume.metadata, PROVISIONED_BY) == Some(LOCAL_PATH)
+        && annotation(&volume.metadata, NODE_PATH).is_none()
+}
+
+/// Changes `volume_path` to the volume's directory below `root`, if the volume was moved there.
+fn correct_path(volume_path: &mut String, root: &Path) {
+    let path = Path::new(volume_path.as_str());
+    if path.starts_with(root) {
+        return;
+    }
+    if let Some(moved) = local_path::moved::find(root, path) {
+        *volume_path = moved.to_string_lossy().into_owned();
+    } else if let Some(copy) = local_path::moved::stale_copy(root, path) {
+        tracing::warn!(
+            "pods write to {}, so its copy {} is stale: stop them and move it there before you delete the old data directory",
+            path.display(),
+            copy.display()
+        );
+    }
+}
+
+/// Fails if a volume is held back from pods because it is being moved or restored.
+fn check_not_held(claims: &BTreeMap<String, Claimed>) -> Result<(), ClaimsError> {
     let mut volumes = claims.values().filter_map(|claim| claim.volume.as_deref());
     match volumes.find(|volume| caravel_backup::operation::is_held(volume)) {
         Some(volume) => Err(ClaimsError::Held(volume.metadata.name().to_owned())),
@@ -140,7 +157,7 @@ fn check_not_locked(claims: &BTreeMap<String, Claimed>) -> Result<(), ClaimsErro
 /// scheduler's check, and on the wrong machine the volume's path could hold somebody else's data.
 async fn check_node_affinity(
     api: &Api,
-    node: &str,
+    node_name: &str,
     claims: &BTreeMap<String, Claimed>,
 ) -> Result<(), ClaimsError> {
     let volumes = claims
@@ -151,12 +168,12 @@ async fn check_node_affinity(
         return Ok(());
     }
     let nodes = caravel_client::Api::<Node>::all(api.client());
-    let own = api.request(nodes.get(node)).await;
-    let own = own.map_err(|error| ClaimsError::Node {
-        name: node.to_owned(),
+    let fetched = api.request(nodes.get(node_name)).await;
+    let node = fetched.map_err(|error| ClaimsError::Node {
+        name: node_name.to_owned(),
         source: Box::new(error),
     })?;
-    match pinned.into_iter().find(|volume| !allows(volume, &own)) {
+    match pinned.into_iter().find(|volume| !allows(volume, &node)) {
         Some(volume) => Err(ClaimsError::NodeAffinity(volume.metadata.name().to_owned())),
         None => Ok(()),
     }

@@ -77,6 +77,7 @@ impl Credentials {
         {
             let problem = match self.api.request(secrets.get(name)).await {
                 Ok(secret) => {
+                    // The keyring moves to the blocking thread and back.
                     let added;
                     (added, keyring) =
                         spawn_blocking(move || (add_secret(&mut keyring, &secret), keyring)).await;

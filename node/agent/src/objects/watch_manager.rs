@@ -28,8 +28,9 @@ use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinSet};
 
 const WATCH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
-/// The timeout of one watch request in seconds, and the largest random addition to it, as in upstream's reflectors.
-const WATCH_TIMEOUT: (u32, u32) = (300, 300);
+/// The timeout of one watch request. A random jitter is added, as in upstream's reflectors.
+const WATCH_TIMEOUT_SECONDS: u32 = 300;
+const WATCH_JITTER_SECONDS: u32 = 300;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
@@ -87,7 +88,7 @@ impl Known {
         self.objects.retain(|_, object| !object.used.is_empty());
     }
 
-    fn seen(&mut self, key: &Key, revision: u64) {
+    fn record_seen(&mut self, key: &Key, revision: u64) {
         let Some(object) = self.objects.get_mut(key) else {
             return;
         };
@@ -101,7 +102,7 @@ impl Known {
         }
     }
 
-    fn used(&mut self, pod: &str, key: &Key, revision: u64) {
+    fn record_used(&mut self, pod: &str, key: &Key, revision: u64) {
         if let Some(used) = self
             .objects
             .get_mut(key)
@@ -172,7 +173,7 @@ impl WatchManager {
 
     /// Records that the pod's volumes reflect this revision of the object, or a later one.
     pub fn used(&self, pod: &str, key: &Key, revision: u64) {
-        self.known.lock().used(pod, key, revision);
+        self.known.lock().record_used(pod, key, revision);
     }
 
     /// Whether an object that the pod holds is newer than the pod's volumes.
@@ -214,7 +215,7 @@ where
     let objects = api.namespaced::<K>(&key.namespace);
     let params = WatchParams::default()
         .fields(&format!("metadata.name={}", key.name))
-        .timeout(WATCH_TIMEOUT.0 + caravel_host::random::range(0..WATCH_TIMEOUT.1));
+        .timeout(WATCH_TIMEOUT_SECONDS + caravel_host::random::range(0..WATCH_JITTER_SECONDS));
     let from = if version.is_empty() {
         "0"
     } else {
@@ -238,7 +239,7 @@ where
             "an object of this node's pods changed"
         );
         *version = revision.to_string();
-        known.lock().seen(key, revision);
+        known.lock().record_seen(key, revision);
     }
     Ok(())
 }
@@ -275,27 +276,27 @@ mod tests {
         let mut known = Known::default();
         known.hold("p", &keys(&["a"]));
         known.hold("q", &keys(&["a", "b"]));
-        known.used("p", &key("a"), 5);
-        known.used("q", &key("a"), 5);
-        known.seen(&key("a"), 5);
+        known.record_used("p", &key("a"), 5);
+        known.record_used("q", &key("a"), 5);
+        known.record_seen(&key("a"), 5);
         assert!(
             !known.stale("p"),
             "the volumes were written from this revision"
         );
-        known.seen(&key("a"), 7);
+        known.record_seen(&key("a"), 7);
         assert!(known.stale("p") && known.stale("q"));
-        known.used("p", &key("a"), 9);
+        known.record_used("p", &key("a"), 9);
         assert!(
             !known.stale("p") && known.stale("q"),
             "each pod is tracked separately"
         );
-        known.seen(&key("a"), 8);
+        known.record_seen(&key("a"), 8);
         assert!(
             !known.stale("p"),
             "an older revision from a lagging watch is ignored"
         );
-        known.seen(&key("b"), 3);
-        known.used("q", &key("a"), 8);
+        known.record_seen(&key("b"), 3);
+        known.record_used("q", &key("a"), 8);
         assert!(
             known.stale("q"),
             "the pod has not used any revision of b yet"
@@ -313,7 +314,7 @@ mod tests {
             keys(&["a", "b"])
         );
         known.hold("q", &BTreeSet::new());
-        known.seen(&key("a"), 4);
+        known.record_seen(&key("a"), 4);
         assert_eq!(
             known.objects.keys().cloned().collect::<BTreeSet<_>>(),
             keys(&["b"])
@@ -327,9 +328,9 @@ mod tests {
         known.pods.insert("p".into(), wake.clone());
         known.hold("p", &keys(&["a"]));
         known.hold("q", &keys(&["b"]));
-        known.seen(&key("b"), 1);
+        known.record_seen(&key("b"), 1);
         assert!(wake.notified().now_or_never().is_none());
-        known.seen(&key("a"), 2);
+        known.record_seen(&key("a"), 2);
         assert!(wake.notified().now_or_never().is_some());
     }
 }

@@ -1,9 +1,13 @@
-//! The actor of one pod, which corresponds to the kubelet's pod worker. In a loop, it inspects the pod's containers, reports the status,
-//! plans the next steps, starts them, and waits for a change.
+//! The *actor* of one pod: the task that runs the pod, like the kubelet's pod worker.
 //!
 //! A *step* is one action on a pod, such as pulling an image or starting a container. Each step
-//! runs in its own task, which the actor owns. Every wake-up syncs the whole pod. The submodule
-//! `dispatch` starts the steps, and `outcomes` records their results.
+//! runs in its own task, which the actor owns. At every wake-up, `Actor::run` syncs the whole pod:
+//!
+//! 1. It updates the observed state from the runtime (`inspect`) and from the node.
+//! 2. It computes the status, and writes it if it has changed (`report_status`).
+//! 3. It decides the next steps (`plan`), and starts them (`start_step`).
+//! 4. It waits for a change, such as a new Pod object (`apply_update`), a finished step
+//!    (`record_result`) or the exit of a container.
 //!
 //! A *fenced* pod has opted in to run only while its node keeps renewing its Lease. A *suspended*
 //! pod's containers are stopped, but the pod is not terminated.
@@ -28,11 +32,11 @@ use tokio::sync::{broadcast, mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
-use super::observed::{ImageState, Observed, ProbeType};
+use super::observed::{Observed, ProbeType};
 use super::paths::PodPaths;
 use super::plan::{self, Step, backoff, order, plan};
 use super::resize::{Change, ResizeError};
-use super::status::{PULL_ERROR_DURATION, status};
+use super::status::status;
 use super::steps::container_spec::Start;
 use super::steps::image::{ImageError, ImagePuller};
 use super::steps::logs::PodLogs;
@@ -154,6 +158,7 @@ pub(crate) struct Actor {
     executors: Arc<Executors>,
     node: NodeHandles,
     pod: Arc<Pod>,
+    /// The state of the pod's sandbox, containers and steps, from which `plan` decides.
     observed: Observed,
     netns: Option<PathBuf>,
     volumes: BTreeMap<String, PathBuf>,
@@ -212,6 +217,19 @@ fn has_new_image(old: &PodSpec, new: &PodSpec) -> bool {
     pairs.any(|(old, new)| old.image != new.image)
 }
 
+/// The container's name and its image's stop signal, if the image has one.
+fn labelled_stop_signal(container: &RuntimeContainer) -> Option<(String, String)> {
+    let value_of = |key: &str| {
+        container
+            .labels()
+            .get(key)
+            .filter(|value| !value.is_empty())
+    };
+    let name = value_of(label::CONTAINER)?;
+    let signal = value_of(label::STOP_SIGNAL)?;
+    Some((name.clone(), signal.clone()))
+}
+
 impl Actor {
     pub fn new(
         executors: Arc<Executors>,
@@ -248,19 +266,7 @@ impl Actor {
             observed.termination =
                 caravel_host::blocking(|| marker::termination(node.paths.data_dir(), uid));
         }
-        let stop_signal = |container: &RuntimeContainer| {
-            let label = |name| {
-                container
-                    .labels()
-                    .get(name)
-                    .filter(|value| !value.is_empty())
-            };
-            label(label::CONTAINER)
-                .cloned()
-                .zip(label(label::STOP_SIGNAL).cloned())
-        };
-        let stop_signals = found.iter().filter_map(stop_signal).collect();
-        let now = Instant::now();
+        let stop_signals = found.iter().filter_map(labelled_stop_signal).collect();
         Self {
             first_seen: observed.attempts.is_empty().then(std::time::Instant::now),
             inspected_at: None,
@@ -276,7 +282,7 @@ impl Actor {
             is_writing_status: false,
             hold_unready_until: None,
             tokens: BURST,
-            token_at: now,
+            token_at: Instant::now(),
             jobs: JoinSet::new(),
             deadlines: BTreeMap::new(),
             probe_tasks: BTreeMap::new(),
@@ -299,8 +305,8 @@ impl Actor {
         let volumes_outdated = self.executors.volumes.changes(&uid);
         let mut stop_requests = self.node.stop_requests.subscribe();
         let mut lease_renewals = self.executors.fencing.attempts();
-        let mut health = self.node.health.clone();
-        let mut network = self.executors.network.changes();
+        let mut health_changes = self.node.health.clone();
+        let mut network_changes = self.executors.network.changes();
         let connectivity = self.executors.status.connectivity().clone();
         let mut devices = self.executors.sandboxes.devices().counts();
         let log_directory = self.node.paths.log_directory(&self.pod);
@@ -318,6 +324,7 @@ impl Actor {
             let began = std::time::Instant::now();
             // A standalone node has not registered with an API server yet.
             let is_standalone = connectivity.is_standalone();
+            // 1. Update the observed state.
             self.inspect().await;
             let now = caravel_api::time::now_micro();
             super::plan::restart_all::observe(&self.pod, &mut self.observed, now);
@@ -329,8 +336,11 @@ impl Actor {
             self.replace_outdated_address(now);
             let renewal_error = lease_renewals.borrow_and_update().clone();
             self.update_fencing_permit(renewal_error, now);
+            // 2. Report the status.
             let mut sync_at = self.report_status(now);
             self.measure_start();
+            // 3. Plan the next steps, and start them. All containers share one grace period, which
+            // counts from `terminating_since`.
             if plan::is_terminating(&self.pod, &self.observed, now)
                 || self.observed.suspended.is_some()
             {
@@ -338,7 +348,8 @@ impl Actor {
             }
             let steps = plan(&self.pod, &self.observed, now);
             // Update the node's list of pods, and tell it whether a container is about to start.
-            self.publish(steps.iter().any(|step| matches!(step, Step::Start { .. })));
+            let is_starting = steps.iter().any(|step| matches!(step, Step::Start { .. }));
+            self.publish(is_starting);
             if self.observed.is_object_deleted && self.observed.cleaned {
                 break;
             }
@@ -351,18 +362,20 @@ impl Actor {
             }
             self.refresh_volumes();
             metrics::observe(&METRICS.pod_worker, &["sync"], began);
+            // 4. Wait for a change. An arm with an empty body only triggers the next sync.
             let next_sync = self.next_sync_time(sync_at, now);
             tokio::select! {
                 changed = updates.changed() => {
                     if changed.is_err() { return }
-                    let new = updates.borrow_and_update().clone();
-                    self.apply_update(new);
+                    let update = updates.borrow_and_update().clone();
+                    self.apply_update(update);
                 }
                 Some(joined) = self.jobs.join_next() => {
                     match joined {
                         Ok(step_result) => self.record_result(step_result),
                         // The result is lost, so this actor must restart from the runtime's state.
                         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+                        // The task was aborted, as a probe is when its container stops.
                         Err(_) => {}
                     }
                 }
@@ -372,21 +385,26 @@ impl Actor {
                 () = volumes_outdated.notified() => {}
                 Ok(()) = stop_requests.changed() => {}
                 Ok(()) = lease_renewals.changed(), if self.observed.permit != Permit::NotFenced => {}
-                Ok(()) = health.changed() => {}
-                Ok(()) = network.changed() => {}
+                Ok(()) = health_changes.changed() => {}
+                Ok(()) = network_changes.changed() => {}
                 () = connectivity.until_standalone_ends(), if is_standalone => {}
                 Ok(()) = devices.changed(), if !self.observed.devices.is_empty() => {}
                 () = tokio::time::sleep_until(next_sync) => {}
             }
         }
+        self.retire(&uid).await;
+    }
+
+    /// Archives the logs of the deleted pod, and removes the node's records of it.
+    async fn retire(&mut self, uid: &str) {
         let logs = self.executors.logs.clone();
         let pod = self.pod.clone();
         spawn_blocking(move || logs.retire(&pod)).await;
-        caravel_host::blocking(|| marker::remove(self.node.paths.data_dir(), &uid));
+        caravel_host::blocking(|| marker::remove(self.node.paths.data_dir(), uid));
         self.node.pods.remove(self.uid());
         // Remove this pod's entry. Returning false avoids waking the other pods' actors.
         self.node.stop_requests.send_if_modified(|all| {
-            all.remove(&uid);
+            all.remove(uid);
             false
         });
     }
@@ -433,13 +451,8 @@ impl Actor {
     /// the passing of time alone will change it.
     fn report_status(&mut self, now: Timestamp) -> Option<Timestamp> {
         let new = status(&self.pod, &self.observed, self.last_status.as_ref(), now);
-        let elapsed = self.token_at.elapsed();
-        let earned =
-            u32::try_from(elapsed.as_millis() / WRITE_EVERY.as_millis()).unwrap_or(u32::MAX);
-        if earned > 0 {
-            self.tokens = self.tokens.saturating_add(earned).min(BURST);
-            self.token_at = Instant::now();
-        }
+        self.refill_tokens();
+        // A status that the API server lacks is written, unless `UNREADY_HOLD` holds it back.
         let is_node_ready = self.node.health.borrow().is_ready();
         self.observed.is_status_written =
             self.reported
@@ -453,21 +466,9 @@ impl Actor {
             && self.tokens > 0
             && self.executors.status.connectivity().can_report()
         {
-            self.tokens -= 1;
-            self.is_writing_status = true;
-            let revision = self.reported.newest_revision(&self.pod);
-            self.reported.begin_write();
-            let status = Box::new(new.clone());
-            self.spawn(move |executors, pod| async move {
-                let result =
-                    unwind::catch_panic(executors.status.write(&pod, &status, revision)).await;
-                // A failed write is not retried at once.
-                if matches!(&result, Err(error) if !is_not_found(error)) {
-                    tokio::time::sleep(Duration::from_secs(1)).await;
-                }
-                StepResult::Wrote(status, result)
-            });
+            self.start_status_write(Box::new(new.clone()));
         }
+        // Emit the Event `DeadlineExceeded` once, when the status first has that reason.
         let previous = self.last_status.as_ref().or(self.pod.status.as_ref());
         if new.reason.as_deref() == Some("DeadlineExceeded")
             && previous.is_none_or(|old| old.reason != new.reason)
@@ -477,68 +478,51 @@ impl Actor {
         }
         self.observed.start_time = new.start_time.as_ref().map(|time| time.0);
         self.last_status = Some(new);
-        // A failed pull shows as ErrImagePull for `PULL_ERROR_DURATION`, then as ImagePullBackOff.
-        let mut next = held_until;
-        for (container, state) in &self.observed.images {
-            let ImageState::Failed {
-                image,
-                retry_at,
-                failures,
-                reason: "ErrImagePull",
-                ..
-            } = state
-            else {
-                continue;
-            };
-            // Subtracting the back-off from the retry time gives the failure time.
-            let shown_at = retry_at
-                .saturating_sub(SignedDuration::from_secs(backoff::after_failures(
-                    *failures,
-                )))
-                .and_then(|at| at.saturating_add(PULL_ERROR_DURATION));
-            let Ok(shown_at) = shown_at else {
-                continue;
-            };
-            if shown_at > now {
-                next = Some(next.map_or(shown_at, |known: Timestamp| known.min(shown_at)));
-            } else if self
-                .reported_backoffs
-                .insert(format!("pull {container} {failures}"))
-            {
-                self.node.events.container(
-                    &self.pod,
-                    container,
-                    Kind::Normal,
-                    "BackOff",
-                    format!("Back-off pulling image \"{image}\""),
-                );
-                self.node.events.container(
-                    &self.pod,
-                    container,
-                    Kind::Warning,
-                    "Failed",
-                    "Error: ImagePullBackOff",
-                );
-            }
-        }
-        next
+        let back_off_at = self.report_pull_back_offs(now);
+        held_until.into_iter().chain(back_off_at).min()
     }
 
-    fn apply_update(&mut self, new: PodUpdate) {
-        self.observed.is_object_deleted |= new.is_object_deleted;
-        let metadata_changed = self.pod.metadata.labels != new.pod.metadata.labels
-            || self.pod.metadata.annotations != new.pod.metadata.annotations;
-        if metadata_changed
-            || self.pod.metadata.owner_references != new.pod.metadata.owner_references
-        {
-            caravel_host::blocking(|| self.executors.logs.track(&new.pod));
+    fn refill_tokens(&mut self) {
+        let elapsed = self.token_at.elapsed();
+        let earned =
+            u32::try_from(elapsed.as_millis() / WRITE_EVERY.as_millis()).unwrap_or(u32::MAX);
+        if earned > 0 {
+            self.tokens = self.tokens.saturating_add(earned).min(BURST);
+            self.token_at = Instant::now();
         }
-        self.observed.resize.pending = new.pending;
-        let specs = self.pod.spec.as_ref().zip(new.pod.spec.as_ref());
+    }
+
+    fn start_status_write(&mut self, status: Box<PodStatus>) {
+        self.tokens -= 1;
+        self.is_writing_status = true;
+        let revision = self.reported.newest_revision(&self.pod);
+        self.reported.begin_write();
+        self.spawn(move |executors, pod| async move {
+            let result = unwind::catch_panic(executors.status.write(&pod, &status, revision)).await;
+            // A failed write is not retried at once.
+            if matches!(&result, Err(error) if !is_not_found(error)) {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+            StepResult::Wrote(status, result)
+        });
+    }
+
+    /// Takes over a new version of the Pod, and reacts to its differences from the old one.
+    fn apply_update(&mut self, update: PodUpdate) {
+        self.observed.is_object_deleted |= update.is_object_deleted;
+        let metadata_changed = self.pod.metadata.labels != update.pod.metadata.labels
+            || self.pod.metadata.annotations != update.pod.metadata.annotations;
+        if metadata_changed
+            || self.pod.metadata.owner_references != update.pod.metadata.owner_references
+        {
+            caravel_host::blocking(|| self.executors.logs.track(&update.pod));
+        }
+        self.observed.resize.pending = update.pending;
+        let specs = self.pod.spec.as_ref().zip(update.pod.spec.as_ref());
         let resized = specs.is_some_and(|(old, new)| caravel_pod::resize::is_resized(old, new));
         if resized {
             self.node.events.pod(
-                &new.pod,
+                &update.pod,
                 Kind::Normal,
                 "ResizeStarted",
                 "Pod resize started",
@@ -559,8 +543,8 @@ impl Actor {
                 .checked_add(UNREADY_HOLD)
                 .ok();
         }
-        self.reported.observe(new.pod.clone(), Instant::now());
-        let old = std::mem::replace(&mut self.pod, new.pod);
+        self.reported.observe(update.pod.clone(), Instant::now());
+        let old = std::mem::replace(&mut self.pod, update.pod);
         if old.metadata.annotations != self.pod.metadata.annotations {
             self.check_fencing_annotation();
         }

@@ -35,9 +35,11 @@ impl Stopping {
     /// was set back does not prolong the grace period.
     fn resumed(self, now: Timestamp) -> KillRequest {
         let used = now.duration_since(self.since).as_secs().max(0);
+        let remaining = self.grace.saturating_sub(used);
+        let minimum = self.grace.min(2);
         KillRequest {
             message: self.message,
-            grace: Some(self.grace.saturating_sub(used).max(self.grace.min(2))),
+            grace: Some(remaining.max(minimum)),
             restarts: self.restarts,
         }
     }

@@ -4,10 +4,9 @@
 //! These are plain values. Together with the Pod, they are the only input of the modules `plan`,
 //! which decides the next steps, and `status`, which computes the pod's status.
 //!
-//! An *attempt* is one run of a container, with its own container ID. A *fenced* pod has opted in
-//! to run only while the node keeps renewing its Lease.
+//! An *attempt* is one run of a container, with its own container ID.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use caravel_pod::messages;
@@ -28,12 +27,13 @@ pub(crate) struct Observed {
     pub termination: Option<Termination>,
     /// If set, no container may run for now, and running ones have at most this many seconds to stop.
     pub suspended: Option<i64>,
-    /// For a fenced pod, whether the node's Lease currently allows it to run.
+    /// Whether the node's Lease currently allows the pod to run. This matters only for a *fenced*
+    /// pod, which has opted in to run only while the node keeps renewing its Lease.
     pub permit: caravel_fencing::Permit,
     /// Whether the pod was stopped because the Lease was not renewed in time, and has not resumed
     /// since. The value no longer changes once the pod is terminating.
     pub is_stopped_by_fencing: bool,
-    /// The error, if any, because of which `permit` does not allow containers to start.
+    /// The error that keeps `permit` from allowing containers to start.
     pub lease_problem: Option<String>,
     /// All containers are being killed for a `RestartAllContainers` rule.
     pub is_restarting_all: bool,
@@ -65,9 +65,9 @@ pub(crate) struct Observed {
     /// The running containers that must be killed, for example after a failed probe, by ID.
     pub kill_requests: BTreeMap<String, KillRequest>,
     /// The IDs of the containers whose postStart hook this daemon has started.
-    pub hooks_begun: std::collections::BTreeSet<String>,
+    pub hooks_begun: BTreeSet<String>,
     /// The names of the containers that are being started.
-    pub starting: std::collections::BTreeSet<String>,
+    pub starting: BTreeSet<String>,
     /// The `startTime` that this node has computed. The Pod object lacks it while the node cannot
     /// write to the API server.
     pub start_time: Option<Timestamp>,
@@ -79,7 +79,7 @@ pub(crate) struct Observed {
     pub unprepare_started: bool,
     /// Whether the step that releases the pod's containers, network and volumes has started.
     pub cleanup_started: bool,
-    /// Whether the step that `cleanup_started` describes has finished.
+    /// Whether the pod's containers, network and volumes have been released.
     pub cleaned: bool,
     /// Whether the step that deletes the Pod object has started.
     pub delete_started: bool,
@@ -149,7 +149,6 @@ pub(crate) struct Resize {
 pub(crate) enum Stage<T> {
     #[default]
     Absent,
-    /// The step is in progress.
     InProgress,
     Ready(T),
     /// The step failed, and is retried at `retry_at`.
@@ -194,19 +193,11 @@ pub(crate) struct Attempt {
     pub superseded: bool,
 }
 
-/// Why a container must be killed, and its grace period.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct KillRequest {
-    pub message: String,
-    pub grace: Option<i64>,
-    /// Whether the container restarts in any case. If false, the exit code and the restart policy decide.
-    pub restarts: bool,
-}
-
 impl Attempt {
     /// Marks the attempt as belonging to an earlier sandbox. The next attempt starts without a back-off.
     pub fn mark_from_old_sandbox(&mut self) {
-        (self.is_from_old_sandbox, self.consecutive_restarts) = (true, 0);
+        self.is_from_old_sandbox = true;
+        self.consecutive_restarts = 0;
     }
 
     pub fn running(&self) -> bool {
@@ -215,22 +206,27 @@ impl Attempt {
 
     /// The value of `state.terminated.reason`.
     pub fn reason(&self, exit: &Exit) -> &'static str {
-        match exit.code {
-            _ if self.start_failed => "StartError",
-            _ if matches!(self.state, ContainerState::Interrupted(_)) => "Unknown",
-            _ if exit.oom => "OOMKilled",
-            0 => "Completed",
-            _ => "Error",
+        if self.start_failed {
+            "StartError"
+        } else if matches!(self.state, ContainerState::Interrupted(_)) {
+            "Unknown"
+        } else if exit.oom {
+            "OOMKilled"
+        } else if exit.code == 0 {
+            "Completed"
+        } else {
+            "Error"
         }
     }
 
     /// The attempt's exit, or `None` if it has not exited. A lost container counts as killed.
     pub fn exit(&self) -> Option<Exit> {
+        const SIGKILL: i32 = 9;
         match &self.state {
             ContainerState::Exited(exit) | ContainerState::Interrupted(exit) => Some(exit.clone()),
             ContainerState::Lost => Some(Exit {
-                code: 137,
-                signal: Some(9),
+                code: 128 + SIGKILL,
+                signal: Some(SIGKILL),
                 oom: false,
                 started_at: self.exit_seen_at,
                 finished_at: self.exit_seen_at,
@@ -238,6 +234,15 @@ impl Attempt {
             ContainerState::Creating | ContainerState::Running(_) => None,
         }
     }
+}
+
+/// Why a container must be killed, and its grace period.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct KillRequest {
+    pub message: String,
+    pub grace: Option<i64>,
+    /// Whether the container restarts in any case. If false, the exit code and the restart policy decide.
+    pub restarts: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -22,7 +22,7 @@ use caravel_runtime::ContainerState;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 
-use super::observed::{ImageState, Observed, Stage};
+use super::observed::{Attempt, ImageState, Observed, Stage};
 use super::resize;
 use super::status::phase::{self, restarts};
 use crate::container::label::pod_format;
@@ -94,12 +94,13 @@ pub(crate) enum PullPolicy {
     Never,
 }
 
+/// Returns the steps to start now.
 pub(crate) fn plan(pod: &Pod, observed: &Observed, now: Timestamp) -> Vec<Step> {
     let Some(spec) = &pod.spec else {
         return Vec::new();
     };
     if is_terminating(pod, observed, now) {
-        return end(pod, spec, observed, now);
+        return plan_termination(pod, spec, observed, now);
     }
     // A *suspended* pod is stopped for now, as for a reboot, and runs again later.
     if observed.suspended.is_some() || observed.is_restarting_all {
@@ -112,62 +113,90 @@ pub(crate) fn plan(pod: &Pod, observed: &Observed, now: Timestamp) -> Vec<Step> 
     }
 
     let mut steps = Vec::new();
-    retry(&observed.sandbox, now, Step::CreateSandbox, &mut steps);
-    retry(&observed.volumes, now, Step::SetUpVolumes, &mut steps);
+    add_if_due(&observed.sandbox, now, Step::CreateSandbox, &mut steps);
+    add_if_due(&observed.volumes, now, Step::SetUpVolumes, &mut steps);
     if resize::is_due(spec, observed) {
-        retry(&observed.resize.stage, now, Step::Resize, &mut steps);
+        add_if_due(&observed.resize.stage, now, Step::Resize, &mut steps);
     }
     // Plan again when `activeDeadlineSeconds` expires.
     if let Some(deadline) = phase::deadline(pod, observed) {
         steps.push(Step::SyncAt(deadline));
     }
 
-    let incomplete_init = order::incomplete(pod, observed);
-    let mut earlier_init_done = true;
-    let mut earlier_hook_due = false;
-    for (container, role) in order::containers(spec) {
-        let is_done = !incomplete_init.contains(&container.name);
-        // A completed init container is not run again, even if the runtime no longer has it.
-        let is_past = role == Role::Init && is_done;
-        if earlier_init_done && !is_past {
-            let first = steps.len();
-            plan_container(pod, spec, container, role, observed, now, &mut steps);
-            let is_hook_due = is_hook_due(container, observed, &steps[first..]);
-            if earlier_hook_due {
-                // An earlier container's postStart hook delays this start, but not the image pull.
-                steps.pop_if(|step| matches!(step, Step::Start { container: name, .. } if *name == container.name));
-            }
-            earlier_hook_due |= is_hook_due;
+    plan_in_start_order(pod, spec, observed, now, &mut steps);
+    for container in order::ephemeral(spec) {
+        // An ephemeral container that ran before a reboot is not run again.
+        let ran_before = restart_count_from_status(pod, &container.name) > 0;
+        if !ran_before {
+            plan_container(
+                pod,
+                spec,
+                &container,
+                Role::Ephemeral,
+                observed,
+                now,
+                &mut steps,
+            );
         }
-        earlier_init_done &= is_done;
-        for old in observed
-            .attempts
-            .get(&container.name)
-            .into_iter()
-            .flat_map(|attempts| attempts.iter().rev().skip(2))
-            .filter(|attempt| !attempt.running())
-        {
+    }
+    steps
+}
+
+/// Adds the steps of the init containers, sidecars and regular containers. Each waits for the init
+/// containers before it, and for the postStart hooks of the containers before it.
+fn plan_in_start_order(
+    pod: &Pod,
+    spec: &PodSpec,
+    observed: &Observed,
+    now: Timestamp,
+    steps: &mut Vec<Step>,
+) {
+    let incomplete_init = order::incomplete(pod, observed);
+    let mut waits_for_init = false;
+    let mut waits_for_hook = false;
+    for (container, role) in order::containers(spec) {
+        let is_incomplete_init = incomplete_init.contains(&container.name);
+        // A completed init container is not run again, even if the runtime no longer has it.
+        let is_completed_init = role == Role::Init && !is_incomplete_init;
+        if !waits_for_init && !is_completed_init {
+            let first_own_step = steps.len();
+            plan_container(pod, spec, container, role, observed, now, steps);
+            if waits_for_hook {
+                // An earlier container's postStart hook delays this start, but not the image pull.
+                withdraw_start(&container.name, steps);
+            } else {
+                waits_for_hook = is_hook_due(container, observed, &steps[first_own_step..]);
+            }
+        }
+        if is_incomplete_init {
+            waits_for_init = true;
+        }
+        remove_old_attempts(&container.name, observed, steps);
+    }
+}
+
+/// Removes the last step if it starts the container `name`.
+fn withdraw_start(name: &str, steps: &mut Vec<Step>) {
+    if let Some(Step::Start { container, .. }) = steps.last()
+        && container == name
+    {
+        steps.pop();
+    }
+}
+
+/// Adds a `Remove` for each attempt that is older than the last two, unless it still runs.
+fn remove_old_attempts(name: &str, observed: &Observed, steps: &mut Vec<Step>) {
+    let Some(attempts) = observed.attempts.get(name) else {
+        return;
+    };
+    for old in attempts.iter().rev().skip(2) {
+        if !old.running() {
             steps.push(Step::Remove {
-                container: container.name.clone(),
+                container: name.to_owned(),
                 id: old.id.clone(),
             });
         }
     }
-    // An ephemeral container that ran before a reboot is not run again.
-    for container in
-        order::ephemeral(spec).filter(|added| restart_count_from_status(pod, &added.name) == 0)
-    {
-        plan_container(
-            pod,
-            spec,
-            &container,
-            Role::Ephemeral,
-            observed,
-            now,
-            &mut steps,
-        );
-    }
-    steps
 }
 
 fn is_deleted(pod: &Pod, observed: &Observed) -> bool {
@@ -199,7 +228,12 @@ fn is_hook_due(container: &Container, observed: &Observed, planned: &[Step]) -> 
         || planned.iter().any(is_starting)
 }
 
-/// Adds the steps for one container whose preceding init containers are complete.
+/// Adds the steps for one container whose preceding init containers are complete. A container that
+/// does not run must pass these checks, in order, before it gets `Step::Start`:
+///
+/// 1. If it has exited, it must be due for a restart, and its back-off must be over.
+/// 2. If it could not be created, the retry time must have come.
+/// 3. Its image must be present, and the sandbox and the volumes must be ready.
 fn plan_container(
     pod: &Pod,
     spec: &PodSpec,
@@ -212,28 +246,10 @@ fn plan_container(
     let name = &container.name;
     let attempts = observed.attempts.get(name).map_or(&[][..], Vec::as_slice);
     let last = attempts.last();
-    if let Some(last) = last.filter(|last| last.running()) {
-        if observed.stopping.contains_key(&last.id) {
-            return;
-        }
-        if let Some(request) = kill::request(spec, container, role, last, observed) {
-            steps.push(Step::Stop(Stop {
-                container: name.clone(),
-                id: last.id.clone(),
-                grace: request.grace.unwrap_or_else(|| grace(pod)),
-                message: request.message,
-                restarts: request.restarts,
-                after: Vec::new(),
-            }));
-        } else if matches!(last.state, ContainerState::Running(_))
-            && observed.awaits_hook(&last.id)
-            && !observed.hooks_begun.contains(&last.id)
-        {
-            steps.push(Step::PostStart {
-                container: name.clone(),
-                id: last.id.clone(),
-            });
-        }
+    if let Some(running) = last.filter(|last| last.running()) {
+        steps.extend(step_for_running(
+            pod, spec, container, role, running, observed,
+        ));
         return;
     }
     if observed.starting.contains(name) {
@@ -295,6 +311,38 @@ fn plan_container(
     }
 }
 
+/// Returns the step that a running container needs, if any: it may have to be stopped, or to have
+/// an interrupted postStart hook run again.
+fn step_for_running(
+    pod: &Pod,
+    spec: &PodSpec,
+    container: &Container,
+    role: Role,
+    attempt: &Attempt,
+    observed: &Observed,
+) -> Option<Step> {
+    if observed.stopping.contains_key(&attempt.id) {
+        return None;
+    }
+    if let Some(request) = kill::request(spec, container, role, attempt, observed) {
+        return Some(Step::Stop(Stop {
+            container: container.name.clone(),
+            id: attempt.id.clone(),
+            grace: request.grace.unwrap_or_else(|| grace(pod)),
+            message: request.message,
+            restarts: request.restarts,
+            after: Vec::new(),
+        }));
+    }
+    let is_hook_interrupted = matches!(attempt.state, ContainerState::Running(_))
+        && observed.awaits_hook(&attempt.id)
+        && !observed.hooks_begun.contains(&attempt.id);
+    is_hook_interrupted.then(|| Step::PostStart {
+        container: container.name.clone(),
+        id: attempt.id.clone(),
+    })
+}
+
 /// The longest grace period, in seconds, that an eviction or a shutdown leaves to the pod's
 /// containers. `observed.suspended` holds the grace period of a suspension.
 pub(crate) fn grace_limit(observed: &Observed) -> i64 {
@@ -306,15 +354,25 @@ pub(crate) fn grace_limit(observed: &Observed) -> i64 {
     limits.min().unwrap_or(i64::MAX)
 }
 
-/// Stops every container within one grace period. All preStop hooks run concurrently, and sidecars get their signal last.
-fn stop_all(pod: &Pod, spec: &PodSpec, observed: &Observed, now: Timestamp) -> Vec<Step> {
+/// The seconds that are left of the grace period which all containers of a stopping pod share.
+fn remaining_grace(pod: &Pod, observed: &Observed, now: Timestamp) -> i64 {
+    // `RestartAllContainers` kills the containers without a grace period.
+    if observed.is_restarting_all {
+        return 0;
+    }
     let elapsed = observed
         .terminating_since
         .map_or(0, |since| now.duration_since(since).as_secs().max(0));
+    let total = grace(pod).min(grace_limit(observed));
     // As upstream, a container that had to wait for others still gets at least two seconds.
     let min_grace = grace(pod).min(2);
-    let grace = (grace(pod).min(grace_limit(observed)) - elapsed).max(min_grace);
-    let grace = if observed.is_restarting_all { 0 } else { grace };
+    (total - elapsed).max(min_grace)
+}
+
+/// Stops every container within one grace period. All preStop hooks run concurrently, and sidecars
+/// get their signal last.
+fn stop_all(pod: &Pod, spec: &PodSpec, observed: &Observed, now: Timestamp) -> Vec<Step> {
+    let remaining = remaining_grace(pod, observed, now);
     let resumes = observed.suspended.is_some() && !is_terminating(pod, observed, now);
     let mut steps = Vec::new();
     for (container, attempt) in observed
@@ -322,18 +380,15 @@ fn stop_all(pod: &Pod, spec: &PodSpec, observed: &Observed, now: Timestamp) -> V
         .iter()
         .flat_map(|(name, list)| list.iter().map(move |attempt| (name, attempt)))
     {
-        // `RestartAllContainers` stops only the `superseded` attempts, which began before it
-        // matched.
-        if !attempt.running()
-            || observed.is_restarting_all && !attempt.superseded
-            || observed.stopping.contains_key(&attempt.id)
-        {
+        // `RestartAllContainers` spares the attempts that began after it was triggered.
+        let is_spared = observed.is_restarting_all && !attempt.superseded;
+        if !attempt.running() || is_spared || observed.stopping.contains_key(&attempt.id) {
             continue;
         }
         let after = order::dependents(spec, observed, container);
         // A sidecar stops after its dependents, the containers that started later. A stop without a
         // grace period would not wait for them, so it is planned only once they have exited.
-        if grace == 0 && !after.is_empty() {
+        if remaining == 0 && !after.is_empty() {
             continue;
         }
         // A container that was already marked to be killed, as after a failed probe, may have a
@@ -347,7 +402,7 @@ fn stop_all(pod: &Pod, spec: &PodSpec, observed: &Observed, now: Timestamp) -> V
         steps.push(Step::Stop(Stop {
             container: container.clone(),
             id: attempt.id.clone(),
-            grace: kill_grace.map_or(grace, |kill_grace| kill_grace.min(grace)),
+            grace: kill_grace.map_or(remaining, |kill_grace| kill_grace.min(remaining)),
             message: format!("Stopping container {container}"),
             restarts: resumes && kill::interrupts_work(spec, container),
             after,
@@ -356,8 +411,13 @@ fn stop_all(pod: &Pod, spec: &PodSpec, observed: &Observed, now: Timestamp) -> V
     steps
 }
 
-/// The steps of a terminating pod: stop its containers, release its resources, and delete the object if its deletion was requested.
-fn end(pod: &Pod, spec: &PodSpec, observed: &Observed, now: Timestamp) -> Vec<Step> {
+/// The steps of a terminating pod. Each is planned only once the previous one has finished:
+///
+/// 1. `Stop`, for the running containers.
+/// 2. `Unprepare`, if DRA drivers have prepared devices. The final phase is reported after that.
+/// 3. `CleanUp`, once the final status is written.
+/// 4. `DeleteObject`, if the pod's deletion was requested.
+fn plan_termination(pod: &Pod, spec: &PodSpec, observed: &Observed, now: Timestamp) -> Vec<Step> {
     let mut steps = stop_all(pod, spec, observed, now);
     let stages = [&observed.sandbox, &observed.volumes, &observed.resize.stage];
     // Clean up only when nothing runs and no step is in progress.
@@ -377,10 +437,14 @@ fn end(pod: &Pod, spec: &PodSpec, observed: &Observed, now: Timestamp) -> Vec<St
         // machine's full disk and need the space that the cleanup frees.
         let evicted = (observed.termination.as_ref())
             .is_some_and(|termination| termination.cause != Cause::Shutdown);
-        if observed.has_prepared_claims && !observed.is_object_deleted && !evicted {
-            steps.extend((!observed.unprepare_started).then_some(Step::Unprepare));
-        } else if !observed.cleanup_started
-            && (observed.is_status_written || observed.is_object_deleted || evicted)
+        // A pod without an API object has no status to write. For such a pod and for an evicted
+        // one, the cleanup itself unprepares the claims.
+        let awaits_final_status = !observed.is_object_deleted && !evicted;
+        if observed.has_prepared_claims && awaits_final_status {
+            if !observed.unprepare_started {
+                steps.push(Step::Unprepare);
+            }
+        } else if !observed.cleanup_started && (observed.is_status_written || !awaits_final_status)
         {
             steps.push(Step::CleanUp);
         }
@@ -397,7 +461,7 @@ fn end(pod: &Pod, spec: &PodSpec, observed: &Observed, now: Timestamp) -> Vec<St
 }
 
 /// Adds `step` if it has not been tried yet, or if it failed and its back-off has expired.
-fn retry(stage: &Stage<()>, now: Timestamp, step: Step, steps: &mut Vec<Step>) {
+fn add_if_due(stage: &Stage<()>, now: Timestamp, step: Step, steps: &mut Vec<Step>) {
     match stage {
         Stage::Absent => steps.push(step),
         Stage::Failed { retry_at, .. } if *retry_at > now => steps.push(Step::SyncAt(*retry_at)),
@@ -430,13 +494,13 @@ pub(crate) const MAX_GRACE_SECONDS: i64 = i32::MAX as i64;
 
 /// Seconds between SIGTERM and SIGKILL.
 pub(crate) fn grace(pod: &Pod) -> i64 {
-    let spec = pod
+    let of_spec = pod
         .spec
         .as_ref()
         .and_then(|spec| spec.termination_grace_period_seconds);
     pod.metadata
         .deletion_grace_period_seconds
-        .or(spec)
+        .or(of_spec)
         .unwrap_or(30)
         .clamp(0, MAX_GRACE_SECONDS)
 }

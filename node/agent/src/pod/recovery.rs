@@ -17,54 +17,77 @@ use crate::container::label;
 use crate::container::qos::inherited;
 use crate::pod::termination::Termination;
 
-/// Builds the observed state. `found` and `sandbox` are the runtime's records of this pod's
-/// containers and of its sandbox. A node has a second IP address if it is dual-stack.
+/// Builds the observed state. `containers` and `sandbox` are the runtime's records of this pod.
+/// A node has a second IP address if it is dual-stack.
 pub(super) fn recover(
     pod: &Pod,
-    found: &[RuntimeContainer],
+    containers: &[RuntimeContainer],
     sandbox: Option<&Sandbox>,
     (node_ip, second_node_ip): (IpAddr, Option<IpAddr>),
     now: Timestamp,
 ) -> Observed {
+    // The status may show that the node was already terminating the pod, as in an eviction.
     let mut observed = Observed {
         host_ip: Some(node_ip),
         second_host_ip: second_node_ip,
         termination: Termination::in_status(pod),
         ..Observed::default()
     };
-    // Reuse the sandbox only if one of its containers was created since the last reboot.
-    if let Some(sandbox) = sandbox.filter(|_| found.iter().any(|container| !container.earlier_boot))
+    // The sandbox is reused only if one of its containers was created since the last reboot.
+    if let Some(sandbox) = sandbox
+        && containers.iter().any(|container| !container.earlier_boot)
     {
-        let reported = pod
-            .status
-            .as_ref()
-            .and_then(|status| status.pod_ip.as_ref());
-        observed.ip = match sandbox.spec.host_network {
-            true => Some(node_ip),
-            false => reported.and_then(|ip| ip.parse().ok()),
-        };
-        let reported = pod
-            .status
-            .as_ref()
-            .and_then(|status| status.pod_ips.as_ref()?.get(1));
-        observed.second_ip = match sandbox.spec.host_network {
-            true => second_node_ip,
-            false => reported.and_then(|entry| entry.ip.parse().ok()),
-        };
-        observed.sandbox = observed.ip.map_or(Stage::Absent, |_| Stage::Ready(()));
-        observed.resize.pod = Some(cpu_and_memory(&sandbox.spec.resources));
-        // The previous daemon may have resized the cgroups without updating the status. If the pod
-        // may have been resized, all cgroup values are therefore written again.
-        observed.resize.are_cgroups_unknown = caravel_pod::resize::may_be_resized(pod);
-        observed.resize.pod_level = match observed.resize.are_cgroups_unknown {
-            true => pod
-                .status
-                .as_ref()
-                .and_then(|status| status.resources.clone()),
-            false => pod.spec.as_ref().and_then(|spec| spec.resources.clone()),
-        };
+        recover_sandbox(&mut observed, pod, sandbox);
     }
-    for container in found {
+    add_attempts_from_runtime(&mut observed, pod, containers, now);
+    // The status of a finished pod of which the runtime has no records is left as it is.
+    let is_final = caravel_pod::status::is_terminal(pod) && observed.attempts.is_empty();
+    if !is_final {
+        add_attempts_from_status(&mut observed, pod, sandbox, now);
+    }
+    for attempts in observed.attempts.values_mut() {
+        attempts.sort_by_key(|attempt| attempt.restart_count);
+    }
+    observed
+}
+
+/// Recovers the sandbox's addresses and resources. `observed` must have the host's addresses.
+fn recover_sandbox(observed: &mut Observed, pod: &Pod, sandbox: &Sandbox) {
+    let status = pod.status.as_ref();
+    if sandbox.spec.host_network {
+        observed.ip = observed.host_ip;
+        observed.second_ip = observed.second_host_ip;
+    } else {
+        let first = status.and_then(|status| status.pod_ip.as_ref());
+        let second = status.and_then(|status| status.pod_ips.as_ref()?.get(1));
+        observed.ip = first.and_then(|ip| ip.parse().ok());
+        observed.second_ip = second.and_then(|entry| entry.ip.parse().ok());
+    }
+    // Without a known IP address, the sandbox counts as absent, so its setup step runs again.
+    observed.sandbox = match observed.ip {
+        Some(_) => Stage::Ready(()),
+        None => Stage::Absent,
+    };
+    observed.resize.pod = Some(cpu_and_memory(&sandbox.spec.resources));
+    // The previous daemon may have resized the cgroups without updating the status. If the pod may
+    // have been resized, all cgroup values are therefore written again.
+    let may_be_resized = caravel_pod::resize::may_be_resized(pod);
+    observed.resize.are_cgroups_unknown = may_be_resized;
+    observed.resize.pod_level = if may_be_resized {
+        status.and_then(|status| status.resources.clone())
+    } else {
+        pod.spec.as_ref().and_then(|spec| spec.resources.clone())
+    };
+}
+
+/// Adds an attempt for each of the runtime's containers, with its probe results and its resources.
+fn add_attempts_from_runtime(
+    observed: &mut Observed,
+    pod: &Pod,
+    containers: &[RuntimeContainer],
+    now: Timestamp,
+) {
+    for container in containers {
         let Some(name) = container.labels().get(label::CONTAINER) else {
             continue;
         };
@@ -72,7 +95,7 @@ pub(super) fn recover(
         let status = statuses(pod).find(|status| id_of(&status.container_id) == Some(&attempt.id));
         let mut all = pod.spec.iter().flat_map(caravel_pod::spec::containers);
         let spec = all.find(|declared| declared.name == *name);
-        let started = match (status, &container.state) {
+        let passed_startup_probe = match (status, &container.state) {
             (Some(status), _) => status.started.unwrap_or(false),
             // Without an API server, a static pod has no status. Infer the result of the startup
             // probe from the container's age.
@@ -86,7 +109,7 @@ pub(super) fn recover(
         let probes = Probes {
             // The postStart hook counts as finished.
             post_start_done: true,
-            started,
+            started: passed_startup_probe,
             ready: status.is_some_and(|status| status.ready),
         };
         observed.probes.insert(attempt.id.clone(), probes);
@@ -95,36 +118,42 @@ pub(super) fn recover(
         let resources = (status.and_then(|status| status.resources.clone()))
             .or_else(|| spec?.resources.clone());
         let resources = inherited(resources.as_ref(), observed.resize.pod_level.as_ref());
-        (observed.resize.containers).insert(attempt.id.clone(), resources.unwrap_or_default());
+        observed
+            .resize
+            .containers
+            .insert(attempt.id.clone(), resources.unwrap_or_default());
         observed
             .attempts
             .entry(name.clone())
             .or_default()
             .push(attempt);
     }
-    // Add the attempts that only the status shows. Skip this for a finished pod of which the
-    // runtime has no records, so that its status is left as it is.
-    let is_final = caravel_pod::status::is_terminal(pod) && observed.attempts.is_empty();
-    for status in statuses(pod).filter(|_| !is_final) {
-        for attempt in attempts_from_status(status, sandbox.map(|sandbox| sandbox.created_at), now)
-        {
+}
+
+/// Adds the attempts that only the pod's status shows.
+fn add_attempts_from_status(
+    observed: &mut Observed,
+    pod: &Pod,
+    sandbox: Option<&Sandbox>,
+    now: Timestamp,
+) {
+    let sandbox_since = sandbox.map(|sandbox| sandbox.created_at);
+    for status in statuses(pod) {
+        for attempt in attempts_from_status(status, sandbox_since, now) {
             let known = observed.attempts.entry(status.name.clone()).or_default();
-            if !known
-                .iter()
-                .any(|other| other.id == attempt.id || other.restart_count == attempt.restart_count)
-            {
+            let is_known = known.iter().any(|other| {
+                other.id == attempt.id || other.restart_count == attempt.restart_count
+            });
+            if !is_known {
                 known.push(attempt);
             }
         }
     }
-    for attempts in observed.attempts.values_mut() {
-        attempts.sort_by_key(|attempt| attempt.restart_count);
-    }
-    observed
 }
 
 /// Whether a container that has run for `seconds` must have passed this startup probe, because it
-/// would otherwise have been killed by now.
+/// would otherwise have been killed by now. With a delay of 5 s and 30 tries, 10 s apart, that is
+/// the case after 305 s.
 fn has_outlived(probe: &Probe, seconds: i64) -> bool {
     let field = |value: Option<i32>, default| i64::from(value.unwrap_or(default));
     let period = field(probe.period_seconds, 10).max(field(probe.timeout_seconds, 1));
@@ -142,7 +171,8 @@ fn statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
     lists.flatten().flatten()
 }
 
-/// Extracts the ID from a status's `containerID`. Any runtime counts, because the pod may have run under a kubelet before a migration.
+/// Extracts the ID from a status's `containerID`. Any runtime counts, because the pod may have run
+/// under a kubelet before a migration.
 fn id_of(container_id: &Option<String>) -> Option<&str> {
     let (_runtime, id) = container_id.as_deref()?.split_once("://")?;
     ((1..=64).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_alphanumeric()))
@@ -150,10 +180,10 @@ fn id_of(container_id: &Option<String>) -> Option<&str> {
 }
 
 /// Builds an attempt from the runtime's record of a container.
-fn attempt_from_runtime(found: &RuntimeContainer, now: Timestamp) -> Attempt {
-    let text = |name: &str| found.labels().get(name).cloned().unwrap_or_default();
+fn attempt_from_runtime(record: &RuntimeContainer, now: Timestamp) -> Attempt {
+    let text = |name: &str| record.labels().get(name).cloned().unwrap_or_default();
     let mut attempt = Attempt {
-        id: found.id().to_owned(),
+        id: record.id().to_owned(),
         restart_count: text(label::RESTART_COUNT).parse().unwrap_or(0),
         consecutive_restarts: text(label::CONSECUTIVE_RESTARTS).parse().unwrap_or(0),
         image: text(label::IMAGE),
@@ -162,8 +192,8 @@ fn attempt_from_runtime(found: &RuntimeContainer, now: Timestamp) -> Attempt {
         requested_image: text(label::REQUESTED_IMAGE),
         // An exited container is recorded as `Creating`, which makes the pod's task query its state
         // at once. An exit during the daemon's downtime is then handled like any other exit.
-        state: match found.state.is_running() {
-            true => found.state.clone(),
+        state: match record.state.is_running() {
+            true => record.state.clone(),
             false => ContainerState::Creating,
         },
         message: None,
@@ -174,7 +204,7 @@ fn attempt_from_runtime(found: &RuntimeContainer, now: Timestamp) -> Attempt {
         must_restart: false,
         superseded: false,
     };
-    if found.earlier_boot {
+    if record.earlier_boot {
         attempt.mark_from_old_sandbox();
     }
     attempt
@@ -193,6 +223,8 @@ fn attempts_from_status(
     };
     let state = status.state.as_ref();
     let started = state.and_then(|state| state.running.as_ref()?.started_at.as_ref());
+    // `ended` is the attempt's `terminated` state. Without one, the attempt counts as interrupted
+    // now, with exit code 255.
     let attempt = |id: &str, restart_count: u32, ended: Option<&ContainerStateTerminated>| {
         let reason = ended.and_then(|terminated| terminated.reason.as_deref());
         let finished_at = ended
@@ -236,14 +268,18 @@ fn attempts_from_status(
         // The container is waiting to restart, so `lastState` describes its latest attempt.
         return vec![attempt(id, restart_count, last)];
     }
+    // Otherwise, `state` describes the latest attempt, and `lastState` the one before it.
     let current = attempt(
         id,
         restart_count,
         state.and_then(|state| state.terminated.as_ref()),
     );
-    let previous = last_id.zip(restart_count.checked_sub(1));
-    let previous = previous.map(|(id, restart_count)| attempt(id, restart_count, last));
-    previous.into_iter().chain([current]).collect()
+    match last_id {
+        Some(last_id) if restart_count > 0 => {
+            vec![attempt(last_id, restart_count - 1, last), current]
+        }
+        _ => vec![current],
+    }
 }
 
 #[cfg(test)]

@@ -56,12 +56,13 @@ pub(crate) fn status(
         && previous.is_none_or(|old| {
             old.container_statuses.is_none() && old.init_container_statuses.is_none()
         });
+    // This computes one of the three lists of container statuses. `before` is the previous list.
     let statuses_of = |list: &mut dyn Iterator<Item = (&Container, Role)>,
                        before: Option<&Vec<ContainerStatus>>|
      -> Option<Vec<ContainerStatus>> {
         let statuses: Vec<_> = list
             .map(|(container_spec, role)| {
-                container(
+                container_status(
                     pod,
                     container_spec,
                     role,
@@ -209,10 +210,11 @@ fn condition_inputs(
 
 fn pod_ips(observed: &Observed, previous: Option<&PodStatus>) -> Option<Vec<String>> {
     addresses(observed.ip, observed.second_ip).or_else(|| {
-        let (first, all) =
-            previous.and_then(|previous| Some((previous.pod_ip.clone()?, &previous.pod_ips)))?;
-        let second = all.iter().flatten().skip(1).map(|entry| entry.ip.clone());
-        Some([first].into_iter().chain(second).collect())
+        let previous = previous?;
+        let mut ips = vec![previous.pod_ip.clone()?];
+        let further = previous.pod_ips.iter().flatten().skip(1);
+        ips.extend(further.map(|entry| entry.ip.clone()));
+        Some(ips)
     })
 }
 
@@ -226,7 +228,7 @@ fn addresses(first: Option<IpAddr>, second: Option<IpAddr>) -> Option<Vec<String
 }
 
 /// Computes the status of one container. `before` is the container's previous status.
-fn container(
+fn container_status(
     pod: &Pod,
     spec: &Container,
     role: Role,
@@ -240,46 +242,21 @@ fn container(
         .get(&spec.name)
         .map_or(&[][..], Vec::as_slice);
     let last = attempts.last();
-    if let (Role::Ephemeral, None, Some(before)) = (role, last, before)
-        && before.container_id.is_some()
-    {
-        return lost(before);
-    }
-    // The runtime's records may be gone after a reboot or a cleanup, while the API still has the
-    // container's status.
     if last.is_none()
         && let Some(before) = before
-        && (before
-            .state
-            .as_ref()
-            .is_some_and(|state| state.terminated.is_some())
-            || outcome.is_final())
+        && let Some(status) = carried_over(pod, spec, role, observed, before, outcome, now)
     {
-        let ran = before.container_id.is_some();
-        if outcome.is_final() && (ran || role == Role::Main && order::initialized(pod, observed)) {
-            return lost(before);
-        }
-        let mut kept = before.clone();
-        if outcome.is_final() || role == Role::Init {
-            return kept;
-        }
-        kept.last_state = kept.state.take();
-        kept.state = Some(waiting(pod, spec, observed, None, now));
-        kept.ready = false;
-        kept.started = Some(false);
-        return kept;
+        return status;
     }
-    let running = last.is_some_and(Attempt::running);
+    let running = last.filter(|attempt| attempt.running());
     let (state, last_state) = states(pod, spec, role, observed, attempts, outcome, now);
-    if let Some(completed) =
-        final_init_status(pod, spec, role).filter(|_| state.terminated.is_none())
+    if state.terminated.is_none()
+        && let Some(completed) = final_init_status(pod, spec, role)
     {
         return completed.clone();
     }
-    let probes = last
-        .filter(|_| running)
-        .and_then(|attempt| observed.probes.get(&attempt.id));
-    let started = running && probes.is_some_and(|probes| probes.started && probes.post_start_done);
+    let probes = running.and_then(|attempt| observed.probes.get(&attempt.id));
+    let started = probes.is_some_and(|probes| probes.started && probes.post_start_done);
     let ready = match role {
         Role::Init => last
             .and_then(Attempt::exit)
@@ -288,10 +265,10 @@ fn container(
         Role::Sidecar | Role::Main => started && probes.is_some_and(|probes| probes.ready),
     };
     let enforced_resources =
-        (last.filter(|_| running)).and_then(|attempt| observed.resize.containers.get(&attempt.id));
+        running.and_then(|attempt| observed.resize.containers.get(&attempt.id));
     // After a reboot, only the previous status still has the user that an attempt ran as.
     let user = last.and_then(|attempt| {
-        let before = before.filter(|before| before.container_id == Some(id(&attempt.id)));
+        let before = before.filter(|before| before.container_id == Some(container_id(&attempt.id)));
         let read = observed.users.get(&attempt.id).cloned().flatten();
         read.or_else(|| before?.user.clone())
     });
@@ -307,7 +284,7 @@ fn container(
         image_id: last
             .map(|attempt| attempt.image_id.clone())
             .unwrap_or_default(),
-        container_id: last.map(|attempt| id(&attempt.id)),
+        container_id: last.map(|attempt| container_id(&attempt.id)),
         restart_count: i32::try_from(last.map_or_else(
             || before.map_or(0, |old| old.restart_count.unsigned_abs()),
             |attempt| attempt.restart_count,
@@ -327,6 +304,50 @@ fn container(
     }
 }
 
+/// Derives the status of a container without attempts from its previous status, `before`. The
+/// runtime's records may be gone after a reboot or a cleanup, while the API still has the status.
+/// Returns `None` if the container simply waits to be started.
+fn carried_over(
+    pod: &Pod,
+    spec: &Container,
+    role: Role,
+    observed: &Observed,
+    before: &ContainerStatus,
+    outcome: Phase,
+    now: Timestamp,
+) -> Option<ContainerStatus> {
+    let ran = before.container_id.is_some();
+    // An ephemeral container never runs twice.
+    if role == Role::Ephemeral && ran {
+        return Some(lost(before));
+    }
+    // In a finished pod, a container that ran or was due to start is shown as terminated.
+    if outcome.is_final() {
+        let was_due = ran || (role == Role::Main && order::initialized(pod, observed));
+        return Some(if was_due {
+            lost(before)
+        } else {
+            before.clone()
+        });
+    }
+    let had_terminated = before
+        .state
+        .as_ref()
+        .is_some_and(|state| state.terminated.is_some());
+    if !had_terminated {
+        return None;
+    }
+    // A terminated init container keeps its status. Any other container waits to run again.
+    let mut kept = before.clone();
+    if role != Role::Init {
+        kept.last_state = kept.state.take();
+        kept.state = Some(waiting(pod, spec, observed, None, now));
+        kept.ready = false;
+        kept.started = Some(false);
+    }
+    Some(kept)
+}
+
 /// Computes a container's `state` and `lastState` from its attempts, of which the newest is last.
 fn states(
     pod: &Pod,
@@ -337,52 +358,43 @@ fn states(
     outcome: Phase,
     now: Timestamp,
 ) -> (ApiState, Option<ApiState>) {
-    let last = attempts.last();
-    let previous = attempts.iter().rev().nth(1).and_then(terminated);
+    let Some((last, earlier)) = attempts.split_last() else {
+        return (waiting(pod, spec, observed, None, now), None);
+    };
+    let earlier_exit = earlier.last().and_then(terminated);
+    let pod_spec = pod.spec.as_ref();
     // The node sometimes restarts a container regardless of its restart policy (`must_restart`).
     // Such a container is shown as waiting, never as terminated, because the API rejects a status
     // in which a container runs again after it has terminated permanently under its policy.
-    let overrides_policy = pod.spec.as_ref().zip(last).is_some_and(|(pod_spec, last)| {
-        let code = last.exit().map_or(0, |exit| exit.code);
-        last.must_restart && !should_restart(pod_spec, spec, code)
-    });
+    let exit_code = last.exit().map_or(0, |exit| exit.code);
+    let overrides_policy = last.must_restart
+        && pod_spec.is_some_and(|pod_spec| !should_restart(pod_spec, spec, exit_code));
     // `observed.suspended` is set while no container of the pod may run.
     let will_restart = !outcome.is_final()
         && (observed.suspended.is_none() || overrides_policy)
         && pod.metadata.deletion_timestamp.is_none()
-        && pod
-            .spec
-            .as_ref()
-            .zip(last)
-            .is_some_and(|(pod_spec, last)| phase::restarts(pod_spec, spec, role, last));
-    match last {
-        None => (waiting(pod, spec, observed, None, now), previous),
-        Some(attempt) => match &attempt.state {
-            caravel_runtime::ContainerState::Creating => {
-                (waiting(pod, spec, observed, None, now), previous)
-            }
-            caravel_runtime::ContainerState::Running(started) => {
-                let running = ContainerStateRunning {
-                    started_at: Some(time::time(started.started_at)),
-                };
-                (
-                    ApiState {
-                        running: Some(running),
-                        ..ApiState::default()
-                    },
-                    previous,
-                )
-            }
-            _ if will_restart
-                && (overrides_policy || is_restart_delayed(spec, attempt, observed, now)) =>
-            {
-                (
-                    waiting(pod, spec, observed, Some(attempt), now),
-                    terminated(attempt),
-                )
-            }
-            _ => (terminated(attempt).unwrap_or_default(), previous),
-        },
+        && pod_spec.is_some_and(|pod_spec| phase::restarts(pod_spec, spec, role, last));
+    match &last.state {
+        caravel_runtime::ContainerState::Creating => {
+            (waiting(pod, spec, observed, None, now), earlier_exit)
+        }
+        caravel_runtime::ContainerState::Running(started) => {
+            let started_at = Some(time::time(started.started_at));
+            let state = ApiState {
+                running: Some(ContainerStateRunning { started_at }),
+                ..ApiState::default()
+            };
+            (state, earlier_exit)
+        }
+        // The attempt has exited and its restart is pending, so its exit moves to `lastState`.
+        _ if will_restart
+            && (overrides_policy || is_restart_delayed(spec, last, observed, now)) =>
+        {
+            let state = waiting(pod, spec, observed, Some(last), now);
+            (state, terminated(last))
+        }
+        // The attempt has exited, and the container restarts at once or not at all.
+        _ => (terminated(last).unwrap_or_default(), earlier_exit),
     }
 }
 
@@ -394,21 +406,15 @@ fn final_init_status<'a>(
     spec: &Container,
     role: Role,
 ) -> Option<&'a ContainerStatus> {
-    let policy = pod
-        .spec
-        .as_ref()
-        .filter(|pod_spec| !may_restart_all(pod_spec))?
-        .restart_policy
-        .as_deref()?;
-    let mut all = pod
-        .status
-        .as_ref()?
-        .init_container_statuses
-        .iter()
-        .flatten();
-    let known = all.find(|status| status.name == spec.name)?;
-    let code = known.state.as_ref()?.terminated.as_ref()?.exit_code;
-    (role == Role::Init && policy != "Always" && code == 0).then_some(known)
+    let pod_spec = pod.spec.as_ref()?;
+    let policy = pod_spec.restart_policy.as_deref()?;
+    if role != Role::Init || policy == "Always" || may_restart_all(pod_spec) {
+        return None;
+    }
+    let statuses = pod.status.as_ref()?.init_container_statuses.as_ref()?;
+    let stored = statuses.iter().find(|status| status.name == spec.name)?;
+    let exit_code = stored.state.as_ref()?.terminated.as_ref()?.exit_code;
+    (exit_code == 0).then_some(stored)
 }
 
 /// The status of a container that will not be started again, and of which the runtime has no
@@ -416,15 +422,18 @@ fn final_init_status<'a>(
 fn lost(before: &ContainerStatus) -> ContainerStatus {
     let mut kept = before.clone();
     let state = kept.state.get_or_insert_default();
-    (state.running, state.waiting, kept.started) = (None, None, Some(false));
-    kept.ready &= state.terminated.is_some();
-    state
-        .terminated
-        .get_or_insert_with(|| ContainerStateTerminated {
+    state.running = None;
+    state.waiting = None;
+    if state.terminated.is_none() {
+        // The kubelet reports this exit code, that of SIGKILL, for a container that has vanished.
+        state.terminated = Some(ContainerStateTerminated {
             exit_code: 137,
             reason: Some("ContainerStatusUnknown".into()),
             ..ContainerStateTerminated::default()
         });
+        kept.ready = false;
+    }
+    kept.started = Some(false);
     kept
 }
 
@@ -472,7 +481,7 @@ fn terminated(attempt: &Attempt) -> Option<ApiState> {
     let exit = attempt.exit()?;
     let reason = attempt.reason(&exit);
     let terminated = ContainerStateTerminated {
-        container_id: Some(id(&attempt.id)),
+        container_id: Some(container_id(&attempt.id)),
         exit_code: exit.code,
         signal: None,
         reason: Some(reason.into()),
@@ -486,7 +495,7 @@ fn terminated(attempt: &Attempt) -> Option<ApiState> {
     })
 }
 
-fn id(id: &str) -> String {
+fn container_id(id: &str) -> String {
     format!("caravel://{id}")
 }
 
@@ -516,15 +525,14 @@ mod tests {
     #[test]
     fn the_status_shows_a_containers_resources_and_mounts() {
         let status = status(&pod(), &Observed::default(), None, at(0));
-        let container_status =
-            serde_json::to_value(&status.container_statuses.unwrap()[0]).unwrap();
+        let main = serde_json::to_value(&status.container_statuses.unwrap()[0]).unwrap();
         assert_eq!(
-            container_status["resources"],
+            main["resources"],
             json!({"requests": {"cpu": "1"}, "limits": {"memory": "1Gi"}})
         );
-        assert_eq!(container_status["allocatedResources"], json!({"cpu": "1"}));
+        assert_eq!(main["allocatedResources"], json!({"cpu": "1"}));
         assert_eq!(
-            container_status["volumeMounts"],
+            main["volumeMounts"],
             json!([
                 {"name": "a", "mountPath": "/a"},
                 {"name": "b", "mountPath": "/b", "readOnly": true, "recursiveReadOnly": "Disabled"},

@@ -41,6 +41,8 @@ fn deleted(mut pod: Pod, grace: i64) -> Pod {
     pod
 }
 
+/// Builds an attempt whose ID is `id` followed by its restart count. `consecutive_restarts`
+/// determines the back-off before the next attempt.
 fn attempt(restart_count: u32, consecutive_restarts: u32, state: ContainerState) -> Attempt {
     Attempt {
         id: format!("id{restart_count}"),
@@ -149,6 +151,15 @@ fn shown(steps: &[Step]) -> String {
 #[test]
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn plans() {
+    // Exit codes.
+    const SUCCESS: i32 = 0;
+    const FAILURE: i32 = 1;
+    const OTHER_FAILURE: i32 = 2;
+    // The first attempt, which ran from time 0 to time 1.
+    let first_run = |exit_code| ended(0, 0, exit_code, 0, 1);
+    // The `nth` restart in a row, which ran during the times `ran`.
+    let failed_restart =
+        |nth, ran: std::ops::Range<i64>| ended(nth, nth, FAILURE, ran.start, ran.end);
     let init = || {
         pod(
             json!({"restartPolicy": "Always", "initContainers": [{"name": "init", "image": "a:1"}], "containers": [{"name": "main", "image": "a:1"}]}),
@@ -218,8 +229,8 @@ fn plans() {
         );
         observed
     };
-    // The calls of `ended` read: restart count, consecutive restarts, exit code, start time, exit
-    // time.
+    // Columns: the case, the pod, its observed state, the current time, and the expected steps.
+    // A step `start main 8/1` means restart number 8, which is the first of a new series.
     for (case, pod, observed, now, want) in [
         (
             "a new pod",
@@ -267,49 +278,50 @@ fn plans() {
         (
             "the first restart is immediate",
             one("Always"),
-            with(ready(), "main", vec![ended(0, 0, 1, 0, 1)]),
+            with(ready(), "main", vec![first_run(FAILURE)]),
             1,
             "start main 1/1",
         ),
+        // The back-off is 10 s, counted from the exit at time 1.
         (
             "the second restart backs off",
             one("Always"),
-            with(ready(), "main", vec![ended(1, 1, 1, 0, 1)]),
+            with(ready(), "main", vec![failed_restart(1, 0..1)]),
             5,
             "backing off main, again at 11",
         ),
         (
             "the back-off has expired",
             one("Always"),
-            with(ready(), "main", vec![ended(1, 1, 1, 0, 1)]),
+            with(ready(), "main", vec![failed_restart(1, 0..1)]),
             11,
             "start main 2/2",
         ),
         (
             "a long run resets the back-off",
             one("Always"),
-            with(ready(), "main", vec![ended(7, 7, 1, 0, 700)]),
+            with(ready(), "main", vec![failed_restart(7, 0..700)]),
             700,
             "start main 8/1",
         ),
         (
             "success under OnFailure",
             one("OnFailure"),
-            with(ready(), "main", vec![ended(0, 0, 0, 0, 1)]),
+            with(ready(), "main", vec![first_run(SUCCESS)]),
             1,
             "clean up",
         ),
         (
             "failure under OnFailure",
             one("OnFailure"),
-            with(ready(), "main", vec![ended(0, 0, 2, 0, 1)]),
+            with(ready(), "main", vec![first_run(OTHER_FAILURE)]),
             1,
             "start main 1/1",
         ),
         (
             "failure under Never",
             one("Never"),
-            with(ready(), "main", vec![ended(0, 0, 2, 0, 1)]),
+            with(ready(), "main", vec![first_run(OTHER_FAILURE)]),
             1,
             "clean up",
         ),
@@ -318,7 +330,7 @@ fn plans() {
             one("Never"),
             Observed {
                 is_status_written: false,
-                ..with(ready(), "main", vec![ended(0, 0, 2, 0, 1)])
+                ..with(ready(), "main", vec![first_run(OTHER_FAILURE)])
             },
             1,
             "",
@@ -329,7 +341,7 @@ fn plans() {
             with(
                 ready(),
                 "main",
-                vec![ended(0, 0, 1, 0, 1), ended(1, 1, 1, 2, 3), running(2)],
+                vec![first_run(FAILURE), failed_restart(1, 2..3), running(2)],
             ),
             20,
             "remove id0",
@@ -366,21 +378,21 @@ fn plans() {
         (
             "init done",
             init(),
-            with(ready(), "init", vec![ended(0, 0, 0, 0, 1)]),
+            with(ready(), "init", vec![first_run(SUCCESS)]),
             1,
             "start main 0/0",
         ),
         (
             "init failed",
             init(),
-            with(ready(), "init", vec![ended(0, 0, 1, 0, 1)]),
+            with(ready(), "init", vec![first_run(FAILURE)]),
             1,
             "start init 1/1",
         ),
         (
             "init failed under Never",
             init_without_restarts(),
-            with(ready(), "init", vec![ended(0, 0, 1, 0, 1)]),
+            with(ready(), "init", vec![first_run(FAILURE)]),
             1,
             "clean up",
         ),
@@ -416,7 +428,7 @@ fn plans() {
         (
             "deleted and exited",
             deleted(one("Always"), 12),
-            with(ready(), "main", vec![ended(0, 0, 0, 0, 1)]),
+            with(ready(), "main", vec![first_run(SUCCESS)]),
             2,
             "clean up",
         ),
@@ -426,7 +438,7 @@ fn plans() {
             Observed {
                 cleanup_started: true,
                 cleaned: true,
-                ..with(ready(), "main", vec![ended(0, 0, 0, 0, 1)])
+                ..with(ready(), "main", vec![first_run(SUCCESS)])
             },
             2,
             "delete",
@@ -470,36 +482,43 @@ fn plans() {
     }
 }
 
+fn state_summary(state: Option<&k8s_openapi::api::core::v1::ContainerState>) -> String {
+    let Some(state) = state else {
+        return "-".into();
+    };
+    if let Some(waiting) = &state.waiting {
+        let reason = waiting.reason.clone().unwrap_or_default();
+        match &waiting.message {
+            Some(message) => format!("{reason}({message})"),
+            None => reason,
+        }
+    } else if state.running.is_some() {
+        "Running".into()
+    } else if let Some(exit) = &state.terminated {
+        let reason = exit.reason.clone().unwrap_or_default();
+        format!("{reason}:{}", exit.exit_code)
+    } else {
+        "-".into()
+    }
+}
+
 /// Formats the status as `PHASE | CONTAINERS | CONDITIONS THAT ARE NOT TRUE`. A container is `NAME
-/// STATE last LAST_STATE xRESTARTS`, followed by `ready` if the container is ready.
+/// STATE last LAST_STATE xRESTARTS`, followed by `ready` if the container is ready. A state is `-`
+/// if absent, `REASON(MESSAGE)` if waiting, `Running`, or `REASON:EXIT_CODE` if terminated:
+///
+/// ```text
+/// Failed | main Error:3 last - x0 | Ready PodFailed; ContainersReady PodFailed
+/// ```
 fn status_summary(pod: &Pod, observed: &Observed, now: i64) -> String {
     let status = status(pod, observed, None, at(now));
-    let container = |s: &k8s_openapi::api::core::v1::ContainerStatus| {
-        let of = |state: &Option<k8s_openapi::api::core::v1::ContainerState>| match state {
-            Some(s) => match (&s.waiting, &s.running, &s.terminated) {
-                (Some(w), ..) => format!(
-                    "{}{}",
-                    w.reason.clone().unwrap_or_default(),
-                    w.message
-                        .as_ref()
-                        .map(|m| format!("({m})"))
-                        .unwrap_or_default()
-                ),
-                (_, Some(_), _) => "Running".into(),
-                (.., Some(t)) => {
-                    format!("{}:{}", t.reason.clone().unwrap_or_default(), t.exit_code)
-                }
-                _ => "-".into(),
-            },
-            None => "-".into(),
-        };
+    let show_container = |container: &k8s_openapi::api::core::v1::ContainerStatus| {
         format!(
             "{} {} last {} x{}{}",
-            s.name,
-            of(&s.state),
-            of(&s.last_state),
-            s.restart_count,
-            if s.ready { " ready" } else { "" }
+            container.name,
+            state_summary(container.state.as_ref()),
+            state_summary(container.last_state.as_ref()),
+            container.restart_count,
+            if container.ready { " ready" } else { "" }
         )
     };
     let containers: Vec<_> = status
@@ -507,19 +526,19 @@ fn status_summary(pod: &Pod, observed: &Observed, now: i64) -> String {
         .iter()
         .flatten()
         .chain(status.container_statuses.iter().flatten())
-        .map(container)
+        .map(show_container)
         .collect();
     let conditions: Vec<_> = status
         .conditions
         .iter()
         .flatten()
-        .filter(|c| c.status != "True")
-        .map(|c| {
+        .filter(|condition| condition.status != "True")
+        .map(|condition| {
             format!(
                 "{} {} {}",
-                c.type_,
-                c.reason.clone().unwrap_or_default(),
-                c.message.clone().unwrap_or_default()
+                condition.type_,
+                condition.reason.clone().unwrap_or_default(),
+                condition.message.clone().unwrap_or_default()
             )
             .trim()
             .to_owned()

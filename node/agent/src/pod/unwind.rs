@@ -70,7 +70,11 @@ mod tests {
     async fn a_step_restarts_after_a_delay_until_it_returns() {
         let began = tokio::time::Instant::now();
         let runs = Cell::new(0);
-        restart_on_panic(|| async { assert_eq!(runs.replace(runs.get() + 1), 2) }).await;
+        restart_on_panic(|| async {
+            runs.set(runs.get() + 1);
+            assert_eq!(runs.get(), 3, "the first two runs panic");
+        })
+        .await;
         assert_eq!(runs.get(), 3);
         assert_eq!(began.elapsed(), RESTART_DELAY * 2);
     }

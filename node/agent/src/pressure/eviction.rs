@@ -1,9 +1,13 @@
-//! Node-pressure eviction: sets the pressure conditions, deletes unused images, containers and
-//! logs, and then evicts pods one at a time.
+//! Node-pressure eviction, which follows `pkg/kubelet/eviction`. A [`Shortage`] is a hard or soft
+//! eviction threshold that has been met for its whole grace period. Every 10 s, `synchronize` takes
+//! these steps:
 //!
-//! Follows `pkg/kubelet/eviction`. A [`Shortage`] is a hard or soft eviction threshold that has
-//! been met for its whole grace period. A pod is *cleaned* once its containers, IP address and
-//! volumes have been released.
+//! 1. `observe` measures the node, sets its pressure conditions, and returns the shortages.
+//! 2. If a disk is short, unused images, containers and logs are deleted.
+//! 3. If a shortage remains, `evict_one` evicts one pod, unless `is_waiting` finds that the
+//!    previous eviction has not taken effect yet.
+//!
+//! A pod is *cleaned* once its containers, IP address and volumes have been released.
 
 pub(crate) mod admission;
 mod measure;
@@ -108,15 +112,20 @@ impl Eviction {
             self.events
                 .warn_node(&self.node, "EvictionThresholdMet", message);
         }
+        // Free disk space in three stages, and measure again after each, so that a later stage
+        // deletes nothing once there is enough space.
         if shortages.iter().any(|shortage| shortage.signal.is_disk()) {
             self.reclaim_disk(&shortages).await;
             shortages = self.observe(state);
+            // Next come the archived logs, half of them at a time.
             while self.release_kept_logs(&shortages).await {
                 shortages = self.observe(state);
             }
-            self.delete_logs(&shortages, |_| true).await;
+            // The logs of all terminated pods come last.
+            self.delete_logs(&shortages, |_any_reason| true).await;
             shortages = self.observe(state);
         }
+        // The next shortage is tried only if no pod can be evicted for this one.
         for shortage in shortages {
             if self.is_waiting(state, shortage) || self.evict_one(state, shortage).await {
                 return;
@@ -134,7 +143,9 @@ impl Eviction {
         let shortages = state.history.observe(&self.policy, &levels, now);
         let pressures = state.history.pressures(self.policy.transition, now);
         self.health.send_if_modified(|health| {
-            std::mem::replace(&mut health.pressures, pressures) != pressures
+            let has_changed = health.pressures != pressures;
+            health.pressures = pressures;
+            has_changed
         });
         shortages
     }
@@ -190,16 +201,19 @@ impl Eviction {
         .await;
     }
 
-    /// Whether `shortage` must wait for the last eviction to take effect. A hard threshold does not
-    /// wait for a pod that is being evicted for a soft threshold.
+    /// Whether `shortage` must wait for the last eviction to take effect. The wait always ends when
+    /// the evicted pod is cleaned.
     fn is_waiting(&self, state: &State, shortage: Shortage) -> bool {
         state.last.as_ref().is_some_and(|last| {
             let is_recent = last.at.elapsed() < CLEANUP_TIMEOUT;
             let view = self.pods.by_uid(&last.uid).filter(|view| !view.cleaned);
             view.is_some_and(|view| {
                 if last.soft {
+                    // A soft eviction may have a long grace period. Another soft shortage waits for
+                    // as long as the pod's containers run, but a hard shortage does not wait.
                     shortage.soft && (view.runs || is_recent)
                 } else {
+                    // After a hard eviction, every shortage waits for up to `CLEANUP_TIMEOUT`.
                     is_recent
                 }
             })
@@ -213,10 +227,12 @@ impl Eviction {
         // does not check for a stall.
         let _stall_guard = (!signal.is_disk()).then(busy);
         // The grace period in seconds. A negative `max_pod_grace` means no limit.
-        let grace = match self.policy.max_pod_grace {
-            _ if !soft => IMMEDIATE_GRACE_SECONDS,
-            ..0 => i64::MAX,
-            limit => limit.max(IMMEDIATE_GRACE_SECONDS),
+        let grace = if !soft {
+            IMMEDIATE_GRACE_SECONDS
+        } else if self.policy.max_pod_grace < 0 {
+            i64::MAX
+        } else {
+            self.policy.max_pod_grace.max(IMMEDIATE_GRACE_SECONDS)
         };
         let mut candidates = measure::candidates(self, signal).await;
         // Skip pods that are already being stopped with this grace period or a shorter one.

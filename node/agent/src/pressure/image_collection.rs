@@ -1,7 +1,13 @@
-//! Image garbage collection: periodically, under disk pressure, and at the request of a CRI client.
+//! Image garbage collection. Removing an image only deletes its names, and a second step frees the
+//! layers that nothing uses any more. Images are removed in three ways:
 //!
-//! Removing an image only deletes its names. Its layers are freed in a separate pass. An image is
-//! *pinned*, and never removed, while its archive is in the node's image directory.
+//! - Every five minutes, `collect_periodically` calls `collect` with the configured thresholds.
+//!   `collect` does both steps.
+//! - Under disk pressure, `delete_unused` calls `collect` with thresholds of zero.
+//! - For a CRI client, `remove` deletes the names of one image. It then wakes the background task
+//!   `free_layers_after_removals` for the second step.
+//!
+//! An image is *pinned*, and never removed, while its archive is in the node's image directory.
 
 use caravel_pod::status::is_terminal;
 use std::collections::BTreeSet;
@@ -124,7 +130,8 @@ impl ImageCollector {
         }
     }
 
-    /// Frees layers after each removal by a CRI client. Removals that arrive during one pass are handled together by the next.
+    /// Frees layers after each removal by a CRI client. Removals that arrive during one pass are
+    /// handled together by the next.
     async fn free_layers_after_removals(&self) {
         let mut has_removed = self.state.has_removed.subscribe();
         // An image may have been removed before this task started or restarted.
@@ -134,6 +141,7 @@ impl ImageCollector {
         while has_removed.changed().await.is_ok() {
             match self.free_layers().await {
                 Ok(Some(freed)) => tracing::info!(freed, "layers of removed images freed"),
+                // The store is busy. Marking the channel as changed repeats this iteration.
                 Ok(None) => {
                     tokio::time::sleep(RETRY).await;
                     has_removed.mark_changed();
@@ -191,47 +199,56 @@ impl ImageCollector {
                 })
             }))
             .collect();
+        // Collect the images that pods and containers refer to, and resolve them to IDs.
         let of_containers = containers
             .iter()
             .filter_map(|container| container.labels().get(label::IMAGE_ID));
-        let names: BTreeSet<String> = self
+        let references: BTreeSet<String> = self
             .pods
             .list()
             .iter()
-            .flat_map(|view| names(&view.pod))
+            .flat_map(|view| image_references(&view.pod))
             .chain(of_containers.cloned())
             .collect();
         let store = self.images.clone();
-        let id = move |name: &String| Some(store.get(name).ok()??.id);
-        let image_ids = spawn_blocking(move || names.iter().filter_map(id).collect()).await;
+        let id_of = move |reference: &String| match store.get(reference) {
+            Ok(Some(image)) => Some(image.id),
+            Ok(None) | Err(_) => None,
+        };
+        let image_ids = spawn_blocking(move || references.iter().filter_map(id_of).collect()).await;
         Ok(Usage { layers, image_ids })
     }
 
-    /// Deletes unused images according to `limits`. Returns a warning message if too little could be freed.
-    async fn collect(&self, limits: ImageThresholds) -> Result<Option<String>, CollectionError> {
+    /// Deletes unused images according to `thresholds`. Returns a warning message if too little
+    /// could be freed.
+    async fn collect(
+        &self,
+        thresholds: ImageThresholds,
+    ) -> Result<Option<String>, CollectionError> {
         let mut records = self.state.records.lock().await;
         let usage = self.usage().await?;
         let store = self.images.clone();
-        let (found, pinned) = spawn_blocking(move || (store.list(), store.pinned())).await;
-        let found = found?;
-        let used = |image: &Image| {
+        let (images, pinned) = spawn_blocking(move || (store.list(), store.pinned())).await;
+        let images = images?;
+        // An image is also in use if its top layer is mounted, as for an image volume.
+        let is_used = |image: &Image| {
             usage.image_ids.contains(&image.id)
                 || (image.layers.first()).is_some_and(|top| usage.layers.contains(top))
         };
         // Update the times of first sight and last use, from which `plan` chooses the images to
         // delete.
-        let seen = records.observe(&found, &used, &pinned, caravel_api::time::local());
+        let seen = records.observe(&images, &is_used, &pinned, caravel_api::time::local());
         let disk = caravel_host::blocking(|| self.machine.disk(self.paths.data_dir()))
             .ok_or(CollectionError::DiskUnreadable)?;
-        let Some(plan) = plan(disk, limits, seen, caravel_api::time::local()) else {
+        let Some(removal) = plan(disk, thresholds, seen, caravel_api::time::local()) else {
             return Ok(None);
         };
-        let references: Vec<String> = found
+        let references: Vec<String> = images
             .into_iter()
-            .filter(|image| plan.images.contains(&image.id))
+            .filter(|image| removal.images.contains(&image.id))
             .flat_map(|image| image.references)
             .collect();
-        tracing::info!(wanted = plan.wanted, images = ?references, "the image file system is above its high threshold: removing unused images");
+        tracing::info!(wanted = removal.wanted, images = ?references, "the image file system is above its high threshold: removing unused images");
         let store = self.images.clone();
         let freed = spawn_blocking(move || {
             for reference in &references {
@@ -241,15 +258,18 @@ impl ImageCollector {
         })
         .await?;
         tracing::info!(freed, "removed unused images");
-        Ok((freed < plan.wanted).then(|| format!(
-        "Failed to garbage collect required amount of images. Attempted to free {} bytes, but only found {} bytes eligible to free.",
-        plan.wanted, plan.eligible
-    )))
+        if freed >= removal.wanted {
+            return Ok(None);
+        }
+        Ok(Some(format!(
+            "Failed to garbage collect required amount of images. Attempted to free {} bytes, but only found {} bytes eligible to free.",
+            removal.wanted, removal.eligible
+        )))
     }
 }
 
 /// Returns the images of the pod's containers and volumes. A terminated pod needs no image.
-fn names(pod: &Pod) -> Vec<String> {
+fn image_references(pod: &Pod) -> Vec<String> {
     if is_terminal(pod) {
         return Vec::new();
     }

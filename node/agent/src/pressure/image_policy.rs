@@ -1,4 +1,4 @@
-//! Selects the images to delete when the image file system fills up. Pure.
+//! Selects the images to delete when the image file system fills up. This module does no I/O.
 //!
 //! It never selects an image that is in use, or one that is *pinned* because its archive is in the
 //! node's image directory. Follows pkg/kubelet/images/image_gc_manager.go.
@@ -37,6 +37,9 @@ pub(super) struct Plan {
 }
 
 /// Selects the images to delete. Returns `None` while the file system is below the high threshold.
+///
+/// The thresholds are percentages of used space. For example, with a high threshold of 85 and a low
+/// one of 80, a disk of 1000 bytes with 150 bytes free must free 50 bytes.
 pub(super) fn plan(
     disk: Disk,
     limits: ImageThresholds,
@@ -44,17 +47,22 @@ pub(super) fn plan(
     now: Timestamp,
 ) -> Option<Plan> {
     let (total, free) = (i128::from(disk.total), i128::from(disk.free));
-    if total <= 0 || 100 - free * 100 / total < i128::from(limits.high) {
+    if total <= 0 {
         return None;
     }
-    let wanted = total * (100 - i128::from(limits.low)) / 100 - free;
-    let wanted = u64::try_from(wanted).unwrap_or(0);
+    let used_percent = 100 - free * 100 / total;
+    if used_percent < i128::from(limits.high) {
+        return None;
+    }
+    let free_at_low_threshold = total * (100 - i128::from(limits.low)) / 100;
+    let wanted = u64::try_from(free_at_low_threshold - free).unwrap_or(0);
     images.retain(|image| {
         let old = image
             .first_seen
             .is_none_or(|at| now.duration_since(at) >= MIN_AGE);
         old && !image.pinned && !image.in_use
     });
+    // `None` sorts first, so images that were never used are deleted first.
     images.sort_by(|a, b| {
         (a.last_used, a.first_seen, &a.id).cmp(&(b.last_used, b.first_seen, &b.id))
     });
@@ -77,11 +85,17 @@ pub(super) fn plan(
 #[derive(Default)]
 pub(super) struct Records {
     has_observed: bool,
-    /// The pair (first seen, last used) by image ID.
-    images: BTreeMap<String, (Option<Timestamp>, Option<Timestamp>)>,
+    /// The times of each image, by its ID.
+    images: BTreeMap<String, Times>,
+}
+
+struct Times {
+    first_seen: Option<Timestamp>,
+    last_used: Option<Timestamp>,
 }
 
 impl Records {
+    /// Updates the times of the images in `found`, forgets all others, and returns the records.
     pub fn observe(
         &mut self,
         found: &[Image],
@@ -89,23 +103,27 @@ impl Records {
         pinned: &BTreeSet<String>,
         now: Timestamp,
     ) -> Vec<ImageRecord> {
-        let first = self.has_observed.then_some(now);
+        // An image that is present at the first call has an unknown age, and counts as old.
+        let seen_at = self.has_observed.then_some(now);
         self.has_observed = true;
         self.images
             .retain(|id, _| found.iter().any(|image| image.id == *id));
         let to_record = |image: &Image| {
             let in_use = used(image);
-            let times = self.images.entry(image.id.clone()).or_insert((first, None));
+            let times = self.images.entry(image.id.clone()).or_insert(Times {
+                first_seen: seen_at,
+                last_used: None,
+            });
             if in_use {
-                times.1 = Some(now);
+                times.last_used = Some(now);
             }
             ImageRecord {
                 id: image.id.clone(),
                 size: image.size,
                 pinned: pinned.contains(&image.id),
                 in_use,
-                first_seen: times.0,
-                last_used: times.1,
+                first_seen: times.first_seen,
+                last_used: times.last_used,
             }
         };
         found.iter().map(to_record).collect()
@@ -195,10 +213,12 @@ mod tests {
             layers: vec![],
         };
         let mut records = Records::default();
-        let none = BTreeSet::new();
-        let first = records.observe(&[image("a")], &|_| false, &none, at(0));
+        let no_pins = BTreeSet::new();
+        let uses_nothing = |_: &Image| false;
+        let uses_a = |image: &Image| image.id == "a";
+        let first = records.observe(&[image("a")], &uses_nothing, &no_pins, at(0));
         assert_eq!((first[0].first_seen, first[0].last_used), (None, None));
-        let second = records.observe(&[image("a"), image("b")], &|i| i.id == "a", &none, at(5));
+        let second = records.observe(&[image("a"), image("b")], &uses_a, &no_pins, at(5));
         assert_eq!(
             (second[0].first_seen, second[0].last_used),
             (None, Some(at(5)))

@@ -19,6 +19,9 @@ use super::handler::{self, ActionError};
 
 /// The length of the prefix of a gRPC message: a compression flag, and the message's length in four bytes.
 const PREFIX_BYTES: usize = 5;
+/// Values of `grpc-status`.
+const STATUS_OK: &str = "0";
+const STATUS_UNIMPLEMENTED: &str = "12";
 
 pub(crate) async fn check(
     container: &Container,
@@ -55,8 +58,8 @@ async fn read(response: http::Response<Incoming>) -> Result<(), ActionError> {
         .map_err(ActionError::Body)?;
     let status = header_status.or_else(|| body.trailers()?.get("grpc-status").cloned());
     match status.as_ref().and_then(|status| status.to_str().ok()) {
-        Some("0") => check_serving(&body.to_bytes()),
-        Some("12") => Err(ActionError::GrpcUnimplemented),
+        Some(STATUS_OK) => check_serving(&body.to_bytes()),
+        Some(STATUS_UNIMPLEMENTED) => Err(ActionError::GrpcUnimplemented),
         other => Err(ActionError::GrpcStatus(
             other.unwrap_or("absent").to_owned(),
         )),
@@ -92,6 +95,7 @@ mod tests {
 
     #[test]
     fn only_serving_is_healthy() {
+        // After the prefix, `\x08` is the tag of the status field, and the next byte is its value.
         assert!(check_serving(b"\0\0\0\0\x02\x08\x01").is_ok());
         for (frame, name) in [
             (&b"\0\0\0\0\x02\x08\x02"[..], "NOT_SERVING"),

@@ -175,10 +175,10 @@ fn host_and_port(url: &Url) -> String {
 /// and an empty value removes the default.
 fn headers(url: &Url, get: &HTTPGetAction) -> Result<HeaderMap, http::Error> {
     let mut headers = HeaderMap::new();
-    for own in get.http_headers.iter().flatten() {
+    for declared in get.http_headers.iter().flatten() {
         headers.append(
-            HeaderName::try_from(&own.name)?,
-            HeaderValue::try_from(&own.value)?,
+            HeaderName::try_from(&declared.name)?,
+            HeaderValue::try_from(&declared.value)?,
         );
     }
     for (name, value) in [
@@ -256,10 +256,10 @@ pub(crate) async fn connect(
     container: &Container,
     host: Option<&str>,
     ip: Option<IpAddr>,
-    to: &IntOrString,
+    port_spec: &IntOrString,
     timeout: Duration,
 ) -> Result<TcpStream, ActionError> {
-    let address = address(container, host, ip, to)?;
+    let address = address(container, host, ip, port_spec)?;
     match tokio::time::timeout(timeout, client::dial(&address)).await {
         Ok(stream) => Ok(stream?),
         Err(_) => Err(ActionError::DialTimeout(address)),
@@ -289,9 +289,9 @@ fn address(
     container: &Container,
     host: Option<&str>,
     ip: Option<IpAddr>,
-    to: &IntOrString,
+    port_spec: &IntOrString,
 ) -> Result<String, ActionError> {
-    let port = port(container, to)?;
+    let port = port(container, port_spec)?;
     let host = host
         .filter(|host| !host.is_empty())
         .map(str::to_owned)

@@ -1,10 +1,16 @@
 //! Runs one *actor* for each pod that is bound to this node. An actor is the task that runs a pod,
-//! like the kubelet's pod worker. The pods come from the API server's watch, and from the
-//! containers that the runtime already has.
+//! like the kubelet's pod worker. [`PodSource::run`] goes through these stages:
 //!
-//! Pods are keyed by UID. A pod that the API server no longer has is stopped. So is an *orphan*, a
-//! pod that is known only from containers or files on this node. New pods are admitted one at a
-//! time, so that no two are given the same resources.
+//! 1. `open` finds the containers, sandboxes and files that pods already have on this node.
+//! 2. `run_until_registered` waits until the node has registered with an API server. Static pods
+//!    can run meanwhile.
+//! 3. `watch` lists the node's pods. `all_listed` gives each of them an actor, and stops the
+//!    *orphans*: the pods that stage 1 found, but that the API server does not have.
+//! 4. `watch` passes each later event to `handle`. A new pod goes through admission (`refusal`) and
+//!    gets an actor (`start_actor`). A change or a deletion is sent to the pod's actor.
+//!
+//! Pods are keyed by UID. New pods are admitted one at a time, so that no two are given the same
+//! resources.
 
 mod offline;
 mod resizes;
@@ -99,8 +105,8 @@ struct BoundPods {
     inputs: PodSource,
     /// The channel to each pod's actor, by UID.
     actors: BTreeMap<String, watch::Sender<PodUpdate>>,
-    /// The actors' tasks. Each yields its pod's UID, and whether the actor panicked.
-    running: JoinSet<(String, bool)>,
+    /// The actors' tasks.
+    running: JoinSet<ActorExit>,
     /// The UIDs of the pods that admission refused. These pods have actors but use no resources.
     refused: BTreeSet<String>,
     /// The pods whose resize is pending, with the resources that their spec requests.
@@ -113,6 +119,18 @@ struct BoundPods {
     /// remains of a pod that finished or never started. The value is the pod's namespace and name,
     /// if the pod has a *marker*. A marker is a symlink in which the node records each pod.
     leftovers: BTreeMap<String, Option<marker::Name>>,
+}
+
+struct ActorExit {
+    uid: String,
+    needs_restart: bool,
+}
+
+/// Whether the node has admitted the pod before, which its start time shows.
+fn was_admitted(pod: &Pod) -> bool {
+    pod.status
+        .as_ref()
+        .is_some_and(|status| status.start_time.is_some())
 }
 
 impl BoundPods {
@@ -143,12 +161,14 @@ impl BoundPods {
             .list()
             .into_iter()
             .map(|view| view.uid.clone());
-        let leftovers = (with_address
+        let unnamed = with_address
             .into_iter()
             .chain(in_table)
-            .map(|uid| (uid, None)))
-        .chain(marked.map(|(uid, name)| (uid, Some(name))))
-        .collect();
+            .map(|uid| (uid, None));
+        // The markers come last, so that their names replace the `None` of the same UID.
+        let leftovers = unnamed
+            .chain(marked.map(|(uid, name)| (uid, Some(name))))
+            .collect();
         Ok(Self {
             leftovers,
             inputs,
@@ -170,6 +190,7 @@ impl BoundPods {
         watched.unwrap_or_else(|| Arc::new(self.inputs.initial_node.borrow().clone()))
     }
 
+    /// Watches the node's pods. Each iteration of the outer loop starts a new watch, with a list.
     async fn watch(&mut self) -> Infallible {
         let mut relists = Relists::default();
         loop {
@@ -182,6 +203,7 @@ impl BoundPods {
                 tokio::select! {
                     Some(exit) = self.running.join_next() => {
                         self.actor_exited(exit).await;
+                        // A static pod may have been waiting for the exit of its predecessor.
                         Box::pin(self.sync_static_pods()).await;
                     }
                     Ok(()) = self.inputs.desired_static_pods.changed() => Box::pin(self.sync_static_pods()).await,
@@ -198,6 +220,7 @@ impl BoundPods {
                         None => break,
                     },
                 }
+                // Any of these events may have freed the resources that a resize waits for.
                 self.retry_resizes();
             }
             relists.wait().await;
@@ -205,11 +228,13 @@ impl BoundPods {
     }
 
     /// Handles the exit of an actor, and restarts the actor if it panicked.
-    async fn actor_exited(&mut self, exit: Result<(String, bool), JoinError>) {
-        let Ok((uid, panicked)) = exit else { return };
+    async fn actor_exited(&mut self, exit: Result<ActorExit, JoinError>) {
+        let Ok(ActorExit { uid, needs_restart }) = exit else {
+            return;
+        };
         let actor = self.actors.remove(&uid);
         self.refused.remove(&uid);
-        if let Some(actor) = actor.filter(|_| panicked) {
+        if needs_restart && let Some(actor) = actor {
             let update = actor.borrow().clone();
             Box::pin(self.restart(uid, update)).await;
         }
@@ -268,13 +293,10 @@ impl BoundPods {
     }
 
     /// Returns why this node refuses the pod, or `None` if the pod is admitted. A pod that was
-    /// admitted once stays admitted.
+    /// admitted once stays admitted. A new pod is checked against a shutdown of the node, then
+    /// against node pressure, and then against the Node and the other pods.
     async fn refusal(&self, uid: &str, pod: &Pod) -> Option<Refusal> {
-        let begun = pod
-            .status
-            .as_ref()
-            .is_some_and(|status| status.start_time.is_some());
-        if begun
+        if was_admitted(pod)
             || pod.metadata.deletion_timestamp.is_some()
             || self.containers.contains_key(uid)
             || self.sandboxes.contains_key(uid)
@@ -287,11 +309,7 @@ impl BoundPods {
         }
         if let Some(refusal) = crate::pressure::eviction::admission::refusal(pod, health.pressures)
         {
-            let message = refusal.message.clone();
-            self.inputs
-                .node
-                .events
-                .pod(pod, Kind::Warning, &refusal.reason, message);
+            self.emit_refusal(pod, &refusal);
             return Some(refusal);
         }
         let others: Vec<Arc<Pod>> = self
@@ -301,30 +319,39 @@ impl BoundPods {
             .collect();
         let others: Vec<&Pod> = others.iter().map(AsRef::as_ref).collect();
         let name = &self.inputs.config.name;
-
         let sysctls = &self.inputs.config.sysctls;
-        let mut refusal = admission::admit(pod, &self.node(), &others, sysctls).err()?;
+        let Err(mut refusal) = admission::admit(pod, &self.node(), &others, sysctls) else {
+            return None;
+        };
         // A *standalone* node has not registered with an API server, and so has no Node to read.
         if refusal.depends_on_node() && !self.inputs.connectivity.is_standalone() {
             // The watch may not show the latest change of the Node yet.
             let nodes = caravel_client::Api::<Node>::all(self.inputs.api.client());
             match self.inputs.api.request(nodes.get(name)).await {
-                Ok(newest) => refusal = admission::admit(pod, &newest, &others, sysctls).err()?,
+                Ok(newest) => match admission::admit(pod, &newest, &others, sysctls) {
+                    Ok(()) => return None,
+                    Err(confirmed) => refusal = confirmed,
+                },
                 Err(error) => tracing::warn!(%error, "cannot read this node's Node object"),
             }
         }
         tracing::info!(pod = %pod_format(pod), reason = refusal.reason, refusal.message, "pod refused");
-        let event = (refusal.reason.as_str(), refusal.message.clone());
+        self.emit_refusal(pod, &refusal);
+        Some(refusal)
+    }
+
+    fn emit_refusal(&self, pod: &Pod, refusal: &Refusal) {
+        let message = refusal.message.clone();
         self.inputs
             .node
             .events
-            .pod(pod, Kind::Warning, event.0, event.1);
-        Some(refusal)
+            .pod(pod, Kind::Warning, &refusal.reason, message);
     }
 
     /// Returns the pod if it still counts against the node's resources.
     fn pod_using_resources(&self, uid: &str, actor: &watch::Sender<PodUpdate>) -> Option<Arc<Pod>> {
         let update = actor.borrow();
+        // The node's pod table may show a final phase before the watch does.
         let seen = self.inputs.node.pods.by_uid(uid);
         let has_terminated =
             is_terminal(&update.pod) || seen.is_some_and(|view| is_terminal(&view.pod));
@@ -361,7 +388,10 @@ impl BoundPods {
                 tracing::error!(uid, "a pod's actor panicked and will be restarted");
                 tokio::time::sleep(ACTOR_RESTART_DELAY).await;
             }
-            (uid, panicked)
+            ActorExit {
+                uid,
+                needs_restart: panicked,
+            }
         });
     }
 
@@ -373,14 +403,18 @@ impl BoundPods {
         let (Ok(mut containers), Ok(sandboxes)) = (runtime.list().await, runtime.sandboxes().await)
         else {
             tracing::error!(uid, "cannot read the runtime to restart a pod's actor");
-            // Try again later, through a task that reports another panic.
+            // Try again later, through a task that requests another restart.
             self.actors.insert(uid.clone(), watch::Sender::new(update));
             self.running.spawn(async move {
                 tokio::time::sleep(ACTOR_RESTART_DELAY).await;
-                (uid, true)
+                ActorExit {
+                    uid,
+                    needs_restart: true,
+                }
             });
             return;
         };
+        // Put the pod's containers and sandbox where `start_actor` takes them from, as at start-up.
         containers.retain(|container| container.spec.pod_uid == uid);
         if !containers.is_empty() {
             self.containers.insert(uid.clone(), containers);
@@ -388,8 +422,9 @@ impl BoundPods {
         let own = sandboxes
             .into_iter()
             .find(|sandbox| sandbox.spec.pod_uid == uid);
-        self.sandboxes
-            .extend(own.map(|sandbox| (uid.clone(), sandbox)));
+        if let Some(sandbox) = own {
+            self.sandboxes.insert(uid.clone(), sandbox);
+        }
         let refused = self.refusal(&uid, &update.pod).await;
         self.start_actor(uid, update, refused);
     }
@@ -398,13 +433,17 @@ impl BoundPods {
     /// as deleted, which frees their resources. Then the listed pods are applied, oldest first, and
     /// the orphans are terminated.
     async fn all_listed(&mut self, mut listed: BTreeMap<String, Pod>) {
+        // Mirror pods get no actor, so they are moved out of the list.
         let mirrors = listed.extract_if(.., |_, pod| mirror::static_uid(pod).is_some());
         let mirrors = mirrors.map(|(uid, pod)| (uid, Arc::new(pod))).collect();
         self.inputs.mirrors.send_replace(Some(mirrors));
         for (uid, actor) in &self.actors {
+            // A static pod is never in the list, because only its mirror is in the API.
             if !listed.contains_key(uid) && !is_static(uid) {
                 actor.send_if_modified(|update| {
-                    !std::mem::replace(&mut update.is_object_deleted, true)
+                    let is_modified = !update.is_object_deleted;
+                    update.is_object_deleted = true;
+                    is_modified
                 });
             }
         }
@@ -413,15 +452,10 @@ impl BoundPods {
         // the pods that are safe to resume from the node's own records are applied then.
         let is_offline = self.inputs.connectivity.is_offline();
         pods.retain(|pod| !is_offline || self.may_resume(pod));
-        let begun = |pod: &Pod| {
-            pod.status
-                .as_ref()
-                .is_some_and(|status| status.start_time.is_some())
-        };
         let created = |pod: &Pod| pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
         // Pods that were already admitted come first, so that their resources count when a new pod
         // is admitted.
-        pods.sort_by_key(|pod| (!begun(pod), created(pod)));
+        pods.sort_by_key(|pod| (!was_admitted(pod), created(pod)));
         for pod in pods {
             self.apply(pod).await;
         }
@@ -447,6 +481,7 @@ impl BoundPods {
             .cloned()
             .collect();
         for uid in orphans {
+            // Take the pod's name from its sandbox, or else a container, or else its marker.
             let labels = self
                 .sandboxes
                 .get(&uid)
@@ -457,11 +492,14 @@ impl BoundPods {
                         .and_then(|containers| containers.first())
                         .map(Container::labels)
                 });
-            let text = |name: &str| labels.and_then(|labels| labels.get(name)).cloned();
-            let (namespace, name) = self.leftovers.get(&uid).cloned().flatten().unzip();
+            let label_value = |name: &str| labels.and_then(|labels| labels.get(name)).cloned();
+            let (namespace, name) = match self.leftovers.get(&uid) {
+                Some(Some((namespace, name))) => (Some(namespace.clone()), Some(name.clone())),
+                _ => (None, None),
+            };
             let metadata = ObjectMeta {
-                name: text(label::POD).or(name),
-                namespace: text(label::NAMESPACE).or(namespace),
+                name: label_value(label::POD).or(name),
+                namespace: label_value(label::NAMESPACE).or(namespace),
                 uid: Some(uid.clone()),
                 ..ObjectMeta::default()
             };

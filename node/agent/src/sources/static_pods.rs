@@ -78,6 +78,9 @@ enum InvalidPod {
 }
 
 /// Turns a manifest's pod into the static pod that runs on this node. `source` is `file` or `http`.
+///
+/// For example, a file's pod `web` becomes `web-node1` on the node `node1`. Its UID is `f` followed
+/// by the start of a hash of its name, source, metadata and spec.
 fn for_node(mut pod: Pod, node: &str, source: &str) -> Result<Pod, InvalidPod> {
     if annotation(&pod.metadata, MIRROR).is_some() {
         return Err(InvalidPod::IsMirror);
@@ -87,16 +90,16 @@ fn for_node(mut pod: Pod, node: &str, source: &str) -> Result<Pod, InvalidPod> {
         .as_ref()
         .map(caravel_codec::to_value)
         .unwrap_or_default();
+    // Refuse a pod that refers to an API object. An empty string or list refers to nothing.
     let is_set = |field: &&str| {
         spec.get(field).is_some_and(|value| {
             value != "" && value.as_array().is_none_or(|items| !items.is_empty())
         })
     };
-    if let Some(field) = REFERENCES
-        .into_iter()
-        .find(is_set)
-        .or_else(|| first_forbidden_key(&spec, None))
-    {
+    if let Some(field) = REFERENCES.into_iter().find(is_set) {
+        return Err(InvalidPod::Reference(field.to_owned()));
+    }
+    if let Some(field) = first_forbidden_key(&spec, None) {
         return Err(InvalidPod::Reference(field.to_owned()));
     }
     let name = format!("{}-{node}", pod.metadata.name());
@@ -109,14 +112,12 @@ fn for_node(mut pod: Pod, node: &str, source: &str) -> Result<Pod, InvalidPod> {
         spec
     ]);
     let mut uid = hex::encode(Sha256::digest(identity.to_string()));
-    uid.insert(
-        0,
-        if source == "http" {
-            URL_UID_PREFIX
-        } else {
-            FILE_UID_PREFIX
-        },
-    );
+    let prefix = if source == "http" {
+        URL_UID_PREFIX
+    } else {
+        FILE_UID_PREFIX
+    };
+    uid.insert(0, prefix);
     uid.truncate(STATIC_UID_DIGITS);
     let annotations = pod.metadata.annotations.get_or_insert_default();
     annotations.extend([
@@ -137,6 +138,9 @@ fn for_node(mut pod: Pod, node: &str, source: &str) -> Result<Pod, InvalidPod> {
 
 /// Searches `value` recursively, and returns the first key that `ALLOWED_KEYS` forbids. `allowed`
 /// lists the keys that `value` itself may have, or is `None` if it may have any key.
+///
+/// For example, in `{"volumes": [{"name": "a", "secret": {}}]}` the row `volumes` applies to each
+/// item of that list. The row allows `name` but not `secret`, so the result is `secret`.
 fn first_forbidden_key<'a>(value: &'a Value, allowed: Option<&str>) -> Option<&'a str> {
     match value {
         Value::Array(items) => items

@@ -1,5 +1,11 @@
-//! The single-use URLs that `Exec`, `Attach` and `PortForward` return. Each URL has its own loopback port, which closes when the URL is
-//! used or expires, so an idle node listens on no port.
+//! The single-use URLs that `Exec`, `Attach` and `PortForward` return, such as
+//! `http://127.0.0.1:40123/exec/<64 random hex digits>`.
+//!
+//! 1. `Urls::offer` opens a new loopback port, and returns the URL.
+//! 2. `serve_once` accepts connections on that port. A wrong path gets 404.
+//! 3. The first request with the right path is upgraded to the stream.
+//!
+//! The port closes when its URL is used or expires, so an idle node listens on no port.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -70,6 +76,7 @@ impl Urls {
         );
         let url = format!("http://{}{path}", listener.local_addr().map_err(failed)?);
         let mut listeners = self.listeners.lock();
+        // Remove the finished tasks of earlier URLs from the set.
         while listeners.try_join_next().is_some() {}
         listeners.spawn(serve_once(listener, path, |request| {
             upgrade(request, permit)
@@ -87,17 +94,20 @@ fn listen() -> io::Result<TcpListener> {
     socket.listen(16)
 }
 
+/// Serves `listener` until a request for `path` arrives or the URL expires. That request is passed
+/// to `upgrade`.
 async fn serve_once(
     listener: TcpListener,
     path: String,
     upgrade: impl FnOnce(Request<Incoming>) -> Response<Body>,
 ) {
     // Compare digests, so that timing does not leak the secret path.
-    let wanted = Sha256::digest(path);
+    let path_digest = Sha256::digest(path);
+    // The first request for `path` takes `upgrade` out of the `Option`, so a second one gets 404.
     let upgrade = Mutex::new(Some(upgrade));
     let used = Notify::new();
     let service = service_fn(|request: Request<Incoming>| {
-        let is_wanted = Sha256::digest(request.uri().path()) == wanted;
+        let is_wanted = Sha256::digest(request.uri().path()) == path_digest;
         let response = match upgrade.lock().take_if(|_| is_wanted) {
             Some(upgrade) => {
                 used.notify_one();
@@ -112,6 +122,7 @@ async fn serve_once(
         .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(16 << 10);
     let mut connections = FuturesUnordered::new();
+    // These are the handles that close the connections, oldest first.
     let mut by_age = VecDeque::new();
     let mut expiry = std::pin::pin!(tokio::time::sleep(LIFETIME));
     loop {
@@ -160,9 +171,9 @@ mod tests {
     async fn status_on(mut stream: TcpStream, path: &str) -> io::Result<String> {
         let request = format!("GET /{path} HTTP/1.1\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
-        let mut line = [0; 12];
+        let mut line = [0; "HTTP/1.1 200".len()];
         stream.read_exact(&mut line).await?;
-        Ok(String::from_utf8_lossy(&line[9..]).into_owned())
+        Ok(String::from_utf8_lossy(&line["HTTP/1.1 ".len()..]).into_owned())
     }
 
     #[tokio::test]
@@ -183,6 +194,7 @@ mod tests {
         for _ in 0..=MAX_WAITING {
             idle.push(caravel_host::net::connect(address).await.unwrap());
         }
+        // The oldest connection was closed, and the second oldest can still use the URL.
         assert_eq!(idle.remove(0).read(&mut [0]).await.unwrap(), 0);
         assert_eq!(status_on(idle.remove(0), path).await.unwrap(), "200");
     }

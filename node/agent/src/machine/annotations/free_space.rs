@@ -1,4 +1,5 @@
-//! Publishes the free space of each directory that a local-path StorageClass uses, as an annotation of the Node.
+//! Publishes the free space of each directory that a local-path StorageClass uses, as an annotation
+//! of the Node.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -85,7 +86,10 @@ impl FreeSpace {
                 .space(&directory)
                 .or_else(|_| machine.space(&parent))
         });
-        let space = timeout(MEASURE_TIMEOUT, measured).await.ok()??.ok()?;
+        let finished_in_time = timeout(MEASURE_TIMEOUT, measured).await.ok()?;
+        let Some(Ok(space)) = finished_in_time else {
+            return None;
+        };
         (!space.read_only).then_some(Disk {
             device: space.device,
             capacity: space.bytes.total,

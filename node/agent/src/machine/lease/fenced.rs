@@ -2,9 +2,12 @@
 //! node keeps renewing its Lease. The *ledger* has each such pod's deadline, at which the pod is
 //! killed (ADR 90).
 //!
-//! The renewal lists the fenced pods in an annotation of the Lease, and extends their deadlines if
-//! the write succeeds. The write is conditional on the Lease's resource version, so that a delayed
-//! request cannot bring back an older list.
+//! A renewal has three steps:
+//!
+//! 1. `renew_at` writes the Lease, with an annotation that lists the fenced pods. The write is
+//!    conditional on the resource version, so that a delayed request cannot restore an older list.
+//! 2. If the write succeeds, `renew_at` has the ledger extend the pods' deadlines.
+//! 3. `confirm` checks that the pods which may not start yet still belong to this node.
 //!
 //! If the node stays silent for too long, the control plane's leader *revokes* the listed pods: it
 //! records them in another annotation, and deletes them so that they can run elsewhere.
@@ -40,6 +43,7 @@ impl FencedRenewal<'_> {
     pub async fn run(&self, known_version: Option<String>) -> kube::Result<Lease> {
         if let Some(version) = known_version {
             match self.renew_at(&version).await {
+                // The Lease was deleted or changed since then, so its version is read below.
                 Err(error) if matches!(code(&error), Some(404 | 409)) => {}
                 result => return result,
             }
@@ -62,6 +66,7 @@ impl FencedRenewal<'_> {
     }
 
     async fn renew_at(&self, version: &str) -> kube::Result<Lease> {
+        // `renewal` has the pods to list. It is passed back to the ledger after the write.
         let renewal = self.ledger.begin(self.watchdog);
         let now = time::now_micro();
         // The `Coverage` annotation promises the leader that the pods will have stopped `seconds`

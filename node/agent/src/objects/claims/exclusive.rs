@@ -53,8 +53,10 @@ impl ExclusiveClaims {
         }
         let mut holders = self.0.lock();
         let mut pods = pods().ok_or(ExclusiveError::PodsUnknown)?;
+        // A pod that is cleaned up or has left the node loses its claims.
         pods.retain(|view| !view.cleaned);
         holders.retain(|(uid, _)| pods.iter().any(|view| view.uid == *uid));
+        // Claims are namespaced, so only the pods of the same namespace compete for them.
         pods.retain(|view| view.pod.metadata.namespace == pod.metadata.namespace);
         let uid = pod.metadata.uid();
         let mut taken = Vec::new();
@@ -62,8 +64,11 @@ impl ExclusiveClaims {
             let holds = |view: &&Arc<PodView>| {
                 holders.contains(&(view.uid.clone(), name.clone())) || has_mounted(view, name)
             };
+            // A pod that already holds the claim may take it again.
             let current = Vec::from_iter(pods.iter().filter(holds));
-            if !current.is_empty() && current.iter().all(|view| view.uid != uid) {
+            let is_held_by_others =
+                !current.is_empty() && current.iter().all(|view| view.uid != uid);
+            if is_held_by_others {
                 let volume = claimed
                     .volume
                     .as_ref()
@@ -85,6 +90,7 @@ fn has_mounted(view: &PodView, claim: &str) -> bool {
             .any(|volume| claim_of(&view.pod.metadata, volume).as_deref() == Some(claim))
 }
 
+/// Whether the claim has the mode `ReadWriteOncePod`, or its volume has only that mode.
 fn is_exclusive(claimed: &Claimed) -> bool {
     let spec = claimed.claim.spec.as_ref();
     let modes = spec.and_then(|spec| spec.access_modes.as_ref());
@@ -114,7 +120,7 @@ mod tests {
     }
 
     /// Whether `pod` can take the claim `data` with this access mode, on a node that has `pods`.
-    fn try_take(exclusive: &ExclusiveClaims, mode: &str, pod: &PodView, pods: &[&PodView]) -> bool {
+    fn try_take(all: &ExclusiveClaims, mode: &str, pod: &PodView, pods: &[&PodView]) -> bool {
         let claim = Arc::new(from_value(json!({"spec": {"accessModes": [mode]}})).unwrap());
         let claims = BTreeMap::from([(
             "data".into(),
@@ -124,9 +130,7 @@ mod tests {
             },
         )]);
         let pods = pods.iter().map(|view| Arc::new((*view).clone()));
-        exclusive
-            .take(&pod.pod, &claims, || Some(pods.collect()))
-            .is_ok()
+        all.take(&pod.pod, &claims, || Some(pods.collect())).is_ok()
     }
 
     #[test]
@@ -136,6 +140,7 @@ mod tests {
         assert!(try_take(&all, MODE, &first, &[&first, &second]));
         assert!(!try_take(&all, MODE, &second, &[&first, &second]));
         assert!(try_take(&all, MODE, &first, &[&first, &second]));
+        // A claim of the same name in another namespace is a different claim.
         assert!(try_take(&all, MODE, &other, &[&first, &second, &other]));
         assert!(try_take(&all, "ReadWriteOnce", &second, &[&first, &second]));
         first.cleaned = true;
@@ -146,6 +151,7 @@ mod tests {
     fn a_started_pod_keeps_its_claim_when_the_daemon_restarts() {
         let all = ExclusiveClaims::default();
         let (mut first, second) = (view("1", "a"), view("2", "a"));
+        // `all` is empty, as after a restart, so only the started container shows the holder.
         first.containers.insert("c".into(), Default::default());
         assert!(!try_take(&all, MODE, &second, &[&first, &second]));
         assert!(try_take(&all, MODE, &first, &[&first, &second]));

@@ -2,8 +2,7 @@
 //! an image or starting a container.
 //!
 //! The [`Actor`] is the task that manages one pod. The actor marks a step as in progress in the
-//! pod's observed state, and then spawns a task in which an *executor* does the work. An *attempt*
-//! is one run of a container, with its own container ID.
+//! pod's observed state, and then spawns a task in which an *executor* does the work.
 
 use caravel_host::spawn_blocking;
 use caravel_node_state::events::Kind;
@@ -116,7 +115,7 @@ impl Actor {
     }
 
     /// Forgets the container's attempt `id`, removes it from the runtime, and deletes its
-    /// checkpoint file and its logs.
+    /// checkpoint file and its logs. An *attempt* is one run of a container, with its own ID.
     fn remove_attempt(&mut self, container: String, id: String) {
         let attempts = self.observed.attempts.get_mut(&container);
         let removed =

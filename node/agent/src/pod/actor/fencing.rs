@@ -1,9 +1,8 @@
-//! Tracks whether a fenced pod may run. A *fenced* pod has opted in to run only while its node
-//! keeps renewing its Lease. The node's *ledger* records a deadline for each such pod. From the
-//! deadline, it derives the pod's *permit*, which says whether the pod may run (ADR 90).
+//! Tracks whether a fenced pod may run (ADR 90). A *fenced* pod has opted in to run only while its
+//! node keeps renewing its Lease.
 //!
-//! When the deadline passes, a process outside the daemon kills the containers. The pod's *actor*,
-//! the task that runs it, only refrains from starting new containers.
+//! When the renewals stop, a process outside the daemon kills the containers. The `Actor`, the task
+//! that runs the pod, only refrains from starting new ones.
 
 use caravel_fencing::Permit;
 use caravel_node_state::events::Kind;
@@ -32,40 +31,33 @@ impl Actor {
         }
     }
 
-    /// Updates the pod's permit from the ledger. `problem` is the error of the last Lease renewal,
-    /// if it failed.
+    /// Updates the pod's permit, which says whether it may run. The permit comes from the node's
+    /// ledger, which records a deadline for each fenced pod. `problem` is the error of the last
+    /// Lease renewal, if it failed.
     pub(super) fn update_fencing_permit(&mut self, mut problem: Option<String>, now: Timestamp) {
         let ledger = &self.executors.fencing;
-        let mut recorded = Ok(());
-        if !is_static(self.uid()) && !plan::is_terminating(&self.pod, &self.observed, now) {
+        let needs_recording =
+            !is_static(self.uid()) && !plan::is_terminating(&self.pod, &self.observed, now);
+        let recording_error = if needs_recording {
             // Add the pod to the ledger, or update it, according to its fencing annotation.
-            recorded = ledger.follow(&self.pod);
-        }
+            ledger.follow(&self.pod).err()
+        } else {
+            None
+        };
         let may_be_running = self.observed.may_be_running();
         let mut permit = ledger.permit(self.uid(), may_be_running);
-        if let Err(error) = recorded {
+        // A pod that could not be recorded in the ledger must not start containers.
+        if let Some(error) = recording_error {
             permit = Permit::Unconfirmed;
             problem = Some(format!("record the pod: {error}"));
         }
-        let has_expired = |permit| matches!(permit, Permit::Expired | Permit::Stopped);
         if has_expired(permit) {
-            // Report the expiry once, and only if a container has run. `attempts` has the runs of
-            // each container.
-            if !has_expired(self.observed.permit) && !self.observed.attempts.is_empty() {
-                tracing::warn!(
-                    pod = self.pod.metadata.name,
-                    namespace = self.pod.metadata.namespace,
-                    "{FENCED}"
-                );
-                self.node
-                    .events
-                    .pod(&self.pod, Kind::Warning, "Fenced", FENCED);
+            let is_newly_expired = !has_expired(self.observed.permit);
+            let has_run_a_container = !self.observed.attempts.is_empty();
+            if is_newly_expired && has_run_a_container {
+                self.report_fenced();
             }
-            // The containers did not fail, so reset their count of consecutive restarts. They then
-            // restart without a back-off.
-            for attempt in self.observed.attempts.values_mut().flatten() {
-                attempt.consecutive_restarts = 0;
-            }
+            self.reset_restart_back_off();
         }
         // Once the pod is terminating, `is_stopped_by_fencing` keeps its value.
         if self.observed.terminating_since.is_none() && !caravel_pod::status::is_terminal(&self.pod)
@@ -73,6 +65,35 @@ impl Actor {
             self.observed.is_stopped_by_fencing = has_expired(permit);
         }
         self.observed.permit = permit;
-        self.observed.lease_problem = problem.filter(|_| !permit.allows_starts());
+        // The pod's status shows the problem only while the permit keeps containers from starting.
+        self.observed.lease_problem = if permit.allows_starts() {
+            None
+        } else {
+            problem
+        };
     }
+
+    fn report_fenced(&self) {
+        tracing::warn!(
+            pod = self.pod.metadata.name,
+            namespace = self.pod.metadata.namespace,
+            "{FENCED}"
+        );
+        self.node
+            .events
+            .pod(&self.pod, Kind::Warning, "Fenced", FENCED);
+    }
+
+    /// Lets the containers restart without a back-off, because they were killed and did not fail.
+    fn reset_restart_back_off(&mut self) {
+        for attempt in self.observed.attempts.values_mut().flatten() {
+            attempt.consecutive_restarts = 0;
+        }
+    }
+}
+
+/// Whether the pod's deadline has passed. The permit is then `Expired` while the pod is being
+/// killed, and `Stopped` afterwards.
+fn has_expired(permit: Permit) -> bool {
+    matches!(permit, Permit::Expired | Permit::Stopped)
 }

@@ -13,6 +13,15 @@ use super::Actor;
 use crate::pod::observed::{Attempt, Stage};
 use crate::pod::steps::logs;
 
+/// An attempt that has just been found to have exited.
+struct Exited {
+    /// The container's name in the pod's spec.
+    name: String,
+    id: String,
+    restart_count: u32,
+    succeeded: bool,
+}
+
 impl Actor {
     /// Reads the state of every attempt that was running, and handles those that have exited.
     pub(super) async fn inspect(&mut self) {
@@ -34,12 +43,12 @@ impl Actor {
                 if !state.is_running() {
                     // This serves as the exit time if the runtime has recorded none.
                     attempt.exit_seen_at = now;
-                    exited.push((
-                        name.clone(),
-                        attempt.id.clone(),
-                        attempt.restart_count,
-                        matches!(&state, ContainerState::Exited(e) if e.code == 0),
-                    ));
+                    exited.push(Exited {
+                        name: name.clone(),
+                        id: attempt.id.clone(),
+                        restart_count: attempt.restart_count,
+                        succeeded: matches!(&state, ContainerState::Exited(e) if e.code == 0),
+                    });
                 }
                 // A container that exited while the node daemon was down has the state `Creating`
                 // after the daemon's restart. Its exit is not counted, because the previous daemon
@@ -73,32 +82,43 @@ impl Actor {
         {
             self.observed.sandbox = Stage::Absent;
         }
-        for (name, id, restart_count, succeeded) in exited {
-            self.stop_probes(&id);
-            let file = self
-                .node
-                .paths
-                .message_path(&self.pod, &name, restart_count);
-            let log = self.node.paths.log_path(&self.pod, &name, restart_count);
-            let falls_back = self.container(&name).is_some_and(|container| {
-                container.termination_message_policy.as_deref() == Some("FallbackToLogsOnError")
-            });
-            let message = caravel_host::blocking(|| {
-                logs::termination_message(&file, &log, falls_back && !succeeded)
-            });
-            if let Some(attempt) = self
-                .observed
-                .attempts
-                .get_mut(&name)
-                .and_then(|attempts| attempts.iter_mut().find(|attempt| attempt.id == id))
-            {
-                attempt.message = message;
-            }
-            // The next start checks again whether the image is present.
-            self.observed.images.remove(&name);
-            // The next back-off gets a new Event.
-            self.reported_backoffs.remove(&name);
+        for attempt in exited {
+            self.record_exited_attempt(attempt);
         }
+    }
+
+    /// Stops the attempt's probes, and reads its termination message.
+    fn record_exited_attempt(&mut self, exited: Exited) {
+        let Exited {
+            name,
+            id,
+            restart_count,
+            succeeded,
+        } = exited;
+        self.stop_probes(&id);
+        let file = self
+            .node
+            .paths
+            .message_path(&self.pod, &name, restart_count);
+        let log = self.node.paths.log_path(&self.pod, &name, restart_count);
+        let falls_back = self.container(&name).is_some_and(|container| {
+            container.termination_message_policy.as_deref() == Some("FallbackToLogsOnError")
+        });
+        let message = caravel_host::blocking(|| {
+            logs::termination_message(&file, &log, falls_back && !succeeded)
+        });
+        if let Some(attempt) = self
+            .observed
+            .attempts
+            .get_mut(&name)
+            .and_then(|attempts| attempts.iter_mut().find(|attempt| attempt.id == id))
+        {
+            attempt.message = message;
+        }
+        // The next start checks again whether the image is present.
+        self.observed.images.remove(&name);
+        // The next back-off gets a new Event.
+        self.reported_backoffs.remove(&name);
     }
 
     /// Reads the user of each container's latest attempt from the runtime, once for each attempt.
@@ -131,7 +151,10 @@ impl Actor {
             .last_status
             .as_ref()
             .and_then(|status| status.phase.as_deref());
-        let Some(began) = self.first_seen.take_if(|_| phase == Some("Running")) else {
+        if phase != Some("Running") {
+            return;
+        }
+        let Some(began) = self.first_seen.take() else {
             return;
         };
         metrics::observe(&METRICS.pod_start, &[], began);

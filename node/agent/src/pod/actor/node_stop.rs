@@ -26,10 +26,12 @@ impl Actor {
     pub(super) fn apply_stop_request(&mut self, stop_request: StopRequest, now: Timestamp) {
         let grace = stop_request.grace();
         let previous_grace = plan::grace_limit(&self.observed);
-        let decided = phase::outcome(&self.pod, &self.observed, now).is_final();
+        let is_phase_decided = phase::outcome(&self.pod, &self.observed, now).is_final();
         match (stop_request, &mut self.observed.termination) {
+            // The node already terminates the pod, so only the grace period can shrink.
             (StopRequest::Terminate(_), Some(known)) => known.grace = known.grace.min(grace),
-            (StopRequest::Terminate(termination), unset) if !decided => {
+            // This is the first request to terminate the pod.
+            (StopRequest::Terminate(termination), no_termination_yet) if !is_phase_decided => {
                 if termination.cause != Cause::Shutdown {
                     let message = termination.message.clone();
                     self.node
@@ -42,10 +44,12 @@ impl Actor {
                 caravel_host::blocking(|| {
                     marker::save_termination(self.node.paths.data_dir(), uid, &termination)
                 });
-                *unset = Some(termination);
+                *no_termination_yet = Some(termination);
             }
+            // The request is to suspend the pod, or the pod's final phase is already decided.
             _ => {
-                self.observed.suspended = Some(self.observed.suspended.unwrap_or(grace).min(grace))
+                let earlier_grace = self.observed.suspended.unwrap_or(grace);
+                self.observed.suspended = Some(earlier_grace.min(grace));
             }
         }
         if grace < previous_grace {
@@ -61,8 +65,11 @@ impl Actor {
             return;
         };
         for deadline in self.deadlines.values() {
-            deadline
-                .send_if_modified(|at| std::mem::replace(at, new_deadline.min(*at)) > new_deadline);
+            deadline.send_if_modified(|at| {
+                let is_earlier = new_deadline < *at;
+                *at = new_deadline.min(*at);
+                is_earlier
+            });
         }
     }
 
@@ -78,11 +85,19 @@ impl Actor {
         }
         let stored = self.executors.network.stored_address(self.uid());
         if stored.is_some() && stored != self.observed.ip {
-            (
-                self.observed.sandbox,
-                self.observed.ip,
-                self.observed.second_ip,
-            ) = (Stage::Absent, stored, None);
+            self.observed.sandbox = Stage::Absent;
+            self.observed.ip = stored;
+            self.observed.second_ip = None;
+        }
+    }
+
+    /// Once the network is ready, a pod that was waiting for it skips the rest of its back-off.
+    fn end_network_back_off(&mut self) {
+        if self.awaits_network
+            && matches!(self.observed.sandbox, Stage::Failed { .. })
+            && self.executors.network.wait_reason(&self.pod).is_none()
+        {
+            self.observed.sandbox = Stage::Absent;
         }
     }
 
@@ -97,14 +112,11 @@ impl Actor {
     /// Restarts the pod with a new IP address if its address is outside the node's pod CIDR, or was
     /// assigned before the node's `pod-network` setting changed. Such a pod is unreachable, and
     /// another node may assign the same address.
+    ///
+    /// This takes several syncs. The first suspends the pod, which stops its containers. A later
+    /// one finds them stopped, forgets the old sandbox and resumes the pod.
     pub(super) fn replace_outdated_address(&mut self, now: Timestamp) {
-        // Once the network is ready, a pod that was waiting for it skips the rest of its back-off.
-        if self.awaits_network
-            && matches!(self.observed.sandbox, Stage::Failed { .. })
-            && self.executors.network.wait_reason(&self.pod).is_none()
-        {
-            self.observed.sandbox = Stage::Absent;
-        }
+        self.end_network_back_off();
         if !self.has_outdated_address() || plan::is_terminating(&self.pod, &self.observed, now) {
             return;
         }
@@ -120,12 +132,11 @@ impl Actor {
         if !self.observed.may_be_running() && !self.node.health.borrow().is_shutting_down() {
             let attempts = self.observed.attempts.values_mut().flatten();
             attempts.for_each(Attempt::mark_from_old_sandbox);
-            (
-                self.observed.sandbox,
-                self.observed.ip,
-                self.observed.second_ip,
-            ) = (Stage::Absent, None, None);
-            (self.observed.suspended, self.observed.terminating_since) = (None, None);
+            self.observed.sandbox = Stage::Absent;
+            self.observed.ip = None;
+            self.observed.second_ip = None;
+            self.observed.suspended = None;
+            self.observed.terminating_since = None;
         }
     }
 }

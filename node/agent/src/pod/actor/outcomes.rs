@@ -23,6 +23,7 @@ use crate::pod::checkpoint::{Checkpoint, Stopping};
 use crate::pod::observed::{Attempt, ImageState, ProbeType, Probes, Stage, StartFailure};
 use crate::pod::plan;
 use crate::pod::plan::{backoff, kill, order};
+use crate::pod::status::PULL_ERROR_DURATION;
 use crate::pod::steps::container_spec::{Start, TargetNotRunning};
 use crate::pod::steps::image::ImageError;
 use crate::pod::steps::sandbox::{CreatedSandbox, SandboxError};
@@ -34,7 +35,10 @@ use crate::pod::unwind::{self, StepError};
 
 /// The back-off after a failure to set up the sandbox or the volumes.
 const SETUP_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(16));
-/// Container IDs are random. Log collectors and security agents recognize them by their 64 hexadecimal digits.
+/// The longest back-off after a container's spec could not be built.
+const MAX_SPEC_BACKOFF_SECONDS: i64 = 30;
+/// Container IDs are random. Log collectors and security agents recognize them by their 64
+/// hexadecimal digits.
 const ID_BYTES: usize = 32;
 
 impl Actor {
@@ -55,21 +59,21 @@ impl Actor {
             ips: self.observed.ips(),
             volumes: self.volumes.clone(),
             // An ephemeral container joins the PID namespace of its target, which must be running.
-            target: order::target(&self.pod, name).map(|target| {
-                let last = self
-                    .observed
-                    .attempts
-                    .get(target)
-                    .and_then(|all| all.last());
-                last.filter(|last| last.running())
-                    .map(|last| last.id.clone())
-                    .ok_or_else(|| TargetNotRunning(target.to_owned()))
-            }),
+            target: order::target(&self.pod, name).map(|target| self.running_target_id(target)),
         });
         self.spawn(move |executors, _| async move {
             let result = executors.containers.start(&start).await;
             StepResult::Started(start, result)
         });
+    }
+
+    /// Returns the container ID of the running attempt of the container `target`.
+    fn running_target_id(&self, target: &str) -> Result<String, TargetNotRunning> {
+        let attempts = self.observed.attempts.get(target);
+        match attempts.and_then(|attempts| attempts.last()) {
+            Some(last) if last.running() => Ok(last.id.clone()),
+            _ => Err(TargetNotRunning(target.to_owned())),
+        }
     }
 
     /// Spawns the step that stops a container. Its stop signal is sent only once the containers in
@@ -89,34 +93,34 @@ impl Actor {
         let until = caravel_api::time::local()
             .saturating_add(SignedDuration::from_secs(grace))
             .unwrap_or(Timestamp::MAX);
+        // The deadline is sent over a channel, so that the actor can shorten it during the stop.
         let (sender, receiver) = watch::channel(deadline);
         self.deadlines.insert(id.clone(), sender);
         self.observed.stopping.insert(id.clone(), until);
         // A container that is stopped for a resize restarts without a back-off.
         self.note_resize_restart(name, &id);
+        // Once a stop has demanded a restart, the demand stays, even if a later stop lacks it.
         let mut attempts = self.observed.attempts.get_mut(name).into_iter().flatten();
-        let restarts = attempts
-            .find(|attempt| attempt.id == id)
-            .is_some_and(|attempt| {
-                attempt.must_restart |= restarts;
-                attempt.must_restart
-            });
+        let mut must_restart = false;
+        if let Some(attempt) = attempts.find(|attempt| attempt.id == id) {
+            must_restart = attempt.must_restart || restarts;
+            attempt.must_restart = must_restart;
+        }
+        // The stop is recorded on disk, so that a restarted daemon can resume it.
         let checkpoint = self.checkpoint(name, &id);
         let stopping = Stopping {
             since: caravel_api::time::now_micro(),
             grace,
             message: message.clone(),
-            restarts,
+            restarts: must_restart,
         };
-        // The readiness probe keeps running, because endpoints report whether a terminating pod is still serving.
-        for (which, probe) in self
-            .probe_tasks
-            .get(&id)
-            .into_iter()
-            .flat_map(|(_, all)| all)
-        {
-            if *which != ProbeType::Readiness {
-                probe.abort();
+        // The readiness probe keeps running, because endpoints report whether a terminating pod is
+        // still serving.
+        if let Some((_, tasks)) = self.probe_tasks.get(&id) {
+            for (probe_type, task) in tasks {
+                if *probe_type != ProbeType::Readiness {
+                    task.abort();
+                }
             }
         }
         self.node
@@ -137,6 +141,7 @@ impl Actor {
             let runtime = executors.containers.runtime().as_ref();
             let result =
                 unwind::catch_panic(stop::stop(runtime, &events, stop_spec, receiver)).await;
+            // A failed stop is planned again as soon as its result is recorded, so pause first.
             if result.is_err() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
@@ -163,11 +168,14 @@ impl Actor {
     /// volume has gone stale.
     pub(super) fn restart_for_mount(&mut self, LostMount { holder, volume }: &LostMount) {
         let last = self.observed.last(&holder.name);
-        if last.is_some_and(|last| last.id == holder.id && last.running())
-            && let Some((spec, container)) =
-                self.pod.spec.as_ref().zip(self.container(&holder.name))
-            && let Some(request) = kill::for_volume(spec, &container, volume)
-        {
+        let is_running = last.is_some_and(|last| last.id == holder.id && last.running());
+        if !is_running {
+            return;
+        }
+        let (Some(spec), Some(container)) = (&self.pod.spec, self.container(&holder.name)) else {
+            return;
+        };
+        if let Some(request) = kill::for_volume(spec, &container, volume) {
             let pending_kill = self.observed.kill_requests.entry(holder.id.clone());
             pending_kill.or_insert(request);
         }
@@ -189,6 +197,7 @@ impl Actor {
     /// Records a finished step's result.
     pub(super) fn record_result(&mut self, step_result: StepResult) {
         let now = caravel_api::time::now_micro();
+        // This retry time is used only if the sandbox step or the volume step has failed.
         let wait = SETUP_BACKOFF.delay(self.setup_failures + 1);
         let retry_at = now.saturating_add(wait).unwrap_or(now);
         match step_result {
@@ -317,6 +326,54 @@ impl Actor {
         );
     }
 
+    /// Emits the back-off Events of failed pulls, once for each failure. They are due after
+    /// `PULL_ERROR_DURATION`, when the status changes from ErrImagePull to ImagePullBackOff.
+    /// Returns the time at which the next Events are due.
+    pub(super) fn report_pull_back_offs(&mut self, now: Timestamp) -> Option<Timestamp> {
+        let mut next: Option<Timestamp> = None;
+        for (container, state) in &self.observed.images {
+            let ImageState::Failed {
+                image,
+                retry_at,
+                failures,
+                reason: "ErrImagePull",
+                ..
+            } = state
+            else {
+                continue;
+            };
+            let delay = SignedDuration::from_secs(backoff::after_failures(*failures));
+            let failed_at = retry_at.saturating_sub(delay);
+            let Ok(due_at) = failed_at.and_then(|at| at.saturating_add(PULL_ERROR_DURATION)) else {
+                continue;
+            };
+            if due_at > now {
+                next = Some(next.map_or(due_at, |earliest: Timestamp| earliest.min(due_at)));
+                continue;
+            }
+            let is_unreported = self
+                .reported_backoffs
+                .insert(format!("pull {container} {failures}"));
+            if is_unreported {
+                self.node.events.container(
+                    &self.pod,
+                    container,
+                    Kind::Normal,
+                    "BackOff",
+                    format!("Back-off pulling image \"{image}\""),
+                );
+                self.node.events.container(
+                    &self.pod,
+                    container,
+                    Kind::Warning,
+                    "Failed",
+                    "Error: ImagePullBackOff",
+                );
+            }
+        }
+        next
+    }
+
     fn wrote_status(
         &mut self,
         status: PodStatus,
@@ -331,7 +388,9 @@ impl Actor {
             // The pod was deleted or replaced, as the watch will report too. A static pod keeps
             // running even if its mirror pod is gone.
             Err(error) if is_not_found(&error) => {
-                self.observed.is_object_deleted |= !is_static(self.uid())
+                if !is_static(self.uid()) {
+                    self.observed.is_object_deleted = true;
+                }
             }
             Err(error) => {
                 tracing::warn!(pod = %pod_format(&self.pod), %error, "status not written")
@@ -339,6 +398,8 @@ impl Actor {
         }
     }
 
+    /// Records the result of a container's start. After a success, it runs the postStart hook or,
+    /// without one, the probes.
     fn started(&mut self, start: Start, result: Result<Running, StartError>, now: Timestamp) {
         let name = start.container.name.clone();
         self.observed.starting.remove(&name);
@@ -389,10 +450,13 @@ impl Actor {
                     self.begin_probes(&name, &start.id);
                 }
             }
+            // No container was created, so no attempt is recorded.
             Err(StartError::Spec(error)) => {
                 metrics::count(&METRICS.started_containers_errors, &[kind, error.reason]);
                 self.spec_failed(name, error, now);
             }
+            // The container could not run. This counts as an attempt that exited with code 128, so
+            // the restart policy applies.
             Err(StartError::Run {
                 message,
                 image,
@@ -441,7 +505,7 @@ impl Actor {
             + 1;
         let retry_at = now
             .saturating_add(SignedDuration::from_secs(
-                backoff::after_failures(failures).min(30),
+                backoff::after_failures(failures).min(MAX_SPEC_BACKOFF_SECONDS),
             ))
             .unwrap_or(now);
         self.observed.start_failures.insert(
@@ -455,7 +519,8 @@ impl Actor {
         );
     }
 
-    /// Rewrites the volumes if a ConfigMap, a Secret or the pod's downward API values have changed, or if a token is due for renewal.
+    /// Rewrites the volumes if a ConfigMap, a Secret or the pod's downward API values have changed,
+    /// or if a token is due for renewal.
     pub(super) fn refresh_volumes(&mut self) {
         let is_blocked =
             self.observed.cleanup_started || self.observed.is_object_deleted || self.refreshing;

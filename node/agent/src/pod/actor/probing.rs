@@ -56,7 +56,8 @@ impl Actor {
         });
     }
 
-    /// Records the result of a postStart hook. Success starts the probes, and a failure kills the container.
+    /// Records the result of a postStart hook. Success starts the probes, and a failure kills the
+    /// container.
     pub(super) fn record_post_start(
         &mut self,
         name: &str,
@@ -110,13 +111,14 @@ impl Actor {
             let Some(container) = self.container(&name) else {
                 continue;
             };
-            let (has_startup_probe, has_readiness_probe) = (
-                container.startup_probe.is_some(),
-                container.readiness_probe.is_some(),
-            );
+            // A probe that the container does not define counts as passed.
             if let Some(probes) = self.observed.probes.get_mut(&id) {
-                probes.started |= !has_startup_probe;
-                probes.ready |= !has_readiness_probe;
+                if container.startup_probe.is_none() {
+                    probes.started = true;
+                }
+                if container.readiness_probe.is_none() {
+                    probes.ready = true;
+                }
             }
             if !self.observed.awaits_hook(&id) {
                 self.begin_probes(&name, &id);
@@ -200,7 +202,9 @@ impl Actor {
             }
             (ProbeType::Liveness, true) => {}
             (which @ (ProbeType::Startup | ProbeType::Liveness), false) => {
-                if let Some((spec, container)) = self.pod.spec.as_ref().zip(self.container(&name)) {
+                if let Some(spec) = &self.pod.spec
+                    && let Some(container) = self.container(&name)
+                {
                     let request = kill::for_probe(spec, &container, which);
                     self.observed
                         .kill_requests

@@ -1,9 +1,16 @@
-//! Decides whether the API server has a pod's current status, by comparing the last write with the
-//! *watched copy*, which is the pod as the node's watch last delivered it. This module does no I/O.
+//! Decides whether the API server has a pod's current status. This module does no I/O. Upstream:
+//! `needsReconcile` in pkg/kubelet/status.
 //!
-//! The watched copy is compared with the response to that write, not with what was sent. Otherwise,
-//! if a mutating webhook changed the status, the node would keep rewriting the status forever. Each
-//! watched copy causes at most one write. Upstream: `needsReconcile` in pkg/kubelet/status.
+//! The *watched copy* is the pod as the node's watch last delivered it. `is_current` makes two
+//! comparisons, and the status is written again if either finds a difference:
+//!
+//! 1. It compares the current status with the one that was last sent. This detects a change on the
+//!    node.
+//! 2. It compares the watched copy with the response to that write. This detects a change by
+//!    another client. The response is used instead of the sent status, because a mutating webhook
+//!    would otherwise make the node rewrite the status forever.
+//!
+//! A write forgets the watched copy, so each copy causes at most one write.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,31 +30,37 @@ const WATCH_LAG: Duration = Duration::from_secs(10);
 pub(super) struct Reported {
     /// The status that was last sent, or `None` if the API server may have a different status.
     sent: Option<PodStatus>,
-    /// The status in the response to the last write. `revision` is that response's resource version.
-    stored: Option<PodStatus>,
-    revision: u64,
-    /// The newest watched copy since the last write began, and when it arrived.
-    watched: Option<(Arc<Pod>, Instant)>,
+    /// The status and the resource version in the response to the last write.
+    response_status: Option<PodStatus>,
+    response_revision: u64,
+    /// The newest watched copy since the last write began.
+    watched: Option<WatchedCopy>,
+}
+
+struct WatchedCopy {
+    pod: Arc<Pod>,
+    arrived: Instant,
 }
 
 impl Reported {
     pub fn new(pod: &Pod) -> Self {
         Self {
             sent: pod.status.clone(),
-            stored: pod.status.clone(),
-            revision: revision(pod),
+            response_status: pod.status.clone(),
+            response_revision: revision_of(pod),
             watched: None,
         }
     }
 
+    /// Records a pod that the watch has delivered.
     pub fn observe(&mut self, pod: Arc<Pod>, now: Instant) {
-        self.watched = Some((pod, now));
+        self.watched = Some(WatchedCopy { pod, arrived: now });
     }
 
-    /// Returns the resource version of `watched` or of the last write, whichever is newer, since
-    /// the watch may not have delivered the last write yet.
-    pub fn newest_revision(&self, watched: &Pod) -> u64 {
-        self.revision.max(revision(watched))
+    /// Returns the resource version of `pod` or of the last write, whichever is newer, since the
+    /// watch may not have delivered the last write yet.
+    pub fn newest_revision(&self, pod: &Pod) -> u64 {
+        self.response_revision.max(revision_of(pod))
     }
 
     /// Forgets everything, so that no status counts as current if the write fails.
@@ -57,59 +70,69 @@ impl Reported {
 
     pub fn finish_write(&mut self, sent: PodStatus, response: Pod) {
         self.sent = Some(sent);
-        self.revision = revision(&response);
-        self.stored = response.status;
+        self.response_revision = revision_of(&response);
+        self.response_status = response.status;
     }
 
-    /// The time from which the watched copy counts as the API server's current state.
+    /// The time from which the watched copy counts as the API server's current state. A copy
+    /// that is older than the last write counts only after `WATCH_LAG`.
     pub fn trusted_at(&self) -> Option<Instant> {
-        let (pod, arrived) = self.watched.as_ref()?;
-        Some(if revision(pod) < self.revision {
-            *arrived + WATCH_LAG
+        let watched = self.watched.as_ref()?;
+        if revision_of(&watched.pod) < self.response_revision {
+            Some(watched.arrived + WATCH_LAG)
         } else {
-            *arrived
-        })
+            Some(watched.arrived)
+        }
     }
 
-    /// Whether the API server has `status`. The Ready condition is not compared while the node is NotReady, because the node controller
-    /// then rightly marks the node's pods as not ready.
+    /// Whether the API server has `status`.
     pub fn is_current(&self, status: &PodStatus, is_node_ready: bool, now: Instant) -> bool {
-        if self
-            .sent
-            .as_ref()
-            .is_none_or(|sent| owned(sent) != owned(status))
-        {
+        let Some(sent) = &self.sent else {
+            return false;
+        };
+        if node_written_part(sent) != node_written_part(status) {
             return false;
         }
         let is_trusted = self.trusted_at().is_some_and(|at| at <= now);
-        let Some((watched, _)) = self.watched.as_ref().filter(|_| is_trusted) else {
-            return true;
-        };
-        let [mut watched, mut stored] = [&watched.status, &self.stored]
-            .map(|status| status.as_ref().map(owned).unwrap_or_default());
+        match &self.watched {
+            Some(watched) if is_trusted => self.matches_response(&watched.pod, is_node_ready),
+            // Without a trusted copy, the last write is assumed to be in effect.
+            _ => true,
+        }
+    }
+
+    /// Whether the watched copy `pod` has the status that the last write returned.
+    fn matches_response(&self, pod: &Pod, is_node_ready: bool) -> bool {
+        let actual = comparable_part(pod.status.as_ref(), is_node_ready);
+        let mut expected = comparable_part(self.response_status.as_ref(), is_node_ready);
         // For a static pod, the watched copy is derived from the mirror pod, and its phase is
         // removed while the pod runs. The phase cannot be compared in that case.
-        if watched.phase.is_none() {
-            stored.phase = None;
+        if actual.phase.is_none() {
+            expected.phase = None;
         }
-        for status in [&mut watched, &mut stored] {
-            // Other clients may set the reason and the message too.
-            status.reason = None;
-            status.message = None;
-            if let Some(conditions) = &mut status.conditions {
-                conditions.retain(|condition| is_node_ready || condition.type_ != "Ready");
-            }
-        }
-        watched == stored
+        actual == expected
     }
 }
 
-fn revision(pod: &Pod) -> u64 {
+fn revision_of(pod: &Pod) -> u64 {
     parse_revision(pod.metadata.resource_version.as_deref())
 }
 
-/// The part of a status that the node writes.
-fn owned(status: &PodStatus) -> PodStatus {
+/// The part of a status that no other client should change.
+fn comparable_part(status: Option<&PodStatus>, is_node_ready: bool) -> PodStatus {
+    let mut status = status.map(node_written_part).unwrap_or_default();
+    // Other clients may set the reason and the message too.
+    status.reason = None;
+    status.message = None;
+    // While the node is NotReady, the node controller rightly marks its pods as not ready.
+    if !is_node_ready && let Some(conditions) = &mut status.conditions {
+        conditions.retain(|condition| condition.type_ != "Ready");
+    }
+    status
+}
+
+/// The part of a status that the node writes, normalized for comparison.
+fn node_written_part(status: &PodStatus) -> PodStatus {
     let mut status = PodStatus {
         nominated_node_name: None,
         resource_claim_statuses: None,
@@ -126,8 +149,12 @@ fn owned(status: &PodStatus) -> PodStatus {
         conditions.sort_by(|a, b| a.type_.cmp(&b.type_));
         for condition in conditions {
             condition.last_probe_time = None;
-            condition.reason.take_if(|reason| reason.is_empty());
-            condition.message.take_if(|message| message.is_empty());
+            if condition.reason.as_deref() == Some("") {
+                condition.reason = None;
+            }
+            if condition.message.as_deref() == Some("") {
+                condition.message = None;
+            }
         }
     }
     status
@@ -155,17 +182,21 @@ mod tests {
         let gated =
             json!([{"type": "Gate", "status": "True"}, {"type": "Ready", "status": "True"}]);
         // The last write returned revision 5. Each case has a label, the watched copy, its age in
-        // seconds, whether the node is Ready, and whether the status counts as current.
+        // seconds, the state of the node, and the expected result.
+        const NODE_READY: bool = true;
+        const NODE_NOT_READY: bool = false;
+        const CURRENT: bool = true;
+        const OUTDATED: bool = false;
         #[rustfmt::skip]
         let cases = [
-            ("a webhook changed the write", pod(5, "phase", json!("Running")), 0, true, true),
-            ("a lagging watch", pod(4, "phase", json!("Pending")), 9, true, true),
-            ("a datastore restore", pod(4, "phase", json!("Pending")), 10, true, false),
-            ("another writer", pod(6, "podIP", json!("10.0.0.2")), 0, false, false),
-            ("another client's condition", pod(6, "conditions", gated), 0, true, true),
-            ("marked unready", pod(6, "conditions", unready.clone()), 0, true, false),
-            ("marked unready on a NotReady node", pod(6, "conditions", unready), 0, false, true),
-            ("a static pod without a phase", pod(5, "phase", Value::Null), 0, true, true),
+            ("a webhook changed the write", pod(5, "phase", json!("Running")), 0, NODE_READY, CURRENT),
+            ("a lagging watch", pod(4, "phase", json!("Pending")), 9, NODE_READY, CURRENT),
+            ("a datastore restore", pod(4, "phase", json!("Pending")), 10, NODE_READY, OUTDATED),
+            ("another writer", pod(6, "podIP", json!("10.0.0.2")), 0, NODE_NOT_READY, OUTDATED),
+            ("another client's condition", pod(6, "conditions", gated), 0, NODE_READY, CURRENT),
+            ("marked unready", pod(6, "conditions", unready.clone()), 0, NODE_READY, OUTDATED),
+            ("marked unready on a NotReady node", pod(6, "conditions", unready), 0, NODE_NOT_READY, CURRENT),
+            ("a static pod without a phase", pod(5, "phase", Value::Null), 0, NODE_READY, CURRENT),
         ];
         // The sent status has a `hostIP` that the response lacks, as if a webhook had removed it.
         let sent = pod(0, "hostIP", json!("10.0.0.1")).status.unwrap();
@@ -184,6 +215,7 @@ mod tests {
                 expected,
                 "{case}"
             );
+            // After another write, the same watched copy must not cause a further one.
             write(&mut reported);
             assert!(reported.is_current(&sent, is_node_ready, now), "{case}");
         }

@@ -25,17 +25,16 @@ impl Actor {
     }
 
     /// Resets the count of consecutive restarts of a container that is stopped for a resize, so
-    /// that it restarts without a back-off. `attempts` has the runs of each container.
+    /// that it restarts without a back-off.
     pub(super) fn note_resize_restart(&mut self, name: &str, id: &str) {
-        let container = self.pod.spec.as_ref().zip(self.container(name));
-        if container.is_some_and(|(spec, current)| {
-            resize::needs_restart(spec, &current, id, &self.observed)
-        }) && let Some(last) = self
-            .observed
-            .attempts
-            .get_mut(name)
-            .and_then(|all| all.last_mut())
-        {
+        let (Some(spec), Some(container)) = (&self.pod.spec, self.container(name)) else {
+            return;
+        };
+        if !resize::needs_restart(spec, &container, id, &self.observed) {
+            return;
+        }
+        let runs = self.observed.attempts.get_mut(name);
+        if let Some(last) = runs.and_then(|runs| runs.last_mut()) {
             last.consecutive_restarts = 0;
         }
     }
@@ -60,14 +59,17 @@ impl Actor {
             }
             // The resize may have failed halfway, so the cgroups' values are unknown until all have
             // been written again.
-            (state.error, state.are_cgroups_unknown) = (Some(message.clone()), true);
+            state.are_cgroups_unknown = true;
+            state.error = Some(message.clone());
             let retry_at = now.saturating_add(RETRY).unwrap_or(now);
             state.stage = Stage::Failed { message, retry_at };
             return;
         }
         // If the cgroups were written only because their values were unknown, no Event is emitted.
-        let was_resized = !std::mem::take(&mut state.are_cgroups_unknown);
-        if state.error.take().is_some() || was_resized {
+        let is_only_rewrite = state.are_cgroups_unknown && state.error.is_none();
+        state.are_cgroups_unknown = false;
+        state.error = None;
+        if !is_only_rewrite {
             events.pod(
                 &self.pod,
                 Kind::Normal,
@@ -76,7 +78,8 @@ impl Actor {
             );
         }
         // Remember the values that the cgroups have now.
-        (state.pod, state.pod_level) = (Some(change.to), change.pod_level);
+        state.pod = Some(change.to);
+        state.pod_level = change.pod_level;
         let containers = change.containers.into_iter();
         state.containers = containers
             .map(|(id, container)| (id, container.resources.unwrap_or_default()))

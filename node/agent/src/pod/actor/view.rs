@@ -1,7 +1,5 @@
-//! Publishes an actor's view of its pod to the node's pod table, which serves logs, exec and statistics.
-//!
-//! A pod's *actor* is the task that runs it, like the kubelet's pod worker. An *attempt* is one run
-//! of a container, with its own container ID.
+//! Publishes a pod to the node's pod table, which serves logs, exec and statistics. The pod is
+//! published by its `Actor`, the task that runs it, like the kubelet's pod worker.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +14,8 @@ impl Actor {
     /// close in the meantime.
     pub fn publish_if_running(&self) {
         if self.observed.ip.is_some() {
-            self.publish(false);
+            let will_start = false;
+            self.publish(will_start);
             self.executors.network.sync_rules();
         }
     }
@@ -26,49 +25,10 @@ impl Actor {
     pub(super) fn publish(&self, will_start: bool) {
         let mut pod = (*self.pod).clone();
         pod.status.clone_from(&self.last_status);
-        let log = |name: &str, restart_count: u32| {
-            self.node.paths.log_path(&self.pod, name, restart_count)
-        };
-        let mut containers = BTreeMap::new();
-        for (name, attempts) in &self.observed.attempts {
-            if let Some(attempt) = attempts.last() {
-                let view = ContainerView {
-                    // `cleaned` means that the pod's containers, network and volumes were released.
-                    id: (!self.observed.cleaned).then(|| attempt.id.clone()),
-                    running: attempt.running(),
-                    log: Some(log(name, attempt.restart_count)),
-                    previous_log: attempt
-                        .restart_count
-                        .checked_sub(1)
-                        .map(|restart_count| log(name, restart_count)),
-                };
-                containers.insert(name.clone(), view);
-            }
-        }
-        // Containers that terminated before this daemon started appear only in the status, but their logs may still exist.
-        let statuses = self.last_status.iter().flat_map(|status| {
-            status
-                .container_statuses
-                .iter()
-                .flatten()
-                .chain(status.init_container_statuses.iter().flatten())
-                .chain(status.ephemeral_container_statuses.iter().flatten())
-        });
-        for known in statuses.filter(|status| status.container_id.is_some()) {
-            let restart_count = u32::try_from(known.restart_count).unwrap_or(0);
-            containers
-                .entry(known.name.clone())
-                .or_insert_with(|| ContainerView {
-                    id: None,
-                    running: false,
-                    log: Some(log(&known.name, restart_count)),
-                    previous_log: restart_count
-                        .checked_sub(1)
-                        .map(|restart_count| log(&known.name, restart_count)),
-                });
-        }
-        let before = self.node.pods.by_uid(self.uid());
-        let relabelled = before.is_none_or(|view| view.pod.metadata.labels != pod.metadata.labels);
+        let containers = self.container_views();
+        let previous = self.node.pods.by_uid(self.uid());
+        let have_labels_changed =
+            previous.is_none_or(|previous| previous.pod.metadata.labels != pod.metadata.labels);
         self.node.pods.put(PodView {
             uid: self.uid().to_owned(),
             pod: Arc::new(pod),
@@ -82,8 +42,56 @@ impl Actor {
             reported: self.observed.is_status_written || self.observed.is_object_deleted,
             cleaned: self.observed.cleaned,
         });
-        if relabelled {
+        // NetworkPolicies select pods by their labels.
+        if have_labels_changed {
             self.executors.network.sync_policies();
+        }
+    }
+
+    /// Describes the latest run of each container, by the container's name.
+    fn container_views(&self) -> BTreeMap<String, ContainerView> {
+        let mut views = BTreeMap::new();
+        // An attempt is one run of a container, with its own container ID.
+        for (name, attempts) in &self.observed.attempts {
+            let Some(latest) = attempts.last() else {
+                continue;
+            };
+            let are_containers_removed = self.observed.cleaned;
+            let view = ContainerView {
+                id: (!are_containers_removed).then(|| latest.id.clone()),
+                running: latest.running(),
+                ..self.logs_only_view(name, latest.restart_count)
+            };
+            views.insert(name.clone(), view);
+        }
+        // A container that terminated before this daemon started appears only in the pod's status,
+        // but its logs may still exist.
+        let Some(pod_status) = &self.last_status else {
+            return views;
+        };
+        let regular = pod_status.container_statuses.iter().flatten();
+        let init = pod_status.init_container_statuses.iter().flatten();
+        let ephemeral = pod_status.ephemeral_container_statuses.iter().flatten();
+        for status in regular.chain(init).chain(ephemeral) {
+            let has_run = status.container_id.is_some();
+            if has_run {
+                let restart_count = u32::try_from(status.restart_count).unwrap_or(0);
+                views
+                    .entry(status.name.clone())
+                    .or_insert_with(|| self.logs_only_view(&status.name, restart_count));
+            }
+        }
+        views
+    }
+
+    /// The view of a container of which only the logs are left.
+    fn logs_only_view(&self, name: &str, restart_count: u32) -> ContainerView {
+        let log_of_run = |run: u32| self.node.paths.log_path(&self.pod, name, run);
+        ContainerView {
+            id: None,
+            running: false,
+            log: Some(log_of_run(restart_count)),
+            previous_log: restart_count.checked_sub(1).map(log_of_run),
         }
     }
 }

@@ -62,7 +62,7 @@ pub(crate) fn after(container: &Container, last: &Attempt) -> Option<Next> {
     } else {
         0
     };
-    Some(next(
+    Some(schedule(
         consecutive_restarts,
         exit.started_at,
         exit.finished_at,
@@ -77,7 +77,7 @@ pub(crate) fn reset_for_changed_containers(
     new: &PodSpec,
     observed: &mut Observed,
 ) -> Vec<String> {
-    let mut replaced = Vec::new();
+    let mut with_new_image = Vec::new();
     let pairs = caravel_pod::spec::containers(old).zip(caravel_pod::spec::containers(new));
     for (old, new) in pairs {
         let name = &new.name;
@@ -97,13 +97,13 @@ pub(crate) fn reset_for_changed_containers(
             if observed.images.get(name) != Some(&ImageState::Pulling) {
                 observed.images.remove(name);
             }
-            replaced.push(name.clone());
+            with_new_image.push(name.clone());
         }
     }
-    replaced
+    with_new_image
 }
 
-fn next(consecutive_restarts: u32, started: Timestamp, finished: Timestamp) -> Next {
+fn schedule(consecutive_restarts: u32, started: Timestamp, finished: Timestamp) -> Next {
     let ran_for = finished.duration_since(started);
     if consecutive_restarts == 0 || ran_for > SignedDuration::from_secs(2 * MAX_DELAY_SECONDS) {
         return Next {
@@ -138,7 +138,9 @@ mod tests {
     #[test]
     fn a_clock_that_went_back_does_not_prolong_the_wait() {
         let at = |seconds: i64| Timestamp::from_second(1_000_000 + seconds).unwrap();
-        let next = next(1, at(0), at(0));
+        let next = schedule(1, at(0), at(0));
+        // The container exits at 0, and its back-off ends at 10. Negative times are those of a
+        // clock that was set back.
         for (now, waits) in [(10, false), (9, true), (-1, true), (-900_000, false)] {
             assert_eq!(next.waits(at(now)), waits, "{now}");
         }
@@ -157,7 +159,7 @@ mod tests {
             (60, 1, 300, 61),
             (5, 601, 0, 1),
         ] {
-            let next = next(consecutive_restarts, at(0), at(ran_for));
+            let next = schedule(consecutive_restarts, at(0), at(ran_for));
             assert_eq!(
                 (next.delay, next.consecutive_restarts, next.at),
                 (delay, next_count, at(ran_for + delay)),

@@ -19,14 +19,14 @@ pub(crate) fn request(
     spec: &PodSpec,
     container: &Container,
     role: Role,
-    last: &Attempt,
+    attempt: &Attempt,
     observed: &Observed,
 ) -> Option<KillRequest> {
     let name = &container.name;
-    let pending_kill = observed.kill_requests.get(&last.id);
-    let message = if role != Role::Init && last.requested_image != image(container) {
+    let pending_kill = observed.kill_requests.get(&attempt.id);
+    let message = if role != Role::Init && attempt.requested_image != image(container) {
         format!("Container {name} definition changed, will be restarted")
-    } else if resize::needs_restart(spec, container, &last.id, observed) {
+    } else if resize::needs_restart(spec, container, &attempt.id, observed) {
         format!("Container {name} resize requires restart")
     } else {
         return pending_kill.cloned();
@@ -40,23 +40,27 @@ pub(crate) fn request(
 
 /// The kill for a failed startup or liveness probe. The container's `restartPolicyRules` are not
 /// consulted here, because there is no exit code.
-pub(crate) fn for_probe(spec: &PodSpec, container: &Container, which: ProbeType) -> KillRequest {
+pub(crate) fn for_probe(
+    spec: &PodSpec,
+    container: &Container,
+    probe_type: ProbeType,
+) -> KillRequest {
     let restarts = policy(spec, container) != Some("Never");
     let name = &container.name;
-    let kind = which.title().to_lowercase();
-    let message = if spec
+    let kind = probe_type.title().to_lowercase();
+    let is_init = spec
         .init_containers
         .iter()
         .flatten()
-        .any(|init| init.name == *name)
-    {
+        .any(|init| init.name == *name);
+    let message = if is_init {
         format!("Init container {name} failed {kind} probe")
     } else if restarts {
         format!("Container {name} failed {kind} probe, will be restarted")
     } else {
         format!("Container {name} failed {kind} probe")
     };
-    let probe = which.of(container);
+    let probe = probe_type.of(container);
     KillRequest {
         message,
         grace: probe.and_then(|probe| probe.termination_grace_period_seconds),
@@ -89,8 +93,8 @@ pub(crate) fn for_hook() -> KillRequest {
     }
 }
 
-/// Whether a container that is stopped for a reboot or a new sandbox must run again even if it exits with 0. Otherwise its interrupted work
-/// would count as finished.
+/// Whether a container that is stopped for a reboot or a new sandbox must run again even if it
+/// exits with 0. Otherwise its interrupted work would count as finished.
 pub(crate) fn interrupts_work(spec: &PodSpec, name: &str) -> bool {
     let found = containers(spec).find(|(container, _)| container.name == name);
     found.is_some_and(|(container, role)| match role {

@@ -87,8 +87,9 @@ pub(crate) fn incomplete(pod: &Pod, observed: &Observed) -> Vec<String> {
             .last(&container.name)
             .is_some_and(|last| !last.is_from_old_sandbox && !last.superseded)
     };
-    init.iter()
-        .skip(init.iter().rposition(has_begun).unwrap_or(0))
+    let last_begun = init.iter().rposition(has_begun).unwrap_or(0);
+    init[last_begun..]
+        .iter()
         .filter(|container| !is_complete(spec, container, observed))
         .map(|container| container.name.clone())
         .collect()

@@ -1,9 +1,17 @@
-//! The restart action `RestartAllContainers`: every container is killed, and the pod initializes again in the same sandbox. Pure.
+//! The restart action `RestartAllContainers`: every container is killed, and the pod initializes
+//! again in the same sandbox.
 //!
 //! An *attempt* is one run of a container. When a container exits with a code that triggers the
 //! action, all attempts that began before that exit are *superseded*: they are killed, and their
 //! containers run again. This is derived from the attempts' timestamps alone, so a restarted daemon
 //! continues where the previous one stopped.
+//!
+//! ```text
+//! a and b run
+//! a exits with a matching code   both attempts are superseded, is_restarting_all is true
+//! b is killed and exits          is_restarting_all is false
+//! the init containers run, and then a and b get new attempts
+//! ```
 
 use caravel_pod::restart::{may_restart_all, restarts_all};
 use caravel_runtime::ContainerState;
@@ -17,8 +25,9 @@ use crate::pod::status::phase;
 /// The waiting reason of a container during such a restart.
 pub(crate) const REASON: &str = "RestartingAllContainers";
 
-/// Marks the attempts that began before the triggering exit as superseded. `observed.is_restarting_all` stays
-/// true while a superseded attempt runs, or a container is still being started.
+/// Marks the attempts that began before the triggering exit as superseded.
+/// `observed.is_restarting_all` stays true while a superseded attempt runs, or a container is still
+/// being started.
 pub(crate) fn observe(pod: &Pod, observed: &mut Observed, now: Timestamp) {
     let Some(spec) = pod.spec.as_ref().filter(|spec| may_restart_all(spec)) else {
         return;
@@ -33,23 +42,35 @@ pub(crate) fn observe(pod: &Pod, observed: &mut Observed, now: Timestamp) {
         return;
     }
     let triggered_at = last_trigger_time(pod, spec, observed, now);
+    let was_restarting = observed.is_restarting_all;
+    let is_restart_triggered = was_restarting || triggered_at.is_some();
     let mut must_wait = false;
     for (container, _) in order::containers(spec) {
-        for attempt in observed
-            .attempts
-            .get_mut(&container.name)
-            .into_iter()
-            .flatten()
-        {
-            // An attempt that was still starting at the time of the exit is superseded too.
-            attempt.superseded |= observed.is_restarting_all
-                || start_time(attempt).is_some_and(|at| Some(at) <= triggered_at);
-            must_wait |= attempt.superseded && attempt.running();
+        if let Some(attempts) = observed.attempts.get_mut(&container.name) {
+            for attempt in attempts {
+                // An attempt that appears during the restart was already being started at the time
+                // of the exit, so it is superseded too.
+                if was_restarting || began_before_trigger(attempt, triggered_at) {
+                    attempt.superseded = true;
+                }
+                if attempt.superseded && attempt.running() {
+                    must_wait = true;
+                }
+            }
         }
-        must_wait |= (observed.is_restarting_all || triggered_at.is_some())
-            && observed.starting.contains(&container.name);
+        // A container that is being started has no attempt yet, so wait for that attempt.
+        if is_restart_triggered && observed.starting.contains(&container.name) {
+            must_wait = true;
+        }
     }
     observed.is_restarting_all = must_wait;
+}
+
+fn began_before_trigger(attempt: &Attempt, triggered_at: Option<Timestamp>) -> bool {
+    match (start_time(attempt), triggered_at) {
+        (Some(started_at), Some(triggered_at)) => started_at <= triggered_at,
+        _ => false,
+    }
 }
 
 /// The time of the latest exit that triggers the action and has not been handled yet. Exits in an
@@ -60,16 +81,7 @@ fn last_trigger_time(
     observed: &Observed,
     now: Timestamp,
 ) -> Option<Timestamp> {
-    // Sidecars that are stopped because the pod has finished do not trigger a restart. So in a
-    // finished pod, only the exits before that of the last main container count.
-    let pod_finished_at = phase::outcome(pod, observed, now).is_final().then(|| {
-        let last_exits = spec
-            .containers
-            .iter()
-            .filter_map(|container| observed.last(&container.name)?.exit());
-        last_exits.map(|exit| exit.finished_at).max()
-    });
-    let exits = order::containers(spec).flat_map(|(container, _)| {
+    let trigger_times = order::containers(spec).flat_map(|(container, _)| {
         let attempts = observed.attempts.get(&container.name).into_iter().flatten();
         attempts
             .filter(|attempt| !attempt.is_from_old_sandbox && !attempt.superseded)
@@ -80,8 +92,20 @@ fn last_trigger_time(
                 _ => None,
             })
     });
-    exits
-        .filter(|at| pod_finished_at.is_none_or(|end| Some(*at) < end))
+    if !phase::outcome(pod, observed, now).is_final() {
+        return trigger_times.max();
+    }
+    // Sidecars that are stopped because the pod has finished do not trigger a restart. So in a
+    // finished pod, only the exits before that of the last main container count.
+    let pod_finished_at = last_main_container_exit(spec, observed)?;
+    trigger_times.filter(|at| *at < pod_finished_at).max()
+}
+
+fn last_main_container_exit(spec: &PodSpec, observed: &Observed) -> Option<Timestamp> {
+    spec.containers
+        .iter()
+        .filter_map(|container| observed.last(&container.name)?.exit())
+        .map(|exit| exit.finished_at)
         .max()
 }
 

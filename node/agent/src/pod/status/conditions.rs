@@ -71,7 +71,7 @@ pub(crate) fn conditions(
     previous: Option<&PodStatus>,
     now: Timestamp,
 ) -> Vec<PodCondition> {
-    let containers = match inputs.phase {
+    let containers_ready = match inputs.phase {
         Phase::Succeeded => false_because("PodCompleted", String::new()),
         Phase::Failed => false_because("PodFailed", String::new()),
         _ if inputs.unready.is_empty() => TRUE,
@@ -83,33 +83,34 @@ pub(crate) fn conditions(
             ),
         ),
     };
+    let ready_to_start = Verdict {
+        status: inputs.is_ready_to_start,
+        reason: None,
+        message: None,
+    };
+    let initialized = match inputs.phase {
+        Phase::Succeeded => Verdict {
+            reason: Some("PodCompleted"),
+            ..TRUE
+        },
+        _ if inputs.incomplete_init_containers.is_empty() => TRUE,
+        _ => false_because(
+            "ContainersNotInitialized",
+            format!(
+                "containers with incomplete status: [{}]",
+                inputs.incomplete_init_containers.join(" ")
+            ),
+        ),
+    };
+    let pod_ready = ready(pod, &containers_ready);
+    let scheduled = TRUE;
     // There is one verdict for each condition type in `PERMANENT_TYPES`, in the same order.
     let verdicts = [
-        if inputs.is_ready_to_start {
-            TRUE
-        } else {
-            Verdict {
-                status: false,
-                ..TRUE
-            }
-        },
-        match inputs.phase {
-            Phase::Succeeded => Verdict {
-                reason: Some("PodCompleted"),
-                ..TRUE
-            },
-            _ if inputs.incomplete_init_containers.is_empty() => TRUE,
-            _ => false_because(
-                "ContainersNotInitialized",
-                format!(
-                    "containers with incomplete status: [{}]",
-                    inputs.incomplete_init_containers.join(" ")
-                ),
-            ),
-        },
-        ready(pod, &containers),
-        containers,
-        TRUE,
+        ready_to_start,
+        initialized,
+        pod_ready,
+        containers_ready,
+        scheduled,
     ];
     // Controllers set `DisruptionTarget` too, so the node writes that condition only while it is
     // itself disrupting the pod.
@@ -133,15 +134,21 @@ pub(crate) fn conditions(
         reason: status.then_some("RestartAllContainersStarted"),
         message: status.then(|| "container exited with restart policy rule".into()),
     });
-    let of_resize = RESIZE_TYPES.into_iter().zip([pending, resizing]);
-    PERMANENT_TYPES
-        .into_iter()
-        .zip(verdicts)
-        .chain(of_resize.filter_map(|(kind, verdict)| Some((kind, verdict?))))
-        .chain(restarting.map(|verdict| ("AllContainersRestarting", verdict)))
-        .chain(disruption.map(|verdict| ("DisruptionTarget", verdict)))
-        .map(|(kind, verdict)| condition(pod, kind, verdict, previous, now))
-        .collect()
+    let mut all = Vec::new();
+    for (kind, verdict) in PERMANENT_TYPES.into_iter().zip(verdicts) {
+        all.push(condition(pod, kind, verdict, previous, now));
+    }
+    for (kind, verdict) in [
+        (resize::PENDING, pending),
+        (resize::IN_PROGRESS, resizing),
+        ("AllContainersRestarting", restarting),
+        ("DisruptionTarget", disruption),
+    ] {
+        if let Some(verdict) = verdict {
+            all.push(condition(pod, kind, verdict, previous, now));
+        }
+    }
+    all
 }
 
 /// The Ready condition, which is true if the containers are ready and the condition of every readiness gate is true.
@@ -172,9 +179,9 @@ fn ready(pod: &Pod, containers: &Verdict) -> Verdict {
                 "corresponding condition of pod readiness gate \"{}\" does not exist.",
                 gate.condition_type
             )),
-            Some(c) if c.status != "True" => unmet_gates.push(format!(
+            Some(found) if found.status != "True" => unmet_gates.push(format!(
                 "the status of pod readiness gate \"{}\" is not \"True\", but {}",
-                gate.condition_type, c.status
+                gate.condition_type, found.status
             )),
             Some(_) => {}
         }

@@ -1,8 +1,16 @@
 //! Computes the phase of a pod, without I/O. Follows `getPhase` and `mergePodStatus` of
 //! `pkg/kubelet`.
 //!
-//! The *outcome* is the phase that the pod is heading for, which can be Succeeded or Failed while containers still run. The reported phase
-//! becomes final only after the last container has exited, because controllers replace a pod as soon as they see a final phase.
+//! The *outcome* is the phase that the pod is heading for, which can be Succeeded or Failed while
+//! containers still run. The reported *phase* becomes final only after the last container has
+//! exited, because controllers replace a pod as soon as they see a final phase:
+//!
+//! ```text
+//!                                                       outcome     phase
+//! a Job's main container and its sidecar run            Running     Running
+//! the main container has exited with 0                  Succeeded   Running
+//! the sidecar has been stopped                          Succeeded   Succeeded
+//! ```
 //!
 //! An *attempt* is one run of a container, and `observed.last(name)` is a container's latest
 //! attempt.
@@ -52,12 +60,12 @@ fn stored_final(pod: &Pod, observed: &Observed) -> Option<Phase> {
 pub(crate) fn phase(pod: &Pod, observed: &Observed, outcome: Phase) -> Phase {
     // A final phase is not reported while a container runs. Nor is it reported while a DRA driver
     // has devices prepared for the pod, because it frees the pod's ResourceClaims for other pods.
-    if !outcome.is_final()
-        || !(observed.may_be_running() || observed.has_prepared_claims)
-        || stored_final(pod, observed).is_some()
-    {
+    let is_winding_down =
+        outcome.is_final() && (observed.may_be_running() || observed.has_prepared_claims);
+    if !is_winding_down || stored_final(pod, observed).is_some() {
         return outcome;
     }
+    // Until then, the pod is Running if each of its main containers has started, and else Pending.
     let mut containers = pod.spec.iter().flat_map(|spec| &spec.containers);
     match containers.all(|container| observed.last(&container.name).is_some()) {
         true => Phase::Running,
@@ -102,11 +110,18 @@ pub(crate) fn is_past_deadline(pod: &Pod, observed: &Observed, now: Timestamp) -
         .filter_map(|(container, _)| observed.last(&container.name));
     let exited_in_time =
         last_attempts.all(|last| last.exit().is_some_and(|exit| exit.finished_at < deadline));
-    !(stored_final(pod, observed).is_some()
-        || exited_in_time && of_containers(pod, observed).is_final())
+    let has_finished = stored_final(pod, observed).is_some()
+        || (exited_in_time && of_containers(pod, observed).is_final());
+    !has_finished
 }
 
-/// The outcome that follows from the containers' states and restart policies alone.
+/// The outcome that follows from the containers' states and restart policies alone. The first rule
+/// that matches applies:
+///
+/// 1. An init container has failed and is not restarted: Failed.
+/// 2. A main container has not started: Pending, or Failed if it never will and nothing runs.
+/// 3. A main container runs or will restart: Running.
+/// 4. All main containers have exited for good: Failed if any of them failed, and else Succeeded.
 fn of_containers(pod: &Pod, observed: &Observed) -> Phase {
     let Some(spec) = &pod.spec else {
         return Phase::Pending;
@@ -116,19 +131,7 @@ fn of_containers(pod: &Pod, observed: &Observed) -> Phase {
     let starts_nothing_more = pod.metadata.deletion_timestamp.is_some()
         || observed.termination.is_some()
         || has_lost_sandbox_for_good(spec, observed);
-    // An attempt does not count if initialization will repeat it anyway, for example in a new
-    // sandbox.
-    let is_failed_init_container = |(container, role): (&Container, Role)| {
-        let last = observed
-            .last(&container.name)
-            .filter(|_| role == Role::Init);
-        last.is_some_and(|last| {
-            last.exit().is_some_and(|exit| exit.code != 0)
-                && order::counts_for_initialization(spec, last)
-                && !restarts(spec, container, role, last)
-        })
-    };
-    if !order::initialized(pod, observed) && order::containers(spec).any(is_failed_init_container) {
+    if !order::initialized(pod, observed) && has_failed_init_container(spec, observed) {
         return Phase::Failed;
     }
     let (mut running, mut will_restart, mut failed) = (false, false, false);
@@ -143,29 +146,53 @@ fn of_containers(pod: &Pod, observed: &Observed) -> Phase {
             None => running = true,
             Some(exit) => {
                 will_restart |= restarts(spec, container, Role::Main, last);
+                // A container that the node killed in order to restart it has not finished its
+                // work, even if it exited with 0.
                 failed |= exit.code != 0 || last.must_restart;
             }
         }
     }
-    match (running || will_restart && !starts_nothing_more, failed) {
+    let continues = running || (will_restart && !starts_nothing_more);
+    match (continues, failed) {
         (true, _) => Phase::Running,
         (false, true) => Phase::Failed,
         (false, false) => Phase::Succeeded,
     }
 }
 
+/// Whether an init container has failed and is not restarted.
+fn has_failed_init_container(spec: &PodSpec, observed: &Observed) -> bool {
+    let mut init_containers = order::containers(spec).filter(|(_, role)| *role == Role::Init);
+    init_containers.any(|(container, role)| {
+        let Some(last) = observed.last(&container.name) else {
+            return false;
+        };
+        let has_failed = last.exit().is_some_and(|exit| exit.code != 0);
+        // An attempt does not count if initialization will repeat it anyway, for example in a new
+        // sandbox.
+        has_failed
+            && order::counts_for_initialization(spec, last)
+            && !restarts(spec, container, role, last)
+    })
+}
+
 /// Whether a pod with `restartPolicy: Never` has lost its sandbox after it started. Such a pod gets
 /// no new sandbox, unless a container's own restart policy or rules restart it.
 fn has_lost_sandbox_for_good(spec: &PodSpec, observed: &Observed) -> bool {
-    let ran = || {
-        let all = order::containers(spec).filter(|(_, role)| *role != Role::Sidecar);
-        all.filter_map(|(container, role)| Some((container, role, observed.last(&container.name)?)))
-    };
-    spec.restart_policy.as_deref() == Some("Never")
-        && ran().next().is_some()
-        && ran().all(|(container, role, last)| {
-            last.is_from_old_sandbox && !restarts(spec, container, role, last)
-        })
+    if spec.restart_policy.as_deref() != Some("Never") {
+        return false;
+    }
+    let mut has_started = false;
+    for (container, role) in order::containers(spec).filter(|(_, role)| *role != Role::Sidecar) {
+        let Some(last) = observed.last(&container.name) else {
+            continue;
+        };
+        if !last.is_from_old_sandbox || restarts(spec, container, role, last) {
+            return false;
+        }
+        has_started = true;
+    }
+    has_started
 }
 
 /// Whether the container is restarted after the attempt `last` has exited.

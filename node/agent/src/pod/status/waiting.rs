@@ -93,16 +93,14 @@ fn why_waiting(
             .as_ref()
             .is_some_and(|init| !init.is_empty())
     });
-    (
-        if has_init {
-            "PodInitializing"
-        } else {
-            "ContainerCreating"
-        }
-        .into(),
-        match &observed.sandbox {
-            Stage::Failed { message, .. } => Some(message.clone()),
-            _ => None,
-        },
-    )
+    let reason = if has_init {
+        "PodInitializing"
+    } else {
+        "ContainerCreating"
+    };
+    let message = match &observed.sandbox {
+        Stage::Failed { message, .. } => Some(message.clone()),
+        _ => None,
+    };
+    (reason.into(), message)
 }

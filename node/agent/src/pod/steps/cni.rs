@@ -2,8 +2,7 @@
 //!
 //! The node's `pod-network` setting has three modes. In `builtin`, no plugin runs. In `chained`,
 //! Caravel's built-in network connects the pod, and plugins run after it. In `cni`, plugins alone
-//! connect the pod. In this file, `self.cni.attachments()` is the node's record of the pods that
-//! plugins have connected, and it runs CNI ADD and DEL.
+//! connect the pod.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -51,6 +50,7 @@ pub(crate) enum CniError {
 #[derive(Clone)]
 pub(crate) struct CniPlugins {
     settings: Arc<Settings>,
+    /// Its `attachments()` run CNI ADD and DEL, and record the pods that plugins have connected.
     cni: Cni,
     node: NodeInfo,
     runtime: Arc<dyn Runtime>,
@@ -121,31 +121,40 @@ impl CniPlugins {
         netns: &Path,
         cgroup: &str,
     ) -> Result<Attached, CniError> {
-        let attached = async {
-            let addresses = self.add(pod, (netns, cgroup), None).await?;
-            let attached = caravel_network_sync::attached(&addresses, self.settings.cluster_cidr)
-                .ok_or(CniError::NoAddress)?;
-            // Refuse a network on which the built-in NetworkPolicy could not be enforced.
-            self.cni.check_families(&addresses)?;
-            self.cni.check_datapath(pod, netns).await?;
-            if let Some(ip) = addresses
-                .iter()
-                .find(|ip| !self.settings.cluster_cidr.contains(**ip))
-            {
-                let message = format!(
-                    "The CNI plugin assigned {ip}, which is outside cluster-cidr {}: Services, DNS and the firewall treat the pod as a foreign host. Configure the plugin with that range",
-                    self.settings.cluster_cidr
-                );
-                self.events
-                    .pod(pod, Kind::Warning, "PodIPOutsideClusterCIDR", message);
-            }
-            Ok(attached)
-        };
-        let attached: Result<Attached, CniError> = attached.await;
-        if attached.is_err() {
+        let result = self.add_and_check(pod, netns, cgroup).await;
+        if result.is_err() {
             self.discard_sandbox(pod, None).await;
         }
-        attached
+        result
+    }
+
+    /// Runs CNI ADD, and checks the network that the plugins have set up.
+    async fn add_and_check(
+        &self,
+        pod: &Pod,
+        netns: &Path,
+        cgroup: &str,
+    ) -> Result<Attached, CniError> {
+        let addresses = self.add(pod, (netns, cgroup), None).await?;
+        let attached = caravel_network_sync::attached(&addresses, self.settings.cluster_cidr)
+            .ok_or(CniError::NoAddress)?;
+        // Refuse a network on which the built-in NetworkPolicy could not be enforced.
+        self.cni.check_families(&addresses)?;
+        self.cni.check_datapath(pod, netns).await?;
+        self.warn_if_outside_cluster_cidr(pod, &addresses);
+        Ok(attached)
+    }
+
+    fn warn_if_outside_cluster_cidr(&self, pod: &Pod, addresses: &[IpAddr]) {
+        let cluster_cidr = self.settings.cluster_cidr;
+        let Some(ip) = addresses.iter().find(|ip| !cluster_cidr.contains(**ip)) else {
+            return;
+        };
+        let message = format!(
+            "The CNI plugin assigned {ip}, which is outside cluster-cidr {cluster_cidr}: Services, DNS and the firewall treat the pod as a foreign host. Configure the plugin with that range"
+        );
+        self.events
+            .pod(pod, Kind::Warning, "PodIPOutsideClusterCIDR", message);
     }
 
     /// Runs the plugins in the mode `pod-network: chained`, after the built-in `network` has
@@ -159,6 +168,7 @@ impl CniPlugins {
         let ips = std::iter::once(attached.ip).chain(attached.second_ip);
         let link = Link {
             host_interface: caravel_network::pods::veth_name(pod.metadata.uid()),
+            // Each address is paired with the gateway of its range.
             addresses: ips
                 .zip(network.ranges().iter().map(ipam::gateway))
                 .collect(),
@@ -240,11 +250,10 @@ impl CniPlugins {
             // The built-in network implements host ports itself.
             request.capabilities.remove(PORT_MAPPINGS);
         }
-        if network.has_capability("bandwidth") {
-            let limits = bandwidth(pod)?;
-            request
-                .capabilities
-                .extend(limits.map(|limits| ("bandwidth".to_owned(), limits)));
+        if network.has_capability("bandwidth")
+            && let Some(limits) = bandwidth(pod)?
+        {
+            request.capabilities.insert("bandwidth".to_owned(), limits);
         }
         // Refuse Cilium while the built-in NetworkPolicy is on, because Cilium bypasses netfilter.
         self.cni.admit(&network)?;
@@ -274,27 +283,22 @@ fn capabilities(
         })
     }));
     let servers = Vec::from_iter(dns.nameservers.iter().map(|server| server.ip));
-    let subnets =
-        |ranges: Cidrs| Value::from_iter(ranges.iter().map(|range| json!([{"subnet": range}])));
-    let all = [
-        (
-            PORT_MAPPINGS,
-            (!mappings.is_empty()).then(|| mappings.into()),
-        ),
-        ("ipRanges", ranges.map(subnets)),
-        (
-            "dns",
-            Some(json!({"servers": servers, "searches": dns.search, "options": dns.options})),
-        ),
-        ("cgroupPath", Some(cgroup.into())),
-        (
-            "io.kubernetes.cri.pod-annotations",
-            Some(json!(pod.metadata.annotations.clone().unwrap_or_default())),
-        ),
-    ];
-    all.into_iter()
-        .filter_map(|(name, value)| Some((name.to_owned(), value?)))
-        .collect()
+    let mut arguments = Map::new();
+    if !mappings.is_empty() {
+        arguments.insert(PORT_MAPPINGS.to_owned(), mappings.into());
+    }
+    if let Some(ranges) = ranges {
+        let subnets = Value::from_iter(ranges.iter().map(|range| json!([{"subnet": range}])));
+        arguments.insert("ipRanges".to_owned(), subnets);
+    }
+    arguments.insert(
+        "dns".to_owned(),
+        json!({"servers": servers, "searches": dns.search, "options": dns.options}),
+    );
+    arguments.insert("cgroupPath".to_owned(), cgroup.into());
+    let annotations = json!(pod.metadata.annotations.clone().unwrap_or_default());
+    arguments.insert("io.kubernetes.cri.pod-annotations".to_owned(), annotations);
+    arguments
 }
 
 fn bandwidth(pod: &Pod) -> Result<Option<Value>, CniError> {

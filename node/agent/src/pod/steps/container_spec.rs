@@ -43,9 +43,13 @@ pub(crate) struct Start {
 #[error("the target container {0} is not running")]
 pub(crate) struct TargetNotRunning(pub String);
 
-/// The first element lists the files that the node manages, such as `/etc/hosts`, each with its
-/// host path and its container path. The second is the host path of the termination message file.
-type Files = (Vec<(PathBuf, &'static str)>, PathBuf);
+/// The files that the node provides in a container.
+struct PodFiles {
+    /// Files such as `/etc/hosts`, each with its host path and its container path.
+    etc: Vec<(PathBuf, &'static str)>,
+    /// The host path of the termination message file.
+    termination: PathBuf,
+}
 
 #[derive(Clone)]
 pub(crate) struct SpecBuilder {
@@ -79,11 +83,15 @@ impl SpecBuilder {
         }
     }
 
+    /// Gathers the inputs, builds the spec from them with `spec::container`, and then adds the
+    /// settings that depend on this node: huge pages, AppArmor and devices.
     pub async fn build(
         &self,
         request: &Start,
     ) -> Result<caravel_runtime::ContainerSpec, SpecError> {
         let (pod, container) = (&request.pod, &request.container);
+        // An ephemeral container needs its target to be running, and its AppArmor profile to be
+        // supported.
         let target = request
             .target
             .clone()
@@ -91,27 +99,14 @@ impl SpecBuilder {
             .map_err(SpecError::config)?;
         unsupported::admit_ephemeral(pod, container, apparmor::is_enabled(self.node.machine()))
             .map_err(SpecError::config)?;
-        // Remount the pod's network volumes if their mounts are broken.
-        let repaired = self
-            .volumes
-            .claims()
-            .repair_shares(pod, &container.name)
-            .await;
-        repaired.map_err(SpecError::config)?;
-        // An ephemeral container may use a volume that no other container uses. Set that volume up
-        // now.
-        let mut volumes = request.volumes.clone();
-        let completed = self
-            .volumes
-            .set_up_for_ephemeral(pod, &container.name, &mut volumes);
-        completed.await.map_err(SpecError::config)?;
+        let volumes = self.prepare_volumes(request).await?;
         let env = self
             .environments
             .of_container(pod, container, &request.ips, &volumes)
             .await
             .map_err(SpecError::config)?;
-        let name = container.image.as_deref().unwrap_or_default();
-        let Ok(Some(image)) = spawn_blocking(self.images.lookup(pod, name)).await else {
+        let image_name = container.image.as_deref().unwrap_or_default();
+        let Ok(Some(image)) = spawn_blocking(self.images.lookup(pod, image_name)).await else {
             return Err(SpecError::create("its image is no longer on this machine"));
         };
         let directory = self.paths.directory(pod);
@@ -125,43 +120,45 @@ impl SpecBuilder {
         let log = self
             .paths
             .log_path(pod, &container.name, request.restart_count);
-        let files = self.pod_files(request, &directory, &log).map_err(|error| {
-            SpecError::create(format!(
-                "write the pod's files in {}: {error}",
-                directory.display()
-            ))
-        })?;
+        let files = self
+            .write_pod_files(request, &directory, &log)
+            .map_err(|error| {
+                SpecError::create(format!(
+                    "write the pod's files in {}: {error}",
+                    directory.display()
+                ))
+            })?;
         let device_edits = Box::pin(self.devices.allocate(pod, container)).await;
         let device_edits = device_edits.map_err(SpecError::config)?;
         let own_variables = Vec::from_iter(env.keys().cloned());
-        let parts = SpecInputs {
+        let inputs = SpecInputs {
             id: request.id.clone(),
             restart_count: request.restart_count,
             consecutive_restarts: request.consecutive_restarts,
             image: &image,
             env,
             sources,
-            files: files.0,
-            termination: files.1,
+            files: files.etc,
+            termination: files.termination,
             log,
             machine_memory: self.node.capacity().memory,
             seccomp_root: self.paths.seccomp_root(),
         };
-        let mut spec = spec::container(pod, container, parts)?;
+        let mut container_spec = spec::container(pod, container, inputs)?;
         // Without a pod-level limit for a huge page size, the container may use only what its own
         // limit allows, which defaults to 0.
-        let sizes_without_pod_limit = pod
-            .spec
-            .iter()
-            .flat_map(|spec| qos::closed_page_sizes(spec, &self.node.capacity().huge_pages));
+        let sizes_without_pod_limit = pod.spec.iter().flat_map(|pod_spec| {
+            qos::closed_page_sizes(pod_spec, &self.node.capacity().huge_pages)
+        });
         for size in sizes_without_pod_limit {
-            spec.resources.hugepages.entry(size).or_default();
+            container_spec.resources.hugepages.entry(size).or_insert(0);
         }
         let profile = apparmor::profile(self.node.machine(), &self.events, pod, container).await;
-        spec.security.apparmor = profile.map_err(SpecError::create)?;
+        container_spec.security.apparmor = profile.map_err(SpecError::create)?;
+        // Add the raw block volumes.
         for device in container.volume_devices.iter().flatten() {
             let missing = || SpecError::config(format!("volume {:?} is not set up", device.name));
-            spec.devices.push(caravel_runtime::Device {
+            container_spec.devices.push(caravel_runtime::Device {
                 source: volumes.get(&device.name).ok_or_else(missing)?.clone(),
                 target: spec::absolute(&device.device_path),
                 permissions: spec::device_permissions(pod, &device.name).into(),
@@ -170,13 +167,36 @@ impl SpecBuilder {
         }
         // Add the devices, mounts and variables from device plugins and DRA drivers. The closure
         // tells which variables the container sets itself.
-        device_edits.apply(&mut spec, |name| {
+        device_edits.apply(&mut container_spec, |name| {
             own_variables.iter().any(|own| own == name)
         });
         if let Some(id) = target {
-            spec.pid = PidMode::Container(id);
+            container_spec.pid = PidMode::Container(id);
         }
-        Ok(spec)
+        Ok(container_spec)
+    }
+
+    /// Returns the host paths of the pod's volumes, once they are ready for this container.
+    async fn prepare_volumes(
+        &self,
+        request: &Start,
+    ) -> Result<BTreeMap<String, PathBuf>, SpecError> {
+        let (pod, container) = (&request.pod, &request.container);
+        // Remount the pod's network volumes if their mounts are broken.
+        let repaired = self
+            .volumes
+            .claims()
+            .repair_shares(pod, &container.name)
+            .await;
+        repaired.map_err(SpecError::config)?;
+        // An ephemeral container may use a volume that no other container uses. Set that volume up
+        // now.
+        let mut host_paths = request.volumes.clone();
+        self.volumes
+            .set_up_for_ephemeral(pod, &container.name, &mut host_paths)
+            .await
+            .map_err(SpecError::config)?;
+        Ok(host_paths)
     }
 
     /// Returns the host path for the container's volume mount number `index`.
@@ -224,7 +244,12 @@ impl SpecBuilder {
     }
 
     /// Writes the files that the kubelet provides in each container.
-    fn pod_files(&self, request: &Start, directory: &Path, log: &Path) -> std::io::Result<Files> {
+    fn write_pod_files(
+        &self,
+        request: &Start,
+        directory: &Path,
+        log: &Path,
+    ) -> std::io::Result<PodFiles> {
         let host_files = self.node.host_files();
         let dns = self.node.dns(&host_files);
         let write = |name: &str, text: String| -> std::io::Result<PathBuf> {
@@ -251,13 +276,13 @@ impl SpecBuilder {
             &termination,
             std::os::unix::fs::PermissionsExt::from_mode(0o666),
         )?;
-        Ok((
-            vec![
+        Ok(PodFiles {
+            etc: vec![
                 (hosts, "/etc/hosts"),
                 (resolv, "/etc/resolv.conf"),
                 (hostname, "/etc/hostname"),
             ],
             termination,
-        ))
+        })
     }
 }

@@ -67,7 +67,8 @@ impl Environments {
         // Services.
         if !self.connectivity.is_standalone() {
             let mut known = self.services_known.clone();
-            let listed = tokio::time::timeout(SERVICES_TIMEOUT, known.wait_for(|known| *known));
+            let listed =
+                tokio::time::timeout(SERVICES_TIMEOUT, known.wait_for(|is_known| *is_known));
             if !matches!(listed.await, Ok(Ok(_))) {
                 return Err(EnvironmentError::ServicesUnknown);
             }

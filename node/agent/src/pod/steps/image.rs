@@ -1,7 +1,8 @@
 //! Ensures that a container's image is on the node and that its pod may use it. Emits the same
 //! Events as the kubelet (pkg/kubelet/images).
 //!
-//! A private image for which the pod has no credentials counts as absent, so the pod cannot even learn that the node has it.
+//! A private image for which the pod has no credentials counts as absent, so the pod cannot even
+//! learn that the node has it.
 //!
 //! An image is *verified* for a pod once the node has established that the pod may use the image.
 //! *Peers* are other nodes that share their images.
@@ -48,21 +49,31 @@ impl ImageEvents<'_> {
     }
 
     /// Records the two warnings of a failure, and returns the error.
-    fn fail(&self, event_reason: &str, reason: &'static str, message: String) -> ImageError {
+    fn fail(
+        &self,
+        event_reason: &str,
+        waiting_reason: &'static str,
+        message: String,
+    ) -> ImageError {
         self.record(Kind::Warning, event_reason, message.clone());
-        self.record(Kind::Warning, "Failed", format!("Error: {reason}"));
+        self.record(Kind::Warning, "Failed", format!("Error: {waiting_reason}"));
         ImageError {
             image: self.image.to_owned(),
-            reason,
+            reason: waiting_reason,
             message,
         }
+    }
+
+    fn fail_inspection(&self, error: &StoreError) -> ImageError {
+        let message = format!("Failed to inspect image \"{}\": {error}", self.image);
+        self.fail("InspectFailed", "ImageInspectError", message)
     }
 }
 
 #[derive(Clone)]
 pub(crate) struct ImagePuller {
     images: Arc<dyn Images>,
-    verified: Arc<VerifiedImages>,
+    verified_images: Arc<VerifiedImages>,
     /// True once the image archives that were present at the node's start have been imported.
     imported: watch::Receiver<bool>,
     peers: Option<Arc<ImagePeers>>,
@@ -82,7 +93,7 @@ impl ImagePuller {
     ) -> Self {
         Self {
             images,
-            verified: Arc::default(),
+            verified_images: Arc::default(),
             imported,
             peers,
             credentials,
@@ -94,14 +105,14 @@ impl ImagePuller {
     /// After a restart of the daemon, marks the images of the pod's existing containers as
     /// verified.
     pub fn adopt(&self, pod: &Pod, containers: &[caravel_runtime::Container]) {
-        self.verified.adopt(
+        self.verified_images.adopt(
             pod,
             containers.iter().map(caravel_runtime::Container::labels),
         );
     }
 
     pub fn forget(&self, uid: &str) {
-        self.verified.forget(uid);
+        self.verified_images.forget(uid);
     }
 
     /// Returns a blocking lookup of the image that [`Self::ensure`] has verified.
@@ -110,9 +121,17 @@ impl ImagePuller {
         pod: &Pod,
         name: &str,
     ) -> impl FnOnce() -> Result<Option<Image>, StoreError> + Send + use<> {
-        self.verified.lookup(&self.images, pod, name)
+        self.verified_images.lookup(&self.images, pod, name)
     }
 
+    /// Finds or pulls the image, and marks it as verified for the pod. It tries, in order:
+    ///
+    /// 1. A local image that needs no credentials.
+    /// 2. The image that is already verified for the pod, if the tag still refers to it.
+    /// 3. A local image that the pod's credentials give access to, or else the verified image.
+    /// 4. A pull, unless the policy is `Never`.
+    ///
+    /// The policy `Always` goes straight to the pull, unless the node is offline.
     pub async fn ensure(
         &self,
         pod: &Pod,
@@ -126,25 +145,7 @@ impl ImagePuller {
             container,
             image,
         };
-        let inspect_failed = |error| {
-            events.fail(
-                "InspectFailed",
-                "ImageInspectError",
-                format!("Failed to inspect image \"{image}\": {error}"),
-            )
-        };
-        let use_present = |found: Image| {
-            self.verified.insert(pod, image, &found);
-            events.record(
-                Kind::Normal,
-                "Pulled",
-                format!(
-                    "Container image \"{image}\" already present on machine and can be accessed by the pod"
-                ),
-            );
-            Ok(())
-        };
-        let name = Reference::parse(image).map_err(|error| {
+        let reference = Reference::parse(image).map_err(|error| {
             events.fail(
                 "InspectFailed",
                 "InvalidImageName",
@@ -152,49 +153,85 @@ impl ImagePuller {
             )
         })?;
 
-        // First look for a local image that needs no credentials.
-        let mut found = self.find(image, &[]).await;
-        if let Ok(None) = found {
-            // The image may be in an archive that is still being imported. The wait fails only when the node is stopping.
-            let _ = self.imported.clone().wait_for(|done| *done).await;
-            found = self.find(image, &[]).await;
-        }
+        // 1. Look for a local image that needs no credentials.
+        let public_lookup = self.find_public(image).await;
         // A node that cannot reach its API servers can rarely reach the image registry either. So
         // while the node is offline, even the policy `Always` uses the local image.
-        let may_reuse = !matches!(policy, PullPolicy::Always) || self.connectivity.is_offline();
-        if may_reuse && let Some(found) = found.map_err(inspect_failed)? {
-            return use_present(found);
+        let may_use_local = !matches!(policy, PullPolicy::Always) || self.connectivity.is_offline();
+        if may_use_local {
+            let public = public_lookup.map_err(|error| events.fail_inspection(&error))?;
+            if let Some(local) = public {
+                self.use_local(&events, &local);
+                return Ok(());
+            }
         }
-        // A container's restart must not depend on the API server, or on a pull secret that has
-        // since been deleted. So credentials are checked again only if the tag now refers to
-        // another image.
-        let store = self.images.clone();
-        let tag = image.to_owned();
-        let lookup = self.lookup(pod, image);
-        let lookups = spawn_blocking(move || Ok::<_, StoreError>((lookup()?, store.get(&tag)?)));
-        let (verified, current) = lookups.await.unwrap_or_default();
-        let verified = verified.filter(|_| may_reuse);
-        if let (Some(verified), Some(current)) = (&verified, current)
-            && verified.id == current.id
+        // 2. Reuse the verified image. A container's restart must not depend on the API server, or
+        // on a pull secret that has since been deleted. So credentials are checked again only if
+        // the tag now refers to another image.
+        let (verified, tagged) = self.find_verified_and_tagged(pod, image).await;
+        if may_use_local
+            && let (Some(verified), Some(tagged)) = (&verified, tagged)
+            && verified.id == tagged.id
         {
-            return use_present(current);
+            self.use_local(&events, &tagged);
+            return Ok(());
         }
-        let credentials = Box::pin(self.credentials.of_pod(pod, &name)).await;
-        if may_reuse
-            && let Some(found) = self
-                .find(image, &credentials)
-                .await
-                .map_err(inspect_failed)?
-                .or(verified)
-        {
-            return use_present(found);
+        // 3. Look for a local image with the pod's credentials.
+        let credentials = Box::pin(self.credentials.of_pod(pod, &reference)).await;
+        if may_use_local {
+            let private_lookup = self.find(image, &credentials).await;
+            let private = private_lookup.map_err(|error| events.fail_inspection(&error))?;
+            if let Some(local) = private.or(verified) {
+                self.use_local(&events, &local);
+                return Ok(());
+            }
         }
+        // 4. Pull the image.
         if matches!(policy, PullPolicy::Never) {
             let message =
                 format!("Container image \"{image}\" is not present with pull policy of Never");
             return Err(events.fail("ErrImageNeverPull", "ErrImageNeverPull", message));
         }
         self.pull(&events, &credentials, policy).await
+    }
+
+    /// Looks up a local image that needs no credentials.
+    async fn find_public(&self, image: &str) -> Result<Option<Image>, StoreError> {
+        if let Some(found) = self.find(image, &[]).await? {
+            return Ok(Some(found));
+        }
+        // The image may be in an archive that is still being imported. The wait fails only when the
+        // node is stopping.
+        let _ = self.imported.clone().wait_for(|done| *done).await;
+        self.find(image, &[]).await
+    }
+
+    /// Returns the image that is verified for the pod, and the image that the tag refers to now.
+    /// If the store fails, both are `None`.
+    async fn find_verified_and_tagged(
+        &self,
+        pod: &Pod,
+        image: &str,
+    ) -> (Option<Image>, Option<Image>) {
+        let store = self.images.clone();
+        let tag = image.to_owned();
+        let find_verified = self.lookup(pod, image);
+        let lookups = spawn_blocking(move || {
+            let verified = find_verified()?;
+            let tagged = store.get(&tag)?;
+            Ok::<_, StoreError>((verified, tagged))
+        });
+        lookups.await.unwrap_or_default()
+    }
+
+    /// Marks `local` as verified for the pod that `events` is about, and records an Event.
+    fn use_local(&self, events: &ImageEvents<'_>, local: &Image) {
+        let image = events.image;
+        self.verified_images.insert(events.pod, image, local);
+        let message = format!(
+            "Container image \"{image}\" already present on machine and can be accessed by the pod"
+        );
+        events.record(Kind::Normal, "Pulled", message);
     }
 
     /// Pulls the image that `events` is about, and marks the image as verified for the pod.
@@ -211,28 +248,24 @@ impl ImagePuller {
             format!("Pulling image \"{image}\""),
         );
         let begun = Instant::now();
-        let pulled = self
+        let peer_use = self.peer_use(pod, container, image, policy);
+        let pull = self
             .images
-            .pull_for(
-                pod.metadata.namespace(),
-                image,
-                credentials,
-                self.peer_use(pod, container, image, policy),
-            )
-            .await
-            .map_err(|error| ImageError {
-                message: error.message.clone(),
-                ..events.fail(
-                    "Failed",
-                    error.reason.as_str(),
-                    format!("{FAILED_TO_PULL} image \"{image}\": {error}"),
-                )
-            })?;
-        self.verified.insert(pod, image, &pulled.image);
+            .pull_for(pod.metadata.namespace(), image, credentials, peer_use);
+        let pulled = pull.await.map_err(|error| {
+            let event_message = format!("{FAILED_TO_PULL} image \"{image}\": {error}");
+            let mut failure = events.fail("Failed", error.reason.as_str(), event_message);
+            // The container's status has only the cause, without the Event's prefix.
+            failure.message.clone_from(&error.message);
+            failure
+        })?;
+        self.verified_images.insert(pod, image, &pulled.image);
         let took = begun.elapsed().as_millis();
         let size = pulled.image.size;
-        let origins = self.enabled_peers().map(|_| origins(&pulled));
-        let origins = origins.unwrap_or_default();
+        let origins = match self.enabled_peers() {
+            Some(_) => describe_origins(&pulled),
+            None => String::new(),
+        };
         events.record(
             Kind::Normal,
             "Pulled",
@@ -243,8 +276,8 @@ impl ImagePuller {
         Ok(())
     }
 
-    /// Decides what peer nodes may supply. With `Always`, the registry must resolve the tag and authorize the pod, so peers supply only
-    /// layers.
+    /// Decides what peer nodes may supply. With `Always`, the registry must resolve the tag and
+    /// authorize the pod, so peers supply only layers.
     fn peer_use(&self, pod: &Pod, container: &str, image: &str, policy: PullPolicy) -> PeerUse {
         let Some(peers) = self.enabled_peers() else {
             return PeerUse::Nothing;
@@ -280,8 +313,9 @@ impl ImagePuller {
     }
 }
 
-/// The end of the `Pulled` Event's message, which names the nodes and registries that supplied the image.
-fn origins(pulled: &Pulled) -> String {
+/// The end of the `Pulled` Event's message, which names the nodes and registries that supplied
+/// the image.
+fn describe_origins(pulled: &Pulled) -> String {
     let mut text = String::new();
     if let Some(peer) = &pulled.resolved_by {
         text += &format!(" Tag resolved by node {peer}.");

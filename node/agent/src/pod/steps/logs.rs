@@ -97,7 +97,9 @@ pub(crate) fn termination_message(file: &Path, log: &Path, fall_back: bool) -> O
             .map(|line| line.splitn(4, ' ').nth(3).unwrap_or_default())
             .collect();
         text = lines[lines.len().saturating_sub(MAX_EXCERPT_LINES)..].join("\n");
-        text.drain(..text.ceil_char_boundary(text.len().saturating_sub(MAX_EXCERPT_BYTES)));
+        let excess = text.len().saturating_sub(MAX_EXCERPT_BYTES);
+        let start = text.ceil_char_boundary(excess);
+        text.drain(..start);
     }
     Some(text).filter(|text| !text.is_empty())
 }

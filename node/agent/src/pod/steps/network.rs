@@ -110,7 +110,11 @@ impl SandboxNetwork {
     async fn wait_for_builtin(&self) -> Option<Arc<dyn Attacher>> {
         let mut network = self.builtin.clone();
         let opened = tokio::time::timeout(OPEN_TIMEOUT, network.wait_for(Option::is_some)).await;
-        opened.ok()?.ok()?.clone()
+        let Ok(Ok(attacher)) = opened else {
+            // The wait has timed out, or the sender is gone.
+            return None;
+        };
+        attacher.clone()
     }
 
     pub async fn detach(&self, pod: &Pod) -> Result<(), NetworkError> {

@@ -1,8 +1,7 @@
 //! Runs one probe of one running container periodically, and turns consecutive results into
 //! verdicts. A *verdict* is a success or a failure that has reached its threshold.
 //!
-//! `watch` runs the probe and reports changes, and `Tally` applies the success and failure thresholds. Follows pkg/kubelet/prober
-//! (worker.go), including its defaults.
+//! Follows pkg/kubelet/prober (worker.go), including its defaults.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -44,17 +43,19 @@ pub(crate) struct Tally {
     consecutive: u32,
 }
 
+/// Returns a probe's setting, or `default` if the setting is absent or not positive.
+fn positive_or(setting: Option<i32>, default: u32) -> u32 {
+    match setting {
+        Some(value) if value > 0 => value.unsigned_abs(),
+        _ => default,
+    }
+}
+
 impl Tally {
     pub fn new(probe: &Probe) -> Self {
-        let or = |value: Option<i32>, default: u32| {
-            value
-                .and_then(|count| u32::try_from(count).ok())
-                .filter(|count| *count > 0)
-                .unwrap_or(default)
-        };
         Self {
-            success_threshold: or(probe.success_threshold, 1),
-            failure_threshold: or(probe.failure_threshold, 3),
+            success_threshold: positive_or(probe.success_threshold, 1),
+            failure_threshold: positive_or(probe.failure_threshold, 3),
             last: None,
             consecutive: 0,
         }
@@ -69,13 +70,12 @@ impl Tally {
             1
         };
         self.last = Some(success);
-        (self.consecutive
-            >= if success {
-                self.success_threshold
-            } else {
-                self.failure_threshold
-            })
-        .then_some(success)
+        let threshold = if success {
+            self.success_threshold
+        } else {
+            self.failure_threshold
+        };
+        (self.consecutive >= threshold).then_some(success)
     }
 }
 
@@ -103,24 +103,17 @@ pub(crate) async fn watch(mut worker: ProbeWorker) {
     let Some(probe) = worker.which.of(&worker.container).cloned() else {
         return;
     };
-    let seconds = |value: Option<i32>, default: u64| {
-        Duration::from_secs(
-            value
-                .and_then(|seconds| u64::try_from(seconds).ok())
-                .filter(|seconds| *seconds > 0)
-                .unwrap_or(default),
-        )
-    };
-    let period = seconds(probe.period_seconds, 10);
-    let timeout = seconds(probe.timeout_seconds, 1);
+    let period = Duration::from_secs(positive_or(probe.period_seconds, 10).into());
+    let timeout = Duration::from_secs(positive_or(probe.timeout_seconds, 1).into());
     let delay = initial_delay(&probe, worker.age);
     if !delay.is_zero() {
         tokio::time::sleep(delay).await;
     }
-    if worker.which != ProbeType::Startup
-        && worker.started.wait_for(|started| *started).await.is_err()
-    {
-        return;
+    if worker.which != ProbeType::Startup {
+        let is_sender_dropped = worker.started.wait_for(|started| *started).await.is_err();
+        if is_sender_dropped {
+            return;
+        }
     }
     let mut tally = Tally::new(&probe);
     let mut reported = None;
@@ -132,9 +125,10 @@ pub(crate) async fn watch(mut worker: ProbeWorker) {
     // their successes are meant to be a period apart.
     let has_early_probes =
         worker.which != ProbeType::Liveness && probe.exec.is_none() && tally.success_threshold == 1;
-    let mut starting_since = has_early_probes.then(tokio::time::Instant::now);
+    let mut early_probes_since = has_early_probes.then(tokio::time::Instant::now);
     loop {
-        let pause = starting_since.and_then(|since| early_pause(since.elapsed(), period));
+        // Wait for the next periodic probe or the next early probe, whichever comes first.
+        let pause = early_probes_since.and_then(|since| early_pause(since.elapsed(), period));
         let is_early = tokio::select! {
             biased;
             _ = tick.tick() => false,
@@ -148,26 +142,15 @@ pub(crate) async fn watch(mut worker: ProbeWorker) {
         }
         let result = run_once(&worker, &probe, timeout).await;
         if result.is_ok() {
-            starting_since = None;
+            early_probes_since = None;
         } else if is_early || worker.pods.was_paused_since(uid, began) {
+            // Ignore the failure of an early probe, or of a probe during which the pod was frozen.
             continue;
         }
         if let Err(error) = &result {
-            let prefix = worker.which.event_prefix();
-            let message = match error {
-                ProbeError::Failed(message) => format!("{prefix} failed: {message}"),
-                ProbeError::Errored(message) => {
-                    format!("{prefix} errored and resulted in unknown state: {message}")
-                }
-            };
-            worker.events.container(
-                &worker.pod,
-                &worker.container.name,
-                EventKind::Warning,
-                "Unhealthy",
-                message,
-            );
+            emit_unhealthy_event(&worker, error);
         }
+        // A probe that could not run counts as neither a success nor a failure.
         if matches!(result, Err(ProbeError::Errored(_))) {
             continue;
         }
@@ -180,6 +163,7 @@ pub(crate) async fn watch(mut worker: ProbeWorker) {
                 result.is_ok(),
             ),
         );
+        // Send a verdict only if a threshold is reached, and the verdict differs from the last.
         let Some(healthy) = tally.count(result.is_ok()) else {
             continue;
         };
@@ -192,12 +176,29 @@ pub(crate) async fn watch(mut worker: ProbeWorker) {
             which: worker.which,
             healthy,
         };
-        if worker.verdicts.send(verdict).await.is_err()
-            || (worker.which == ProbeType::Startup && healthy)
-        {
+        let is_receiver_dropped = worker.verdicts.send(verdict).await.is_err();
+        let has_started_up = worker.which == ProbeType::Startup && healthy;
+        if is_receiver_dropped || has_started_up {
             return;
         }
     }
+}
+
+fn emit_unhealthy_event(worker: &ProbeWorker, error: &ProbeError) {
+    let prefix = worker.which.event_prefix();
+    let message = match error {
+        ProbeError::Failed(message) => format!("{prefix} failed: {message}"),
+        ProbeError::Errored(message) => {
+            format!("{prefix} errored and resulted in unknown state: {message}")
+        }
+    };
+    worker.events.container(
+        &worker.pod,
+        &worker.container.name,
+        EventKind::Warning,
+        "Unhealthy",
+        message,
+    );
 }
 
 /// The remainder of `initialDelaySeconds`, which counts from the container's start.
@@ -207,9 +208,10 @@ fn initial_delay(probe: &Probe, age: Duration) -> Duration {
 }
 
 /// Returns the delay until the next early probe, which grows with the time since probing began.
-/// Returns `None` once the delay has reached `period`.
-fn early_pause(starting_for: Duration, period: Duration) -> Option<Duration> {
-    let pause = (starting_for / 4).max(Duration::from_millis(10));
+/// It is 10 ms at first, 250 ms after 1 s, and 5 s after 20 s. Returns `None` once the delay has
+/// reached `period`.
+fn early_pause(probing_for: Duration, period: Duration) -> Option<Duration> {
+    let pause = (probing_for / 4).max(Duration::from_millis(10));
     (pause < period).then_some(pause)
 }
 

@@ -113,7 +113,7 @@ impl Sandboxes {
         spec.runtime = external_runtime;
         let host_network = spec.host_network;
         let sandbox = self.runtime.create_sandbox(spec).await?;
-        let (attached, netns) = if host_network {
+        let (addresses, netns) = if host_network {
             (network.host_addresses(), None)
         } else {
             let netns = sandbox.netns.ok_or(SandboxError::NoNamespace)?;
@@ -125,8 +125,8 @@ impl Sandboxes {
         Ok(CreatedSandbox {
             resources: resize::cpu_and_memory(&sandbox.spec.resources),
             netns,
-            ip: Some(attached.ip),
-            second_ip: attached.second_ip,
+            ip: Some(addresses.ip),
+            second_ip: addresses.second_ip,
         })
     }
 

@@ -87,22 +87,23 @@ impl Containers {
         let (image, image_id) = (label_value(label::IMAGE), label_value(label::IMAGE_ID));
         let name = &request.container.name;
         let stop_signal = label_value(label::STOP_SIGNAL);
-        let link_and_log = spec
-            .log
-            .path
-            .clone()
-            .map(|log| (self.container_log_link(request), log));
+        let log_path = spec.log.path.clone();
         // If the container has a postStart hook, record on disk that the hook is pending, so that a
         // restarted daemon still runs the hook.
-        let checkpoint = crate::pod::plan::order::post_start(&request.container)
-            .map(|_| Checkpoint::new(&self.paths.directory(&request.pod), name, &request.id));
+        let has_hook = crate::pod::plan::order::post_start(&request.container).is_some();
+        let checkpoint = has_hook
+            .then(|| Checkpoint::new(&self.paths.directory(&request.pod), name, &request.id));
         if let Some(checkpoint) = &checkpoint {
             caravel_host::blocking(|| checkpoint.begin_hook());
         }
         let result = self.runtime.start(spec).await;
-        if let Some(checkpoint) = checkpoint.filter(|_| result.is_err()) {
+        if result.is_err()
+            && let Some(checkpoint) = checkpoint
+        {
             caravel_host::blocking(|| checkpoint.remove());
         }
+        // `RuntimeError::Start` means that the container was created, but its process did not
+        // start.
         if matches!(result, Ok(_) | Err(RuntimeError::Start { .. })) {
             let message = format!("Created container: {name}");
             (self.events).container(&request.pod, name, Kind::Normal, "Created", message);
@@ -116,10 +117,11 @@ impl Containers {
                     "Started",
                     format!("Started container {name}"),
                 );
-                if let Some((link, log)) = link_and_log {
+                if let Some(log_path) = log_path {
+                    let link = self.container_log_link(request);
                     caravel_host::blocking(|| {
                         let _ = std::fs::create_dir_all(link.parent().unwrap_or(Path::new("/")));
-                        let _ = std::os::unix::fs::symlink(log, link);
+                        let _ = std::os::unix::fs::symlink(log_path, link);
                     });
                 }
                 Ok(Running {
@@ -129,6 +131,7 @@ impl Containers {
                     stop_signal,
                 })
             }
+            // A container with this ID already exists. If it runs, the start counts as a success.
             Err(RuntimeError::Exists(_)) => match self.runtime.state(&request.id).await {
                 Ok(ContainerState::Running(started)) => Ok(Running {
                     started,
@@ -142,13 +145,17 @@ impl Containers {
                     image_id,
                 }),
             },
+            // The creation timed out, as on an overloaded node. It is retried, and is not a run.
             Err(error @ RuntimeError::StartTimeout(_)) => {
                 Err(StartError::Spec(SpecError::create(error)))
             }
+            // Something that the container needs is missing, such as its user. This is not a run
+            // either.
             Err(error @ RuntimeError::Create(_)) => {
                 self.start_failed.notify_one();
                 Err(StartError::Spec(SpecError::create(error)))
             }
+            // Any other failure, such as a missing executable, counts as a run that exited.
             Err(error) => {
                 self.start_failed.notify_one();
                 let _ = self.runtime.remove(&request.id).await;

@@ -21,6 +21,18 @@ const DELETE_RETRY: Duration = Duration::from_secs(2);
 /// After this many conflicts a status is written without a precondition, so that another client
 /// that keeps updating the pod cannot block the node's write forever.
 const MAX_CONFLICTS: usize = 4;
+/// The revision of a pod that has no resource version. It cannot be a precondition.
+const UNKNOWN_REVISION: u64 = 0;
+const NO_PRECONDITION: Option<u64> = None;
+
+/// How a status write continues after a conflict.
+#[derive(Clone, Copy, Debug)]
+enum AfterConflict {
+    /// Write again, with this revision as the precondition.
+    RetryAt(u64),
+    /// Return the conflict, so that the caller computes the status again.
+    GiveUp,
+}
 
 #[derive(Clone)]
 pub(crate) struct StatusWriter {
@@ -37,7 +49,8 @@ impl StatusWriter {
         &self.connectivity
     }
 
-    /// Patches the pod's status, and returns the updated pod. `revision` is the newest resource version that the node knows.
+    /// Patches the pod's status, and returns the updated pod, or an empty one if a static pod has
+    /// no mirror. `revision` is the newest resource version that the node knows, as a number.
     pub async fn write(
         &self,
         pod: &Pod,
@@ -54,10 +67,12 @@ impl StatusWriter {
             };
             body["metadata"]["uid"] = uid.into();
         }
-        let send = |revision: Option<u64>| {
+        let send = |precondition: Option<u64>| {
             let mut body = body.clone();
-            if let Some(revision) = revision.filter(|revision| *revision != 0) {
-                body["metadata"]["resourceVersion"] = revision.to_string().into();
+            if let Some(expected) = precondition
+                && expected != UNKNOWN_REVISION
+            {
+                body["metadata"]["resourceVersion"] = expected.to_string().into();
             }
             async move {
                 self.api
@@ -66,13 +81,12 @@ impl StatusWriter {
                     .map(Box::new)
             }
         };
-        write_in_order(revision, send, || self.current_revision(pod, status)).await
+        write_in_order(revision, send, || self.after_conflict(pod, status)).await
     }
 
-    /// Reads the pod's resource version after a conflict. Returns `None` if the control plane has
-    /// meanwhile given the pod a terminal phase that differs from the one in `status`. The status
-    /// must then be computed again.
-    async fn current_revision(&self, pod: &Pod, status: &PodStatus) -> kube::Result<Option<u64>> {
+    /// Reads the pod again after a conflict. The write is given up if the control plane has
+    /// meanwhile given the pod a terminal phase that differs from the one in `status`.
+    async fn after_conflict(&self, pod: &Pod, status: &PodStatus) -> kube::Result<AfterConflict> {
         let pods = self.api.namespaced::<Pod>(pod.metadata.namespace());
         let current = self.api.request(pods.get(pod.metadata.name())).await?;
         // A mirror pod has a different UID, and its phase does not apply to the static pod.
@@ -80,8 +94,11 @@ impl StatusWriter {
             && is_terminal(&current)
             && !is_terminal(pod)
             && status.phase.as_deref() != Some(phase(&current));
-        Ok((!was_finished_by_others)
-            .then(|| parse_revision(current.metadata.resource_version.as_deref())))
+        if was_finished_by_others {
+            return Ok(AfterConflict::GiveUp);
+        }
+        let revision = parse_revision(current.metadata.resource_version.as_deref());
+        Ok(AfterConflict::RetryAt(revision))
     }
 
     /// Returns the UID of a static pod's mirror. A pod that merely has the same name does not count.
@@ -92,10 +109,11 @@ impl StatusWriter {
             Ok(found) if annotation(&found.metadata, MIRROR) == meta.uid.as_deref() => {
                 Ok(found.metadata.uid)
             }
+            Ok(_) => Ok(None),
             // 403 also means that there is no mirror pod, because a node may read only its own
             // pods.
-            Err(error) if !matches!(code(&error), Some(403 | 404)) => Err(error),
-            _ => Ok(None),
+            Err(error) if matches!(code(&error), Some(403 | 404)) => Ok(None),
+            Err(error) => Err(error),
         }
     }
 
@@ -104,26 +122,28 @@ impl StatusWriter {
     }
 }
 
-/// Writes with the resource version as a precondition, and retries on conflicts. A write that timed out, or whose daemon died, may still be
-/// applied later, and the precondition keeps such a late write from replacing a newer status.
+/// Writes with the resource version as a precondition, and retries on conflicts. A write that timed
+/// out, or whose daemon died, may still be applied later. The precondition keeps such a late write
+/// from replacing a newer status.
 async fn write_in_order<T, W, R>(
     mut revision: u64,
     write: impl Fn(Option<u64>) -> W,
-    read_revision: impl Fn() -> R,
+    after_conflict: impl Fn() -> R,
 ) -> kube::Result<T>
 where
     W: Future<Output = kube::Result<T>>,
-    R: Future<Output = kube::Result<Option<u64>>>,
+    R: Future<Output = kube::Result<AfterConflict>>,
 {
     for _ in 0..MAX_CONFLICTS {
         match write(Some(revision)).await {
-            Err(error) if code(&error) == Some(409) => {
-                revision = read_revision().await?.ok_or(error)?
-            }
+            Err(error) if code(&error) == Some(409) => match after_conflict().await? {
+                AfterConflict::RetryAt(current) => revision = current,
+                AfterConflict::GiveUp => return Err(error),
+            },
             result => return result,
         }
     }
-    write(None).await
+    write(NO_PRECONDITION).await
 }
 
 /// Deletes the pod, unless its name now belongs to another pod. Retries until it succeeds.
@@ -141,6 +161,7 @@ pub(crate) async fn delete(api: &Api, pod: &Pod) {
     loop {
         match api.request(pods.delete(meta.name(), &params)).await {
             Ok(_) => return,
+            // The pod is already gone, or the name belongs to a pod with another UID.
             Err(error) if matches!(code(&error), Some(404 | 409)) => return,
             Err(error) => {
                 tracing::warn!(pod = meta.name, namespace = meta.namespace, %error, "pod not yet deleted")
@@ -157,26 +178,29 @@ mod tests {
 
     #[tokio::test]
     async fn a_write_has_a_precondition_unless_conflicts_persist() {
-        // The server is at revision 7. Each row has the revision that the node knows, the revision
-        // that the node reads after a conflict, and the precondition of the accepted write.
-        for (known, read, expected) in [
-            (7, None, Ok(Some(7))),
-            (5, Some(7), Ok(Some(7))),
-            (9, Some(7), Ok(Some(7))),
-            (5, Some(6), Ok(None)),
-            (5, None, Err(Some(409))),
+        use AfterConflict::{GiveUp, RetryAt};
+        // The server is at revision 7. Each row has the revision that the node knows, its reaction
+        // to a conflict, and the precondition of the accepted write or else the error's code.
+        for (known, reaction, expected) in [
+            // There is no conflict, so the reaction does not matter.
+            (7, GiveUp, Ok(Some(7))),
+            (5, RetryAt(7), Ok(Some(7))),
+            (9, RetryAt(7), Ok(Some(7))),
+            // Every retry conflicts again.
+            (5, RetryAt(6), Ok(NO_PRECONDITION)),
+            (5, GiveUp, Err(Some(409))),
         ] {
-            let write = |revision: Option<u64>| async move {
-                match revision {
-                    None | Some(7) => Ok(revision),
+            let write = |precondition: Option<u64>| async move {
+                match precondition {
+                    None | Some(7) => Ok(precondition),
                     Some(_) => Err(kube::Error::Api(from_value(json!({"code": 409})).unwrap())),
                 }
             };
-            let accepted = write_in_order(known, write, || async move { Ok(read) }).await;
+            let accepted = write_in_order(known, write, || async move { Ok(reaction) }).await;
             assert_eq!(
                 accepted.map_err(|error| code(&error)),
                 expected,
-                "{known} {read:?}"
+                "{known} {reaction:?}"
             );
         }
     }

@@ -1,6 +1,13 @@
-//! Stops one container. First the preStop hook runs. A sidecar then waits for the containers that
-//! must exit before it. Then the stop signal is sent, and SIGKILL follows when the grace period
-//! expires.
+//! Stops one container: the preStop hook, then the stop signal, then SIGKILL. With a grace period
+//! of 30 s, a container that ignores its stop signal is killed as follows:
+//!
+//! ```text
+//! preStop hook   stop signal at   SIGKILL at
+//! none           0 s              30 s
+//! takes 10 s     10 s             30 s
+//! takes 29 s     29 s             31 s         MIN_GRACE after the signal
+//! hangs          30 s             32 s
+//! ```
 //!
 //! `deadline` is the end of the grace period. It moves earlier if the pod is deleted again with a
 //! shorter grace period. Follows killContainer of pkg/kubelet/kuberuntime.
@@ -21,6 +28,8 @@ use crate::probes::handler;
 const MIN_GRACE: Duration = Duration::from_secs(2);
 /// How often a stopping container's state is polled, in addition to the runtime's exit notifications.
 const POLL: Duration = Duration::from_millis(200);
+/// How long a container may take to exit after SIGKILL.
+const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The container to stop, and how to stop it.
 pub(crate) struct StopSpec {
@@ -48,14 +57,17 @@ pub(crate) async fn stop(
         .as_ref()
         .and_then(|container| container.lifecycle.as_ref())
         .and_then(|lifecycle| lifecycle.pre_stop.as_ref());
-    // A hook that outlasts the grace period keeps running while the stop signal is sent. Its future
-    // is therefore kept, because dropping the future would kill the hook's process.
-    let mut running_hook = (hook.zip(spec.container.as_ref()))
-        .filter(|_| *deadline.borrow() > begun)
-        .map(|(hook, container)| {
+    // Step 1: run the preStop hook until it finishes or the grace period expires. A hook that
+    // outlasts the grace period keeps running while the stop signal is sent. Its future is
+    // therefore kept, because dropping the future would kill the hook's process.
+    let has_grace_period = *deadline.borrow() > begun;
+    let mut running_hook = match (hook, &spec.container) {
+        (Some(hook), Some(container)) if has_grace_period => {
             let run = handler::run(runtime, &spec.id, container, spec.ip, hook);
-            (container, Box::pin(unwind::catch_panic(run)))
-        });
+            Some((container, Box::pin(unwind::catch_panic(run))))
+        }
+        _ => None,
+    };
     if let Some((container, run)) = &mut running_hook {
         loop {
             let until = *deadline.borrow_and_update();
@@ -71,9 +83,10 @@ pub(crate) async fn stop(
             }
         }
     }
+    // Step 2: a sidecar waits for the containers that must exit before it.
     wait_for_dependents(runtime, &spec.id, &spec.after, &mut deadline).await;
     let was_delayed = hook.is_some() || !spec.after.is_empty();
-    // Without a grace period, the stop signal is skipped.
+    // Step 3: send the stop signal, unless there is no grace period, and wait for the exit.
     if *deadline.borrow() > begun {
         runtime.signal(&spec.id, spec.signal).await?;
     }
@@ -89,23 +102,24 @@ pub(crate) async fn stop(
         let grace_end = *deadline.borrow_and_update();
         // After a hook or a wait, the container gets at least `MIN_GRACE` after its stop signal,
         // but no more than `MIN_GRACE` beyond the deadline.
-        let until = grace_end.max(earliest_kill.min(grace_end + MIN_GRACE));
-        if Instant::now() >= until {
+        let kill_at = earliest_kill.clamp(grace_end, grace_end + MIN_GRACE);
+        if Instant::now() >= kill_at {
             break;
         }
         tokio::select! {
             _ = exits.recv() => {}
-            () = tokio::time::sleep_until(until.min(Instant::now() + POLL)) => {}
+            () = tokio::time::sleep_until(kill_at.min(Instant::now() + POLL)) => {}
             _ = deadline.changed() => {}
         }
     }
+    // Step 4: send SIGKILL, and wait for the exit.
     runtime.signal(&spec.id, libc::SIGKILL).await?;
-    let end = Instant::now() + Duration::from_secs(30);
+    let give_up_at = Instant::now() + KILL_TIMEOUT;
     while matches!(
         runtime.state(&spec.id).await,
         Ok(ContainerState::Running(_) | ContainerState::Creating)
     ) {
-        if Instant::now() > end {
+        if Instant::now() > give_up_at {
             return Err(RuntimeError::Refused(format!(
                 "container {} did not exit after SIGKILL",
                 spec.id

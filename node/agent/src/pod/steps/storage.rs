@@ -70,30 +70,39 @@ impl StorageMonitor {
     /// Returns `None` if there is nothing to monitor or the pod has terminated. Containers that
     /// must restart because their mount of a network volume has gone stale are sent to `lost`.
     pub async fn watch(&self, pod: &Pod, lost: &mpsc::Sender<LostMount>) -> Option<String> {
+        // The volumes are watched alongside, but never cause an eviction.
+        let watch_volumes = async {
+            monitor::watch(self, pod, lost).await;
+            None::<String>
+        };
+        // A branch that yields `None` is disabled, and the other one keeps running.
         tokio::select! {
             Some(why) = self.over_limit(pod) => Some(why),
-            // The volume monitor runs alongside, and never yields an eviction message.
-            Some(never) = async { monitor::watch(self, pod, lost).await; None } => never,
+            Some(why) = watch_volumes => Some(why),
             else => None,
         }
     }
 
+    /// Measures the pod's disk use every `PERIOD`, and returns the eviction message for the first
+    /// limit that is exceeded. Returns `None` if the pod has no limits or is no longer active.
     async fn over_limit(&self, pod: &Pod) -> Option<String> {
         let spec = pod.spec.as_ref()?;
-        let total = limits(spec).remove(RESOURCE);
-        // Return if there is neither a total limit nor a limit on an emptyDir.
-        total.or_else(|| {
-            empty_dirs_on_disk(spec)
-                .into_iter()
-                .find_map(|(_, limit)| limit)
-        })?;
+        let pod_limit = limits(spec).remove(RESOURCE);
+        let has_limit = pod_limit.is_some()
+            || empty_dirs_on_disk(spec)
+                .iter()
+                .any(|(_, limit)| limit.is_some());
+        if !has_limit {
+            return None;
+        }
         loop {
             tokio::time::sleep(PERIOD).await;
             let view = self
                 .pods
                 .by_uid(pod.metadata.uid.as_ref()?)
                 .filter(|view| caravel_pod::status::is_active(&view.pod))?;
-            let mut sum = 0;
+            let mut pod_used = 0;
+            // First, check each emptyDir against its `sizeLimit`.
             for (name, limit) in empty_dirs_on_disk(spec) {
                 let used = size(
                     self.paths
@@ -108,12 +117,14 @@ impl StorageMonitor {
                         "Usage of EmptyDir volume {name:?} exceeds the limit \"{limit}\". "
                     ));
                 }
-                sum += used;
+                pod_used += used;
             }
-            for container in containers(spec)
-                .filter(|_| total.is_some())
-                .collect::<Vec<_>>()
-            {
+            // Second, check each container against its own limit. The containers are measured only
+            // if the pod has a limit.
+            if pod_limit.is_none() {
+                continue;
+            }
+            for container in containers(spec).collect::<Vec<_>>() {
                 let name = &container.name;
                 let Some(id) = view
                     .containers
@@ -125,17 +136,17 @@ impl StorageMonitor {
                 // A container is charged for its writable layer and its logs.
                 let used = self.runtime.written(id).await.unwrap_or_default().bytes
                     + size(self.paths.log_directory(pod).join(name)).await;
-                if let Some(limit) =
-                    exceeded(limited(container.resources.as_ref()).remove(RESOURCE), used)
-                {
+                let container_limit = limited(container.resources.as_ref()).remove(RESOURCE);
+                if let Some(limit) = exceeded(container_limit, used) {
                     metrics::count(&METRICS.evictions, &["ephemeralcontainerfs.limit"]);
                     return Some(format!(
                         "Container {name} exceeded its local ephemeral storage limit \"{limit}\". "
                     ));
                 }
-                sum += used;
+                pod_used += used;
             }
-            if let Some(limit) = exceeded(total, sum) {
+            // Third, check the emptyDirs and the containers together against the pod's limit.
+            if let Some(limit) = exceeded(pod_limit, pod_used) {
                 metrics::count(&METRICS.evictions, &["ephemeralpodfs.limit"]);
                 return Some(format!(
                     "Pod ephemeral local storage usage exceeds the total limit of containers {limit}. "
@@ -163,6 +174,7 @@ fn empty_dirs_on_disk(spec: &PodSpec) -> Vec<(&str, Option<Quantity>)> {
     volumes.collect()
 }
 
+/// Returns `limit` if `used` exceeds it. A limit of zero means no limit.
 fn exceeded(limit: Option<Quantity>, used: u64) -> Option<Quantity> {
     limit.filter(|limit| !limit.is_zero() && used > limit.value().unsigned_abs())
 }

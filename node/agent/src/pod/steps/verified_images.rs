@@ -44,9 +44,11 @@ impl VerifiedImages {
                 labels.get(label::IMAGE_ID)?,
             ))
         });
+        // A later run is inserted later, and so replaces an earlier one.
+        let runs_by_restart_count = BTreeSet::from_iter(runs);
         let uid = pod.metadata.uid().to_owned();
         let mut pods = self.0.lock();
-        for (_, name, id) in BTreeSet::from_iter(runs) {
+        for (_, name, id) in runs_by_restart_count {
             pods.entry(uid.clone())
                 .or_default()
                 .insert(name.clone(), id.clone());
@@ -66,17 +68,18 @@ impl VerifiedImages {
         name: &str,
     ) -> impl FnOnce() -> Result<Option<Image>, StoreError> + Send + use<> {
         let uid = pod.metadata.uid();
-        let verified = self
+        let verified_id = self
             .0
             .lock()
             .get(uid)
             .and_then(|images| images.get(name).cloned());
         let store = store.clone();
         let name = name.to_owned();
-        move || match (store.get(&name)?, verified) {
+        move || match (store.get(&name)?, verified_id) {
             (Some(image), Some(id)) if image.id == id => Ok(Some(image)),
+            // The name no longer refers to the verified image.
             (_, Some(id)) => store.get(&id),
-            // `get_for` checks the given credentials, which are none here, and `get` does not.
+            // With an empty list of credentials, `get_for` finds no private image.
             (_, None) => store.get_for(&name, &[]),
         }
     }

@@ -42,7 +42,7 @@ pub(crate) struct Volumes {
     paths: PodPaths,
     node: NodeInfo,
     mounter: Arc<dyn Mounter>,
-    objects: Arc<ObjectCache>,
+    cache: Arc<ObjectCache>,
     claims: Claims,
     events: Events,
     /// Serializes image mounts, because containers that share an image volume start concurrently.
@@ -54,7 +54,7 @@ impl Volumes {
         paths: PodPaths,
         node: NodeInfo,
         mounter: Arc<dyn Mounter>,
-        objects: Arc<ObjectCache>,
+        cache: Arc<ObjectCache>,
         claims: Claims,
         events: Events,
     ) -> Self {
@@ -62,59 +62,62 @@ impl Volumes {
             paths,
             node,
             mounter,
-            objects,
+            cache,
             claims,
             events,
             mounting_image: Arc::default(),
         }
     }
 
-    /// Sets up the volumes of the init and main containers, except images, and returns their paths by name.
+    /// Sets up the volumes of the init and main containers, except images, and returns their paths
+    /// by name.
     pub async fn set_up(&self, pod: &Arc<Pod>) -> Result<BTreeMap<String, PathBuf>, VolumesError> {
         // For a pod from before the daemon's restart, cache the objects that its environment
         // variables refer to. Its containers can then restart during an outage of the API.
-        Box::pin(self.objects.recall_environments(pod)).await;
-        // `restrict` copies the pod with only the given volumes. `used_with` lists the volumes of
-        // the init and main containers, and of the ephemeral containers that the closure selects,
-        // which is none.
-        let subset = Box::new(restrict(pod, used_with(pod, &|_| false)));
+        Box::pin(self.cache.recall_environments(pod)).await;
+        let no_ephemeral_container = |_: &str| false;
+        // `restrict` copies the pod with only the given volumes.
+        let subset = Box::new(restrict(pod, used_with(pod, &no_ephemeral_container)));
         self.set_up_only(pod, subset).await
     }
 
     /// Sets up the volumes that only the ephemeral container `container` uses, and adds them to
-    /// `paths`. This is done when that container starts, and not with the pod's other volumes. An
-    /// ephemeral container cannot be removed from its pod, so its broken volume would otherwise
-    /// block the pod's other containers forever.
+    /// `volume_paths`. This is done when that container starts, and not with the pod's other
+    /// volumes. An ephemeral container cannot be removed from its pod, so its broken volume would
+    /// otherwise block the pod's other containers forever.
     pub async fn set_up_for_ephemeral(
         &self,
         pod: &Arc<Pod>,
         container: &str,
-        paths: &mut BTreeMap<String, PathBuf>,
+        volume_paths: &mut BTreeMap<String, PathBuf>,
     ) -> Result<(), VolumesError> {
         let needed = used_with(pod, &|name| name == container);
-        let missing = Vec::from_iter(
-            needed.filter(|volume| volume.image.is_none() && !paths.contains_key(&volume.name)),
-        );
+        let missing =
+            Vec::from_iter(needed.filter(|volume| {
+                volume.image.is_none() && !volume_paths.contains_key(&volume.name)
+            }));
         if !missing.is_empty() {
             let added = self.set_up_only(pod, Box::new(restrict(pod, missing.into_iter())));
-            paths.extend(Box::pin(added).await?);
+            volume_paths.extend(Box::pin(added).await?);
         }
         Ok(())
     }
 
     /// Fetches and watches the objects of all volumes in use.
-    async fn objects(&self, pod: &Pod) -> Objects {
+    async fn fetch_objects(&self, pod: &Pod) -> Objects {
         let in_use = Box::new(restrict(pod, used(pod)));
-        self.objects.of_volumes(&in_use).await
+        self.cache.of_volumes(&in_use).await
     }
 
-    /// Sets up the volumes of `subset`, which is a copy of `pod` with only some of its volumes.
+    /// Sets up the volumes of `subset`, which is a copy of `pod` with only some of its volumes. It
+    /// fetches the objects of all volumes in use, acquires the claims of `subset`, and then writes
+    /// and mounts the volumes of `subset`.
     async fn set_up_only(
         &self,
         pod: &Arc<Pod>,
         subset: Box<Pod>,
     ) -> Result<BTreeMap<String, PathBuf>, VolumesError> {
-        let mut objects = self.objects(pod).await;
+        let mut objects = self.fetch_objects(pod).await;
         let acquired = self.claims.acquire(&subset, &mut objects).await;
         let facts = self.node.facts(&[]);
         let paths = self.paths.clone();
@@ -128,10 +131,12 @@ impl Volumes {
                 caravel_volumes::setup(&directory, &subset, &objects, &facts, &*mounter)
                     .map_err(VolumesError::SetUp)
             });
-            if result.is_err() || used(&pod).count() != used(&subset).count() {
-                // Some of the pod's volumes were not set up just now. Their objects were fetched
-                // above too, which cleared the flag that `are_stale` reads. Refresh those volumes
-                // now, or they would miss a change.
+            let has_skipped_volumes =
+                result.is_err() || used(&pod).count() != used(&subset).count();
+            if has_skipped_volumes {
+                // The objects of the skipped volumes were fetched above too, so `are_stale` no
+                // longer reports a change to them. Refresh those volumes now, or they would miss
+                // that change.
                 caravel_volumes::refresh(&directory, &pod, &objects, &facts);
             }
             result
@@ -141,23 +146,24 @@ impl Volumes {
 
     /// Returns the notification that fires when an object of the pod's volumes changes.
     pub fn changes(&self, uid: &str) -> Arc<Notify> {
-        self.objects.waker(uid)
+        self.cache.waker(uid)
     }
 
     /// Whether an object of the pod's volumes has changed since it was last fetched.
     pub fn are_stale(&self, uid: &str) -> bool {
-        self.objects.stale(uid)
+        self.cache.stale(uid)
     }
 
     /// Whether a token or trust bundle is due for renewal.
     pub fn need_renewal(&self, uid: &str) -> bool {
-        let renewal = self.objects.renewal(uid);
+        let renewal = self.cache.renewal(uid);
         renewal.is_some_and(|at| at <= caravel_api::time::local())
     }
 
-    /// Updates the volumes whose files come from API objects, and returns a message for each that could not be updated.
+    /// Updates the volumes whose files come from API objects, and returns a message for each that
+    /// could not be updated.
     pub async fn refresh(&self, pod: &Arc<Pod>, ips: &[IpAddr]) -> Vec<String> {
-        let objects = self.objects(pod).await;
+        let objects = self.fetch_objects(pod).await;
         let directory = self.paths.directory(pod);
         let facts = self.node.facts(ips);
         let pod = pod.clone();
@@ -175,23 +181,25 @@ impl Volumes {
     pub async fn tear_down(&self, pod: &Pod) -> std::io::Result<()> {
         let directory = self.paths.directory(pod);
         let mounter = self.mounter.clone();
-        let unflushed =
-            spawn_blocking(move || caravel_volumes::teardown(&directory, &*mounter)).await;
+        let result = spawn_blocking(move || caravel_volumes::teardown(&directory, &*mounter)).await;
         let warn = |message| {
             self.events
                 .pod(pod, Kind::Warning, "FailedUnmount", message)
         };
-        for path in unflushed.inspect_err(|error| warn(format!("UnmountVolume failed: {error}")))? {
+        let unflushed =
+            result.inspect_err(|error| warn(format!("UnmountVolume failed: {error}")))?;
+        for path in unflushed {
             let name = path.file_name().unwrap_or_default();
             warn(format!(
                 "Volume {name:?} is detached from the pod, but its disk or server has not confirmed its last writes"
             ));
         }
-        self.objects.forget(pod.metadata.uid());
+        self.cache.forget(pod.metadata.uid());
         Ok(())
     }
 
-    /// Bind-mounts `sub_path` of the volume at `source` for the container's mount number `index`, and returns the mount point.
+    /// Bind-mounts `sub_path` of the volume at `source` for the container's mount number `index`,
+    /// and returns the mount point.
     pub async fn mount_sub_path(
         &self,
         pod: &Pod,

@@ -2,72 +2,86 @@
 //! The situations are those of upstream's `TestComputePodActions*` and
 //! `test/e2e_node/container_lifecycle_test.go`.
 //!
-//! A row is `restart policy | containers | expected steps`. The policy may be followed by
-//! `deleted`, or by `suspended` for a pod that is being stopped for a reboot.
+//! A row is `restart policy | containers | expected steps`. In this row, the first init container
+//! has exited with 0 and nothing else has run, so the second init container starts:
+//!
+//! ```text
+//! Always | i1=0 i2=new c1=new | start i2
+//! ```
+//!
+//! The policy may be followed by `deleted`, or by `suspended` for a pod that is being stopped for
+//! a reboot.
 //!
 //! A container is `NAME=STATE`, and its name begins with its role: `i` for an init container, `s`
 //! for a sidecar, `c` for a main one, `h` for a main one with a postStart hook, `e` for an
-//! ephemeral one. `NAME:POLICY` gives it a restart policy of its own. The states are:
-//!
-//! - `new`, `starting`, `unpulled`, `pulling`, `misconfigured`: it has not run yet.
-//! - `up`: it is running and ready.
-//! - `probing`: it is running, and its startup probe has not passed yet.
-//! - `in-hook`, `hook-failed`, `hook-lost`: its postStart hook is running, has failed, or was
-//!   interrupted by a restart of the daemon.
-//! - `not-live`, `not-started`: its liveness or startup probe has failed.
-//! - `outdated`: it is running, and the spec has another image now.
-//! - `crashing`, `repaired`: it is in CrashLoopBackOff. With `repaired`, the spec has a new image.
-//! - `killed-0`: the node killed it in order to restart it, and it exited with 0.
-//! - `lost`: it is gone, and the runtime has no exit code.
-//! - A number: it has exited with that code. 42 triggers `RestartAllContainers`.
-//! - `old-CODE`: it has exited with that code in an earlier sandbox, as before a reboot.
-//!
-//! Among the steps, `restart` is a stop after which the container always runs again, and `finish`
-//! is the pod's cleanup. In `stop s1 after c1`, the preStop hook of `s1` begins at once, but its
-//! stop signal waits until `c1` has exited.
+//! ephemeral one. `NAME:POLICY` gives it a restart policy of its own. `set_state` lists the
+//! states, and `describe` explains the steps.
 
 use super::*;
 use crate::pod::observed::ProbeType;
 use crate::pod::plan::kill;
 
-/// Puts the container `name` into `state`, in the pod's observed state.
-fn observe(pod: &Pod, observed: &mut Observed, name: &str, state: &str) {
+/// The current time in every test, in seconds. A container that has exited did so at 1 s.
+const NOW: i64 = 2;
+const GRACE_SECONDS: i64 = 30;
+
+/// Puts the container `name` into `state`, in the pod's observed state. The states are:
+///
+/// - `new`, `starting`, `unpulled`, `pulling`, `misconfigured`: it has not run yet.
+/// - `up`: it is running and ready.
+/// - `probing`: it is running, and its startup probe has not passed yet.
+/// - `in-hook`, `hook-failed`, `hook-lost`: its postStart hook is running, has failed, or was
+///   interrupted by a restart of the daemon.
+/// - `not-live`, `not-started`: its liveness or startup probe has failed.
+/// - `outdated`: it is running, and the spec has another image now.
+/// - `crashing`, `repaired`: it is in CrashLoopBackOff. With `repaired`, the spec has a new image.
+/// - `killed-0`: the node killed it in order to restart it, and it exited with 0.
+/// - `lost`: it is gone, and the runtime has no exit code.
+/// - A number: it has exited with that code. 42 triggers `RestartAllContainers`.
+/// - `old-CODE`: it has exited with that code in an earlier sandbox, as before a reboot.
+fn set_state(pod: &Pod, observed: &mut Observed, name: &str, state: &str) {
     observed.images.insert(name.into(), ImageState::Present);
-    // The calls in these arms are made for their effect on `observed`, and each arm is true.
-    let has_not_run = match state {
-        "new" => true,
-        "starting" => observed.starting.insert(name.into()),
-        "unpulled" => observed.images.remove(name).is_some(),
-        "pulling" => observed
-            .images
-            .insert(name.into(), ImageState::Pulling)
-            .is_some(),
+    match state {
+        "new" => {}
+        "starting" => {
+            observed.starting.insert(name.into());
+        }
+        "unpulled" => {
+            observed.images.remove(name);
+        }
+        "pulling" => {
+            observed.images.insert(name.into(), ImageState::Pulling);
+        }
         "misconfigured" => {
             let failure = StartFailure {
                 reason: "CreateContainerConfigError",
                 message: String::new(),
                 failures: 1,
-                retry_at: at(9),
+                retry_at: at(NOW + 7),
             };
-            observed
-                .start_failures
-                .insert(name.into(), failure)
-                .is_none()
+            observed.start_failures.insert(name.into(), failure);
         }
-        _ => false,
-    };
-    if has_not_run {
-        return;
+        _ => add_attempt(pod, observed, name, state),
     }
-    // The arguments of `ended` are the restart count, the number of consecutive restarts, the exit
-    // code, and the start and end times.
-    let exited = |code| ended(0, 0, code, 0, 1);
+}
+
+/// An attempt that has exited with `code`, after `restarts` consecutive restarts.
+fn exited_after(restarts: u32, code: i32) -> Attempt {
+    let (started_at, finished_at) = (0, 1);
+    ended(restarts, restarts, code, started_at, finished_at)
+}
+
+/// Sets a state in which the container has run. Each such state is a variation of `up`.
+fn add_attempt(pod: &Pod, observed: &mut Observed, name: &str, state: &str) {
+    let (no_restarts, three_restarts, failure_code) = (0, 3, 1);
+    let exited = |code| exited_after(no_restarts, code);
+    let crash_looping = || exited_after(three_restarts, failure_code);
     let mut probes = Probes {
         post_start_done: true,
         started: true,
         ready: true,
     };
-    let mut last = running(0);
+    let mut last = running(no_restarts);
     match state {
         "up" => {}
         "probing" => probes.started = false,
@@ -103,11 +117,11 @@ fn observe(pod: &Pod, observed: &mut Observed, name: &str, state: &str) {
                 ..exited(0)
             }
         }
-        "crashing" => last = ended(3, 3, 1, 0, 1),
+        "crashing" => last = crash_looping(),
         "repaired" => {
             last = Attempt {
                 requested_image: "a:0".into(),
-                ..ended(3, 3, 1, 0, 1)
+                ..crash_looping()
             }
         }
         "lost" => last.state = ContainerState::Lost,
@@ -130,10 +144,10 @@ fn situation(policy: &str, containers: &str) -> (Pod, Observed) {
     let mut states = Vec::new();
     for word in containers.split(' ') {
         let (name, state) = word.split_once('=').unwrap();
-        let (name, own) = name
+        let (name, own_policy) = name
             .split_once(':')
-            .map_or((name, None), |(name, own)| (name, Some(own)));
-        let mut container = json!({"name": name, "image": "a:1", "restartPolicy": own});
+            .map_or((name, None), |(name, policy)| (name, Some(policy)));
+        let mut container = json!({"name": name, "image": "a:1", "restartPolicy": own_policy});
         match &name[..1] {
             "s" => container["restartPolicy"] = "Always".into(),
             "h" => container["lifecycle"] = json!({"postStart": {"sleep": {"seconds": 1}}}),
@@ -155,19 +169,21 @@ fn situation(policy: &str, containers: &str) -> (Pod, Observed) {
     let mut pod = pod(spec);
     let mut observed = ready();
     for (name, state) in states {
-        observe(&pod, &mut observed, name, state);
+        set_state(&pod, &mut observed, name, state);
     }
     match condition {
-        "deleted" => pod = deleted(pod, 30),
-        "suspended" => observed.suspended = Some(30),
+        "deleted" => pod = deleted(pod, GRACE_SECONDS),
+        "suspended" => observed.suspended = Some(GRACE_SECONDS),
         _ => {}
     }
-    // Begin a `RestartAllContainers` restart if a container's exit code triggers one. `at(2)` is
-    // the current time.
-    crate::pod::plan::restart_all::observe(&pod, &mut observed, at(2));
+    // Begin a `RestartAllContainers` restart if a container's exit code triggers one.
+    crate::pod::plan::restart_all::observe(&pod, &mut observed, at(NOW));
     (pod, observed)
 }
 
+/// Formats a step for a row. `restart` is a stop after which the container always runs again, and
+/// `finish` is the pod's cleanup. In `stop s1 after c1`, the preStop hook of `s1` begins at once,
+/// but its stop signal waits until `c1` has exited.
 fn describe(step: Step) -> Option<String> {
     Some(match step {
         Step::Start { container, .. } => format!("start {container}"),
@@ -183,17 +199,21 @@ fn describe(step: Step) -> Option<String> {
     })
 }
 
+/// Asserts that `plan` returns the expected steps for every row.
 fn check(table: &str) {
     let mut wrong = Vec::new();
     for row in table.lines().filter(|row| !row.trim().is_empty()) {
         let cells = Vec::from_iter(row.split('|').map(str::trim));
-        let (pod, observed) = situation(cells[0], cells[1]);
+        let [policy, containers, expected] = cells[..] else {
+            panic!("a row needs three cells: {row}");
+        };
+        let (pod, observed) = situation(policy, containers);
         let steps = Vec::from_iter(
-            plan(&pod, &observed, at(2))
+            plan(&pod, &observed, at(NOW))
                 .into_iter()
                 .filter_map(describe),
         );
-        if steps.join(", ") != cells[2] {
+        if steps.join(", ") != expected {
             wrong.push(format!("{row} <- {steps:?}"));
         }
     }
@@ -286,6 +306,8 @@ fn init_containers() {
 
 #[test]
 fn sidecars() {
+    // A sidecar always restarts, whatever the pod's policy is. The next container starts once the
+    // sidecar before it has passed its postStart hook and its startup probe.
     check(
         "
         Always    | s1=new s2=new c1=new                    | start s1
@@ -403,7 +425,7 @@ fn only_main_containers_decide_the_final_phase() {
         ("OnFailure deleted", "c1=killed-0", "Failed"),
     ] {
         let (pod, observed) = situation(policy, containers);
-        let reported = status(&pod, &observed, None, at(2)).phase.unwrap();
+        let reported = status(&pod, &observed, None, at(NOW)).phase.unwrap();
         assert_eq!(reported, phase, "{policy} {containers}");
     }
 }
@@ -412,7 +434,7 @@ fn only_main_containers_decide_the_final_phase() {
 fn a_container_that_restarts_against_its_policy_is_never_reported_as_terminated() {
     for policy in ["OnFailure", "Never", "OnFailure suspended"] {
         let (pod, observed) = situation(policy, "c1=killed-0");
-        let reported = status_summary(&pod, &observed, 2);
+        let reported = status_summary(&pod, &observed, NOW);
         assert!(
             reported.starts_with("Running | c1 ContainerCreating last Completed:0"),
             "{policy}: {reported}"

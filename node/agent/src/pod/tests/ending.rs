@@ -3,12 +3,43 @@
 //!
 //! Times are in seconds. `one(policy)` is a pod with the single container `main`. `ready()` is the
 //! state of a pod whose setup is complete, and `with` adds the runs of one container to it.
-//! `deleted(pod, grace period)` marks a pod as deleted. A run is one of:
-//!
-//! - `running(restarts)`, whose container ID is `id` followed by that number
-//! - `ended(restarts, consecutive restarts, exit code, start, end)`
+//! `deleted(pod, grace period)` marks a pod as deleted.
+
+use std::ops::Range;
 
 use super::*;
+
+// Exit codes.
+const SUCCESS: i32 = 0;
+const FAILURE: i32 = 1;
+const KILLED: i32 = 137;
+const TERMINATED: i32 = 143;
+
+// Restart counts. The container ID of a run is `id` followed by its restart count.
+const NO_RESTARTS: u32 = 0;
+const ONE_RESTART: u32 = 1;
+
+/// A container's first run, which has ended.
+fn first_run(exit_code: i32, lifetime: Range<i64>) -> Attempt {
+    ended(
+        NO_RESTARTS,
+        NO_RESTARTS,
+        exit_code,
+        lifetime.start,
+        lifetime.end,
+    )
+}
+
+/// A container's second run, which has ended. Its count of consecutive restarts is zero.
+fn second_run(exit_code: i32, lifetime: Range<i64>) -> Attempt {
+    ended(
+        ONE_RESTART,
+        NO_RESTARTS,
+        exit_code,
+        lifetime.start,
+        lifetime.end,
+    )
+}
 
 #[test]
 fn a_sidecar_outlives_the_main_container_within_one_grace_period() {
@@ -20,11 +51,19 @@ fn a_sidecar_outlives_the_main_container_within_one_grace_period() {
     // Each expected stop is the container, its grace period, and the IDs of the containers that
     // must exit first. The containers share the pod's 30 seconds, but each gets at least two.
     for (main, now, expected) in [
-        (running(1), 0, "main 30 [], side 30 [id1]"),
-        (ended(1, 0, 0, 0, 10), 10, "side 20 []"),
-        (ended(1, 0, 137, 0, 30), 30, "side 2 []"),
+        (
+            running(ONE_RESTART),
+            0,
+            "main in 30 s after [], side in 30 s after [id1]",
+        ),
+        (second_run(SUCCESS, 0..10), 10, "side in 20 s after []"),
+        (second_run(KILLED, 0..30), 30, "side in 2 s after []"),
     ] {
-        let mut observed = with(with(ready(), "side", vec![running(0)]), "main", vec![main]);
+        let mut observed = with(
+            with(ready(), "side", vec![running(NO_RESTARTS)]),
+            "main",
+            vec![main],
+        );
         // The pod began to terminate at time 0.
         observed.terminating_since = Some(at(0));
         let stops = plan(&pod, &observed, at(now)).into_iter().map(|step| {
@@ -32,7 +71,7 @@ fn a_sidecar_outlives_the_main_container_within_one_grace_period() {
                 panic!("{step:?}")
             };
             format!(
-                "{} {} [{}]",
+                "{} in {} s after [{}]",
                 stop.container,
                 stop.grace,
                 stop.after.join(" ")
@@ -48,8 +87,8 @@ fn a_containers_restart_rules_override_the_pods_policy() {
     let pod = pod(
         json!({"containers": [{"name": "main", "restartPolicy": "Never", "restartPolicyRules": [rule]}]}),
     );
-    for (code, phase) in [(42, "Running"), (1, "Failed"), (0, "Succeeded")] {
-        let observed = with(ready(), "main", vec![ended(0, 0, code, 0, 1)]);
+    for (code, phase) in [(42, "Running"), (FAILURE, "Failed"), (SUCCESS, "Succeeded")] {
+        let observed = with(ready(), "main", vec![first_run(code, 0..1)]);
         assert_eq!(status(&pod, &observed, None, at(2)).phase.unwrap(), phase);
     }
 }
@@ -59,13 +98,14 @@ fn a_deleted_pod_with_an_unstarted_container_fails_once_nothing_runs() {
     let (main, side) = (json!({"name": "main"}), json!({"name": "side"}));
     let plain = json!({"containers": [main, side]});
     let with_init = json!({"initContainers": [{"name": "init"}], "containers": [side]});
-    let (unknown, finished) = (Some("ContainerStatusUnknown"), ended(0, 0, 0, 0, 1));
-    // `reason` is the expected termination reason of the container `side`, which never started.
+    let (unknown, finished) = (Some("ContainerStatusUnknown"), first_run(SUCCESS, 0..1));
+    // Columns: the pod's spec, its observed state, the phase after the deletion, and the
+    // termination reason of the container `side`, which never started.
     for (spec, observed, phase, reason) in [
         (&plain, ready(), "Failed", unknown),
         (
             &plain,
-            with(ready(), "main", vec![running(0)]),
+            with(ready(), "main", vec![running(NO_RESTARTS)]),
             "Pending",
             None,
         ),
@@ -78,7 +118,7 @@ fn a_deleted_pod_with_an_unstarted_container_fails_once_nothing_runs() {
         (&with_init, ready(), "Failed", None),
         (
             &with_init,
-            with(ready(), "init", vec![running(0)]),
+            with(ready(), "init", vec![running(NO_RESTARTS)]),
             "Pending",
             None,
         ),
@@ -107,17 +147,24 @@ fn restarting_all_containers_kills_the_others_and_initializes_again() {
         json!({"restartPolicy": "Never", "initContainers": [{"name": "init"}],
         "containers": [{"name": "main", "restartPolicy": "Never", "restartPolicyRules": [rule]}, {"name": "side"}]}),
     );
-    let (first_init, second_init) = (ended(0, 0, 0, 0, 0), ended(1, 1, 0, 12, 13));
+    let first_init = first_run(SUCCESS, Range { start: 0, end: 0 });
+    let (restarts, consecutive_restarts, start, end) = (1, 1, 12, 13);
+    let second_init = ended(restarts, consecutive_restarts, SUCCESS, start, end);
     // Columns: the last run of `init`, the exit code of `main`, the run of `side`, and the expected
     // steps. The 0 in `stop side 0` is the grace period.
     for (init, code, side, expected) in [
-        (&first_init, 1, running(0), ""),
-        (&first_init, 42, running(0), "stop side 0"),
-        (&first_init, 42, ended(0, 0, 137, 0, 11), "start init"),
+        // The exit code does not match the rule, so nothing restarts.
+        (&first_init, FAILURE, running(NO_RESTARTS), ""),
+        // The next three rows are the stages of one restart. `main` exits at time 10, so `side` is
+        // killed.
+        (&first_init, 42, running(NO_RESTARTS), "stop side 0"),
+        // `side` has exited, so `init` runs again.
+        (&first_init, 42, first_run(KILLED, 0..11), "start init"),
+        // `init` has finished again, so both main containers start.
         (
             &second_init,
             42,
-            ended(0, 0, 0, 0, 5),
+            first_run(SUCCESS, 0..5),
             "start main,start side",
         ),
     ] {
@@ -126,7 +173,7 @@ fn restarting_all_containers_kills_the_others_and_initializes_again() {
             "side",
             vec![side],
         );
-        let mut observed = with(observed, "main", vec![ended(0, 0, code, 1, 10)]);
+        let mut observed = with(observed, "main", vec![first_run(code, 1..10)]);
         for name in ["init", "main", "side"] {
             observed.images.insert(name.into(), ImageState::Present);
         }
@@ -155,23 +202,25 @@ fn an_exit_restarts_all_containers_once_and_not_after_the_pod_has_finished() {
     let pod = pod(
         json!({"restartPolicy": "Never", "initContainers": [side], "containers": [{"name": "main"}]}),
     );
-    // A restarted daemon finds an exit of `side` that matches the rule, but must not start a
-    // restart of all containers. Either that restart has already happened, or `main` has finished
-    // and with it the pod.
+    // A restarted daemon finds an exit of the sidecar that matches the rule. In no row may it start
+    // to kill the containers. Columns: the runs of `side`, the run of `main`, and the phase.
     for (side, main, phase) in [
+        // The restart is complete: both containers have started since the exit.
         (
-            vec![ended(0, 0, 1, -9, -8), running(1)],
-            running(1),
+            vec![first_run(FAILURE, -9..-8), running(ONE_RESTART)],
+            running(ONE_RESTART),
             "Running",
         ),
+        // `main` finished at time 10, and with it the pod. The sidecar was stopped afterwards.
         (
-            vec![ended(0, 0, 143, 0, 11)],
-            ended(0, 0, 0, 1, 10),
+            vec![first_run(TERMINATED, 0..11)],
+            first_run(SUCCESS, 1..10),
             "Succeeded",
         ),
+        // The sidecar's exit came first, so the restart killed `main`. The pod has not failed.
         (
-            vec![ended(0, 0, 1, 0, 9)],
-            ended(0, 0, 137, 1, 10),
+            vec![first_run(FAILURE, 0..9)],
+            first_run(KILLED, 1..10),
             "Running",
         ),
     ] {
@@ -189,7 +238,7 @@ fn claims_are_unprepared_before_the_phase_is_final() {
         (true, "Running", Step::Unprepare),
         (false, "Succeeded", Step::CleanUp),
     ] {
-        let mut observed = with(ready(), "main", vec![ended(0, 0, 0, 0, 1)]);
+        let mut observed = with(ready(), "main", vec![first_run(SUCCESS, 0..1)]);
         (observed.has_prepared_claims, observed.is_status_written) = (has_prepared_claims, true);
         assert_eq!(status(&pod, &observed, None, at(2)).phase.unwrap(), phase);
         assert_eq!(plan(&pod, &observed, at(2)), [step]);
@@ -204,7 +253,7 @@ fn a_pod_that_fails_because_it_was_fenced_gets_the_disruption_target_condition()
         ("Never", false, false),
         ("Always", true, false),
     ] {
-        let mut observed = with(ready(), "main", vec![ended(0, 0, 137, 0, 1)]);
+        let mut observed = with(ready(), "main", vec![first_run(KILLED, 0..1)]);
         observed.is_stopped_by_fencing = is_stopped_by_fencing;
         let conditions = status(&one(policy), &observed, None, at(2))
             .conditions
@@ -225,14 +274,17 @@ fn the_active_deadline_and_a_final_phase_do_not_depend_on_a_stale_watched_status
     // from an earlier run.
     pod.status.get_or_insert_default().start_time = Some(caravel_api::time::time(at(-5)));
     let exceeded = Some("DeadlineExceeded");
-    let late = || ended(0, 0, 0, 0, 11);
-    // `written` is the phase that the node wrote last, which the watch has not delivered yet. In
-    // the last row, the clock was set back.
+    let late = || first_run(SUCCESS, 0..11);
+    // The pod started at time 0, so its deadline is at time 10. Columns: the run of `main`, the
+    // phase that the node wrote last but the watch has not delivered yet, the current time, and the
+    // expected phase and reason.
     for (main, written, now, phase, reason) in [
-        (running(0), "Running", 9, "Running", None),
-        (running(0), "Running", 10, "Running", exceeded),
+        (running(NO_RESTARTS), "Running", 9, "Running", None),
+        (running(NO_RESTARTS), "Running", 10, "Running", exceeded),
         (late(), "Running", 20, "Failed", exceeded),
+        // A final phase that was written stays, although the deadline has passed.
         (late(), "Succeeded", 20, "Succeeded", None),
+        // It also stays if the clock was set back to before the deadline.
         (late(), "Failed", 5, "Failed", None),
     ] {
         let mut observed = with(ready(), "main", vec![main]);

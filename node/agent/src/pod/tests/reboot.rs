@@ -9,7 +9,6 @@
 //! - `with(ready(), name, attempts)` is the state of a pod whose sandbox, volumes and image are
 //!   ready, and whose container `name` has made these attempts (runs).
 //! - `running(restarts)` is a running attempt. Its ID is `id` followed by that number.
-//! - `ended(restarts, consecutive restarts, exit code, start, end)` is an attempt that has exited.
 
 use caravel_runtime::{Container as RuntimeContainer, ContainerSpec};
 
@@ -17,6 +16,47 @@ use super::*;
 use crate::container::label;
 use crate::pod::recovery::recover;
 use crate::pod::termination::{Cause, Termination};
+
+/// The exit code that a container gets if it was running when the machine went down.
+const INTERRUPTED: i32 = 255;
+/// The exit code of a process that was ended by SIGTERM.
+const TERMINATED: i32 = 143;
+
+/// An attempt that has exited.
+struct Ended {
+    restarts: u32,
+    consecutive_restarts: u32,
+    code: i32,
+    from: i64,
+    to: i64,
+}
+
+const SUCCEEDED: Ended = Ended {
+    restarts: 0,
+    consecutive_restarts: 0,
+    code: 0,
+    from: 0,
+    to: 1,
+};
+
+impl Ended {
+    fn attempt(self) -> Attempt {
+        ended(
+            self.restarts,
+            self.consecutive_restarts,
+            self.code,
+            self.from,
+            self.to,
+        )
+    }
+}
+
+/// The state that a restarted daemon builds from the runtime's records and the pod's status.
+fn recovered(pod: &Pod, records: &[RuntimeContainer]) -> Observed {
+    let sandbox = None;
+    let node_ips = (std::net::IpAddr::from([192, 0, 2, 1]), None);
+    recover(pod, records, sandbox, node_ips, at(9))
+}
 
 fn with_init(policy: &str) -> Pod {
     let container = |name: &str| json!([{"name": name, "image": "a:1"}]);
@@ -29,8 +69,10 @@ fn with_init(policy: &str) -> Pod {
 /// a new sandbox is ready. If `has_records` is false, the runtime has lost its records of the
 /// containers, and only the pod's status remains.
 fn rebooted(mut pod: Pod, before: &Observed, has_records: bool) -> (Pod, Observed) {
+    // The API server has the status from before the failure.
     pod.status = Some(status(&pod, before, None, at(5)));
-    let record = |(name, attempt): (&String, &Attempt)| RuntimeContainer {
+    // Turn each attempt into the record that the runtime would have after the reboot.
+    let to_record = |name: &String, attempt: &Attempt| RuntimeContainer {
         spec: ContainerSpec {
             id: attempt.id.clone(),
             labels: [
@@ -49,21 +91,31 @@ fn rebooted(mut pod: Pod, before: &Observed, has_records: bool) -> (Pod, Observe
         },
         state: match attempt.exit() {
             Some(exit) => ContainerState::Exited(exit),
-            None => ContainerState::Interrupted(ended(0, 0, 255, 0, 9).exit().unwrap()),
+            None => {
+                let interrupted = Ended {
+                    code: INTERRUPTED,
+                    to: 9,
+                    ..SUCCEEDED
+                };
+                ContainerState::Interrupted(interrupted.attempt().exit().unwrap())
+            }
         },
         earlier_boot: true,
     };
-    let attempts = before.attempts.iter().filter(|_| has_records);
-    let attempts = attempts.flat_map(|(name, all)| all.iter().map(move |attempt| (name, attempt)));
-    let found: Vec<RuntimeContainer> = attempts.map(record).collect();
-    // `recover` builds the observed state from the runtime's containers and the pod's status. Its
-    // other arguments are the sandbox, the node's IPs and the time.
-    let mut observed = recover(&pod, &found, None, ([192, 0, 2, 1].into(), None), at(9));
-    for attempt in observed.attempts.values_mut().flatten() {
-        if let Some(found) = found.iter().find(|container| container.id() == attempt.id) {
-            attempt.state = found.state.clone();
+    let mut records = Vec::new();
+    if has_records {
+        for (name, attempts) in &before.attempts {
+            records.extend(attempts.iter().map(|attempt| to_record(name, attempt)));
         }
     }
+    let mut observed = recovered(&pod, &records);
+    // Give each recovered attempt the state from the runtime's record, if it has one.
+    for attempt in observed.attempts.values_mut().flatten() {
+        if let Some(record) = records.iter().find(|record| record.id() == attempt.id) {
+            attempt.state = record.state.clone();
+        }
+    }
+    // Keep only the attempts. The rest of the state is that of a new, ready sandbox.
     let attempts = observed.attempts;
     (
         pod,
@@ -77,9 +129,21 @@ fn rebooted(mut pod: Pod, before: &Observed, has_records: bool) -> (Pod, Observe
 #[test]
 fn after_a_reboot_the_restart_policy_decides() {
     let main = |attempts| with(ready(), "main", attempts);
-    let initialized = |observed| with(observed, "init", vec![ended(0, 0, 0, 0, 1)]);
+    let initialized = |observed| with(observed, "init", vec![SUCCEEDED.attempt()]);
+    let crashed = |restarts, run: std::ops::Range<i64>| {
+        Ended {
+            restarts,
+            consecutive_restarts: restarts,
+            code: 1,
+            from: run.start,
+            to: run.end,
+        }
+        .attempt()
+    };
+    // Columns: the pod, its state before the reboot, and its phase and steps afterwards.
     for (pod, before, phase, steps) in [
         (one("Never"), main(vec![running(0)]), "Failed", "clean up"),
+        // A container that never ran may still start under `Never`.
         (one("Never"), ready(), "Pending", "start main 0/0"),
         (
             one("OnFailure"),
@@ -87,12 +151,15 @@ fn after_a_reboot_the_restart_policy_decides() {
             "Running",
             "start main 1/1",
         ),
+        // A reboot resets the back-off, but not the restart count.
         (
             one("Always"),
-            main(vec![ended(6, 6, 1, 0, 1), ended(7, 7, 1, 2, 3)]),
+            main(vec![crashed(6, 0..1), crashed(7, 2..3)]),
             "Running",
             "start main 8/1",
         ),
+        // The init container must run again in the new sandbox. `Never` forbids that, so the pods
+        // of the last three rows fail.
         (
             with_init("Always"),
             initialized(main(vec![running(3)])),
@@ -145,9 +212,8 @@ fn a_container_that_containerd_ran_is_treated_as_interrupted_by_a_reboot() {
         });
         let stored = json!({"phase": "Running", "containerStatuses": [container]});
         pod.status = Some(serde_json::from_value(stored).unwrap());
-        let found = recover(&pod, &[], None, ([192, 0, 2, 1].into(), None), at(9));
         let observed = Observed {
-            attempts: found.attempts,
+            attempts: recovered(&pod, &[]).attempts,
             ..ready()
         };
         let reported = status(&pod, &observed, None, at(10)).phase.unwrap();
@@ -162,7 +228,7 @@ fn a_container_that_succeeded_before_the_reboot_does_not_run_again() {
         json!({"restartPolicy": "OnFailure", "containers": [{"name": "side"}, {"name": "main"}]}),
     );
     let before = with(
-        with(ready(), "side", vec![ended(0, 0, 0, 0, 1)]),
+        with(ready(), "side", vec![SUCCEEDED.attempt()]),
         "main",
         vec![running(2)],
     );
@@ -177,7 +243,7 @@ fn a_container_that_succeeded_before_the_reboot_does_not_run_again() {
         let last = main.last_state.unwrap().terminated.unwrap();
         assert_eq!(
             (main.restart_count, last.exit_code, last.reason.as_deref()),
-            (3, 255, Some("Unknown"))
+            (3, INTERRUPTED, Some("Unknown"))
         );
     }
 }
@@ -201,9 +267,14 @@ fn no_phase_is_final_while_a_container_runs() {
         (None, 0, 70, "Failed", Some("DeadlineExceeded"), false),
         (pressure, 0, 10, "Failed", Some("Evicted"), true),
         (limit, 0, 10, "Failed", Some("Evicted"), false),
-        (shutdown, 143, 10, "Failed", Some("Terminated"), true),
+        (shutdown, TERMINATED, 10, "Failed", Some("Terminated"), true),
     ] {
-        let mut observed = with(ready(), "main", vec![ended(0, 0, code, 0, exited)]);
+        let main = Ended {
+            code,
+            to: exited,
+            ..SUCCEEDED
+        };
+        let mut observed = with(ready(), "main", vec![main.attempt()]);
         observed.termination = cause.map(|cause| Termination {
             cause,
             message: "why".into(),
@@ -217,7 +288,13 @@ fn no_phase_is_final_while_a_container_runs() {
         assert_eq!(Termination::in_status(&reported), observed.termination);
         assert!(shown(&plan(&pod, &observed, at(80))).starts_with("stop id1"));
 
-        let observed = with(observed, "side", vec![ended(1, 0, 0, 0, 80)]);
+        // Once the sidecar has exited, the phase becomes final.
+        let sidecar = Ended {
+            restarts: 1,
+            to: 80,
+            ..SUCCEEDED
+        };
+        let observed = with(observed, "side", vec![sidecar.attempt()]);
         let last = status(&pod, &observed, None, at(81));
         let is_target = last
             .conditions
@@ -233,9 +310,13 @@ fn no_phase_is_final_while_a_container_runs() {
 
 #[test]
 fn a_pod_suspended_for_a_reboot_stops_its_containers_and_starts_none() {
+    let stopped = Ended {
+        code: TERMINATED,
+        ..SUCCEEDED
+    };
     for (attempt, steps) in [
         (running(0), "stop id0 7s (Stopping container main)"),
-        (ended(0, 0, 143, 0, 1), ""),
+        (stopped.attempt(), ""),
     ] {
         let mut observed = with(ready(), "main", vec![attempt]);
         // The containers have 7 s to stop.
@@ -252,8 +333,16 @@ fn a_pod_suspended_for_a_reboot_stops_its_containers_and_starts_none() {
 
 #[test]
 fn a_clock_that_is_behind_after_a_reboot_does_not_delay_the_restart() {
-    let before = with(ready(), "main", vec![ended(4, 4, 143, 0, 3)]);
-    let (pod, observed) = rebooted(one("Always"), &before, true);
+    let stopped = Ended {
+        restarts: 4,
+        consecutive_restarts: 4,
+        code: TERMINATED,
+        from: 0,
+        to: 3,
+    };
+    let before = with(ready(), "main", vec![stopped.attempt()]);
+    let has_records = true;
+    let (pod, observed) = rebooted(one("Always"), &before, has_records);
     assert_eq!(shown(&plan(&pod, &observed, at(-86_400))), "start main 5/1");
 }
 
@@ -269,9 +358,10 @@ fn a_huge_grace_period_is_capped() {
 
 #[test]
 fn a_pod_stays_initialized_while_its_init_containers_run_again() {
-    let before = with(ready(), "init", vec![ended(0, 0, 0, 0, 1)]);
+    let before = with(ready(), "init", vec![SUCCEEDED.attempt()]);
     let before = with(before, "main", vec![running(3)]);
-    let (mut pod, observed) = rebooted(with_init("Always"), &before, true);
+    let has_records = true;
+    let (mut pod, observed) = rebooted(with_init("Always"), &before, has_records);
     pod.status = Some(status(&pod, &observed, None, at(10)));
     let initialized = caravel_pod::status::condition(&pod, "Initialized").unwrap();
     assert_eq!(initialized.status, "True");

@@ -4,13 +4,9 @@
 //!
 //! The tests build a pod's observed state, and compare the planned steps as text. Times are in
 //! seconds. In the step `start main 5/1`, 5 is the new restart count, and 1 is the number of
-//! consecutive restarts. The helpers come from the parent module:
-//!
-//! - `one(policy)` is a pod with that restart policy and the single container `main`.
-//! - `with(ready(), name, attempts)` is the state of a pod whose sandbox, volumes and image are
-//!   ready, and whose container `name` has made these attempts (runs).
-//! - `running(restarts)` is a running attempt. The first attempt has the ID `id0`.
-//! - `ended(restarts, consecutive restarts, exit code, start, end)` is an attempt that has exited.
+//! consecutive restarts. The helpers of the parent module build the pods, whose single container
+//! is `main`, and their attempts (runs). `running(n)` is the attempt after `n` restarts, and has
+//! the ID `id0` if it is the first.
 
 use std::path::Path;
 
@@ -26,7 +22,21 @@ fn planned(directory: &Path, pod: &Pod, last: Attempt, now: i64) -> String {
     shown(&plan(pod, &observed, at(now)))
 }
 
-fn checkpoint(directory: &Path) -> Checkpoint {
+/// The container's first attempt, which succeeded at second 1.
+fn succeeded() -> Attempt {
+    let (restart_count, consecutive_restarts, exit_code) = (0, 0, 0);
+    let (start, end) = (0, 1);
+    ended(restart_count, consecutive_restarts, exit_code, start, end)
+}
+
+/// The container's fifth attempt in a row, which was killed for lack of memory at second 1.
+fn fifth_crash() -> Attempt {
+    let (restart_count, consecutive_restarts, exit_code) = (4, 4, 137);
+    let (start, end) = (0, 1);
+    ended(restart_count, consecutive_restarts, exit_code, start, end)
+}
+
+fn checkpoint_in(directory: &Path) -> Checkpoint {
     std::fs::create_dir_all(directory.join("containers/main")).unwrap();
     Checkpoint::new(directory, "main", "id0")
 }
@@ -35,16 +45,17 @@ fn checkpoint(directory: &Path) -> Checkpoint {
 fn a_restarted_daemon_finishes_an_interrupted_stop() {
     let job = one("OnFailure");
     let deleted_pod = deleted(one("Always"), 30);
-    let exited = ended(0, 0, 0, 0, 1);
     // A stop of `id0` with a grace period of 30 s began at time 0. `restarts` is whether that stop
     // was meant to restart the container. An expected `stop` shows the remaining grace period,
     // which is at least 2 s.
     for (pod, restarts, last, now, expected) in [
-        (&job, true, exited.clone(), 5, "start main 1/1"),
-        (&job, false, exited, 5, "clean up"),
+        (&job, true, succeeded(), 5, "start main 1/1"),
+        (&job, false, succeeded(), 5, "clean up"),
         (&job, true, running(0), 10, "stop id0 20s (unhealthy)"),
         (&job, true, running(0), 99, "stop id0 2s (unhealthy)"),
+        // The clock was set back, which does not extend the grace period.
         (&job, true, running(0), -99, "stop id0 30s (unhealthy)"),
+        // The checkpoint is about an earlier attempt, so nothing is planned.
         (&job, true, running(1), 10, ""),
         (
             &deleted_pod,
@@ -55,7 +66,7 @@ fn a_restarted_daemon_finishes_an_interrupted_stop() {
         ),
     ] {
         let directory = tempfile::tempdir().unwrap();
-        checkpoint(directory.path()).begin_stop(&Stopping {
+        checkpoint_in(directory.path()).begin_stop(&Stopping {
             since: at(0),
             grace: 30,
             message: "unhealthy".into(),
@@ -69,11 +80,11 @@ fn a_restarted_daemon_finishes_an_interrupted_stop() {
 fn a_restarted_daemon_repeats_only_an_interrupted_hook() {
     let directory = tempfile::tempdir().unwrap();
     let steps = |last| planned(directory.path(), &one("Never"), last, 5);
-    let checkpoint = checkpoint(directory.path());
+    let checkpoint = checkpoint_in(directory.path());
     assert_eq!(steps(running(0)), "", "no checkpoint, so no hook");
     checkpoint.begin_hook();
     assert_eq!(steps(running(0)), "hook main");
-    assert_eq!(steps(ended(0, 0, 0, 0, 1)), "clean up");
+    assert_eq!(steps(succeeded()), "clean up");
     checkpoint.finish_hook();
     assert_eq!(steps(running(0)), "");
 }
@@ -108,7 +119,7 @@ fn a_new_image_or_new_resources_reset_a_back_off() {
             json!({"containers": [{"name": "main", "image": image, "resources": {"limits": {"memory": memory}}}]}),
         )
     };
-    let crashing = with(ready(), "main", vec![ended(4, 4, 137, 0, 1)]);
+    let crashing = with(ready(), "main", vec![fifth_crash()]);
     let mut unpullable = ready();
     let failed = ImageState::Failed {
         image: "a:1".into(),
@@ -120,9 +131,11 @@ fn a_new_image_or_new_resources_reset_a_back_off() {
     unpullable.images.insert("main".into(), failed);
     let old = sized("a:1", "1Gi").spec.unwrap();
     for (observed, image, memory, expected) in [
+        // The spec is unchanged, so the back-off of 80 s after the crash still applies.
         (&crashing, "a:1", "1Gi", "backing off main, again at 81"),
         (&crashing, "a:1", "2Gi", "start main 5/1"),
         (&crashing, "b:2", "1Gi", "image main IfNotPresent"),
+        // More memory does not help a failed pull, so that back-off stays.
         (&unpullable, "a:1", "2Gi", "again at 300"),
         (&unpullable, "b:2", "1Gi", "image main IfNotPresent"),
     ] {
@@ -135,7 +148,7 @@ fn a_new_image_or_new_resources_reset_a_back_off() {
 
 #[test]
 fn a_sandbox_is_unused_if_all_runs_were_in_an_earlier_sandbox() {
-    let finished = ended(0, 0, 0, 0, 1);
+    let finished = succeeded();
     let old = Attempt {
         is_from_old_sandbox: true,
         ..finished.clone()

@@ -56,9 +56,11 @@ mod tests {
         let tolerates = json!({"containers": [], "tolerations": [{"operator": "Exists"}]});
         let critical = json!({"containers": [], "priority": CRITICAL});
         let plain = json!({"containers": [{"name": "c"}]});
+        // Columns: the spec, memory pressure, disk pressure, and whether the pod is rejected.
         for (spec, memory, disk, rejected) in [
             (&plain, false, false, false),
             (&plain, true, false, true),
+            // Memory pressure keeps out only BestEffort pods that do not tolerate it.
             (&requests, true, false, false),
             (&tolerates, true, false, false),
             (&tolerates, false, true, true),

@@ -22,7 +22,7 @@ use crate::pod::paths::PodPaths;
 /// level, for the cgroup of all pods. That level is upstream's `allocatableMemory.available`.
 pub(super) fn node_levels(eviction: &Eviction) -> Levels {
     let (machine, paths) = (&*eviction.machine, &eviction.paths);
-    let mut levels = levels(machine, paths.kubelet_dir(), paths.data_dir());
+    let mut levels = machine_levels(machine, paths.kubelet_dir(), paths.data_dir());
     if eviction.reserved.has_memory() {
         let capacity = eviction
             .reserved
@@ -40,7 +40,7 @@ pub(super) fn node_levels(eviction: &Eviction) -> Levels {
     levels
 }
 
-fn levels(machine: &dyn MachineInfo, node_fs: &Path, image_fs: &Path) -> Levels {
+fn machine_levels(machine: &dyn MachineInfo, node_fs: &Path, image_fs: &Path) -> Levels {
     let mut levels = Levels::new();
     let mut put = |signal, amounts: Option<(i64, i64)>| {
         if let Some((available, capacity)) = amounts.filter(|(_, capacity)| *capacity > 0) {
@@ -80,18 +80,17 @@ pub(super) fn is_measured_by(paths: &PodPaths, signal: Signal, path: &Path) -> b
     device(path).is_some_and(|found| Some(found) == device(measured))
 }
 
-/// Measures every pod that has not terminated. A pod that is being deleted is included, because its grace period may be long.
+/// Measures every pod that has not terminated. A pod that is being deleted is included, because its
+/// grace period may be long.
 pub(super) async fn candidates(eviction: &Eviction, signal: Signal) -> Vec<Candidate> {
     let mut all = Vec::new();
     for view in eviction.pods.list() {
-        let Some(spec) = view
-            .pod
-            .spec
-            .as_ref()
-            .filter(|_| !status::is_terminal(&view.pod))
-        else {
+        let Some(spec) = &view.pod.spec else {
             continue;
         };
+        if status::is_terminal(&view.pod) {
+            continue;
+        }
         let stats = async || {
             eviction
                 .runtime
@@ -159,7 +158,7 @@ mod tests {
 
     #[test]
     fn this_machine_can_be_measured() {
-        let levels = levels(&LocalMachine, Path::new("/"), Path::new("/"));
+        let levels = machine_levels(&LocalMachine, Path::new("/"), Path::new("/"));
         for signal in [
             Signal::Memory,
             Signal::NodeFs,

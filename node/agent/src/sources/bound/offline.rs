@@ -83,12 +83,16 @@ mod tests {
         // and whether it may run.
         for (policy, host_network, started, (has_marker, has_containers, address), runs) in [
             ("Always", false, true, (true, true, own), true),
+            // A pod that always restarts cannot have finished, so it needs no container records.
             ("Always", false, true, (true, false, own), true),
+            // These pods have not started, have no marker, or have lost their address.
             ("Always", false, false, (true, true, own), false),
             ("Always", false, true, (false, true, own), false),
             ("Always", false, true, (true, true, other), false),
             ("Always", false, true, (true, true, None), false),
+            // A pod on the host network needs no address.
             ("Always", true, true, (true, true, None), true),
+            // A pod that can finish runs only while its containers are recorded.
             ("OnFailure", false, true, (true, true, own), true),
             ("OnFailure", false, true, (true, false, own), false),
             ("Never", true, true, (true, false, None), false),

@@ -5,6 +5,10 @@
 //! it, like the kubelet's pod worker. `BoundPods` sends the actor a `PodUpdate` with the resources that
 //! the node has allocated, which may differ from the spec in the API. A resize that does not fit
 //! waits in the queue `BoundPods::resizes`.
+//!
+//! For example, if a pod's CPU request is raised from 1 to 4 on a full node, `allocate` gives the
+//! actor the pod with 1 CPU, and queues the pod with 4. `retry_resizes` calls `allocate` again
+//! after each event, until the 4 CPUs fit.
 
 use std::sync::Arc;
 
@@ -27,15 +31,18 @@ impl BoundPods {
         current: &PodUpdate,
     ) -> PodUpdate {
         // A pod that node admission has refused uses no resources, so its resize needs no check.
-        let pending = (resources_differ(&current.pod, &desired) && !self.refused.contains(uid))
-            .then(|| self.why_pending(uid, &desired, &current.pod))
-            .flatten();
-        if let Some(pending) = pending.as_ref().filter(|new| {
-            current
-                .pending
-                .as_ref()
-                .is_none_or(|old| old.message != new.message)
-        }) {
+        let needs_admission =
+            resources_differ(&current.pod, &desired) && !self.refused.contains(uid);
+        let pending = if needs_admission {
+            self.why_pending(uid, &desired, &current.pod)
+        } else {
+            None
+        };
+        // Record an Event only if the resize has just become pending, or has another message now.
+        let old_message = current.pending.as_ref().map(|old| &old.message);
+        if let Some(pending) = &pending
+            && old_message != Some(&pending.message)
+        {
             let reason = format!("Resize{}", pending.reason);
             let message = format!("Pod resize {}: {}", pending.reason, pending.message);
             (self.inputs.node.events).pod(&desired, Kind::Warning, &reason, message);
@@ -61,6 +68,8 @@ impl BoundPods {
         let mut update = PodUpdate::new(desired.clone(), is_object_deleted);
         if may_be_resized(&desired) {
             let reported = as_reported(&desired);
+            // A resize was not complete at the restart. Start with the old resources, and leave
+            // the admission of the resize to `retry_resizes`.
             if resources_differ(&reported, &desired) {
                 update.pod = Arc::new(reported);
                 update.pending = Some(Pending::deferred("The node is starting".into()));
@@ -83,11 +92,10 @@ impl BoundPods {
             let Some(current) = current.filter(|update| !update.is_object_deleted) else {
                 continue;
             };
+            // `allocate` queues the resize again if it still does not fit.
             let update = self.allocate(&uid, desired, &current);
-            if let Some(actor) = self
-                .actors
-                .get(&uid)
-                .filter(|_| update.pending != current.pending)
+            if update.pending != current.pending
+                && let Some(actor) = self.actors.get(&uid)
             {
                 actor.send_replace(update);
             }
@@ -106,7 +114,10 @@ impl BoundPods {
 }
 
 fn resources_differ(a: &Pod, b: &Pod) -> bool {
-    (a.spec.as_ref().zip(b.spec.as_ref())).is_some_and(|(a, b)| is_resized(a, b))
+    match (&a.spec, &b.spec) {
+        (Some(a), Some(b)) => is_resized(a, b),
+        _ => false,
+    }
 }
 
 /// Returns a copy of `pod` with the resources of `other`.

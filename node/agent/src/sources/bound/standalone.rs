@@ -32,7 +32,8 @@ enum Waiting {
     Refused(Refusal),
 }
 
-/// Returns the pod network that an earlier run saved. It is `None` with CNI plugins, whose network needs an API server.
+/// Returns the pod network that an earlier run saved. It is `None` with CNI plugins, whose network
+/// needs an API server.
 pub(crate) fn saved_network(config: &NodeConfig) -> Option<SavedNetwork> {
     let saved = caravel_host::blocking(|| SavedNetwork::load(&config.data_dir));
     saved.filter(|_| !config.network().has_plugin_network())
@@ -57,11 +58,12 @@ impl BoundPods {
         let mut network = self.inputs.network.clone();
         while self.inputs.connectivity.is_standalone() {
             // Stop the static pods whose manifests are gone, and start the others.
-            for (uid, pod) in self.stop_removed_static_pods().pods {
-                if !self.actors.contains_key(&uid)
-                    && !self.has_terminating_predecessor(&pod)
-                    && let Err(reason) = self.start_standalone(&pod, saved).await
-                {
+            let remaining = self.stop_removed_static_pods();
+            for (uid, pod) in remaining.pods {
+                if self.actors.contains_key(&uid) || self.has_terminating_predecessor(&pod) {
+                    continue;
+                }
+                if let Err(reason) = self.start_standalone(&pod, saved).await {
                     tracing::info!(
                         pod = pod.metadata.name,
                         reason = reason.to_string(),
@@ -84,13 +86,13 @@ impl BoundPods {
         saved: Option<&SavedNetwork>,
     ) -> Result<(), Waiting> {
         let uid = pod.metadata.uid();
-        let policy = pod
+        let restart_policy = pod
             .spec
             .as_ref()
             .and_then(|spec| spec.restart_policy.as_deref());
         // The pod has left an IP address or directories on this node (`leftovers`), but the runtime
         // no longer has its containers. So the pod may have run to completion.
-        if policy != Some("Always")
+        if restart_policy != Some("Always")
             && self.leftovers.contains_key(uid)
             && !self.containers.contains_key(uid)
         {
@@ -111,11 +113,9 @@ impl BoundPods {
             return Err(Waiting::Refused(refusal));
         }
         let is_object_deleted = false;
-        self.start_actor(
-            uid.to_owned(),
-            PodUpdate::new(Arc::new(pod), is_object_deleted),
-            None,
-        );
+        let update = PodUpdate::new(Arc::new(pod), is_object_deleted);
+        let no_refusal = None;
+        self.start_actor(uid.to_owned(), update, no_refusal);
         Ok(())
     }
 }

@@ -59,7 +59,9 @@ impl BoundPods {
         for (uid, actor) in &self.actors {
             if is_static(uid) && !wanted.pods.contains_key(uid) {
                 actor.send_if_modified(|update| {
-                    !std::mem::replace(&mut update.is_object_deleted, true)
+                    let was_deleted = update.is_object_deleted;
+                    update.is_object_deleted = true;
+                    !was_deleted
                 });
             }
         }

@@ -95,12 +95,12 @@ impl MirrorPods {
                 // A conflict means that a pod of that name is being deleted, or that the watch has not delivered the new mirror yet.
                 if code(&error) != Some(409) {
                     let name = pod.metadata.name();
-                    let message = format!(
+                    let warning = format!(
                         "the static pod {name} has no mirror pod: {}",
                         message(&error)
                     );
                     self.events
-                        .node(node, Kind::Warning, "FailedCreateMirrorPod", message);
+                        .node(node, Kind::Warning, "FailedCreateMirrorPod", warning);
                 }
             }
         }

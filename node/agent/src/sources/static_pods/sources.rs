@@ -1,4 +1,8 @@
 //! Polls the manifests of static pods. If a manifest cannot be read, its pods stay as they were.
+//!
+//! Every 3 s, [`ManifestReader::run`] reads the files in the manifest directory, and every 20 s it
+//! also fetches the manifest URL. Each file, and the URL, is a *source*. The pods of all sources
+//! are merged into the `DesiredPods` that the node runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -98,30 +102,43 @@ impl ManifestReader {
         loop {
             // The supervisor reports a stall if this guard is held for too long.
             let stall_guard = caravel_supervisor::busy();
-            let listed = directory.clone();
-            let mut found = match spawn_blocking(move || files(&listed)).await {
+            let owned_directory = directory.clone();
+            let mut contents = match spawn_blocking(move || read_files(&owned_directory)).await {
                 Ok(files) => {
                     is_directory_read = true;
+                    // Forget the files that were deleted, which removes their pods.
                     sources.retain(|name, _| name == URL || files.contains_key(name));
                     files
                 }
-                Err(error) => [(directory.display().to_string(), Err(error.into()))].into(),
+                // Keep the known files, and report the directory as a source that has failed.
+                Err(error) => {
+                    let name = directory.display().to_string();
+                    BTreeMap::from([(name, Err(error.into()))])
+                }
             };
-            if let Some(url) = url.as_ref().filter(|_| Instant::now() >= url_due) {
-                found.insert(URL.to_owned(), caravel_host::offload(fetch(url)).await);
+            if let Some(url) = url
+                && Instant::now() >= url_due
+            {
+                contents.insert(URL.to_owned(), caravel_host::offload(fetch(url)).await);
                 url_due = Instant::now() + URL_EVERY;
             }
-            for (name, content) in found {
-                self.update(sources.entry(name.clone()).or_default(), &name, content);
+            for (name, content) in contents {
+                let source = sources.entry(name.clone()).or_default();
+                self.update(source, &name, content);
             }
-            let desired = all(&sources, is_directory_read);
-            self.desired
-                .send_if_modified(|known| std::mem::replace(known, desired) != *known);
+            let desired = merge(&sources, is_directory_read);
+            self.desired.send_if_modified(|published| {
+                let has_changed = *published != desired;
+                *published = desired;
+                has_changed
+            });
             drop(stall_guard);
             sleep(FILES_EVERY).await;
         }
     }
 
+    /// Decodes a source's content if it has changed. An error raises a warning, and leaves the
+    /// source's pods as they are.
     fn update(&self, source: &mut Source, name: &str, content: Content) {
         let seen = Some(match &content {
             Ok(bytes) => bytes.clone(),
@@ -163,23 +180,27 @@ impl ManifestReader {
 /// first wins.
 ///
 /// A missing pod does not count as removed until its directory or URL has been read.
-fn all(sources: &BTreeMap<String, Source>, is_directory_read: bool) -> DesiredPods {
+fn merge(sources: &BTreeMap<String, Source>, is_directory_read: bool) -> DesiredPods {
     let mut names = BTreeSet::new();
     let pods = sources
         .values()
         .flat_map(|source| source.pods.iter().flatten());
-    let pods = pods.filter(|pod| names.insert((&pod.metadata.namespace, &pod.metadata.name)));
+    let mut by_uid = BTreeMap::new();
+    for pod in pods {
+        let is_new_name = names.insert((&pod.metadata.namespace, &pod.metadata.name));
+        if is_new_name && let Some(uid) = &pod.metadata.uid {
+            by_uid.insert(uid.clone(), pod.clone());
+        }
+    }
     DesiredPods {
-        pods: pods
-            .filter_map(|pod| Some((pod.metadata.uid.clone()?, pod.clone())))
-            .collect(),
+        pods: by_uid,
         is_directory_read,
         is_url_read: sources.get(URL).is_none_or(|url| url.pods.is_some()),
     }
 }
 
 /// Reads the manifest files, by path. Hidden files and editors' backups are skipped.
-fn files(directory: &Path) -> io::Result<BTreeMap<String, Content>> {
+fn read_files(directory: &Path) -> io::Result<BTreeMap<String, Content>> {
     let entries = match std::fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
         entries => entries?,
@@ -199,7 +220,7 @@ fn files(directory: &Path) -> io::Result<BTreeMap<String, Content>> {
             .and_then(|file| file.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes));
         let content = read
             .map_err(ManifestError::File)
-            .and_then(|_| bounded(bytes));
+            .and_then(|_| check_size(bytes));
         found.insert(path.display().to_string(), content);
     }
     Ok(found)
@@ -214,12 +235,12 @@ async fn fetch(url: &url::Url) -> Content {
     let (mut response, mut bytes) = (response.error_for_status()?, Vec::new());
     while let Some(chunk) = response.chunk().await? {
         bytes.extend_from_slice(&chunk);
-        bytes = bounded(bytes)?;
+        bytes = check_size(bytes)?;
     }
     Ok(bytes)
 }
 
-fn bounded(bytes: Vec<u8>) -> Content {
+fn check_size(bytes: Vec<u8>) -> Content {
     match bytes.len() {
         0..=MAX_BYTES => Ok(bytes),
         _ => Err(ManifestError::TooLong),

@@ -1,13 +1,10 @@
-//! Checks a running pod's PersistentVolumeClaims and NFS volumes. It warns when a volume is full,
-//! exceeds its claim's size, cannot be read, or is mounted without a *guarantee* that its mount
-//! options request, such as `nosuid` or file locking.
+//! Checks a running pod's PersistentVolumeClaims and NFS volumes every 10 s. For each volume,
+//! `Monitor::check` finds the first of these problems, and `Monitor::run` reports it in an Event:
 //!
-//! A local-path volume without a quota reports its whole disk's statistics, so its usage is
-//! *counted* by walking its files. The monitor never evicts a pod, because a replacement pod would
-//! get the same volume.
-//!
-//! A *shared* volume is on a network file system that the node mounts itself, without a CSI driver.
-//! If a container's mount of such a volume has gone stale, the container is restarted.
+//! 1. The node or a container cannot read the volume.
+//! 2. The volume is full, or exceeds its claim's size. The pod is not evicted, because a
+//!    replacement pod would get the same volume.
+//! 3. The mount lacks something that its options request, such as `nosuid` or file locking.
 //!
 //! Calls that could hang on a volume run on their own thread, through `detached`. That function
 //! yields `None` while an earlier call for the same path is still running.
@@ -36,7 +33,8 @@ const PERIOD: Duration = Duration::from_secs(10);
 const NOT_RESPONDING: &str = "VolumeNotResponding";
 /// The minimum time between two counts of a volume's files.
 const COUNT_PERIOD: Duration = Duration::from_secs(30);
-/// Counting may take at most `1 / COUNT_SHARE` of the time, so a slow count is repeated less often.
+/// Counting may take at most `1 / COUNT_SHARE` of the time. For example, a count that takes 2 s is
+/// repeated 100 s after it began.
 const COUNT_SHARE: u32 = 50;
 /// Only one volume on the node is counted at a time. A count that takes longer than this continues,
 /// but no longer delays the counts of other volumes.
@@ -64,12 +62,20 @@ pub(super) async fn watch(storage: &StorageMonitor, pod: &Pod, lost: &mpsc::Send
             previously_lost: PreviouslyLost::default(),
             checked_device: None,
             missing_guarantees: None,
-            counted: None,
+            last_count: None,
             next_count: Instant::now(),
         };
         monitor.run()
     });
     futures::future::join_all(each).await;
+}
+
+/// The usage of a local-path volume without a quota. The kernel reports the whole disk's statistics
+/// for such a volume, so its usage is counted by walking its files.
+struct Count {
+    path: PathBuf,
+    size_bytes: u64,
+    used_bytes: u64,
 }
 
 struct Monitor<'a> {
@@ -83,27 +89,31 @@ struct Monitor<'a> {
     checked_device: Option<u64>,
     /// The guarantees that this mount lacks, as a phrase for the Event.
     missing_guarantees: Option<String>,
-    /// The result of the last count: the volume's path, the claim's size, and the bytes used.
-    counted: Option<(PathBuf, u64, u64)>,
+    last_count: Option<Count>,
     next_count: Instant,
 }
 
 impl Monitor<'_> {
-    async fn run(mut self) -> Option<()> {
+    /// Checks one volume until the pod has terminated.
+    async fn run(mut self) {
         let mut reported: Option<(Problem, Instant)> = None;
         loop {
             sleep(PERIOD).await;
-            let view = self.storage.pods.by_uid(self.pod.metadata.uid.as_ref()?);
-            // `cleaned` means that the pod's volumes have been released, and `runs` that one of its
-            // containers is running or starting.
-            let view =
-                view.filter(|view| caravel_pod::status::is_active(&view.pod) && !view.cleaned)?;
+            let Some(uid) = &self.pod.metadata.uid else {
+                return;
+            };
+            let Some(view) = self.storage.pods.by_uid(uid) else {
+                return;
+            };
+            // `cleaned` means that the pod's volumes have been released.
+            if !caravel_pod::status::is_active(&view.pod) || view.cleaned {
+                return;
+            }
+            // `runs` means that one of the pod's containers is running or starting.
             let is_unmounting = view.pod.metadata.deletion_timestamp.is_some() && !view.runs;
-            let Some(path) = view
-                .volumes
-                .get(&self.volume.name)
-                .filter(|_| !is_unmounting)
-            else {
+            let path = view.volumes.get(&self.volume.name);
+            // Skip a volume that is not set up yet, or is about to be unmounted.
+            let Some(path) = path.filter(|_| !is_unmounting) else {
                 continue;
             };
             let Some((reason, what)) = Box::pin(self.check(&view, path)).await else {
@@ -112,8 +122,9 @@ impl Monitor<'_> {
             };
             // A problem is new if its reason has changed. The text is compared only for
             // `NOT_RESPONDING`, because the other texts contain amounts that keep changing.
-            let is_new =
-                |last: &Problem| last.0 != reason || reason == NOT_RESPONDING && last.1 != what;
+            let is_new = |(last_reason, last_what): &Problem| {
+                *last_reason != reason || (reason == NOT_RESPONDING && *last_what != what)
+            };
             if reported
                 .as_ref()
                 .is_none_or(|(last, at)| is_new(last) || at.elapsed() > EVENT_REPEAT_PERIOD)
@@ -130,8 +141,8 @@ impl Monitor<'_> {
         let (containers, mounts) = mounts::of_volume(runtime, view, &self.volume.name).await;
         let health = self.read(path, mounts).await;
         let states = Vec::from_iter(containers.into_iter().zip(health.mounts));
-        // A restart helps only with a shared volume, because the node cannot remount any other
-        // kind.
+        // Restart the containers whose mounts are stale. That helps only on a network file system
+        // that the node mounts itself (`shared`), because the node cannot remount any other kind.
         if shared::is_target(path) {
             // These containers' mounts were stale in both this check and the previous check.
             for holder in self.previously_lost.confirm(&states) {
@@ -141,6 +152,7 @@ impl Monitor<'_> {
         }
         let space = match health.space {
             Ok(space) => Some(space),
+            // A volume that is not a directory has no free space to check.
             Err(error) if error.kind() == ErrorKind::NotADirectory => None,
             Err(error) if error.kind() == ErrorKind::TimedOut => {
                 let what = "does not respond: check its server or disk";
@@ -153,6 +165,7 @@ impl Monitor<'_> {
             return Some((NOT_RESPONDING, what));
         }
         let space = space?;
+        // The options are compared once for each mount, which its device number identifies.
         if self.checked_device != Some(space.device) {
             self.check_mount_options(path, space.device).await;
         }
@@ -163,11 +176,11 @@ impl Monitor<'_> {
             self.next_count = Instant::now() + COUNT_PERIOD;
             self.count(path, &space).await;
         }
-        problem(
-            &space,
-            self.counted.as_ref().map(|counted| (counted.1, counted.2)),
-        )
-        .or_else(|| {
+        let counted = self
+            .last_count
+            .as_ref()
+            .map(|count| (count.size_bytes, count.used_bytes));
+        problem(&space, counted).or_else(|| {
             let what = format!("is mounted without {}", self.missing_guarantees.as_ref()?);
             Some(("VolumeGuaranteeMissing", what))
         })
@@ -202,12 +215,17 @@ impl Monitor<'_> {
 
     /// Compares the actual mount with the volume's mount options. If the comparison cannot be made,
     /// the next check tries again.
-    async fn check_mount_options(&mut self, path: &Path, device: u64) -> Option<()> {
+    async fn check_mount_options(&mut self, path: &Path, device: u64) {
         let mounter = self.storage.mounter.clone();
         let target = path.to_owned();
         let entry = detached(Operation::Check, path, move || mounter.entry(&target));
-        if let Some(mount) = timeout(probe::TIMEOUT, entry).await.ok()?? {
-            let volume = self.bound_volume().await.ok()?;
+        let Ok(Some(mount_if_any)) = timeout(probe::TIMEOUT, entry).await else {
+            return;
+        };
+        if let Some(mount) = mount_if_any {
+            let Ok(volume) = self.bound_volume().await else {
+                return;
+            };
             let spec = volume.and_then(|volume| volume.spec.clone());
             let spec = spec.unwrap_or_default();
             // A CSI driver interprets the options by itself, so they are not checked.
@@ -217,14 +235,17 @@ impl Monitor<'_> {
                 missing_guarantees(&mount, &options).filter(|_| is_mounted_by_node);
         }
         self.checked_device = Some(device);
-        Some(())
     }
 
-    async fn count(&mut self, path: &Path, disk: &Space) -> Option<()> {
-        let size = self.local_path_size().await?;
+    /// Counts the usage of a local-path volume that has no quota, and stores it in `last_count`.
+    /// `disk` has the statistics that the kernel reports for the volume's path.
+    async fn count(&mut self, path: &Path, disk: &Space) {
+        let Some(size) = self.local_path_size().await else {
+            return;
+        };
         // With a quota, the kernel reports the volume's own size and usage, so no count is needed.
         if disk.bytes.total.abs_diff(size) < FULL_MARGIN_BYTES {
-            return None;
+            return;
         }
         let permit = self.storage.counting.acquire().await;
         let (began, directory) = (Instant::now(), path.to_owned());
@@ -235,17 +256,24 @@ impl Monitor<'_> {
         let finished_in_time = timeout(MAX_EXCLUSIVE_COUNT, &mut counting).await;
         drop(permit);
         let used = match finished_in_time {
-            Ok(used) => used?,
-            Err(_) => counting.await?,
+            Ok(used) => used,
+            Err(_) => counting.await,
+        };
+        let Some(used) = used else {
+            return;
         };
         self.next_count = self.next_count.max(began + began.elapsed() * COUNT_SHARE);
         let available = size.saturating_sub(used.bytes).min(disk.bytes.available);
         let bytes = [size, available, used.bytes];
         let inodes = [disk.inodes.total, disk.inodes.available, used.inodes];
-        // Publish the result for the node's volume statistics.
+        // Publish the result for the node's volume statistics. Each array is
+        // `[total, available, used]`.
         (self.storage.pods).report_volume(path, Some([Some(bytes), Some(inodes)]));
-        self.counted = Some((path.to_owned(), size, used.bytes));
-        Some(())
+        self.last_count = Some(Count {
+            path: path.to_owned(),
+            size_bytes: size,
+            used_bytes: used.bytes,
+        });
     }
 
     /// Reads the PersistentVolume that the volume's claim is bound to. Returns `None` for a volume without a claim.
@@ -262,17 +290,21 @@ impl Monitor<'_> {
             .and_then(|claimed| claimed.volume))
     }
 
+    /// Returns the volume's size in bytes, or `None` if the local-path provisioner did not make it.
     async fn local_path_size(&self) -> Option<u64> {
-        let volume = self.bound_volume().await.ok()??;
-        annotation(&volume.metadata, PROVISIONED_BY)
-            .filter(|provisioner| *provisioner == LOCAL_PATH)?;
+        let Ok(Some(volume)) = self.bound_volume().await else {
+            return None;
+        };
+        if annotation(&volume.metadata, PROVISIONED_BY) != Some(LOCAL_PATH) {
+            return None;
+        }
         Some(caravel_api::storage::volume_bytes(&volume))
     }
 }
 
 impl Drop for Monitor<'_> {
     fn drop(&mut self) {
-        if let Some((path, ..)) = &self.counted {
+        if let Some(Count { path, .. }) = &self.last_count {
             self.storage.pods.report_volume(path, None);
         }
     }
@@ -282,6 +314,7 @@ impl Drop for Monitor<'_> {
 /// claim's size and the bytes used.
 fn problem(space: &Space, counted: Option<(u64, u64)>) -> Option<Problem> {
     let text = |bytes: u64| Quantity::from_bytes(bytes.try_into().unwrap_or(i64::MAX)).canonical();
+    // The margin is at most 1% of the total, so that a tiny volume is not always full.
     let is_full = |amounts: Amounts, reserve: u64| {
         !space.read_only
             && amounts.total > 0

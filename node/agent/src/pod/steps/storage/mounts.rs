@@ -104,6 +104,7 @@ mod tests {
 
     #[test]
     fn a_container_is_reported_at_once_and_restarted_after_two_checks() {
+        const EIO: i32 = 5;
         let mut previously_lost = PreviouslyLost::default();
         // The rows are consecutive checks. Each has the container's ID, the state of its mount, and
         // whether the container is restarted.
@@ -113,8 +114,8 @@ mod tests {
             ("1", Lost, false),
             ("1", Lost, true),
             ("2", Lost, false),
-            ("2", Failing(5), false),
-            ("2", Failing(5), false),
+            ("2", Failing(EIO), false),
+            ("2", Failing(EIO), false),
         ] {
             let holder = ContainerRef {
                 name: "main".into(),
