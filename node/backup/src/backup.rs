@@ -1,11 +1,16 @@
 //! Makes sure that a volume has a current backup that can be restored, and removes its old backups.
 //!
-//! The steps are: save a snapshot, check the repository, remove old snapshots. Nothing is removed
-//! unless a check has shown that a remaining backup has all its data.
-//!
 //! A *backup* is a restic snapshot that is known to capture the volume at a single instant. Any
-//! other snapshot is a *draft*, which is left over from making a backup. A *survey* is a scan of
-//! the volume's metadata, and its *fingerprint* is a hash that changes whenever a file does.
+//! other snapshot is a *draft*, which is left over from making a backup.
+//!
+//! `Run::back_up` takes these steps:
+//!
+//! 1. `save_and_check` saves a snapshot, unless the volume is unchanged since a backup. It then
+//!    checks the repository, and repairs it if necessary.
+//! 2. If the repository was full, `remove_old` makes room, and step 1 is repeated.
+//! 3. If step 1 failed and the repository was damaged, step 1 is repeated with every file read.
+//! 4. `remove_old` applies the retention policy. It removes no backup unless a check has shown that
+//!    a remaining backup has all its data.
 
 use std::time::Duration;
 
@@ -104,7 +109,8 @@ impl Run<'_> {
         let mut result = self.save_and_check(survey, files);
         // If the repository is full, remove old backups and try once more.
         if is_out_of_space(&result) {
-            if !self.remove_old(&result).unwrap_or(false) {
+            let has_made_room = self.remove_old(&result).unwrap_or(false);
+            if !has_made_room {
                 return result;
             }
             result = self.save_and_check(capture::survey(self.context)?, files);
@@ -113,7 +119,8 @@ impl Run<'_> {
         // failed because the parent snapshot refers to lost data. Saving every file again uploads
         // the lost data anew.
         let may_lack_data = matches!(result, Err(JobError::Incomplete | JobError::Program { .. }));
-        if may_lack_data && !is_out_of_space(&result) && self.health.is_some() && self.was_damaged {
+        let has_found_damage = self.health.is_some() && self.was_damaged;
+        if may_lack_data && !is_out_of_space(&result) && has_found_damage {
             result = self.save_and_check(capture::survey(self.context)?, Files::All);
         }
         if self.health.is_some_and(|health| !health.is_intact) {
@@ -127,55 +134,71 @@ impl Run<'_> {
         result
     }
 
-    /// Returns a complete backup of the surveyed state. A new snapshot is saved unless such a
-    /// backup already exists.
+    /// Returns a complete backup of the volume. `survey` is a scan of the volume's metadata, whose
+    /// fingerprint changes whenever a file does. A backup with that fingerprint is reused.
     fn save_and_check(&mut self, survey: Survey, files: Files) -> Result<Backup, JobError> {
         let restic = self.restic;
         self.health = None;
         let existing = snapshot::with_fingerprint(&self.snapshots, survey.fingerprint(), &[]);
+        // The volume has not changed since that backup, so only the check is needed.
         if let (Some(backup), Files::Changed) = (existing, files) {
             let read_data = self.settings.read_data.take();
-            self.record(check_and_repair(restic, read_data)?);
+            self.record_check(check_and_repair(restic, read_data)?);
             return self.require_data(backup);
         }
         let saved = match self.save(survey, files) {
+            // The lock may be left over from an interrupted job. Remove stale locks, and retry.
             Err(error) if error.is_locked() => {
                 restic.unlock()?;
                 self.save(capture::survey(self.context)?, files)
             }
             saved => saved,
         };
+        // If the save stopped making progress, give up without checking the repository.
         if let Err(error @ JobError::Stalled(_)) = saved {
             return Err(error);
         }
         // Check even after a failed attempt, because the cause may be damage or a lack of space.
-        let read_data = self.settings.read_data.take_if(|_| saved.is_ok());
-        let checked = in_parallel(
+        let read_data = if saved.is_ok() {
+            self.settings.read_data.take()
+        } else {
+            None
+        };
+        let (checked, listed) = in_parallel(
             || check_and_repair(restic, read_data),
             || restic.snapshots(),
         );
-        let earlier = match checked {
-            (Ok(health), Ok(snapshots)) => {
-                self.record(health);
-                std::mem::replace(&mut self.snapshots, snapshots)
-            }
+        let (health, snapshots) = match (checked, listed) {
+            (Ok(health), Ok(snapshots)) => (health, snapshots),
+            // Damage is reported even if the save failed too. Otherwise the save's error wins.
             (Err(error), _) if error.is_damage() => return Err(error),
-            (Err(error), _) | (_, Err(error)) => return saved.and(Err(error)),
+            (Err(error), _) | (_, Err(error)) => {
+                return match saved {
+                    Err(save_error) => Err(save_error),
+                    Ok(_) => Err(error),
+                };
+            }
         };
-        // Find the new backup: it has the saved fingerprint, and is not among the `earlier` ones.
-        let backup = snapshot::with_fingerprint(&self.snapshots, &saved?, &earlier);
+        self.record_check(health);
+        let before_save = std::mem::replace(&mut self.snapshots, snapshots);
+        let fingerprint = saved?;
+        // The new backup has the saved fingerprint, and was not listed before the save.
+        let backup = snapshot::with_fingerprint(&self.snapshots, &fingerprint, &before_save);
         let backup = backup.ok_or(JobError::NotListed)?;
         let id = backup.id.clone();
-        self.require_data(backup).inspect_err(|error| {
-            if matches!(error, JobError::Incomplete) {
-                self.rejected.push(id);
-            }
-        })
+        let result = self.require_data(backup);
+        if matches!(result, Err(JobError::Incomplete)) {
+            self.rejected.push(id);
+        }
+        result
     }
 
     /// Saves a snapshot, and returns the fingerprint of the state that was saved.
     fn save(&mut self, survey: Survey, files: Files) -> Result<String, JobError> {
-        let parent = self.newest().filter(|_| files == Files::Changed);
+        let parent = match files {
+            Files::Changed => self.newest(),
+            Files::All => None,
+        };
         let max_pause = self.settings.max_pause;
         let captured = capture::save(self.context, self.restic, survey, parent, max_pause)?;
         self.has_saved = true;
@@ -185,8 +208,7 @@ impl Run<'_> {
         Ok(captured.fingerprint)
     }
 
-    /// Records the result of a check of the repository.
-    fn record(&mut self, health: Health) {
+    fn record_check(&mut self, health: Health) {
         self.was_damaged |= health.was_repaired || !health.is_intact;
         self.health = Some(health);
     }
@@ -203,6 +225,7 @@ impl Run<'_> {
     /// Applies the retention policy, even after a failed backup. Returns whether it removed a
     /// snapshot.
     fn remove_old(&mut self, result: &Result<Backup, JobError>) -> Result<bool, JobError> {
+        // Remove nothing from a repository that was not checked after its last change.
         let Some(health) = self.health else {
             return Ok(false);
         };
@@ -212,13 +235,17 @@ impl Run<'_> {
         // Find a backup that is known to have all its data. If even the newest one lacks data, only
         // the rejected snapshots may be removed.
         let restorable = match (result, self.newest().and_then(Snapshot::backup)) {
+            // This run's backup has passed `require_data`.
             (Ok(backup), _) => Some(backup.clone()),
+            // This run has failed, so the newest existing backup is tested instead.
             (Err(_), Some(newest)) => match self.require_data(newest) {
                 Err(JobError::Incomplete) if !rejected.is_empty() => {
                     let ids = Vec::from_iter(rejected.iter().map(String::as_str));
-                    return self.restic.forget(&ids).map(|()| true);
+                    self.restic.forget(&ids)?;
+                    return Ok(true);
                 }
-                newest => Some(newest?),
+                Err(error) => return Err(error),
+                Ok(backup) => Some(backup),
             },
             (Err(_), None) => None,
         };
@@ -226,7 +253,10 @@ impl Run<'_> {
         let mut expired = snapshot::expired(&self.snapshots, volume, self.settings.retention);
         // Always keep the restorable backup. If a clock was set back, that backup may look old
         // enough to expire.
-        expired.retain(|snapshot| snapshot.backup() != restorable || restorable.is_none());
+        if restorable.is_some() {
+            expired.retain(|snapshot| snapshot.backup() != restorable);
+        }
+        // After a successful run, a few drafts can wait for the next removal (see `MAX_DRAFTS`).
         let has_only_drafts = expired.iter().all(|snapshot| snapshot.backup().is_none());
         let can_wait = has_only_drafts && expired.len() <= MAX_DRAFTS && health.is_intact;
         if can_wait && result.is_ok() && rejected.is_empty() {
@@ -236,6 +266,7 @@ impl Run<'_> {
         let ids = Vec::from_iter(ids.chain(rejected.iter().map(String::as_str)));
         self.context.control.set_progress("removing old backups");
         if result.as_ref().is_err_and(JobError::is_full) {
+            // This runs even without IDs, because it also frees the data of interrupted commands.
             self.restic.forget_without_space(&ids)?;
         } else if !ids.is_empty() {
             self.restic.forget(&ids)?;

@@ -1,9 +1,13 @@
-//! Restores a volume from a backup, and moves a volume between nodes. In a move, the *source* node
-//! exports the volume as a tar archive, and the *target* node imports it. Both a restore and an
-//! import create a new directory for the volume.
+//! Restores a volume from a backup, and moves a volume from a *source* node to a *target* node.
+//! The control plane requests a move as a series of jobs:
 //!
-//! The new directory gets its final name only after it is verified and flushed. A directory with
-//! that name may be in use, and is never written again.
+//! 1. `check_source` and `check_target` test that the move is possible.
+//! 2. `checksum_of_source` waits until the pods have stopped, and computes the volume's checksum.
+//! 3. `export` writes a tar archive on the source, which `import` extracts on the target.
+//!
+//! Both `restore` and `import` call `create` for the volume's new directory. That function fills a
+//! [`ScratchDirectory`], verifies it, and only then gives it its final name. A directory with that
+//! name may be in use, and is never written again.
 //!
 //! A job that has only a size to report returns `Outcome::Checked`.
 
@@ -41,7 +45,8 @@ pub(crate) fn restore(
     create(
         context,
         backup.bytes,
-        |target| restic.restore(&backup, target, Cache::Shared),
+        |directory| restic.restore(&backup, directory, Cache::Shared),
+        // restic verifies the files as part of the restore.
         |_| Ok(()),
     )
 }
@@ -125,8 +130,8 @@ pub(crate) fn import(
     expected: &str,
     bytes: u64,
 ) -> Result<Outcome, JobError> {
-    let extract = |target: &Path| {
-        let mut command = tar(context, Mount::Writable(target))?;
+    let extract = |directory: &Path| {
+        let mut command = tar(context, Mount::Writable(directory))?;
         command
             .args([
                 "--extract",
@@ -151,8 +156,11 @@ pub(crate) fn import(
         })
     };
     create(context, bytes, extract, |copy| {
-        let is_equal = checksum(copy, context.control, "verifying the copy")? == expected;
-        is_equal.then_some(()).ok_or(JobError::Mismatch)
+        let actual = checksum(copy, context.control, "verifying the copy")?;
+        if actual != expected {
+            return Err(JobError::Mismatch);
+        }
+        Ok(())
     })
 }
 
@@ -208,12 +216,13 @@ fn check_space(context: &Context<'_>, needed: u64) -> Result<(), JobError> {
         .f_bavail
         .saturating_mul(space.f_frsize)
         .saturating_sub(reserve);
-    (needed <= free)
-        .then_some(())
-        .ok_or(JobError::NoSpace { needed, free })
+    if needed > free {
+        return Err(JobError::NoSpace { needed, free });
+    }
+    Ok(())
 }
 
-/// The temporary directory `VOLUME.scratch`, in which a copy is built. It is deleted on drop unless
+/// The temporary directory `VOLUME.partial`, in which a copy is built. It is deleted on drop unless
 /// it has been renamed.
 pub(crate) struct ScratchDirectory<'a> {
     context: &'a Context<'a>,
@@ -230,11 +239,11 @@ impl<'a> ScratchDirectory<'a> {
         })
     }
 
-    /// Creates the directory, calls `fill` on it, flushes it, and returns its path.
+    /// Creates the directory, calls `write_content` on it, flushes it, and returns its path.
     pub fn fill(
         &self,
         bytes: u64,
-        fill: impl FnOnce(&Path) -> Result<(), JobError>,
+        write_content: impl FnOnce(&Path) -> Result<(), JobError>,
     ) -> Result<PathBuf, JobError> {
         let volume = self.context.volume;
         self.discard().map_err(io("remove an interrupted copy"))?;
@@ -246,25 +255,14 @@ impl<'a> ScratchDirectory<'a> {
         // A source volume without a quota may have outgrown its capacity. Its data would not fit
         // into a quota, so the directory is then filled without one.
         let limit = (bytes <= volume.capacity).then_some(volume.capacity);
-        let target = local_path::make(&self.root, &self.name, limit, &KernelMounter)
+        let path = local_path::make(&self.root, &self.name, limit, &KernelMounter)
             .map_err(io("create the copy"))?
             .path;
-        let directory = File::open(&target).map_err(io("open the copy"))?;
-        // An extended attribute records the directory's quota project. `fill` overwrites the
-        // attribute with the source's value, so save the new directory's value and put it back
-        // afterwards.
-        let project = xattr::get(&target, QUOTA_ATTRIBUTE).unwrap_or_default();
-        let filled = fill(&target);
-        match project {
-            Some(project) => {
-                xattr::set(&target, QUOTA_ATTRIBUTE, &project).map_err(io("record the quota"))?
-            }
-            None => drop(xattr::remove(&target, QUOTA_ATTRIBUTE)),
-        }
-        filled?;
+        let opened = File::open(&path).map_err(io("open the copy"))?;
+        keeping_quota_project(&path, write_content)?;
         self.context.control.set_progress("flushing the copy");
-        rustix::fs::syncfs(directory).map_err(io("flush the copy"))?;
-        Ok(target)
+        rustix::fs::syncfs(opened).map_err(io("flush the copy"))?;
+        Ok(path)
     }
 
     /// Deletes the directory. `retire` renames it for deletion and `purge` deletes what was
@@ -284,6 +282,26 @@ impl Drop for ScratchDirectory<'_> {
     }
 }
 
+/// Calls `write_content` on `path`. An extended attribute records the directory's quota project,
+/// and copying overwrites it with the source's value. So the attribute is saved first and put back
+/// afterwards, even if `write_content` fails.
+fn keeping_quota_project(
+    path: &Path,
+    write_content: impl FnOnce(&Path) -> Result<(), JobError>,
+) -> Result<(), JobError> {
+    let project = xattr::get(path, QUOTA_ATTRIBUTE).unwrap_or_default();
+    let written = write_content(path);
+    match project {
+        Some(project) => {
+            xattr::set(path, QUOTA_ATTRIBUTE, &project).map_err(io("record the quota"))?
+        }
+        None => {
+            let _ = xattr::remove(path, QUOTA_ATTRIBUTE);
+        }
+    }
+    written
+}
+
 /// Creates the volume's new directory, whose name is `volume.copy`. `fill` writes its content, and
 /// `verify` checks it. A directory that an earlier attempt has completed is only verified.
 fn create(
@@ -296,14 +314,16 @@ fn create(
     let root = disk(context)?.join(DIRECTORY);
     let path = root.join(&volume.copy);
     if path.parent() != Some(&root) {
+        // The name must not lead into another directory.
         return Err(JobError::NotAVolume(volume.copy.clone()));
-    } else if path.exists() {
+    }
+    if path.exists() {
         verify(&path)?;
     } else {
         let scratch = ScratchDirectory::new(context)?;
-        let target = scratch.fill(bytes, fill)?;
-        verify(&target)?;
-        files::rename(&target, &path).map_err(io("rename the copy"))?;
+        let partial = scratch.fill(bytes, fill)?;
+        verify(&partial)?;
+        files::rename(&partial, &path).map_err(io("rename the copy"))?;
     }
     files::flush_directory(&root).map_err(io("flush the copy"))?;
     let directory = local_path::resize(&root, &volume.copy, volume.capacity, &KernelMounter)

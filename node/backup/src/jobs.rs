@@ -33,11 +33,14 @@ pub struct Jobs {
 }
 
 /// A job's entry in `Jobs::running`, with its key. Dropping it removes the entry.
-struct Slot<'a>(&'a Jobs, String);
+struct Slot<'a> {
+    jobs: &'a Jobs,
+    key: String,
+}
 
 impl Drop for Slot<'_> {
     fn drop(&mut self) {
-        self.0.running.lock().remove(&self.1);
+        self.jobs.running.lock().remove(&self.key);
     }
 }
 
@@ -62,7 +65,8 @@ impl Jobs {
             pausing: &self.pausing,
         };
         let result = dispatch(&context, &job.work, archive);
-        control.check_cancelled().and(result)
+        control.check_cancelled()?;
+        result
     }
 
     /// Cleans up after a restart: thaws frozen pods, and removes leftover scratch files and
@@ -92,7 +96,7 @@ impl Jobs {
             } else if running.len() < limit(&job.work) {
                 running.insert(key.clone(), control.clone());
                 control.set_progress("starting");
-                return Ok(Slot(self, key));
+                return Ok(Slot { jobs: self, key });
             }
             drop(running);
             control.set_progress("waiting for the node's other jobs");

@@ -1,5 +1,6 @@
 //! Runs restic or tar, confined, on a tenant's files. The program is killed when its job is
-//! cancelled or the daemon exits.
+//! cancelled or the daemon exits. The caller builds a command with [`command`], adds the program's
+//! arguments, and passes the command to [`run`].
 //!
 //! The program sees the volume as `./data` in its own mount namespace, mounted with `nosymfollow`
 //! and `nodev`. It runs in its own PID namespace, below a small init process
@@ -13,13 +14,14 @@ pub mod complaint;
 pub mod init;
 pub mod process;
 
+use std::ffi::CString;
 use std::fs::{DirBuilder, File};
 use std::io::Read as _;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use nix::mount::{MsFlags, mount};
@@ -38,6 +40,7 @@ use process::Process;
 /// The volume's directory in the program's working directory. Paths in a snapshot therefore start
 /// with this name.
 pub(crate) const DATA: &str = "data";
+/// The kernel's `MS_NOSYMFOLLOW`.
 const NOSYMFOLLOW: MsFlags = MsFlags::from_bits_retain(256);
 /// The environment variables that the program inherits from the daemon.
 const INHERITED_VARIABLES: [&str; 9] = [
@@ -88,6 +91,10 @@ fn host_name(volume: &str) -> Result<String, JobError> {
     Ok(format!("{node:.40}-backup-{hash}"))
 }
 
+fn c_path(volume: &Path) -> Result<CString, JobError> {
+    CString::new(volume.as_os_str().as_encoded_bytes()).map_err(io("mount the volume"))
+}
+
 /// Builds the command that runs `program` confined. It starts this executable as the init process,
 /// which then starts `program`.
 #[allow(unsafe_code)]
@@ -118,19 +125,17 @@ pub(crate) fn command(
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
+    // `confine` below runs between `fork` and `exec`, where it must not allocate. So prepare its
+    // inputs here: either a detached mount, or a path with the flags of its bind mount.
     let detached = match volume {
         Mount::Detached(mount) => Some(mount.try_clone_to_owned().map_err(io("mount the volume"))?),
         _ => None,
     };
-    let volume = match volume {
+    let bind_mount = match volume {
         Mount::None | Mount::Detached(_) => None,
-        Mount::ReadOnly(path) => Some((path, MsFlags::MS_RDONLY)),
-        Mount::Writable(path) => Some((path, MsFlags::empty())),
+        Mount::ReadOnly(path) => Some((c_path(path)?, MsFlags::MS_RDONLY)),
+        Mount::Writable(path) => Some((c_path(path)?, MsFlags::empty())),
     };
-    let volume = volume.map(|(path, flags)| {
-        std::ffi::CString::new(path.as_os_str().as_encoded_bytes()).map(|path| (path, flags))
-    });
-    let volume = volume.transpose().map_err(io("mount the volume"))?;
     let host_name = host_name(&context.volume.name)?;
     let confine = move || {
         nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
@@ -141,6 +146,7 @@ pub(crate) fn command(
         let none = None::<&str>;
         unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS)?;
         nix::unistd::sethostname(&host_name)?;
+        // Keep the following mounts from propagating back to the node.
         mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)?;
         if let Some(detached) = &detached {
             move_mount(
@@ -151,7 +157,8 @@ pub(crate) fn command(
                 MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
             )?;
         }
-        if let Some((path, flags)) = &volume {
+        if let Some((path, flags)) = &bind_mount {
+            // A bind mount ignores other flags, so they are set by a second call.
             let remount = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_NODEV | NOSYMFOLLOW;
             mount(Some(path.as_c_str()), DATA, none, MsFlags::MS_BIND, none)?;
             mount(none, DATA, none, remount | *flags, none)?;
@@ -173,9 +180,11 @@ pub(crate) fn run(
     mut observe: impl FnMut(Event<'_>) -> Result<(), JobError>,
 ) -> Result<(), JobError> {
     context.control.check_cancelled()?;
+    // The arguments are the init process's subcommand, and then the program's name.
     let program = command.get_args().nth(1).unwrap_or_default();
     let program = program.to_string_lossy().into_owned();
     let mut process = Process::start(context, &program, &mut command)?;
+    // In `pipes` and `buffers`, standard output comes first and standard error second.
     let mut pipes = [
         process.child().stdout.take().map(OwnedFd::from),
         process.child().stderr.take().map(OwnedFd::from),
@@ -184,25 +193,28 @@ pub(crate) fn run(
     let mut buffers = [Vec::new(), Vec::new()];
     let mut stderr_summary = StderrSummary::default();
     // The time of the last progress, and the bytes that the program had read by then.
-    let mut progress = (Instant::now(), 0);
+    let mut progress_at = Instant::now();
+    let mut read_at_progress = 0;
     let mut written = 0;
     while pipes.iter().any(Option::is_some) {
         context.control.check_cancelled()?;
-        read(&mut pipes, &mut buffers).map_err(io("read a program's output"))?;
-        let [output, errors] = &mut buffers;
-        take_lines(output, |line| observe(Event::StdoutLine(line)))?;
-        take_lines(errors, |line| {
+        read_pipes(&mut pipes, &mut buffers).map_err(io("read a program's output"))?;
+        let [stdout, stderr] = &mut buffers;
+        take_lines(stdout, |line| observe(Event::StdoutLine(line)))?;
+        take_lines(stderr, |line| {
             stderr_summary.push(line);
             observe(Event::StderrLine(line))
         })?;
         // The bytes that the program has read and written, if the kernel counts them.
         let counters = process.counters();
-        written = counters.unwrap_or_default().1.max(written);
+        let (_, written_now) = counters.unwrap_or_default();
+        written = written_now.max(written);
         observe(Event::BytesWritten(written))?;
-        let idle = progress.0.elapsed();
+        let idle = progress_at.elapsed();
         match counters {
-            Some((read, _)) if read > progress.1 + MIN_PROGRESS_BYTES => {
-                progress = (Instant::now(), read)
+            Some((read, _)) if read > read_at_progress + MIN_PROGRESS_BYTES => {
+                progress_at = Instant::now();
+                read_at_progress = read;
             }
             Some(_) if idle > stall_timeout => return Err(JobError::Stalled(program)),
             // Without I/O counters a slow program looks like a hung one, so wait much longer.
@@ -212,7 +224,18 @@ pub(crate) fn run(
     }
     // This returns at once, since the init process keeps the pipes open until it exits.
     let status = process.child().wait().map_err(io("wait for a program"))?;
-    stderr_summary.push(&buffers[1]);
+    // The last line of standard error may lack its newline.
+    let [_, stderr] = &buffers;
+    stderr_summary.push(stderr);
+    check_exit(status, program, &stderr_summary)
+}
+
+/// Turns an unsuccessful exit of the init process into the job's error.
+fn check_exit(
+    status: ExitStatus,
+    program: String,
+    stderr_summary: &StderrSummary,
+) -> Result<(), JobError> {
     // Like a shell, the init process reports a signal that killed the program in its exit code.
     let signal = status
         .signal()
@@ -248,7 +271,7 @@ fn take_lines(
 }
 
 /// Waits briefly for output, and appends it to the buffers. A closed pipe becomes `None`.
-fn read(pipes: &mut [Option<File>; 2], buffers: &mut [Vec<u8>; 2]) -> std::io::Result<()> {
+fn read_pipes(pipes: &mut [Option<File>; 2], buffers: &mut [Vec<u8>; 2]) -> std::io::Result<()> {
     let mut polled = Vec::from_iter(
         pipes
             .iter()
@@ -259,16 +282,21 @@ fn read(pipes: &mut [Option<File>; 2], buffers: &mut [Vec<u8>; 2]) -> std::io::R
         Err(nix::Error::EINTR) => return Ok(()),
         result => result?,
     };
-    let mut ready = Vec::from_iter(polled.iter().map(|pipe| pipe.any() == Some(true))).into_iter();
+    // `polled` has one item for each open pipe, in the same order.
+    let readiness = Vec::from_iter(polled.iter().map(|pipe| pipe.any() == Some(true)));
+    let mut readiness = readiness.into_iter();
     for (pipe, buffer) in pipes.iter_mut().zip(buffers) {
-        if let Some(file) = pipe
-            && ready.next() == Some(true)
-        {
-            let mut chunk = [0; 1 << 16];
-            match file.read(&mut chunk)? {
-                0 => *pipe = None,
-                length => buffer.extend(&chunk[..length]),
-            }
+        let Some(file) = pipe else {
+            continue;
+        };
+        let is_ready = readiness.next() == Some(true);
+        if !is_ready {
+            continue;
+        }
+        let mut chunk = [0; 1 << 16];
+        match file.read(&mut chunk)? {
+            0 => *pipe = None,
+            length => buffer.extend(&chunk[..length]),
         }
     }
     Ok(())

@@ -4,8 +4,9 @@
 //! *index* says which pack has which blob. A command is killed if it reads almost nothing for the
 //! duration of its *stall timeout*.
 //!
-//! A `Mount` says how a command sees the volume, which is mounted at `DATA` in its working
-//! directory.
+//! `Restic::command` builds every command. `run` executes one with a retry for stale locks, and
+//! `query` executes one that prints a result. `check`, `backup` and `restore` follow restic's
+//! output while it runs, so they call `program::run` themselves.
 
 pub mod damage;
 pub mod directory;
@@ -98,6 +99,8 @@ impl<'a> Restic<'a> {
         })
     }
 
+    /// Builds a command. `volume` says whether and how the volume is mounted at `DATA` in the
+    /// command's working directory.
     fn command(&self, volume: Mount<'_>, args: &[&str]) -> Result<Command, JobError> {
         let Repository {
             base,
@@ -140,7 +143,7 @@ impl<'a> Restic<'a> {
 
     /// As [`Self::run`], and passes each line of stdout and stderr to `read`.
     fn run_reading(&self, args: &[&str], mut read: impl FnMut(&str)) -> Result<(), JobError> {
-        let mut run = || {
+        let mut attempt = || {
             let command = self.command(Mount::None, args)?;
             program::run(self.context, command, STALL_TIMEOUT, |event| {
                 self.report_progress(&event);
@@ -150,8 +153,8 @@ impl<'a> Restic<'a> {
                 Ok(())
             })
         };
-        match run() {
-            Err(error) if error.is_locked() => self.unlock().and_then(|()| run()),
+        match attempt() {
+            Err(error) if error.is_locked() => self.unlock().and_then(|()| attempt()),
             result => result,
         }
     }
@@ -214,7 +217,7 @@ impl<'a> Restic<'a> {
         if let Some(known) = self.version.get() {
             return Ok(*known);
         }
-        let found = self.query(&["version"], version)?;
+        let found = self.query(&["version"], parse_version)?;
         Ok(*self.version.get_or_init(|| found))
     }
 
@@ -223,7 +226,9 @@ impl<'a> Restic<'a> {
         let mut result = None;
         let command = self.command(Mount::None, args)?;
         program::run(self.context, command, QUERY_STALL_TIMEOUT, |event| {
-            if let (Event::StdoutLine(line), None) = (event, &result) {
+            if result.is_none()
+                && let Event::StdoutLine(line) = event
+            {
                 result = parse(line);
             }
             Ok(())
@@ -271,7 +276,8 @@ impl<'a> Restic<'a> {
     }
 
     /// Checks that the packs in the index exist, and that the index has the blobs of all snapshots.
-    /// It takes no lock.
+    /// It takes no lock. Damage is returned as `Ok`, and an error means that the check itself
+    /// failed.
     pub fn check(&self, read_data: Option<Subset>) -> Result<Damage, JobError> {
         self.context.control.set_progress("checking the repository");
         let subset =
@@ -281,12 +287,15 @@ impl<'a> Restic<'a> {
         let args = Vec::from_iter(["check", "--no-lock"].into_iter().chain(subset.as_deref()));
         let command = self.command(Mount::None, &args)?;
         let mut damage = Damage::default();
-        let (mut has_checked_packs, mut is_silent) = (false, false);
+        let mut has_checked_packs = false;
+        // Whether no line has arrived since the last `BytesWritten`.
+        let mut is_silent = false;
         let result = program::run(self.context, command, STALL_TIMEOUT, |event| {
             self.report_progress(&event);
             match event {
                 Event::StdoutLine(line) | Event::StderrLine(line) => {
                     damage.read(&String::from_utf8_lossy(line));
+                    // restic announces the snapshots once it has checked the packs.
                     has_checked_packs |= line.starts_with(b"check snapshots");
                     is_silent = false;
                 }
@@ -301,8 +310,10 @@ impl<'a> Restic<'a> {
             Ok(())
         });
         match result {
+            // restic has failed because of the damage, or was stopped above with `Incomplete`.
             Err(JobError::Program { .. } | JobError::Incomplete) if damage.is_found() => Ok(damage),
-            result => result.map(|()| Damage::default()),
+            Err(error) => Err(error),
+            Ok(()) => Ok(Damage::default()),
         }
     }
 
@@ -315,7 +326,8 @@ impl<'a> Restic<'a> {
         });
         match result {
             Err(JobError::Program { output, .. }) if damage::lacks_blob(&output) => Ok(false),
-            result => result.map(|()| was_loaded),
+            Err(error) => Err(error),
+            Ok(()) => Ok(was_loaded),
         }
     }
 
@@ -340,7 +352,9 @@ impl<'a> Restic<'a> {
             Err(error) if error.is_full() => self.run(&["prune", "--max-repack-size=0"]),
             result => result,
         });
-        pruned.and(self.visit_directory(Reserve::Fill))
+        // Fill the reserve again, even if the removal has failed.
+        let refilled = self.visit_directory(Reserve::Fill);
+        pruned.and(refilled)
     }
 
     /// Saves a snapshot, reading only the files whose size, times or inode differ from `parent`.
@@ -371,15 +385,20 @@ impl<'a> Restic<'a> {
                 && let Ok(message) = serde_json::from_slice::<BackupMessage>(line)
             {
                 done = message.bytes_done.unwrap_or(done);
-                id = id.take().or(message.snapshot_id);
+                if id.is_none() {
+                    id = message.snapshot_id;
+                }
             }
             observe(done)
         });
+        // With `EXIT_INCOMPLETE`, restic has still saved a snapshot, so the error goes into the
+        // draft. Any other error is returned.
         let completeness = match result {
             Err(JobError::Program { status, .. }) if status.code() == Some(EXIT_INCOMPLETE) => {
                 result
             }
-            result => Ok(result?),
+            Err(error) => return Err(error),
+            Ok(()) => Ok(()),
         };
         Ok(Draft {
             id: id.ok_or(JobError::Output)?,
@@ -425,7 +444,8 @@ impl<'a> Restic<'a> {
     }
 }
 
-fn version(line: &[u8]) -> Option<(u32, u32)> {
+/// Parses a line that starts like `restic 0.17.3`.
+fn parse_version(line: &[u8]) -> Option<(u32, u32)> {
     let mut numbers = str::from_utf8(line)
         .ok()?
         .strip_prefix("restic ")?

@@ -20,37 +20,48 @@ pub(crate) struct StderrSummary {
 
 impl StderrSummary {
     pub fn push(&mut self, line: &[u8]) {
-        // With `--json`, restic 0.18 prints its errors as JSON objects.
-        let wrapped: serde_json::Value = serde_json::from_slice(line).unwrap_or_default();
-        let message = wrapped["message"]
-            .as_str()
-            .map(|text| text.replace('\n', "; "));
-        let line = message.as_deref().map_or(line, str::as_bytes).trim_ascii();
-        let line = String::from_utf8_lossy(&line[..line.len().min(MAX_BYTES)]).into_owned();
-        if line.contains("returned error, retrying after") {
-            self.latest_retry = Some(line);
-        } else if line.is_empty() {
-            // Empty lines are dropped.
-        } else if self.last.is_empty() && length(&self.first) + line.len() <= MAX_BYTES {
-            self.first.push(line);
+        let message = message_of(line);
+        if message.is_empty() {
+            return;
+        }
+        if message.contains("returned error, retrying after") {
+            self.latest_retry = Some(message);
+        } else if self.last.is_empty() && total_bytes(&self.first) + message.len() <= MAX_BYTES {
+            self.first.push(message);
         } else {
-            self.last.push_back(line);
-            while self.last.len() > 1 && length(&self.last) > MAX_BYTES {
+            self.last.push_back(message);
+            while self.last.len() > 1 && total_bytes(&self.last) > MAX_BYTES {
                 self.last.pop_front();
             }
         }
     }
 }
 
-fn length<'a>(lines: impl IntoIterator<Item = &'a String>) -> usize {
+/// Returns the message of one line, cut to `MAX_BYTES`. With `--json`, restic 0.18 prints its
+/// errors as JSON objects. Any other line is its own message.
+fn message_of(line: &[u8]) -> String {
+    let json: serde_json::Value = serde_json::from_slice(line).unwrap_or_default();
+    let from_json = json["message"]
+        .as_str()
+        .map(|text| text.replace('\n', "; "));
+    let bytes = match &from_json {
+        Some(message) => message.as_bytes().trim_ascii(),
+        None => line.trim_ascii(),
+    };
+    String::from_utf8_lossy(&bytes[..bytes.len().min(MAX_BYTES)]).into_owned()
+}
+
+fn total_bytes<'a>(lines: impl IntoIterator<Item = &'a String>) -> usize {
     lines.into_iter().map(String::len).sum()
 }
 
 impl fmt::Display for StderrSummary {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let lines = self.first.iter().chain(&self.last);
-        let lines = lines.chain(self.latest_retry.as_ref().filter(|_| self.first.is_empty()));
-        formatter.write_str(&Vec::from_iter(lines.map(String::as_str)).join("; "))
+        let mut lines = Vec::from_iter(self.first.iter().chain(&self.last).map(String::as_str));
+        if self.first.is_empty() {
+            lines.extend(self.latest_retry.as_deref());
+        }
+        formatter.write_str(&lines.join("; "))
     }
 }
 

@@ -1,4 +1,4 @@
-//! restic and tar each run in a PID namespace of their own, and this is its init process (PID 1).
+//! The init process (PID 1) of the PID namespace in which a backup program, restic or tar, runs.
 //! The init process joins the cgroup, starts the program, and exits with the program's status.
 //!
 //! restic records its host name and its PID in each repository lock. `restic unlock` removes a lock
@@ -6,6 +6,9 @@
 //! namespace, that signal cannot hit an unrelated program. But if every restic had the same PID,
 //! `unlock` would find itself under that PID and keep every lock. So `unlock` gets a low PID, and
 //! every other command gets a high PID.
+//!
+//! For example, a killed `restic backup` leaves a lock with the PID 4711. `restic unlock` then runs
+//! with a low PID in a new namespace. It finds no process 4711 there, and removes the lock.
 
 use std::ffi::OsString;
 use std::io::ErrorKind;
@@ -26,14 +29,14 @@ use crate::spawn;
 const HIGH_PID: u32 = 1000;
 
 /// Runs `program`, which is an executable or the built-in helper [`directory::PROGRAM`]. Returns
-/// the exit code, and the text for standard output.
+/// the exit code, and the text that the caller must print. Only the helper returns any text.
 ///
 /// # Errors
 /// The program could not be started.
 pub fn main(program: &OsString, args: &[OsString]) -> std::io::Result<(ExitCode, &'static str)> {
-    if let Ok(group) = std::env::var(CGROUP_VARIABLE) {
+    if let Ok(cgroup) = std::env::var(CGROUP_VARIABLE) {
         // With cgroup v1, some hierarchies may reject the process while the others accept it.
-        let _ = Hierarchy::detect().attach(&group, std::process::id());
+        let _ = Hierarchy::detect().attach(&cgroup, std::process::id());
     }
     if program == directory::PROGRAM {
         return Ok((ExitCode::SUCCESS, directory::main(args)));
@@ -50,21 +53,26 @@ pub fn main(program: &OsString, args: &[OsString]) -> std::io::Result<(ExitCode,
     Ok((ExitCode::from(code as u8), ""))
 }
 
+/// Determines the PID of this process's next child, which is the program.
 fn choose_next_pid() {
     if std::env::var_os(LOW_PID_VARIABLE).is_some() {
         // The command is `restic unlock`. On a kernel without `ns_last_pid`, the other commands run
-        // as PID 2. Start a thread only to use up that PID, so that `unlock` gets a different one.
-        spawn::in_parallel(|| (), || ());
+        // as PID 2, so `unlock` must get a different one.
+        use_up_one_pid();
         return;
     }
     // `/proc` is still the node's, so it shows this process's PID outside the namespace. Give
     // restic that number as its PID inside, so that the PID in restic's messages about a lock
     // identifies a process on the node.
-    let pid_on_node = std::fs::read_link("/proc/self").unwrap_or_default();
-    let next = pid_on_node
-        .to_string_lossy()
-        .parse()
-        .unwrap_or(0)
-        .max(HIGH_PID);
-    let _ = std::fs::write("/proc/sys/kernel/ns_last_pid", (next - 1).to_string());
+    let link = std::fs::read_link("/proc/self").unwrap_or_default();
+    let pid_on_node: u32 = link.to_string_lossy().parse().unwrap_or(0);
+    let next_pid = pid_on_node.max(HIGH_PID);
+    // The kernel gives the next process the PID after this one.
+    let _ = std::fs::write("/proc/sys/kernel/ns_last_pid", (next_pid - 1).to_string());
+}
+
+/// Starts a thread that does nothing. Thread IDs and PIDs come from the same counter.
+fn use_up_one_pid() {
+    let nothing = || ();
+    spawn::in_parallel(nothing, nothing);
 }

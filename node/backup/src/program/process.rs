@@ -81,7 +81,14 @@ impl Process {
         let original = std::fs::File::open("/proc/thread-self/ns/pid");
         let original = original.map_err(io("open the PID namespace"))?;
         unshare(CloneFlags::CLONE_NEWPID).map_err(io("create a PID namespace"))?;
-        let spawned = command.spawn().map(|child| process.child = Some(child));
+        // Store the child before `setns` can fail, so that dropping `process` kills it.
+        let spawned = match command.spawn() {
+            Ok(child) => {
+                process.child = Some(child);
+                Ok(())
+            }
+            Err(error) => Err(error),
+        };
         setns(original, CloneFlags::CLONE_NEWPID).map_err(io("leave a PID namespace"))?;
         spawned.map_err(io("start a program"))?;
         Ok(process)
@@ -140,8 +147,11 @@ fn create_cgroup(parent: &str, cgroup: &str) -> std::io::Result<()> {
 fn count_running(parent: &str, prefix: &str) -> usize {
     let hierarchy = Hierarchy::detect();
     let directory = hierarchy.directories(parent).pop().unwrap_or_default();
-    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let Ok(entries) = std::fs::read_dir(directory) else {
+        return 0;
+    };
     entries
+        .filter_map(Result::ok)
         .filter_map(|entry| entry.file_name().into_string().ok())
         .filter(|name| name.starts_with(prefix))
         .filter(|name| !hierarchy.processes(&format!("{parent}/{name}")).is_empty())

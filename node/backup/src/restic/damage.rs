@@ -45,15 +45,29 @@ pub(crate) enum Repair<'a> {
 impl Damage {
     /// Records the damage that one line of output reports. Patterns are anchored where possible,
     /// because some lines contain the names of a tenant's files, which could imitate a message.
+    ///
+    /// The five branches below match these lines, in this order:
+    ///
+    /// ```text
+    /// lost pack        pack ab: does not exist
+    /// corrupt pack     pack cd: unexpected file size: got 1, expected 2
+    /// corrupt file     error: error loading index 1: load <index/1>: invalid data returned
+    /// missing blob       tree 12: file "a" blob 34 not found in index
+    /// unindexed packs  2 additional files were found in the repo, ...
+    /// ```
     pub fn read(&mut self, line: &str) {
+        // Each of these three parts is empty if the line does not have it.
         let pack = line.strip_prefix("pack ").unwrap_or_default();
         let error = line.strip_prefix("error: ").unwrap_or_default();
-        let problem = pack.split_once(": ").unwrap_or_default().1;
+        let (_, problem) = pack.split_once(": ").unwrap_or_default();
         let is_corrupt =
             pack.contains("unexpected pack id") || problem.starts_with("unexpected file size");
-        let corrupt_pack = line
-            .strip_prefix("Pack ID does not match, want ")
-            .or(is_corrupt.then_some(pack));
+        // If the line reports a corrupt pack, this is the text that starts with the pack's ID.
+        let corrupt_pack = if is_corrupt {
+            Some(pack)
+        } else {
+            line.strip_prefix("Pack ID does not match, want ")
+        };
         if problem.starts_with("does not exist")
             || problem.starts_with("unexpected file size: got 0,")
         {
@@ -85,6 +99,8 @@ impl Damage {
     /// check.
     pub fn repair(&self, version: (u32, u32), was_repaired: bool) -> Repair<'_> {
         let corrupt_packs = Vec::from_iter(self.corrupt_packs.iter().map(String::as_str));
+        // Missing blobs together with unindexed packs suggest that an index file was lost. An
+        // interrupted backup also leaves such packs, so a rebuild is tried only as a first repair.
         let may_lack_index = self.has_incomplete_snapshots && self.has_unindexed_packs;
         if self.has_corrupt_index {
             // restic's local cache may have an intact copy of the index, which would hide the
@@ -97,7 +113,7 @@ impl Damage {
                 return Repair::Impossible(corrupt_packs);
             }
             Repair::Run([vec!["repair", "packs"], corrupt_packs].concat())
-        } else if self.has_lost_packs || may_lack_index && !was_repaired {
+        } else if self.has_lost_packs || (may_lack_index && !was_repaired) {
             // Keep the cache here. restic drops any index file that it fails to download, and with
             // the cache it seldom has to download one.
             Repair::Run(vec!["rebuild-index"])
@@ -113,7 +129,8 @@ pub(crate) fn drops_unread_blob(line: &str) -> bool {
     line.starts_with("failed to load blob") && !line.contains("ciphertext verification failed")
 }
 
-/// Whether restic says that the index lacks a blob.
+/// Whether restic says that the index lacks a blob, as in `id 12 not found in repository`. A
+/// message such as `host not found` does not count.
 pub(crate) fn lacks_blob(message: &str) -> bool {
     let is_about_blob = |part: &str| {
         let mut words = part.split_whitespace().rev();

@@ -62,13 +62,14 @@ pub(crate) fn visit(
         if let Event::StdoutLine(line) = event {
             listing = LISTINGS
                 .into_iter()
-                .find(|(output, _)| output.as_bytes() == line);
+                .find(|(output, _)| output.as_bytes() == line)
+                .map(|(_, meaning)| meaning);
         }
         Ok(())
     });
     let base = || repository.base.clone().into();
     match result {
-        Ok(()) => Ok(listing.ok_or_else(|| JobError::NoDirectory(base()))?.1),
+        Ok(()) => listing.ok_or_else(|| JobError::NoDirectory(base())),
         Err(JobError::Stalled(_) | JobError::Blocked(_)) => Err(JobError::NoResponse(base())),
         Err(error) => Err(error),
     }

@@ -32,13 +32,16 @@ pub(crate) enum Listing {
     NotS3,
 }
 
-/// Classifies a repository. `names` returns the file names in one of the repository's folders.
-pub(crate) fn classify(names: impl Fn(&str) -> Result<Vec<String>, Listing>) -> Listing {
+/// Classifies a repository. `list_folder` returns the file names in one of the repository's
+/// folders, or else the result for the whole repository.
+pub(crate) fn classify(list_folder: impl Fn(&str) -> Result<Vec<String>, Listing>) -> Listing {
     for folder in FOLDERS {
-        match names(folder) {
-            Ok(names) if names.iter().all(|name| name.len() != NAME_LENGTH) => {}
-            Ok(_) => return Listing::Occupied,
+        let names = match list_folder(folder) {
+            Ok(names) => names,
             Err(failure) => return failure,
+        };
+        if names.iter().any(|name| name.len() == NAME_LENGTH) {
+            return Listing::Occupied;
         }
     }
     Listing::Empty
@@ -64,8 +67,11 @@ fn request_listing(repository: &Repository, url: Url, control: &Control) -> Opti
         .ok()?;
     let xml = runtime.block_on(async {
         let mut response = std::pin::pin!(get(url, &tls));
+        // Wait for the response in short periods, so that a cancellation is noticed.
         loop {
-            control.check_cancelled().ok()?;
+            if control.check_cancelled().is_err() {
+                return None;
+            }
             if let Ok(xml) = tokio::time::timeout(POLL, &mut response).await {
                 return xml;
             }
@@ -88,7 +94,8 @@ fn signed_url(repository: &Repository, base: &str, folder: &str) -> Option<Url> 
     }
     let path = url.path().to_owned();
     let mut segments = path.split('/').filter(|segment| !segment.is_empty());
-    url.set_path(&format!("/{}/", segments.next()?));
+    let bucket = segments.next()?;
+    url.set_path(&format!("/{bucket}/"));
     let prefix = format!("{}/", Vec::from_iter(segments).join("/"));
     let [id, secret, token, region] =
         S3_VARIABLES.map(|name| repository.variables.get(name).map(String::as_str));
@@ -158,7 +165,8 @@ mod tests {
     use super::*;
 
     fn repository() -> Repository {
-        let credentials = S3_VARIABLES.into_iter().take(2);
+        let [id, secret, ..] = S3_VARIABLES;
+        let credentials = [id, secret].into_iter();
         Repository {
             base: String::new(),
             claim: "shop/data".into(),
@@ -182,6 +190,7 @@ mod tests {
         let key = objects(&format!("keys/{id}"));
         let snapshot = objects(&format!("snapshots/{id}"));
         let empty_listing = "<ListBucketResult/>".to_owned();
+        // The first response is for the folder `keys`, and the second is for `snapshots`.
         for (responses, expected) in [
             (
                 vec![objects("keys/"), empty_listing.clone()],
@@ -199,6 +208,7 @@ mod tests {
             (vec!["<html>404</html>".to_owned()], Listing::NotS3),
         ] {
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+            // The doubled slash must not reach the prefix, which the store's thread checks.
             let base = format!("http://{}/bucket//a", listener.local_addr().unwrap());
             let store = std::thread::spawn(move || {
                 for (body, folder) in responses.iter().zip(FOLDERS) {

@@ -33,6 +33,7 @@ pub(crate) fn open_or_create(
 ) -> Result<Vec<Snapshot>, JobError> {
     if listing != Listing::Empty {
         match snapshots() {
+            // The config is missing, so the repository may have to be created.
             Err(error) if listing != Listing::NotS3 && lacks_config(&error) => {}
             result => return result,
         }

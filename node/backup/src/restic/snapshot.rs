@@ -50,7 +50,10 @@ impl Snapshot {
 
     /// Returns the snapshot as a backup, or `None` if it lacks a backup's tags.
     pub fn backup(&self) -> Option<Backup> {
-        self.tag("consistent")?;
+        let is_consistent = self.tag("consistent").is_some();
+        if !is_consistent {
+            return None;
+        }
         let access_modes = self.tag("access=").unwrap_or_default();
         Some(Backup {
             id: self.short_id.clone(),
@@ -68,7 +71,8 @@ impl Snapshot {
 /// The backup with this ID, which may be short or full.
 pub(crate) fn find<'a>(snapshots: &'a [Snapshot], id: &str) -> Option<&'a Snapshot> {
     backups(snapshots).find(|snapshot| {
-        snapshot.short_id == id || id.starts_with(&snapshot.short_id) && snapshot.id.starts_with(id)
+        let extends_short_id = id.starts_with(&snapshot.short_id) && snapshot.id.starts_with(id);
+        snapshot.short_id == id || extends_short_id
     })
 }
 
@@ -125,6 +129,11 @@ pub(crate) fn expired<'a>(
 mod tests {
     use super::*;
 
+    // These are the values in the fixtures' tags.
+    const PAUSE_MS: u128 = 812;
+    const BYTES: u64 = 4096;
+    const FINGERPRINT: &str = "ab";
+
     #[test]
     fn only_the_volumes_old_backups_and_drafts_expire() {
         // The fixture holds snapshots as an earlier release wrote them.
@@ -137,7 +146,7 @@ mod tests {
             ["00000006", "00000004", "00000003"]
         );
         assert_eq!(snapshots.iter().filter_map(Snapshot::backup).count(), 3);
-        let new_tags = tags(&Volume::default(), 812, 4096, "ab");
+        let new_tags = tags(&Volume::default(), PAUSE_MS, BYTES, FINGERPRINT);
         assert!(new_tags.starts_with(&snapshots[2].tags.join(",")));
     }
 
@@ -154,7 +163,10 @@ mod tests {
             ..Volume::default()
         };
         assert_eq!(volume.access_modes, ["ReadWriteOnce", "ReadOnlyMany"]);
-        assert_eq!(snapshots[0].tags.join(","), tags(&volume, 812, 4096, "ab"));
+        assert_eq!(
+            snapshots[0].tags.join(","),
+            tags(&volume, PAUSE_MS, BYTES, FINGERPRINT)
+        );
         let full = snapshots[0].id.as_str();
         for (id, is_found) in [
             (full, true),

@@ -1,18 +1,16 @@
 //! Saves a point-in-time snapshot of a volume, while pausing its pods as briefly as possible.
 //!
-//! [`survey`] first scans the volume while its pods run. [`save`] then runs one or more *passes*. A
-//! pass is one run of `restic backup`, and produces a *draft* snapshot. The draft is tagged as a
-//! backup once it is known to be consistent. The passes are tried in this order:
+//! [`survey`] first scans the volume while its pods run. [`save`] then runs `restic backup` up to
+//! three times, until the snapshot is consistent. Each run is a *pass*, and uploads only what has
+//! changed since the previous pass or backup. Its snapshot is a draft until it is tagged as a
+//! backup.
 //!
-//! 1. A *live* pass saves the volume while the pods run, and is valid if they wrote nothing. It is
-//!    skipped if the pods are writing, but have changed little since the last backup.
-//! 2. A *staged* pass pauses the pods only to record a [`View`], and uploads the view later.
-//! 3. If a view is impossible, a *paused* pass uploads the remaining changes during the pause.
+//! 1. The live pass saves the volume while the pods run. It is consistent if they wrote nothing.
+//! 2. The staged pass pauses the pods only to copy the changed files into a [`View`], a frozen
+//!    image of the volume. restic reads the view through FUSE after the pods have resumed.
+//! 3. If a view is impossible, the paused pass uploads the changes while the pods are paused.
 //!
-//! A view is a frozen image of the volume, which restic reads through FUSE. It consists of an
-//! [`Index`] with the metadata of all files, and a temporary file, the *spool*, with copies of the
-//! changed files. A [`Scan`] summarizes the volume, and its `fingerprint` is a hash of the volume's
-//! metadata.
+//! If the pods are writing but have changed little, the live pass is skipped.
 
 use std::cell::Cell;
 use std::path::PathBuf;
@@ -29,7 +27,7 @@ use crate::restic::snapshot::{self, DRAFT, Snapshot};
 use crate::restic::{Draft, Restic};
 use crate::volume::losses::Losses;
 use crate::volume::pause::Pause;
-use crate::volume::scan::{Scan, mapped_inodes, scan, touch};
+use crate::volume::scan::{Scan, mapped_inodes, scan as scan_volume, touch};
 use crate::volume::view::{
     self, Connection, Index, IndexedScan, Selection, Spool, View, ViewError,
 };
@@ -56,6 +54,7 @@ pub(crate) struct Survey {
 }
 
 impl Survey {
+    /// A hash of the volume's metadata.
     pub fn fingerprint(&self) -> &str {
         &self.state.scan.fingerprint
     }
@@ -75,12 +74,8 @@ pub(crate) fn survey(context: &Context<'_>) -> Result<Survey, JobError> {
     let recent_since = now.as_secs().cast_signed() - MAX_WRITE_SECONDS;
     // Update the ctime of the files that the pods have memory-mapped, so that restic reads them
     // again. A write through a mapping may change no timestamp.
-    touch(
-        &source,
-        context.control,
-        &mapped_inodes(&context.users()?),
-        None,
-    )?;
+    let mapped = mapped_inodes(&context.users()?);
+    touch(&source, context.control, &mapped, None)?;
     let mut losses = Losses::default();
     let state = view::scan_and_index(&source, context.control, None, |entry| {
         losses.add(entry);
@@ -110,20 +105,18 @@ pub(crate) fn save(
         source: survey.source,
         recent_since: survey.recent_since,
         max_pause,
-        paused: Cell::default(),
+        total_pause: Cell::default(),
     };
     let mut warnings = survey.losses.warnings(|| restic.version())?;
-    let pass = match passes.try_staged_first(&survey.state, parent) {
-        Ok(Some(pass)) => pass,
-        Ok(None) | Err(JobError::NoView(_)) => {
-            passes.live_first(survey.state, parent, &mut warnings)?
-        }
-        Err(error) => return Err(error),
+    let draft = match passes.start_with_staged_pass(&survey.state, parent)? {
+        Some(draft) => draft,
+        None => passes.start_with_live_pass(survey.state, parent, &mut warnings)?,
     };
-    passes.commit(&pass)?;
+    passes.tag_as_backup(&draft)?;
+    let warning = warnings.join("; ");
     Ok(Captured {
-        fingerprint: pass.scan.fingerprint,
-        warning: Some(warnings.join("; ")).filter(|text| !text.is_empty()),
+        fingerprint: draft.scan.fingerprint,
+        warning: (!warning.is_empty()).then_some(warning),
     })
 }
 
@@ -134,11 +127,21 @@ fn check_holes(context: &Context<'_>, scan: &Scan) -> Result<(), JobError> {
     Ok(())
 }
 
-/// The result of a successful pass: a complete and consistent draft.
-struct Pass {
+/// The result of a successful pass.
+struct ConsistentDraft {
     id: String,
+    /// The size and the fingerprint of the volume as the draft contains it.
     scan: Scan,
     view: Option<Arc<View>>,
+}
+
+/// The snapshot that a staged pass builds on.
+struct Base<'a> {
+    id: &'a str,
+    /// The files that have changed at or after this time, in Unix seconds, must be copied.
+    changed_since: i64,
+    /// Whether the snapshot may have read those files in the middle of a write.
+    may_be_torn: bool,
 }
 
 struct Passes<'a> {
@@ -149,85 +152,104 @@ struct Passes<'a> {
     recent_since: i64,
     max_pause: Duration,
     /// The total duration of the pauses so far, including those of failed passes.
-    paused: Cell<Duration>,
+    total_pause: Cell<Duration>,
 }
 
 impl Passes<'_> {
-    /// Runs a staged pass without a live pass before it, if that is cheaper. Returns `None` if a
-    /// live pass is worthwhile: either much has changed, or the volume is idle and may need no
-    /// pause at all.
-    fn try_staged_first(
+    /// Runs a staged pass without a live pass before it. Returns `None` if a live pass must come
+    /// first: because much has changed, because the volume is idle and may need no pause at all, or
+    /// because no view is possible.
+    fn start_with_staged_pass(
         &self,
         state: &IndexedScan,
         parent: Option<&Snapshot>,
-    ) -> Result<Option<Pass>, JobError> {
-        let (Ok(index), Some(parent)) = (&state.index, parent.and_then(Snapshot::backup)) else {
+    ) -> Result<Option<ConsistentDraft>, JobError> {
+        // The unchanged files must be in an earlier backup.
+        let Some(backup) = parent.and_then(Snapshot::backup) else {
+            return Ok(None);
+        };
+        let Ok(index) = &state.index else {
             return Ok(None);
         };
         // A backup captures the volume at the start of its pause, but gets its timestamp
         // afterwards. Subtract the pause, so that no change since that backup is missed.
-        let earliest =
-            parent.time.as_second() - (parent.pause_ms / 1000).cast_signed() - MAX_WRITE_SECONDS;
-        let since = earliest.min(self.recent_since);
-        let (files, bytes) = index.changes_since(since);
-        if state.scan.latest_ctime < self.recent_since || files > FEW_FILES || bytes > FEW_BYTES {
+        let captured_at = backup.time.as_second() - (backup.pause_ms / 1000).cast_signed();
+        let changed_since = (captured_at - MAX_WRITE_SECONDS).min(self.recent_since);
+        let (files, bytes) = index.changes_since(changed_since);
+        let is_idle = state.scan.latest_ctime < self.recent_since;
+        let has_changed_much = files > FEW_FILES || bytes > FEW_BYTES;
+        if is_idle || has_changed_much {
             return Ok(None);
         }
-        self.staged(index, &parent.id, since, false).map(Some)
+        let base = Base {
+            id: &backup.id,
+            changed_since,
+            may_be_torn: false,
+        };
+        match self.staged_pass(index, &base) {
+            Ok(draft) => Ok(Some(draft)),
+            Err(JobError::NoView(_)) => Ok(None),
+            Err(error) => Err(error),
+        }
     }
 
     /// Runs a live pass. If the pods wrote meanwhile, a staged pass follows, or a paused pass if no
     /// view is possible.
-    fn live_first(
+    fn start_with_live_pass(
         &self,
-        before: IndexedScan,
+        surveyed: IndexedScan,
         parent: Option<&Snapshot>,
         warnings: &mut Vec<String>,
-    ) -> Result<Pass, JobError> {
+    ) -> Result<ConsistentDraft, JobError> {
         let IndexedScan {
             scan: before,
-            index,
-        } = before;
-        let parent = parent.map(|parent| parent.short_id.as_str());
-        let draft = self
-            .restic
-            .backup(Mount::ReadOnly(&self.source), parent, DRAFT, |done| {
-                self.report(done, before.bytes);
-                Ok(())
-            })?;
-        let after = self.scan_and_index(index.ok().as_ref())?;
-        if before.latest_ctime < self.recent_since && after.scan.fingerprint == before.fingerprint {
-            return self.pass(draft, after);
+            index: index_before,
+        } = surveyed;
+        let parent_id = parent.map(|parent| parent.short_id.as_str());
+        let live_draft =
+            self.restic
+                .backup(Mount::ReadOnly(&self.source), parent_id, DRAFT, |done| {
+                    self.report_progress(done, before.bytes);
+                    Ok(())
+                })?;
+        let after = self.scan_and_index(index_before.ok().as_ref())?;
+        // The draft is consistent if no write was in progress at the survey, and none came later.
+        let was_idle = before.latest_ctime < self.recent_since;
+        if was_idle && after.scan.fingerprint == before.fingerprint {
+            return self.accept_draft(live_draft, after);
         }
-        let (obstacle, index) = match after.index {
+
+        let base = Base {
+            id: &live_draft.id,
+            changed_since: self.recent_since,
+            may_be_torn: true,
+        };
+        // `obstacle` says why no view is possible.
+        let (obstacle, index_after) = match after.index {
             Err(obstacle) => (obstacle, None),
-            Ok(index) => match self.staged(&index, &draft.id, self.recent_since, true) {
+            Ok(index) => match self.staged_pass(&index, &base) {
+                Ok(draft) => return Ok(draft),
                 Err(JobError::NoView(obstacle)) => (obstacle, Some(index)),
-                result => return result,
+                Err(error) => return Err(error),
             },
         };
-        let pass = self.paused(index.as_ref(), &draft.id)?;
-        if !self.paused.get().is_zero() {
+
+        let draft = self.paused_pass(index_after.as_ref(), &live_draft.id)?;
+        if !self.total_pause.get().is_zero() {
             warnings.push(format!(
                 "the volume's pods stayed paused during the upload, because {obstacle}"
             ));
         }
-        Ok(pass)
+        Ok(draft)
     }
 
-    /// Runs a staged pass that copies the files changed at or after `since`, in Unix seconds.
-    /// `may_be_torn` means that the snapshot `parent` may have read those files in the middle of a
-    /// write.
-    fn staged(
-        &self,
-        earlier: &Index,
-        parent: &str,
-        since: i64,
-        may_be_torn: bool,
-    ) -> Result<Pass, JobError> {
+    /// Runs a staged pass. `earlier` is the volume's metadata from the previous scan.
+    fn staged_pass(&self, earlier: &Index, base: &Base<'_>) -> Result<ConsistentDraft, JobError> {
         let Self {
             context, source, ..
         } = self;
+        // Open FUSE and the spool, which stores the copies, first, so that their failure does not
+        // pause the pods.
         let connection = Connection::open()?;
         let mut spool = Spool::new(
             source.parent().unwrap_or(source),
@@ -239,10 +261,11 @@ impl Passes<'_> {
             .set_progress("copying the last changes while the pods are paused");
         let mapped = &mapped_inodes(&context.users()?);
         let selection = Selection {
-            since,
-            may_be_torn,
+            since: base.changed_since,
+            may_be_torn: base.may_be_torn,
             mapped,
         };
+        // Copying may use only a part of the pause's time limit.
         let budget = self.max_pause * 3 / 4;
         let staged = view::stage(
             source,
@@ -252,24 +275,29 @@ impl Passes<'_> {
             &mut spool,
             budget,
         );
-        let paused = pause.elapsed()?;
+        // Resume the pods and count the pause, even if the copying has failed.
+        let elapsed = pause.elapsed()?;
         drop(pause);
-        self.paused.set(self.paused.get() + paused);
+        self.total_pause.set(self.total_pause.get() + elapsed);
         let (scan, index) = staged?;
         check_holes(context, &scan)?;
         // Mark the memory-mapped files as changed. They may be written and unmapped before the next
         // backup without any change to their timestamps.
         touch(source, context.control, mapped, None)?;
         let view = Arc::new(View::new(source, index, Some(spool))?);
-        Ok(Pass {
-            id: self.upload(connection, &view, parent, DRAFT, scan.bytes)?,
+        Ok(ConsistentDraft {
+            id: self.upload(connection, &view, base.id, DRAFT, scan.bytes)?,
             scan,
             view: Some(view),
         })
     }
 
     /// Runs a paused pass. `earlier` is the volume's metadata from the previous scan.
-    fn paused(&self, earlier: Option<&Index>, parent: &str) -> Result<Pass, JobError> {
+    fn paused_pass(
+        &self,
+        earlier: Option<&Index>,
+        parent: &str,
+    ) -> Result<ConsistentDraft, JobError> {
         let Self {
             context, source, ..
         } = self;
@@ -277,64 +305,76 @@ impl Passes<'_> {
         let pause = Pause::begin(context, self.max_pause)?;
         control.set_progress("saving the last changes while the pods are paused");
         let mapped = mapped_inodes(&context.users()?);
+        // Make restic read the memory-mapped and the recently changed files again, because the live
+        // pass may have read them in the middle of a write.
         touch(source, control, &mapped, Some(self.recent_since))?;
         let before = match earlier {
             Some(_) => self.scan_and_index(earlier)?,
+            // The previous scan could not build an index, so this one does not try. The error only
+            // stands for the absent index, and is never reported.
             None => IndexedScan {
-                scan: scan(source, control)?,
+                scan: scan_volume(source, control)?,
                 index: Err(ViewError::Size(view::MAX_BYTES)),
             },
         };
-        // `elapsed` fails if the pause has run out, which aborts the upload.
-        let observe = |_| pause.elapsed().map(drop);
-        let draft = self
-            .restic
-            .backup(Mount::ReadOnly(source), Some(parent), DRAFT, observe)?;
-        let after = scan(source, control)?;
-        let paused = pause.elapsed()?;
+        // `Pause::elapsed` fails if the pause has run out.
+        let abort_if_overdue = |_| pause.elapsed().map(drop);
+        let draft = self.restic.backup(
+            Mount::ReadOnly(source),
+            Some(parent),
+            DRAFT,
+            abort_if_overdue,
+        )?;
+        let after = scan_volume(source, control)?;
+        let elapsed = pause.elapsed()?;
         drop(pause);
         if after.fingerprint != before.scan.fingerprint {
             return Err(JobError::Changed);
         }
+        // As in `staged_pass`, mark the memory-mapped files as changed for the next backup.
         touch(source, control, &mapped, None)?;
-        self.paused.set(self.paused.get() + paused);
-        self.pass(draft, before)
+        self.total_pause.set(self.total_pause.get() + elapsed);
+        self.accept_draft(draft, before)
     }
 
-    /// Tags the draft as a backup. Since version 0.17, `restic tag` needs an exclusive lock, which
-    /// it cannot get while anything reads the repository. In that case the view is saved as another
-    /// snapshot, with the tags. That run reads no file contents, because the draft is its parent.
-    fn commit(&self, pass: &Pass) -> Result<(), JobError> {
+    /// Tags the draft as a backup, normally with `restic tag`.
+    ///
+    /// Since version 0.17, that command needs an exclusive lock, which it cannot get while anything
+    /// reads the repository. The fallback saves the view as another snapshot, with the tags. That
+    /// run reads no file contents, because the draft is its parent.
+    fn tag_as_backup(&self, draft: &ConsistentDraft) -> Result<(), JobError> {
         self.context.control.set_progress("recording the backup");
         let Scan {
             bytes, fingerprint, ..
-        } = &pass.scan;
+        } = &draft.scan;
         let tags = snapshot::tags(
             self.context.volume,
-            self.paused.get().as_millis(),
+            self.total_pause.get().as_millis(),
             *bytes,
             fingerprint,
         );
-        let tag = || {
+        let restic_tag = || {
             self.restic
-                .run(&["tag", "--no-lock", "--set", &tags, &pass.id])
+                .run(&["tag", "--no-lock", "--set", &tags, &draft.id])
         };
-        let Some(view) = &pass.view else {
-            return tag();
+        // Without a view, there is no fallback.
+        let Some(view) = &draft.view else {
+            return restic_tag();
         };
         // Skip `restic tag` on 0.17, because 0.17.0 and 0.17.1 exit with 0 even if they fail to get
         // the lock.
         if self.restic.version()? != (0, 17) {
-            match tag() {
+            match restic_tag() {
                 Err(error) if error.is_locked() => {}
                 result => return result,
             }
         }
+        // Use the fallback, unless FUSE is not available.
         match Connection::open() {
             Ok(connection) => self
-                .upload(connection, view, &pass.id, &tags, *bytes)
+                .upload(connection, view, &draft.id, &tags, *bytes)
                 .map(drop),
-            Err(_) => tag(),
+            Err(_) => restic_tag(),
         }
     }
 
@@ -351,12 +391,13 @@ impl Passes<'_> {
         let draft =
             self.restic
                 .backup(Mount::Detached(mount.as_fd()), Some(parent), tags, |done| {
-                    self.report(done, bytes);
+                    self.report_progress(done, bytes);
                     Ok(view.check()?)
                 });
+        // Check the view first, because its error explains why restic has failed.
         view.check()?;
         let draft = draft?;
-        draft.completeness.map(|()| draft.id)
+        require_complete(draft)
     }
 
     /// The extended attributes of unchanged files are taken from `earlier`.
@@ -364,22 +405,30 @@ impl Passes<'_> {
         view::scan_and_index(&self.source, self.context.control, earlier, |_| Ok(None))
     }
 
-    /// Accepts `draft` as a pass. `state` must be the state that the draft contains.
-    fn pass(&self, draft: Draft, state: IndexedScan) -> Result<Pass, JobError> {
-        draft.completeness?;
-        let view = state
-            .index
-            .ok()
-            .map(|index| View::new(&self.source, index, None));
-        Ok(Pass {
-            id: draft.id,
+    /// Accepts a draft that is known to contain the volume in `state`.
+    fn accept_draft(&self, draft: Draft, state: IndexedScan) -> Result<ConsistentDraft, JobError> {
+        let id = require_complete(draft)?;
+        let view = match state.index {
+            Ok(index) => Some(Arc::new(View::new(&self.source, index, None)?)),
+            Err(_) => None,
+        };
+        Ok(ConsistentDraft {
+            id,
             scan: state.scan,
-            view: view.transpose()?.map(Arc::new),
+            view,
         })
     }
 
-    fn report(&self, done: u64, bytes: u64) {
+    fn report_progress(&self, done: u64, bytes: u64) {
         let progress = format!("saving: {} of {}", mib(done.min(bytes)), mib(bytes));
         self.context.control.set_progress(progress);
+    }
+}
+
+/// Returns the draft's ID, or fails if restic could not read some files.
+fn require_complete(draft: Draft) -> Result<String, JobError> {
+    match draft.completeness {
+        Ok(()) => Ok(draft.id),
+        Err(error) => Err(error),
     }
 }

@@ -113,10 +113,12 @@ fn hash_content(
     let mut buffer = ZEROS;
     let mut offset = 0;
     while offset < size {
-        offset = match fs::seek(&file, SeekFrom::Data(offset)) {
+        // Skip holes. `NXIO` means that the rest of the file is a hole.
+        let next_data = match fs::seek(&file, SeekFrom::Data(offset)) {
             Err(rustix::io::Errno::NXIO) => break,
-            data => data? / BLOCK * BLOCK,
+            result => result?,
         };
+        offset = next_data - next_data % BLOCK;
         let length = size.saturating_sub(offset).min(BLOCK);
         let block = &mut buffer[..length as usize];
         file.read_exact_at(block, offset)?;

@@ -72,23 +72,22 @@ impl<'a> Pause<'a> {
         };
         pause.excuse_probes(limit);
         // The guard prints a newline once the pods are frozen.
-        let frozen = pause
-            .guard
-            .stdout
-            .as_mut()
-            .map(|pipe| pipe.read_exact(&mut [0]));
+        let frozen = match &mut pause.guard.stdout {
+            Some(pipe) => pipe.read_exact(&mut [0]),
+            None => Ok(()),
+        };
         // If the time limit has passed, report that instead of a failed read.
         pause.elapsed()?;
-        frozen
-            .transpose()
-            .map_err(io("freeze the pods (see the node's log)"))?;
+        frozen.map_err(io("freeze the pods (see the node's log)"))?;
         Ok(pause)
     }
 
     /// How long pods have been paused, or an error if the guard may have resumed them.
     pub fn elapsed(&self) -> Result<Duration, JobError> {
+        if self.users.is_empty() {
+            return Ok(Duration::ZERO);
+        }
         match self.started.elapsed() {
-            _ if self.users.is_empty() => Ok(Duration::ZERO),
             elapsed if elapsed < self.limit => Ok(elapsed),
             _ => Err(JobError::PauseLimit(self.limit)),
         }

@@ -20,6 +20,7 @@ use crate::context::{Control, VolumeUser};
 use crate::error::{JobError, io};
 
 const MAX_FILES: usize = 10_000_000;
+const STATX_BLOCK_BYTES: u64 = 512;
 
 #[derive(Debug, Default)]
 pub(crate) struct Scan {
@@ -96,7 +97,9 @@ impl Scanner {
             // A file is visited once for each hard link, so each visit counts only a part of its
             // size.
             let links = u64::from(stat.stx_nlink.max(1));
-            let holes = stat.stx_size.saturating_sub(stat.stx_blocks * 512);
+            let holes = stat
+                .stx_size
+                .saturating_sub(stat.stx_blocks * STATX_BLOCK_BYTES);
             scan.bytes = scan.bytes.saturating_add(stat.stx_size / links);
             scan.holes = scan.holes.saturating_add(holes / links);
         }
@@ -171,12 +174,14 @@ pub(crate) fn mapped_inodes(users: &[VolumeUser]) -> BTreeSet<u64> {
 /// Returns the inode number in a line of `/proc/PID/maps`, if the mapping is shared and writable.
 fn writable_inode(mapping: &str) -> Option<u64> {
     let mut fields = mapping.split(' ');
+    // The fields are the address range, the access, the offset, the device and the inode.
     let access = fields.nth(1)?;
-    fields
-        .nth(2)
-        .filter(|_| access.contains('w') && access.ends_with('s'))?
-        .parse()
-        .ok()
+    let inode = fields.nth(2)?;
+    let is_shared_and_writable = access.contains('w') && access.ends_with('s');
+    if !is_shared_and_writable {
+        return None;
+    }
+    inode.parse().ok()
 }
 
 #[cfg(test)]

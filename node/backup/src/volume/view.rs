@@ -61,10 +61,12 @@ pub(crate) fn scan_and_index(
 ) -> Result<IndexedScan, JobError> {
     let mut scanner = Scanner::default();
     let mut indexer = Indexer::new(earlier);
-    let mut failure = None;
+    // The callback of `walk` can return only an I/O error. So the error of `visit` is kept here,
+    // and a placeholder ends the walk.
+    let mut visit_error = None;
     let walked = walk(root, control, |entry| {
         let updated = visit(entry).map_err(|error| {
-            failure = Some(error);
+            visit_error = Some(error);
             io::Error::from(io::ErrorKind::Other)
         })?;
         let entry = Entry {
@@ -74,7 +76,10 @@ pub(crate) fn scan_and_index(
         scanner.add(&entry);
         indexer.add(&entry)
     });
-    failure.map_or(walked, Err)?;
+    if let Some(error) = visit_error {
+        return Err(error);
+    }
+    walked?;
     Ok(IndexedScan {
         scan: scanner.finish(),
         index: indexer.finish(),
@@ -83,7 +88,7 @@ pub(crate) fn scan_and_index(
 
 pub(crate) struct View {
     /// The volume's root directory.
-    top: File,
+    root: File,
     index: Index,
     /// The positions of the index's records, sorted by parent directory and name.
     by_name: Vec<u32>,
@@ -92,9 +97,9 @@ pub(crate) struct View {
 }
 
 impl View {
-    pub fn new(top: &Path, index: Index, spool: Option<Spool>) -> Result<Self, JobError> {
+    pub fn new(root: &Path, index: Index, spool: Option<Spool>) -> Result<Self, JobError> {
         Ok(Self {
-            top: File::open(top).map_err(io("open the volume"))?,
+            root: File::open(root).map_err(io("open the volume"))?,
             by_name: index.order_by_name(),
             index,
             spool,
@@ -118,16 +123,19 @@ impl View {
         let mut buffer = vec![0; length as usize];
         let copy = self.spool.as_ref().and_then(|spool| spool.find(inode));
         let result = match copy {
-            Some((spool, start)) => spool.read_exact_at(&mut buffer, start + offset),
+            Some((spool_file, start)) => spool_file.read_exact_at(&mut buffer, start + offset),
             None => {
                 let path = self.index.path(record);
-                open_unchanged(&self.top, path.as_slice(), inode, record.ctime).and_then(|file| {
+                open_unchanged(&self.root, path.as_slice(), inode, record.ctime).and_then(|file| {
                     file.read_exact_at(&mut buffer, offset)?;
+                    // Check again, since a pod may have written during the read.
                     check_unchanged(&file, inode, record.ctime)
                 })
             }
         };
-        self.is_stale.fetch_or(result.is_err(), Ordering::Relaxed);
+        if result.is_err() {
+            self.is_stale.store(true, Ordering::Relaxed);
+        }
         result.map(|()| buffer)
     }
 }
@@ -141,6 +149,7 @@ fn open_unchanged(
     ctime: Time,
 ) -> io::Result<File> {
     let confined = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
+    // An `O_PATH` handle allows the check without really opening what may be a device.
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let handle = openat2(directory, path, flags, Mode::empty(), confined)?;
     check_unchanged(&handle, inode, ctime)?;

@@ -91,7 +91,7 @@ struct Server {
 
 impl Server {
     /// Calls `handler` with the view and the volume's inode number for `node`.
-    fn with<T>(
+    fn with_view<T>(
         &self,
         node: INodeNo,
         handler: impl FnOnce(&View, u64) -> Result<T, Errno>,
@@ -112,7 +112,7 @@ fn swap_root(view: &View, number: u64) -> u64 {
     }
 }
 
-fn attributes(view: &View, record: &Record) -> FileAttr {
+fn file_metadata(view: &View, record: &Record) -> FileAttr {
     let (major, minor) = record.device;
     let modified = system_time(record.mtime);
     FileAttr {
@@ -176,41 +176,38 @@ impl fuser::Filesystem for Server {
     }
 
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let found = self.with(parent, |view, parent| {
+        let found = self.with_view(parent, |view, parent| {
             let key = (parent, name.as_bytes());
-            let found =
-                (view.by_name).binary_search_by_key(&key, |position| view.index.key(*position));
-            let position = view.by_name[found.map_err(|_| Errno::ENOENT)?];
-            Ok(attributes(view, &view.index.records[position as usize]))
+            let Ok(rank) = view
+                .by_name
+                .binary_search_by_key(&key, |position| view.index.key(*position))
+            else {
+                return Err(Errno::ENOENT);
+            };
+            let position = view.by_name[rank];
+            Ok(file_metadata(view, &view.index.records[position as usize]))
         });
         match found {
-            Ok(found) => reply.entry(&TTL, &found, Generation(0)),
+            Ok(metadata) => reply.entry(&TTL, &metadata, Generation(0)),
             Err(errno) => reply.error(errno),
         }
     }
 
     fn getattr(&self, _: &Request, node: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        let found = self.with(node, |view, inode| {
-            Ok(attributes(
-                view,
-                view.index.record(inode).ok_or(Errno::EIO)?,
-            ))
+        let found = self.with_view(node, |view, inode| {
+            let record = view.index.record(inode).ok_or(Errno::EIO)?;
+            Ok(file_metadata(view, record))
         });
         match found {
-            Ok(found) => reply.attr(&TTL, &found),
+            Ok(metadata) => reply.attr(&TTL, &metadata),
             Err(errno) => reply.error(errno),
         }
     }
 
     fn readlink(&self, _: &Request, node: INodeNo, reply: ReplyData) {
-        let target = self.with(node, |view, inode| {
-            Ok(view
-                .index
-                .details
-                .get(&inode)
-                .ok_or(Errno::EIO)?
-                .target
-                .clone())
+        let target = self.with_view(node, |view, inode| {
+            let details = view.index.details.get(&inode).ok_or(Errno::EIO)?;
+            Ok(details.target.clone())
         });
         match target {
             Ok(target) => reply.data(&target),
@@ -234,7 +231,7 @@ impl fuser::Filesystem for Server {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let contents = self.with(node, |view, inode| {
+        let contents = self.with_view(node, |view, inode| {
             view.contents(inode, offset, size).map_err(|_| Errno::EIO)
         });
         match contents {
@@ -292,18 +289,23 @@ impl fuser::Filesystem for Server {
         offset: u64,
         mut reply: ReplyDirectoryPlus,
     ) {
-        let listed = self.with(node, |view, inode| {
-            let first =
-                (view.by_name).partition_point(|position| view.index.key(*position).0 < inode);
-            let rest = view.by_name[first..].iter().skip(offset as usize);
-            let records = rest.map(|position| &view.index.records[*position as usize]);
-            for (record, next) in records
-                .take_while(|record| record.parent == inode)
-                .zip(offset + 1..)
-            {
+        let listed = self.with_view(node, |view, inode| {
+            // A directory's entries are adjacent in `by_name`.
+            let first = view.by_name.partition_point(|position| {
+                let (parent, _name) = view.index.key(*position);
+                parent < inode
+            });
+            let unlisted = view.by_name[first..].iter().skip(offset as usize);
+            // Each entry carries the offset at which a later request continues after that entry.
+            for (next_offset, position) in (offset + 1..).zip(unlisted) {
+                let record = &view.index.records[*position as usize];
+                if record.parent != inode {
+                    break;
+                }
                 let name = OsStr::from_bytes(view.index.name(record));
-                let found = attributes(view, record);
-                if reply.add(next, name, &TTL, &found, Generation(0)) {
+                let metadata = file_metadata(view, record);
+                let is_full = reply.add(next_offset, name, &TTL, &metadata, Generation(0));
+                if is_full {
                     break;
                 }
             }
@@ -316,11 +318,11 @@ impl fuser::Filesystem for Server {
     }
 
     fn getxattr(&self, _: &Request, node: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
-        let value = self.with(node, |view, inode| {
-            let details = view.index.details.get(&inode).into_iter();
-            let mut attributes = details.flat_map(|details| &details.attributes);
-            let found = attributes.find(|attribute| attribute.0 == name);
-            Ok(found.ok_or(Errno::ENODATA)?.1.clone())
+        let value = self.with_view(node, |view, inode| {
+            let details = view.index.details.get(&inode).ok_or(Errno::ENODATA)?;
+            let found = details.attributes.iter().find(|(key, _)| *key == name);
+            let (_, value) = found.ok_or(Errno::ENODATA)?;
+            Ok(value.clone())
         });
         reply_sized(value, size, reply);
     }
@@ -331,12 +333,16 @@ impl fuser::Filesystem for Server {
             // each file.
             return reply.error(Errno::ENOSYS);
         }
-        let names = self.with(node, |view, inode| {
-            let details = view.index.details.get(&inode).into_iter();
-            let attributes = details.flat_map(|details| &details.attributes);
-            Ok(Vec::from_iter(attributes.flat_map(|(name, _)| {
-                name.as_bytes().iter().copied().chain([0])
-            })))
+        let names = self.with_view(node, |view, inode| {
+            // Each name in the list ends with a null byte.
+            let mut list = Vec::new();
+            if let Some(details) = view.index.details.get(&inode) {
+                for (name, _) in &details.attributes {
+                    list.extend_from_slice(name.as_bytes());
+                    list.push(0);
+                }
+            }
+            Ok(list)
         });
         reply_sized(names, size, reply);
     }

@@ -25,6 +25,9 @@ pub(crate) const MAX_BYTES: usize = 64 << 20;
 const GRANULARITY_SECONDS: i64 = 2;
 /// This attribute is omitted, because the kernel would return the label of the FUSE mount.
 const SELINUX_LABEL: &str = "security.selinux";
+/// The estimated memory of one [`Details`] and of one attribute, without their contents.
+const DETAILS_OVERHEAD_BYTES: usize = 128;
+const ATTRIBUTE_OVERHEAD_BYTES: usize = 64;
 
 /// Unix seconds and nanoseconds.
 pub(super) type Time = (i64, u32);
@@ -63,6 +66,15 @@ pub(super) struct Details {
     pub attributes: Vec<(OsString, Vec<u8>)>,
 }
 
+impl Details {
+    fn estimated_bytes(&self) -> usize {
+        let attributes = self.attributes.iter();
+        let sizes =
+            attributes.map(|(name, value)| ATTRIBUTE_OVERHEAD_BYTES + name.len() + value.len());
+        DETAILS_OVERHEAD_BYTES + self.target.len() + sizes.sum::<usize>()
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct Index {
     /// When the walk began, in Unix seconds.
@@ -94,6 +106,15 @@ impl Index {
             .records
             .binary_search_by_key(&inode, |record| record.inode);
         found.ok().map(|position| &self.records[position])
+    }
+
+    /// Whether a file that now has this `ctime` is certainly as this index recorded it.
+    fn is_unchanged(&self, inode: u64, ctime: Time) -> bool {
+        let (seconds, _) = ctime;
+        seconds < self.began - GRANULARITY_SECONDS
+            && self
+                .record(inode)
+                .is_some_and(|record| record.ctime == ctime)
     }
 
     pub(super) fn name(&self, record: &Record) -> &[u8] {
@@ -129,7 +150,7 @@ pub(super) struct Indexer<'a> {
     index: Result<Index, ViewError>,
     earlier: Option<&'a Index>,
     /// The device of the volume's file system, taken from the first entry.
-    device: Option<(u32, u32)>,
+    volume_device: Option<(u32, u32)>,
     /// The estimated memory of the index so far.
     bytes: usize,
 }
@@ -143,7 +164,7 @@ impl<'a> Indexer<'a> {
                 ..Index::default()
             }),
             earlier,
-            device: None,
+            volume_device: None,
             bytes: 0,
         }
     }
@@ -154,19 +175,14 @@ impl<'a> Indexer<'a> {
         };
         let stat = entry.stat;
         let (inode, ctime) = (stat.stx_ino, time(stat.stx_ctime));
-        let known = self.earlier.filter(|earlier| {
-            let record = earlier.record(inode);
-            ctime.0 < earlier.began - GRANULARITY_SECONDS
-                && record.is_some_and(|record| record.ctime == ctime)
-        });
-        let details = match known {
-            Some(earlier) => earlier.details.get(&inode).cloned(),
-            None => read_details(entry)?,
+        let details = match self.earlier {
+            Some(earlier) if earlier.is_unchanged(inode, ctime) => {
+                earlier.details.get(&inode).cloned()
+            }
+            _ => details_if_any(entry)?,
         };
         if let Some(details) = details {
-            let attributes = details.attributes.iter();
-            let sizes = attributes.map(|(name, value)| 64 + name.len() + value.len());
-            self.bytes += 128 + details.target.len() + sizes.sum::<usize>();
+            self.bytes += details.estimated_bytes();
             index.details.insert(inode, details);
         }
         let start = index.names.len() as u32;
@@ -186,8 +202,9 @@ impl<'a> Indexer<'a> {
         // The walk visits the top directory last, so its inode is the one that remains here.
         index.root = inode;
         self.bytes += size_of::<Record>() + entry.name.count_bytes();
-        let device = (stat.stx_dev_major, stat.stx_dev_minor);
-        if *self.device.get_or_insert(device) != device {
+        let entry_device = (stat.stx_dev_major, stat.stx_dev_minor);
+        let volume_device = *self.volume_device.get_or_insert(entry_device);
+        if entry_device != volume_device {
             // A btrfs subvolume reuses inode numbers, so they would be ambiguous.
             self.index = Err(ViewError::Subvolume);
         } else if self.bytes > MAX_BYTES {
@@ -203,33 +220,35 @@ impl<'a> Indexer<'a> {
     }
 }
 
-fn read_details(entry: &Entry<'_>) -> io::Result<Option<Details>> {
-    let read = || {
-        let mut details = Details::default();
-        if entry.file_type() == FileType::Symlink {
-            details.target = readlinkat(entry.parent, entry.name, Vec::new())?.into_bytes();
+fn read_details(entry: &Entry<'_>) -> io::Result<Details> {
+    let mut details = Details::default();
+    if entry.file_type() == FileType::Symlink {
+        details.target = readlinkat(entry.parent, entry.name, Vec::new())?.into_bytes();
+    }
+    let mut path = PathBuf::from(format!("/proc/self/fd/{}", entry.parent.as_raw_fd()));
+    path.push(OsStr::from_bytes(entry.name.to_bytes()));
+    let names = match xattr::list(&path) {
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::NOTSUP) => {
+            return Ok(details);
         }
-        let mut path = PathBuf::from(format!("/proc/self/fd/{}", entry.parent.as_raw_fd()));
-        path.push(OsStr::from_bytes(entry.name.to_bytes()));
-        let names = match xattr::list(&path) {
-            Err(error) if Errno::from_io_error(&error) == Some(Errno::NOTSUP) => {
-                return Ok(details);
-            }
-            names => names?,
-        };
-        let mut bytes = 0;
-        for name in names.filter(|name| name != SELINUX_LABEL) {
-            // Bound the memory, since XFS allows a file any number of 64 KiB values.
-            if bytes <= MAX_BYTES
-                && let Some(value) = xattr::get(&path, &name)?
-            {
-                bytes += value.len();
-                details.attributes.push((name, value));
-            }
-        }
-        io::Result::Ok(details)
+        names => names?,
     };
-    match read() {
+    let mut bytes = 0;
+    for name in names.filter(|name| name != SELINUX_LABEL) {
+        // Bound the memory, since XFS allows a file any number of 64 KiB values.
+        if bytes <= MAX_BYTES
+            && let Some(value) = xattr::get(&path, &name)?
+        {
+            bytes += value.len();
+            details.attributes.push((name, value));
+        }
+    }
+    Ok(details)
+}
+
+/// Returns `None` if the entry has no details, or no longer exists.
+fn details_if_any(entry: &Entry<'_>) -> io::Result<Option<Details>> {
+    match read_details(entry) {
         // The entry was deleted or replaced during the walk. That change also shows in its
         // directory's ctime.
         Err(error)

@@ -22,6 +22,8 @@ use crate::error::ViewError;
 const ALIGNMENT: u64 = 64 << 10;
 /// The limits on time and space are checked after this many bytes.
 const CHUNK: u64 = 32 << 20;
+/// The longest wait for the file system's clock to advance.
+const MAX_CLOCK_WAIT_MS: u32 = 3000;
 
 pub(crate) struct Spool {
     file: File,
@@ -36,11 +38,14 @@ pub(crate) struct Spool {
 
 impl Spool {
     /// `directory` should be on the volume's file system. Given that file system's capacity,
-    /// `reserve` returns its eviction threshold.
-    pub fn new(directory: &Path, reserve: impl Fn(u64) -> u64) -> Result<Self, ViewError> {
+    /// `eviction_threshold` returns the bytes that must stay free.
+    pub fn new(
+        directory: &Path,
+        eviction_threshold: impl Fn(u64) -> u64,
+    ) -> Result<Self, ViewError> {
         let file = tempfile::tempfile_in(directory).map_err(ViewError::Copy)?;
         let (capacity, free) = space(&file)?;
-        let reserve = reserve(capacity);
+        let reserve = eviction_threshold(capacity);
         Ok(Self {
             file,
             starts: HashMap::new(),
@@ -57,6 +62,8 @@ impl Spool {
 
     /// Copies `size` bytes of `source`, skipping holes. `observe` receives the number of bytes that
     /// each step has covered, and can cancel by returning an error.
+    ///
+    /// The copy keeps the source's layout: the byte at offset `n` goes to `start + n` in the spool.
     pub(super) fn add<E: From<ViewError>>(
         &mut self,
         mut source: &File,
@@ -67,8 +74,10 @@ impl Spool {
         let start = self.end.next_multiple_of(ALIGNMENT);
         let mut done = 0;
         while done < size {
+            // Copies the next range of data, `from..to`, and returns the source offset reached.
             let mut step = || {
                 let from = match rustix::fs::seek(source, rustix::fs::SeekFrom::Data(done)) {
+                    // The rest of the file is a hole.
                     Err(Errno::NXIO) => return Ok(size),
                     from => from?.min(size),
                 };
@@ -82,13 +91,15 @@ impl Spool {
                 io::Result::Ok(to)
             };
             let reached = step().map_err(ViewError::Copy)?;
-            if space(&self.file)?.1 < self.floor {
+            let (_, free) = space(&self.file)?;
+            if free < self.floor {
                 return Err(ViewError::Space.into());
             }
             observe(reached - done)?;
             done = reached;
         }
         self.end = start + size;
+        // Extend the spool over a hole at the end of the source.
         self.file.set_len(self.end).map_err(ViewError::Copy)?;
         self.starts.insert(inode, start);
         Ok(())
@@ -97,7 +108,12 @@ impl Spool {
     /// Fails if the free space is below the eviction threshold. That can happen after the copying,
     /// because a reflink uses space only when a pod overwrites the original file.
     pub(super) fn check_reserve(&self) -> Result<(), ViewError> {
-        if self.end > 0 && space(&self.file)?.1 < self.reserve {
+        let is_empty = self.end == 0;
+        if is_empty {
+            return Ok(());
+        }
+        let (_, free) = space(&self.file)?;
+        if free < self.reserve {
             return Err(ViewError::Space);
         }
         Ok(())
@@ -106,13 +122,14 @@ impl Spool {
     /// Returns a time `t` such that every earlier change to a file has a ctime of at most `t`, and
     /// every later one a greater ctime. It waits for the file system's clock to advance.
     pub(super) fn ctime_barrier(&self) -> Result<Time, ViewError> {
+        // Read the file system's clock, by changing the spool's file and reading its new ctime.
         let now = || {
             self.file.set_modified(caravel_host::clock::kernel())?;
             let metadata = self.file.metadata()?;
             Ok((metadata.ctime(), metadata.ctime_nsec() as u32))
         };
         let first = now().map_err(ViewError::Copy)?;
-        for _ in 0..3000 {
+        for _ in 0..MAX_CLOCK_WAIT_MS {
             if now().map_err(ViewError::Copy)? > first {
                 return Ok(first);
             }

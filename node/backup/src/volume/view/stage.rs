@@ -1,6 +1,10 @@
 //! Records a *view*, a frozen image of a volume for a backup, while the pods are paused. A single
 //! walk of the directory tree puts the metadata of every file into an [`Index`], and copies the
 //! changed files into a temporary file, the [`Spool`].
+//!
+//! Change times (ctimes) show whether the image is consistent. Before the walk, [`stage`] reads the
+//! file system's clock as a *barrier*. A file with a later ctime was written during the pause, so
+//! the recording fails.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -46,8 +50,9 @@ pub(crate) fn stage(
     // Every change to a file from now on gets a ctime that is greater than `barrier`.
     let barrier = spool.ctime_barrier()?;
     // The closure is called for each file. If it copies the file, it returns the file's metadata.
-    let state = scan_and_index(top, control, Some(earlier), |entry| {
+    let walked = scan_and_index(top, control, Some(earlier), |entry| {
         let (inode, ctime) = (entry.stat.stx_ino, time(entry.stat.stx_ctime));
+        // Another hard link to this file has already been copied.
         if spool.find(inode).is_some() {
             return Ok(None);
         }
@@ -58,14 +63,16 @@ pub(crate) fn stage(
             return Err(JobError::Changed);
         }
         let is_mapped = selection.mapped.contains(&inode);
-        if entry.file_type() != FileType::RegularFile || !(is_mapped || ctime.0 >= selection.since)
-        {
+        let (ctime_seconds, _) = ctime;
+        let is_selected = is_mapped || ctime_seconds >= selection.since;
+        if entry.file_type() != FileType::RegularFile || !is_selected {
             return Ok(None);
         }
-        let mut step = Instant::now();
-        let observe = |bytes| {
+        // Give up during the copy if the time will not suffice.
+        let mut chunk_started = Instant::now();
+        let after_chunk = |bytes| {
             copied += bytes;
-            copy_time += std::mem::replace(&mut step, Instant::now()).elapsed();
+            copy_time += std::mem::replace(&mut chunk_started, Instant::now()).elapsed();
             control.check_cancelled()?;
             if started.elapsed() > budget || will_exceed(budget, copy_time, copied, expected_bytes)
             {
@@ -73,12 +80,18 @@ pub(crate) fn stage(
             }
             Ok(())
         };
-        copy(entry, is_mapped || selection.may_be_torn, spool, observe).map(Some)
+        copy(
+            entry,
+            is_mapped || selection.may_be_torn,
+            spool,
+            after_chunk,
+        )
+        .map(Some)
     })?;
     // Wait for the clock to advance, so that the pods' next writes get a later ctime than the files
     // whose ctime `copy` has updated.
     spool.ctime_barrier()?;
-    Ok((state.scan, state.index?))
+    Ok((walked.scan, walked.index?))
 }
 
 /// Copies a file into the spool, and returns the metadata that matches the copy. With
@@ -87,7 +100,7 @@ fn copy(
     entry: &Entry<'_>,
     updates_ctime: bool,
     spool: &mut Spool,
-    observe: impl FnMut(u64) -> Result<(), JobError>,
+    after_chunk: impl FnMut(u64) -> Result<(), JobError>,
 ) -> Result<Statx, JobError> {
     let inode = entry.stat.stx_ino;
     let file = open_unchanged(entry.parent, entry.name, inode, time(entry.stat.stx_ctime));
@@ -98,13 +111,16 @@ fn copy(
         let touched = statx(&file, c"", AtFlags::EMPTY_PATH, StatxFlags::BASIC_STATS);
         stat = touched.map_err(io("read the volume"))?;
     }
-    spool.add(&file, inode, stat.stx_size, observe)?;
+    spool.add(&file, inode, stat.stx_size, after_chunk)?;
     check_unchanged(&file, inode, time(stat.stx_ctime)).map_err(|_| JobError::Changed)?;
     Ok(stat)
 }
 
 /// Whether the copies will take longer than `budget` at their rate so far. `elapsed` is the time
 /// spent on copying, without the time for walking the tree.
+///
+/// For example, 10 of 100 bytes in 3 s project to 30 s, which exceeds a budget of 20 s. The rate is
+/// trusted only after a tenth of the budget, and after at least `MIN_COPY_TIME`.
 pub(super) fn will_exceed(
     budget: Duration,
     elapsed: Duration,

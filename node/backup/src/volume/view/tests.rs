@@ -16,34 +16,66 @@ use super::*;
 
 const BUDGET: Duration = Duration::from_secs(3600);
 
-/// Makes one change below the directory `top`. `action` selects the operation, and `one` and
-/// `other` select its paths. There are only a few paths, so that changes often affect the same
-/// file. An operation that is not possible does nothing.
-fn change(top: &Path, (action, one, other): (u8, u8, u8)) {
-    let path = |number: u8| {
-        top.join(["a", "b", "d", "e", "d/a", "d/e", "d/e/-\n", "e/b"][usize::from(number)])
-    };
-    let (one, other, byte) = (path(one), path(other), one * 8 + other);
-    let is_file = fs::symlink_metadata(&one).map_or(true, |found| found.is_file());
-    let _ = match action {
-        0..=2 if is_file => fs::write(one, vec![byte; usize::from(byte) * 3000]),
-        3 if is_file => File::options()
+#[derive(Clone, Copy)]
+enum Operation {
+    Write,
+    WriteSparse,
+    CreateDirectory,
+    Rename,
+    HardLink,
+    Symlink,
+    Remove,
+    SetAttribute,
+    SetMode,
+}
+
+/// An operation that is listed several times is chosen more often.
+const OPERATIONS: [Operation; 12] = [
+    Operation::Write,
+    Operation::Write,
+    Operation::Write,
+    Operation::WriteSparse,
+    Operation::CreateDirectory,
+    Operation::CreateDirectory,
+    Operation::Rename,
+    Operation::HardLink,
+    Operation::Symlink,
+    Operation::Remove,
+    Operation::SetAttribute,
+    Operation::SetMode,
+];
+/// There are only a few paths, so that changes often affect the same file.
+const PATHS: [&str; 8] = ["a", "b", "d", "e", "d/a", "d/e", "d/e/-\n", "e/b"];
+
+/// Makes one change below the directory `top`. The numbers are indexes into `OPERATIONS` and
+/// `PATHS`. An operation that is not possible does nothing.
+fn change(top: &Path, (operation, path_index, destination_index): (u8, u8, u8)) {
+    let path = top.join(PATHS[usize::from(path_index)]);
+    let destination = top.join(PATHS[usize::from(destination_index)]);
+    // This number varies the contents, sizes and modes.
+    let byte = path_index * 8 + destination_index;
+    // A path that does not exist counts as a file, so that a write creates it.
+    let is_file = fs::symlink_metadata(&path).map_or(true, |found| found.is_file());
+    let _ = match OPERATIONS[usize::from(operation)] {
+        Operation::Write if is_file => fs::write(path, vec![byte; usize::from(byte) * 3000]),
+        // Write one byte at a large offset, and set the length beyond it.
+        Operation::WriteSparse if is_file => File::options()
             .create(true)
             .truncate(false)
             .write(true)
-            .open(one)
+            .open(path)
             .and_then(|file| {
                 file.write_all_at(&[byte], u64::from(byte) << 14)?;
                 file.set_len(u64::from(byte) << 15 | 1)
             }),
-        4 | 5 => fs::create_dir(one),
-        6 => fs::rename(one, other),
-        7 => fs::hard_link(one, other),
-        8 => std::os::unix::fs::symlink("nowhere", one),
-        9 => fs::remove_file(&one).or_else(|_| fs::remove_dir_all(one)),
-        10 => xattr::set(one, "trusted.colour", &[byte]),
-        11 if is_file => {
-            fs::set_permissions(one, fs::Permissions::from_mode(0o4700 | u32::from(byte)))
+        Operation::CreateDirectory => fs::create_dir(path),
+        Operation::Rename => fs::rename(path, destination),
+        Operation::HardLink => fs::hard_link(path, destination),
+        Operation::Symlink => std::os::unix::fs::symlink("nowhere", path),
+        Operation::Remove => fs::remove_file(&path).or_else(|_| fs::remove_dir_all(path)),
+        Operation::SetAttribute => xattr::set(path, "trusted.colour", &[byte]),
+        Operation::SetMode if is_file => {
+            fs::set_permissions(path, fs::Permissions::from_mode(0o4700 | u32::from(byte)))
         }
         _ => Ok(()),
     };
@@ -130,30 +162,39 @@ fn after_any_changes_a_view_shows_the_original_files_or_is_stale() {
     }
     let changes = || proptest::collection::vec((0..12_u8, 0..8_u8, 0..8_u8), 0..30);
     proptest!(ProptestConfig::with_cases(48), |(before in changes(), after in changes(), copies_all: bool)| {
+        // Build a volume from the changes in `before`. The device has a minor number that needs
+        // more than 16 bits.
         let (_disk, top) = volume();
         let device = rustix::fs::makedev(259, 70_000);
         let kind = rustix::fs::FileType::BlockDevice;
         rustix::fs::mknodat(rustix::fs::CWD, top.join("device"), kind, Mode::RUSR, device).unwrap();
         before.into_iter().for_each(|action| change(&top, action));
+        // Take a view that copies either all files or none, and remember the volume's state.
         let since = if copies_all { 0 } else { i64::MAX };
         let (scan, view) = take_view(&top, since, 0, BUDGET).unwrap();
         let mut expected = describe(&top);
         prop_assert_eq!(scan.fingerprint, crate::volume::scan::scan(&top, &Control::default()).unwrap().fingerprint);
 
+        // Change the volume again, and then read everything through the mounted view.
         let is_unchanged = after.is_empty();
         after.into_iter().for_each(|action| change(&top, action));
         let view = Arc::new(view);
         let mount = Connection::open().unwrap().serve(&view).unwrap();
         let shown = describe(Path::new(&format!("/proc/self/fd/{}", mount.as_raw_fd())));
-        let unreadable = Vec::from_iter(shown.iter().filter(|(_, file)| file.1.is_none()).map(|(path, _)| path));
+        let unreadable = Vec::from_iter(shown.iter().filter(|(_, (_, contents))| contents.is_none()).map(|(path, _)| path));
         // The view is stale exactly if a file is unreadable. That cannot happen if all files were
         // copied, or if nothing has changed.
         prop_assert_eq!(view.check().is_ok(), unreadable.is_empty());
         prop_assert!(unreadable.is_empty() || !(copies_all || is_unchanged));
+        // Apart from the unreadable contents, the view must show the remembered state.
         for path in unreadable {
             expected.get_mut(path).unwrap().1 = None;
         }
-        prop_assert!(shown == expected, "{:?}", shown.iter().zip(&expected).find(|(one, other)| one != other).map(|(one, other)| (one.0, &one.1.0, other.0, &other.1.0)));
+        let first_difference = shown.iter().zip(&expected).find(|(one, other)| one != other);
+        let without_contents = first_difference.map(|(one, other)| {
+            [one, other].map(|(path, (metadata, _))| (path, metadata))
+        });
+        prop_assert!(shown == expected, "{:?}", without_contents);
     });
 }
 
@@ -174,7 +215,9 @@ fn copying_stops_at_the_limits_on_space_and_time() {
 fn a_slow_copy_is_aborted_early() {
     // The seconds elapsed, the bytes copied out of 100, and whether the copy is aborted.
     for (elapsed, copied, expected) in [
+        // It is too early to trust the rate.
         (1, 1, false),
+        // These rates project to 15 s, 30 s and 21 s, against a budget of 20 s.
         (3, 20, false),
         (3, 10, true),
         (21, 100, true),
