@@ -1,9 +1,14 @@
-//! Tracks *attachments*. An attachment is a pod's connection to the network by CNI plugins. It is
-//! recorded on disk before its ADD runs, and the record is removed only after its DEL. It is *live*
-//! from a successful ADD until it is *released*, which means that only its DEL remains to be done.
+//! Tracks *attachments*. An attachment is a pod's connection to the network by CNI plugins. Each
+//! has a record on disk, so that every ADD gets its DEL even after a crash. Its stages are:
 //!
-//! Pods never wait for each other's plugins. A failed DEL does not delay the pod's deletion:
-//! `retry_deletions` repeats it.
+//! 1. `add` saves the record, and `run_add` then runs the plugins' ADD.
+//! 2. After a successful ADD, the attachment is *live*.
+//! 3. When the pod is deleted or the ADD has failed, `release` marks the attachment as *released*
+//!    and runs its DEL.
+//! 4. After a successful DEL, `forget` removes the record. A failed DEL does not delay the pod's
+//!    deletion: `retry_deletions` repeats it.
+//!
+//! Pods never wait for each other's plugins.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -76,6 +81,7 @@ impl Attachments {
             });
         }
         for mut record in records {
+            // An interrupted ADD is not live, and a reboot removes the network namespace.
             record.released = !record.is_live() || !netns::exists(&record.netns);
             entries.insert(
                 record.container_id.clone(),
@@ -156,30 +162,16 @@ impl Attachments {
         network: Network,
         mut request: Request<'_>,
     ) -> Result<Vec<IpAddr>, CniError> {
-        if let Err(error) = self.delete(request.uid).await {
-            // The earlier attachment could not be deleted. Do not run the same plugins again,
-            // because each attempt could leak another address. The ADD goes ahead only if the
-            // configuration has changed.
-            let is_repeated = |record: &Record| {
-                record
-                    .network
-                    .plugins
-                    .iter()
-                    .all(|plugin| network.plugins.contains(plugin))
-            };
-            // A record from an earlier daemon does not block the ADD, because a DEL that fails
-            // after a reboot must not keep the pod from starting.
-            let blocks = |entry: &Entry| {
-                entry.record.uid == request.uid && !entry.is_inherited && is_repeated(&entry.record)
-            };
-            if self.entries.lock().values().any(blocks) {
-                return Err(CniError::Previous(Box::new(error)));
-            }
+        if let Err(error) = self.delete(request.uid).await
+            && self.would_repeat_undeleted_add(request.uid, &network)
+        {
+            return Err(CniError::Previous(Box::new(error)));
         }
         chain::find_plugins(&network, &self.settings.bin_dirs)?;
         request
             .capabilities
             .retain(|name, _| network.has_capability(name));
+        // Save the record before any plugin runs, so that a crash cannot lose the DEL.
         let id = hex::encode(caravel_host::random::value::<[u8; 32]>());
         let record = Record {
             container_id: id.clone(),
@@ -212,6 +204,21 @@ impl Attachments {
         added
     }
 
+    /// Whether the pod has an attachment left whose plugins are all in `network`. They must not run
+    /// again, because each attempt could leak another address.
+    ///
+    /// A record from an earlier daemon does not count, because a DEL that fails after a reboot must
+    /// not keep the pod from starting.
+    fn would_repeat_undeleted_add(&self, uid: &str, network: &Network) -> bool {
+        self.entries.lock().values().any(|entry| {
+            let mut undeleted = entry.record.network.plugins.iter();
+            entry.record.uid == uid
+                && !entry.is_inherited
+                && undeleted.all(|plugin| network.plugins.contains(plugin))
+        })
+    }
+
+    /// Mounts the pod's network namespace, runs the plugins, and checks and saves their result.
     async fn run_add(
         &self,
         mut record: Record,
@@ -221,8 +228,10 @@ impl Attachments {
         blocking(|| netns::bind(request.netns, &record.netns))
             .map_err(failed("mount", &record.netns))?;
         let result = chain::add(&record, self.settings.timeout).await?;
-        (record.result, record.addresses) = (Some(result.json), result.addresses);
+        record.result = Some(result.json);
+        record.addresses = result.addresses;
         {
+            // Check and store the addresses under one lock, so that two pods cannot both get one.
             let mut entries = self.entries.lock();
             let verdict = check_addresses(&record, request.node_addresses, &entries);
             // Store the result even if it is rejected, because the DEL needs it.
@@ -239,11 +248,13 @@ impl Attachments {
     /// Runs DEL for all of the pod's attachments. Their network namespaces are unmounted even if
     /// the DEL fails.
     pub async fn delete(&self, uid: &str) -> Result<(), CniError> {
+        let ids = self
+            .filter_map_records(|record| (record.uid == uid).then(|| record.container_id.clone()));
         let mut outcome = Ok(());
-        for id in self
-            .filter_map_records(|record| (record.uid == uid).then(|| record.container_id.clone()))
-        {
-            outcome = outcome.and(self.release(&id).await);
+        for id in ids {
+            let released = self.release(&id).await;
+            // Keep the first error.
+            outcome = outcome.and(released);
         }
         outcome
     }
@@ -270,6 +281,7 @@ impl Attachments {
             entry.record.released = true;
             entry.record.clone()
         });
+        // Another DEL has removed the attachment while this one waited for the lock.
         let Some(mut record) = record else {
             return Ok(());
         };
@@ -281,7 +293,8 @@ impl Attachments {
                 .unzip();
         let unmounted =
             blocking(|| netns::remove(&record.netns)).map_err(failed("remove", &record.netns));
-        let Some(error) = errors.into_iter().next().or(unmounted.err()) else {
+        let first_error = errors.into_iter().next().or(unmounted.err());
+        let Some(error) = first_error else {
             self.forget(id);
             return Ok(());
         };
@@ -319,12 +332,14 @@ impl Attachments {
     }
 
     async fn retry(&self, id: String, pod: String) -> Option<(String, CniError)> {
-        let error = self.release(&id).await.err()?;
+        let Err(error) = self.release(&id).await else {
+            return None;
+        };
         let retries = self.entries.lock().get_mut(&id).map(|entry| {
             entry.retries += 1;
             entry.retries
         });
-        if retries >= Some(MAX_RETRIES) {
+        if retries.is_some_and(|retries| retries >= MAX_RETRIES) {
             tracing::warn!(pod, %error, "giving up on a CNI DEL: the plugin may keep the pod's address");
             self.forget(&id);
         }
@@ -356,7 +371,7 @@ impl Attachments {
 fn check_addresses(
     record: &Record,
     node_addresses: &[IpAddr],
-    others: &BTreeMap<String, Entry>,
+    entries: &BTreeMap<String, Entry>,
 ) -> Result<(), CniError> {
     if let Some(link) = &record.builtin {
         let is_replaced = |own: &IpAddr| {
@@ -372,15 +387,15 @@ fn check_addresses(
         return Err(CniError::NoAddress);
     }
     for &address in &record.addresses {
-        let mut others = others.values().map(|entry| &entry.record);
-        let pod = others.find(|other| other.is_live() && other.addresses.contains(&address));
-        // Identify the pod by UID, not by name, because another tenant may read the message.
-        let pod = pod.map(|other| format!("the pod with the UID {}", other.uid));
-        if let Some(holder) = pod.or_else(|| {
-            node_addresses
-                .contains(&address)
-                .then(|| "the node".to_owned())
-        }) {
+        let mut others = entries.values().map(|entry| &entry.record);
+        let other_pod = others.find(|other| other.is_live() && other.addresses.contains(&address));
+        if let Some(other) = other_pod {
+            // Identify the pod by UID, not by name, because another tenant may read the message.
+            let holder = format!("the pod with the UID {}", other.uid);
+            return Err(CniError::Duplicate { address, holder });
+        }
+        if node_addresses.contains(&address) {
+            let holder = "the node".to_owned();
             return Err(CniError::Duplicate { address, holder });
         }
     }

@@ -7,7 +7,7 @@
 use std::fs;
 use std::io::{self, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use ipnet::IpNet;
 use serde_json::{Value, json};
@@ -22,6 +22,10 @@ use crate::{CniError, INTERFACE, Settings, failed};
 pub const COMMAND: &str = "cni-plugin";
 /// The CNI versions before this index in `VERSIONS` do not support chaining.
 const MIN_VERSION_INDEX: usize = 2;
+/// The error codes of the CNI specification.
+const INCOMPATIBLE_VERSION: u32 = 1;
+const UNKNOWN_CONTAINER: u32 = 3;
+const INVALID_VARIABLE: u32 = 4;
 /// The default configuration. It has version 0.4.0, because some plugins that are still common do
 /// not support 1.0.0.
 const DEFAULT_CONFIG: &str = r#"{
@@ -47,11 +51,7 @@ pub fn install_config(settings: &Settings) -> Result<(), CniError> {
 /// executable is a script, because a symlink would not resolve inside the delegating plugin's
 /// container.
 pub fn install_plugin(settings: &Settings, program: &Path, records: &Path) -> Result<(), CniError> {
-    let Some(path) = settings
-        .bin_dirs
-        .first()
-        .map(|directory| directory.join(NAME))
-    else {
+    let Some(path) = plugin_path(settings) else {
         return Ok(());
     };
     let quoted = |path: &Path| format!("'{}'", path.to_string_lossy().replace('\'', r"'\''"));
@@ -61,9 +61,9 @@ pub fn install_plugin(settings: &Settings, program: &Path, records: &Path) -> Re
         quoted(records)
     );
     if path.exists() && !is_plugin(&path) {
-        return Err(failed("write", &path)(io::Error::from(
-            io::ErrorKind::AlreadyExists,
-        )));
+        let already_exists = io::Error::from(io::ErrorKind::AlreadyExists);
+        let write_error = failed("write", &path);
+        return Err(write_error(already_exists));
     }
     if fs::read(&path).is_ok_and(|old| old == script.as_bytes()) {
         return Ok(());
@@ -73,14 +73,16 @@ pub fn install_plugin(settings: &Settings, program: &Path, records: &Path) -> Re
 
 pub fn uninstall(settings: &Settings) {
     let _ = fs::remove_file(settings.conf_dir.join(FILE));
-    if let Some(path) = settings
-        .bin_dirs
-        .first()
-        .map(|directory| directory.join(NAME))
-        .filter(|path| is_plugin(path))
+    if let Some(path) = plugin_path(settings)
+        && is_plugin(&path)
     {
         let _ = fs::remove_file(path);
     }
+}
+
+fn plugin_path(settings: &Settings) -> Option<PathBuf> {
+    let directory = settings.bin_dirs.first()?;
+    Some(directory.join(NAME))
 }
 
 /// Whether the file is the script that `install_plugin` writes. A file of that name could also be
@@ -91,7 +93,9 @@ fn is_plugin(path: &Path) -> bool {
 }
 
 fn replace(path: &Path, text: &str, mode: u32) -> io::Result<()> {
-    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    if let Some(directory) = path.parent() {
+        fs::create_dir_all(directory)?;
+    }
     let mut new = caravel_host::files::Replacement::new(path, mode)?;
     new.write_all(text.as_bytes())?;
     new.file()
@@ -135,32 +139,40 @@ pub fn respond(
     let error =
         |code: u32, message: &str| json!({"cniVersion": version, "code": code, "msg": message});
     let command = variable("CNI_COMMAND");
+    let supports_chaining = version_index(version).is_some_and(|index| index >= MIN_VERSION_INDEX);
     match command.as_str() {
         "VERSION" => Ok(Some(
             json!({"cniVersion": version, "supportedVersions": VERSIONS[MIN_VERSION_INDEX..]}),
         )),
         "DEL" | "GC" | "STATUS" => Ok(None),
-        "ADD" | "CHECK" if version_index(version) < Some(MIN_VERSION_INDEX) => {
-            Err(error(1, "incompatible CNI version"))
+        "ADD" | "CHECK" if !supports_chaining => {
+            Err(error(INCOMPATIBLE_VERSION, "incompatible CNI version"))
         }
-        "ADD" | "CHECK" if variable("CNI_IFNAME") != INTERFACE => {
-            Err(error(4, "the built-in network can only be a pod's eth0"))
-        }
+        "ADD" | "CHECK" if variable("CNI_IFNAME") != INTERFACE => Err(error(
+            INVALID_VARIABLE,
+            "the built-in network can only be a pod's eth0",
+        )),
         "ADD" | "CHECK" => {
-            let id = Some(variable("CNI_CONTAINERID"))
-                .filter(|id| id.bytes().all(|byte| byte.is_ascii_hexdigit()));
-            let record = id.and_then(|id| Record::read(&Record::path(records, &id)).ok());
-            let found = record.and_then(|record| result(&record, version));
-            let found = found.ok_or_else(|| {
-                error(
-                    3,
+            let record = read_record(records, &variable("CNI_CONTAINERID"));
+            let Some(found) = record.and_then(|record| result(&record, version)) else {
+                return Err(error(
+                    UNKNOWN_CONTAINER,
                     "the node has not connected this container to the built-in network",
-                )
-            })?;
+                ));
+            };
+            // CHECK prints nothing on success.
             Ok((command == "ADD").then_some(found))
         }
-        _ => Err(error(4, "unknown CNI_COMMAND")),
+        _ => Err(error(INVALID_VARIABLE, "unknown CNI_COMMAND")),
     }
+}
+
+fn read_record(records: &Path, container_id: &str) -> Option<Record> {
+    // The ID becomes part of a path, so it must not contain `/` or `..`.
+    if !container_id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return None;
+    }
+    Record::read(&Record::path(records, container_id)).ok()
 }
 
 #[cfg(test)]
@@ -178,10 +190,12 @@ mod tests {
             timeout: std::time::Duration::ZERO,
         };
         let install = |program| install_plugin(&settings, &path(program), &path("records"));
+        // Another program's file must survive, even with a name that suits a temporary file.
         fs::write(path("caravel.new"), "theirs").unwrap();
         install("a").and_then(|()| install("b")).unwrap();
         uninstall(&settings);
         assert!(!path(NAME).exists());
+        // It also survives under the plugin's own name.
         fs::rename(path("caravel.new"), path(NAME)).unwrap();
         assert!(install("a").is_err());
         uninstall(&settings);

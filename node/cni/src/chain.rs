@@ -174,11 +174,10 @@ pub(crate) async fn status(
         record: None,
         timeout,
     };
-    for plugin in network
-        .plugins
-        .iter()
-        .filter(|_| network.is_at_least("1.1.0"))
-    {
+    if !network.is_at_least("1.1.0") {
+        return Ok(());
+    }
+    for plugin in &network.plugins {
         operation
             .call(plugin, &[])
             .await
@@ -212,15 +211,15 @@ pub(crate) async fn collect_garbage(
         ("cni.dev/valid-attachments", &valid),
         ("cni.dev/attachments", &valid),
     ];
+    // Every plugin is called, and the first error is returned.
     let mut outcome = Ok(());
     for plugin in &network.plugins {
-        outcome = outcome.and(
-            operation
-                .call(plugin, &fields)
-                .await
-                .map(drop)
-                .map_err(failure(plugin, "gc")),
-        );
+        let result = operation.call(plugin, &fields).await;
+        if let Err(error) = result
+            && outcome.is_ok()
+        {
+            outcome = Err(failure(plugin, "gc")(error));
+        }
     }
     outcome
 }

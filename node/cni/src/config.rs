@@ -1,5 +1,8 @@
 //! Selects and parses the node's CNI network configuration file. The *built-in network* is
 //! Caravel's own pod network, after which other plugins can be chained.
+//!
+//! [`first`] selects the file if CNI plugins provide the pod network, and [`chained`] selects it if
+//! they run after the built-in network. Both call `load`, which parses and validates one file.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -114,31 +117,38 @@ pub(crate) fn has_capability(plugin: &Plugin, capability: &str) -> bool {
 /// may describe another network. Files that use the built-in network are ignored: they are left
 /// over from when the node chained plugins onto it.
 pub fn first(directory: &Path) -> Result<Network, ConfigError> {
-    let mut networks = files(directory, &["conf", "conflist", "json"])?
-        .into_iter()
-        .map(|path| load(&path));
-    let found = networks.find(|network| !network.as_ref().is_ok_and(Network::uses_builtin));
-    found.unwrap_or_else(|| Err(ConfigError::Absent(directory.to_owned())))
+    for path in files(directory, &["conf", "conflist", "json"])? {
+        let network = load(&path)?;
+        if !network.uses_builtin() {
+            return Ok(network);
+        }
+    }
+    Err(ConfigError::Absent(directory.to_owned()))
 }
 
 /// Loads the configuration for running plugins after the built-in network: the first file other
 /// than [`BUILTIN_FILE`] that uses the built-in plugin, or else [`BUILTIN_FILE`] itself. Files of
 /// other networks are ignored.
 pub fn chained(directory: &Path) -> Result<Network, ConfigError> {
-    let own = directory.join(BUILTIN_FILE);
+    let builtin_file = directory.join(BUILTIN_FILE);
     for path in files(directory, &["conf", "conflist", "json"])? {
+        // Parse only the files that mention the built-in network, so that a broken file of another
+        // network causes no error.
         let names_builtin = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).contains(BUILTIN);
-        if path != own && read(&path).is_ok_and(names_builtin) {
+        if path != builtin_file && read(&path).is_ok_and(names_builtin) {
             let network = load(&path)?;
             if network.uses_builtin() {
                 return Ok(network);
             }
         }
     }
-    let network = load(&own)?;
+    let network = load(&builtin_file)?;
     if !network.uses_builtin() {
         let reason = format!("it lacks the plugin {:?}", BUILTIN);
-        return Err(ConfigError::Invalid { path: own, reason });
+        return Err(ConfigError::Invalid {
+            path: builtin_file,
+            reason,
+        });
     }
     Ok(network)
 }
@@ -150,10 +160,10 @@ fn files(directory: &Path, extensions: &[&str]) -> Result<Vec<PathBuf>, ConfigEr
         other => other.map_err(|error| invalid(directory, error))?,
     };
     let is_config = |path: &PathBuf| {
-        extensions
-            .iter()
-            .any(|known| path.extension().is_some_and(|own| own == *known))
-            && path.is_file()
+        extensions.iter().any(|known| {
+            path.extension()
+                .is_some_and(|extension| extension == *known)
+        }) && path.is_file()
     };
     let mut paths = Vec::from_iter(
         entries
@@ -200,74 +210,81 @@ struct Header {
     plugins: Vec<Plugin>,
 }
 
+/// Parses and validates one configuration file.
 fn load(path: &Path) -> Result<Network, ConfigError> {
     let object = read_object(path)?;
-    let is_set = |key| {
-        object
-            .get(key)
-            .is_some_and(|value| *value == true || *value == "true")
-    };
     let header: Header =
         serde_json::from_value(object.clone().into()).map_err(|error| invalid(path, error))?;
-    let is_name = |character: char| character.is_ascii_alphanumeric() || "_.-".contains(character);
-    if !header
-        .name
-        .starts_with(|first: char| first.is_ascii_alphanumeric())
-        || !header.name.chars().all(is_name)
-    {
+    if !is_valid_name(&header.name) {
         return Err(invalid(
             path,
             "\"name\" may have only letters, digits, '_', '.' and '-'",
         ));
     }
+    let version = newest_supported_version(&header);
     let mut plugins = header.plugins;
-    if path
+    let is_list = path
         .extension()
-        .is_none_or(|extension| extension != "conflist")
-    {
+        .is_some_and(|extension| extension == "conflist");
+    if !is_list {
+        // A `.conf` or `.json` file is itself the configuration of a single plugin.
         plugins = vec![object.clone()];
-    } else if !is_set("loadOnlyInlinedPlugins") {
+    } else if !is_true(&object, "loadOnlyInlinedPlugins") {
         // Further plugins may be configured in a directory that is named after the network.
-        for file in files(&path.with_file_name(&header.name), &["conf"])?
-            .iter()
-            .take(MAX_PLUGINS + 1)
-        {
+        let plugin_files = files(&path.with_file_name(&header.name), &["conf"])?;
+        for file in plugin_files.iter().take(MAX_PLUGINS + 1) {
             plugins.push(read_object(file)?);
         }
     }
+    validate_plugins(path, &plugins)?;
+    let Some(version) = version else {
+        let reason = format!("\"cniVersion\" must be one of {}", VERSIONS.join(", "));
+        return Err(invalid(path, reason));
+    };
+    Ok(Network {
+        cni_version: version.to_owned(),
+        name: header.name,
+        plugins,
+        disable_gc: is_true(&object, "disableGC"),
+    })
+}
+
+fn is_valid_name(name: &str) -> bool {
+    let is_allowed =
+        |character: char| character.is_ascii_alphanumeric() || "_.-".contains(character);
+    name.starts_with(|first: char| first.is_ascii_alphanumeric()) && name.chars().all(is_allowed)
+}
+
+/// Whether the field is true, as a boolean or as a string.
+fn is_true(object: &Map<String, Value>, key: &str) -> bool {
+    object
+        .get(key)
+        .is_some_and(|value| *value == true || *value == "true")
+}
+
+/// The newest supported version that the file offers. A file that names none gets the oldest.
+fn newest_supported_version(header: &Header) -> Option<&'static str> {
+    if header.cni_version.is_empty() && header.cni_versions.is_empty() {
+        return Some(VERSIONS[0]);
+    }
+    let offered = header.cni_versions.iter().chain([&header.cni_version]);
+    let newest = offered.filter_map(|version| version_index(version)).max()?;
+    Some(VERSIONS[newest])
+}
+
+fn validate_plugins(path: &Path, plugins: &[Plugin]) -> Result<(), ConfigError> {
     if !(1..=MAX_PLUGINS).contains(&plugins.len()) {
         return Err(invalid(
             path,
             format!("it must list 1 to {MAX_PLUGINS} plugins"),
         ));
     }
-    if plugins
-        .iter()
-        .map(type_of)
-        .any(|name| name.is_empty() || name.contains('/'))
-    {
+    let mut types = plugins.iter().map(type_of);
+    if types.any(|name| name.is_empty() || name.contains('/')) {
         return Err(invalid(
             path,
             "each plugin needs a \"type\" that is a file name",
         ));
     }
-    let unversioned = header.cni_version.is_empty() && header.cni_versions.is_empty();
-    let offered = header.cni_versions.iter().chain([&header.cni_version]);
-    // A file that names no version gets the oldest one.
-    let newest = offered
-        .filter_map(|version| version_index(version))
-        .max()
-        .or(unversioned.then_some(0));
-    let unsupported = || {
-        invalid(
-            path,
-            format!("\"cniVersion\" must be one of {}", VERSIONS.join(", ")),
-        )
-    };
-    Ok(Network {
-        cni_version: VERSIONS[newest.ok_or_else(unsupported)?].to_owned(),
-        name: header.name,
-        plugins,
-        disable_gc: is_set("disableGC"),
-    })
+    Ok(())
 }

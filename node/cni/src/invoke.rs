@@ -119,7 +119,8 @@ impl ProcessGroup {
         };
         let output = async {
             let mut bytes = Vec::new();
-            if stdout.take(MAX_STDOUT + 1).read_to_end(&mut bytes).await? as u64 > MAX_STDOUT {
+            let length = stdout.take(MAX_STDOUT + 1).read_to_end(&mut bytes).await?;
+            if length as u64 > MAX_STDOUT {
                 return Err(PluginError::TooMuchOutput);
             }
             Ok(bytes)

@@ -67,6 +67,7 @@ impl Record {
                 Ok(record) if path == Self::path(directory, &record.container_id) => {
                     records.push(record)
                 }
+                // An error from the operating system does not mean that the content is damaged.
                 Err(error) if error.raw_os_error().is_some() => {
                     tracing::warn!(path = %path.display(), %error, "cannot read a CNI record");
                 }

@@ -66,7 +66,7 @@ pub(crate) fn parse(output: &[u8], version: &str) -> Result<AddResult, PluginErr
         .chain(fields.ip4)
         .chain(fields.ip6)
     {
-        let name = match entry.interface {
+        let interface_name = match entry.interface {
             Some(index) => {
                 &interfaces
                     .get(index)
@@ -77,12 +77,10 @@ pub(crate) fn parse(output: &[u8], version: &str) -> Result<AddResult, PluginErr
         };
         let ip = entry.address.addr().to_canonical();
         let is_usable = !ip.is_unspecified() && !ip.is_loopback() && !ip.is_multicast();
-        if name == INTERFACE
-            && is_usable
-            && addresses
-                .iter()
-                .all(|known| known.is_ipv4() != ip.is_ipv4())
-        {
+        let is_first_of_family = addresses
+            .iter()
+            .all(|known| known.is_ipv4() != ip.is_ipv4());
+        if interface_name == INTERFACE && is_usable && is_first_of_family {
             addresses.push(ip);
         }
     }

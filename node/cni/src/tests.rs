@@ -12,6 +12,7 @@ use super::*;
 use crate::attachments::MAX_RETRIES;
 use crate::record::Record;
 
+const DOES_NOTHING: &str = ":";
 const SUCCESSFUL_ADD: &str = r#"echo '{"ips": [{"address": "10.42.0.2/24"}]}'"#;
 
 /// The directories of a node. Each plugin logs its call, and saves its input and its environment.
@@ -40,7 +41,8 @@ impl Node {
     }
 
     /// Installs a plugin that runs the script `on_add` for ADD, and `otherwise` for every other
-    /// command.
+    /// command. A call such as the ADD of `first` appends `first ADD` to the file `calls`, and
+    /// writes `first.ADD.input` and `first.ADD.env`.
     fn plugin(&self, name: &str, on_add: &str, otherwise: &str) {
         let script = format!(
             "#!/bin/sh\ncd \"${{0%/*}}\"\ncat > {name}.$CNI_COMMAND.input\nenv > {name}.$CNI_COMMAND.env\necho {name} $CNI_COMMAND >> calls\n\
@@ -142,8 +144,8 @@ fn request(uid: &str) -> Request<'_> {
 #[tokio::test]
 async fn plugins_run_in_order_for_add_and_in_reverse_with_the_cached_result_for_del() {
     let Some(node) = Node::new() else { return };
-    node.plugin("first", SUCCESSFUL_ADD, ":");
-    node.plugin("second", SUCCESSFUL_ADD, ":");
+    node.plugin("first", SUCCESSFUL_ADD, DOES_NOTHING);
+    node.plugin("second", SUCCESSFUL_ADD, DOES_NOTHING);
     let result =
         |version: &str| json!({"cniVersion": version, "ips": [{"address": "10.42.0.2/24"}]});
     // Version 0.3.1 passes no cached result to DEL.
@@ -158,6 +160,7 @@ async fn plugins_run_in_order_for_add_and_in_reverse_with_the_cached_result_for_
             (&input["name"], &input["prevResult"]),
             (&json!("net"), &result(version))
         );
+        // The request offers the capabilities `second` and `unused`. A plugin gets only its own.
         assert_eq!(input["runtimeConfig"], json!({"second": 2}));
         assert_eq!(node.input("first.ADD").get("runtimeConfig"), None);
         let variables = node.read("first.ADD.env");
@@ -166,6 +169,7 @@ async fn plugins_run_in_order_for_add_and_in_reverse_with_the_cached_result_for_
         );
         assert!(variables.contains(&format!("CNI_NETNS={}\n", node.files("netns")[0].display())));
 
+        // A restarted daemon must keep the attachment, and run its DEL from the record alone.
         fs::remove_file(node.path("10.conflist")).unwrap();
         let restarted = node.open();
         assert_eq!(restarted.existing(&request("u1")), Some(added));
@@ -180,7 +184,7 @@ async fn plugins_run_in_order_for_add_and_in_reverse_with_the_cached_result_for_
 #[tokio::test]
 async fn a_failed_cni_add_reports_a_clear_error_and_is_rolled_back() {
     let Some(node) = Node::new() else { return };
-    node.plugin("good", SUCCESSFUL_ADD, ":");
+    node.plugin("good", SUCCESSFUL_ADD, DOES_NOTHING);
     let attachments = node.open();
     for (script, expected) in [
         (
@@ -192,7 +196,7 @@ async fn a_failed_cni_add_reports_a_clear_error_and_is_rolled_back() {
             r#"signal: 9 (SIGKILL), with the output "panic""#,
         ),
         ("echo nonsense", r#"invalid result "nonsense""#),
-        (":", r#"invalid result """#),
+        (DOES_NOTHING, r#"invalid result """#),
         ("yes", "more than 1 MiB"),
         ("yes | head -c 1000000 >&2; exit 3", "exit status: 3"),
         ("echo {}", "no usable address"),
@@ -201,7 +205,7 @@ async fn a_failed_cni_add_reports_a_clear_error_and_is_rolled_back() {
             "192.0.2.1, which the node already has",
         ),
     ] {
-        node.plugin("bad", script, ":");
+        node.plugin("bad", script, DOES_NOTHING);
         let error = attachments
             .add(node.network("1.0.0", &["good", "bad"]), request("u1"))
             .await
@@ -214,6 +218,7 @@ async fn a_failed_cni_add_reports_a_clear_error_and_is_rolled_back() {
         assert_eq!(node.calls(), "good ADD, bad ADD, bad DEL, good DEL");
         assert!(!node.has_leftovers(), "{script}");
     }
+    // If one plugin is not installed, no plugin runs.
     let missing = attachments
         .add(node.network("1.0.0", &["good", "missing"]), request("u1"))
         .await;
@@ -225,6 +230,7 @@ async fn a_failed_cni_add_reports_a_clear_error_and_is_rolled_back() {
     );
     assert_eq!(node.calls(), "");
 
+    // The plugin gives every pod the same address, so the second pod is refused and rolled back.
     let network = node.network("1.0.0", &["good"]);
     attachments
         .add(network.clone(), request("u1"))
@@ -244,8 +250,8 @@ async fn a_failed_cni_add_reports_a_clear_error_and_is_rolled_back() {
 #[tokio::test]
 async fn a_hung_cni_plugin_is_killed_and_does_not_delay_other_pods() {
     let Some(node) = Node::new() else { return };
-    node.plugin("good", SUCCESSFUL_ADD, ":");
-    node.plugin("bad", HANGS, ":");
+    node.plugin("good", SUCCESSFUL_ADD, DOES_NOTHING);
+    node.plugin("bad", HANGS, DOES_NOTHING);
     let attachments = node.open();
     let stuck = attachments.add(node.network("1.1.0", &["bad"]), request("u1"));
     let other = async {
@@ -255,6 +261,7 @@ async fn a_hung_cni_plugin_is_killed_and_does_not_delay_other_pods() {
         assert!(attachments.collect_garbage(&network).await.is_none());
         attachments.add(network, request("u2")).await.unwrap();
         attachments.delete("u2").await.unwrap();
+        // Skip ahead to the timeout of the stuck ADD.
         tokio::time::pause();
         tokio::time::advance(Duration::from_secs(3600)).await;
         tokio::time::resume();
@@ -275,7 +282,7 @@ async fn a_hung_cni_plugin_is_killed_and_does_not_delay_other_pods() {
 #[tokio::test]
 async fn a_restarted_daemon_runs_del_after_a_crash_or_a_reboot() {
     let Some(node) = Node::new() else { return };
-    node.plugin("bad", HANGS, ":");
+    node.plugin("bad", HANGS, DOES_NOTHING);
     let crashed = node.open();
     // From here on the future is neither polled nor dropped, as if its process had died.
     let mut interrupted = Box::pin(crashed.add(node.network("1.0.0", &["bad"]), request("u1")));
@@ -290,7 +297,8 @@ async fn a_restarted_daemon_runs_del_after_a_crash_or_a_reboot() {
     assert_eq!(node.calls(), "bad ADD, bad DEL");
     assert!(!node.has_leftovers());
 
-    node.plugin("good", SUCCESSFUL_ADD, ":");
+    // After a reboot, a completed attachment gets its DEL too, with an empty `CNI_NETNS`.
+    node.plugin("good", SUCCESSFUL_ADD, DOES_NOTHING);
     node.open()
         .add(node.network("1.0.0", &["good"]), request("u2"))
         .await
@@ -322,7 +330,7 @@ async fn a_restarted_daemon_kills_a_del_that_hangs() {
     until_killed(&pid).await;
     // Remove the file first, because the killed shell may still have it open.
     fs::remove_file(node.path("bad")).unwrap();
-    node.plugin("bad", SUCCESSFUL_ADD, ":");
+    node.plugin("bad", SUCCESSFUL_ADD, DOES_NOTHING);
     restarted.delete("u1").await.unwrap();
     assert!(!node.has_leftovers());
 }
@@ -375,16 +383,19 @@ async fn a_del_that_fails_after_a_reboot_does_not_block_a_new_add() {
 #[tokio::test]
 async fn a_failed_cni_del_is_retried_up_to_a_limit() {
     let Some(node) = Node::new() else { return };
-    node.plugin("good", SUCCESSFUL_ADD, ":");
+    node.plugin("good", SUCCESSFUL_ADD, DOES_NOTHING);
     node.plugin("bad", SUCCESSFUL_ADD, "exit 1");
     let (attachments, network) = (node.open(), node.network("1.0.0", &["good", "bad"]));
     attachments
         .add(network.clone(), request("u1"))
         .await
         .unwrap();
+    // Although one DEL fails, the other plugin gets its DEL, and the namespace is unmounted.
     attachments.delete("u1").await.unwrap_err();
     assert_eq!(node.calls(), "good ADD, bad ADD, bad DEL, good DEL");
     assert!(node.files("netns").is_empty());
+    // Each new ADD first retries the failed DEL. The same plugins are then refused, but a
+    // configuration without `bad` is accepted.
     let again = attachments.add(network, request("u1")).await;
     assert!(matches!(again, Err(CniError::Previous(_))), "{again:?}");
     attachments
@@ -393,6 +404,8 @@ async fn a_failed_cni_del_is_retried_up_to_a_limit() {
         .unwrap();
     assert_eq!(node.calls(), "bad DEL, bad DEL, good ADD");
 
+    // With the plugin uninstalled, its DEL is given up after `MAX_RETRIES`. The pod's new
+    // attachment is not affected.
     fs::remove_file(node.path("bad")).unwrap();
     let restarted = node.open();
     for _ in 0..MAX_RETRIES {
