@@ -10,6 +10,8 @@ use k8s_openapi::api::core::v1;
 
 use crate::sandbox::{Labels, Sandbox, nanos};
 
+const DEFAULT_CPU_PERIOD_MICROS: u64 = 100_000;
+
 #[derive(Clone, Debug)]
 pub struct Container {
     pub sandbox: Arc<Sandbox>,
@@ -140,7 +142,10 @@ impl Container {
                 limit,
             });
         cri::LinuxResources {
-            cpu_period: resources.cpu_period.unwrap_or(100_000).cast_signed(),
+            cpu_period: resources
+                .cpu_period
+                .unwrap_or(DEFAULT_CPU_PERIOD_MICROS)
+                .cast_signed(),
             cpu_quota: resources.cpu_quota.unwrap_or_default().max(0),
             cpu_shares: resources.cpu_shares.unwrap_or_default().cast_signed(),
             memory_limit_in_bytes: resources.memory_limit.unwrap_or_default().max(0),

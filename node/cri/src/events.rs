@@ -140,12 +140,13 @@ impl Tracker {
             (None, None) => return Vec::new(),
         };
         if to != Stage::Deleted {
-            let latest = from.unwrap_or(to).max(to);
+            // A late transition must not move the stage back.
+            let latest = from.map_or(to, |from| from.max(to));
             self.0.insert(id.to_owned(), (pod.clone(), latest));
         }
         let passed = STAGES
             .into_iter()
-            .filter(|stage| Some(*stage) > from && *stage <= to);
+            .filter(|stage| from.is_none_or(|from| from < *stage) && *stage <= to);
         let event = |stage| Event {
             pod: pod.clone(),
             id: id.to_owned(),

@@ -42,19 +42,18 @@ pub fn matching<'a>(images: &'a [Image], filter: &str) -> Result<Vec<&'a Image>,
             .ok()
             .map(|reference| reference.name())
     };
-    let wanted = repository(filter).filter(|_| !has_version);
-    let is_of_repository = |image: &&Image| {
-        wanted.is_some()
-            && image
-                .references
-                .iter()
-                .any(|name| repository(name) == wanted)
-    };
-    let of_repository = Vec::from_iter(images.iter().filter(is_of_repository));
-    if of_repository.is_empty() {
-        return find(images, filter).map(Vec::from_iter);
+    if !has_version && let Some(wanted) = repository(filter) {
+        let is_of_repository = |image: &&Image| {
+            let mut names = image.references.iter();
+            names.any(|name| repository(name).as_ref() == Some(&wanted))
+        };
+        let of_repository = Vec::from_iter(images.iter().filter(is_of_repository));
+        if !of_repository.is_empty() {
+            return Ok(of_repository);
+        }
     }
-    Ok(of_repository)
+    let single_image = find(images, filter)?;
+    Ok(Vec::from_iter(single_image))
 }
 
 /// Finds an image by its name, or else by a prefix of its ID.

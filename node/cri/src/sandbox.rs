@@ -99,8 +99,10 @@ impl Sandbox {
                 NamespaceMode::Pod
             }
         };
-        let pid = if spec.host_pid || spec.share_pid {
-            mode(spec.host_pid)
+        let pid = if spec.host_pid {
+            NamespaceMode::Node
+        } else if spec.share_pid {
+            NamespaceMode::Pod
         } else {
             NamespaceMode::Container
         };

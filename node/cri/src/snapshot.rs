@@ -56,10 +56,12 @@ impl Snapshot {
 
     pub fn running_container(&self, prefix: &str) -> Result<&Container, Status> {
         let container = self.container(prefix)?;
-        let stopped =
-            || Status::failed_precondition(format!("container {} is not running", container.id()));
         // Only a running container has a PID.
-        container.pid().map(|_| container).ok_or_else(stopped)
+        if container.pid().is_none() {
+            let message = format!("container {} is not running", container.id());
+            return Err(Status::failed_precondition(message));
+        }
+        Ok(container)
     }
 
     pub fn ready_sandbox(&self, prefix: &str) -> Result<&Arc<Sandbox>, Status> {

@@ -86,10 +86,11 @@ pub fn of_sandbox(
     containers: Vec<cri::ContainerStats>,
 ) -> cri::SandboxStats {
     let timestamp = nanos(sample.at);
-    let default = interfaces
+    let default_index = interfaces
         .iter()
         .position(|interface| interface.name == "eth0");
-    let network = default.map(|index| cri::NetworkUsage {
+    // The default interface is reported apart from the others.
+    let network = default_index.map(|index| cri::NetworkUsage {
         timestamp,
         default_interface: Some(interfaces.remove(index)),
         interfaces,

@@ -23,11 +23,13 @@ const RUNNING: ContainerState = ContainerState::Running(Started {
     started_at: Timestamp::UNIX_EPOCH,
 });
 
-fn exit(code: i32, oom: bool) -> Exit {
+const MIB: usize = 1 << 20;
+
+fn exit(code: i32) -> Exit {
     Exit {
         code,
         signal: None,
-        oom,
+        oom: false,
         started_at: Timestamp::UNIX_EPOCH,
         finished_at: Timestamp::UNIX_EPOCH,
     }
@@ -66,7 +68,7 @@ fn snapshot() -> Snapshot {
     let containers = vec![
         container("aa1", "p1", RUNNING),
         container("b", "p2", RUNNING),
-        container("aa2", "p1", ContainerState::Exited(exit(1, false))),
+        container("aa2", "p1", ContainerState::Exited(exit(1))),
     ];
     let sandboxes = containers[..2]
         .iter()
@@ -145,18 +147,18 @@ fn a_pod_cannot_override_the_cri_namespace_label() {
 
 #[test]
 fn a_status_has_an_exit_code_a_reason_and_a_creation_time() {
+    let oom_kill = Exit {
+        oom: true,
+        ..exit(137)
+    };
     // `Interrupted` means that the machine went down, and `Lost` that the container's shim died.
     for (state, code, reason) in [
         (RUNNING, 0, ""),
         (ContainerState::Creating, 0, ""),
-        (ContainerState::Exited(exit(0, false)), 0, "Completed"),
-        (ContainerState::Exited(exit(3, false)), 3, "Error"),
-        (ContainerState::Exited(exit(137, true)), 137, "OOMKilled"),
-        (
-            ContainerState::Interrupted(exit(255, false)),
-            255,
-            "Unknown",
-        ),
+        (ContainerState::Exited(exit(0)), 0, "Completed"),
+        (ContainerState::Exited(exit(3)), 3, "Error"),
+        (ContainerState::Exited(oom_kill), 137, "OOMKilled"),
+        (ContainerState::Interrupted(exit(255)), 255, "Unknown"),
         (ContainerState::Lost, 137, "Error"),
     ] {
         let status = container("a", "p", state).status(None);
@@ -334,16 +336,16 @@ fn a_cri_subscriber_that_never_reads_is_dropped_and_others_are_not() {
 
 #[test]
 fn unread_cri_responses_are_limited_per_connection_and_in_total() {
-    let response = Bytes::from(vec![0; 1 << 20]);
+    let response = Bytes::from(vec![0; MIB]);
     let fill =
         |budget: &Budget| Vec::from_iter(std::iter::from_fn(|| budget.hold(response.clone())));
     // A budget belongs to one connection. `hold` counts a response against it until the response
     // is dropped, and returns `None` if it does not fit.
     let first = Budget::default();
     let unread = fill(&first);
-    assert_eq!(unread.len() << 20, budget::CONNECTION_LIMIT);
+    assert_eq!(unread.len() * MIB, budget::CONNECTION_LIMIT);
     let others = Vec::from_iter((0..10).flat_map(|_| fill(&first.for_another_connection())));
-    assert_eq!((unread.len() + others.len()) << 20, budget::TOTAL_LIMIT);
+    assert_eq!((unread.len() + others.len()) * MIB, budget::TOTAL_LIMIT);
     // A small response is not counted, so it is sent even when the budget is used up.
     assert!(
         first
