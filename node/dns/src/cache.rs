@@ -30,6 +30,9 @@ pub(crate) struct Entry {
     bytes: usize,
 }
 
+/// Each entry gets an increasing *insertion number*. Lookups need only `entries`. The other
+/// collections are indexes for eviction: `by_age` finds the oldest entry, `by_size` the client with
+/// the most bytes, and `by_client` that client's oldest entry.
 #[derive(Default)]
 pub(crate) struct Cache {
     /// Each entry with its insertion number.
@@ -49,6 +52,7 @@ pub(crate) struct Cache {
 impl Entry {
     /// Computes the reply's TTL and memory use. `size` is the message's length on the wire.
     pub fn new(mut reply: Reply, size: usize, now: Instant) -> Self {
+        // An SOA record's `minimum` says how long the absence of a record may be cached.
         let negative_ttl = reply
             .authorities
             .iter()
@@ -64,6 +68,7 @@ impl Entry {
             ResponseCode::ServFail => FAILURE_TTL,
             _ => 0,
         };
+        // The entry expires with its shortest-lived record, if that is sooner.
         let ttls = reply.records().map(|record| record.ttl);
         let ttl = ttls.fold(limit.min(MAX_TTL), u32::min);
         // Estimate the decoded size. Each record counts twice, because its compressed names grow
@@ -107,6 +112,7 @@ impl Cache {
     }
 
     pub fn insert(&mut self, client: IpAddr, question: Question, entry: Arc<Entry>) {
+        // A very large reply is not cached, because it would evict many others.
         if entry.ttl == 0 || entry.bytes > MAX_BYTES / 16 {
             return;
         }
@@ -148,6 +154,7 @@ impl Cache {
         }
     }
 
+    /// Adds `bytes`, which may be negative, to the total and to the client's share.
     fn charge(&mut self, client: IpAddr, bytes: isize) {
         self.bytes = self.bytes.saturating_add_signed(bytes);
         let before = self.bytes_by_client.remove(&client).unwrap_or(0);
@@ -236,12 +243,14 @@ mod tests {
             now,
         ));
         let mut cache = Cache::default();
+        // One client inserts 100 entries, and then another inserts more than the cache can hold.
         for number in 0..5000 {
             let client = [10, 42, 0, if number < 100 { 2 } else { 3 }];
             cache.insert(client.into(), question(number), entry.clone());
         }
         assert!((0..100).all(|number| cache.get(&question(number), now).is_some()));
         assert!(cache.count("success", now) * entry.bytes <= MAX_BYTES);
+        // By 30 s later all entries have expired, so the next insertion removes them.
         let later = Entry::new(
             reply(ResponseCode::NoError, Some(30), None),
             50,

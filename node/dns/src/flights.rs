@@ -13,6 +13,7 @@ use tokio::sync::OnceCell;
 use crate::cache::Entry;
 use crate::message::Question;
 
+/// The answer, if the query got one.
 type Outcome = Option<Arc<Entry>>;
 type Flight = Arc<OnceCell<Outcome>>;
 
@@ -50,6 +51,7 @@ impl Flights {
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
         let mut flights = self.flights.0.lock();
+        // The map may already hold a newer flight for the same question.
         if let Some((flight, waiters)) = flights.get_mut(self.question)
             && Arc::ptr_eq(flight, &self.flight)
         {
@@ -74,15 +76,14 @@ mod tests {
         let question = Question::new(Name::root(), RecordType::A);
         let mut first = Box::pin(flights.join(&question, std::future::pending()));
         let mut second = Box::pin(flights.join(&question, async { None }));
-        assert!((&mut first).now_or_never().is_none() && (&mut second).now_or_never().is_none());
+        // `now_or_never` polls once. The first query starts the flight, and the second joins it.
+        assert!((&mut first).now_or_never().is_none());
+        assert!((&mut second).now_or_never().is_none());
         drop(first);
         second.await;
-        assert!(
-            flights
-                .join(&question, std::future::pending())
-                .now_or_never()
-                .is_none()
-        );
+        // A third query starts a new flight, and is cancelled without a successor.
+        let third = flights.join(&question, std::future::pending());
+        assert!(third.now_or_never().is_none());
         assert!(flights.0.lock().is_empty());
     }
 }

@@ -42,6 +42,7 @@ pub(crate) struct Forwarder {
 }
 
 struct Suspect {
+    /// The number of failed health checks.
     fails: u32,
     last_needed: Instant,
 }
@@ -65,22 +66,26 @@ impl Forwarder {
         transport: Transport,
     ) -> Option<(Reply, usize)> {
         let deadline = Instant::now() + TOTAL_TIMEOUT;
-        let mut last = None;
+        let mut last_reply = None;
+        // A nameserver is a last resort if it is down, or has timed out for this query.
         let mut queue = VecDeque::from(self.order(nameservers));
-        while let Some((is_down, address)) = queue.pop_front() {
+        while let Some((is_last_resort, address)) = queue.pop_front() {
             let start = Instant::now();
-            // A nameserver that is down is tried only if no other nameserver has replied.
-            if start >= deadline || is_down && last.is_some() {
+            if start >= deadline || (is_last_resort && last_reply.is_some()) {
                 break;
             }
-            let response = exchange(question, address, transport);
-            let result = timeout_at(deadline.min(start + ATTEMPT_TIMEOUT), response).await;
-            // After a timeout, the query may merely have been lost, so queue the nameserver again.
-            // It is queued as down, so it is skipped if another nameserver has replied by then.
-            if result.is_err() {
-                queue.push_back((true, address));
-            }
-            let Ok(Ok((reply, size))) = result else {
+            let attempt_deadline = deadline.min(start + ATTEMPT_TIMEOUT);
+            let attempt = timeout_at(attempt_deadline, exchange(question, address, transport));
+            let received = match attempt.await {
+                Ok(result) => result.ok(),
+                Err(_timeout) => {
+                    // The query may merely have been lost, so queue the nameserver again.
+                    let as_last_resort = true;
+                    queue.push_back((as_last_resort, address));
+                    None
+                }
+            };
+            let Some((reply, size)) = received else {
                 tracing::debug!(%address, name = %question.name, "no response from a nameserver");
                 self.mark_suspect(address);
                 continue;
@@ -90,9 +95,9 @@ impl Forwarder {
             if matches!(reply.code, ResponseCode::NoError | ResponseCode::NXDomain) {
                 return Some((reply, size));
             }
-            last = Some((reply, size));
+            last_reply = Some((reply, size));
         }
-        last
+        last_reply
     }
 
     /// Returns the nameservers in the order to try them, each with whether it is down.
@@ -100,10 +105,11 @@ impl Forwarder {
         let mut suspects = self.suspects.lock();
         let mut ordered = Vec::with_capacity(nameservers.len());
         for address in nameservers {
-            let is_down = suspects.get_mut(address).is_some_and(|suspect| {
+            let mut is_down = false;
+            if let Some(suspect) = suspects.get_mut(address) {
                 suspect.last_needed = Instant::now();
-                suspect.fails >= MAX_FAILS
-            });
+                is_down = suspect.fails >= MAX_FAILS;
+            }
             ordered.push((is_down, *address));
         }
         ordered.sort_by_key(|(is_down, _)| *is_down);
@@ -151,7 +157,8 @@ impl Forwarder {
     /// Runs one health check. Any response counts as success, whatever its code.
     async fn check(&self, address: SocketAddr) {
         let root = Question::new(Name::root(), RecordType::NS);
-        if let Ok(Ok(_)) = timeout(CHECK_TIMEOUT, exchange(&root, address, Transport::Udp)).await {
+        let result = timeout(CHECK_TIMEOUT, exchange(&root, address, Transport::Udp)).await;
+        if result.is_ok_and(|response| response.is_ok()) {
             return self.mark_healthy(address);
         }
         self.metrics.check_failed(address);

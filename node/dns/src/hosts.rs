@@ -1,5 +1,5 @@
 //! A table of DNS names with fixed addresses, and their reverse records. It is used for the nodes'
-//! names, and for the hosts that the administrator configures. Pure.
+//! names, and for the hosts that the administrator configures.
 
 use std::collections::HashMap;
 use std::net::IpAddr;

@@ -1,5 +1,5 @@
 //! Answers a DNS question from local data, or decides what to forward to the upstream nameservers.
-//! Pure.
+//! This module does no I/O.
 
 use std::sync::Arc;
 
@@ -54,6 +54,13 @@ impl View {
         }
     }
 
+    /// Answers a question. Each iteration of the loop looks up one name, and continues with the
+    /// target if the name is an alias. For an ExternalName Service `out`, the steps are:
+    ///
+    /// ```text
+    /// out.ns.svc.cluster.local   a CNAME record for example.org, which is added to the answers
+    /// example.org                not a local name, so it is forwarded, with the CNAME as an alias
+    /// ```
     pub fn lookup(&self, mut question: Question) -> Lookup {
         let mut reply = Reply::empty(ResponseCode::NoError);
         reply.authoritative = true;
@@ -71,6 +78,7 @@ impl View {
                         .iter()
                         .filter_map(|value| record(&question.name, value));
                     reply.answers.extend(records);
+                    // Follow an alias, unless the client requested the CNAME record itself.
                     if let [Data::Cname(target)] = &data[..]
                         && question.kind != RecordType::CNAME
                         && let Some(target) = absolute(target)
@@ -88,9 +96,12 @@ impl View {
             }
             return Lookup::Local(reply);
         }
+        // The chain of aliases is too long, or the Services have not been listed yet.
         Lookup::Local(Reply::empty(ResponseCode::ServFail))
     }
 
+    /// Looks up one name in the configured hosts, then in the Services, and then in the nodes.
+    ///
     /// Returns `None` for a name in the cluster domain before the Services have been listed. Such a
     /// name gets SERVFAIL, because NXDOMAIN could be wrong.
     fn answer(&self, question: &Question) -> Option<Answer> {
@@ -122,8 +133,11 @@ impl View {
 
     /// Returns the glue records: the addresses of the targets of SRV and NS records.
     fn glue(&self, data: &[Data]) -> Vec<Record> {
+        if data.len() > MAX_GLUE_TARGETS {
+            return Vec::new();
+        }
         let mut targets = Vec::new();
-        for value in data.iter().filter(|_| data.len() <= MAX_GLUE_TARGETS) {
+        for value in data {
             if let Data::Srv { target, .. } | Data::Ns(target) = value {
                 targets.push(target);
             }
@@ -180,6 +194,7 @@ fn record(name: &Name, data: &Data) -> Option<Record> {
 fn soa(domain: &str) -> Option<Record> {
     let server = absolute(&format!("ns.dns.{domain}"))?;
     let mail = absolute(&format!("hostmaster.{domain}"))?;
-    let data = RData::SOA(SOA::new(server, mail, 1, 7200, 1800, 86400, TTL));
+    let (serial, refresh, retry, expire) = (1, 7200, 1800, 86400);
+    let data = RData::SOA(SOA::new(server, mail, serial, refresh, retry, expire, TTL));
     Some(Record::from_rdata(absolute(domain)?, TTL, data))
 }

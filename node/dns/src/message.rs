@@ -34,6 +34,7 @@ pub struct Question {
 pub struct Request {
     message: Message,
     pub(crate) transport: Transport,
+    /// The size of the query on the wire, in bytes.
     pub(crate) size: usize,
 }
 
@@ -41,6 +42,7 @@ pub struct Request {
 pub struct Reply {
     pub(crate) code: ResponseCode,
     pub(crate) authoritative: bool,
+    /// The AD flag, which says that the answer has passed DNSSEC validation.
     pub(crate) authentic: bool,
     pub(crate) truncated: bool,
     pub(crate) answers: Vec<Record>,
@@ -63,7 +65,9 @@ impl Question {
     pub(crate) fn text(&self) -> String {
         let mut text = self.name.to_ascii();
         text.make_ascii_lowercase();
-        text.truncate(text.strip_suffix('.').map_or(text.len(), str::len));
+        if text.ends_with('.') {
+            text.pop();
+        }
         text
     }
 }
@@ -87,25 +91,55 @@ impl Reply {
     }
 }
 
+/// The fields of a packet's header that are needed before the packet is parsed.
+struct Header {
+    id: u16,
+    is_response: bool,
+    questions: u16,
+    answers: u16,
+    authorities: u16,
+    additionals: u16,
+}
+
+impl Header {
+    /// Returns `None` if the packet is too short. RFC 1035, section 4.1.1, has the layout.
+    fn parse(packet: &[u8]) -> Option<Self> {
+        const QR_BIT: u8 = 0x80;
+        let bytes: &[u8; HEADER_BYTES] = packet.first_chunk()?;
+        let u16_at = |offset: usize| u16::from_be_bytes([bytes[offset], bytes[offset + 1]]);
+        Some(Self {
+            id: u16_at(0),
+            is_response: bytes[2] & QR_BIT != 0,
+            questions: u16_at(4),
+            answers: u16_at(6),
+            authorities: u16_at(8),
+            additionals: u16_at(10),
+        })
+    }
+
+    fn has_plausible_counts(&self) -> bool {
+        self.questions == 1 && self.answers <= 2 && self.authorities <= 2 && self.additionals <= 2
+    }
+}
+
 impl Request {
     /// Returns `None` for a packet that gets no response: one that is too short, or itself a
     /// response. A malformed query becomes a request without a question.
     pub fn parse(bytes: &[u8], transport: Transport) -> Option<Self> {
-        let header: &[u8; HEADER_BYTES] = bytes.first_chunk()?;
-        // This is the QR bit, which marks a response.
-        if header[2] & 0x80 != 0 {
+        let header = Header::parse(bytes)?;
+        if header.is_response {
             return None;
         }
-        let word = |at: usize| u16::from_be_bytes([header[at], header[at + 1]]);
-        // The header has the number of questions at offset 4, and the sizes of the other three
-        // sections at 6, 8 and 10. Allow only one question, and at most two records in each other
-        // section. Check that before parsing, because the DNS library reserves memory for as many
-        // records as the header claims.
-        let is_plausible = word(4) == 1 && [6, 8, 10].into_iter().all(|at| word(at) <= 2);
-        let parsed = is_plausible.then(|| Message::from_vec(bytes).ok());
-        let message = parsed.flatten().unwrap_or_else(|| {
+        // The counts are checked before parsing, because the DNS library reserves memory for as
+        // many records as the header claims.
+        let parsed = if header.has_plausible_counts() {
+            Message::from_vec(bytes).ok()
+        } else {
+            None
+        };
+        let message = parsed.unwrap_or_else(|| {
             let mut blank = Message::query();
-            blank.metadata.id = word(0);
+            blank.metadata.id = header.id;
             blank
         });
         Some(Self {
@@ -160,7 +194,7 @@ impl Request {
             set.shuffle(&mut caravel_host::random::rng());
         }
         let request = &self.message;
-        let datagram = request.max_payload().min(MAX_DATAGRAM);
+        let max_datagram = request.max_payload().min(MAX_DATAGRAM);
         let mut response = Message::response(request.metadata.id, request.metadata.op_code);
         response.metadata = Metadata::response_from_request(&request.metadata);
         response.metadata.response_code = reply.code;
@@ -175,46 +209,49 @@ impl Request {
         response.additionals = reply.additionals;
         if request.edns.is_some() {
             let mut edns = Edns::new();
-            edns.set_max_payload(datagram)
+            edns.set_max_payload(max_datagram)
                 .set_dnssec_ok(self.is_dnssec_ok());
             response.edns = Some(edns);
         }
         match self.transport {
-            Transport::Udp => encode(response, datagram.into()),
+            Transport::Udp => encode(response, max_datagram.into()),
             Transport::Tcp => encode(response, MAX_TCP_RESPONSE),
         }
     }
 }
 
-/// Encodes the message, and drops whole records until it fits into `max_size` bytes. The additional
-/// records are dropped first, because a client can do without them.
+/// Encodes the message, and drops whole records until it fits into `max_size` bytes.
 fn encode(mut response: Message, max_size: usize) -> Vec<u8> {
-    // Start with a lower bound of the size, to avoid encoding a message that cannot fit.
-    let mut size = response.answers.len() * MIN_RECORD_BYTES;
-    loop {
-        if size <= max_size {
-            let Ok(bytes) = response.to_vec() else {
-                response.metadata.response_code = ResponseCode::ServFail;
-                drop(response.take_all_sections());
-                return response.to_vec().unwrap_or_default();
-            };
-            if bytes.len() <= max_size || response.all_sections().next().is_none() {
-                return bytes;
-            }
-            size = bytes.len();
-        }
-        if response.additionals.is_empty() {
-            // Keep as many answers as should fit, and drop at least an eighth, so that the loop
-            // ends soon.
-            let count = response.answers.len();
-            response.metadata.truncation = true;
-            response.authorities.clear();
-            response
-                .answers
-                .truncate((count * max_size / size).min(count * 7 / 8));
-        }
-        response.additionals.clear();
-        // The size is unknown again, so the next iteration encodes the message.
-        size = 0;
+    // Avoid encoding a message that certainly does not fit.
+    let smallest_possible_size = response.answers.len() * MIN_RECORD_BYTES;
+    if smallest_possible_size > max_size {
+        drop_records(&mut response, smallest_possible_size, max_size);
     }
+    loop {
+        let Ok(bytes) = response.to_vec() else {
+            response.metadata.response_code = ResponseCode::ServFail;
+            drop(response.take_all_sections());
+            return response.to_vec().unwrap_or_default();
+        };
+        let has_records = response.all_sections().next().is_some();
+        if bytes.len() <= max_size || !has_records {
+            return bytes;
+        }
+        drop_records(&mut response, bytes.len(), max_size);
+    }
+}
+
+/// Drops some records of a response whose `size` exceeds `max_size`. The additional records are
+/// dropped first, because a client can do without them.
+fn drop_records(response: &mut Message, size: usize, max_size: usize) {
+    if !response.additionals.is_empty() {
+        response.additionals.clear();
+        return;
+    }
+    response.metadata.truncation = true;
+    response.authorities.clear();
+    // Keep as many answers as should fit, but drop at least an eighth, so that `encode` ends soon.
+    let count = response.answers.len();
+    let should_fit = count * max_size / size;
+    response.answers.truncate(should_fit.min(count * 7 / 8));
 }

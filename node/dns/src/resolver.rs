@@ -141,16 +141,12 @@ impl Resolver {
         // client's query is then refused. If other clients wait for the same upstream query, one of
         // them takes it over.
         let entry = tokio::select! {
-            entry = fetched => Some(entry),
-            () = waiting.permit.revoked() => None,
-        };
-        let Some(entry) = entry else {
-            self.metrics.rejects.inc();
-            return self.respond(
-                &waiting.exchange,
-                Reply::empty(ResponseCode::Refused),
-                "forward",
-            );
+            entry = fetched => entry,
+            () = waiting.permit.revoked() => {
+                self.metrics.rejects.inc();
+                let refusal = Reply::empty(ResponseCode::Refused);
+                return self.respond(&waiting.exchange, refusal, "forward");
+            }
         };
         let reply = match entry {
             Some(entry) => prepend_aliases(waiting.aliases.clone(), entry.reply(Instant::now())),
@@ -199,7 +195,10 @@ impl Resolver {
 }
 
 fn prepend_aliases(aliases: Vec<Record>, mut reply: Reply) -> Reply {
-    reply.authentic &= aliases.is_empty();
+    // DNSSEC has not validated the local aliases.
+    if !aliases.is_empty() {
+        reply.authentic = false;
+    }
     reply.answers.splice(0..0, aliases);
     reply
 }

@@ -35,6 +35,10 @@ const TCP_TIMEOUT: Duration = Duration::from_secs(10);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause after a failed `accept`, as when file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const MAX_DNS_CONNECTIONS: usize = 1000;
+const MAX_DNS_CONNECTIONS_PER_CLIENT: usize = 200;
+const MAX_METRICS_CONNECTIONS: usize = 32;
+const MAX_METRICS_CONNECTIONS_PER_CLIENT: usize = 4;
 
 /// The DNS server's configuration.
 #[derive(Clone)]
@@ -80,8 +84,10 @@ pub async fn run(
 ) -> Result<(), DnsError> {
     let resolver = Arc::new(Resolver::new(View::new(&config.domain), Metrics::new()?));
     let own_addresses: Vec<IpAddr> = config.listen.iter().map(SocketAddr::ip).collect();
+    // `listed` records which of the cluster's objects have been listed once.
     let listed = watch::Sender::default();
     let stop = CancellationToken::new();
+    // Three futures run together. `background` keeps the resolver's data current, and never ends.
     let background = async {
         tokio::join!(
             source::follow_nameservers(&config.nameservers, &own_addresses, &resolver, status),
@@ -89,16 +95,21 @@ pub async fn run(
             resolver.forwarder.check_health(),
         )
     };
+    // `serve` opens the sockets, and ends when their tasks have drained after `stop`.
     let serve = async {
-        let listing = stop.run_until_cancelled(source::until_listed(&listed));
-        if config.has_predecessor && listing.await.is_none() {
-            return Ok(());
+        if config.has_predecessor {
+            let listing = stop.run_until_cancelled(source::until_listed(&listed));
+            let was_stopped = listing.await.is_none();
+            if was_stopped {
+                return Ok(());
+            }
         }
         let mut servers = listen(&config, &resolver, &stop)?;
         status.send_modify(|status| status.is_listening = true);
         while servers.join_next().await.is_some() {}
         Ok(())
     };
+    // `deadline` cancels `stop` at shutdown, and limits the time for draining.
     let deadline = async {
         shutdown.await;
         stop.cancel();
@@ -131,20 +142,15 @@ fn listen(
         spawn::start(&mut servers, serve_udp(udp, resolver.clone(), stop.clone()));
         let resolver = resolver.clone();
         let serve = move |stream, client| serve_tcp(stream, client, resolver.clone());
-        // The quota's arguments are the most connections in total and per client.
-        spawn::start(
-            &mut servers,
-            accept(tcp, Quota::new(1000, 200), serve, stop.clone()),
-        );
+        let quota = Quota::new(MAX_DNS_CONNECTIONS, MAX_DNS_CONNECTIONS_PER_CLIENT);
+        spawn::start(&mut servers, accept(tcp, quota, serve, stop.clone()));
     }
     if let Some(address) = config.metrics {
         let tcp = socket::listener(address).map_err(failed(address, "--dns-metrics-port"))?;
         let resolver = resolver.clone();
         let serve = move |stream, _| serve_metrics(stream, resolver.clone());
-        spawn::start(
-            &mut servers,
-            accept(tcp, Quota::new(32, 4), serve, stop.clone()),
-        );
+        let quota = Quota::new(MAX_METRICS_CONNECTIONS, MAX_METRICS_CONNECTIONS_PER_CLIENT);
+        spawn::start(&mut servers, accept(tcp, quota, serve, stop.clone()));
     }
     Ok(servers)
 }
@@ -158,17 +164,18 @@ fn listen(
 async fn serve_udp(socket: UdpSocket, resolver: Arc<Resolver>, stop: CancellationToken) {
     let socket = Arc::new(socket);
     let mut buffer = vec![0; MAX_DATAGRAM.into()];
-    let mut waiting = JoinSet::new();
+    let mut forwarded = JoinSet::new();
     let mut is_stopping = false;
     let mut stopped = Box::pin(stop.cancelled());
-    while !is_stopping || !waiting.is_empty() {
+    while !is_stopping || !forwarded.is_empty() {
         let (length, client) = tokio::select! {
             biased;
             received = socket.recv_from(&mut buffer) => match received {
                 Ok(received) => received,
                 Err(_) => continue,
             },
-            Some(_) = waiting.join_next() => continue,
+            // The task of a forwarded query has sent its response.
+            Some(_) = forwarded.join_next() => continue,
             () = &mut stopped, if !is_stopping => {
                 is_stopping = true;
                 continue;
@@ -180,7 +187,7 @@ async fn serve_udp(socket: UdpSocket, resolver: Arc<Resolver>, stop: Cancellatio
             Progress::Answered(response) => drop(send(&socket, &response, client)),
             Progress::Waiting(query) => {
                 let (socket, resolver) = (socket.clone(), resolver.clone());
-                spawn::start(&mut waiting, async move {
+                spawn::start(&mut forwarded, async move {
                     drop(send(&socket, &resolver.finish(query).await, client));
                 });
             }
@@ -192,6 +199,8 @@ fn send(socket: &UdpSocket, response: &[u8], client: SocketAddr) -> io::Result<u
     socket2::SockRef::from(socket).send_to(response, &client.into())
 }
 
+/// Runs `serve` for each connection that `quota` admits, and closes the others at once. After
+/// `stop`, it closes the listener and waits for the open connections.
 async fn accept<F: Future<Output = Option<()>> + Send + 'static>(
     listener: TcpListener,
     quota: Quota,
@@ -219,22 +228,21 @@ async fn accept<F: Future<Output = Option<()>> + Send + 'static>(
     while connections.join_next().await.is_some() {}
 }
 
+/// Answers queries until a timeout, an I/O error or an ignored query ends the connection.
 async fn serve_tcp(mut stream: TcpStream, client: IpAddr, resolver: Arc<Resolver>) -> Option<()> {
     stream.set_nodelay(true).ok()?;
     loop {
-        let query = timeout(TCP_TIMEOUT, read_frame(&mut stream))
-            .await
-            .ok()?
-            .ok()?;
+        let Ok(Ok(query)) = timeout(TCP_TIMEOUT, read_frame(&mut stream)).await else {
+            return None;
+        };
         let response = match resolver.begin(&query, client, Transport::Tcp) {
             Progress::Ignored => return None,
             Progress::Answered(response) => response,
             Progress::Waiting(query) => resolver.finish(query).await,
         };
-        timeout(TCP_TIMEOUT, write_frame(&mut stream, &response))
-            .await
-            .ok()?
-            .ok()?;
+        let Ok(Ok(_)) = timeout(TCP_TIMEOUT, write_frame(&mut stream, &response)).await else {
+            return None;
+        };
     }
 }
 
@@ -256,5 +264,8 @@ async fn serve_metrics(stream: TcpStream, resolver: Arc<Resolver>) -> Option<()>
     let connection = hyper::server::conn::http1::Builder::new()
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), handler);
-    timeout(TCP_TIMEOUT, connection).await.ok()?.ok()
+    timeout(TCP_TIMEOUT, connection)
+        .await
+        .ok()
+        .and_then(Result::ok)
 }

@@ -56,16 +56,16 @@ impl Settings {
         let parents = name.match_indices('.').map(|(at, _)| &name[at + 1..]);
         let mut zones = std::iter::once(name).chain(parents);
         let stub = zones.find_map(|zone| self.stub_zones.get(zone));
-        let general = Some(&self.upstreams).filter(|list| !list.is_empty());
-        stub.or(general).map(Vec::as_slice)
+        let upstreams = Some(&self.upstreams).filter(|list| !list.is_empty());
+        stub.or(upstreams).map(Vec::as_slice)
     }
 
     fn read_stub_zone(&mut self, zone: &str, list: &Value) {
         let context = format!("stubDomains: {zone:?}");
         let Some(zone) = domain_name(zone) else {
-            return self
-                .problems
+            self.problems
                 .push(format!("{context} is not a domain name"));
+            return;
         };
         // Keep the zone even without a valid nameserver, so that its private names do not leak to
         // public nameservers.

@@ -1,5 +1,8 @@
-//! Keeps the DNS server's data current, by watching Services and EndpointSlices, Nodes, the
-//! ConfigMap `kube-system/kube-dns`, and the node's `resolv.conf`.
+//! Keeps the DNS server's data current. Three loops write into the `Resolver`:
+//!
+//! - `follow_zone` watches Services, EndpointSlices and Nodes.
+//! - `follow` watches the ConfigMap `kube-system/kube-dns`. `follow_cluster` runs both watches.
+//! - `follow_nameservers` rereads the node's `resolv.conf`.
 //!
 //! Lost connections are retried with growing delays; meanwhile the server answers from the last
 //! known data.
@@ -59,14 +62,9 @@ pub(crate) struct Listed {
 /// for the ConfigMap.
 pub(crate) async fn until_listed(listed: &watch::Sender<Listed>) {
     let mut listed = listed.subscribe();
-    drop(listed.wait_for(|listed| listed.zone && listed.nodes).await);
-    drop(
-        timeout(
-            CONFIG_MAP_TIMEOUT,
-            listed.wait_for(|listed| listed.settings),
-        )
-        .await,
-    );
+    let _ = listed.wait_for(|listed| listed.zone && listed.nodes).await;
+    let settings_listed = listed.wait_for(|listed| listed.settings);
+    let _ = timeout(CONFIG_MAP_TIMEOUT, settings_listed).await;
 }
 
 /// Watches the cluster's objects, and updates the resolver's local names and settings. Never
@@ -80,9 +78,10 @@ pub(crate) async fn follow_cluster(
 ) {
     let zone = follow_zone(source, domain, resolver, listed);
     let (namespace, name) = CONFIG_MAP;
-    let only = watcher::Config::default().fields(&format!("metadata.name={name}"));
-    let maps = Api::<ConfigMap>::namespaced(source.client.clone(), namespace).watcher(only);
+    let by_name = watcher::Config::default().fields(&format!("metadata.name={name}"));
+    let maps = Api::<ConfigMap>::namespaced(source.client.clone(), namespace).watcher(by_name);
     let parse = |map: &ConfigMap| Settings::parse(&map.data.clone().unwrap_or_default());
+    // The closure runs after each change. Without the ConfigMap, the default settings apply.
     let settings = follow(maps, parse, |all| {
         let settings = all.get(name).cloned().unwrap_or_default();
         for problem in &settings.problems {
@@ -90,6 +89,7 @@ pub(crate) async fn follow_cluster(
         }
         status.send_modify(|status| status.invalid_settings.clone_from(&settings.problems));
         resolver.view.write().settings = Arc::new(settings);
+        // The cached answers may be from nameservers that are no longer configured.
         resolver.flush();
         listed.send_modify(|listed| listed.settings = true);
     });
@@ -175,6 +175,7 @@ async fn follow_zone(
     let mut nodes = Reduced::new(|node: &Node| node::addresses(node, "InternalIP"));
     while let Some(first) = updates.next().await {
         let mut nodes_changed = false;
+        // Apply this update and all that arrive within `DEBOUNCE`, and then publish the result.
         let more = updates.by_ref().take_until(sleep(DEBOUNCE));
         let mut gathered = std::pin::pin!(futures::stream::iter([first]).chain(more));
         while let Some(update) = gathered.next().await {
@@ -188,6 +189,7 @@ async fn follow_zone(
             resolver.view.write().nodes = Arc::new(hosts);
             listed.send_modify(|listed| listed.nodes = true);
         }
+        // A zone from an incomplete list would answer NXDOMAIN for Services that exist.
         if !index.is_listed() {
             continue;
         }

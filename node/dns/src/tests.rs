@@ -87,6 +87,9 @@ async fn show(resolver: &Resolver, name: &str, kind: RecordType) -> String {
     format!("{:?}{data}", response.metadata.response_code).replace(".ns.svc.cluster.local.", "")
 }
 
+/// The argument of `Nameserver::serve` that refuses every query.
+const REFUSE: Option<u8> = None;
+
 struct Nameserver {
     socket: UdpSocket,
     queries: AtomicUsize,
@@ -145,6 +148,9 @@ async fn each_name_is_answered_by_its_source() {
         &[refusing.address(), general.address()],
         Some(stub.address()),
     );
+    // The first upstream nameserver refuses every query, so external names get 192.0.2.1 from
+    // `general`. Names in the stub domain `corp` get 192.0.2.2 from `stub`. An expected value is
+    // the response code, followed by each CNAME target and then the address.
     let checks = async {
         for (name, kind, expected) in [
             ("WEB.ns.svc.cluster.local", A, "NoError 10.43.0.5"),
@@ -183,7 +189,7 @@ async fn each_name_is_answered_by_its_source() {
     };
     tokio::select! {
         () = checks => {}
-        _ = async { tokio::join!(refusing.serve(None), general.serve(Some(1)), stub.serve(Some(2))) } => {}
+        _ = async { tokio::join!(refusing.serve(REFUSE), general.serve(Some(1)), stub.serve(Some(2))) } => {}
     }
     assert_eq!(
         general.queries.load(SeqCst),
@@ -214,6 +220,8 @@ async fn an_unresponsive_nameserver_is_tried_last_until_it_responds() {
             ticks.tick().await;
         }
     };
+    // Nothing serves `silent` yet, so the query falls back to `second`. The health checks then
+    // move `silent` to the end, and move it back once it is served.
     let scenario = async {
         assert_eq!(
             show(&resolver, "a.test", RecordType::A).await,
@@ -236,6 +244,7 @@ async fn an_unresponsive_nameserver_is_tried_last_until_it_responds() {
 async fn addresses_rotate_and_fit_their_transport() {
     let resolver = resolver(&[], None);
     let name = "many.ns.svc.cluster.local";
+    // The Service's 100 addresses do not fit into a datagram, but they fit into a TCP response.
     let mut firsts = BTreeSet::new();
     for _ in 0..20 {
         let response = ask(&resolver, name, RecordType::A, Transport::Udp).await;
@@ -263,6 +272,7 @@ async fn cluster_names_get_servfail_until_the_services_have_been_listed() {
 async fn a_lost_datagram_is_sent_again() {
     let only = Nameserver::new().await;
     let resolver = resolver(&[only.address()], None);
+    // The nameserver discards the first query, and answers the repeated one.
     let lossy = async {
         only.socket.recv(&mut [0; 512]).await.unwrap();
         only.serve(Some(1)).await;

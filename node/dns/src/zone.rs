@@ -116,6 +116,7 @@ impl Zone {
     pub(crate) fn set(&mut self, service: ObjectName, records: Option<Records>) {
         let full = Arc::<str>::from(self.full_name(&service.namespace, &service.name));
         let pointer = |host: &Host| (host.ip, host.label.clone(), full.clone());
+        // Remove the Service's old records from all three collections, and then add the new ones.
         let mut count = self.namespaces.remove(&service.namespace).unwrap_or(0);
         if let Some(old) = self.services.remove(&service) {
             count -= 1;
@@ -135,6 +136,7 @@ impl Zone {
 
     /// Answers a question. `name` must be in lower case, without a trailing dot.
     pub fn answer(&self, name: &str, query_type: QueryType) -> Answer {
+        // A reverse lookup is answered only for the address of a Service or an endpoint.
         if let Some(ip) = reverse(name) {
             let names = self.names_of(ip);
             if names.is_empty() {
@@ -142,6 +144,7 @@ impl Zone {
             }
             return found_if(query_type == QueryType::Ptr, || names);
         }
+        // Strip the cluster domain: `web.ns.svc.cluster.local` becomes `web.ns.svc`.
         let inside = match name.strip_suffix(self.domain.as_str()) {
             Some("") => return self.apex(query_type),
             Some(rest) => match rest.strip_suffix('.') {
@@ -152,18 +155,24 @@ impl Zone {
         };
         let labels: Vec<&str> = inside.split('.').collect();
         match labels[..] {
+            // The version of the Kubernetes DNS specification.
             ["dns-version"] => found_if(query_type == QueryType::Txt, || {
                 vec![Data::Txt("1.1.0".into())]
             }),
+            // The nameserver that the zone's SOA record names.
             ["ns", "dns"] if matches!(query_type, QueryType::A | QueryType::Aaaa) => {
                 self.service_answer(NAMESERVER.0, NAMESERVER.1, &[], query_type)
             }
+            // The names in the next two arms have no matching records, but they exist, so they must
+            // not get NXDOMAIN.
             ["svc" | "pod"] | [_, "pod"] | ["ns", "dns"] => Answer::NoData,
             [namespace, "svc"] if self.namespaces.contains_key(namespace) => Answer::NoData,
+            // `10-42-7-7.ns.pod` resolves to 10.42.7.7, whether or not a pod has that address.
             [dashes, _namespace, "pod"] => match parse_dashed_ip(dashes) {
                 Some(ip) => addresses(&[ip], query_type),
                 None => Answer::NoName,
             },
+            // `web.ns.svc`, `web-0.web.ns.svc` or `_http._tcp.web.ns.svc`.
             [ref below @ .., name, namespace, "svc"] => {
                 self.service_answer(namespace, name, below, query_type)
             }
@@ -175,6 +184,7 @@ impl Zone {
         format!("{name}.{namespace}.svc.{}", self.domain)
     }
 
+    /// Answers for the cluster domain itself.
     fn apex(&self, query_type: QueryType) -> Answer {
         match query_type {
             QueryType::Soa => Answer::Found(vec![Data::Soa]),
@@ -190,10 +200,11 @@ impl Zone {
     /// by its dashed IP, as in `10-42-1-4`, but such names are left out if any Service gives the
     /// address a hostname.
     fn names_of(&self, ip: IpAddr) -> Vec<Data> {
-        let (mut named, mut unnamed, dashed) = (Vec::new(), Vec::new(), dashed(ip));
+        let (mut named, mut unnamed) = (Vec::new(), Vec::new());
+        let dashed_ip = dashed(ip);
         let from = self.pointers.range((ip, Arc::from(""), Arc::from(""))..);
-        for (_, label, service) in from.take_while(|pointer| pointer.0 == ip) {
-            let names = if **label == dashed {
+        for (_, label, service) in from.take_while(|(address, ..)| *address == ip) {
+            let names = if **label == dashed_ip {
                 &mut unnamed
             } else {
                 &mut named
@@ -219,6 +230,7 @@ impl Zone {
         let Some(records) = self.services.get(&ObjectName::new(namespace, name)) else {
             return Answer::NoName;
         };
+        // The name of an ExternalName Service is an alias.
         if let (Some(external), []) = (&records.external, below) {
             let is_followed = matches!(
                 query_type,
@@ -227,31 +239,25 @@ impl Zone {
             let target = external.trim_end_matches('.').to_owned();
             return found_if(is_followed, || vec![Data::Cname(target)]);
         }
-        // The Service's name resolves to its cluster IPs, or to all ready endpoints if it is
-        // headless.
-        let (hosts, wanted) = match *below {
+        let (hosts, port_name) = match *below {
             [] => (records.hosts_of_service_name(), None),
             [label] => (records.with_label(label), None),
             [port, protocol] => {
-                let wanted = [port, protocol].map(|label| label.strip_prefix('_').unwrap_or(label));
-                (records.hosts_of_service_name(), Some(wanted))
+                let port_name = PortName {
+                    name: port.strip_prefix('_').unwrap_or(port),
+                    protocol: protocol.strip_prefix('_').unwrap_or(protocol),
+                };
+                (records.hosts_of_service_name(), Some(port_name))
             }
             _ => return Answer::NoName,
         };
-        let is_wanted =
-            |port: &Port| wanted.is_none_or(|wanted| wanted == [&*port.name, &*port.protocol]);
-        // Find the matching port numbers. The hosts of one EndpointSlice share one list of ports,
-        // so each list is searched only once, and the result is stored under the list's pointer.
-        let mut numbers = HashMap::<*const Port, BTreeSet<u16>>::new();
-        let needs_ports = wanted.is_some() || query_type == QueryType::Srv;
-        for host in hosts.iter().filter(|_| needs_ports) {
-            numbers.entry(host.ports.as_ptr()).or_insert_with(|| {
-                let ports = host.ports.iter().filter(|port| is_wanted(port));
-                ports.map(|port| port.number).collect()
-            });
-        }
-        let numbers_of = |host: &Host| &numbers[&host.ports.as_ptr()];
-        let has_port = |host: &&Host| wanted.is_none() || !numbers_of(host).is_empty();
+        let ports = if port_name.is_some() || query_type == QueryType::Srv {
+            MatchingPorts::find(hosts, port_name)
+        } else {
+            MatchingPorts::default()
+        };
+        // If the name has a port, keep only the hosts with that port.
+        let has_port = |host: &&Host| port_name.is_none() || !ports.of(host).is_empty();
         let hosts = Vec::from_iter(hosts.iter().filter(has_port));
         // As in CoreDNS, a headless Service without endpoints does not exist.
         if hosts.is_empty() {
@@ -261,11 +267,10 @@ impl Zone {
             let ips = BTreeSet::from_iter(hosts.iter().map(|host| host.ip));
             return addresses(&Vec::from_iter(ips), query_type);
         }
-        let targets = hosts.iter().flat_map(|host| {
-            numbers_of(host)
-                .iter()
-                .map(move |port| (&*host.label, *port))
-        });
+        // An SRV query gets one record for each matching port of each host.
+        let targets = hosts
+            .iter()
+            .flat_map(|host| ports.of(host).iter().map(move |port| (&*host.label, *port)));
         let targets = BTreeSet::from_iter(targets.take(MAX_TARGETS));
         let service = self.full_name(namespace, name);
         let record = |&(label, port): &(&str, u16)| Data::Srv {
@@ -273,6 +278,43 @@ impl Zone {
             target: host_name(label, &service),
         };
         found_if(!targets.is_empty(), || targets.iter().map(record).collect())
+    }
+}
+
+/// The port in a name such as `_http._tcp.web.ns.svc`, without the underscores.
+#[derive(Clone, Copy)]
+struct PortName<'a> {
+    name: &'a str,
+    protocol: &'a str,
+}
+
+/// The port numbers that match a query, for each host.
+#[derive(Default)]
+struct MatchingPorts {
+    /// The key is the address of a host's list of ports. The hosts of one EndpointSlice share one
+    /// list, so each list is searched only once.
+    by_list: HashMap<*const Port, BTreeSet<u16>>,
+}
+
+impl MatchingPorts {
+    /// Without a `port_name`, all ports match.
+    fn find(hosts: &[Host], port_name: Option<PortName<'_>>) -> Self {
+        let is_match = |port: &&Port| {
+            port_name.is_none_or(|asked| port.name == asked.name && port.protocol == asked.protocol)
+        };
+        let mut by_list = HashMap::<*const Port, BTreeSet<u16>>::new();
+        for host in hosts {
+            by_list.entry(host.ports.as_ptr()).or_insert_with(|| {
+                let ports = host.ports.iter().filter(is_match);
+                ports.map(|port| port.number).collect()
+            });
+        }
+        Self { by_list }
+    }
+
+    /// `host` must be one of the hosts that were given to `find`.
+    fn of(&self, host: &Host) -> &BTreeSet<u16> {
+        &self.by_list[&host.ports.as_ptr()]
     }
 }
 
@@ -321,18 +363,21 @@ fn parse_dashed_ip(label: &str) -> Option<IpAddr> {
     })
 }
 
-/// Parses the address in a name under `in-addr.arpa` or `ip6.arpa`.
+/// Parses the address in a name under `in-addr.arpa` or `ip6.arpa`. For example,
+/// `5.0.43.10.in-addr.arpa` is 10.43.0.5.
 pub(crate) fn reverse(name: &str) -> Option<IpAddr> {
     if let Some(rest) = name.strip_suffix(".in-addr.arpa") {
         let parts: Vec<&str> = rest.rsplit('.').collect();
-        return (parts.len() == 4)
-            .then(|| parts.join(".").parse().ok())
-            .flatten();
+        if parts.len() != 4 {
+            return None;
+        }
+        return parts.join(".").parse().ok();
     }
     let digits: String = name.strip_suffix(".ip6.arpa")?.rsplit('.').collect();
-    let bits = (digits.len() == 32)
-        .then(|| u128::from_str_radix(&digits, 16).ok())
-        .flatten()?;
+    if digits.len() != 32 {
+        return None;
+    }
+    let bits = u128::from_str_radix(&digits, 16).ok()?;
     Some(IpAddr::V6(Ipv6Addr::from(bits)))
 }
 

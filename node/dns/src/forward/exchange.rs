@@ -28,20 +28,19 @@ pub(super) async fn exchange(
     nameserver: SocketAddr,
     transport: Transport,
 ) -> io::Result<(Reply, usize)> {
-    let mut query = query(question);
-    let mut received = send(&query, nameserver, transport).await?;
-    if received.0.metadata.response_code == ResponseCode::FormErr {
+    let mut query = build_query(question);
+    let (mut response, mut size) = send(&query, nameserver, transport).await?;
+    if response.metadata.response_code == ResponseCode::FormErr {
         // The nameserver may not support EDNS, so retry without it.
         query.edns = None;
-        received = send(&query, nameserver, transport).await?;
+        (response, size) = send(&query, nameserver, transport).await?;
     }
-    if received.0.metadata.truncation
+    if response.metadata.truncation
         && transport == Transport::Udp
         && let Ok(Ok(complete)) = timeout(TCP_RETRY_TIMEOUT, over_tcp(&query, nameserver)).await
     {
-        received = complete;
+        (response, size) = complete;
     }
-    let (response, size) = received;
     let reply = Reply {
         code: response.metadata.response_code,
         authoritative: false,
@@ -54,7 +53,7 @@ pub(super) async fn exchange(
     Ok((reply, size))
 }
 
-fn query(question: &Question) -> Message {
+fn build_query(question: &Question) -> Message {
     let mut entry = Query::query(question.name.to_lowercase(), question.kind);
     entry.query_class = question.class;
     let mut edns = Edns::new();
@@ -90,9 +89,11 @@ fn response_to(query: &Message, bytes: &[u8]) -> Option<(Message, usize)> {
 /// Turns an unparsable response with the TC bit into an empty truncated one. Some nameservers
 /// truncate in the middle of a record.
 fn empty_if_truncated(bytes: &[u8], query: &Message) -> Option<Message> {
+    const FLAGS_OFFSET: usize = 2;
+    const TC_BIT: u8 = 0x02;
     let mut empty = query.clone().into_response();
     empty.metadata.truncation = true;
-    (bytes.get(2)? & 0x02 != 0).then_some(empty)
+    (bytes.get(FLAGS_OFFSET)? & TC_BIT != 0).then_some(empty)
 }
 
 async fn send(

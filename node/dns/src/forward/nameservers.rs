@@ -55,8 +55,11 @@ fn socket_address(server: &Nameserver) -> Option<SocketAddr> {
     let (IpAddr::V6(ip), Some(scope)) = (server.ip, &server.scope) else {
         return Some((server.ip, DNS_PORT).into());
     };
-    let named = nix::net::if_::if_nametoindex(scope.as_str()).ok();
-    let index = named.filter(|index| *index > 0).or(scope.parse().ok())?;
+    // The scope is an interface's name or its index.
+    let index = match nix::net::if_::if_nametoindex(scope.as_str()) {
+        Ok(index) if index > 0 => index,
+        _ => scope.parse().ok()?,
+    };
     Some(SocketAddrV6::new(ip, DNS_PORT, 0, index).into())
 }
 
@@ -82,9 +85,10 @@ mod tests {
             ("nameserver fe80::53%absent0\nnameserver x", "[]", 2),
             ("", "[127.0.0.1:53]", 0),
         ] {
-            let found = select(ResolvConf::parse(text), &[[10, 43, 0, 10].into()]);
-            assert_eq!(format!("{:?}", found.0), expected);
-            assert_eq!(found.1.len(), ignored, "{text}");
+            let (addresses, ignored_lines) =
+                select(ResolvConf::parse(text), &[[10, 43, 0, 10].into()]);
+            assert_eq!(format!("{addresses:?}"), expected);
+            assert_eq!(ignored_lines.len(), ignored, "{text}");
         }
     }
 }

@@ -64,22 +64,28 @@ fn each_form_of_name_gets_its_answer() {
         ("none.ns.svc.c", A, "NoName"),
         ("web-0.web.ns.svc.c", A, "10.42.2.2"),
         ("10-42-2-3.web.ns.svc.c", A, "10.42.2.3"),
+        // An endpoint with a hostname has no name that is made from its address.
         ("10-42-2-2.web.ns.svc.c", A, "NoName"),
         ("web-0.web.ns.svc.c", Srv, "web-0.web.ns.svc.c:8080"),
         ("db.ns.svc.c", A, "10.42.1.3 10.42.1.4"),
+        // This headless Service has no endpoints.
         ("bare.ns.svc.c", A, "NoName"),
         ("db-0.db.ns.svc.c", A, "10.42.1.3"),
         ("10-42-1-4.db.ns.svc.c", A, "10.42.1.4"),
+        // This endpoint is not ready.
         ("10-42-1-5.db.ns.svc.c", A, "NoName"),
         ("_http._tcp.web.ns.svc.c", Srv, "web.ns.svc.c:80"),
         ("_http._tcp.web.ns.svc.c", A, "10.43.0.5"),
         ("_http._udp.web.ns.svc.c", Srv, "NoName"),
         ("x._http._tcp.web.ns.svc.c", Srv, "NoName"),
         ("_sql._tcp.db.ns.svc.c", Srv, "10-42-1-4.db.ns.svc.c:5433 db-0.db.ns.svc.c:5432"),
+        // A label cannot begin or end with a hyphen, so a zero is added.
         ("six.ns.svc.c", Srv, "0--2-1.six.ns.svc.c:80 2001-db8--0.six.ns.svc.c:80"),
         ("2001-db8--0.six.ns.svc.c", Aaaa, "2001:db8::"),
         ("ext.ns.svc.c", A, "example.org"),
+        // The endpoints of an ExternalName Service are ignored.
         ("left.ext.ns.svc.c", A, "NoName"),
+        // An IP address is not a valid target of an alias.
         ("numeric.ns.svc.c", A, "NoName"),
         ("10-42-7-7.ns.pod.c", A, "10.42.7.7"),
         ("nonsense.ns.pod.c", A, "NoName"),
@@ -89,6 +95,7 @@ fn each_form_of_name_gets_its_answer() {
         ("c", A, "NoData"),
         ("c", Soa, "SOA"),
         ("c", Ns, "kube-dns.kube-system.svc.c"),
+        // This is the nameserver in the zone's SOA record.
         ("ns.dns.c", A, "10.43.0.10"),
         ("dns.c", A, "NoName"),
         ("dns-version.c", Txt, "1.1.0"),
