@@ -78,7 +78,11 @@ impl<K: kube::Resource + PartialEq> Cache<K> {
                     old: old.map(|(old, _)| old),
                     new: Some(new),
                 };
-                Vec::from_iter((change.old != change.new).then_some(change))
+                if change.old == change.new {
+                    Vec::new()
+                } else {
+                    vec![change]
+                }
             }
             Event::Delete(object) => {
                 Vec::from_iter(self.objects.remove_entry(&name_of(&object)).map(deleted))
@@ -141,6 +145,7 @@ mod tests {
         let start = tokio::time::Instant::now();
         let watcher = futures::stream::iter(attempts).boxed();
         assert_eq!(events(watcher).count().await, 20);
+        // The 20 delays follow `RETRY`: they are jittered, and none is longer than 3 s.
         assert!((25..=60).contains(&start.elapsed().as_secs()));
     }
 }

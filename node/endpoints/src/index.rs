@@ -1,4 +1,10 @@
 //! Indexes EndpointSlices by their Service, and tracks which Services have changed.
+//!
+//! The caller passes watch events to [`ServiceIndex::apply`]. It then calls `take_changed`, and
+//! reads only those Services again, with `service` and `slices`.
+//!
+//! The index also knows how this node reaches an endpoint: whether the endpoint's node responds
+//! (`reaches`), and at which IP (`address`). A change to either marks the Service as changed too.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -15,7 +21,8 @@ use crate::update::Update;
 
 /// Replacements for endpoint addresses, as node name -> internal IP -> bridge address. In a cluster
 /// that encrypts pod traffic, some nodes' internal IPs are not routed through WireGuard. An
-/// endpoint with such an IP is reached at the address of that node's pod bridge instead.
+/// endpoint with such an IP is reached at the address of that node's pod bridge instead. For
+/// example, a host-network endpoint at 192.168.1.2 may be reached at its node's 10.42.1.1.
 pub type BridgeAddresses = BTreeMap<String, BTreeMap<IpAddr, IpAddr>>;
 
 #[derive(Default)]
@@ -53,7 +60,12 @@ impl ServiceIndex {
     pub fn address(&self, endpoint: &Endpoint, port: u16) -> Option<IpAddr> {
         let listed: IpAddr = endpoint.addresses.first()?.parse().ok()?;
         let is_dns_port = [DNS_PORT, DNS_METRICS_PORT].contains(&port);
-        address(&self.bridge_addresses, endpoint).filter(|ip| *ip == listed || !is_dns_port)
+        let reached_at = bridged_address(&self.bridge_addresses, endpoint)?;
+        let is_bridge_address = reached_at != listed;
+        if is_bridge_address && is_dns_port {
+            return None;
+        }
+        Some(reached_at)
     }
 
     /// Replaces the bridge addresses. A Service counts as changed if one of its endpoints gets
@@ -62,7 +74,8 @@ impl ServiceIndex {
         let old = &self.bridge_addresses;
         let moved = self.slices.iter().filter(|slice| {
             let mut endpoints = slice.endpoints.iter().flatten();
-            endpoints.any(|endpoint| address(old, endpoint) != address(&new, endpoint))
+            endpoints
+                .any(|endpoint| bridged_address(old, endpoint) != bridged_address(&new, endpoint))
         });
         self.changed.extend(moved.filter_map(service_of));
         self.bridge_addresses = new;
@@ -74,7 +87,12 @@ impl ServiceIndex {
     }
 
     pub fn set_unreachable_nodes(&mut self, new: BTreeSet<String>) {
-        let flipped = &self.unreachable_nodes ^ &new;
+        // These nodes have become reachable or unreachable.
+        let flipped: BTreeSet<String> = self
+            .unreachable_nodes
+            .symmetric_difference(&new)
+            .cloned()
+            .collect();
         let affected = self.slices.iter().filter(|slice| {
             let mut endpoints = slice.endpoints.iter().flatten();
             endpoints.any(|endpoint| is_on(&flipped, endpoint))
@@ -99,19 +117,21 @@ impl ServiceIndex {
             }
             Update::Slice(event) => {
                 for change in apply_trimmed(&mut self.slices, &mut self.slice_ports, *event) {
+                    // A slice can move to another Service, so unlink the old version first.
                     if let Some(service) = change.old.as_deref().and_then(service_of) {
                         self.unlink(service, &change.name);
                     }
                     if let Some(service) = change.new.as_deref().and_then(service_of) {
-                        self.changed.insert(service.clone());
-                        self.slice_names
-                            .entry(service)
-                            .or_default()
-                            .insert(change.name);
+                        self.link(service, change.name);
                     }
                 }
             }
         }
+    }
+
+    fn link(&mut self, service: ObjectName, slice: ObjectName) {
+        self.changed.insert(service.clone());
+        self.slice_names.entry(service).or_default().insert(slice);
     }
 
     fn unlink(&mut self, service: ObjectName, slice: &ObjectName) {
@@ -130,7 +150,8 @@ fn is_on(nodes: &BTreeSet<String>, endpoint: &Endpoint) -> bool {
     node.is_some_and(|node| nodes.contains(node))
 }
 
-fn address(bridges: &BridgeAddresses, endpoint: &Endpoint) -> Option<IpAddr> {
+/// Returns the endpoint's first IP, or the bridge address that replaces it.
+fn bridged_address(bridges: &BridgeAddresses, endpoint: &Endpoint) -> Option<IpAddr> {
     let ip: IpAddr = endpoint.addresses.first()?.parse().ok()?;
     let node = endpoint.node_name.as_ref();
     let bridge = node.and_then(|node| bridges.get(node)?.get(&ip));
@@ -146,7 +167,8 @@ fn apply_trimmed<K: Trim + PartialEq>(
 ) -> Vec<Change<K>> {
     if let Event::Apply(object) | Event::InitApply(object) = &mut event {
         let name = name_of(object);
-        let max_ports = budget.allowance(&name.namespace, cache.get(&name).map_or(0, K::ports));
+        let cached_ports = cache.get(&name).map_or(0, K::ports);
+        let max_ports = budget.allowance(&name.namespace, cached_ports);
         if object.ports() > max_ports {
             tracing::warn!(object = %name, kept = max_ports, "the namespace has too many Service ports");
         }
@@ -223,20 +245,18 @@ mod tests {
         let mut index = ServiceIndex::default();
         // Each Service has 20,000 ports, and the last column is the number that are kept. A
         // namespace may have 50,000, but each Service keeps at least 8.
-        for (is_deleted, namespace, name, expected) in [
-            (false, "a", "1", 20_000),
-            (false, "a", "2", 20_000),
-            (false, "a", "3", 10_000),
-            (false, "a", "4", 8),
-            (false, "b", "1", 20_000),
-            (true, "a", "1", 0),
-            (false, "a", "4", 20_000),
+        let apply: fn(Service) -> Event<Service> = Event::Apply;
+        let delete: fn(Service) -> Event<Service> = Event::Delete;
+        for (event, namespace, name, expected) in [
+            (apply, "a", "1", 20_000),
+            (apply, "a", "2", 20_000),
+            (apply, "a", "3", 10_000),
+            (apply, "a", "4", 8),
+            (apply, "b", "1", 20_000),
+            // The deletion makes room for all ports of the fourth Service.
+            (delete, "a", "1", 0),
+            (apply, "a", "4", 20_000),
         ] {
-            let event = if is_deleted {
-                Event::Delete
-            } else {
-                Event::Apply
-            };
             index.apply(Update::Service(Box::new(event(service(namespace, name)))));
             let kept = index.service(&ObjectName::new(namespace, name));
             assert_eq!(kept.map_or(0, Trim::ports), expected, "{namespace}/{name}");

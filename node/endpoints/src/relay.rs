@@ -3,7 +3,15 @@
 //! receives from an API server. A *table* is a snapshot of those objects at one revision.
 //!
 //! A client first gets the whole table, and then the differences from the last table that it got.
-//! Nothing is queued for a slow client: it skips to the latest table.
+//! Nothing is queued for a slow client: it skips to the latest table. A connection looks like this:
+//!
+//! ```text
+//! relay    Ready                          the agent has a feed
+//! client   50                             the highest revision from the client's own watches
+//! relay    Init, InitApply..., InitDone   the whole table, once the feed has reached revision 50
+//! relay    Apply, Delete...               the differences, after each change
+//! relay    Heartbeat                      after each batch of events, and every 2 s when idle
+//! ```
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
@@ -104,6 +112,7 @@ impl Relay {
         let mut sent = None;
         loop {
             sent = timeout(SEND_TIMEOUT, self.send(&mut socket, sent)).await??;
+            // Wait for a change. After a timeout, the next `send` writes only its final message.
             if let Ok(changed) = timeout(HEARTBEAT_INTERVAL, self.state.changed()).await {
                 changed.map_err(io::Error::other)?;
             }
@@ -124,10 +133,15 @@ impl Relay {
             Message::Ready.write(socket).await?;
             socket.flush().await?;
             let seen = socket.read_u64().await?;
-            let is_caught_up = |state: &FeedState| !matches!(state, FeedState::Synced(table) if table.revision < seen);
+            let is_caught_up = |state: &FeedState| match state {
+                FeedState::Synced(table) => table.revision >= seen,
+                // The agent has lost its feed, so there is nothing to wait for.
+                _ => true,
+            };
             drop(timeout(CATCH_UP_TIMEOUT, self.state.wait_for(is_caught_up)).await);
             state = self.state.borrow_and_update().clone();
         }
+        // Returning no table makes the client start again with `Ready` when the feed is back.
         let (final_message, table) = match state {
             FeedState::Stopped => return Err(io::ErrorKind::NotConnected.into()),
             FeedState::Connecting => (Message::Heartbeat, None),

@@ -3,7 +3,13 @@
 //! as one stream, the *feed*, and normally passes them on through a Unix socket. While the agent is
 //! down or has no feed, this process watches the API server itself.
 //!
-//! Only one of the two sources is read at a time, and each begins with full lists.
+//! Only one of the two sources is read at a time, and each begins with full lists. `Reader` opens
+//! both sources, and `Switch` selects one of them:
+//!
+//! 1. At first, it reads only the socket.
+//! 2. If the agent sends `Unavailable`, or is silent for 5 to 10 s, the watches start. The socket
+//!    is still read, to learn when the feed is back.
+//! 3. When the agent sends `Ready`, the watches stop, and the agent sends full lists.
 
 use std::io;
 use std::path::PathBuf;
@@ -48,7 +54,7 @@ impl Source {
             highest_revision: Arc::default(),
         };
         let switch = Switch {
-            agent: reader.clone().agent(),
+            agent: reader.clone().agent_signals(),
             watches: None,
             grace: caravel_host::random::range(GRACE..=GRACE * 2),
             reader,
@@ -57,7 +63,7 @@ impl Source {
     }
 }
 
-/// The effect of a message from the agent on the choice of source.
+/// An update from either source, or news about the agent.
 enum Signal {
     /// The agent is running, and has no update.
     Alive,
@@ -80,9 +86,10 @@ impl Switch {
     async fn next(mut self) -> Option<(Update, Self)> {
         loop {
             let signal = match &mut self.watches {
-                None => timeout(self.grace, self.agent.next())
-                    .await
-                    .unwrap_or(Some(Signal::Unavailable)),
+                None => match timeout(self.grace, self.agent.next()).await {
+                    Ok(signal) => signal,
+                    Err(_elapsed) => Some(Signal::Unavailable),
+                },
                 Some(watches) => tokio::select! {
                     signal = self.agent.next() => signal,
                     update = watches.next() => update.map(Signal::Update),
@@ -100,7 +107,7 @@ impl Switch {
                     );
                     // Reconnect to the agent. If it was only paused, it would otherwise resume its
                     // old stream, and not start with full lists.
-                    self.agent = self.reader.clone().agent();
+                    self.agent = self.reader.clone().agent_signals();
                     self.watches = Some(self.reader.watches());
                 }
                 Signal::Unavailable | Signal::Alive => {}
@@ -113,22 +120,21 @@ impl Switch {
 struct Reader {
     source: Source,
     kinds: &'static [Kind],
-    /// The highest resource version from the watches.
+    /// The highest revision (resourceVersion) that the watches have seen.
     highest_revision: Arc<AtomicU64>,
 }
 
 struct Connection {
     socket: BufReader<UnixStream>,
-    /// Whether the agent still waits for the reply to its `Ready` message. The reply is the highest
-    /// resource version that the watches have seen, which lets the agent's feed catch up before it
-    /// sends its lists. The reply is sent before the next read, by which time the watches have
-    /// stopped.
+    /// Whether the agent waits for `highest_revision`, the reply to its `Ready` message. The agent
+    /// lets its feed catch up to that revision before it sends its lists. The reply is sent before
+    /// the next read, by which time the watches have stopped.
     owes_revision: bool,
 }
 
 impl Reader {
     /// Returns the stream of the agent's messages. It reconnects after any error.
-    fn agent(self) -> BoxStream<'static, Signal> {
+    fn agent_signals(self) -> BoxStream<'static, Signal> {
         let signals = stream::unfold((self, None), |(reader, mut connection)| async move {
             loop {
                 match reader.read(connection.take()).await {
@@ -140,6 +146,7 @@ impl Reader {
         signals.boxed()
     }
 
+    /// Reads one message from the agent, and connects first if `connection` is `None`.
     async fn read(&self, connection: Option<Connection>) -> io::Result<(Signal, Connection)> {
         let mut connection = match connection {
             Some(connection) => connection,
@@ -149,10 +156,9 @@ impl Reader {
             },
         };
         if connection.owes_revision {
-            connection
-                .socket
-                .write_u64(self.highest_revision.swap(0, Relaxed))
-                .await?;
+            // Each revision is reported once, so reset the value.
+            let revision = self.highest_revision.swap(0, Relaxed);
+            connection.socket.write_u64(revision).await?;
         }
         // A list arrives faster than it is decoded, so the read below might never wait. Yield,
         // because the same task may also have to serve queries.
@@ -179,7 +185,8 @@ impl Reader {
         stream::select_all(each).boxed()
     }
 
-    fn watch<K>(&self, update: fn(Box<Event<K>>) -> Update) -> BoxStream<'static, Update>
+    /// Watches one kind on the API server, and records its revisions in `highest_revision`.
+    fn watch<K>(&self, into_update: fn(Box<Event<K>>) -> Update) -> BoxStream<'static, Update>
     where
         K: k8s_openapi::Resource + kube::Resource + Codec + Send + 'static,
     {
@@ -190,12 +197,10 @@ impl Reader {
             if let Event::InitApply(object) | Event::Apply(object) | Event::Delete(object) = &event
             {
                 let version = object.meta().resource_version.as_deref();
-                highest_revision.fetch_max(
-                    version.and_then(|text| text.parse().ok()).unwrap_or(0),
-                    Relaxed,
-                );
+                let revision = version.and_then(|text| text.parse().ok()).unwrap_or(0);
+                highest_revision.fetch_max(revision, Relaxed);
             }
-            update(Box::new(event))
+            into_update(Box::new(event))
         });
         updates.boxed()
     }

@@ -16,13 +16,13 @@ const MAX_PORTS: usize = 50_000;
 const MIN_PORTS: usize = 8;
 
 pub(crate) trait Trim: kube::Resource {
-    /// Drops the unused fields, and keeps at most `ports` ports.
-    fn trim(&mut self, ports: usize);
+    /// Drops the unused fields, and keeps at most `max_ports` ports.
+    fn trim(&mut self, max_ports: usize);
     fn ports(&self) -> usize;
 }
 
 impl Trim for Service {
-    fn trim(&mut self, ports: usize) {
+    fn trim(&mut self, max_ports: usize) {
         self.metadata = only_name(&mut self.metadata);
         self.status = None;
         self.spec = self.spec.take().map(|spec| ServiceSpec {
@@ -31,7 +31,7 @@ impl Trim for Service {
             cluster_ip: spec.cluster_ip,
             cluster_ips: spec.cluster_ips,
             ip_families: spec.ip_families,
-            ports: first(spec.ports, ports),
+            ports: truncated(spec.ports, max_ports),
             ..ServiceSpec::default()
         });
         for port in self
@@ -54,7 +54,7 @@ impl Trim for Service {
 }
 
 impl Trim for EndpointSlice {
-    fn trim(&mut self, ports: usize) {
+    fn trim(&mut self, max_ports: usize) {
         let mut labels = self.metadata.labels.take();
         labels
             .iter_mut()
@@ -70,7 +70,7 @@ impl Trim for EndpointSlice {
             annotations: scale_to_zero.map(|entry| [entry].into()),
             ..only_name(&mut self.metadata)
         };
-        self.ports = first(self.ports.take(), ports);
+        self.ports = truncated(self.ports.take(), max_ports);
         for endpoint in self.endpoints.iter_mut().flatten() {
             (
                 endpoint.target_ref,
@@ -94,7 +94,7 @@ fn only_name(metadata: &mut ObjectMeta) -> ObjectMeta {
     }
 }
 
-fn first<T>(mut all: Option<Vec<T>>, count: usize) -> Option<Vec<T>> {
+fn truncated<T>(mut all: Option<Vec<T>>, count: usize) -> Option<Vec<T>> {
     if let Some(all) = &mut all {
         all.truncate(count);
         all.shrink_to_fit();

@@ -33,8 +33,11 @@ fn synced(revision: u64, name: &str) -> FeedState {
     let mut table = Table::default();
     table.revision = revision;
     let json = json!({"metadata": {"name": name}}).to_string();
+    let object_revision = 0;
     for kind in Kind::ALL {
-        table.section_mut(kind).put(name, 0, json.as_bytes());
+        table
+            .section_mut(kind)
+            .put(name, object_revision, json.as_bytes());
     }
     FeedState::Synced(table)
 }
@@ -43,9 +46,10 @@ fn synced(revision: u64, name: &str) -> FeedState {
 /// as `+name`, and a deleted object as `-name`. The function waits in short steps, because Tokio's
 /// paused clock would otherwise jump ahead while data is still in the socket.
 async fn read_for(seconds: u64, updates: &mut BoxStream<'static, Update>) -> String {
+    const STEP_MS: u64 = 20;
     let mut text = String::new();
-    for _ in 0..seconds * 50 {
-        while let Ok(update) = timeout(Duration::from_millis(20), updates.next()).await {
+    for _ in 0..seconds * 1000 / STEP_MS {
+        while let Ok(update) = timeout(Duration::from_millis(STEP_MS), updates.next()).await {
             let Some(Update::Service(event)) = update else {
                 panic!("only Services are expected");
             };
@@ -93,7 +97,9 @@ async fn a_client_watches_only_while_the_agent_has_no_feed() {
         ("a change", synced(2, "a"), 1, "-b+a"),
         ("the agent restarts", FeedState::Stopped, 3, ""),
         ("the agent is back", synced(3, "c"), 1, "[c]"),
+        // The watch starts after at most twice `GRACE`, which is 10 seconds.
         ("the agent stays down", FeedState::Stopped, 11, "[listed]"),
+        // The watch is at revision 50.
         ("the feed is behind the watch", synced(49, "old"), 2, ""),
         ("the feed catches up", synced(50, "d"), 1, "[d]"),
         (
