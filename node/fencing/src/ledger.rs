@@ -122,11 +122,13 @@ impl Ledger {
             // `follow`.
             let text = std::fs::read_to_string(file.path()).unwrap_or_default();
             let (namespace, name) = text.split_once('/').unwrap_or(("default", &uid));
+            // A reboot has removed the deadline. A deadline of zero has always passed.
             if deadlines.term(&uid).is_none() {
                 deadlines.set(&uid, Duration::ZERO)?;
             }
             entries.insert(uid.clone(), Entry::new(ObjectName::new(namespace, name)));
         }
+        // A crash during `record` or `release` can leave a deadline without a record.
         for (uid, _) in deadlines.all()? {
             if !entries.contains_key(&uid) {
                 deadlines.remove(&uid)?;
@@ -195,9 +197,12 @@ impl Ledger {
             Term::Expired(_) => Permit::Expired,
             Term::Stopped => Permit::Stopped,
         };
-        if permit != Permit::Stopped || has_containers {
+        let is_fully_stopped = permit == Permit::Stopped && !has_containers;
+        if !is_fully_stopped {
             entry.actor = Actor::Active;
-        } else if std::mem::replace(&mut entry.actor, Actor::Waiting) != Actor::Waiting {
+        } else if entry.actor != Actor::Waiting {
+            // The pod may now get a new deadline, so request an early renewal, once.
+            entry.actor = Actor::Waiting;
             self.urgent.notify_one();
         }
         permit

@@ -5,6 +5,9 @@
 //!
 //! Each process is configured by an *order* file, which the daemon writes, and exits when that file
 //! changes or is removed. The process writes a status file as its heartbeat.
+//!
+//! `ensure` calls `ensure_process` for each of the two. That function keeps a healthy process with
+//! an up-to-date order, and calls `replace` for any other.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -33,26 +36,28 @@ pub struct Pair {
 #[async_trait::async_trait]
 impl Enforcer for Pair {
     async fn ensure(&self) -> Result<Duration, EnforcerError> {
-        let [first, second] = self.orders();
-        let second = self.ensure_process(&second, None).await;
+        let [first_path, second_path] = self.order_paths();
+        // The two are handled in turn, so that one keeps running while the other is replaced.
+        let second = self.ensure_process(&second_path, None).await;
         let first = self
-            .ensure_process(&first, self.settings.watchdog.clone())
+            .ensure_process(&first_path, self.settings.watchdog.clone())
             .await;
         // One enforcer is enough, unless the one that must feed a watchdog has failed.
         match (first, second) {
             (Err(error), _) if self.settings.watchdog.is_some() => Err(error),
-            (Ok(watchdog), Err(error)) | (Err(error), Ok(watchdog)) => {
+            (Ok(watchdog_timeout), Err(error)) | (Err(error), Ok(watchdog_timeout)) => {
                 tracing::warn!(%error, "only one fence enforcer is running");
-                Ok(watchdog)
+                Ok(watchdog_timeout)
             }
+            // Both are running, or both have failed.
             (first, _) => first,
         }
     }
 
     fn warning(&self) -> Option<String> {
         let device = self.settings.watchdog.as_ref()?.display();
-        let [first, _] = self.orders();
-        let status = read::<Status>(&status_path(&first)).ok()?;
+        let [first_path, _] = self.order_paths();
+        let status = read::<Status>(&status_path(&first_path)).ok()?;
         // A watchdog without the "magic close" feature stops whenever its device is closed.
         status.stops_on_close.then(|| {
             format!(
@@ -63,17 +68,17 @@ impl Enforcer for Pair {
     }
 
     fn dismiss(&self) {
-        for order in self.orders() {
+        for path in self.order_paths() {
             // Removing the order makes its process exit. Errors are ignored, because the file
             // usually does not exist.
-            _ = std::fs::remove_file(order);
+            _ = std::fs::remove_file(path);
         }
     }
 }
 
 impl Pair {
     /// The paths of the two processes' order files.
-    fn orders(&self) -> [PathBuf; 2] {
+    fn order_paths(&self) -> [PathBuf; 2] {
         ["fencing/first.order", "fencing/second.order"].map(|name| self.node.run_dir.join(name))
     }
 
@@ -85,6 +90,8 @@ impl Pair {
         device: Option<PathBuf>,
     ) -> Result<Duration, EnforcerError> {
         let old = read::<Status>(&status_path(path)).ok();
+        // Build the wanted order with the running process's ID, so that it equals the stored order
+        // unless the configuration or the version has changed.
         let mut order = Order {
             id: old.as_ref().map_or(0, |status| status.id),
             version: env!("CARGO_PKG_VERSION").into(),
@@ -93,14 +100,14 @@ impl Pair {
             watchdog: device.map(|device| (device, self.settings.margin)),
         };
         let is_current = read::<Order>(path).is_ok_and(|stored| stored == order);
+        let is_healthy = |old: &Status| old.process.is_alive() && now() < old.at + MAX_SILENCE;
         let status = match old {
-            Some(old) if is_current && old.process.is_alive() && now() < old.at + MAX_SILENCE => {
-                old
-            }
+            Some(old) if is_current && is_healthy(&old) => old,
             old => {
                 if is_current {
                     tracing::warn!("replacing a fence enforcer that has died or is frozen");
                 }
+                // A new ID changes the file, and tells the new process's status from the old one's.
                 order.id = caravel_host::random::value();
                 self.replace(path, &order, old).await?
             }
@@ -115,7 +122,8 @@ impl Pair {
         order: &Order,
         old: Option<Status>,
     ) -> Result<Status, EnforcerError> {
-        std::fs::create_dir_all(path.with_file_name(""))?;
+        let directory = path.with_file_name("");
+        std::fs::create_dir_all(directory)?;
         write(path, order)?;
         if let Some(Status { process, .. }) = old {
             // Let the old process exit first: only a clean exit disarms the watchdog, and only

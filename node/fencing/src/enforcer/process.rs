@@ -1,7 +1,6 @@
 //! `caravel fence-enforcer`, the process that stops *fenced* pods, which may run only while their
-//! node renews its Lease. Each such pod has a *deadline* for the next renewal. When the deadline
-//! passes, this process kills the pod and *aborts* the pod's mounts of network file systems, which
-//! discards their pending writes.
+//! node renews its Lease. When a pod's deadline for the next renewal passes, this process kills the
+//! pod and aborts its mounts of network file systems, which discards their pending writes.
 //!
 //! A pod is *overdue* if its deadline has passed and it is not yet confirmed as stopped. While a
 //! pod is overdue, the process stops feeding the watchdog device, so the machine is reset if the
@@ -38,9 +37,9 @@ pub fn main(path: &Path) -> io::Result<()> {
     let order: Order = serde_json::from_slice(&original_bytes)?;
     nix::unistd::daemon(false, false)?;
     protect(&order.node);
-    let terminate = SigSet::from(Signal::SIGTERM);
-    terminate.thread_block()?;
-    let signals = SignalFd::with_flags(&terminate, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
+    let sigterm = SigSet::from(Signal::SIGTERM);
+    sigterm.thread_block()?;
+    let signals = SignalFd::with_flags(&sigterm, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
     // The status is a heartbeat for the daemon, and is written on each pass of the loop.
     let mut status = Status {
         id: order.id,
@@ -50,34 +49,38 @@ pub fn main(path: &Path) -> io::Result<()> {
         stops_on_close: false,
     };
     let deadlines = Deadlines::new(&order.node.run_dir);
-    let mut watchdog = None;
+    let mut watchdog: Option<Watchdog> = None;
     let mut stopping = BTreeMap::new();
     let mut is_terminating = false;
     loop {
-        if let (Some((device, timeout)), None) = (&order.watchdog, &watchdog) {
-            status.watchdog = match Watchdog::arm(device, *timeout) {
-                Ok(armed) => {
-                    status.stops_on_close = armed.stops_on_close;
-                    Ok(watchdog.insert(armed).timeout)
-                }
-                Err(error) => Err(format!("{}: {error}", device.display())),
-            };
+        // 1. Arm the watchdog if the order has one. A failure is retried on the next pass.
+        if watchdog.is_none() {
+            watchdog = arm_watchdog(&order, &mut status);
         }
-        is_terminating |= matches!(signals.read_signal(), Ok(Some(_)));
-        let is_safe = enforce(&order.node, &deadlines, is_terminating, &mut stopping);
-        if let Some(watchdog) = watchdog.as_mut().filter(|_| is_safe) {
+        // 2. Stop the expired pods, and feed the watchdog only if no pod is overdue.
+        if let Ok(Some(_)) = signals.read_signal() {
+            is_terminating = true;
+        }
+        let is_none_overdue = enforce(&order.node, &deadlines, is_terminating, &mut stopping);
+        if is_none_overdue && let Some(watchdog) = &mut watchdog {
             watchdog.feed();
         }
+        // 3. Exit if the daemon has withdrawn the order, or after SIGTERM. The process stays while
+        // a pod is overdue, and while it must feed a watchdog that cannot be disarmed.
         let is_withdrawn = match std::fs::read(path) {
             Ok(current) => current != original_bytes,
             Err(error) => error.kind() == ErrorKind::NotFound,
         };
-        if is_safe
-            && (is_withdrawn || is_terminating)
-            && watchdog.as_mut().is_none_or(Watchdog::disarm)
-        {
-            return Ok(());
+        if is_none_overdue && (is_withdrawn || is_terminating) {
+            let is_disarmed = match &mut watchdog {
+                Some(watchdog) => watchdog.disarm(),
+                None => true,
+            };
+            if is_disarmed {
+                return Ok(());
+            }
         }
+        // 4. Write the heartbeat, unless the status file may belong to a successor by now.
         if !is_withdrawn {
             status.at = now();
             // If this write fails, the daemon considers the enforcer frozen and replaces it, which
@@ -85,6 +88,22 @@ pub fn main(path: &Path) -> io::Result<()> {
             _ = write(&status_path(path), &status);
         }
         sleep(POLL_INTERVAL);
+    }
+}
+
+/// Arms the order's watchdog, if it has one, and records the outcome in `status`.
+fn arm_watchdog(order: &Order, status: &mut Status) -> Option<Watchdog> {
+    let (device, timeout) = order.watchdog.as_ref()?;
+    match Watchdog::arm(device, *timeout) {
+        Ok(watchdog) => {
+            status.stops_on_close = watchdog.stops_on_close;
+            status.watchdog = Ok(watchdog.timeout);
+            Some(watchdog)
+        }
+        Err(error) => {
+            status.watchdog = Err(format!("{}: {error}", device.display()));
+            None
+        }
     }
 }
 
@@ -114,21 +133,23 @@ fn enforce(
     stopping: &mut BTreeMap<String, JoinHandle<()>>,
 ) -> bool {
     stopping.retain(|_, thread| !thread.is_finished());
+    // If the deadlines cannot be read, a pod may be overdue.
     let Ok(terms) = deadlines.all() else {
         return false;
     };
-    let mut is_safe = stopping.is_empty();
+    let mut is_none_overdue = stopping.is_empty();
     // A pod's `Term` says whether its deadline is still ahead, has passed, or has been enforced.
     for (uid, term) in terms {
         let deadline = match term {
             Term::Expired(deadline) => deadline,
             Term::Valid(_) if expire_all => {
+                // Move the deadline into the past, so that the daemon also sees the pod as expired.
                 _ = deadlines.set(&uid, Duration::ZERO);
                 Duration::ZERO
             }
             Term::Valid(_) | Term::Stopped => continue,
         };
-        is_safe = false;
+        is_none_overdue = false;
         if stopping.contains_key(&uid) {
             continue;
         }
@@ -142,10 +163,11 @@ fn enforce(
         };
         match caravel_host::spawn_thread("stop", work) {
             Ok(thread) => _ = stopping.insert(uid, thread),
+            // Without a thread, make one attempt here. The next pass tries again.
             Err(_) => _ = stop(node, &uid, deadline),
         }
     }
-    is_safe
+    is_none_overdue
 }
 
 /// Kills the pod and aborts its mounts. Returns true once the pod can no longer write to any
@@ -163,11 +185,17 @@ fn stop(node: &Node, uid: &str, deadline: Duration) -> bool {
         }
     }
     // A process that is blocked on a volume dies only after the abort.
-    caravel_volumes::shared::abort(&node.kubelet_dir.join("pods").join(uid), &KernelMounter).is_ok()
-        && groups
-            .iter()
-            .all(|group| hierarchy.processes(group).is_empty())
-        && Deadlines::new(&node.run_dir)
-            .confirm_stop(uid, deadline)
-            .is_ok()
+    let pod_directory = node.kubelet_dir.join("pods").join(uid);
+    if caravel_volumes::shared::abort(&pod_directory, &KernelMounter).is_err() {
+        return false;
+    }
+    let has_processes = groups
+        .iter()
+        .any(|group| !hierarchy.processes(group).is_empty());
+    if has_processes {
+        return false;
+    }
+    Deadlines::new(&node.run_dir)
+        .confirm_stop(uid, deadline)
+        .is_ok()
 }

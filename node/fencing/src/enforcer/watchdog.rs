@@ -96,7 +96,8 @@ fn stops_on_close(device: &File) -> bool {
     let mut info = [0; 10];
     // SAFETY: the request takes a pointer to a structure of this size.
     _ = unsafe { get_support(device.as_raw_fd(), &raw mut info) };
-    info[0] & HAS_MAGIC_CLOSE == 0
+    let [options, ..] = info;
+    options & HAS_MAGIC_CLOSE == 0
 }
 
 #[cfg(test)]

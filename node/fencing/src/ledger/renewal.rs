@@ -2,21 +2,12 @@
 //! opted in to run only while its node keeps renewing its Lease. The `Ledger` has an entry for each
 //! fenced pod of the node.
 //!
-//! - A pod's *term* is `Valid` before the pod's deadline, `Expired` after the deadline, and
-//!   `Stopped` once the pod has been killed.
-//! - If the node stops renewing, the control plane's leader *revokes* the node's fenced pods: it
-//!   records their UIDs in the Lease, and deletes the pods so that they can run elsewhere.
-//! - A pod's *actor* is the task that runs it, like the kubelet's pod worker. It is `Absent` at
-//!   first, `Active` while it runs the pod, and `Waiting` once it has seen the pod stopped.
-//! - To *release* a pod is to stop fencing it, which deletes the pod's deadline and its entry.
+//! If the node stops renewing, it kills those pods at their deadlines. The control plane's leader
+//! then *revokes* them: it records their UIDs in the Lease, and deletes them so that they can run
+//! elsewhere.
 //!
-//! To renew, the caller calls `begin`, writes the Lease, and calls `extend`. `extend` returns some
-//! pods. The caller reads each of them from the API server and passes it to `confirm`, and then
-//! calls `finish`.
-//!
-//! A deadline that has not passed is simply extended. A new or stopped pod may start only if it is
-//! found by a read that began after the renewal. The Lease alone is not enough, because the leader
-//! may meanwhile have revoked the pod, deleted it, and removed the revocation from the Lease again.
+//! To renew, the caller calls `begin`, writes the Lease, and calls `extend`. It then reads each pod
+//! that `extend` has returned from the API server, passes it to `confirm`, and calls `finish`.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -36,8 +27,9 @@ pub struct Renewal {
     /// as stopped.
     pub seconds: u32,
     /// The UIDs of the pods that have opted out, by removing their `caravel.io/fencing` annotation.
-    /// The renewal no longer lists them, and they are released once it has succeeded.
-    unlisted: BTreeSet<String>,
+    /// The renewal no longer lists them. Once it has succeeded, they are *released*: their
+    /// deadlines and entries are deleted.
+    opted_out: BTreeSet<String>,
     /// The pods' new deadline if the renewal succeeds. It is measured from a time before the
     /// request was sent.
     deadline: Duration,
@@ -67,14 +59,14 @@ impl Ledger {
     /// machine's watchdog device, as [`crate::Enforcer::ensure`] returns it.
     pub fn begin(&self, watchdog: Duration) -> Renewal {
         let entries = self.entries.lock();
-        let (listed, unlisted) = entries
+        let (listed, opted_out) = entries
             .keys()
             .cloned()
             .partition(|uid| entries[uid].is_opted_in);
         drop(entries);
         Renewal {
             listed,
-            unlisted,
+            opted_out,
             seconds: self.settings.wait(self.time_left(), watchdog),
             deadline: self.settings.deadline(now()),
         }
@@ -83,6 +75,10 @@ impl Ledger {
     /// Extends the deadlines after the Lease was written. `revoked` has the UIDs of the revoked
     /// pods, from the API server's response. Returns the pods that the caller must read and
     /// [`Self::confirm`].
+    ///
+    /// A new or stopped pod may start only after such a read. The Lease alone is not enough,
+    /// because the leader may meanwhile have revoked the pod, deleted it, and removed the
+    /// revocation from the Lease again.
     pub fn extend(
         &self,
         renewal: &Renewal,
@@ -90,26 +86,33 @@ impl Ledger {
     ) -> io::Result<Vec<(String, ObjectName)>> {
         let entries = self.entries.lock();
         let mut unconfirmed = Vec::new();
-        for uid in renewal.listed.iter().chain(&renewal.unlisted) {
+        for uid in renewal.listed.iter().chain(&renewal.opted_out) {
             let Some(entry) = entries.get(uid) else {
                 continue;
             };
-            let needs_read = match (self.term(uid), revoked.contains(uid)) {
+            let is_revoked = revoked.contains(uid);
+            let needs_read = match (self.term(uid), is_revoked) {
                 // The leader revokes a pod only after its deadline. If the deadline has not passed
                 // on this machine's clock, that clock must have stood still, so expire the pod now.
                 (Term::Valid(_), true) => {
                     self.deadlines.set(uid, Duration::ZERO)?;
                     false
                 }
+                // The normal case. The pod is read only if it was never confirmed, or if it has
+                // opted out and `confirm` has to release it.
                 (Term::Valid(_), false) => {
                     self.deadlines.set(uid, renewal.deadline)?;
-                    !entry.is_confirmed || renewal.unlisted.contains(uid)
+                    !entry.is_confirmed || renewal.opted_out.contains(uid)
                 }
-                // A stopped pod can resume only after its actor has noticed the stop.
+                // The pod was killed. It can resume only after its actor, the task that runs the
+                // pod, has noticed that.
                 (Term::Stopped, false) => entry.actor != Actor::Active,
+                // A revoked pod stays stopped. A pod whose deadline has passed must be killed first.
                 (Term::Stopped, true) | (Term::Expired(_), _) => false,
             };
-            unconfirmed.extend(needs_read.then(|| (uid.clone(), entry.name.clone())));
+            if needs_read {
+                unconfirmed.push((uid.clone(), entry.name.clone()));
+            }
         }
         Ok(unconfirmed)
     }
@@ -126,7 +129,9 @@ impl Ledger {
             return Ok(());
         };
         match (self.term(uid), entry.actor) {
+            // `extend` has already moved this pod's deadline.
             (Term::Valid(_), _) if is_own => {}
+            // The actor has seen the pod stopped, and waits to run it again.
             (Term::Stopped, Actor::Waiting) if is_own => {
                 self.deadlines.grant(uid, renewal.deadline)?;
                 entry.actor = Actor::Active;
@@ -138,11 +143,13 @@ impl Ledger {
                 drop(entries);
                 return self.release(uid);
             }
+            // The pod no longer belongs to this node, or cannot resume yet.
             _ => return Ok(()),
         }
         entry.is_confirmed = true;
         drop(entries);
-        if renewal.unlisted.contains(uid) {
+        // The pod has opted out, and the Lease no longer lists it.
+        if renewal.opted_out.contains(uid) {
             self.release(uid)?;
         }
         Ok(())

@@ -81,22 +81,28 @@ fn a_pod_starts_only_while_it_provably_belongs_to_this_node() {
     use Permit::{Expired, Granted, NotFenced, Stopped, Unconfirmed};
     for (events, expected) in [
         ("opt-out renew", NotFenced),
+        // A new pod may start only after a renewal and a read that finds the pod.
         ("opt-in", Unconfirmed),
         ("opt-in deleted", Unconfirmed),
         ("opt-in renew", Granted),
         ("opt-in renew revoked", Expired),
+        // A restarted daemon has to confirm the pod again.
         ("opt-in renew restart", Unconfirmed),
         ("opt-in renew restart renew", Granted),
+        // An expired pod resumes only once it was killed and no container is still starting.
         ("opt-in renew expire idle renew", Expired),
         ("opt-in renew expire stop starting renew", Stopped),
         ("opt-in renew expire stop idle renew", Granted),
+        // A killed pod does not resume if it no longer belongs to this node.
         ("opt-in renew expire stop idle revoked", Stopped),
         ("opt-in renew expire stop idle deleted", Stopped),
         ("opt-in renew expire stop idle replaced", Stopped),
         ("opt-in renew expire stop idle finalizing", Stopped),
+        // After a reboot, a fenced pod counts as expired.
         ("opt-in reboot opt-out", Expired),
         ("opt-in renew reboot stop idle renew", Granted),
         ("opt-in renew reboot stop deleted", NotFenced),
+        // A pod that opts out stays fenced until a renewal has confirmed it.
         ("opt-in renew opt-out", Granted),
         ("opt-in renew opt-out renew reboot", NotFenced),
         ("opt-in renew opt-out expire stop idle revoked", Stopped),
