@@ -73,8 +73,9 @@ fn participates(node: &Node) -> bool {
     value.is_some_and(|value| value == "true") && caravel_net::node::is_alive(node)
 }
 
-/// Returns the peers to try, in order. Equally likely nodes keep the order of `nodes`, which the
-/// caller shuffles, except that the nodes that have recently `failed` come after the others.
+/// Returns the peers to try. A few tag sources come first, and the other nodes follow in the order
+/// of their [`Hint`]. Among nodes with the same hint, those that have recently `failed` come last.
+/// Remaining ties keep the order of `nodes`, which the caller shuffles.
 pub(super) fn select(
     nodes: &[Arc<Node>],
     own_name: &str,
@@ -82,13 +83,14 @@ pub(super) fn select(
     failed: &BTreeSet<String>,
 ) -> Vec<Peer> {
     let repository = image.name();
-    let wanted = match &image.digest {
+    // `names` are the names under which `status.images` may list exactly this image.
+    let full_name = match &image.digest {
         Some(digest) => image.at(digest),
         None => image.to_string(),
     };
     let tagged = image.tag.iter().map(|tag| format!("{repository}:{tag}"));
-    let names = Vec::from_iter(tagged.chain([wanted]));
-    let trusts_all = !nodes.iter().any(|node| is_tag_source(node));
+    let names = Vec::from_iter(tagged.chain([full_name]));
+    let has_no_tag_source = !nodes.iter().any(|node| is_tag_source(node));
     let mut others: Vec<&Node> = nodes.iter().map(|node| &**node).collect();
     others.retain(|node| name(node) != own_name && participates(node));
     // A node that pulled a tag from a peer lists the image only as `REPOSITORY@DIGEST`, and cannot
@@ -104,12 +106,13 @@ pub(super) fn select(
         (hint, failed.contains(name(node)))
     });
 
+    // Move the first few tag sources to the front.
     let mut chosen =
         Vec::from_iter((others.extract_if(.., |node| is_tag_source(node))).take(MAX_TAG_SOURCES));
     chosen.extend(others);
     let peer = |node: &Node| Peer {
         name: name(node).to_owned(),
-        may_resolve_tags: trusts_all || is_tag_source(node),
+        may_resolve_tags: has_no_tag_source || is_tag_source(node),
         has_failed_recently: failed.contains(name(node)),
     };
     chosen.into_iter().take(MAX_CANDIDATES).map(peer).collect()
@@ -131,7 +134,8 @@ pub(super) fn addresses(node: &Node) -> Vec<SocketAddr> {
     let ranges = Family::BOTH
         .into_iter()
         .filter_map(|family| ranges.as_ref()?.of(family));
-    all.extend(ranges.map(|range| caravel_net::nth(range, 1)));
+    let bridge_addresses = ranges.map(|range| caravel_net::nth(range, 1));
+    all.extend(bridge_addresses);
     let with_port = |address: IpAddr| Some(SocketAddr::new(address, port?));
     let routable = all.into_iter().filter(|address| is_routable(*address));
     routable.filter_map(with_port).collect()
@@ -155,7 +159,9 @@ mod tests {
 
     use super::*;
 
-    /// Builds a Node whose properties are derived from its name.
+    /// Builds a Node whose properties are derived from its name. `me` is the node that pulls, `off`
+    /// shares no images, `dead` is unreachable, and `source` is a tag source. `copy` got its image
+    /// from a peer, and so lists only a digest.
     fn node(name: &str) -> Arc<Node> {
         let images = match name {
             "image" | "me" | "off" | "dead" => vec!["r.test/app:1"],

@@ -73,12 +73,12 @@ impl Client {
         let stream = self.connect(peer, addresses).await;
         let stream = stream.map_err(|error| PeerError::Unreachable(error.to_string()))?;
         let body = Full::new(Bytes::from(serde_json::to_vec(request).map_err(broken)?));
-        let request = Request::post(PATH).header(header::HOST, peer).body(body);
+        let http_request = Request::post(PATH).header(header::HOST, peer).body(body);
         let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream));
         let (mut sender, connection) = handshake.await.map_err(broken)?;
         // The connection's own error is ignored, because the response or its body then fails too.
         let mut connection = connection.map(drop).fuse().boxed();
-        let response = sender.send_request(request.map_err(broken)?);
+        let response = sender.send_request(http_request.map_err(broken)?);
         let response = with_connection(&mut connection, response)
             .await
             .map_err(broken)?;
@@ -114,16 +114,16 @@ impl Client {
     ) -> io::Result<caravel_tls::Stream> {
         let name = ServerName::try_from(peer.to_owned()).map_err(io::Error::other)?;
         let mut attempts = Vec::new();
-        for (position, address) in (0..).zip(addresses) {
-            attempts.push(
-                self.attempt(name.clone(), *address, ATTEMPT_DELAY * position)
-                    .boxed(),
-            );
+        let mut delay = Duration::ZERO;
+        for address in addresses {
+            attempts.push(self.attempt(name.clone(), *address, delay).boxed());
+            delay += ATTEMPT_DELAY;
         }
         if attempts.is_empty() {
             return Err(io::Error::other("its Node has no address"));
         }
-        Ok(futures::future::select_ok(attempts).await?.0)
+        let (stream, _slower_attempts) = futures::future::select_ok(attempts).await?;
+        Ok(stream)
     }
 
     async fn attempt(
