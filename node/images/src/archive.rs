@@ -44,7 +44,8 @@ pub enum ImportError {
 impl ImageStore {
     /// Imports every image of the archive at `path`. Any pod may use these images.
     pub async fn import(&self, path: &Path) -> Result<Vec<Image>, ImportError> {
-        self.import_archive(path, true).await
+        let moves_existing_tags = true;
+        self.import_archive(path, moves_existing_tags).await
     }
 
     /// `moves_existing_tags` says whether a tag that already names another image is moved to the
@@ -65,7 +66,7 @@ impl ImageStore {
             .map_err(store_error)?;
         let blobs = self.inner.blobs.clone();
         let archive = path.to_owned();
-        let found = spawn_blocking(move || {
+        let reading = spawn_blocking(move || {
             let files = match read(&blobs, &archive) {
                 Ok(files) => files,
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
@@ -84,7 +85,7 @@ impl ImageStore {
             })
         });
         let mut images = Vec::new();
-        for (manifest, references) in found.await? {
+        for (manifest, references) in reading.await? {
             let entry = IndexEntry {
                 references,
                 // No credentials are recorded, so any pod may use the image.

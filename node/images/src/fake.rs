@@ -64,13 +64,13 @@ impl FakeImages {
 }
 
 fn image_of(name: &Reference) -> Image {
-    let manifest = name
+    let manifest_digest = name
         .digest
         .clone()
         .unwrap_or_else(|| digest_of(name.to_string().as_bytes()));
-    let id = digest_of(manifest.as_bytes());
+    let id = digest_of(manifest_digest.as_bytes());
     // `at` returns the reference `REPOSITORY@DIGEST`.
-    let mut references = vec![name.at(&manifest)];
+    let mut references = vec![name.at(&manifest_digest)];
     references.extend(name.digest.is_none().then(|| name.to_string()));
     Image {
         layers: vec![Path::new("/nonexistent/layers").join(&id)],

@@ -1,14 +1,14 @@
-//! Pulls an image into the node's [`ImageStore`]. The registry's endpoints, including its mirrors,
-//! are tried in order. Every byte is verified, and the image becomes visible only when it is
-//! complete.
+//! Pulls an image into the node's [`ImageStore`]. Every byte is verified, and the image becomes
+//! visible only when it is complete. A pull passes through three layers of functions:
 //!
-//! A tag is checked with HEAD, which does not count against a registry's rate limit. Content that
-//! was pulled from one repository never satisfies a pull from another: a registry cannot gain
-//! access to a private image merely by naming its digest.
+//! 1. `pull_with` merges concurrent pulls of the same image.
+//! 2. `pull_from_any` tries each endpoint of the registry, including its mirrors, with each login.
+//!    If all of them fail, it may try other nodes.
+//! 3. `Pull::run` is one such attempt. It resolves the tag, fetches the manifest and the
+//!    configuration, downloads the layers, and adds the image to the store.
 //!
-//! A *peer* is another node of the cluster. A *shared* image is one that needed no credentials, so
-//! a node may send it to its peers. A *document* is an OCI index, manifest or configuration. A
-//! *lease* protects files from garbage collection, and *pinning* a file adds it to a lease.
+//! A *peer* is another node of the cluster. A *document* is an OCI index, manifest or
+//! configuration.
 
 pub mod config_file;
 pub mod credentials;
@@ -50,8 +50,8 @@ pub enum PeerUse {
     Nothing,
     /// Only layers may come from peers. The manifest must come from the registry.
     Layers(Arc<dyn Peers>),
-    /// Layers may come from peers, and so may a whole shared image if the pull from the registry
-    /// fails.
+    /// Layers may come from peers, and so may a whole image if the pull from the registry fails.
+    /// Peers offer only *shared* images, which are those that needed no credentials.
     Images(Arc<dyn Peers>),
 }
 
@@ -86,11 +86,8 @@ impl ImageStore {
             });
         }
         // Concurrent pulls with the same key run only once, and share the result.
-        let key = (
-            name.to_string(),
-            credentials.to_vec(),
-            matches!(peer_use, PeerUse::Images(_)),
-        );
+        let allows_peer_images = matches!(peer_use, PeerUse::Images(_));
+        let key = (name.to_string(), credentials.to_vec(), allows_peer_images);
         self.inner
             .flights
             .join(
@@ -116,6 +113,7 @@ impl ImageStore {
             reason: Reason::ErrImagePull,
             message: format!("failed to pull and unpack image \"{name}\": {cause}"),
         };
+        // Files that are pinned under this lease are safe from garbage collection.
         let store = self.clone();
         let lease = spawn_blocking(move || store.inner.lease())
             .await
@@ -141,7 +139,7 @@ impl ImageStore {
                             lease: &lease,
                             peers,
                             registry_digest: &registry_digest,
-                            documents: Mutex::default(),
+                            cached_paths: Mutex::default(),
                         }
                         .run(proofs)
                         .await
@@ -153,11 +151,7 @@ impl ImageStore {
                     Err(failure) => failure,
                 };
                 tracing::debug!(image = %name, endpoint = endpoint.host, %failure, "pull failed");
-                let (host, cause) = (format!("{}: ", endpoint.host), failure.to_string());
-                let text = format!("{host}{}", cause.trim_start_matches(&host));
-                if !failures.contains(&text) {
-                    failures.push(text);
-                }
+                list_failure(&mut failures, &endpoint.host, &failure);
                 // Try the next login if that may help. A local failure aborts the pull. After any
                 // other failure, try the next endpoint.
                 match failure {
@@ -216,6 +210,24 @@ impl ImageStore {
     }
 }
 
+/// Adds `HOST: CAUSE` to `failures`, unless it is already listed.
+fn list_failure(failures: &mut Vec<String>, host: &str, failure: &Failure) {
+    let prefix = format!("{host}: ");
+    let cause = failure.to_string();
+    let text = format!("{prefix}{}", cause.trim_start_matches(&prefix));
+    if !failures.contains(&text) {
+        failures.push(text);
+    }
+}
+
+/// The image that a reference currently names.
+struct Resolved {
+    /// The digest of the image's index, or of its manifest if it has no index.
+    top_digest: String,
+    /// The digest of the manifest for this machine, if the store already has the image.
+    stored_manifest_digest: Option<String>,
+}
+
 /// One attempt, at one endpoint with one login.
 struct Pull<'a> {
     store: &'a ImageStore,
@@ -228,7 +240,7 @@ struct Pull<'a> {
     registry_digest: &'a Mutex<Option<String>>,
     /// The paths of the documents that are cached in the download directory, `ingest/`, until the
     /// pull succeeds. Fetching the documents on each retry would use up Docker Hub's rate limit.
-    documents: Mutex<Vec<PathBuf>>,
+    cached_paths: Mutex<Vec<PathBuf>>,
 }
 
 impl Pull<'_> {
@@ -237,49 +249,57 @@ impl Pull<'_> {
     /// use the image.
     async fn run(self, mut proofs: Vec<String>) -> Result<Pulled, Failure> {
         let mut origins = BTreeSet::new();
+        // The OCI index of a shared image, which is kept so that peers can pull by its digest.
         let mut index = None;
-        // `top_digest` is the digest that the reference resolves to, which may be that of an index.
-        // `manifest` is the digest of the manifest for this machine.
-        let (top_digest, manifest) = match self.resolve().await? {
-            (top_digest, Some(manifest)) => (top_digest, manifest),
-            (top_digest, None) => {
-                let manifest = self.fetch_documents(&top_digest).await?;
-                if top_digest != manifest && self.repository.is_anonymous() {
+        let Resolved {
+            top_digest,
+            stored_manifest_digest,
+        } = self.resolve().await?;
+        let manifest_digest = match stored_manifest_digest {
+            Some(manifest_digest) => manifest_digest,
+            None => {
+                let manifest_digest = self.fetch_documents(&top_digest).await?;
+                let has_index = top_digest != manifest_digest;
+                if has_index && self.repository.is_anonymous() {
                     index = self.cached_document(&top_digest).await?;
                 }
-                let wanted = Reference {
+                let by_digest = Reference {
                     digest: Some(top_digest.clone()),
                     ..self.name.clone()
                 };
                 // The swarm is the set of peers that are asked for layers before the registry.
                 let swarm = match self.peers {
                     Some(peers) => Some(
-                        Swarm::new(self.store, peers, &wanted, PeerLimits::WITH_REGISTRY).await,
+                        Swarm::new(self.store, peers, &by_digest, PeerLimits::WITH_REGISTRY).await,
                     ),
                     None => None,
                 };
-                let source = download::LayerSources {
+                let sources = download::LayerSources {
                     store: self.store,
                     registry: Some(&self.repository),
                     peers: self.peers.map(|peers| &**peers),
                     name: self.name.name(),
                     lease: self.lease,
                 };
-                origins = source.download_layers(&manifest, swarm.as_ref()).await?;
-                (top_digest, manifest)
+                origins = sources
+                    .download_layers(&manifest_digest, swarm.as_ref())
+                    .await?;
+                manifest_digest
             }
         };
+        // The image is stored as `REPOSITORY@DIGEST`, and under its tag if it was pulled by tag.
         let mut references = vec![self.name.at(&top_digest)];
         if self.name.digest.is_none() {
             references.push(self.name.to_string());
         }
+        // The registry never asked for the login, so every pod may use the image.
         if !self.repository.has_sent_login() {
             proofs.clear();
         }
         let image = self
             .store
             .commit(
-                manifest,
+                manifest_digest,
                 IndexEntry {
                     references,
                     proofs,
@@ -291,11 +311,12 @@ impl Pull<'_> {
             )
             .await?;
         self.store.store_index_for_peers(index).await;
-        let documents = std::mem::take(&mut *lock(&self.documents));
+        // The pull has succeeded, so no retry needs the cached documents.
+        let cached_paths = std::mem::take(&mut *lock(&self.cached_paths));
         spawn_blocking(move || {
-            documents
-                .iter()
-                .for_each(|path| _ = std::fs::remove_file(path))
+            for path in &cached_paths {
+                _ = std::fs::remove_file(path);
+            }
         })
         .await;
         Ok(Pulled {
@@ -305,58 +326,61 @@ impl Pull<'_> {
         })
     }
 
-    /// Returns the reference's current digest and, if the store has that image, the digest of its
-    /// manifest for this machine.
-    async fn resolve(&self) -> Result<(String, Option<String>), Failure> {
-        let wanted = self
-            .name
-            .digest
-            .as_deref()
-            .or(self.name.tag.as_deref())
-            .unwrap_or("latest");
-        let announced = self.repository.head(wanted).await?;
-        if let Some(digest) = announced
-            && self
-                .name
-                .digest
-                .as_ref()
-                .is_none_or(|wanted| *wanted == digest)
+    /// Asks the registry which image the reference names, and looks for that image in the store.
+    async fn resolve(&self) -> Result<Resolved, Failure> {
+        let required_digest = self.name.digest.as_deref();
+        let tag = self.name.tag.as_deref().unwrap_or("latest");
+        let digest_or_tag = required_digest.unwrap_or(tag);
+        // Try HEAD first, which does not count against a registry's rate limit. It suffices if this
+        // node has the announced image or document.
+        let announced = self.repository.head(digest_or_tag).await?;
+        if let Some(top_digest) = announced
+            && required_digest.is_none_or(|required| required == top_digest)
         {
-            *lock(self.registry_digest) = Some(digest.clone());
-            let manifest = self.stored_manifest(&digest).await?;
-            if manifest.is_some() || self.cached_document(&digest).await?.is_some() {
-                return Ok((digest, manifest));
+            *lock(self.registry_digest) = Some(top_digest.clone());
+            let stored_manifest_digest = self.pin_if_stored(&top_digest).await?;
+            if stored_manifest_digest.is_some()
+                || self.cached_document(&top_digest).await?.is_some()
+            {
+                return Ok(Resolved {
+                    top_digest,
+                    stored_manifest_digest,
+                });
             }
         }
-        let bytes = self.repository.manifest(wanted).await?;
-        let digest = self
-            .name
-            .digest
-            .clone()
-            .unwrap_or_else(|| digest_of(&bytes));
-        download::verify(&digest, digest_of(&bytes))?;
-        *lock(self.registry_digest) = Some(digest.clone());
-        let manifest = self.stored_manifest(&digest).await?;
-        if manifest.is_none() {
-            self.cache_document(&digest, bytes).await?;
+        // Otherwise GET the document. In a pull by tag, its content determines the digest.
+        let bytes = self.repository.manifest(digest_or_tag).await?;
+        let top_digest = match required_digest {
+            Some(required) => required.to_owned(),
+            None => digest_of(&bytes),
+        };
+        download::verify(&top_digest, digest_of(&bytes))?;
+        *lock(self.registry_digest) = Some(top_digest.clone());
+        let stored_manifest_digest = self.pin_if_stored(&top_digest).await?;
+        if stored_manifest_digest.is_none() {
+            self.cache_document(&top_digest, bytes).await?;
         }
-        Ok((digest, manifest))
+        Ok(Resolved {
+            top_digest,
+            stored_manifest_digest,
+        })
     }
 
     /// If the store has pulled the image `digest` from this repository before, pins the image and
-    /// returns the digest of its manifest.
-    async fn stored_manifest(&self, digest: &str) -> Result<Option<String>, Failure> {
+    /// returns the digest of its manifest. An image from another repository does not count, so a
+    /// registry cannot gain access to a private image merely by naming its digest.
+    async fn pin_if_stored(&self, digest: &str) -> Result<Option<String>, Failure> {
         let store = self.store.clone();
         let lease = self.lease.clone();
         let reference = self.name.at(digest);
         spawn_blocking(move || {
             let _guard = store.inner.block_gc()?;
-            // The entry is removed only from a copy of the store's index.
-            let manifest = store.inner.index()?.references.remove(&reference);
-            if let Some(manifest) = &manifest {
-                store.inner.pin_image(&lease, manifest)?;
-            }
-            Ok(manifest)
+            let mut copy_of_references = store.inner.index()?.references;
+            let Some(manifest_digest) = copy_of_references.remove(&reference) else {
+                return Ok(None);
+            };
+            store.inner.pin_image(&lease, &manifest_digest)?;
+            Ok(Some(manifest_digest))
         })
         .await
     }
@@ -378,7 +402,7 @@ impl Pull<'_> {
             digest,
         )
         .with_extension("json");
-        lock(&self.documents).push(path.clone());
+        lock(&self.cached_paths).push(path.clone());
         let store = self.store.inner.clone();
         let lease = self.lease.clone();
         Ok(spawn_blocking(move || store.pin(&lease, &path).map(|()| path)).await?)

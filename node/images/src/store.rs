@@ -5,7 +5,7 @@
 //! blobs/sha256/HEX    manifests and configurations
 //! layers/HEX          unpacked layers, by diff ID
 //! ingest/             partial downloads
-//! tar-split/HEX       records from which a layer's tar is rebuilt for peers
+//! tar-split/HEX       records from which a layer's tar is rebuilt for other nodes (peers)
 //! ```
 //!
 //! Several processes may use the store at once (the node daemon and `caravel image import`). The
@@ -13,9 +13,7 @@
 //! directory gets its final name only when the layer is complete. Garbage collection never deletes
 //! a layer that its caller reports as in use.
 //!
-//! A *diff ID* is the digest of a layer's uncompressed tar. A *private* image was pulled with a
-//! pod's credentials, and only pods with the same credentials may use it. A *peer* is another node,
-//! and *sharing* is the setting that prepares new images for being sent to peers.
+//! A *diff ID* is the digest of a layer's uncompressed tar.
 
 pub mod blobs;
 pub mod collection;
@@ -196,10 +194,11 @@ impl ImageStore {
     /// Finds an image by name, digest reference or ID. It checks no credentials: see
     /// [`Self::get_for`].
     pub fn get(&self, reference: &str) -> Result<Option<Image>, StoreError> {
-        self.find(reference, |_, _, _| true)
+        self.find(reference, |_index, _name, _manifest_digest| true)
     }
 
-    /// As [`Self::get`], but a private image is found only with one of the credentials that pulled it.
+    /// As [`Self::get`], but a private image, which is one that was pulled with a pod's
+    /// credentials, is found only with one of those credentials.
     pub fn get_for(
         &self,
         reference: &str,
@@ -208,8 +207,8 @@ impl ImageStore {
         // A proof identifies a credential without revealing its password. The index stores the
         // proofs of each pull.
         let proofs: Vec<String> = credentials.iter().flat_map(Credential::proofs).collect();
-        self.find(reference, |index, name, manifest| {
-            index.allows(name, manifest, &proofs)
+        self.find(reference, |index, name, manifest_digest| {
+            index.allows(name, manifest_digest, &proofs)
         })
     }
 
@@ -221,11 +220,10 @@ impl ImageStore {
     ) -> Result<Option<Image>, StoreError> {
         let index = self.inner.index()?;
         if is_digest(reference) {
-            for (name, manifest) in &index.references {
-                let image = self.inner.image(manifest)?;
-                if (image.id == reference || manifest == reference)
-                    && is_allowed(&index, name, manifest)
-                {
+            for (name, manifest_digest) in &index.references {
+                let image = self.inner.image(manifest_digest)?;
+                let is_match = image.id == reference || manifest_digest == reference;
+                if is_match && is_allowed(&index, name, manifest_digest) {
                     return Ok(Some(image));
                 }
             }
@@ -240,10 +238,10 @@ impl ImageStore {
             .map(|digest| name.at(digest))
             .chain([name.to_string()]);
         for key in keys {
-            if let Some(manifest) = index.references.get(&key)
-                && is_allowed(&index, &key, manifest)
+            if let Some(manifest_digest) = index.references.get(&key)
+                && is_allowed(&index, &key, manifest_digest)
             {
-                return self.inner.image(manifest).map(Some);
+                return self.inner.image(manifest_digest).map(Some);
             }
         }
         Ok(None)
@@ -267,7 +265,9 @@ impl ImageStore {
             match self.inner.image(digest) {
                 Ok(image) => match images.get_mut(&image.id) {
                     Some(same) => same.references.extend(image.references),
-                    None => drop(images.insert(image.id.clone(), image)),
+                    None => {
+                        images.insert(image.id.clone(), image);
+                    }
                 },
                 Err(error) => tracing::warn!(digest, %error, "image left out of the list"),
             }
@@ -426,16 +426,16 @@ impl StoreState {
             digest: digest.to_owned(),
             why,
         };
-        let config = document
+        let descriptor = document
             .config
             .as_ref()
             .ok_or_else(|| malformed("its manifest names no configuration"))?;
         let config: Config = json::from_slice(
-            &self.blobs.read(&config.digest, MAX_DOCUMENT_BYTES)?,
+            &self.blobs.read(&descriptor.digest, MAX_DOCUMENT_BYTES)?,
         )
         .map_err(|source| StoreError::Document {
             what: "configuration",
-            digest: config.digest.clone(),
+            digest: descriptor.digest.clone(),
             source,
         })?;
         if document.layers(&config).is_none() {
@@ -446,21 +446,13 @@ impl StoreState {
         Ok((document, config))
     }
 
+    /// Returns the image whose manifest has this digest, from the cache if possible.
     pub(crate) fn image(&self, digest: &str) -> Result<Image, StoreError> {
         if let Some(image) = lock(&self.cache).images.get(digest) {
             return Ok(image.clone());
         }
         let (document, config) = self.documents(digest)?;
-        // An image may have an extra top layer that restores the attributes of directories (see
-        // `crate::unpack::implied`). That layer is named after the manifest's digest.
-        let mut layers = Vec::from_iter(Some(self.layer_path(digest)?).filter(|top| top.exists()));
-        for diff_id in config.rootfs.diff_ids.iter().rev() {
-            let path = self.layer_path(diff_id)?;
-            // A layer may occur twice (an empty one, say); overlayfs refuses the same directory twice.
-            if !layers.contains(&path) {
-                layers.push(path);
-            }
-        }
+        let layers = self.layer_directories(digest, &config)?;
         let references = self
             .index()?
             .references
@@ -493,6 +485,29 @@ impl StoreState {
             .images
             .insert(digest.to_owned(), image.clone());
         Ok(image)
+    }
+
+    /// The directories of an image's layers, the topmost first.
+    fn layer_directories(
+        &self,
+        manifest_digest: &str,
+        config: &Config,
+    ) -> Result<Vec<PathBuf>, StoreError> {
+        let mut layers = Vec::new();
+        // An image may have an extra top layer that restores the attributes of directories (see
+        // `crate::unpack::implied`). That layer is named after the manifest's digest.
+        let extra_layer = self.layer_path(manifest_digest)?;
+        if extra_layer.exists() {
+            layers.push(extra_layer);
+        }
+        for diff_id in config.rootfs.diff_ids.iter().rev() {
+            let path = self.layer_path(diff_id)?;
+            // A layer, such as an empty one, may occur twice, but overlayfs refuses duplicates.
+            if !layers.contains(&path) {
+                layers.push(path);
+            }
+        }
+        Ok(layers)
     }
 
     pub(crate) fn layer_path(&self, diff_id: &str) -> Result<PathBuf, StoreError> {

@@ -64,12 +64,12 @@ impl Fixture {
 }
 
 /// An image configuration with one layer. `diff_id` is the SHA-256 of the uncompressed layer.
-fn config(diff_id: &str) -> Vec<u8> {
+fn image_config(diff_id: &str) -> Vec<u8> {
     format!(r#"{{"architecture":"{}","os":"linux","config":{{"Env":["A=1"],"Cmd":["sh"],"Entrypoint":null,"WorkingDir":"/w","StopSignal":"SIGQUIT"}},"rootfs":{{"type":"layers","diff_ids":["sha256:{diff_id}"]}}}}"#, crate::formats::platform::architecture()).into_bytes()
 }
 
 fn docker_archive(layer: &[u8], diff_id: &str) -> Vec<u8> {
-    let config = config(diff_id);
+    let config = image_config(diff_id);
     let manifest = r#"[{"Config":"c.json","RepoTags":["busybox:1.36"],"Layers":["l/layer.tar"]}]"#;
     tar_of(&[
         ("l/layer.tar", layer),
@@ -104,7 +104,7 @@ async fn docker_archives_and_layouts_are_imported() {
     // Import the same content again under another name, as an OCI layout with a compressed layer.
     // Both images then share the unpacked layer.
     let zipped = gzip(&layer);
-    let config = config(&sha(&layer));
+    let config = image_config(&sha(&layer));
     let descriptor = |bytes: &[u8], more: &str| {
         format!(
             r#"{{"mediaType":"x","digest":"sha256:{}","size":{}{more}}}"#,
@@ -212,6 +212,7 @@ async fn archives_that_misstate_their_content_are_rejected() {
             docker_archive(&layer, &"0".repeat(64)),
             "refused",
         ),
+        // The layer unpacks to more than the limit of 20 MiB in `settings`.
         (
             "bomb.tar",
             docker_archive(
@@ -220,6 +221,7 @@ async fn archives_that_misstate_their_content_are_rejected() {
             ),
             "--image-max-layer-size",
         ),
+        // This is neither a Docker archive nor an OCI layout.
         ("empty.tar", tar_of(&[("x", b"")]), "neither"),
         ("short.tar", b"junk".to_vec(), "truncated"),
         (
@@ -323,22 +325,33 @@ async fn a_refused_connection_fails_the_pull_at_once() {
 #[tokio::test]
 async fn gzip_and_zstd_layers_are_unpacked_at_any_compression_ratio() {
     let layer = tar_of(&[("zeros", &vec![0; 16 << 20])]);
-    let zstd = |window| {
+    // zstd's window sizes are given as powers of two.
+    let (window_of_1_mib, window_of_256_mib) = (20, 28);
+    let compress_zstd = |window_log| {
         let mut encoder = zstd::Encoder::new(Vec::new(), 1).unwrap();
-        encoder.window_log(window).unwrap();
+        encoder.window_log(window_log).unwrap();
         encoder.write_all(&layer).unwrap();
         encoder.finish().unwrap()
     };
     // This blob begins with a skippable zstd frame.
-    let skippable = [b"\x5a\x2a\x4d\x18\x01\0\0\0x".to_vec(), zstd(20)].concat();
+    let skippable = [
+        b"\x5a\x2a\x4d\x18\x01\0\0\0x".to_vec(),
+        compress_zstd(window_of_1_mib),
+    ]
+    .concat();
     let two_gzip_members = [gzip(&layer[..700]), gzip(&layer[700..])].concat();
-    for blob in [two_gzip_members, skippable, zstd(28)] {
+    for blob in [
+        two_gzip_members,
+        skippable,
+        compress_zstd(window_of_256_mib),
+    ] {
         let fixture = fixture();
         let archive = fixture.file("a.tar", &docker_archive(&blob, &sha(&layer)));
         let image = &fixture.store.import(&archive).await.unwrap()[0];
         let file = image.layers[0].join("zeros").metadata().unwrap();
         assert_eq!(file.len(), 16 << 20);
-        assert!(file.blocks() * 512 < 4 << 20, "the file of zeros is sparse");
+        let bytes_on_disk = file.blocks() * 512;
+        assert!(bytes_on_disk < (4 << 20), "the file of zeros is sparse");
     }
 }
 
@@ -353,17 +366,19 @@ async fn leftovers_of_interrupted_pulls_are_deleted_but_recent_downloads_stay() 
         .unwrap();
     let staged = format!("layers/{}a", *crate::unpack::STAGED_PREFIX);
     let blob = format!("blobs/sha256/{}", sha(&layer));
-    // Each row has a path in the store, its age in seconds, and whether it is kept. `ingest` holds
-    // partial downloads. A *staged* layer is fully unpacked but not yet renamed to its final name.
-    // It is usable only until the next reboot. A blob is not needed once its layer is unpacked.
+    // Each row has a path in the store, its age in seconds, and whether it is kept.
     let files = [
+        // `ingest` holds partial downloads.
         ("ingest/recent", 60, true),
         ("ingest/old", 7200, false),
         ("ingest/.tmp1", 60, false),
         ("layers/.unpack-1", 60, false),
+        // A staged layer is unpacked but not yet renamed. It is usable only until the next reboot.
         ("layers/.staged-of-another-boot", 60, false),
-        ("layers/unreferenced", 7200, true),
         (&staged, 60, true),
+        // A finished layer is left to garbage collection.
+        ("layers/unreferenced", 7200, true),
+        // A blob is not needed once its layer is unpacked.
         (&blob, 60, false),
     ];
     let root = fixture.dir.path().join("store");
@@ -394,27 +409,28 @@ async fn a_reimport_after_an_upgrade_adds_missing_tags_and_moves_none() {
     });
     let archive = fixture.file("old.tar", &old);
     fixture.store.import_directory(fixture.dir.path()).await;
-    let current = || fixture.store.get("busybox:1.36").unwrap().unwrap().id;
-    let old_id = current();
+    // Both archives have the tag `busybox:1.36`.
+    let tagged_id = || fixture.store.get("busybox:1.36").unwrap().unwrap().id;
+    let old_id = tagged_id();
     fixture
         .store
         .import(&fixture.file("new", &new))
         .await
         .unwrap();
-    let new_id = current();
+    let new_id = tagged_id();
     // Simulates an upgrade: without the import format's version (2) in `imported.json`, the archive
     // counts as imported by an earlier release, and is imported again.
-    let upgrade = async || {
+    let reimport_after_upgrade = async || {
         let record = fixture.dir.path().join("store/imported.json");
         let text = std::fs::read_to_string(&record).unwrap();
         std::fs::write(record, text.replace(" 2\"", "\"")).unwrap();
-        assert!(fixture.store.import_directory(fixture.dir.path()).await[0].is_ok());
+        fixture.store.import_directory(fixture.dir.path()).await
     };
-    upgrade().await;
-    assert_eq!(current(), new_id);
+    assert!(reimport_after_upgrade().await[0].is_ok());
+    assert_eq!(tagged_id(), new_id, "an existing tag is not moved");
     fixture.store.remove("busybox:1.36").unwrap();
-    upgrade().await;
-    assert_eq!(current(), old_id);
+    assert!(reimport_after_upgrade().await[0].is_ok());
+    assert_eq!(tagged_id(), old_id, "a missing tag is added");
 
     fixture
         .store
@@ -424,5 +440,5 @@ async fn a_reimport_after_an_upgrade_adds_missing_tags_and_moves_none() {
     let changed = std::fs::File::open(archive).unwrap();
     changed.set_modified(std::time::UNIX_EPOCH).unwrap();
     fixture.store.import_directory(fixture.dir.path()).await;
-    assert_eq!(current(), old_id, "a changed archive moves its tags");
+    assert_eq!(tagged_id(), old_id, "a changed archive moves its tags");
 }

@@ -13,9 +13,8 @@
 //! .unpack-XXXX-<diff ID>/root  ->  .staged-<boot ID>-<diff ID>  ->  <diff ID>
 //! ```
 //!
-//! A *lease* protects files from garbage collection. If the node shares images with *peers* (other
-//! nodes), unpacking also writes a tar-split *record*, from which the layer's tar can be rebuilt
-//! for them.
+//! If the node shares images with other nodes, unpacking also writes a tar-split *record*, from
+//! which the layer's tar can be rebuilt for them.
 
 pub mod implied;
 pub mod layer;
@@ -80,11 +79,12 @@ impl ImageStore {
     /// layer does not start last and delay the whole image.
     pub(crate) async fn layers_of(
         &self,
-        manifest: &str,
+        manifest_digest: &str,
     ) -> Result<Vec<(Descriptor, String)>, StoreError> {
         let store = self.clone();
-        let manifest = manifest.to_owned();
-        let (document, config) = spawn_blocking(move || store.inner.documents(&manifest)).await?;
+        let manifest_digest = manifest_digest.to_owned();
+        let (document, config) =
+            spawn_blocking(move || store.inner.documents(&manifest_digest)).await?;
         let mut layers = document.layers(&config).unwrap_or_default();
         let mut seen = std::collections::BTreeSet::new();
         layers.retain(|(_, diff_id)| seen.insert(*diff_id));
@@ -96,7 +96,7 @@ impl ImageStore {
     }
 
     /// Stages the layer `diff_id` from `file`, which has the digest `blob`. The work stops when the
-    /// future is dropped.
+    /// future is dropped. `lease` protects the files from garbage collection until the work ends.
     pub(crate) async fn unpack(
         &self,
         file: PathBuf,
@@ -106,18 +106,19 @@ impl ImageStore {
     ) -> Result<(), StoreError> {
         // The number of concurrent unpacks is limited, and shared fairly between namespaces.
         let permit = self.inner.unpacks.acquire(&self.namespace).await;
-        // This `Arc` is dropped with the future, which the job notices through its weak reference.
-        let caller = Arc::new(());
+        // `alive` is dropped with the future, which the job notices through the weak `caller`.
+        let alive = Arc::new(());
         let job = UnpackJob {
             store: self.clone(),
             file,
             blob,
             diff_id,
-            caller: Arc::downgrade(&caller),
+            caller: Arc::downgrade(&alive),
             _lease: lease.clone(),
         };
         spawn_blocking(move || {
             let _permit = permit;
+            // Start with a small zstd window, and start over if the layer needs a larger one.
             match job.run(Window::Usual) {
                 Err(StoreError::Layer {
                     source: LayerError::Read(source) | LayerError::Create { source, .. },
@@ -132,57 +133,59 @@ impl ImageStore {
         .await
     }
 
-    /// Adds the image `manifest` to the index, as `entry` describes. All its layers must be staged
-    /// or present. The work stops when the future is dropped.
+    /// Adds an image to the index, as `entry` describes. All its layers must be staged or
+    /// published. The work stops when the future is dropped.
     pub(crate) async fn commit(
         &self,
-        manifest: String,
+        manifest_digest: String,
         mut entry: IndexEntry,
         lease: &Lease,
     ) -> Result<Image, StoreError> {
         let store = self.clone();
         let lease = lease.clone();
+        // As in `unpack`, the blocking work notices through `caller` that the future was dropped.
         let alive = Arc::new(());
         let caller = Arc::downgrade(&alive);
         spawn_blocking(move || {
             let _lease = lease;
             let store = &store.inner;
             // If the index already refers to this image, its layers have their final names.
-            if !store
+            let is_indexed = store
                 .index()?
                 .references
                 .values()
-                .any(|known| *known == manifest)
-            {
-                store.publish_layers(&manifest, &caller)?;
+                .any(|known| *known == manifest_digest);
+            if !is_indexed {
+                store.publish_layers(&manifest_digest, &caller)?;
             }
             // An image that every pod may already use needs no credentials.
             if !entry.proofs.is_empty()
-                && store.is_usable_by_all_pods(&manifest, &entry.references)?
+                && store.is_usable_by_all_pods(&manifest_digest, &entry.references)?
             {
                 entry.proofs.clear();
             }
             let is_shared = entry.is_shared && store.is_sharing();
-            let shared = is_shared.then(|| entry.references.clone());
+            // Copy the references, because existing tags may be removed from `entry` below.
+            let shared_references = is_shared.then(|| entry.references.clone());
             store.update_index(|index| {
                 if !entry.moves_existing_tags {
                     entry
                         .references
                         .retain(|name| !index.references.contains_key(name));
                 }
-                index.add(&manifest, &entry.references, &entry.proofs);
+                index.add(&manifest_digest, &entry.references, &entry.proofs);
                 if entry.is_peer_tag {
                     // A reference with `@` is a digest, and not a tag.
                     let tags = entry.references.iter().filter(|name| !name.contains('@'));
                     index.peer_tags.extend(tags.cloned());
                 }
-                if let Some(references) = shared {
-                    index.share(&manifest, &references);
+                if let Some(references) = shared_references {
+                    index.share(&manifest_digest, &references);
                 }
             })?;
             // Reading the index again clears the cached images, whose references are now outdated.
             store.index()?;
-            store.image(&manifest)
+            store.image(&manifest_digest)
         })
         .await
     }
@@ -201,17 +204,20 @@ impl StoreState {
     /// manifests, because `docker save` gives an image a different manifest than its registry does.
     fn is_usable_by_all_pods(
         &self,
-        manifest: &str,
+        manifest_digest: &str,
         references: &[String],
     ) -> Result<bool, StoreError> {
-        let id = |manifest: &str| Some(self.documents(manifest).ok()?.0.config?.digest);
-        let wanted = id(manifest);
+        let image_id = |manifest_digest: &str| {
+            let (document, _) = self.documents(manifest_digest).ok()?;
+            Some(document.config?.digest)
+        };
+        let wanted = image_id(manifest_digest);
         let index = self.index()?;
-        let mut unrestricted = references
-            .iter()
-            .take(1)
-            .flat_map(|name| index.open_manifests(name));
-        Ok(wanted.is_some() && unrestricted.any(|other| id(other) == wanted))
+        let Some(reference) = references.first() else {
+            return Ok(false);
+        };
+        let mut unrestricted = index.open_manifests(reference);
+        Ok(wanted.is_some() && unrestricted.any(|other| image_id(other) == wanted))
     }
 
     /// Creates a temporary directory for unpacking, and returns a guard that removes it and the
@@ -229,32 +235,35 @@ impl StoreState {
         Ok((work, root))
     }
 
-    /// Gives the image's staged layers their final names. If necessary, it also builds `top`, an
+    /// Gives the image's staged layers their final names. If necessary, it also builds an
     /// extra layer that restores the attributes of directories for which a layer's tar has no
     /// entry.
-    fn publish_layers(&self, manifest: &str, caller: &Weak<()>) -> Result<(), StoreError> {
-        let (_, config) = self.documents(manifest)?;
+    fn publish_layers(&self, manifest_digest: &str, caller: &Weak<()>) -> Result<(), StoreError> {
+        let (_, config) = self.documents(manifest_digest)?;
         let layers = config
             .rootfs
             .diff_ids
             .iter()
             .map(|diff_id| self.layer_path(diff_id));
         let layers: Vec<PathBuf> = layers.collect::<Result<_, _>>()?;
-        let top = self.layer_path(manifest)?;
+        let extra_layer = self.layer_path(manifest_digest)?;
         let sync = || io::Result::Ok(rustix::fs::syncfs(File::open(self.layers_directory())?)?);
         let publish = || {
+            // A layer's files must be on disk before the layer gets its final name.
             if !layers.iter().all(|layer| layer.exists()) {
                 sync()?;
             }
             for layer in &layers {
-                rename(&staged(layer), layer)?;
+                rename_layer(&staged(layer), layer)?;
             }
-            let (_work, root) = self.scratch(manifest)?;
-            if !top.exists()
-                && crate::unpack::implied::restore(&layers, &root, || check_caller(caller))?
-            {
-                sync()?;
-                rename(&root, &top)?;
+            let (_work, root) = self.scratch(manifest_digest)?;
+            if !extra_layer.exists() {
+                // `restore` builds the extra layer in `root`.
+                let is_needed = implied::restore(&layers, &root, || check_caller(caller))?;
+                if is_needed {
+                    sync()?;
+                    rename_layer(&root, &extra_layer)?;
+                }
             }
             // Flush the renames, so that they reach the disk before the updated index does.
             File::open(self.layers_directory())?.sync_all()
@@ -282,12 +291,14 @@ fn staged(layer: &Path) -> PathBuf {
 
 /// Renames a layer, unless `to` exists. In that case another pull was faster, and containers may be
 /// using its directory.
-fn rename(from: &Path, to: &Path) -> io::Result<()> {
+fn rename_layer(from: &Path, to: &Path) -> io::Result<()> {
     if to.exists() {
         return Ok(());
     }
-    caravel_host::files::rename(from, to)
-        .or_else(|error| if to.exists() { Ok(()) } else { Err(error) })
+    match caravel_host::files::rename(from, to) {
+        Err(_) if to.exists() => Ok(()),
+        result => result,
+    }
 }
 
 struct UnpackJob {
@@ -301,6 +312,12 @@ struct UnpackJob {
 }
 
 impl UnpackJob {
+    /// Unpacks the layer into a temporary directory, verifies its diff ID, saves its tar-split
+    /// record if one is needed, and stages the layer. The bytes pass through these readers:
+    ///
+    /// ```text
+    /// file -> decompression -> GuardedReader -> Hashing -> Tee (only for a record) -> unpacker
+    /// ```
     fn run(&self, window: Window) -> Result<(), StoreError> {
         let store = &self.store.inner;
         let record = store.tar_split_path(&self.diff_id)?;
@@ -316,6 +333,8 @@ impl UnpackJob {
         let (work, root) = store.scratch(&self.diff_id).map_err(failed)?;
         let content = self.content(window, &root).map_err(failed)?;
         let mut tar = BufReader::with_capacity(BUFFER_BYTES, Hashing::new(content));
+        // The splitter writes the record to `draft`. It gets the tar's bytes from `Tee`, and learns
+        // from the unpacker's events which of those bytes are the content of a file.
         let draft = work.0.join("tar-split");
         let splitter = needs_record.then(|| RefCell::new(Splitter::create(&draft)));
         let limits = store.settings.limits;
@@ -339,9 +358,10 @@ impl UnpackJob {
                 actual,
             });
         }
+        // A layer without a record is still usable on this node, so a failure is only logged.
         if let Some(splitter) = splitter {
             let save = || {
-                self.finish(splitter.into_inner(), &draft, window, &root)?;
+                self.finish_record(splitter.into_inner(), &draft, window, &root)?;
                 fs::create_dir_all(store.tar_split_directory())?;
                 caravel_host::files::rename(&draft, &record)
             };
@@ -353,7 +373,7 @@ impl UnpackJob {
                 return Ok(());
             }
         }
-        rename(&root, &staged(&store.layer_path(&self.diff_id)?)).map_err(failed)
+        rename_layer(&root, &staged(&store.layer_path(&self.diff_id)?)).map_err(failed)
     }
 
     fn content<'a>(&'a self, window: Window, root: &'a Path) -> io::Result<impl Read + 'a> {
@@ -361,14 +381,14 @@ impl UnpackJob {
             content: decompressed(File::open(&self.file)?, window)?,
             root,
             caller: &self.caller,
-            unchecked: SPACE_CHECK_BYTES,
+            unchecked_bytes: SPACE_CHECK_BYTES,
         })
     }
 
     /// Completes the tar-split record. The record normally refers to the unpacked files for their
     /// content. If a later tar entry has overwritten one of those files, the record is rewritten to
     /// hold the whole tar.
-    fn finish(
+    fn finish_record(
         &self,
         splitter: Splitter,
         draft: &Path,
@@ -379,6 +399,7 @@ impl UnpackJob {
             return splitter.finish();
         }
         drop(splitter);
+        // This splitter gets no events, so it records every byte of the tar.
         let splitter = RefCell::new(Splitter::create(draft));
         let mut tar = Tee {
             input: BufReader::with_capacity(BUFFER_BYTES, self.content(window, root)?),
@@ -395,18 +416,18 @@ struct GuardedReader<'a, R> {
     root: &'a Path,
     caller: &'a Weak<()>,
     /// The bytes that were read since the last check of the free disk space.
-    unchecked: usize,
+    unchecked_bytes: usize,
 }
 
 impl<R: Read> Read for GuardedReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         check_caller(self.caller)?;
-        if self.unchecked >= SPACE_CHECK_BYTES {
-            self.unchecked = 0;
+        if self.unchecked_bytes >= SPACE_CHECK_BYTES {
+            self.unchecked_bytes = 0;
             crate::store::space::ensure_free(File::open(self.root)?)?;
         }
         let read = self.content.read(buffer)?;
-        self.unchecked += read;
+        self.unchecked_bytes += read;
         Ok(read)
     }
 }

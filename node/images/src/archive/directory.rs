@@ -1,8 +1,6 @@
 //! Remembers which image archives were imported from the directories that the node watches, so that
 //! an unchanged archive is not imported again. The record is `imported.json` in the image store's
 //! `root`.
-//!
-//! *Sharing* is the setting that prepares imported images for being sent to other nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -13,7 +11,8 @@ const IMPORTED_FILE: &str = "imported.json";
 /// The version of the import logic. Increment it when an import starts to record more data. Every
 /// archive is then imported again.
 const IMPORT_VERSION: u32 = 2;
-/// The suffix of an [`Archive::mark`] if sharing was on during the import.
+/// The suffix of an [`Archive::mark`] if sharing was on during the import. That setting prepares
+/// imported images for being sent to other nodes.
 const SHARED_SUFFIX: &str = " shared";
 
 #[derive(Serialize, Deserialize)]
@@ -24,10 +23,20 @@ struct Imported {
     images: Vec<String>,
 }
 
+impl Imported {
+    /// Whether an archive that now has this `mark` needs no new import.
+    fn is_current(&self, mark: &str) -> bool {
+        // Turning sharing off changes the mark too, but needs no new import.
+        let only_stopped_sharing = self.mark.strip_suffix(SHARED_SUFFIX) == Some(mark);
+        self.mark == mark || only_stopped_sharing
+    }
+}
+
+/// An archive that must be imported.
 pub(super) struct Archive {
     pub path: PathBuf,
-    /// Identifies this import: the file's length and modification time, `IMPORT_VERSION`, and
-    /// whether sharing is on.
+    /// A fingerprint of the file and of the way in which it is imported. The format is
+    /// `LENGTH MTIME IMPORT_VERSION`, followed by [`SHARED_SUFFIX`] if sharing is on.
     mark: String,
     /// Whether the same file was imported before, with an earlier `IMPORT_VERSION` or without
     /// sharing. Its tags may since have moved to newer images, and must not be moved back.
@@ -42,43 +51,48 @@ fn load_imported(root: &Path) -> BTreeMap<PathBuf, Imported> {
 /// Lists the archives in `directory` that are new or have changed, sorted by name. If `is_sharing`,
 /// the list also has the archives that were imported while sharing was off.
 pub(super) fn changed(root: &Path, directory: &Path, is_sharing: bool) -> Vec<Archive> {
-    let known = load_imported(root);
-    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-    let paths: BTreeSet<PathBuf> = entries
-        .map(|entry| entry.path())
-        .filter(|path| is_archive(path))
-        .collect();
-    let archives = paths.into_iter().filter_map(|path| {
-        let metadata = path.metadata().ok()?;
-        let version = format!("{} {:?}", metadata.len(), metadata.modified().ok());
-        let was_imported = known
-            .get(&path)
-            .is_some_and(|previous| previous.mark.starts_with(&version));
-        let mark = format!(
-            "{version} {IMPORT_VERSION}{}",
-            if is_sharing { SHARED_SUFFIX } else { "" }
-        );
-        Some(Archive {
+    let imports = load_imported(root);
+    let mut archives = Vec::new();
+    for path in archive_paths(directory) {
+        let Ok(metadata) = path.metadata() else {
+            continue;
+        };
+        let length_and_mtime = format!("{} {:?}", metadata.len(), metadata.modified().ok());
+        let suffix = if is_sharing { SHARED_SUFFIX } else { "" };
+        let mark = format!("{length_and_mtime} {IMPORT_VERSION}{suffix}");
+        let was_imported = match imports.get(&path) {
+            Some(previous) if previous.is_current(&mark) => continue,
+            Some(previous) => previous.mark.starts_with(&length_and_mtime),
+            None => false,
+        };
+        archives.push(Archive {
             path,
             mark,
             was_imported,
-        })
-    });
+        });
+    }
     archives
-        .filter(|archive| {
-            known.get(&archive.path).is_none_or(|previous| {
-                previous.mark != archive.mark
-                    && previous.mark.strip_suffix(SHARED_SUFFIX) != Some(&archive.mark)
-            })
-        })
+}
+
+/// The paths of the archives in `directory`. A directory that cannot be read has none.
+fn archive_paths(directory: &Path) -> BTreeSet<PathBuf> {
+    let Ok(entries) = std::fs::read_dir(directory) else {
+        return BTreeSet::new();
+    };
+    entries
+        .filter_map(Result::ok)
+        .map(|entry| entry.path())
+        .filter(|path| is_archive(path))
         .collect()
 }
 
-pub(super) fn record(root: &Path, Archive { path, mark, .. }: Archive, images: Vec<String>) {
-    let mut known = load_imported(root);
-    known.insert(path, Imported { mark, images });
+/// Remembers that the archive was imported, and the IDs of its images.
+pub(super) fn record(root: &Path, archive: Archive, images: Vec<String>) {
+    let mut imports = load_imported(root);
+    let mark = archive.mark;
+    imports.insert(archive.path, Imported { mark, images });
     let path = root.join(IMPORTED_FILE);
-    if let Ok(bytes) = serde_json::to_vec_pretty(&known)
+    if let Ok(bytes) = serde_json::to_vec_pretty(&imports)
         && let Err(error) = std::fs::write(&path, bytes)
     {
         tracing::warn!(path = %path.display(), %error, "imported archives not remembered: they are imported again at the next start");
@@ -91,7 +105,7 @@ pub(super) fn pinned(root: &Path) -> BTreeSet<String> {
     let present = load_imported(root)
         .into_iter()
         .filter(|(path, _)| path.exists());
-    present.flat_map(|(_, archive)| archive.images).collect()
+    present.flat_map(|(_, imported)| imported.images).collect()
 }
 
 fn is_archive(path: &Path) -> bool {

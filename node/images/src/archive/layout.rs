@@ -38,41 +38,45 @@ type Images = Vec<(String, Vec<String>)>;
 type Files = BTreeMap<PathBuf, String>;
 
 pub(super) fn images(blobs: &Blobs, files: &Files, archive: &Path) -> Result<Images, LayoutError> {
-    let from_index = files
+    let oci_images = files
         .get(Path::new("index.json"))
         .map(|digest| oci(blobs, digest, archive));
-    let is_named =
-        |images: &Images| !images.is_empty() && images.iter().all(|(_, names)| !names.is_empty());
-    // Docker 25 and later write both files. `index.json` is preferred if it has all the tags of
-    // `manifest.json`, because only `index.json` has the same manifest digests as the registry.
-    let mut images = match (from_index, files.get(Path::new("manifest.json"))) {
-        (Some(found), None) => found?,
+    let docker_images = files
+        .get(Path::new("manifest.json"))
+        .map(|digest| docker(blobs, files, digest))
+        .transpose()?;
+    let mut images = match (oci_images, docker_images) {
         (None, None) => return Err(LayoutError::Unknown),
-        (from_index, Some(digest)) => {
-            let mut images = docker(blobs, files, digest)?;
-            if let Some(Ok(found)) = from_index
-                && is_named(&found)
-            {
-                let names: BTreeSet<_> = found.iter().flat_map(|(_, names)| names).collect();
-                let has_all =
-                    |(_, tags): &(String, Vec<String>)| tags.iter().all(|tag| names.contains(tag));
-                if images.iter().all(has_all) {
-                    images = found;
-                }
-            }
-            images
+        (Some(oci_result), None) => oci_result?,
+        // Docker 25 and later write both files. `index.json` is preferred, because only it has the
+        // same manifest digests as the registry.
+        (Some(Ok(oci_images)), Some(docker_images))
+            if has_all_names(&oci_images, &docker_images) =>
+        {
+            oci_images
         }
+        (_, Some(docker_images)) => docker_images,
     };
     // An image without a name is stored under its digest.
-    for (manifest, references) in &mut images {
-        if references.is_empty() {
-            references.push(manifest.clone());
+    for (manifest_digest, names) in &mut images {
+        if names.is_empty() {
+            names.push(manifest_digest.clone());
         }
     }
     if images.is_empty() {
         return Err(LayoutError::Empty);
     }
     Ok(images)
+}
+
+/// Whether `index.json` names every one of its images, and has all the tags of `manifest.json`.
+fn has_all_names(oci_images: &Images, docker_images: &Images) -> bool {
+    if oci_images.is_empty() || oci_images.iter().any(|(_, names)| names.is_empty()) {
+        return false;
+    }
+    let oci_names: BTreeSet<&String> = oci_images.iter().flat_map(|(_, names)| names).collect();
+    let mut docker_tags = docker_images.iter().flat_map(|(_, tags)| tags);
+    docker_tags.all(|tag| oci_names.contains(tag))
 }
 
 fn parse<T: DeserializeOwned>(
@@ -133,22 +137,28 @@ fn oci(blobs: &Blobs, digest: &str, archive: &Path) -> Result<Images, LayoutErro
         index
             .manifests
             .iter()
-            .filter(|entry| name(entry, archive).is_some()),
+            .filter(|entry| annotated_name(entry, archive).is_some()),
     );
     for entry in entries {
-        let name = name(entry, archive);
-        if !seen_names.insert(name.clone().unwrap_or_else(|| entry.digest.clone())) {
+        let name = annotated_name(entry, archive);
+        // Only the first entry of each name is used. An unnamed entry is identified by its digest.
+        let identity = name.clone().unwrap_or_else(|| entry.digest.clone());
+        let is_first = seen_names.insert(identity);
+        if !is_first {
             continue;
         }
-        let manifest = match futures::executor::block_on(platform::select(blobs, &entry.digest)) {
-            Ok((manifest, _)) => manifest,
-            Err(LayoutError::Select(SelectError::NoMatch)) => continue,
-            Err(error) => return Err(error),
+        // The entry may be a nested index, so follow it to the manifest for this machine.
+        let manifest_digest =
+            match futures::executor::block_on(platform::select(blobs, &entry.digest)) {
+                Ok((manifest_digest, _)) => manifest_digest,
+                Err(LayoutError::Select(SelectError::NoMatch)) => continue,
+                Err(error) => return Err(error),
+            };
+        let names = match name {
+            Some(name) => references(&name, Some(&entry.digest))?,
+            None => Vec::new(),
         };
-        let names = name
-            .map(|name| references(&name, Some(&entry.digest)))
-            .transpose()?;
-        images.push((manifest, names.unwrap_or_default()));
+        images.push((manifest_digest, names));
     }
     Ok(images)
 }
@@ -167,7 +177,7 @@ impl Documents for Blobs {
 
 /// Returns the image name from an entry's annotations. If the OCI annotation has only a tag, the
 /// archive's file name serves as the repository.
-fn name(entry: &Descriptor, archive: &Path) -> Option<String> {
+fn annotated_name(entry: &Descriptor, archive: &Path) -> Option<String> {
     let annotations = entry.annotations.as_ref()?;
     if let Some(name) = annotations.get("io.containerd.image.name") {
         return Some(name.clone());
@@ -188,14 +198,12 @@ fn name(entry: &Descriptor, archive: &Path) -> Option<String> {
 /// tag, and `NAME@DIGEST` for each known digest: the one in `name`, and `index_digest` from the
 /// archive's `index.json`.
 fn references(name: &str, index_digest: Option<&String>) -> Result<Vec<String>, InvalidReference> {
-    let name = Reference::parse(name)?;
-    let tagged = name.tag.iter().map(|tag| format!("{}:{tag}", name.name()));
-    Ok(tagged
-        .chain(
-            name.digest
-                .iter()
-                .chain(index_digest)
-                .map(|digest| name.at(digest)),
-        )
-        .collect())
+    let parsed = Reference::parse(name)?;
+    let by_tag = parsed
+        .tag
+        .iter()
+        .map(|tag| format!("{}:{tag}", parsed.name()));
+    let digests = parsed.digest.iter().chain(index_digest);
+    let by_digest = digests.map(|digest| parsed.at(digest));
+    Ok(by_tag.chain(by_digest).collect())
 }

@@ -133,7 +133,13 @@ impl<'de> Deserializer<'de> for Lenient<'de> {
                     .find(|(key, _)| key.eq_ignore_ascii_case(field))
             };
             let (_, value) = members.get_key_value(*field).or_else(in_any_case)?;
-            Some((*field, Lenient(value))).filter(|(_, value)| !value.is_null())
+            let value = Lenient(value);
+            // A null field is treated as absent.
+            if value.is_null() {
+                None
+            } else {
+                Some((*field, value))
+            }
         });
         visitor.visit_map(MapDeserializer::new(present))
     }

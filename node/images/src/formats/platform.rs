@@ -39,12 +39,14 @@ pub enum SelectError {
 }
 
 /// Follows the index or manifest with the digest `top` to the manifest for this machine, and
-/// returns its digest and content.
+/// returns its digest and content. The search is depth-first, and tries the best entry of each
+/// index first.
 pub(crate) async fn select<D: Documents>(
     documents: &D,
     top: &str,
 ) -> Result<(String, Document), D::Error> {
-    // Each item is a digest, and whether its platform must be read from its configuration.
+    // Each item of this stack is a digest, and whether its platform must be read from its
+    // configuration.
     let mut pending = vec![(top.to_owned(), false)];
     for _ in 0..MAX_DOCUMENTS {
         let Some((digest, must_check_config)) = pending.pop() else {
@@ -60,13 +62,17 @@ pub(crate) async fn select<D: Documents>(
                 return Err(SelectError::SchemaOne.into());
             }
             let is_only_entry = document.manifests.len() == 1;
+            // Push the best entry last, so that it is popped first.
             for entry in candidates(&document.manifests)
                 .into_iter()
                 .take(MAX_DOCUMENTS)
                 .rev()
             {
                 let digest = entry.digest.chars().take(MAX_DIGEST_LENGTH).collect();
-                pending.push((digest, declared_platform(entry).is_none() && !is_only_entry));
+                // An entry that declares no platform may be for any machine. It is accepted
+                // unchecked only if the index offers no alternative.
+                let is_platform_unknown = declared_platform(entry).is_none();
+                pending.push((digest, is_platform_unknown && !is_only_entry));
             }
             continue;
         };
@@ -83,7 +89,11 @@ pub(crate) async fn select<D: Documents>(
 
 /// Returns the entries that may suit this machine, best first. Those without a platform come last.
 pub(crate) fn candidates(entries: &[Descriptor]) -> Vec<&Descriptor> {
-    let order = |entry| declared_platform(entry).map_or(Some(u8::MAX), rank);
+    const LAST: u8 = u8::MAX;
+    let order = |entry| match declared_platform(entry) {
+        Some(platform) => rank(platform),
+        None => Some(LAST),
+    };
     let mut suitable: Vec<_> = entries
         .iter()
         .filter(|entry| order(entry).is_some())
@@ -138,6 +148,7 @@ fn rank_on(machine: &str, platform: &Platform) -> Option<u8> {
         (host, other, "" | "1" | "8" | "8.0") if host == other => Some(0),
         // A higher variant, such as amd64 v3, may need instructions that this CPU lacks.
         (host, other, _) if host == other => Some(1),
+        // A 64-bit machine also runs 32-bit images. On arm64, older variants such as v6 come last.
         ("amd64", "386", _) | ("arm64", "arm", "" | "7" | "8") => Some(2),
         ("arm64", "arm", _) => Some(3),
         _ => None,

@@ -153,18 +153,19 @@ fn is_registry(registry: &str) -> bool {
         Some((host, port)) if !host.ends_with(':') && !port.contains(']') => (host, Some(port)),
         _ => (registry, None),
     };
-    let name = |part: &str| {
+    let is_label = |part: &str| {
         !part.is_empty()
             && !part.starts_with('-')
             && !part.ends_with('-')
             && part.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
     };
-    let address = host.starts_with('[')
+    let is_ipv6 = host.starts_with('[')
         && host.ends_with(']')
         && host[1..host.len() - 1]
             .parse::<std::net::Ipv6Addr>()
             .is_ok();
-    (address || host.split('.').all(name)) && port.is_none_or(|port| port.parse::<u16>().is_ok())
+    (is_ipv6 || host.split('.').all(is_label))
+        && port.is_none_or(|port| port.parse::<u16>().is_ok())
 }
 
 #[cfg(test)]

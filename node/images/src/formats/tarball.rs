@@ -19,7 +19,9 @@ use pax::Records;
 /// bytes.
 pub(crate) struct Reader<R> {
     input: R,
+    /// The bytes of the current entry's content that have not been read yet.
     unread: u64,
+    /// The bytes after the current entry's content that fill up its last block.
     padding: u64,
 }
 
@@ -34,6 +36,15 @@ impl<R: BufRead> Reader<R> {
 
     /// Skips the rest of the current entry, and reads the next header. The end marker and the last
     /// entry's padding may be missing.
+    ///
+    /// A header block has room for only a short name and few attributes. Anything more is in
+    /// pseudo-entries before the real entry. The loop collects those, and applies them to the
+    /// real entry's header:
+    ///
+    /// ```text
+    /// header, type x   content "25 path=a/very/long/name\n"
+    /// header, type 0   content of the file
+    /// ```
     pub fn next_header(&mut self) -> io::Result<Option<Header>> {
         let mut records = Records::default();
         let mut long_name = Vec::new();
@@ -44,13 +55,15 @@ impl<R: BufRead> Reader<R> {
             };
             let mut header = block.parse()?;
             self.begin_content(header.size);
-            // `x` is a pax header for the next entry, and `g` is a global pax header. `L` and `K`
-            // are GNU's long name and long link target. `S` is a GNU sparse file.
             match block.type_flag() {
+                // A pax header, with attributes of the next entry.
                 b'x' => records = Records::parse(&self.read_extended_header()?)?,
+                // A global pax header, which is ignored.
                 b'g' => {}
+                // GNU's long name and long link target, for the next entry.
                 b'L' => long_name = header::text(&self.read_extended_header()?).to_vec(),
                 b'K' => long_link = header::text(&self.read_extended_header()?).to_vec(),
+                // The real entry.
                 flag => {
                     records.apply(&mut header)?;
                     if !long_name.is_empty() {
@@ -63,10 +76,14 @@ impl<R: BufRead> Reader<R> {
                     if flag == 0 && header.name.ends_with(b"/") {
                         header.kind = Kind::Directory;
                     }
+                    // A directory, link or device has no content, whatever its size field says.
                     if !matches!(header.kind, Kind::File | Kind::Other(_)) {
                         header.size = 0;
                     }
+                    // The size may have changed above.
                     self.begin_content(header.size);
+                    // `S` is a sparse file in GNU's format. In the pax format, the records say
+                    // whether a file is sparse.
                     let sparse_map = match flag {
                         b'S' => Some(sparse::gnu_map(&block, &mut self.input)?),
                         _ => sparse::pax_map(&records, self)?,
@@ -83,11 +100,15 @@ impl<R: BufRead> Reader<R> {
     /// Notes that `size` bytes of content follow, padded to a whole block.
     fn begin_content(&mut self, size: u64) {
         self.unread = size;
-        self.padding = size.wrapping_neg() % BLOCK as u64;
+        let block = BLOCK as u64;
+        self.padding = (block - size % block) % block;
     }
 
+    /// Skips the current entry's remaining content and its padding, and reads the next block.
+    /// Returns `None` at the end of the input, or at a block of zeros, which is the end marker.
     fn next_block(&mut self) -> io::Result<Option<Block>> {
-        while let skipped @ 1.. = self.fill_buf()?.len() {
+        while self.unread > 0 {
+            let skipped = self.fill_buf()?.len();
             self.consume(skipped);
         }
         let padding = std::mem::take(&mut self.padding);

@@ -3,6 +3,15 @@
 //!
 //! The file is read twice. The first pass compares it with a [`Shape`], and collects the problems.
 //! If there are none, the second pass deserializes the file.
+//!
+//! The first pass is a serde visitor, `Walk`, which descends through the YAML and the shape
+//! together. Each level prefixes the problems of its children with their key or index:
+//!
+//! ```text
+//! mirrors:
+//!   a.io:
+//!     endpont: []      reported as "mirrors.a.io.endpont: unknown key ..."
+//! ```
 
 use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
@@ -134,12 +143,15 @@ impl<'de> Visitor<'de> for Walk<'_> {
         loop {
             match entries.next_key_seed(Key(self.0)) {
                 Ok(None) => return Ok(problems),
+                // The key is valid, so check its value. `Ok` has the problems inside that value,
+                // and `Err` means that the value itself is wrong.
                 Ok(Some((key, shape))) => match entries.next_value_seed(Walk(shape)) {
                     Ok(nested) => {
                         problems.extend(nested.iter().map(|problem| with_parent(&key, problem)))
                     }
                     Err(error) => problems.push(error.to_string()),
                 },
+                // The key is invalid, so report it and skip its value.
                 Err(error) => {
                     problems.push(error.to_string());
                     entries.next_value::<IgnoredAny>()?;

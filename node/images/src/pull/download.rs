@@ -41,6 +41,17 @@ pub(super) fn verify(expected: &str, actual: String) -> Result<(), BlobError> {
     Ok(())
 }
 
+/// The result of one attempt to lock a layer's download file.
+#[allow(
+    clippy::large_enum_variant,
+    reason = "the value is matched at once, and never stored"
+)]
+enum LockAttempt {
+    Locked(PartialDownload),
+    HeldByAnotherPull,
+    LayerIsStored,
+}
+
 /// The places from which one pull may download its layers.
 pub(super) struct LayerSources<'a> {
     pub store: &'a ImageStore,
@@ -69,15 +80,24 @@ impl LayerSources<'_> {
             .buffer_unordered(PARALLEL_LAYERS);
         let mut origins = BTreeSet::new();
         while let Some(origin) = downloads.try_next().await? {
-            if let Some((peers, origin)) = self.peers.zip(origin.as_ref()) {
-                peers.received(origin);
+            let Some(origin) = origin else {
+                // The store already had the layer.
+                continue;
+            };
+            if let Some(peers) = self.peers {
+                peers.received(&origin);
             }
-            origins.extend(origin);
+            origins.insert(origin);
         }
         Ok(origins)
     }
 
-    /// Stages the layer `diff_id`, unless the store has it.
+    /// Stages the layer `diff_id`, and returns where it came from, or `None` if the store has it.
+    ///
+    /// 1. `lock_download` opens and locks the layer's download file, `partial`. That file may hold
+    ///    the bytes of an interrupted download from the registry.
+    /// 2. The peers are tried. They do not use `partial`, and a layer from them is staged at once.
+    /// 3. Otherwise `download` fills `partial` from the registry, and the layer is unpacked.
     async fn download_layer(
         &self,
         blob: Descriptor,
@@ -103,15 +123,15 @@ impl LayerSources<'_> {
             let sender = inventories
                 .download_layer(&blob, &diff_id, self.lease)
                 .await?;
-            // Delete the download file if a peer sent the layer, or if it is empty and there is no
-            // registry to fill it. Otherwise keep it, so that a download from the registry can
-            // resume.
-            if sender.is_some() || self.registry.is_none() && partial.length() == 0 {
+            if let Some(sender) = sender {
                 spawn_blocking(move || partial.delete()).await;
-                let sender = sender.ok_or_else(|| inventories.missing(&diff_id))?;
                 return Ok(Some(Origin::Peer(sender)));
             }
             if self.registry.is_none() {
+                // A file with data is kept, so that a later download from the registry can resume.
+                if partial.length() == 0 {
+                    spawn_blocking(move || partial.delete()).await;
+                }
                 return Err(inventories.missing(&diff_id));
             }
         }
@@ -123,7 +143,7 @@ impl LayerSources<'_> {
             .await;
         // Delete the downloaded file after success, or to free a full disk. After any other failure
         // the file is kept, so that a retry need not download it again.
-        if unpacked.as_ref().err().is_none_or(is_disk_full) {
+        if unpacked.is_ok() || unpacked.as_ref().is_err_and(is_disk_full) {
             spawn_blocking(move || partial.delete()).await;
         }
         unpacked?;
@@ -142,21 +162,21 @@ impl LayerSources<'_> {
             let store = self.store.clone();
             let (path, blob, diff_id) = (path.to_owned(), blob.clone(), diff_id.to_owned());
             let lease = self.lease.clone();
-            // The result is `None` if another pull holds the lock, and `Some(None)` if the store
-            // has the layer.
-            let locked = spawn_blocking(move || -> Result<_, Failure> {
+            let attempt = spawn_blocking(move || -> Result<LockAttempt, Failure> {
                 if store.inner.has_layer(&diff_id)? {
-                    return Ok(Some(None));
+                    return Ok(LockAttempt::LayerIsStored);
                 }
                 store.inner.pin(&lease, &path)?;
                 let partial = PartialDownload::open(&path, &blob)
                     .map_err(|source| Failure::Disk { path, source })?;
-                Ok(partial.map(Some))
+                Ok(partial.map_or(LockAttempt::HeldByAnotherPull, LockAttempt::Locked))
             });
-            match locked.await? {
-                Some(partial) => return Ok(partial),
-                None => tokio::time::sleep(LOCK_POLL_INTERVAL).await,
+            match attempt.await? {
+                LockAttempt::Locked(partial) => return Ok(Some(partial)),
+                LockAttempt::LayerIsStored => return Ok(None),
+                LockAttempt::HeldByAnotherPull => {}
             }
+            tokio::time::sleep(LOCK_POLL_INTERVAL).await;
         }
     }
 
@@ -183,7 +203,8 @@ impl LayerSources<'_> {
         }
     }
 
-    /// Appends the rest of the blob to `ingest`, and reconnects after an interruption.
+    /// Appends the rest of the blob to `partial`. Each round of the outer loop is one request,
+    /// which resumes where the previous one was interrupted.
     async fn transfer(
         &self,
         registry: &Repository,
@@ -194,7 +215,8 @@ impl LayerSources<'_> {
         while partial.length() < blob.size {
             let before = partial.length();
             let mut body = registry.blob(blob, before).await?;
-            let has_more = loop {
+            // Write the response to disk in batches, until it ends or the connection breaks.
+            let read_error = loop {
                 let mut batch = Vec::with_capacity(2 * WRITE_BATCH_BYTES);
                 let has_more = body.read(&mut batch, WRITE_BATCH_BYTES).await;
                 if partial.length() + batch.len() as u64 > blob.size {
@@ -204,8 +226,10 @@ impl LayerSources<'_> {
                 partial = self
                     .on_disk(partial, move |partial| partial.append(&batch))
                     .await?;
-                if !matches!(has_more, Ok(true)) {
-                    break has_more;
+                match has_more {
+                    Ok(true) => {}
+                    Ok(false) => break None,
+                    Err(error) => break Some(error),
                 }
             };
             if partial.length() > before {
@@ -213,12 +237,13 @@ impl LayerSources<'_> {
             }
             // A manifest may overstate the size, so a shorter blob is complete if its digest
             // matches.
-            if partial.length() == blob.size || has_more.is_ok() && partial.digest() == blob.digest
-            {
+            let is_complete = partial.length() == blob.size
+                || (read_error.is_none() && partial.digest() == blob.digest);
+            if is_complete {
                 break;
             }
             if !retry.wait(None).await {
-                return Err(has_more.err().unwrap_or(RegistryError::Truncated).into());
+                return Err(read_error.unwrap_or(RegistryError::Truncated).into());
             }
         }
         Ok(partial)

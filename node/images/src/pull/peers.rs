@@ -80,7 +80,7 @@ pub(super) struct Inventories<'a> {
     swarm: &'a Swarm<'a>,
     request: PeerRequest,
     /// The inventory of each of `swarm.candidates`, in the same order.
-    tickets: Vec<OnceCell<BTreeSet<String>>>,
+    by_candidate: Vec<OnceCell<BTreeSet<String>>>,
 }
 
 impl<'a> Swarm<'a> {
@@ -116,7 +116,7 @@ impl<'a> Swarm<'a> {
                     .map(|(_, diff_id)| ticket(own, diff_id))
                     .collect(),
             },
-            tickets: self.candidates.iter().map(|_| OnceCell::new()).collect(),
+            by_candidate: self.candidates.iter().map(|_| OnceCell::new()).collect(),
         }
     }
 
@@ -128,7 +128,8 @@ impl<'a> Swarm<'a> {
             return;
         }
         let earlier = lock(&self.failures).insert(peer.to_owned(), error.clone());
-        if error.fault().is_some() && earlier.is_none_or(|earlier| earlier.fault().is_none()) {
+        let had_fault = earlier.is_some_and(|earlier| earlier.fault().is_some());
+        if error.fault().is_some() && !had_fault {
             self.peers.failed(peer, &error);
         }
     }
@@ -165,9 +166,13 @@ impl<'a> Swarm<'a> {
             }
             Ok(bytes)
         };
-        let fetched = tokio::time::timeout(RESPONSE_TIMEOUT, fetch).await;
-        let fetched = fetched.unwrap_or(Err(PeerError::TooSlow));
-        fetched.map_err(|error| self.record_error(peer, error)).ok()
+        let error = match tokio::time::timeout(RESPONSE_TIMEOUT, fetch).await {
+            Ok(Ok(bytes)) => return Some(bytes),
+            Ok(Err(error)) => error,
+            Err(_timed_out) => PeerError::TooSlow,
+        };
+        self.record_error(peer, error);
+        None
     }
 
     pub async fn fetch_json<T: DeserializeOwned>(
@@ -185,6 +190,9 @@ impl<'a> Swarm<'a> {
 impl Inventories<'_> {
     /// Downloads and unpacks the layer `diff_id`. Returns the peer that sent it, or `None` if no
     /// peer did. `lease` protects the layer from garbage collection.
+    ///
+    /// Each round tries the peers that have the layer, one at a time. If some were only busy, they
+    /// are tried again in another round, until `busy_timeout` has passed.
     pub async fn download_layer(
         &self,
         blob: &Descriptor,
@@ -192,23 +200,26 @@ impl Inventories<'_> {
         lease: &Lease,
     ) -> Result<Option<String>, Failure> {
         let swarm = self.swarm;
-        let ticket = ticket(swarm.peers.own_name(), diff_id);
+        let layer_ticket = ticket(swarm.peers.own_name(), diff_id);
         let request = PeerRequest::Layer {
             repository: swarm.repository.clone(),
-            ticket: ticket.clone(),
+            ticket: layer_ticket.clone(),
         };
         let deadline = Instant::now() + swarm.limits.busy_timeout;
         let mut tried = BTreeSet::new();
         loop {
             let mut busy = Vec::new();
-            while let Some(peer) = self.next_peer_with_layer(&ticket, &tried).await {
+            while let Some(peer) = self.next_peer_with_layer(&layer_ticket, &tried).await {
                 tried.insert(peer);
-                match transfer::download_layer(swarm, peer, &request, (blob, diff_id), lease)
-                    .await?
-                {
+                // The `?` returns a failure that is not the peer's fault, such as a full disk.
+                let peer_result =
+                    transfer::download_layer(swarm, peer, &request, (blob, diff_id), lease).await?;
+                match peer_result {
                     Ok(()) => return Ok(Some(peer.to_owned())),
                     Err(error) => {
-                        busy.extend((error == PeerError::Busy).then_some(peer));
+                        if error == PeerError::Busy {
+                            busy.push(peer);
+                        }
                         swarm.record_error(peer, error);
                     }
                 }
@@ -227,10 +238,10 @@ impl Inventories<'_> {
         let swarm = self.swarm;
         for has_failed_recently in [false, true] {
             let mut responses = FuturesUnordered::new();
-            for (peer, tickets) in swarm.candidates.iter().zip(&self.tickets) {
+            for (peer, inventory) in swarm.candidates.iter().zip(&self.by_candidate) {
                 let name = peer.name.as_str();
                 if peer.has_failed_recently == has_failed_recently && !tried.contains(name) {
-                    responses.push(self.peer_if_it_has_layer(name, tickets, ticket));
+                    responses.push(self.peer_if_it_has_layer(name, inventory, ticket));
                 }
             }
             while let Some(response) = responses.next().await {
@@ -242,19 +253,25 @@ impl Inventories<'_> {
         None
     }
 
+    /// Returns `peer` if its inventory lists `ticket`. The first call fetches the inventory into
+    /// `inventory`. A peer that fails or is too slow gets an empty inventory.
     async fn peer_if_it_has_layer<'p>(
         &self,
         peer: &'p str,
-        tickets: &OnceCell<BTreeSet<String>>,
+        inventory: &OnceCell<BTreeSet<String>>,
         ticket: &str,
     ) -> Option<&'p str> {
         let fetch = async {
-            let listed = self.swarm.fetch_json(peer, &self.request);
-            let listed = tokio::time::timeout(self.swarm.limits.inventory_timeout, listed).await;
-            let listed = listed.map_err(|_| self.swarm.record_error(peer, PeerError::TooSlow));
-            listed.ok().flatten().unwrap_or_default()
+            let response = self.swarm.fetch_json(peer, &self.request);
+            match tokio::time::timeout(self.swarm.limits.inventory_timeout, response).await {
+                Ok(tickets) => tickets.unwrap_or_default(),
+                Err(_timed_out) => {
+                    self.swarm.record_error(peer, PeerError::TooSlow);
+                    BTreeSet::new()
+                }
+            }
         };
-        let tickets = tickets.get_or_init(|| fetch).await;
+        let tickets = inventory.get_or_init(|| fetch).await;
         tickets.contains(ticket).then_some(peer)
     }
 

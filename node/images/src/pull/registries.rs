@@ -63,36 +63,24 @@ impl Registries {
     /// The endpoints to try for `registry`, in order: its mirrors, then the registry itself. With
     /// `disable_default`, the registry itself is left out if it has mirrors.
     pub(crate) fn endpoints(&self, registry: &str, disable_default: bool) -> Vec<Endpoint> {
-        let mirror = entries(&self.0.mirrors, registry).into_iter().next();
-        let mut endpoints = Vec::new();
-        if let Some(mirror) = mirror {
-            for address in mirror
-                .endpoint
-                .iter()
-                .filter_map(|url| Address::parse(url).ok())
-            {
-                let base = Endpoint {
-                    rewrite: mirror.rewrite.clone(),
-                    ..self.endpoint(registry, &address.host)
-                };
-                endpoints.extend(interpretations(&address, &base));
-            }
-        }
-        let default_endpoint = self.endpoint(registry, registry);
+        let mut endpoints = self.mirror_endpoints(registry);
+        // Add the registry itself, unless it is disabled or is listed among its own mirrors.
+        let default_endpoint = self.https_endpoint(registry, registry);
         let is_listed = endpoints.iter().any(|listed| {
             !listed.is_mirror && listed.path == default_endpoint.path && listed.rewrite.is_empty()
         });
-        if is_listed || disable_default && !endpoints.is_empty() {
+        let is_disabled = disable_default && !endpoints.is_empty();
+        if is_listed || is_disabled {
             return endpoints;
         }
-        if !is_loopback(registry)
-            || default_endpoint.tls.ca.is_some()
-            || !default_endpoint.tls.cert_and_key.is_empty()
-        {
+        let has_tls_files =
+            default_endpoint.tls.ca.is_some() || !default_endpoint.tls.cert_and_key.is_empty();
+        if !is_loopback(registry) || has_tls_files {
             endpoints.push(default_endpoint);
             return endpoints;
         }
-        // As with containerd, a registry on loopback may use HTTP, or HTTPS with any certificate.
+        // As with containerd, a registry on loopback without TLS files is tried twice: with
+        // HTTP, and with HTTPS that accepts any certificate.
         let tls = TlsFiles {
             skip_verify: true,
             ..TlsFiles::default()
@@ -106,7 +94,27 @@ impl Registries {
         endpoints
     }
 
-    fn endpoint(&self, registry: &str, host: &str) -> Endpoint {
+    /// The endpoints that the section `mirrors` lists for `registry`.
+    fn mirror_endpoints(&self, registry: &str) -> Vec<Endpoint> {
+        let Some(mirror) = entries(&self.0.mirrors, registry).into_iter().next() else {
+            return Vec::new();
+        };
+        let mut endpoints = Vec::new();
+        for url in &mirror.endpoint {
+            let Ok(address) = Address::parse(url) else {
+                continue;
+            };
+            let base = Endpoint {
+                rewrite: mirror.rewrite.clone(),
+                ..self.https_endpoint(registry, &address.host)
+            };
+            endpoints.extend(interpretations(&address, &base));
+        }
+        endpoints
+    }
+
+    /// Builds the HTTPS endpoint at `host` for the images of `registry`, with `host`'s settings.
+    fn https_endpoint(&self, registry: &str, host: &str) -> Endpoint {
         let configs = entries(&self.0.configs, host);
         let login = configs
             .iter()
@@ -134,18 +142,31 @@ impl Registries {
 
 /// Returns the endpoints that a mirror's address may mean, likeliest first. There can be several,
 /// because the address may omit its scheme, and its path may or may not include `/v2`.
+///
+/// ```text
+/// https://m/proxy   ->  https://m/proxy/v2, https://m/proxy
+/// 127.0.0.1:5000    ->  http://127.0.0.1:5000/v2, https://127.0.0.1:5000/v2
+/// ```
 fn interpretations(address: &Address, base: &Endpoint) -> Vec<Endpoint> {
-    // In these lists, `true` is plain HTTP and `false` is HTTPS.
+    // These are the values of `plain_http`.
+    const HTTP: bool = true;
+    const HTTPS: bool = false;
     let schemes = match address.plain_http {
         Some(plain_http) => vec![plain_http],
-        None if !prefers_http(&address.host) => vec![false],
-        None if base.tls == TlsFiles::default() => vec![true, false],
-        None => vec![false, true],
+        None if !prefers_http(&address.host) => vec![HTTPS],
+        // On loopback both are tried. HTTPS comes first only if the host has TLS settings.
+        None if base.tls == TlsFiles::default() => vec![HTTP, HTTPS],
+        None => vec![HTTPS, HTTP],
     };
     // k3s uses a mirror's path unchanged, whereas Caravel 0.3 appended `/v2`, so both are tried.
     let has_version = address.path.split('/').any(|part| part == "v2");
-    let mut paths = Vec::from_iter((!has_version).then(|| format!("{}/v2", address.path)));
-    paths.extend((!address.path.is_empty()).then(|| address.path.clone()));
+    let mut paths = Vec::new();
+    if !has_version {
+        paths.push(format!("{}/v2", address.path));
+    }
+    if !address.path.is_empty() {
+        paths.push(address.path.clone());
+    }
     let mut endpoints = Vec::new();
     for plain_http in schemes {
         endpoints.extend(paths.iter().map(|path| Endpoint {
@@ -210,6 +231,7 @@ fn is_loopback(host: &str) -> bool {
             .is_ok_and(|address| address.is_loopback())
 }
 
+/// Whether `host` is on loopback, and has an explicit port other than 443.
 fn prefers_http(host: &str) -> bool {
     is_loopback(host) && split_port(host).1.is_some_and(|port| port != "443")
 }

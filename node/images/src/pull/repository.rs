@@ -94,7 +94,9 @@ impl Repository {
                 request.header(ACCEPT, MANIFEST_MEDIA_TYPES)
             })
             .await?;
-        if !response.status().is_success() && response.status() != StatusCode::TOO_MANY_REQUESTS {
+        // A rate limit is returned as an error, by `successful` below.
+        let is_rate_limited = response.status() == StatusCode::TOO_MANY_REQUESTS;
+        if !response.status().is_success() && !is_rate_limited {
             return Ok(None);
         }
         let response = successful(response).await?;
@@ -124,28 +126,35 @@ impl Repository {
                     request.header(ACCEPT, accept)
                 })
                 .await?;
-            match document(successful(response).await?).await {
-                Err(RegistryError::Transport(error))
-                    if !error.is_timeout() && retry.wait(None).await => {}
-                result => return result,
+            let result = document(successful(response).await?).await;
+            let is_retryable =
+                matches!(&result, Err(RegistryError::Transport(error)) if !error.is_timeout());
+            if !is_retryable {
+                return result;
+            }
+            let may_try_again = retry.wait(None).await;
+            if !may_try_again {
+                return result;
             }
         }
     }
 
     /// Starts to download the blob from `offset`.
     pub async fn blob(&self, blob: &Descriptor, offset: u64) -> Result<Body, RegistryError> {
-        let range = |request: RequestBuilder| match offset {
+        let add_range = |request: RequestBuilder| match offset {
             0 => request,
             _ => request.header(RANGE, format!("bytes={offset}-")),
         };
         let url = self.url_of("blobs", &blob.digest);
-        let mut response = self.send(Method::GET, url.clone(), range).await?;
+        let mut response = self.send(Method::GET, url.clone(), add_range).await?;
+        // If the range is refused, request the whole blob. `Body` then skips to `offset`.
         if response.status() == StatusCode::RANGE_NOT_SATISFIABLE {
             response = self.send(Method::GET, url, |request| request).await?;
         }
-        for url in blob.urls.iter().take(MAX_URLS) {
+        // A layer that may not be redistributed is not in the registry, but at one of its `urls`.
+        for external_url in blob.urls.iter().take(MAX_URLS) {
             if response.status() == StatusCode::NOT_FOUND {
-                response = caravel_http::send(|| range(self.client.get(url))).await?;
+                response = caravel_http::send(|| add_range(self.client.get(external_url))).await?;
             }
         }
         Body::new(successful(response).await?, offset)
@@ -160,14 +169,16 @@ impl Repository {
         url
     }
 
+    /// Sends a request with the authorization that was last obtained, which is none at first. After
+    /// a 401, obtains a new authorization as the challenge demands, and repeats the request once.
     async fn send(
         &self,
         method: Method,
         url: Url,
-        headers: impl Fn(RequestBuilder) -> RequestBuilder,
+        add_headers: impl Fn(RequestBuilder) -> RequestBuilder,
     ) -> Result<Response, RegistryError> {
-        let request = |url: &Url, authorization: &Authorization| {
-            let request = headers(self.client.request(method.clone(), url.clone()));
+        let build_request = |url: &Url, authorization: &Authorization| {
+            let request = add_headers(self.client.request(method.clone(), url.clone()));
             match (authorization, &self.login) {
                 (Authorization::Bearer(token), _) => request.bearer_auth(token),
                 (Authorization::Basic, Some(login)) => {
@@ -177,7 +188,7 @@ impl Repository {
             }
         };
         let authorization = lock(&self.authorization).clone();
-        let first_response = caravel_http::send(|| request(&url, &authorization)).await?;
+        let first_response = caravel_http::send(|| build_request(&url, &authorization)).await?;
         if first_response.status() != StatusCode::UNAUTHORIZED {
             return Ok(first_response);
         }
@@ -186,21 +197,29 @@ impl Repository {
         // sees this endpoint's login.
         let target = first_response.url().clone();
         let is_same_origin = target.origin() == self.url.origin();
-        let login = self.login.as_ref().filter(|_| is_same_origin);
-        self.has_sent_login
-            .fetch_or(login.is_some(), Ordering::Relaxed);
+        let login = if is_same_origin {
+            self.login.as_ref()
+        } else {
+            None
+        };
+        if login.is_some() {
+            self.has_sent_login.store(true, Ordering::Relaxed);
+        }
         let authorization = match Challenge::of(&first_response) {
+            // The registry demands a token from its token service.
             Some(challenge) => {
                 let name = is_same_origin.then_some(self.name.as_str());
                 Authorization::Bearer(challenge.token(&self.client, name, login).await?)
             }
+            // Without a Bearer challenge, try basic authentication.
             None if login.is_some() => Authorization::Basic,
             None => return Ok(first_response),
         };
+        // Keep the authorization for later requests, unless it belongs to the other registry.
         if is_same_origin {
             *lock(&self.authorization) = authorization.clone();
         }
-        let response = caravel_http::send(|| request(&target, &authorization)).await?;
+        let response = caravel_http::send(|| build_request(&target, &authorization)).await?;
         Ok(response)
     }
 }

@@ -1,7 +1,5 @@
-//! Pulls a shared image from peers alone, after every registry endpoint has failed. A *peer* is
-//! another node, and an image is *shared* if the peer pulled it without credentials. An *offer* is
-//! a peer's statement of which image it has under a tag. A `Swarm` is the set of peers that one
-//! pull may ask.
+//! Pulls an image from other nodes (*peers*) alone, after every registry endpoint has failed. A
+//! peer *shares* only the images that it pulled without credentials.
 //!
 //! If the pod or a registry has given a digest, everything is verified against it. A tag without a
 //! digest is accepted only if all the trusted peers that have the tag agree on its image. Such a
@@ -54,12 +52,12 @@ pub(super) async fn pull(
     let (top_digest, resolved_by) = match &wanted.digest {
         Some(digest) => (digest.clone(), None),
         None => {
-            let (peer, manifest) = swarm.resolve(name).await?;
-            (manifest, Some(peer))
+            let (peer, digest) = swarm.resolve(name).await?;
+            (digest, Some(peer))
         }
     };
     // Find the manifest for this machine's platform.
-    let (digest, document) = platform::select(&swarm, &top_digest).await?;
+    let (manifest_digest, document) = platform::select(&swarm, &top_digest).await?;
     let config = swarm.config(&document.config.unwrap_or_default()).await?;
     let built_for: Platform = crate::formats::json::from_slice(&config).unwrap_or_default();
     if !platform::runs_here(&built_for) {
@@ -68,13 +66,13 @@ pub(super) async fn pull(
             &built_for,
         )));
     }
-    let manifest = swarm.manifest(&digest).await?;
-    let index = if top_digest == digest {
+    let manifest_bytes = swarm.manifest(&manifest_digest).await?;
+    let index = if top_digest == manifest_digest {
         None
     } else {
         Some(swarm.manifest(&top_digest).await?)
     };
-    let manifest = store.put_documents(manifest, config, lease).await?;
+    let manifest = store.put_documents(manifest_bytes, config, lease).await?;
     let source = LayerSources {
         store,
         registry: None,
@@ -84,7 +82,9 @@ pub(super) async fn pull(
     };
     let origins = source.download_layers(&manifest, Some(&swarm)).await?;
     let mut references = vec![name.at(&top_digest)];
-    references.extend(name.digest.is_none().then(|| name.to_string()));
+    if name.digest.is_none() {
+        references.push(name.to_string());
+    }
     let entry = IndexEntry {
         references,
         // No credentials are required, so any pod may use the image.
@@ -111,14 +111,18 @@ fn wrong_platform_message(subject: &str, platform: &Platform) -> String {
     )
 }
 
-/// Returns the image ID on which all offers for this machine's platform agree, or `None` if no node shares the image.
+/// Returns the image ID on which all offers for this machine's platform agree, or `None` if no node
+/// shares the image. An offer says which image a peer has under a tag, and comes with the peer's
+/// name.
 fn agreed_id(offers: &[(&str, Offer)]) -> Result<Option<String>, String> {
     let (native, foreign): (Vec<_>, Vec<_>) = offers
         .iter()
         .partition(|(_, offer)| platform::runs_here(&offer.platform));
-    let is_shared = |(_, offer): &&&(&str, Offer)| offer.manifest.is_some();
-    let Some((first, agreed)) = native.iter().find(is_shared) else {
-        return match foreign.iter().find(is_shared) {
+    // An offer has a manifest only if the peer shares the image.
+    let is_shared = |offer: &Offer| offer.manifest.is_some();
+    let Some((first, agreed)) = native.iter().find(|(_, offer)| is_shared(offer)) else {
+        // No peer shares a usable image. If one shares it for another platform, say so.
+        return match foreign.iter().find(|(_, offer)| is_shared(offer)) {
             Some((peer, offer)) => Err(wrong_platform_message(
                 &format!("node {peer} has it"),
                 &offer.platform,
@@ -126,6 +130,7 @@ fn agreed_id(offers: &[(&str, Offer)]) -> Result<Option<String>, String> {
             None => Ok(None),
         };
     };
+    // Even a peer that does not share its image can contradict the others.
     match native.iter().find(|(_, offer)| offer.id != agreed.id) {
         None => Ok(Some(agreed.id.clone())),
         Some((second, _)) => Err(format!(
@@ -146,6 +151,7 @@ impl Swarm<'_> {
         if spawn_blocking(move || store.get(&tag)).await?.is_some() {
             return Err(self.failure(NOT_SHARED_MESSAGE));
         }
+        // Collect the offers of all trusted peers, and require that they agree on one image ID.
         let mut requests = Vec::new();
         for peer in self.candidates.iter().filter(|peer| peer.may_resolve_tags) {
             requests.push(self.offer(&peer.name, &request));
@@ -160,17 +166,35 @@ impl Swarm<'_> {
             };
             return Err(self.failure(&format!("{NOT_SHARED_MESSAGE}{hint}")));
         };
+        self.first_verified_offer(offers, &id).await
+    }
+
+    /// Returns the peer and the manifest digest of the first offer whose manifest belongs to the
+    /// image `id`. One image can have several manifests, and each is tried once.
+    async fn first_verified_offer(
+        &self,
+        offers: Vec<(&str, Offer)>,
+        id: &str,
+    ) -> Result<(String, String), Failure> {
         let mut tried = BTreeSet::new();
         for (peer, offer) in offers {
-            let manifest = offer.manifest.filter(|_| offer.id == id);
-            let Some(manifest) = manifest.filter(|digest| tried.insert(digest.clone())) else {
+            let Some(offered_digest) = offer.manifest else {
                 continue;
             };
+            if offer.id != id {
+                continue;
+            }
+            let is_untried = tried.insert(offered_digest.clone());
+            if !is_untried {
+                continue;
+            }
             // Check the manifest, because a peer could offer the agreed ID together with the
             // manifest of another image.
-            if let Ok((digest, document)) = platform::select(self, &manifest).await {
-                if digest == manifest && document.config.is_some_and(|config| config.digest == id) {
-                    return Ok((peer.to_owned(), manifest));
+            if let Ok((digest, document)) = platform::select(self, &offered_digest).await {
+                if digest == offered_digest
+                    && document.config.is_some_and(|config| config.digest == id)
+                {
+                    return Ok((peer.to_owned(), offered_digest));
                 }
                 let error = PeerError::Damaged("its manifest is that of another image".into());
                 self.record_error(peer, error);
@@ -185,6 +209,7 @@ impl Swarm<'_> {
         is_valid.then_some((peer, offer))
     }
 
+    /// Requests a document, such as a manifest, from all peers, and returns the first valid one.
     async fn document(&self, digest: &str) -> Result<Vec<u8>, Failure> {
         // This fails if `digest` is malformed.
         self.store.inner.blobs.path(digest)?;

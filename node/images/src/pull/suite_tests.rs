@@ -30,8 +30,9 @@ async fn suite(images: &dyn Images) {
     }
     // Garbage collection keeps an image that is still referenced. `gc` takes the layers that
     // containers use, and returns the number of bytes that it has freed.
+    let none_in_use = BTreeSet::new();
     images.collect_leftovers().unwrap();
-    images.gc(&BTreeSet::new()).unwrap();
+    images.gc(&none_in_use).unwrap();
     assert_eq!(
         images.list_for_status().unwrap(),
         std::slice::from_ref(&image)
@@ -44,10 +45,10 @@ async fn suite(images: &dyn Images) {
     assert_eq!(images.get(&image.id).unwrap(), None);
     images.gc(&BTreeSet::from_iter(image.layers)).unwrap();
     assert!(
-        images.gc(&BTreeSet::new()).unwrap() > 0,
+        images.gc(&none_in_use).unwrap() > 0,
         "the layer stayed while it was in use"
     );
-    assert_eq!(images.gc(&BTreeSet::new()).unwrap(), 0);
+    assert_eq!(images.gc(&none_in_use).unwrap(), 0);
 }
 
 #[tokio::test]

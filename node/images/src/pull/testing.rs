@@ -137,11 +137,11 @@ impl Registry {
                     "HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: {}\r\n{headers}\r\n",
                     body.len()
                 );
-                body.truncate(if request.0.starts_with("head") {
-                    0
-                } else {
-                    close_after_bytes.unwrap_or(usize::MAX)
-                });
+                if request.0.starts_with("head") {
+                    body.clear();
+                } else if let Some(length) = close_after_bytes {
+                    body.truncate(length);
+                }
                 requests.lock().unwrap().push(request);
                 let _ = stream.write_all(&[head.into_bytes(), body].concat()).await;
             }

@@ -160,7 +160,9 @@ async fn the_next_pull_resumes_a_download_and_repairs_a_damaged_one() {
             if request.has("range:") {
                 return Reply::new(403, "", "");
             }
-            reply.body[0] ^= u8::from(is_damaged);
+            if is_damaged {
+                reply.body[0] ^= 1;
+            }
             Reply {
                 close_after_bytes: Some(700),
                 ..reply
@@ -172,6 +174,7 @@ async fn the_next_pull_resumes_a_download_and_repairs_a_damaged_one() {
         switch.store(true, Ordering::SeqCst);
         registry.requests.lock().unwrap().clear();
         assert_eq!(text(&store.pull(APP, &[]).await.unwrap()), "hello");
+        // The download resumes at byte 700. A damaged one needs a second GET.
         assert_eq!(
             [
                 registry.count_requests_with("range: bytes=700-"),
@@ -258,6 +261,7 @@ async fn tokens_are_fetched_by_get_or_by_oauth2_post() {
             &format!("mirrors: {{a.test: {{{mirror}}}}}\nconfigs: {{'*': {{auth: {{{auth}}}}}}}"),
         );
         store.pull(APP, &[]).await.expect(token_request);
+        // One token serves the three GETs, for the manifest, the configuration and the layer.
         assert_eq!(
             [
                 registry.count_requests_with(token_request),

@@ -1,13 +1,11 @@
 //! Serves images from this node's image store to a peer (another node).
 //!
-//! An image's *documents* (its index, manifest and configuration) are sent only if the image is
-//! *shared*: imported, or pulled without any credential. A layer is sent only for a valid *ticket*:
-//! a hash of the peer's name and the layer's diff ID. A ticket proves that the peer has read the
-//! image's configuration. If the image is not shared, the request must also name the image's
-//! repository.
+//! An image's index, manifest and configuration are sent only if the image is *shared*: imported,
+//! or pulled without any credential.
 //!
-//! A layer's tar is rebuilt from its unpacked files and its tar-split *record*, which holds
-//! everything in the tar except the files' contents. A layer without a record cannot be sent.
+//! A layer is sent only for a valid *ticket*: a hash of the peer's name and the layer's diff ID. A
+//! ticket proves that the peer has read the image's configuration. If the image is not shared, the
+//! request must also name the image's repository.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -44,10 +42,12 @@ impl ImageStore {
             } => {
                 let layers = store.layers_for(peer, repository)?;
                 let can_send = |ticket: &&String| {
-                    let record = layers
-                        .get(*ticket)
-                        .map(|diff_id| store.tar_split_path(diff_id));
-                    matches!(record, Some(Ok(record)) if record.exists())
+                    let Some(diff_id) = layers.get(*ticket) else {
+                        return false;
+                    };
+                    store
+                        .tar_split_path(diff_id)
+                        .is_ok_and(|path| path.exists())
                 };
                 Ok(json(&Vec::from_iter(tickets.iter().filter(can_send))))
             }
@@ -70,32 +70,40 @@ impl StoreState {
     /// offered, so that a false tag does not spread.
     fn offer(&self, tag: &str) -> Result<Option<Offer>, StoreError> {
         let index = self.index()?;
-        let manifest = index.references.get(tag);
-        let Some(manifest) = manifest.filter(|_| !index.peer_tags.contains(tag)) else {
+        let Some(manifest_digest) = index.references.get(tag) else {
             return Ok(None);
         };
-        let id = self.image(manifest)?.id;
+        if index.peer_tags.contains(tag) {
+            return Ok(None);
+        }
+        let id = self.image(manifest_digest)?.id;
         let config = self.blobs.read(&id, MAX_DOCUMENT_BYTES)?;
         Ok(Some(Offer {
             id,
             platform: crate::formats::json::from_slice(&config).unwrap_or_default(),
-            manifest: index.is_shared(tag, manifest).then(|| manifest.clone()),
+            manifest: index
+                .is_shared(tag, manifest_digest)
+                .then(|| manifest_digest.clone()),
         }))
     }
 
-    /// Returns the document with this digest, if it belongs to a shared image of `repository`.
+    /// Returns the index, manifest or configuration with this digest, if it belongs to a shared
+    /// image of `repository`.
     fn document(&self, repository: &str, digest: &str) -> Result<Response, StoreError> {
         let index = self.index()?;
-        let belongs_to = |(name, manifest): (&String, &String)| {
-            index::repository(name) == repository
-                && index.is_shared(name, manifest)
-                && (manifest == digest
-                    || name
-                        .split_once('@')
-                        .is_some_and(|(_, index_digest)| index_digest == digest)
-                    || self.image(manifest).is_ok_and(|image| image.id == digest))
+        let shares_document = |(name, manifest_digest): (&String, &String)| {
+            if index::repository(name) != repository || !index.is_shared(name, manifest_digest) {
+                return false;
+            }
+            let index_digest = name.split_once('@').map(|(_, after)| after);
+            // An image's ID is the digest of its configuration.
+            manifest_digest == digest
+                || index_digest == Some(digest)
+                || self
+                    .image(manifest_digest)
+                    .is_ok_and(|image| image.id == digest)
         };
-        if !index.references.iter().any(belongs_to) {
+        if !index.references.iter().any(shares_document) {
             return Ok(None);
         }
         match self.blobs.read(digest, MAX_DOCUMENT_BYTES) {
@@ -113,11 +121,11 @@ impl StoreState {
         repository: &str,
     ) -> Result<BTreeMap<String, String>, StoreError> {
         let index = self.index()?;
-        let images = index.references.iter().filter(|(name, manifest)| {
-            index::repository(name) == repository || index.is_shared(name, manifest)
+        let images = index.references.iter().filter(|(name, manifest_digest)| {
+            index::repository(name) == repository || index.is_shared(name, manifest_digest)
         });
         let layers = images
-            .filter_map(|(_, manifest)| self.image(manifest).ok())
+            .filter_map(|(_, manifest_digest)| self.image(manifest_digest).ok())
             .flat_map(|image| image.layers);
         // A layer's directory is named after its diff ID.
         let diff_ids =
@@ -127,7 +135,9 @@ impl StoreState {
             .collect())
     }
 
-    /// Returns the layer as a zstd-compressed tar, or `None` if it has no record.
+    /// Returns the layer as a zstd-compressed tar, or `None` if it has no tar-split *record*. The
+    /// tar is rebuilt from the unpacked files and that record, which holds everything in the tar
+    /// except the files' contents.
     fn upload(&self, diff_id: String) -> Result<Response, StoreError> {
         let root = self.layer_path(&diff_id)?;
         let record = self.tar_split_path(&diff_id)?;
@@ -189,10 +199,12 @@ impl Read for Upload {
         if let Some(hash) = &mut self.hash {
             hash.update(&buffer[..read]);
         }
-        if let Some(hash) = self.hash.take_if(|_| read == 0 && !buffer.is_empty())
-            && format!("sha256:{}", hex::encode(hash.finalize())) != self.diff_id
-        {
-            self.withdraw();
+        let is_at_end = read == 0 && !buffer.is_empty();
+        if is_at_end && let Some(hash) = self.hash.take() {
+            let sent_diff_id = format!("sha256:{}", hex::encode(hash.finalize()));
+            if sent_diff_id != self.diff_id {
+                self.withdraw();
+            }
         }
         Ok(read)
     }

@@ -23,6 +23,21 @@ use crate::unpack::STAGED_PREFIX;
 /// How long the files of an interrupted pull are kept for resuming. A pod retries within 5 minutes.
 const RESUME_PERIOD: Duration = Duration::from_secs(3600);
 
+/// The extent of a collection.
+#[derive(Clone, Copy)]
+enum Scope<'a> {
+    /// No complete layer is deleted.
+    Leftovers,
+    /// Unreferenced layers are deleted too, except the layer directories `in_use`.
+    Full { in_use: &'a BTreeSet<PathBuf> },
+}
+
+/// The files that referenced images need.
+struct Referenced {
+    blob_digests: BTreeSet<String>,
+    layer_directories: BTreeSet<PathBuf>,
+}
+
 impl ImageStore {
     /// Deletes everything that belongs to no referenced image, except the layer directories
     /// `in_use`. Returns the bytes freed.
@@ -32,17 +47,20 @@ impl ImageStore {
 
     /// As [`Self::gc`], but `None` if it did nothing because the store is busy.
     pub fn try_gc(&self, in_use: &BTreeSet<PathBuf>) -> Result<Option<u64>, StoreError> {
-        self.collect(Some(in_use))
+        self.collect(Scope::Full { in_use })
     }
 
     /// Deletes abandoned downloads, partly unpacked layers, and the blobs of layers that are
     /// already unpacked. It deletes no complete layer. Returns the bytes freed.
     pub fn collect_leftovers(&self) -> Result<u64, StoreError> {
-        Ok(self.collect(None)?.unwrap_or(0))
+        Ok(self.collect(Scope::Leftovers)?.unwrap_or(0))
     }
 
-    /// Without `in_use`, only the leftovers are deleted. Returns `None` if the store is busy.
-    fn collect(&self, in_use: Option<&BTreeSet<PathBuf>>) -> Result<Option<u64>, StoreError> {
+    /// Returns the bytes freed, or `None` if the store is busy.
+    ///
+    /// The steps are to list the files that no lease has pinned, to mark those that the index
+    /// refers to, and to delete the rest.
+    fn collect(&self, scope: Scope<'_>) -> Result<Option<u64>, StoreError> {
         let store = &self.inner;
         // Skip this collection if anything else, such as an import, holds the store's lock.
         let Some(_exclusive) =
@@ -50,8 +68,10 @@ impl ImageStore {
         else {
             return Ok(None);
         };
-        // Check the leases before reading the index. A pull adds its image to the index before it
-        // releases its lease, so its files are always protected by the lease or by the index.
+
+        // 1. List the candidates. This must precede reading the index. A pull adds its image to the
+        // index before it releases its lease, so the lease or the index always protects its files.
+        // The collector's own `lease` pins nothing, and serves only to query the pins of others.
         let lease = store.lease()?;
         let unleased = |directory: &Path| -> Vec<DirEntry> {
             entries(directory)
@@ -70,23 +90,67 @@ impl ImageStore {
                 .is_ok_and(|path| lease.is_pinned_by_others(&path))
         });
 
+        // 2. Mark the blobs and layers to keep.
+        let referenced = self.mark_referenced()?;
+
+        // 3. Delete the candidates that are not marked.
+        let mut garbage = Vec::new();
+        for digest in digests
+            .iter()
+            .filter(|digest| !referenced.blob_digests.contains(*digest))
+        {
+            garbage.push(store.blobs.path(digest)?);
+        }
+        let is_full_gc = matches!(scope, Scope::Full { .. });
+        // A recent partial download can still be resumed, so only a full collection deletes it.
+        for entry in downloads {
+            let is_temporary = entry.file_name().as_encoded_bytes().starts_with(b".");
+            if is_full_gc || is_temporary || is_abandoned(&entry) {
+                garbage.push(entry.path());
+            }
+        }
+        for entry in directories {
+            let path = entry.path();
+            let is_unused = match scope {
+                Scope::Leftovers => false,
+                Scope::Full { in_use } => {
+                    !in_use.contains(&path) && !referenced.layer_directories.contains(&path)
+                }
+            };
+            if is_leftover_layer(&entry) || is_unused {
+                garbage.push(path);
+            }
+        }
+        let mut freed = garbage.into_iter().map(delete).sum::<Result<u64, _>>()?;
+        // A record is useless without its layer, which may have been deleted just now.
+        for record in records {
+            let diff_id = format!("sha256:{}", record.file_name().to_string_lossy());
+            if !store.has_layer(&diff_id).unwrap_or(false) {
+                freed += delete(record.path())?;
+            }
+        }
+        Ok(Some(freed))
+    }
+
+    /// Finds the files of the images in the index, and drops all other images from the cache.
+    fn mark_referenced(&self) -> Result<Referenced, StoreError> {
+        let store = &self.inner;
         // Invalidate the cache, so that the index is read from disk.
         lock(&store.cache).read_at = None;
         let mut kept_blobs = BTreeSet::new();
-        let mut kept_layers = in_use.cloned().unwrap_or_default();
+        let mut kept_layers = BTreeSet::new();
         let index = store.index()?;
-        // Keep the OCI image index (the multi-platform manifest list) of each image that is shared
-        // with other nodes. A node that pulls by that list's digest needs the list to verify the
-        // manifest.
-        for (name, manifest) in &index.references {
-            if let Some((_, index_digest)) = name.split_once('@')
-                && index.is_shared(name, manifest)
+        // Keep the multi-platform manifest list of each image that is shared with other nodes. A
+        // node that pulls by that list's digest needs the list to verify the manifest.
+        for (name, manifest_digest) in &index.references {
+            if let Some((_, list_digest)) = name.split_once('@')
+                && index.is_shared(name, manifest_digest)
             {
-                kept_blobs.insert(index_digest.to_owned());
+                kept_blobs.insert(list_digest.to_owned());
             }
         }
-        let referenced: BTreeSet<String> = index.references.into_values().collect();
-        for digest in &referenced {
+        let manifest_digests: BTreeSet<String> = index.references.into_values().collect();
+        for digest in &manifest_digests {
             let (manifest, config) = store.documents(digest)?;
             kept_blobs.insert(digest.clone());
             kept_blobs.extend(manifest.config.map(|config| config.digest));
@@ -98,40 +162,11 @@ impl ImageStore {
         }
         lock(&store.cache)
             .images
-            .retain(|digest, _| referenced.contains(digest));
-
-        let mut garbage = Vec::new();
-        for digest in digests
-            .iter()
-            .filter(|digest| !kept_blobs.contains(*digest))
-        {
-            garbage.push(store.blobs.path(digest)?);
-        }
-        let is_full_gc = in_use.is_some();
-        for entry in downloads {
-            let is_temporary = entry.file_name().as_encoded_bytes().starts_with(b".");
-            if is_full_gc || is_temporary || is_abandoned(&entry) {
-                garbage.push(entry.path());
-            }
-        }
-        for entry in directories {
-            let name = entry.file_name().to_string_lossy().into_owned();
-            // Unfinished layers have names that start with a dot. A *staged* one is fully unpacked
-            // and only awaits its final name, so it is kept for a while for a retry.
-            let is_leftover = name.starts_with('.')
-                && (!name.starts_with(&*STAGED_PREFIX) || is_abandoned(&entry));
-            if is_leftover || is_full_gc && !kept_layers.contains(&entry.path()) {
-                garbage.push(entry.path());
-            }
-        }
-        let mut freed = garbage.into_iter().map(delete).sum::<Result<u64, _>>()?;
-        for record in records {
-            let diff_id = format!("sha256:{}", record.file_name().to_string_lossy());
-            if !store.has_layer(&diff_id).unwrap_or(false) {
-                freed += delete(record.path())?;
-            }
-        }
-        Ok(Some(freed))
+            .retain(|digest, _| manifest_digests.contains(digest));
+        Ok(Referenced {
+            blob_digests: kept_blobs,
+            layer_directories: kept_layers,
+        })
     }
 }
 
@@ -139,11 +174,30 @@ fn entries(directory: &Path) -> impl Iterator<Item = DirEntry> {
     fs::read_dir(directory).into_iter().flatten().flatten()
 }
 
+/// Unfinished layers have names that start with a dot. A *staged* one is fully unpacked and only
+/// awaits its final name, so it is kept for a while for a retry.
+fn is_leftover_layer(entry: &DirEntry) -> bool {
+    let name = entry.file_name().to_string_lossy().into_owned();
+    let awaits_retry = name.starts_with(&*STAGED_PREFIX) && !is_abandoned(entry);
+    name.starts_with('.') && !awaits_retry
+}
+
 /// Whether the entry's mtime is more than `RESUME_PERIOD` away from now. It can be in the future if
 /// the clock was set back.
 fn is_abandoned(entry: &DirEntry) -> bool {
     let modified = entry.metadata().and_then(|metadata| metadata.modified());
     modified.is_ok_and(|time| clock::distance(time, clock::kernel()) > RESUME_PERIOD)
+}
+
+/// Renames a directory to a hidden name, and returns its new path, or `None` if that fails.
+fn move_aside(directory: &Path) -> Option<PathBuf> {
+    let parent = directory.parent().unwrap_or(directory);
+    let placeholder = tempfile::Builder::new()
+        .prefix(".delete-")
+        .tempdir_in(parent);
+    let hidden = placeholder.ok()?.keep();
+    let renamed = caravel_host::files::rename(directory, &hidden);
+    renamed.is_ok().then_some(hidden)
 }
 
 /// Deletes a file or a directory, and returns the bytes freed.
@@ -154,13 +208,7 @@ fn delete(path: PathBuf) -> Result<u64, StoreError> {
         }
         let bytes = caravel_tree::usage(&path).bytes;
         // Rename first, so that a partly deleted layer is never mistaken for a complete one.
-        let renamed = tempfile::Builder::new()
-            .prefix(".delete-")
-            .tempdir_in(path.parent().unwrap_or(&path));
-        let renamed = renamed
-            .map(tempfile::TempDir::keep)
-            .ok()
-            .filter(|renamed| caravel_host::files::rename(&path, renamed).is_ok());
+        let renamed = move_aside(&path);
         caravel_tree::remove(renamed.as_ref().unwrap_or(&path)).map(|()| bytes)
     });
     // A pull that has just finished may have removed the path itself.

@@ -50,7 +50,8 @@ impl Index {
                         known.push(proof.clone());
                     }
                 }
-                known.drain(..known.len().saturating_sub(MAX_PROOFS));
+                let excess = known.len().saturating_sub(MAX_PROOFS);
+                known.drain(..excess);
             }
             self.peer_tags.remove(reference);
             self.references

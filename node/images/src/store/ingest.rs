@@ -52,7 +52,11 @@ impl PartialDownload {
         let mut hash = Sha256::new();
         let mut length = 0;
         let mut earlier = BufReader::with_capacity(BUFFER_BYTES, &file);
-        while let chunk @ [_, ..] = earlier.fill_buf()? {
+        loop {
+            let chunk = earlier.fill_buf()?;
+            if chunk.is_empty() {
+                break;
+            }
             let read = chunk.len();
             hash.update(chunk);
             length += read as u64;

@@ -1,17 +1,15 @@
 //! While an image is being added to the store, a *lease* keeps garbage collection from deleting the
 //! image's files, even if the collection runs in another process.
 //!
-//! A pull may wait for its registry indefinitely, so it must not block collection as a whole. Its
-//! lease *pins* only the pull's own files. A pin is a lock on one byte of `users.lock`. The byte's
-//! offset is the first digits of the digest in the pinned file's name. A pin needs no disk space,
-//! and is released when its process exits. For example:
+//! There are two kinds of protection. Both are locks on the empty file `users.lock`, so they need
+//! no disk space and are released when their process exits. The two kinds of lock are independent.
 //!
-//! ```text
-//! layers/3fa9...   is pinned by a read lock on byte 0x3fa9... (15 hex digits)
-//! ```
-//!
-//! Pins are added under a shared `flock` of the whole file, which is independent of byte locks.
-//! Garbage collection holds that `flock` exclusively, so no pin is added while it runs.
+//! - `block_gc` protects the whole store, with a shared `flock`. A collection runs only while it
+//!   holds that `flock` exclusively. Imports and short local steps use this.
+//! - `pin` protects one file, with a read lock on one byte. The digest in the file's name gives the
+//!   byte's offset: `layers/3fa9...` is byte 0x3fa9... (15 hex digits). A collection skips the
+//!   files for which `is_pinned_by_others` finds such a lock. A pull uses pins, because it may wait
+//!   for its registry indefinitely and so must not block all collection.
 
 use std::fs::File;
 use std::io;
@@ -30,7 +28,7 @@ const MAX_LAYERS: usize = 500;
 
 #[derive(Clone)]
 pub(crate) struct Lease {
-    /// The open `users.lock`. Its byte locks are released when it is closed.
+    /// The open `users.lock`, which owns this lease's pins. Closing it releases them.
     pins: Arc<File>,
     /// The shared `flock`, if this lease blocks all garbage collection.
     _whole_store: Option<Arc<File>>,
@@ -68,8 +66,9 @@ impl StoreState {
 
     /// Pins every file and directory whose name ends with the same digest as `path`'s.
     pub(crate) fn pin(&self, lease: &Lease, path: &Path) -> Result<(), StoreError> {
+        // Wait for a running collection, which may have checked the pins and would miss this one.
         let _no_collection = self.lock(LEASE_LOCK_FILE, FlockOperation::LockShared)?;
-        if let Some(byte_lock) = byte_lock(path, libc::F_RDLCK) {
+        if let Some(byte_lock) = lock_for(path, libc::F_RDLCK) {
             fcntl(&lease.pins, FcntlArg::F_OFD_SETLK(&byte_lock)).map_err(|errno| {
                 StoreError::Io {
                     operation: "lease",
@@ -81,18 +80,17 @@ impl StoreState {
         Ok(())
     }
 
-    /// Pins a stored manifest, its configuration and its layers. `manifest` is the manifest's
-    /// digest.
-    pub(crate) fn pin_image(&self, lease: &Lease, manifest: &str) -> Result<(), StoreError> {
-        let (document, config) = self.documents(manifest)?;
+    /// Pins a stored manifest, its configuration and its layers.
+    pub(crate) fn pin_image(&self, lease: &Lease, manifest_digest: &str) -> Result<(), StoreError> {
+        let (document, config) = self.documents(manifest_digest)?;
         let mut digests = std::collections::BTreeSet::from_iter(config.rootfs.diff_ids);
         if digests.len() > MAX_LAYERS {
             return Err(StoreError::Malformed {
-                digest: manifest.to_owned(),
+                digest: manifest_digest.to_owned(),
                 why: "it has more than 500 layers",
             });
         }
-        digests.insert(manifest.to_owned());
+        digests.insert(manifest_digest.to_owned());
         digests.extend(document.config.map(|config| config.digest));
         // A pin depends only on the digest, so the layer's path also pins a blob with that digest.
         digests
@@ -104,7 +102,8 @@ impl StoreState {
 impl Lease {
     /// Whether another lease has pinned `path`. Returns true if that cannot be determined.
     pub fn is_pinned_by_others(&self, path: &Path) -> bool {
-        byte_lock(path, libc::F_WRLCK).is_some_and(|mut byte_lock| {
+        // Ask whether a write lock would conflict. The kernel reports `F_UNLCK` if it would not.
+        lock_for(path, libc::F_WRLCK).is_some_and(|mut byte_lock| {
             fcntl(&self.pins, FcntlArg::F_OFD_GETLK(&mut byte_lock)).is_err()
                 || libc::c_int::from(byte_lock.l_type) != libc::F_UNLCK
         })
@@ -112,7 +111,7 @@ impl Lease {
 }
 
 /// The lock on the byte that stands for `path`, or `None` if its name does not end with a digest.
-fn byte_lock(path: &Path, kind: libc::c_int) -> Option<libc::flock> {
+fn lock_for(path: &Path, kind: libc::c_int) -> Option<libc::flock> {
     let name = path.file_name()?.to_str()?.trim_end_matches(".json");
     let digest = name
         .rsplit('-')

@@ -55,7 +55,9 @@ impl Attributes {
         let names = xattr::list(directory).into_iter().flatten();
         let names = names.filter(|name| !name.as_encoded_bytes().starts_with(b"trusted."));
         let xattrs = names.filter_map(|name| {
-            let value = xattr::get(directory, &name).ok()??;
+            let Ok(Some(value)) = xattr::get(directory, &name) else {
+                return None;
+            };
             Some((name, value))
         });
         Ok(Self {
@@ -79,11 +81,15 @@ impl Attributes {
     }
 }
 
-/// Builds the extra layer in the empty directory `top`, and returns whether the image needs that
-/// layer. `layers` are listed lowest first. An error from `check_cancelled` cancels the work.
+/// Builds the extra layer in the empty directory `extra_layer`, and returns whether the image needs
+/// it. `layers` are listed lowest first, and a layer's *level* is its index. An error from
+/// `check_cancelled` cancels the work.
+///
+/// A directory of any layer is added if its attributes differ from the [`intended`] ones, or if it
+/// would show a whiteout.
 pub(crate) fn restore(
     layers: &[PathBuf],
-    top: &Path,
+    extra_layer: &Path,
     check_cancelled: impl Fn() -> io::Result<()>,
 ) -> io::Result<bool> {
     let mut lookups = 0;
@@ -95,15 +101,8 @@ pub(crate) fn restore(
             check_cancelled()?;
             let depth = path.iter().count();
             let directory = layer.join(&path);
-            let mut has_whiteout = false;
-            for entry in fs::read_dir(&directory)? {
-                let entry = entry?;
-                let kind = entry.file_type()?;
-                if kind.is_dir() && depth < MAX_DEPTH && path.as_os_str().len() <= MAX_PATH_BYTES {
-                    pending.push(path.join(entry.file_name()));
-                }
-                has_whiteout |= kind.is_char_device() && entry.metadata()?.rdev() == 0;
-            }
+            let has_whiteout = queue_subdirectories(&directory, &path, &mut pending)?;
+            // The lowest layer has nothing to inherit from.
             let is_inheriting = level > 0 && inherits(&directory);
             if is_inheriting || has_whiteout {
                 lookups += depth * layers.len();
@@ -114,69 +113,99 @@ pub(crate) fn restore(
                 );
                 break 'layers;
             }
-            // If a directory exists in only one layer, overlayfs lists its whiteouts as if they
-            // were files. With a copy of the directory in the extra layer, overlayfs merges the two
-            // directories and hides the whiteouts.
-            let is_in_no_lower_layer = || {
-                !layers[..level]
-                    .iter()
-                    .any(|lower| is_directory(&lower.join(&path)))
-            };
-            let shows_whiteout = has_whiteout && path.parent().is_some() && is_in_no_lower_layer();
+            let shows_whiteout = has_whiteout && lists_whiteouts(&layers[..level], &path);
             let has_wrong_attributes =
                 is_inheriting && intended(this_and_lower, &path)? != Attributes::of(&directory)?;
+            // If a higher layer has or hides this directory, that layer decides what is visible.
             if (shows_whiteout || has_wrong_attributes)
                 && !upper.iter().any(|layer| covers(layer, &path))
             {
-                crate::store::space::ensure_free(fs::File::open(top)?)?;
-                create(layers, &path, top)?;
+                crate::store::space::ensure_free(fs::File::open(extra_layer)?)?;
+                create(layers, &path, extra_layer)?;
                 is_needed = true;
             }
         }
     }
-    fs::set_permissions(top, Permissions::from_mode(0o755))?;
+    fs::set_permissions(extra_layer, Permissions::from_mode(0o755))?;
     Ok(is_needed)
 }
 
-/// Creates the directory `path` and its ancestors in `top`, each with the attributes that
+/// Adds the subdirectories of `directory` to `pending`, and returns whether `directory` contains a
+/// whiteout, which is the character device 0:0. `path` is the directory's path within its layer.
+fn queue_subdirectories(
+    directory: &Path,
+    path: &Path,
+    pending: &mut Vec<PathBuf>,
+) -> io::Result<bool> {
+    let may_descend = path.iter().count() < MAX_DEPTH && path.as_os_str().len() <= MAX_PATH_BYTES;
+    let mut has_whiteout = false;
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        let kind = entry.file_type()?;
+        if kind.is_dir() && may_descend {
+            pending.push(path.join(entry.file_name()));
+        }
+        if kind.is_char_device() && entry.metadata()?.rdev() == 0 {
+            has_whiteout = true;
+        }
+    }
+    Ok(has_whiteout)
+}
+
+/// Whether overlayfs would list the whiteouts in the directory `path` as if they were files. It
+/// does so if the directory exists in only one layer. With a copy of the directory in the extra
+/// layer, overlayfs merges the two and hides the whiteouts.
+fn lists_whiteouts(lower_layers: &[PathBuf], path: &Path) -> bool {
+    let is_root = path.parent().is_none();
+    !is_root
+        && !lower_layers
+            .iter()
+            .any(|lower| is_directory(&lower.join(path)))
+}
+
+/// Creates the directory `path` and its ancestors in `extra_layer`, each with the attributes that
 /// [`intended`] computes for the topmost layer that contains the directory.
-fn create(layers: &[PathBuf], path: &Path, top: &Path) -> io::Result<()> {
+fn create(layers: &[PathBuf], path: &Path, extra_layer: &Path) -> io::Result<()> {
     let mut ancestor = PathBuf::new();
     for name in path {
         ancestor.push(name);
-        if !top.join(&ancestor).exists() {
+        if !extra_layer.join(&ancestor).exists() {
             let level = layers
                 .iter()
                 .rposition(|layer| is_directory(&layer.join(&ancestor)));
             let attributes = intended(&layers[..=level.unwrap_or_default()], &ancestor)?;
-            fs::create_dir(top.join(&ancestor))?;
-            attributes.apply(&top.join(&ancestor))?;
+            fs::create_dir(extra_layer.join(&ancestor))?;
+            attributes.apply(&extra_layer.join(&ancestor))?;
         }
     }
     Ok(())
 }
 
 /// The attributes that containerd gives to the directory `path` of the last of `layers`.
+///
+/// ```text
+/// layer 1   tmp/ (1777)                gives the initial attributes
+/// layer 2   tmp/ (0700, listed late)   sets the mode and owner, and adds extended attributes
+/// layer 3   tmp/ (implied)             changes nothing
+/// ```
 fn intended(layers: &[PathBuf], path: &Path) -> io::Result<Attributes> {
-    let mut inheritance_chain = inheritance_chain(layers, path);
-    let (level, lowest) = inheritance_chain.pop().ok_or(io::ErrorKind::NotFound)?;
+    let mut chain = inheritance_chain(layers, path);
+    let (level, lowest) = chain.pop().ok_or(io::ErrorKind::NotFound)?;
     let directory = layers[level].join(&lowest);
     let mut attributes = Attributes::of(&directory)?;
-    // A new directory takes the group of a set-group-ID parent, which may itself inherit its
-    // attributes from a lower layer.
+    // If even the lowest directory is implied, containerd creates a new one.
     if has_xattr(&directory, IMPLIED_XATTR)
-        && let Some(parent) = lowest.parent()
-        && let Some((level, parent)) = self::inheritance_chain(&layers[..=level], parent).pop()
-        && let Ok(parent) = Attributes::of(&layers[level].join(parent))
-        && parent.mode & SET_GROUP_ID != 0
+        && let Some(gid) = group_from_parent(&layers[..=level], &lowest)
     {
-        attributes.gid = parent.gid;
+        attributes.gid = gid;
     }
-    for (level, path) in inheritance_chain.iter().rev() {
+    // Apply the higher directories of the chain, from the bottom up.
+    for (level, path) in chain.iter().rev() {
         let directory = layers[*level].join(path);
         if has_xattr(&directory, LISTED_LATE_XATTR) {
-            let inherited = std::mem::replace(&mut attributes, Attributes::of(&directory)?);
-            for (name, value) in inherited.xattrs {
+            let inherited_xattrs = attributes.xattrs;
+            attributes = Attributes::of(&directory)?;
+            for (name, value) in inherited_xattrs {
                 attributes.xattrs.entry(name).or_insert(value);
             }
         }
@@ -184,28 +213,39 @@ fn intended(layers: &[PathBuf], path: &Path) -> io::Result<Attributes> {
     Ok(attributes)
 }
 
-/// Returns the chain of inheritance as (layer index, path): first the directory `path` of the last
+/// The group that a new directory `path` takes from its parent, if the parent has the set-group-ID
+/// bit. The parent's attributes may themselves be inherited.
+fn group_from_parent(layers: &[PathBuf], path: &Path) -> Option<u32> {
+    let (level, lowest_parent) = inheritance_chain(layers, path.parent()?).pop()?;
+    let parent = Attributes::of(&layers[level].join(lowest_parent)).ok()?;
+    (parent.mode & SET_GROUP_ID != 0).then_some(parent.gid)
+}
+
+/// Returns the chain of inheritance as (level, path): first the directory `path` of the last
 /// layer, then the one that it inherits from, and so on.
 fn inheritance_chain(layers: &[PathBuf], path: &Path) -> Vec<(usize, PathBuf)> {
-    let mut inheritance_chain: Vec<(usize, PathBuf)> = Vec::new();
+    let mut chain: Vec<(usize, PathBuf)> = Vec::new();
     for (level, layer) in layers.iter().enumerate().rev() {
-        let wanted = inheritance_chain.last().map_or(path, |(_, path)| path);
+        // A symlink may have changed the path, so continue with the last path in the chain.
+        let wanted = chain.last().map_or(path, |(_, path)| path);
         let Ok(resolved) = resolve(layer, wanted) else {
             break;
         };
         let candidate = layer.join(&resolved);
         match candidate.symlink_metadata() {
+            // This layer does not have the directory, so try the next lower one.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Ok(metadata) if metadata.is_dir() => {
-                inheritance_chain.push((level, resolved));
+                chain.push((level, resolved));
                 if !inherits(&candidate) {
                     break;
                 }
             }
+            // A file or a whiteout hides the lower layers' directory.
             _ => break,
         }
     }
-    inheritance_chain
+    chain
 }
 
 /// Resolves the symlinks in `path` within `layer`. A path without symlinks needs only one `openat2`
@@ -224,6 +264,7 @@ fn resolve(layer: &Path, path: &Path) -> io::Result<PathBuf> {
     }
 }
 
+/// Whether the directory takes some or all of its attributes from a lower layer.
 fn inherits(directory: &Path) -> bool {
     has_xattr(directory, IMPLIED_XATTR) || has_xattr(directory, LISTED_LATE_XATTR)
 }

@@ -3,6 +3,9 @@
 //! The result matches containerd's overlay snapshotter (pkg/archive/tar.go), except that unsafe
 //! items are omitted: most devices, and the extended attributes that control overlayfs. Nothing is
 //! ever created or changed outside the layer's root. Format: OCI image-spec, layer.md.
+//!
+//! `unpack_observed` enforces the size limit, `unpack_entries` loops over the tar, and
+//! `Unpacker::entry` applies one entry. In the helpers, `at` is the entry's open parent directory.
 
 mod content;
 mod root;
@@ -85,6 +88,8 @@ pub(crate) fn unpack_observed(
     // Read past the end marker, since trailing bytes are part of the layer's digest.
     let drained =
         unpacked.and_then(|()| io::copy(&mut tar, &mut io::sink()).map_err(LayerError::Read));
+    // The reader allows one byte more than the limit. A cut-off tar also causes other errors, so
+    // this error takes precedence.
     if tar.limit() == 0 {
         return Err(LayerError::TooLarge(limits.bytes));
     }
@@ -138,6 +143,8 @@ struct Unpacker<'a> {
 }
 
 impl Unpacker<'_> {
+    /// Applies one entry. It replaces an earlier entry of the same name, except that a directory is
+    /// merged into an existing directory.
     fn entry(
         &mut self,
         path: &Path,
@@ -164,7 +171,8 @@ impl Unpacker<'_> {
             // The directory may have been created earlier, as the parent of another entry. It was
             // then marked as *implied*, to inherit its metadata from the lower layers. Now that it
             // has its own entry, change the mark, so that it keeps this mode and owner.
-            if fs::fremovexattr(root::open_child(at, name)?, IMPLIED_XATTR).is_ok() {
+            let was_implied = fs::fremovexattr(root::open_child(at, name)?, IMPLIED_XATTR).is_ok();
+            if was_implied {
                 set_marker_xattr(at, name, LISTED_LATE_XATTR)?;
             }
         } else if header.kind == Kind::HardLink {
@@ -181,6 +189,7 @@ impl Unpacker<'_> {
                 caravel_tree::remove_at(at, name)?;
             }
             create(at, name, header, content)?;
+            // The whiteout hid the lower layers' content, so the new directory must hide it too.
             if replaces_whiteout && header.kind == Kind::Directory {
                 set_marker_xattr(at, name, OPAQUE_XATTR)?;
             }
@@ -206,6 +215,8 @@ impl Unpacker<'_> {
         if file_type(at, name).is_some() {
             caravel_tree::remove_at(at, name)?;
         }
+        // The target may be outside the layer if it starts with `..` or passes through a symlink.
+        // Resolving has confined such a target to the layer, where it usually does not exist.
         let points_outside = link_target.starts_with("..") || target != clean(link_target);
         match fs::linkat(self.root.fd(), &target, at, name, AtFlags::empty()) {
             Ok(()) => Ok(true),
@@ -222,6 +233,8 @@ impl Unpacker<'_> {
 fn observe(observer: &dyn Fn(Event<'_>), parent: &root::Directory, name: &OsStr, header: &Header) {
     let hidden = name.as_bytes().strip_prefix(b".wh.").map(OsStr::from_bytes);
     let keeps_directory = hidden.is_some() || header.kind == Kind::Directory;
+    // The observer must know if this entry destroys file content that was unpacked earlier. An
+    // existing directory survives both a whiteout and a second entry for that directory.
     match file_type(parent.fd(), hidden.unwrap_or(name)) {
         Some(FileType::Directory) if keeps_directory => {}
         Some(FileType::Directory | FileType::RegularFile) => observer(Event::Replaced),
@@ -248,7 +261,8 @@ fn apply_whiteout(at: BorrowedFd<'_>, hidden: &[u8]) -> io::Result<()> {
             fs::XattrFlags::empty(),
         )?),
         // Ignore invalid names, and the `.wh..wh.*` files that aufs uses internally.
-        b"" | b"." | b".." | [b'.', b'w', b'h', b'.', ..] => Ok(()),
+        b"" | b"." | b".." => Ok(()),
+        _ if hidden.starts_with(b".wh.") => Ok(()),
         _ => match file_type(at, name) {
             // A directory of this same layer stays, and hides the lower layers' contents.
             Some(FileType::Directory) => set_marker_xattr(at, name, OPAQUE_XATTR),
@@ -325,6 +339,7 @@ fn set_metadata(
         other => other?,
     }
     for (key, value) in &header.xattrs {
+        // An image must not set the attributes that control overlayfs.
         if key.starts_with(b"trusted.") || key.starts_with(b"user.overlay.") {
             continue;
         }
@@ -341,6 +356,7 @@ fn set_metadata(
     if !is_symlink {
         fs::chmodat(at, name, Mode::from_raw_mode(header.mode), AtFlags::empty())?;
     }
+    // An mtime before 1970, or too large for 64 bits of nanoseconds, becomes zero.
     let is_in_range = (0..=i64::MAX / 1_000_000_000).contains(&header.mtime.0);
     set_mtime(at, name, if is_in_range { header.mtime } else { (0, 0) })
 }

@@ -28,12 +28,17 @@ const FILE: u8 = b'F';
 const LITERAL_BUFFER: usize = 64 << 10;
 /// The longest literal or path that is accepted when a record is read.
 const MAX_SEGMENT_BYTES: u32 = 1 << 20;
+const ZSTD_LEVEL: i32 = 3;
+
+/// A reader of the tar bytes that one segment stands for.
+type Segment = io::Take<Box<dyn Read + Send>>;
 
 /// Writes a record.
 pub(crate) struct Splitter {
     /// The record's encoder, or the first write error. The error is reported only by `finish`,
     /// because a failed record must not stop the unpacking.
     output: io::Result<zstd::Encoder<'static, File>>,
+    /// The literal bytes that are not yet written as a segment.
     literal: Vec<u8>,
     /// The remaining bytes of the current file's content, which are not recorded.
     content_left: u64,
@@ -43,7 +48,7 @@ pub(crate) struct Splitter {
 impl Splitter {
     pub fn create(path: &Path) -> Self {
         let create = || {
-            let mut output = zstd::Encoder::new(File::create(path)?, 3)?;
+            let mut output = zstd::Encoder::new(File::create(path)?, ZSTD_LEVEL)?;
             output.write_all(MAGIC)?;
             Ok(output)
         };
@@ -68,7 +73,8 @@ impl Splitter {
         }
     }
 
-    /// Whether a file that the record names may have been replaced by a later entry, which makes the record useless.
+    /// Whether a file that the record names may have been replaced by a later entry, which makes
+    /// the record useless.
     pub fn has_lost_content(&self) -> bool {
         self.has_lost_content
     }
@@ -78,6 +84,7 @@ impl Splitter {
         self.output?.finish()?.sync_data()
     }
 
+    /// Records the next bytes of the tar stream, except for those that are a file's content.
     fn consume_tar(&mut self, bytes: &[u8]) {
         let skipped = self.content_left.min(bytes.len() as u64);
         self.content_left -= skipped;
@@ -96,12 +103,13 @@ impl Splitter {
         }
     }
 
-    fn write_segment(&mut self, kind: u8, bytes: &[u8], trailer: &[u8]) {
+    /// Writes `kind`, the length of `bytes`, `bytes`, and `file_size` (empty for a literal).
+    fn write_segment(&mut self, kind: u8, bytes: &[u8], file_size: &[u8]) {
         let Ok(output) = &mut self.output else {
             return;
         };
         let length = (bytes.len() as u32).to_be_bytes();
-        let parts: [&[u8]; 4] = [&[kind], &length, bytes, trailer];
+        let parts: [&[u8]; 4] = [&[kind], &length, bytes, file_size];
         if let Err(error) = parts.iter().try_for_each(|part| output.write_all(part)) {
             self.output = Err(error);
         }
@@ -142,13 +150,15 @@ impl<R: BufRead> Read for Tee<'_, R> {
 /// the stream's digest.
 pub(crate) struct Assembler {
     record: zstd::Decoder<'static, BufReader<File>>,
+    /// The directory of the unpacked layer.
     root: File,
-    segment: io::Take<Box<dyn Read + Send>>,
+    /// The unread part of the current segment.
+    segment: Segment,
 }
 
 impl Assembler {
-    pub fn open(record: &Path, root: &Path) -> io::Result<Self> {
-        let mut record = zstd::Decoder::new(File::open(record)?)?;
+    pub fn open(record_path: &Path, root: &Path) -> io::Result<Self> {
+        let mut record = zstd::Decoder::new(File::open(record_path)?)?;
         if read_array(&mut record)? != *MAGIC {
             return Err(invalid());
         }
@@ -160,7 +170,7 @@ impl Assembler {
         })
     }
 
-    fn next_segment(&mut self) -> io::Result<Option<io::Take<Box<dyn Read + Send>>>> {
+    fn next_segment(&mut self) -> io::Result<Option<Segment>> {
         let mut kind = [0];
         if self.record.read(&mut kind)? == 0 {
             return Ok(None);
@@ -199,6 +209,7 @@ impl Read for Assembler {
             }
         }
         match self.segment.read(buffer)? {
+            // The unpacked file is shorter than the record says.
             0 if !buffer.is_empty() => Err(io::ErrorKind::UnexpectedEof.into()),
             read => Ok(read),
         }

@@ -1,4 +1,14 @@
-//! The 512-byte header of a tar entry.
+//! The 512-byte header of a tar entry. Its fields are at these byte offsets:
+//!
+//! ```text
+//!   0 name    124 size       157 link target     345 name prefix
+//! 100 mode    136 mtime      257 magic
+//! 108 uid     148 checksum   329 device major
+//! 116 gid     156 type       337 device minor
+//! ```
+//!
+//! The magic identifies the format, ustar or GNU. The oldest format, V7, ends before the magic.
+//! In place of the name prefix, GNU has the access time at 345 and the change time at 357.
 
 use std::io;
 use std::ops::Range;
@@ -62,11 +72,12 @@ impl Block {
         // The star format ends its header with `tar\0`, and has a shorter name prefix.
         let prefix = if is_ustar && &bytes[508..] == b"tar\0" {
             text(&bytes[345..476])
-        } else if is_ustar || is_gnu && self.has_prefix_in_place_of_times() {
+        } else if is_ustar || (is_gnu && self.has_prefix_in_place_of_times()) {
             text(&bytes[345..500])
         } else {
             b""
         };
+        // A long path is split in two: the prefix `usr/lib` and the name `a` mean `usr/lib/a`.
         let name = match prefix {
             [] => text(&bytes[..100]).to_vec(),
             _ => [prefix, b"/", text(&bytes[..100])].concat(),
@@ -78,6 +89,7 @@ impl Block {
         };
         Ok(Header {
             kind: match self.type_flag() {
+                // `7` is a contiguous file, and `S` is a sparse file.
                 0 | b'0' | b'7' | b'S' => Kind::File,
                 b'1' => Kind::HardLink,
                 b'2' => Kind::Symlink,

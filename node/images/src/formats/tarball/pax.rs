@@ -73,6 +73,7 @@ pub(super) fn decimal<T: FromStr>(digits: &[u8]) -> io::Result<T> {
     number.ok_or_else(|| invalid("a pax number is not decimal"))
 }
 
+/// Parses a time such as `12.5` into seconds and nanoseconds.
 fn time(value: &[u8]) -> io::Result<(i64, u32)> {
     let (seconds, fraction) = split_once(value, b'.').unwrap_or((value, b""));
     let nanoseconds: Vec<u8> = fraction

@@ -1,6 +1,14 @@
 //! Reads the map of a sparse file in a tar, which lists the *extents* (byte ranges) that are not
 //! holes. It supports GNU tar's own format, and versions 0.0, 0.1 and 1.0 of GNU tar's sparse
 //! format for pax archives. bsdtar writes the pax format too.
+//!
+//! For a file whose only data is 2 bytes at offset 7, the pax formats store this map:
+//!
+//! ```text
+//! 0.0   the records GNU.sparse.offset=7 and GNU.sparse.numbytes=2
+//! 0.1   the record GNU.sparse.map=7,2
+//! 1.0   "1\n7\n2\n" (one extent, its offset, its length) before the file's content
+//! ```
 
 use std::io::{self, Read};
 
@@ -27,10 +35,11 @@ impl Map {
             let &[offset, length] = pair else {
                 return Err(inconsistent());
             };
-            let next_end = offset
-                .checked_add(length)
-                .filter(|next| offset >= end && *next <= self.size);
-            end = next_end.ok_or_else(inconsistent)?;
+            let overlaps_previous = offset < end;
+            end = offset.checked_add(length).ok_or_else(inconsistent)?;
+            if overlaps_previous || end > self.size {
+                return Err(inconsistent());
+            }
             extents.push(Extent { offset, length });
         }
         if extents.iter().map(|extent| extent.length).sum::<u64>() != stored {
@@ -49,19 +58,18 @@ impl Map {
 /// blocks after the header, which do not count toward the entry's size.
 pub(super) fn gnu_map(block: &Block, archive: &mut impl Read) -> io::Result<Map> {
     let mut numbers = Vec::new();
-    // Bytes 386 to 482 of the header are four extents and a flag, and the file's size follows them.
+    // A table is a list of 24-byte extents (a 12-byte offset and a 12-byte length), and then a flag
+    // that says whether another table follows. The first table is bytes 386 to 482 of the header,
+    // and the file's size follows it. Each further table is a whole block.
     let mut table = block.0[386..483].to_vec();
     for _ in 0..MAX_METADATA_BYTES / BLOCK as u64 {
-        for extent in table
-            .as_chunks::<24>()
-            .0
-            .iter()
-            .take_while(|extent| extent[0] != 0)
-        {
+        let (extents, _) = table.as_chunks::<24>();
+        // An unused slot starts with NUL.
+        for extent in extents.iter().take_while(|extent| extent[0] != 0) {
             numbers.extend([header::size(&extent[..12])?, header::size(&extent[12..])?]);
         }
-        // Each extent has 24 bytes. The byte after the last one says whether another block follows.
-        if table[table.len() / 24 * 24] == 0 {
+        let is_last_table = table[extents.len() * 24] == 0;
+        if is_last_table {
             let size = header::size(&block.0[483..495])?;
             return Ok(Map {
                 name: None,
@@ -75,8 +83,7 @@ pub(super) fn gnu_map(block: &Block, archive: &mut impl Read) -> io::Result<Map>
     Err(too_long())
 }
 
-/// Reads a map in the pax format, or returns `None` if the file is not sparse. Version 1.0 has the
-/// map before the content, 0.1 has it in one record, and 0.0 has two records for each extent.
+/// Reads a map in the pax format, or returns `None` if the file is not sparse.
 pub(super) fn pax_map(records: &Records, content: &mut impl Read) -> io::Result<Option<Map>> {
     let Some(size) = records
         .get("GNU.sparse.size")
@@ -121,7 +128,9 @@ fn leading_map(content: &mut impl Read) -> io::Result<Vec<u64>> {
             }
             numbers.push(decimal(&line)?);
             line.clear();
-            if numbers[0].saturating_mul(2) == numbers.len() as u64 - 1 {
+            let extent_count = numbers[0];
+            let is_complete = extent_count.saturating_mul(2) == numbers.len() as u64 - 1;
+            if is_complete {
                 return Ok(numbers.split_off(1));
             }
         }

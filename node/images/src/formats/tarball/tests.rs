@@ -27,6 +27,8 @@ fn entry(name: &str, flag: u8, content: &[u8], fields: &[(usize, &[u8])]) -> Vec
     block
 }
 
+/// Builds a local pax header. Each record starts with its own length, which includes the three
+/// digits of that length, a space and the final newline.
 fn pax(records: &[&str]) -> Vec<u8> {
     let text: String = records
         .iter()

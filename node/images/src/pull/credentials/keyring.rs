@@ -165,6 +165,7 @@ impl Keyring {
             if let Err(error) = &added {
                 tracing::warn!(path = %path.display(), %error, "registry logins ignored");
             }
+            // A file with one invalid entry still counts as parsed.
             if !matches!(added, Err(KeyringError::Json(_))) {
                 break;
             }
@@ -178,35 +179,27 @@ impl Keyring {
         owner: &Owner,
     ) -> Result<(), KeyringError> {
         let mut result = Ok(());
-        for (
-            key,
-            Entry {
-                username,
-                password,
-                auth,
-            },
-        ) in entries
-        {
-            let decoded = Login::decode(&auth);
-            if decoded.is_none() && !auth.is_empty() {
+        for (key, entry) in entries {
+            let decoded = Login::decode(&entry.auth);
+            if decoded.is_none() && !entry.auth.is_empty() {
                 result = Err(KeyringError::Auth(key.clone()));
             }
             // If an entry has both forms, both are tried: the kubelet prefers `auth`, and Caravel
             // 0.3 preferred `username` and `password`.
-            let plain = Some(Login { username, password })
-                .filter(|login| !login.password.is_empty() || decoded.is_none());
-            let logins = decoded
-                .into_iter()
-                .chain(plain)
-                .filter(|login| *login != Login::default());
-            let credentials = logins.map(|login| Credential {
-                login,
-                owner: owner.clone(),
-            });
-            self.0
-                .entry(location(&key))
-                .or_default()
-                .extend(credentials);
+            let plain = Login {
+                username: entry.username,
+                password: entry.password,
+            };
+            // Beside a valid `auth`, a username without a password is not a login of its own.
+            let tries_plain = decoded.is_none() || !plain.password.is_empty();
+            let logins = [decoded, tries_plain.then_some(plain)];
+            let credentials = self.0.entry(location(&key)).or_default();
+            for login in logins.into_iter().flatten() {
+                if login != Login::default() {
+                    let owner = owner.clone();
+                    credentials.push(Credential { login, owner });
+                }
+            }
         }
         result
     }
@@ -218,20 +211,23 @@ impl Keyring {
         if !found.is_empty() {
             return found;
         }
-        // No location matches, so fall back to looser rules, such as Docker Hub's other host names.
+        // No location matches, so fall back to two looser rules.
         self.select(|location, credential| {
             let (host, path) = split(location);
+            // A login for one of Docker Hub's other host names applies to `docker.io`.
             let is_hub = image.registry == "docker.io"
                 && matches!(host, "index.docker.io" | "registry-1.docker.io");
             // A Secret's login applies to its whole host. Caravel 0.3 ignored the path in a
             // Secret's location, and existing Secrets rely on that.
             let is_secret = matches!(credential.owner, Owner::Secret(_));
-            is_hub && (path.is_empty() || is_secret) || is_secret && matches(host, &name)
+            let covers_whole_host = path.is_empty() || is_secret;
+            (is_hub && covers_whole_host) || (is_secret && matches(host, &name))
         })
     }
 
     fn select(&self, applies: impl Fn(&str, &Credential) -> bool) -> Vec<Credential> {
         let mut found = Vec::new();
+        // In reverse order, `a.io/team` comes before the less specific `a.io`.
         for (location, credentials) in self.0.iter().rev() {
             for credential in credentials {
                 if found.len() < MAX_LOGINS
@@ -246,7 +242,8 @@ impl Keyring {
     }
 }
 
-/// Strips the scheme from a key, and the API version that old clients wrote before the path.
+/// Strips the scheme from a key, and the API version that old clients wrote before the path. For
+/// example, `https://a.io/v2/team` becomes `a.io/team`.
 fn location(key: &str) -> String {
     let bare = key
         .strip_prefix("https://")
@@ -254,29 +251,31 @@ fn location(key: &str) -> String {
         .unwrap_or(key);
     let (host, path) = split(bare);
     let path = if path.starts_with("/v1/") || path.starts_with("/v2/") {
-        &path[3..]
+        &path["/v1".len()..]
     } else {
         path
     };
     format!("{host}{}", if path == "/" { "" } else { path })
 }
 
+/// Splits `a.io/team` into the host `a.io` and the path `/team`.
 fn split(location: &str) -> (&str, &str) {
     location.split_at(location.find('/').unwrap_or(location.len()))
 }
 
 /// Whether `image` matches: each label of the pattern's host is a glob, the ports must be equal,
-/// and the pattern's path must be a prefix.
+/// and the pattern's path must be a prefix. For example, `*.io/team` matches `a.io/team/app`, but
+/// not `a.b.io/team/app`.
 pub(super) fn matches(pattern: &str, image: &str) -> bool {
-    fn without_port(host: &str) -> (&str, &str) {
+    fn split_port(host: &str) -> (&str, &str) {
         host.rsplit_once(':')
             .filter(|(_, port)| !port.ends_with(']'))
             .unwrap_or((host, ""))
     }
     let (pattern_host, pattern_path) = split(pattern);
     let (image_host, image_path) = split(image);
-    let (globs, pattern_port) = without_port(pattern_host);
-    let (labels, image_port) = without_port(image_host);
+    let (globs, pattern_port) = split_port(pattern_host);
+    let (labels, image_port) = split_port(image_host);
     pattern_port == image_port
         && image_path.starts_with(pattern_path)
         && globs.split('.').count() == labels.split('.').count()
@@ -286,6 +285,8 @@ pub(super) fn matches(pattern: &str, image: &str) -> bool {
             .all(|(glob, label)| glob_matches(glob, label))
 }
 
+/// Whether `label` matches a glob of the form `PREFIX*MIDDLE*SUFFIX`, where `MIDDLE` may contain
+/// further stars.
 fn glob_matches(glob: &str, label: &str) -> bool {
     let Some((prefix, rest)) = glob.split_once('*') else {
         return glob == label;
@@ -294,10 +295,15 @@ fn glob_matches(glob: &str, label: &str) -> bool {
     let inner = label
         .strip_prefix(prefix)
         .and_then(|label| label.strip_suffix(suffix));
-    let remainder = inner.and_then(|inner| {
-        middle
-            .split('*')
-            .try_fold(inner, |left, part| Some(left.split_once(part)?.1))
-    });
-    remainder.is_some()
+    let Some(mut unmatched) = inner else {
+        return false;
+    };
+    // Find the parts of `middle` one after another, each in the text after the previous one.
+    for part in middle.split('*') {
+        match unmatched.split_once(part) {
+            Some((_, after)) => unmatched = after,
+            None => return false,
+        }
+    }
+    true
 }

@@ -111,17 +111,33 @@ impl TokenAttributes {
     /// Selects the service account's annotations that are passed to the plugin. Returns `None` if a
     /// required one is missing, in which case the plugin is not run.
     pub fn annotations(&self, all: &BTreeMap<String, String>) -> Option<BTreeMap<String, String>> {
-        let pair = |key: &String| Some((key.clone(), all.get(key)?.clone()));
-        let required = self
-            .required_service_account_annotation_keys
-            .iter()
-            .map(pair);
-        let optional = self
-            .optional_service_account_annotation_keys
-            .iter()
-            .map(pair)
-            .filter(Option::is_some);
-        required.chain(optional).collect()
+        let mut selected = BTreeMap::new();
+        for key in &self.required_service_account_annotation_keys {
+            let value = all.get(key)?;
+            selected.insert(key.clone(), value.clone());
+        }
+        for key in &self.optional_service_account_annotation_keys {
+            if let Some(value) = all.get(key) {
+                selected.insert(key.clone(), value.clone());
+            }
+        }
+        Some(selected)
+    }
+}
+
+impl Account {
+    /// The part of a cache key that identifies this account. Service accounts never share a cached
+    /// response. If `is_per_token` is set, neither do the tokens of one service account.
+    fn cache_key(&self, is_per_token: bool) -> String {
+        let token = is_per_token.then_some(&self.token);
+        let identity = (&self.uid, &self.annotations, token);
+        format!("{identity:?}")
+    }
+}
+
+impl Response {
+    fn has_password(&self, password: &str) -> bool {
+        self.auth.values().any(|entry| entry.password == password)
     }
 }
 
@@ -134,44 +150,37 @@ impl Provider {
         self.config.token_attributes.as_ref()
     }
 
+    /// Returns the credentials for `image` from the cache, or else runs the plugin and caches its
+    /// response.
     pub async fn credentials(
         &self,
         image: &Reference,
         account: Option<&Account>,
     ) -> Result<Vec<Credential>, ProviderError> {
         let attributes = self.token_attributes();
-        if account.is_none()
-            && attributes.is_some_and(|token| token.require_service_account == Some(true))
-        {
+        let requires_account =
+            attributes.is_some_and(|attributes| attributes.require_service_account == Some(true));
+        if requires_account && account.is_none() {
             return Ok(Vec::new());
         }
-        let is_per_token = attributes.is_some_and(|token| token.cache_type == "Token");
-        let account_key = account.map_or_else(String::new, |account| {
-            format!(
-                "{:?}",
-                (
-                    &account.uid,
-                    &account.annotations,
-                    is_per_token.then_some(&account.token)
-                )
-            )
-        });
+        let is_per_token = attributes.is_some_and(|attributes| attributes.cache_type == "Token");
+        let account_key = match account {
+            Some(account) => account.cache_key(is_per_token),
+            None => String::new(),
+        };
         if let Some(cached) = self.cached(image, &account_key) {
             return Ok(cached);
         }
         let fetch = async {
             let _guard = self.running.lock().await;
+            // Another pod's run may have filled the cache during the wait for the lock.
             if let Some(cached) = self.cached(image, &account_key) {
                 return Ok(cached);
             }
             let response = self.run(image, account).await?;
-            if !is_per_token
-                && account.is_some_and(|account| {
-                    response
-                        .auth
-                        .values()
-                        .any(|entry| entry.password == account.token)
-                })
+            // A response that is cached per service account must not contain one pod's token,
+            // because other pods would get that token too.
+            if !is_per_token && account.is_some_and(|account| response.has_password(&account.token))
             {
                 return Err(ProviderError::Response(
                     "the service account token as the password needs the cacheType Token",
@@ -199,6 +208,7 @@ impl Provider {
         Some(keyring.lookup(image))
     }
 
+    /// Validates the plugin's response, caches it, and returns its credentials for `image`.
     fn accept_response(
         &self,
         response: Response,
@@ -280,8 +290,8 @@ impl Provider {
         };
         let ((), stdout, stderr) = tokio::join!(
             write,
-            output(child.stdout.take()),
-            output(child.stderr.take())
+            read_pipe(child.stdout.take()),
+            read_pipe(child.stderr.take())
         );
         let status = child.wait().await?;
         if !status.success() {
@@ -295,7 +305,7 @@ impl Provider {
     }
 }
 
-async fn output(pipe: Option<impl AsyncRead + Unpin>) -> io::Result<Vec<u8>> {
+async fn read_pipe(pipe: Option<impl AsyncRead + Unpin>) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     if let Some(pipe) = pipe {
         pipe.take(MAX_OUTPUT_BYTES).read_to_end(&mut bytes).await?;

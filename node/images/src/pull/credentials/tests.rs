@@ -7,6 +7,7 @@ use super::keyring::{Credential, Keyring, Owner, matches};
 use super::provider::{Account, Providers};
 use crate::formats::reference::Reference;
 
+/// Formats credentials as `username:password`, separated by spaces.
 fn logins(credentials: &[Credential]) -> String {
     let each = credentials.iter().map(|credential| {
         format!(
@@ -34,9 +35,11 @@ fn entries_are_read_as_go_reads_them() {
     // for the registry `a.io`. The last two cases append an entry for `b.io` to it.
     for (entry, is_valid, expected) in [
         (r#"{"auth": "dTpwOnE="}"#, true, "u:p:q"),
+        // Line breaks and missing padding in the base64 are accepted.
         (r#"{"auth": "dTpw\r\nOnE=\n"}"#, true, "u:p:q"),
         (r#"{"auth": "dTpwOnE"}"#, true, "u:p:q"),
         (r#"{"username": "u", "auth": "dTpw"}"#, true, "u:p"),
+        // If the two forms differ, both logins are returned.
         (
             r#"{"username": "v", "password": "w", "auth": "dTpw"}"#,
             true,
@@ -47,8 +50,10 @@ fn entries_are_read_as_go_reads_them() {
             true,
             "u:p",
         ),
+        // Keys are matched without regard to case.
         (r#"{"Username": "u", "PASSWORD": "p"}"#, true, "u:p"),
         (r#"null, "b.io": {}"#, true, ""),
+        // An invalid entry does not affect the other entries.
         (r#"{"auth": "dTpw"}, "b.io": {"auth": "?"}"#, false, "u:p"),
     ] {
         let config = format!(r#"{{"Auths": {{"a.io": {entry}}}, "credsStore": "none"}}"#);
@@ -70,7 +75,9 @@ fn host_globs_ports_and_paths_are_matched() {
         ),
         ("*-docker.pkg.dev", "us-docker.pkg.dev/app", true),
         ("a*b*c.io", "abbc.io/app", true),
+        // The text before and after a `*` must not overlap.
         ("ab*bc.io", "abc.io/app", false),
+        // Each part of the pattern's host matches exactly one DNS label.
         ("*.io", "a.b.io/app", false),
         ("*.a.io", "a.io/app", false),
         ("a.io", "a.io:5000/app", false),
@@ -94,7 +101,9 @@ fn logins_are_selected_by_host_and_path_most_specific_first() {
             "a.io/team/app",
             "1:p 0:p 3:p",
         ),
+        // The scheme and the API version in a key are ignored.
         (&["https://a.io/v2/"], Owner::Node, "a.io/app", "0:p"),
+        // Docker Hub's legacy key applies to its images, but only if no other key matches.
         (
             &["https://index.docker.io/v1/"],
             Owner::Node,
@@ -117,18 +126,15 @@ fn logins_are_selected_by_host_and_path_most_specific_first() {
             .enumerate()
             .map(|(user, key)| format!(r#""{key}": {{"username": "{user}", "password": "p"}}"#));
         let config = format!(r#"{{"auths": {{{}}}}}"#, Vec::from_iter(entries).join(","));
-        assert_eq!(
-            look_up(&config, owner, image).1,
-            expected,
-            "{keys:?} {image}"
-        );
+        let (_, found) = look_up(&config, owner, image);
+        assert_eq!(found, expected, "{keys:?} {image}");
     }
 }
 
 /// A provider, written in shell, that returns its run count as the username, and saves its last
 /// request. `response` has further fields for its response, and `extra_config` for its
 /// configuration.
-fn provider(response: &str, extra_config: &str) -> (tempfile::TempDir, Providers) {
+fn shell_provider(response: &str, extra_config: &str) -> (tempfile::TempDir, Providers) {
     let directory = tempfile::tempdir().unwrap();
     let script = format!(
         r#"cd "$DIR"; cat > request; echo >> runs; cat <<END
@@ -177,7 +183,7 @@ async fn responses_are_cached_by_their_key_type_and_duration() {
         ),
         (r#""cacheKeyType": "Other""#, "error error error error"),
     ] {
-        let (_directory, providers) = provider(response, "");
+        let (_directory, providers) = shell_provider(response, "");
         let mut seen = Vec::new();
         for image in ["a.io/x:1", "a.io/x:2", "a.io/y", "b.io/x"] {
             seen.push(provided_logins(&providers, image, None).await);
@@ -193,9 +199,9 @@ async fn responses_are_cached_by_their_key_type_and_duration() {
 
 #[tokio::test]
 async fn service_accounts_do_not_share_responses() {
-    let attributes = "tokenAttributes: {serviceAccountTokenAudience: a, cacheType: ServiceAccount, requireServiceAccount: true,
+    let token_config = "tokenAttributes: {serviceAccountTokenAudience: a, cacheType: ServiceAccount, requireServiceAccount: true,
         requiredServiceAccountAnnotationKeys: [role], optionalServiceAccountAnnotationKeys: [zone]}";
-    let (directory, providers) = provider(r#""cacheKeyType": "Global""#, attributes);
+    let (directory, providers) = shell_provider(r#""cacheKeyType": "Global""#, token_config);
     let attributes = providers.matching(&Reference::parse("a.io/x").unwrap())[0]
         .token_attributes()
         .unwrap();
@@ -209,11 +215,14 @@ async fn service_accounts_do_not_share_responses() {
         annotations: attributes.annotations(&all).unwrap(),
     };
     for (account, expected) in [
+        // The plugin requires a service account, so it is not run.
         (None, ""),
         (Some(account("ann", "t1")), "1:p"),
+        // The response is cached for the account, and not for its token.
         (Some(account("ann", "t2")), "1:p"),
         // The plugin's password equals this token, which `cacheType: ServiceAccount` forbids.
         (Some(account("eve", "p")), "error"),
+        // This is the plugin's third run, after those for `ann` and `eve`.
         (Some(account("bob", "t3")), "3:p"),
     ] {
         assert_eq!(
@@ -253,12 +262,9 @@ fn a_bad_provider_configuration_names_every_problem() {
         let error = Providers::load(&path, "/bin".as_ref())
             .unwrap_err()
             .to_string();
-        assert!(
-            expected
-                .iter()
-                .chain(&["config.yaml"])
-                .all(|part| error.contains(part)),
-            "{error}"
-        );
+        assert!(error.contains("config.yaml"), "{error}");
+        for problem in expected {
+            assert!(error.contains(problem), "{error}");
+        }
     }
 }

@@ -2,9 +2,7 @@
 //! tests simulate with an image store in this process. The node that pulls is named `me`.
 //!
 //! A node *shares* an image with its peers if it got the image without credentials while sharing
-//! was on. The pulling node requests a layer by *ticket*, which is a hash of that node's name and
-//! the layer's diff ID. A layer's `tar-split` file lets a node rebuild the layer's exact tar from
-//! the unpacked files. `ingest` is the directory of unfinished downloads.
+//! was on.
 
 use std::io::Read;
 use std::path::Path;
@@ -73,6 +71,7 @@ impl Node {
     }
 
     /// This node's response when the node named `node` requests a layer. `None` is a refusal.
+    /// A valid `ticket` is a hash of the requesting node's name and the layer's diff ID.
     fn layer_for(
         &self,
         node: &str,
@@ -117,7 +116,7 @@ struct Cluster {
     faults: Mutex<Vec<String>>,
 }
 
-fn cluster(nodes: &[(&Node, Behaviour)]) -> Arc<Cluster> {
+fn cluster_of(nodes: &[(&Node, Behaviour)]) -> Arc<Cluster> {
     let nodes = nodes
         .iter()
         .map(|(node, behaviour)| ((*node).clone(), *behaviour));
@@ -158,7 +157,7 @@ impl Peers for Cluster {
     }
 
     fn failed(&self, peer: &str, error: &PeerError) {
-        let secret = digest_of(&layer("hello"));
+        let secret = digest_of(&layer_with("hello"));
         assert!(
             !error.to_string().contains(&secret),
             "the error reveals a diff ID: {error}"
@@ -170,7 +169,7 @@ impl Peers for Cluster {
 }
 
 /// Builds a layer's tar with one file that contains `text`.
-fn layer(text: &str) -> Vec<u8> {
+fn layer_with(text: &str) -> Vec<u8> {
     tar_of(&[("file", text.as_bytes())])
 }
 
@@ -187,7 +186,9 @@ fn is_layer(request: &PeerRequest) -> bool {
 }
 
 const DAMAGED: Behaviour = |request, bytes| match request {
-    PeerRequest::Layer { .. } => respond_with(zstd::encode_all(&layer("evil")[..], 1).unwrap()),
+    PeerRequest::Layer { .. } => {
+        respond_with(zstd::encode_all(&layer_with("evil")[..], 1).unwrap())
+    }
     _ => respond_with(bytes),
 };
 
@@ -214,7 +215,8 @@ async fn a_bad_peer_is_reported_and_the_next_one_is_used() {
     };
     let silent: Behaviour = |_, _| Ok(futures::stream::pending().boxed());
     let nonsense: Behaviour = |_, _| respond_with(b"<html>".into());
-    let source = Node::with_image(architecture(), &layer("hello")).await;
+    let source = Node::with_image(architecture(), &layer_with("hello")).await;
+    // Columns: the behaviour of peer 0, and the faults that are reported. Being busy is allowed.
     for (behaviour, faults) in [
         (DAMAGED, &["0 damaged"][..]),
         (truncated, &["0 damaged"]),
@@ -225,7 +227,9 @@ async fn a_bad_peer_is_reported_and_the_next_one_is_used() {
         (busy, &[]),
     ] {
         let node = Node::new(None);
-        let alone = cluster(&[(&source, behaviour)]);
+        // With only the bad peer, the pull fails, names that peer, and leaves no files, not even
+        // in `ingest`, the directory of unfinished downloads.
+        let alone = cluster_of(&[(&source, behaviour)]);
         let error = node.pull(APP, &alone).await.unwrap_err().message;
         assert!(error.contains(", node 0 "), "{error}");
         assert_eq!(node.store.list().unwrap(), []);
@@ -235,7 +239,8 @@ async fn a_bad_peer_is_reported_and_the_next_one_is_used() {
             "{error}"
         );
 
-        let both = cluster(&[(&source, behaviour), (&source, HONEST)]);
+        // With an honest peer as well, the layer comes from that peer.
+        let both = cluster_of(&[(&source, behaviour), (&source, HONEST)]);
         let pulled = node.pull(APP, &both).await.unwrap();
         assert_eq!(file_content(&pulled), "hello");
         assert_eq!(pulled.origins, from_peer("1"));
@@ -245,9 +250,10 @@ async fn a_bad_peer_is_reported_and_the_next_one_is_used() {
 
 #[tokio::test]
 async fn a_tag_needs_the_agreement_of_the_trusted_peers() {
-    let good = Node::with_image(architecture(), &layer("hello")).await;
-    let evil = Node::with_image(architecture(), &layer("evil")).await;
-    let foreign = Node::with_image("s390x", &layer("foreign")).await;
+    let good = Node::with_image(architecture(), &layer_with("hello")).await;
+    let evil = Node::with_image(architecture(), &layer_with("evil")).await;
+    let foreign = Node::with_image("s390x", &layer_with("foreign")).await;
+    // This peer claims that its s390x image is for this machine.
     let mislabelled: Behaviour = |request, bytes| match request {
         PeerRequest::Resolve { .. } => {
             let offer = String::from_utf8(bytes).unwrap();
@@ -255,12 +261,16 @@ async fn a_tag_needs_the_agreement_of_the_trusted_peers() {
         }
         _ => respond_with(bytes),
     };
+    // This node got the image while sharing was off, so it can report the tag but not send it.
     let unshared = Node::new(None);
     unshared.store.set_sharing(false).unwrap();
-    let archive = unshared.write_archive(architecture(), &layer("hello"));
+    let archive = unshared.write_archive(architecture(), &layer_with("hello"));
     unshared.store.import(&archive).await.unwrap();
+    // It has no `tar-split` file, which it would need to rebuild the exact tar of the layer.
     assert_eq!(unshared.count_files("tar-split"), 0);
-    // `expected` is the content of the pulled image's file, or a part of the error.
+    // Columns: the peers, the index of a peer that may not resolve tags, and the content of the
+    // pulled image's file or a part of the error. `evil` follows the protocol, but has another
+    // image under the tag.
     for (nodes, untrusted, expected) in [
         (&[(&good, HONEST), (&good, HONEST)][..], None, "hello"),
         (
@@ -284,7 +294,7 @@ async fn a_tag_needs_the_agreement_of_the_trusted_peers() {
             "the image is for linux/s390x",
         ),
     ] {
-        let mut cluster = cluster(nodes);
+        let mut cluster = cluster_of(nodes);
         Arc::get_mut(&mut cluster).unwrap().untrusted = untrusted;
         let node = Node::new(None);
         let outcome = node.pull(APP, &cluster).await;
@@ -292,21 +302,29 @@ async fn a_tag_needs_the_agreement_of_the_trusted_peers() {
         assert!(outcome.contains(expected), "{expected}: {outcome}");
     }
 
-    let evil = cluster(&[(&evil, HONEST)]);
-    assert!(good.pull(APP, &evil).await.is_err(), "a tag was replaced");
+    // A peer cannot replace a tag that the pulling node already has.
+    let only_evil = cluster_of(&[(&evil, HONEST)]);
+    assert!(
+        good.pull(APP, &only_evil).await.is_err(),
+        "a tag was replaced"
+    );
     // With `PeerUse::Layers`, as for `imagePullPolicy: Always`, only the registry may resolve a
     // tag.
     let node = Node::new(None);
-    let pulled = node.store.pull_with(APP, &[], PeerUse::Layers(evil)).await;
+    let pulled = node
+        .store
+        .pull_with(APP, &[], PeerUse::Layers(only_evil))
+        .await;
     assert!(pulled.is_err(), "a tag was resolved without its registry");
 }
 
 #[tokio::test]
 async fn a_tag_from_a_peer_is_not_offered_to_other_nodes() {
-    let evil = Node::with_image(architecture(), &layer("evil")).await;
-    let good = Node::with_image(architecture(), &layer("hello")).await;
+    let evil = Node::with_image(architecture(), &layer_with("evil")).await;
+    let good = Node::with_image(architecture(), &layer_with("hello")).await;
+    // `deceived` gets the tag from `evil`. Its Node status must list only the digest.
     let deceived = Node::new(None);
-    let pulled = deceived.pull(APP, &cluster(&[(&evil, HONEST)])).await;
+    let pulled = deceived.pull(APP, &cluster_of(&[(&evil, HONEST)])).await;
     let names = pulled.unwrap().image.references;
     let by_digest = names.iter().find(|name| name.contains('@')).unwrap();
     let listed = deceived.store.list_for_status().unwrap();
@@ -317,14 +335,17 @@ async fn a_tag_from_a_peer_is_not_offered_to_other_nodes() {
         let pulled = node.pull(name, cluster).await;
         pulled.map_or_else(|error| error.message, |pulled| file_content(&pulled))
     };
-    let alone = cluster(&[(&deceived, HONEST)]);
+    // Other nodes can pull that image from `deceived` by digest, but not by tag.
+    let alone = cluster_of(&[(&deceived, HONEST)]);
     let error = outcome(APP, &alone).await;
     assert!(error.contains("none shares the image"), "{error}");
     assert_eq!(outcome(by_digest, &alone).await, "evil");
-    let both = cluster(&[(&deceived, HONEST), (&good, HONEST)]);
+    // The false tag does not count as a disagreement with `good`.
+    let both = cluster_of(&[(&deceived, HONEST), (&good, HONEST)]);
     assert_eq!(outcome(APP, &both).await, "hello");
 
-    let archive = deceived.write_archive(architecture(), &layer("hello"));
+    // Once an import has set the tag, `deceived` offers it.
+    let archive = deceived.write_archive(architecture(), &layer_with("hello"));
     deceived.store.import(&archive).await.unwrap();
     assert_eq!(outcome(APP, &alone).await, "hello");
 }
@@ -338,8 +359,9 @@ async fn the_registry_resolves_tags_and_sends_only_the_layers_that_peers_do_not(
     let source = Node::new(Some(&registry));
     source.store.pull(APP, &[]).await.unwrap();
     source.store.collect_leftovers().unwrap();
-    let evil = Node::with_image(architecture(), &layer("evil")).await;
+    let evil = Node::with_image(architecture(), &layer_with("evil")).await;
     let from_registry = BTreeSet::from([Origin::Registry(registry.host.clone())]);
+    // This registry resolves the tag with HEAD, but refuses every download.
     let rate_limited = Registry::start(content, |request, reply| {
         if request.0.starts_with("head") {
             return reply;
@@ -383,7 +405,7 @@ async fn the_registry_resolves_tags_and_sends_only_the_layers_that_peers_do_not(
         ),
     ] {
         let node = Node::new(registry);
-        let pulled = node.pull(name, &cluster(nodes)).await.unwrap();
+        let pulled = node.pull(name, &cluster_of(nodes)).await.unwrap();
         assert_eq!(
             (file_content(&pulled), pulled.origins),
             ("hello".into(), origins)
@@ -391,8 +413,13 @@ async fn the_registry_resolves_tags_and_sends_only_the_layers_that_peers_do_not(
         assert!(node.store.get(&by_digest).unwrap().is_some());
         assert_eq!(node.count_files("ingest"), 0);
     }
+    // The registry has named the digest, so a peer's other image under the tag is not accepted.
     let node = Node::new(Some(&rate_limited));
-    assert!(node.pull(APP, &cluster(&[(&evil, HONEST)])).await.is_err());
+    assert!(
+        node.pull(APP, &cluster_of(&[(&evil, HONEST)]))
+            .await
+            .is_err()
+    );
 }
 
 fn login(owner: &Owner) -> Vec<Credential> {
@@ -415,12 +442,13 @@ async fn a_private_layer_is_sent_only_to_a_node_that_has_logged_in_to_its_regist
         Reply::new(401, "www-authenticate: Basic realm=\"r\"\r\n", "")
     })
     .await;
-    let diff = digest_of(&layer("secret"));
+    let diff = digest_of(&layer_with("secret"));
     for owner in [Owner::Secret("uid".into()), Owner::Node] {
         let source = Node::new(Some(&registry));
         let image = source.store.pull(APP, &login(&owner)).await.unwrap();
-        let cluster = cluster(&[(&source, HONEST)]);
+        let cluster = cluster_of(&[(&source, HONEST)]);
         let node = Node::new(Some(&registry));
+        // Without a login, a node gets the image neither from the registry nor from the peer.
         for name in [APP, &format!("{REPOSITORY}@{manifest}")] {
             let error = node.pull(name, &cluster).await.unwrap_err().message;
             assert!(
@@ -428,6 +456,7 @@ async fn a_private_layer_is_sent_only_to_a_node_that_has_logged_in_to_its_regist
                 "{error}"
             );
         }
+        // The peer withholds the manifest and the configuration, which reveals the diff IDs.
         for digest in [manifest, &image.id] {
             let request = PeerRequest::Document {
                 repository: REPOSITORY.into(),
@@ -435,6 +464,7 @@ async fn a_private_layer_is_sent_only_to_a_node_that_has_logged_in_to_its_regist
             };
             assert!(source.store.respond("me", &request).unwrap().is_none());
         }
+        // A valid ticket is useless to another node, and for another repository.
         let own_ticket = || ticket("me", &diff);
         assert!(
             source
@@ -447,6 +477,7 @@ async fn a_private_layer_is_sent_only_to_a_node_that_has_logged_in_to_its_regist
                 .is_none()
         );
 
+        // With a login, the node reads the configuration from the registry, and so has a ticket.
         let usage = PeerUse::Images(cluster);
         let pulled = node.store.pull_with(APP, &login(&owner), usage).await;
         assert_eq!(pulled.unwrap().origins, from_peer("0"));
@@ -499,7 +530,7 @@ async fn every_layer_is_reproduced_byte_for_byte() {
 
 #[tokio::test]
 async fn a_layer_outlives_garbage_collection_while_it_is_sent() {
-    let layer = layer("hello");
+    let layer = layer_with("hello");
     let node = Node::with_image(architecture(), &layer).await;
     let upload = node.layer_response(&layer).unwrap();
     node.store.remove(APP).unwrap();
@@ -515,7 +546,7 @@ async fn a_layer_outlives_garbage_collection_while_it_is_sent() {
 
 #[tokio::test]
 async fn a_layer_that_is_damaged_on_disk_is_sent_only_once() {
-    let layer = layer("hello");
+    let layer = layer_with("hello");
     for content in ["jello", "hell"] {
         let node = Node::with_image(architecture(), &layer).await;
         let image = node.store.get(APP).unwrap().unwrap();
@@ -530,9 +561,10 @@ async fn a_layer_that_is_damaged_on_disk_is_sent_only_once() {
 
 #[tokio::test]
 async fn archives_of_a_directory_are_imported_again_when_sharing_starts() {
-    let layer = layer("hello");
+    let layer = layer_with("hello");
     let node = Node::new(None);
     node.write_archive(architecture(), &layer);
+    // Columns: whether sharing is on, the number of imports, and whether the layer can be sent.
     for (is_on, imports, can_send) in [
         (false, 1, false),
         (true, 1, true),

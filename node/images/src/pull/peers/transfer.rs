@@ -68,11 +68,13 @@ pub(super) async fn download_layer(
         let max = max_uncompressed(blob).min(limit);
         let path = path.clone();
         let diff_id = diff_id.to_owned();
-        let verify = move || {
+        let verify_with_permit = move || {
             let _permit = permit;
             verify(&path, &diff_id, max)
         };
-        outcome = spawn_blocking(verify).await.map_err(disk_error)?;
+        outcome = spawn_blocking(verify_with_permit)
+            .await
+            .map_err(disk_error)?;
     }
     if outcome.is_ok() {
         let blob = blob.digest.clone();
@@ -99,8 +101,10 @@ async fn receive(
     let mut received = 0;
     let mut next_target = swarm.limits.min_bytes;
     loop {
-        let next = timeout_at(deadline, body.next()).await;
-        let chunk = match next.unwrap_or(Some(Err(PeerError::TooSlow))) {
+        let Ok(next) = timeout_at(deadline, body.next()).await else {
+            return Ok(Err(PeerError::TooSlow));
+        };
+        let chunk = match next {
             Some(Ok(chunk)) => chunk,
             Some(Err(error)) => return Ok(Err(error)),
             None => return append(file, batch).await.map(Ok),

@@ -113,11 +113,14 @@ fn check_pattern(pattern: &str) -> Result<(), String> {
 impl Auth {
     /// Returns the login, with containerd's precedence among the fields.
     pub fn login(&self) -> Option<Login> {
-        let password = match (&*self.username, &*self.identity_token) {
-            ("", "") if self.auth.is_empty() && !self.password.is_empty() => &self.password,
-            ("", "") => return Login::decode(&self.auth),
-            ("", token) => token,
-            _ => &self.password,
+        let password = if !self.username.is_empty() {
+            &self.password
+        } else if !self.identity_token.is_empty() {
+            &self.identity_token
+        } else if self.auth.is_empty() && !self.password.is_empty() {
+            &self.password
+        } else {
+            return Login::decode(&self.auth);
         };
         Some(Login {
             username: self.username.clone(),
@@ -153,7 +156,7 @@ impl Address {
         };
         let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         if host.is_empty()
-            || plain_http.is_none() && reqwest::Url::parse(&format!("https://{host}")).is_err()
+            || (plain_http.is_none() && reqwest::Url::parse(&format!("https://{host}")).is_err())
         {
             return Err("must name a host, as in https://registry.example.com:5000".into());
         }

@@ -49,12 +49,14 @@ fn endpoints_in_order() {
     let table = [
         ("", "quay.io", "https://quay.io/v2"),
         ("", "docker.io", "https://registry-1.docker.io/v2"),
+        // A loopback registry without TLS settings is tried with both schemes.
         ("", "localhost:5000", "http://localhost:5000/v2 insecure, https://localhost:5000/v2 insecure"),
         ("", "[::1]", "https://[::1]/v2 insecure, http://[::1]/v2 insecure"),
         ("configs: {'localhost:5000': {tls: {ca_file: ca}}}", "localhost:5000", "https://localhost:5000/v2 ca"),
         ("mirrors: {a.io: {endpoint: [http://m/v2, 'n:5000', '127.0.0.1:5000']}}", "a.io", "http://m/v2 ns, https://n:5000/v2 ns, http://127.0.0.1:5000/v2 ns, https://127.0.0.1:5000/v2 ns, https://a.io/v2"),
         ("mirrors: {a.io: {endpoint: [http://a.io]}}", "a.io", "http://a.io/v2"),
         ("mirrors: {a.io: {endpoint: [https://m/v2/proxy/]}}", "a.io", "https://m/v2/proxy ns, https://a.io/v2"),
+        // A path without `/v2` is tried with and without it.
         ("mirrors: {a.io: {endpoint: [https://m/proxy]}}", "a.io", "https://m/proxy/v2 ns, https://m/proxy ns, https://a.io/v2"),
         ("mirrors: {a.io: {endpoint: ['https://a.io:443'], rewrite: {'^team/(.*)': new/$1}}}", "a.io", "https://a.io:443/v2/new/app, https://a.io/v2"),
         ("mirrors: {a.io: null}", "a.io", "https://a.io/v2"),
@@ -71,9 +73,10 @@ fn endpoints_in_order() {
         ("mirrors: {docker.io: {endpoint: [https://index.docker.io/v2]}}\nconfigs: {'https://index.docker.io/v2': {auth: {auth: dTpw}}}", "docker.io", "https://index.docker.io/v2 u:p"),
         ("mirrors: {a.io: {endpoint: [m]}}\nconfigs: {a.io: {auth: {auth: dTpw}}}", "a.io", "https://m/v2 ns, https://a.io/v2 u:p"),
     ];
+    let disable_default = false;
     for (file, registry, expected) in table {
         assert_eq!(
-            describe_endpoints(file, registry, false),
+            describe_endpoints(file, registry, disable_default),
             expected,
             "{file}"
         );
@@ -83,8 +86,15 @@ fn endpoints_in_order() {
 #[test]
 fn the_default_endpoint_is_disabled_only_for_a_registry_with_mirrors() {
     let file = "mirrors: {a.io: {endpoint: [m]}}";
-    assert_eq!(describe_endpoints(file, "a.io", true), "https://m/v2 ns");
-    assert_eq!(describe_endpoints(file, "b.io", true), "https://b.io/v2");
+    let disable_default = true;
+    assert_eq!(
+        describe_endpoints(file, "a.io", disable_default),
+        "https://m/v2 ns"
+    );
+    assert_eq!(
+        describe_endpoints(file, "b.io", disable_default),
+        "https://b.io/v2"
+    );
 }
 
 #[test]

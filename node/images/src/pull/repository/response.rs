@@ -19,6 +19,8 @@ use crate::pull::registries::TlsFiles;
 const MAX_BUFFER_TIME: Duration = Duration::from_millis(500);
 /// The timeout for reading the body of a manifest, a configuration or a token.
 const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How much of an error response is read, to find the registry's message.
+const MAX_ERROR_BYTES: usize = 4096;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RegistryError {
@@ -123,8 +125,10 @@ pub(super) async fn successful(response: Response) -> Result<Response, RegistryE
         return Ok(response);
     }
     let mut body = Vec::new();
-    let _ = Body { response, skip: 0 }.read(&mut body, 4096).await;
-    body.truncate(4096);
+    let _ = Body { response, skip: 0 }
+        .read(&mut body, MAX_ERROR_BYTES)
+        .await;
+    body.truncate(MAX_ERROR_BYTES);
     let problem: Problem = json::from_slice(&body).unwrap_or_default();
     let message = problem
         .errors
@@ -186,11 +190,12 @@ impl Body {
     /// some bytes have arrived. Returns false at the end of the body. After an error, `into` keeps
     /// what was read.
     pub async fn read(&mut self, into: &mut Vec<u8>, enough: usize) -> Result<bool, RegistryError> {
-        let before = into.len();
+        let initial_length = into.len();
         let deadline = tokio::time::Instant::now() + MAX_BUFFER_TIME;
         while into.len() < enough {
             let next = self.response.chunk();
-            let chunk = if into.len() == before {
+            let has_new_bytes = into.len() > initial_length;
+            let chunk = if !has_new_bytes {
                 next.await
             } else {
                 match tokio::time::timeout_at(deadline, next).await {

@@ -26,6 +26,11 @@ struct Granted {
     access_token: String,
 }
 
+/// A login without a username holds an OAuth2 refresh token as its password.
+fn is_refresh_token(login: &Login) -> bool {
+    login.username.is_empty()
+}
+
 impl Challenge {
     pub fn of(refusal: &Response) -> Option<Self> {
         let headers = refusal.headers().get_all(WWW_AUTHENTICATE).iter();
@@ -89,16 +94,17 @@ impl Challenge {
                 None => request,
             }
         };
-        // A login without a username holds an OAuth2 refresh token, which is tried by POST first.
+        // A refresh token is tried by POST first.
         let response = match login {
-            Some(login) if login.username.is_empty() => self.post(client, &scopes, login).await?,
+            Some(login) if is_refresh_token(login) => self.post(client, &scopes, login).await?,
             _ => caravel_http::send(get).await?,
         };
+        let is_refused = matches!(response.status().as_u16(), 400 | 401 | 404 | 405);
         let response = match login {
             // The service may support only one of GET and POST, so try the other method. If both
             // fail, the first response has the better error message.
-            Some(login) if matches!(response.status().as_u16(), 400 | 401 | 404 | 405) => {
-                let fallback = if login.username.is_empty() {
+            Some(login) if is_refused => {
+                let fallback = if is_refresh_token(login) {
                     caravel_http::send(get).await?
                 } else {
                     self.post(client, &scopes, login).await?
@@ -131,7 +137,7 @@ impl Challenge {
             ("service", self.service.as_deref().unwrap_or_default()),
             ("scope", &scope),
         ];
-        if login.username.is_empty() {
+        if is_refresh_token(login) {
             fields.extend([
                 ("grant_type", "refresh_token"),
                 ("refresh_token", &login.password),

@@ -133,14 +133,18 @@ impl Root {
                 Err(Errno::NAMETOOLONG) => return Err(Errno::NAMETOOLONG.into()),
                 // The path has a symlink or a missing directory, so walk it one name at a time.
                 Err(_) => {
-                    let top = Directory::new(PathBuf::new(), self.fd.try_clone()?)?;
-                    self.resolve(archive_path)?
-                        .iter()
-                        .try_fold(top, |parent, name| parent.child(name, &mut self.implied))?
+                    let mut reached = Directory::new(PathBuf::new(), self.fd.try_clone()?)?;
+                    let resolved = self.resolve(archive_path)?;
+                    for name in resolved.iter() {
+                        reached = reached.child(name, &mut self.implied)?;
+                    }
+                    reached
                 }
             };
         self.archive_path = Some(archive_path.to_owned());
-        Ok(self.current.insert(Rc::new(directory)).clone())
+        let directory = Rc::new(directory);
+        self.current = Some(Rc::clone(&directory));
+        Ok(directory)
     }
 
     /// Drops the cached resolution. Call it whenever an entry is removed or a symlink created.

@@ -1,9 +1,8 @@
 //! Tests that layers unpack to the same files as with containerd, and that nothing outside their
 //! root changes.
 //!
-//! A directory is *implied* if a layer has entries inside it, but no entry for the directory
-//! itself. Such a directory should inherit its mode from the lower layers. `implied::restore`
-//! builds an extra top layer that corrects these modes.
+//! In a layer, the whiteout `.wh.NAME` deletes `NAME` from the lower layers, and `.wh..wh..opq`
+//! makes its directory opaque, which hides that directory's content in the lower layers.
 
 use std::io::Read;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
@@ -27,10 +26,13 @@ enum Item {
     Hard(&'static str, &'static str),
     /// A device, with its type and its major and minor number.
     Dev(&'static str, EntryType, u32, u32),
-    /// An empty file with a pax record of this key.
+    /// An empty file with a pax record of this key, whose value is `PAX_VALUE`.
     Attribute(&'static str, &'static str),
 }
 use Item::*;
+
+/// The value has a newline, which is also the character that ends a pax record.
+const PAX_VALUE: &[u8] = b"a\nb";
 
 fn tar_of(items: &[Item]) -> Vec<u8> {
     let mut builder = Builder::new(Vec::new());
@@ -70,9 +72,7 @@ fn tar_of(items: &[Item]) -> Vec<u8> {
                 (name, None, "")
             }
             Attribute(name, key) => {
-                builder
-                    .append_pax_extensions([(*key, b"a\nb".as_slice())])
-                    .unwrap();
+                builder.append_pax_extensions([(*key, PAX_VALUE)]).unwrap();
                 header.set_entry_type(EntryType::Regular);
                 (name, None, "")
             }
@@ -91,6 +91,7 @@ fn tar_of(items: &[Item]) -> Vec<u8> {
     builder.into_inner().unwrap()
 }
 
+/// Unpacks a tar of `items` into the subdirectory `root` of a new temporary directory.
 fn unpacked(items: &[Item]) -> (tempfile::TempDir, Result<(), LayerError>) {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path().join("root");
@@ -169,7 +170,8 @@ fn whiteouts_become_overlayfs_whiteouts() {
     );
 }
 
-/// Every path below `root`, with `/` after a directory, `@` after a symlink, `-` after a whiteout and `%` after a device.
+/// Every path below `root`, with `/` after a directory, `@` after a symlink, `-` after a whiteout
+/// and `%` after a device.
 fn listing(root: &Path) -> String {
     let mut found = Vec::new();
     let mut pending = vec![root.to_owned()];
@@ -177,19 +179,17 @@ fn listing(root: &Path) -> String {
         for entry in std::fs::read_dir(directory).unwrap() {
             let entry = entry.unwrap();
             let kind = entry.file_type().unwrap();
-            let marks = [
-                (kind.is_dir(), "/"),
-                (kind.is_symlink(), "@"),
-                (
-                    kind.is_char_device() && entry.metadata().unwrap().rdev() == 0,
-                    "-",
-                ),
-                (kind.is_char_device(), "%"),
-            ];
-            let mark = marks
-                .iter()
-                .find(|(applies, _)| *applies)
-                .map_or("", |(_, mark)| mark);
+            let mark = if kind.is_dir() {
+                "/"
+            } else if kind.is_symlink() {
+                "@"
+            } else if kind.is_char_device() {
+                // In overlayfs, a whiteout is the character device 0:0.
+                let is_whiteout = entry.metadata().unwrap().rdev() == 0;
+                if is_whiteout { "-" } else { "%" }
+            } else {
+                ""
+            };
             found.push(format!(
                 "{}{mark}",
                 entry.path().strip_prefix(root).unwrap().display()
@@ -209,7 +209,9 @@ fn paths_stay_inside_the_root_and_unsafe_entries_are_omitted() {
         return;
     }
     let file = |name| File(name, "x", 0o644);
+    // Columns: the tar's entries, and the `listing` of the result.
     for (items, expected) in [
+        // `..` and symlinks stop at the root.
         (vec![file("../a")], "a"),
         (vec![file("a/../../b")], "b"),
         (vec![Sym("a", "/b"), file("a/c")], "a@ b/ b/c"),
@@ -218,8 +220,10 @@ fn paths_stay_inside_the_root_and_unsafe_entries_are_omitted() {
             vec![Sym("a/b", "c"), file("a/b/.wh.d")],
             "a/ a/b@ a/c/ a/c/d-",
         ),
+        // A hard link to a file outside the layer is skipped.
         (vec![Hard("a", "../../etc/passwd")], ""),
         (vec![Sym("a", "/etc"), Hard("b", "a/passwd")], "a@"),
+        // Only a harmless device, such as null (1:3), is created. Any other becomes a whiteout.
         (vec![Dev("a", EntryType::Char, 0, 0)], "a-"),
         (
             vec![Dev("a", EntryType::Char, 1, 3), Hard("b", "a")],
@@ -229,9 +233,12 @@ fn paths_stay_inside_the_root_and_unsafe_entries_are_omitted() {
             vec![Dev("a", EntryType::Block, 8, 0), Hard("b", "a")],
             "a- b-",
         ),
+        // A whiteout of `..` is ignored.
         (vec![file("a/.wh...")], "a/"),
+        // A file replaces a directory, but a hard link to itself does not remove a file.
         (vec![file("a/b"), file("a")], "a"),
         (vec![file("a"), Hard("a", "a")], "a"),
+        // After a symlink is replaced, its old target must not be used.
         (
             vec![Sym("a", "b"), file("a/c"), Sym("a", "d"), file("a/c")],
             "a@ b/ b/c d/ d/c",
@@ -244,6 +251,7 @@ fn paths_stay_inside_the_root_and_unsafe_entries_are_omitted() {
             expected,
             "{items:?}"
         );
+        // Nothing was created beside the root.
         assert_eq!(
             std::fs::read_dir(directory.path()).unwrap().count(),
             1,
@@ -255,12 +263,15 @@ fn paths_stay_inside_the_root_and_unsafe_entries_are_omitted() {
 #[test]
 fn what_containerd_cannot_unpack_is_an_error() {
     for items in [
+        // The symlinks form a loop.
         vec![Sym("a", "b"), Sym("b", "a"), File("a/x", "", 0o644)],
+        // The parent is not a directory.
         vec![File("a", "", 0o644), File("a/x", "", 0o644)],
         vec![Hard("a", "missing")],
     ] {
+        let (_directory, result) = unpacked(&items);
         assert!(
-            matches!(unpacked(&items).1, Err(LayerError::Create { .. })),
+            matches!(result, Err(LayerError::Create { .. })),
             "{items:?}"
         );
     }
@@ -280,7 +291,7 @@ fn xattrs_are_kept_unless_they_control_overlayfs() {
             directory.path().join("root/f"),
             &key["SCHILY.xattr.".len()..],
         );
-        assert_eq!(value.unwrap(), is_kept.then(|| b"a\nb".to_vec()), "{key}");
+        assert_eq!(value.unwrap(), is_kept.then(|| PAX_VALUE.to_vec()), "{key}");
     }
 }
 
@@ -310,6 +321,8 @@ fn no_layer_changes_anything_outside_its_root() {
         "b/..",
         "a/../victim",
     ];
+    // Unpack random tars that aim at two `victim` files above the root. Unpacking may fail, but
+    // must change neither those files nor their directories.
     for seed in 0..400 {
         let mut random = StdRng::seed_from_u64(seed);
         let mut item = || {
@@ -332,7 +345,7 @@ fn no_layer_changes_anything_outside_its_root() {
             std::fs::write(victim, "intact").unwrap();
             std::fs::set_permissions(victim, PermissionsExt::from_mode(0o600)).unwrap();
         }
-        let state = || {
+        let metadata_outside_root = || {
             let paths = victims
                 .iter()
                 .map(PathBuf::as_path)
@@ -348,16 +361,18 @@ fn no_layer_changes_anything_outside_its_root() {
                 )
             }))
         };
-        let before = state();
+        let before = metadata_outside_root();
         let _ = unpack(
             tar_of(&items).as_slice(),
             &outside.join("root"),
             Limits::default(),
         );
-        assert_eq!(state(), before, "seed {seed}: {items:?}");
+        assert_eq!(metadata_outside_root(), before, "seed {seed}: {items:?}");
     }
 }
 
+/// A directory is *implied* if a layer has entries inside it, but no entry for the directory
+/// itself. `implied::restore` builds an extra top layer that gives it the mode of the lower layers.
 #[test]
 fn implied_directories_take_the_mode_of_the_lower_layers() {
     if caravel_support::skip::without_root() {
@@ -367,12 +382,15 @@ fn implied_directories_take_the_mode_of_the_lower_layers() {
     // Each row has the upper layers, and the expected listing of the extra top layer. The lowest
     // layer has the directory `a`, with mode 0700.
     for (upper, expected) in [
+        // `a` is implied, or `link` is implied and resolves to `a`, so the mode is restored.
         (vec![vec![file("a/x")]], "a/"),
         (vec![vec![file("a/x")], vec![file("a/b/y")]], "a/"),
         (vec![vec![file("link/x")]], "link/"),
+        // The upper layer has its own entry for `a`, which sets the mode.
         (vec![vec![Dir("a"), file("a/x")]], ""),
         (vec![vec![Dir("a"), file("a/.wh.x")]], ""),
         (vec![vec![file("a/x"), Dir("a")]], ""),
+        // A whiteout hides the lowest `a`, so there is nothing to inherit.
         (vec![vec![file("a/x")], vec![file(".wh.a")]], ""),
         (vec![vec![file(".wh.a")], vec![file("a/x")]], ""),
     ] {
@@ -380,7 +398,8 @@ fn implied_directories_take_the_mode_of_the_lower_layers() {
         let directories: Vec<_> = [&lowest]
             .into_iter()
             .chain(&upper)
-            .map(|items| unpacked(items).0)
+            .map(|items| unpacked(items))
+            .map(|(directory, _result)| directory)
             .collect();
         let layers: Vec<_> = directories
             .iter()
@@ -388,11 +407,10 @@ fn implied_directories_take_the_mode_of_the_lower_layers() {
             .collect();
         std::fs::set_permissions(layers[0].join("a"), PermissionsExt::from_mode(0o700)).unwrap();
         let top = tempfile::tempdir().unwrap();
-        assert_eq!(
-            crate::unpack::implied::restore(&layers, top.path(), || Ok(())).unwrap(),
-            !expected.is_empty(),
-            "{upper:?}"
-        );
+        let never_cancel = || Ok(());
+        let is_top_needed =
+            crate::unpack::implied::restore(&layers, top.path(), never_cancel).unwrap();
+        assert_eq!(is_top_needed, !expected.is_empty(), "{upper:?}");
         assert_eq!(listing(top.path()), expected, "{upper:?}");
         if !expected.is_empty() {
             assert_eq!(
@@ -489,11 +507,12 @@ fn restoring_directories_is_bounded_and_can_be_cancelled() {
     unpack(tar.as_slice(), upper.path(), Limits::default()).unwrap();
     let layers = [lower.path().to_owned(), upper.path().to_owned()];
     let visited = std::cell::Cell::new(0);
-    let count = || {
+    // `restore` checks for cancellation once in each directory that it visits.
+    let count_visit = || {
         visited.set(visited.get() + 1);
         Ok(())
     };
-    crate::unpack::implied::restore(&layers, top.path(), count).unwrap();
+    crate::unpack::implied::restore(&layers, top.path(), count_visit).unwrap();
     // The roots of both layers, and 128 directories, which is the depth limit.
     assert_eq!(visited.get(), 130);
     crate::unpack::implied::restore(&layers, top.path(), || Err(io::Error::other("cancelled")))
