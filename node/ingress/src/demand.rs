@@ -53,8 +53,8 @@ pub fn demand(client: &kube::Client, node: &str) -> impl Stream<Item = Demand> +
                 .as_ref()
                 .is_some_and(|selector| !selector.is_empty());
             tokio::select! {
-                event = classes.next() => observed.class(event?),
-                event = ingresses.next() => observed.ingress(event?),
+                event = classes.next() => observed.record_class_event(event?),
+                event = ingresses.next() => observed.record_ingress_event(event?),
                 event = nodes.next(), if has_selector || observed.labels.is_some() => {
                     if let Event::Apply(node) | Event::InitApply(node) = event? {
                         observed.labels = Some(node.metadata.labels.unwrap_or_default());
@@ -79,7 +79,7 @@ fn events<K: Send + 'static>(
 }
 
 impl Observed {
-    fn class(&mut self, event: Event<IngressClass>) {
+    fn record_class_event(&mut self, event: Event<IngressClass>) {
         match event {
             Event::Init => self.selector = None,
             Event::Delete(class) if is_built_in(&class) => self.selector = None,
@@ -91,7 +91,7 @@ impl Observed {
         }
     }
 
-    fn ingress(&mut self, event: Event<Ingress>) {
+    fn record_ingress_event(&mut self, event: Event<Ingress>) {
         match event {
             Event::Init => self.ingresses.clear(),
             Event::Apply(ingress) | Event::InitApply(ingress) if is_ours(&ingress) => {

@@ -88,10 +88,17 @@ pub async fn run(config: Config, shutdown: impl Future<Output = bool>) -> anyhow
         certificates,
         config.run_dir.clone(),
     );
-    // The two `telemetry` futures report traffic and load to the node's daemon.
+    // The node's daemon reads the traffic counters and the load.
+    let report_load = || {
+        telemetry::reporter::serve(
+            config.run_dir.clone(),
+            server.loads(),
+            server.open_requests.clone(),
+        )
+    };
     tokio::select! {
         () = telemetry::traffic::serve(&config.run_dir, traffic_counters) => {}
-        () = spawn::long_lived(telemetry::reporter::serve(config.run_dir.clone(), server.loads(), server.open_requests.clone())) => {}
+        () = spawn::long_lived(report_load()) => {}
         () = spawn::long_lived(Box::pin(certificate_feed)) => {}
         () = spawn::long_lived(Box::pin(egress)) => {}
         () = spawn::long_lived(Box::pin(ingress_watch)) => {}

@@ -96,10 +96,15 @@ impl<'a> Target<'a> {
     /// Updates the list of pods that load balancing avoids. A success removes the pod from the
     /// list, and a failure that is the pod's fault adds it for some time.
     fn record_outcome(&self, pod: Peer<'_>, failure: Option<&Failure>) {
-        match (self.pods.failures, failure.map(Failure::avoid_for)) {
-            (Some(failures), None) => failures.remove(pod.address),
-            (Some(failures), Some(Some(time))) => failures.add(pod.address, time),
-            _ => {}
+        let Some(avoided) = self.pods.failures else {
+            return;
+        };
+        let Some(failure) = failure else {
+            avoided.remove(pod.address);
+            return;
+        };
+        if let Some(time) = failure.avoid_for() {
+            avoided.add(pod.address, time);
         }
     }
 }
@@ -137,6 +142,7 @@ impl Pool {
                 .ok_or(Failure::NoEndpoints)?;
             let pod = target.peer(index);
             let open = self.requests.begin(pod.address.ip());
+            // `admit` is called only if the attempt needs a new connection.
             let admit = || self.backends.admit(target.namespace);
             let can_repeat = request.as_ref().is_some_and(is_repeatable);
             let sent = {
@@ -157,6 +163,8 @@ impl Pool {
                         })
                     }
                 });
+                // Stop waiting for a pod whose node becomes unreachable, but only if the request
+                // can be repeated on another pod.
                 tokio::select! {
                     biased;
                     sent = attempt => sent,
@@ -176,6 +184,7 @@ impl Pool {
                         _open: open,
                     }));
                 }
+                // Give up if the request cannot be sent again, or must not be retried.
                 Err(failure)
                     if request.is_none()
                         || failure.is_final()

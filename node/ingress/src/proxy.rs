@@ -71,9 +71,9 @@ pub(crate) async fn handle(
         &client.request(&head, &authority, &host),
         client.port,
     )?;
-    let cors = route
+    let cors_headers = route
         .cors
-        .map(|(cors, _)| cors.headers(&head.method, &head.headers));
+        .map(|(policy, _)| policy.headers(&head.method, &head.headers));
     let logged = route
         .options
         .access_log
@@ -96,8 +96,8 @@ pub(crate) async fn handle(
 
     // 7. Edit and log the response, whether it came from the backend or from the proxy itself.
     let status = response.status();
-    if let Some(cors) = cors {
-        cors::apply(cors, response.headers_mut());
+    if let Some(cors_headers) = cors_headers {
+        cors::apply(cors_headers, response.headers_mut());
     }
     route.change_response(status, response.headers_mut());
     if let Some((method, uri)) = logged {
@@ -144,8 +144,11 @@ async fn serve(
         None => call.send(admission, head, body).await,
         Some(deadline) => {
             let sent = Box::pin(timeout_at(deadline, call.send(admission, head, body))).await;
-            sent.unwrap_or(Err(TIMED_OUT))
-                .map(|response| response.map(|body| body::until(body, deadline)))
+            match sent {
+                Ok(Ok(response)) => Ok(response.map(|body| body::until(body, deadline))),
+                Ok(Err(page)) => Err(page),
+                Err(_elapsed) => Err(TIMED_OUT),
+            }
         }
     };
     let mut response = sent.unwrap_or_else(|page| *LocalResponse::from(page));

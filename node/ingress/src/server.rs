@@ -1,6 +1,15 @@
 //! Accepts the Ingress proxy's client connections. It terminates TLS with a certificate that is
 //! chosen by SNI, and then serves HTTP/1.1 or HTTP/2. It limits slow clients and clients with many
 //! connections.
+//!
+//! The methods of `Server` call each other in this order:
+//!
+//! 1. `serve` runs until shutdown, and then waits for the open connections.
+//! 2. `serve_ports` runs one `serve_port` for each port that an Ingress or a Gateway needs.
+//! 3. `serve_port` opens the listener, and `accept` takes connections from it.
+//! 4. `admit` checks the client's limits, and moves the connection to a worker thread. If a load
+//!    balancer sends a PROXY protocol header, `admit_proxied` reads that header first.
+//! 5. `serve_connection` runs on the worker. It handles TLS, and then serves the requests.
 
 mod certificate;
 pub mod connection;
@@ -138,26 +147,30 @@ impl Server {
         let end = async {
             tokio::select! {
                 replaced = shutdown => stop.has_successor.store(replaced, Ordering::Relaxed),
-                () = self.unused() => tracing::info!("no Ingress or Gateway is left to serve"),
+                () = self.until_unused() => tracing::info!("no Ingress or Gateway is left to serve"),
             }
             stop.token.cancel();
         };
-        tokio::join!(end, self.ports(config, &stop));
+        tokio::join!(end, self.serve_ports(config, &stop));
         self.shared.drain();
         _ = timeout(DRAIN_TIMEOUT, self.open.wait()).await;
     }
 
     /// Keeps ports 80 and 443 and the Gateways' node ports open. Returns after `stop`, once all are
     /// closed.
-    async fn ports(self: &Arc<Self>, config: &Config, stop: &Stop) {
+    async fn serve_ports(self: &Arc<Self>, config: &Config, stop: &Stop) {
         let mut states = self.shared.current.subscribe();
-        let (mut serving, mut numbers) = (FuturesUnordered::new(), HashSet::new());
+        // `serving` has one future for each of `served_ports`, which yields its port's number when
+        // the port is closed.
+        let mut serving = FuturesUnordered::new();
+        let mut served_ports = HashSet::new();
         while !stop.token.is_cancelled() {
             if let Some(state) = &*states.borrow_and_update() {
                 for &number in [HTTP, HTTPS].iter().chain(state.gateways.ports.keys()) {
-                    if state.serves(number) && numbers.insert(number) {
+                    if state.serves(number) && !served_ports.contains(&number) {
+                        served_ports.insert(number);
                         serving.push(Box::pin(async move {
-                            self.port(number, config, stop).await;
+                            self.serve_port(number, config, stop).await;
                             number
                         }));
                     }
@@ -167,25 +180,27 @@ impl Server {
                 () = stop.token.cancelled() => {}
                 _ = states.changed() => {}
                 Some(number) = serving.next() => {
-                    numbers.remove(&number);
+                    served_ports.remove(&number);
                 }
             }
         }
-        serving.count().await;
+        // Wait until every port is closed.
+        while serving.next().await.is_some() {}
     }
 
     /// Serves a port until no Ingress or Gateway needs it, or until `stop`.
-    async fn port(self: &Arc<Self>, number: u16, config: &Config, stop: &Stop) {
-        let ended = || {
+    async fn serve_port(self: &Arc<Self>, number: u16, config: &Config, stop: &Stop) {
+        let unneeded_or_stopped = || {
             stop.token
                 .run_until_cancelled(self.until(|state| !state.serves(number)))
         };
+        // `ports::open` retries for as long as another program occupies the port.
         let port = tokio::select! {
             port = ports::open(number, config) => port,
-            _ = ended() => return,
+            _ = unneeded_or_stopped() => return,
         };
         let close = async {
-            ended().await;
+            unneeded_or_stopped().await;
             if stop.has_successor.load(Ordering::Relaxed) {
                 _ = timeout(HANDOVER_TIMEOUT, port.handed_over()).await;
             }
@@ -193,6 +208,7 @@ impl Server {
         self.accept(&port.listener, number, close).await;
     }
 
+    /// Waits until the routing state satisfies `holds`.
     async fn until(&self, holds: impl Fn(&State) -> bool) {
         let mut states = self.shared.current.subscribe();
         _ = states
@@ -202,7 +218,7 @@ impl Server {
 
     /// Completes once the proxy is not needed and has no connections. If an Ingress is created
     /// while connections remain, the proxy keeps running.
-    async fn unused(&self) {
+    async fn until_unused(&self) {
         loop {
             self.until(|state| !state.is_needed()).await;
             tokio::select! {
@@ -238,19 +254,19 @@ impl Server {
                 is_forwarded: false,
                 port,
             };
-            let expects_header = |state: &State| state.settings.proxy_protocol.contains(client.ip);
-            if self
-                .shared
-                .current
-                .borrow()
-                .as_deref()
-                .is_some_and(expects_header)
-            {
+            if self.sends_proxy_header(client.ip) {
                 self.admit_proxied(stream, client);
             } else {
                 self.admit(stream, client, port);
             }
         }
+    }
+
+    fn sends_proxy_header(&self, peer: IpAddr) -> bool {
+        let state = self.shared.current.borrow();
+        state
+            .as_deref()
+            .is_some_and(|state| state.settings.proxy_protocol.contains(peer))
     }
 
     /// Reads the PROXY protocol header, and then admits the connection. Until the client's address
@@ -259,7 +275,8 @@ impl Server {
         let Ok(account) = self.clients.admit(peer.ip) else {
             return;
         };
-        let (server, open) = (self.clone(), self.open.token());
+        let server = self.clone();
+        let counted_as_open = self.open.token();
         spawn::serving(account, async move {
             match timeout(tls::HANDSHAKE_TIMEOUT, proxy_protocol::read(&mut stream)).await {
                 Ok(Ok(announced)) => {
@@ -284,7 +301,7 @@ impl Server {
                 }
                 _ => {}
             }
-            drop(open);
+            drop(counted_as_open);
         });
     }
 
@@ -292,7 +309,7 @@ impl Server {
     /// and `client.port` is the port to which the client connected, possibly on a load balancer.
     ///
     /// A connection that exceeds the limits is closed at once, because no error can be sent before
-    /// the TLS handshake.
+    /// the TLS handshake. Returns `None` if the connection was closed.
     fn admit(self: &Arc<Self>, stream: TcpStream, client: Client, port: u16) -> Option<()> {
         // The account tracks the connection's memory, and can close the connection to free memory.
         let account = self.clients.admit(client.ip).ok()?;
@@ -308,17 +325,18 @@ impl Server {
         // The worker's runtime polls the socket from now on.
         let _runtime = worker.runtime.enter();
         let stream = TcpStream::from_std(stream.into_std().ok()?).ok()?;
-        spawn::serving(account, self.clone().connection(stream, connection));
+        spawn::serving(account, self.clone().serve_connection(stream, connection));
         Some(())
     }
 
-    async fn connection(
+    async fn serve_connection(
         self: Arc<Self>,
         stream: TcpStream,
         mut connection: Connection,
     ) -> Option<()> {
         let socket = Socket::new(stream, connection.account.clone());
         let is_tls = match connection.state()?.gateways.ports.get(&connection.port) {
+            // The port belongs to a Gateway, whose listeners decide whether it uses TLS.
             Some(frontend) => frontend.port.is_tls(),
             None => connection.port == HTTPS,
         };

@@ -1,8 +1,14 @@
 //! Watches Ingresses, their class, Gateways, Services and EndpointSlices, and publishes the
 //! resulting `State`, by which the Ingress proxy routes requests.
 //!
-//! `Changes` queues the changed Ingresses, and `Configs` queues the changed Gateways and routes. A
-//! `DaemonFile` is a file through which the node's daemon passes information to the proxy.
+//! `follow` is the loop. It works in two steps, so that a burst of changes is compiled only once:
+//!
+//! 1. When any input changes, the loop records the change and schedules a publication. `Changes`
+//!    queues the changed Ingresses, and `Configs` queues the changed Gateways and routes.
+//! 2. When that time comes, the loop compiles the queued changes, and publishes the new `State`.
+//!
+//! Two more inputs come from the node's daemon, each in a `DaemonFile`: the nodes that are
+//! unreachable, and the addresses that replace node IPs while pod traffic is encrypted.
 
 pub mod certificates;
 pub mod changes;
@@ -46,10 +52,14 @@ struct CompiledRoutes {
 impl CompiledRoutes {
     /// `class` is the built-in IngressClass. Without it, no Ingress is served.
     fn state(&self, class: Option<&IngressClass>, configs: &Configs) -> State {
+        let settings = class.map(|class| {
+            let (settings, _annotation_errors) = Settings::of(class);
+            settings
+        });
+        let serves_ingresses = class.is_some() && self.routes.table.ingresses().next().is_some();
         State {
-            settings: class.map(|class| Settings::of(class).0).unwrap_or_default(),
-            has_ingresses: class.is_some() && self.routes.table.ingresses().next().is_some()
-                || configs.shared_ports.is_in_use(),
+            settings: settings.unwrap_or_default(),
+            has_ingresses: serves_ingresses || configs.shared_ports.is_in_use(),
             shared_ports: configs.shared_ports.clone(),
             routes: self.routes.clone(),
             gateways: self.gateways.current.clone(),
@@ -83,6 +93,7 @@ pub(crate) async fn follow(
     // `due` is when the pending changes will be published. `earliest` enforces `MIN_INTERVAL`.
     let (mut due, mut earliest) = (None, Instant::now());
     loop {
+        // The Gateway API is watched only once it is in use.
         if classes.iter().any(gateways::are_in_use) {
             configs.start(&source.client);
         }
@@ -99,6 +110,7 @@ pub(crate) async fn follow(
             new = bridges.changed() => blocking(|| services.set_bridge_addresses(new)),
             new = unreachable.changed() => blocking(|| services.set_unreachable_nodes(new)),
             _ = certificates.changed() => {}
+            // This branch is step 2. All other branches are step 1.
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() && is_listed => {
                 due = None;
                 blocking(|| {
@@ -122,6 +134,7 @@ pub(crate) async fn follow(
                 continue;
             }
         }
+        // An input has changed, so schedule a publication.
         due = Some(earliest);
     }
 }
@@ -150,6 +163,8 @@ mod tests {
             .of(&target.counter)
             .arrival(tokio::time::Instant::now())
             .answered(http::StatusCode::OK);
+        // A relist changes the host of `kept` to `c`, and lacks `deleted`. The host `b` must stay
+        // routed until the relist is complete.
         let changed = Event::InitApply(ingress("kept", "c"));
         for event in [Event::Init, changed, Event::InitDone] {
             assert!(compiled.routes.route("b", "/").is_some());

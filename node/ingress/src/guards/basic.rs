@@ -117,9 +117,11 @@ fn credentials(headers: &HeaderMap) -> Option<(Vec<u8>, Vec<u8>)> {
         .to_str()
         .ok()?
         .split_once(' ')?;
-    let mut user = STANDARD.decode(encoded.trim()).ok()?;
-    let password = user.split_off(user.iter().position(|byte| *byte == b':')? + 1);
-    user.pop();
+    let mut decoded = STANDARD.decode(encoded.trim()).ok()?;
+    let colon = decoded.iter().position(|byte| *byte == b':')?;
+    let password = decoded.split_off(colon + 1);
+    decoded.truncate(colon);
+    let user = decoded;
     (scheme.eq_ignore_ascii_case("basic") && password.len() <= MAX_PASSWORD)
         .then_some((user, password))
 }

@@ -7,6 +7,10 @@
 //! by any egress policy in the Ingress's namespace, and by any ingress policy in the destination's
 //! namespace. To allow the request, one of the blocking policies in each namespace must list the
 //! URL's host in an annotation.
+//!
+//! For a Service, the caller needs only `permit`. For a host outside the cluster, it calls
+//! `permit`, then `resolve`, and then `permit_addresses`, because an outside address can still
+//! belong to a Service. `follow` fills the caches that these checks read.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::ErrorKind;
@@ -90,15 +94,15 @@ impl Egress {
             })
         });
         tokio::join!(
-            follow(
+            fill_cache(
                 events(Api::all(source.client.clone()).watcher(paged())),
                 &self.policies,
                 |policy| Some(Policy::of(policy))
             ),
-            follow(services, &self.exposed, |service: Service| Exposed::of(
+            fill_cache(services, &self.exposed, |service: Service| Exposed::of(
                 &service
             )),
-            follow(
+            fill_cache(
                 events(Api::all(source.client).watcher(paged())),
                 &self.service_ranges,
                 ranges
@@ -125,27 +129,18 @@ impl Egress {
         if to == Some(from) {
             return Ok(());
         }
-        self.listed(&self.policies).await;
-        let policies = self.policies.borrow();
-        let passes = |namespace: &str, limits: fn(&Policy) -> bool| {
-            let later = policies
-                .iter()
-                .flat_map(|all| all.range(ObjectName::new(namespace, "")..));
-            let own = later.take_while(|(name, _)| name.namespace == namespace);
-            let mut limiting = own
-                .map(|(_, policy)| policy)
-                .filter(|policy| limits(policy))
-                .peekable();
-            limiting.peek().is_none()
-                || limiting.any(|policy| {
-                    policy
-                        .auth_hosts
-                        .split(',')
-                        .any(|listed| listed.trim() == host)
-                })
-        };
-        let enters = to.is_none_or(|to| passes(to, |policy| policy.limits_ingress));
-        if enters && passes(from, |policy| policy.limits_egress) {
+        self.until_listed(&self.policies).await;
+        let cache = self.policies.borrow();
+        let no_policies = BTreeMap::new();
+        let policies = cache.as_ref().unwrap_or(&no_policies);
+        let may_enter = to.is_none_or(|to| {
+            allows_host(
+                in_namespace(policies, to).filter(|policy| policy.limits_ingress),
+                host,
+            )
+        });
+        let egress_policies = in_namespace(policies, from).filter(|policy| policy.limits_egress);
+        if may_enter && allows_host(egress_policies, host) {
             Ok(())
         } else {
             Err(BLOCKED_BY_POLICY)
@@ -160,7 +155,7 @@ impl Egress {
         addresses: &[SocketAddr],
         host: &str,
     ) -> Result<(), &'static str> {
-        self.listed(&self.exposed).await;
+        self.until_listed(&self.exposed).await;
         let namespaces: BTreeSet<_> = (self.exposed.borrow().iter().flatten())
             .filter(|(_, service)| addresses.iter().any(|address| service.has(*address)))
             .map(|(name, _)| name.namespace.clone())
@@ -181,24 +176,22 @@ impl Egress {
     ) -> Result<Vec<SocketAddr>, &'static str> {
         let mut dns_cache = dns_cache.clone().lock_owned().await;
         let name = format!("{host}:{port}");
-        let known = dns_cache
-            .get(&name)
-            .filter(|(_, expires)| Instant::now() < *expires);
-        let mut all = if let Some((all, _)) = known {
-            let all = all.clone();
-            drop(dns_cache);
-            all
-        } else {
-            caravel_host::spawn_blocking(move || look_up(&mut dns_cache, name)).await
+        let mut ips = match dns_cache.get(&name) {
+            Some((cached, expires)) if Instant::now() < *expires => {
+                let ips = cached.clone();
+                drop(dns_cache);
+                ips
+            }
+            _ => caravel_host::spawn_blocking(move || look_up(&mut dns_cache, name)).await,
         };
-        self.listed(&self.service_ranges).await;
-        all.retain(|ip| !self.is_in_cluster(*ip));
-        if all.is_empty() {
+        self.until_listed(&self.service_ranges).await;
+        ips.retain(|ip| !self.is_in_cluster(*ip));
+        if ips.is_empty() {
             return Err(
                 "the host of auth-url has no address, or only those of this node, of pods or of Services; name a Service as NAME.NAMESPACE.svc\n",
             );
         }
-        Ok(all
+        Ok(ips
             .into_iter()
             .map(|ip| SocketAddr::new(ip, port))
             .collect())
@@ -216,15 +209,36 @@ impl Egress {
     }
 
     /// Starts the watches if necessary, and waits until this cache is filled.
-    async fn listed<T>(&self, listed: &WatchCache<T>) {
-        if listed.borrow().is_none() {
+    async fn until_listed<T>(&self, cache: &WatchCache<T>) {
+        if cache.borrow().is_none() {
             self.is_needed.notify_one();
-            _ = listed.subscribe().wait_for(Option::is_some).await;
+            _ = cache.subscribe().wait_for(Option::is_some).await;
         }
     }
 }
 
+fn in_namespace<'a>(
+    policies: &'a BTreeMap<ObjectName, Policy>,
+    namespace: &'a str,
+) -> impl Iterator<Item = &'a Policy> {
+    // The map is sorted by namespace, so a namespace's policies are one range.
+    policies
+        .range(ObjectName::new(namespace, "")..)
+        .take_while(move |(name, _)| name.namespace == namespace)
+        .map(|(_, policy)| policy)
+}
+
+/// Whether there is no blocking policy, or one of them lists `host`.
+fn allows_host<'a>(blocking: impl Iterator<Item = &'a Policy>, host: &str) -> bool {
+    let mut blocking = blocking.peekable();
+    blocking.peek().is_none() || blocking.any(|policy| policy.lists(host))
+}
+
 impl Policy {
+    fn lists(&self, host: &str) -> bool {
+        self.auth_hosts.split(',').any(|item| item.trim() == host)
+    }
+
     fn of(policy: NetworkPolicy) -> Self {
         let types = policy
             .spec
@@ -244,10 +258,11 @@ impl Policy {
     }
 }
 
-/// Keeps `listed` current with what `reduce` returns for each object.
-async fn follow<K: k8s_openapi::Metadata<Ty = ObjectMeta> + Send + 'static, T>(
+/// Keeps `cache` current with what `reduce` returns for each object. An object for which
+/// it returns `None` is left out.
+async fn fill_cache<K: k8s_openapi::Metadata<Ty = ObjectMeta> + Send + 'static, T>(
     mut events: impl Stream<Item = Event<K>> + Unpin,
-    listed: &WatchCache<T>,
+    cache: &WatchCache<T>,
     reduce: impl Fn(K) -> Option<T>,
 ) {
     let name =
@@ -256,12 +271,13 @@ async fn follow<K: k8s_openapi::Metadata<Ty = ObjectMeta> + Send + 'static, T>(
         (name, Some(reduced)) => _ = all.insert(name, reduced),
         (name, None) => _ = all.remove(&name),
     };
+    // A list is collected in `next`, and replaces the cache only when it is complete.
     let mut next = BTreeMap::new();
     while let Some(event) = caravel_host::offload(events.next()).await {
-        listed.send_modify(|listed| match (event, listed) {
+        cache.send_modify(|contents| match (event, contents) {
             (Event::Init, _) => next.clear(),
             (Event::InitApply(object), _) => set(&mut next, object),
-            (Event::InitDone, listed) => *listed = Some(std::mem::take(&mut next)),
+            (Event::InitDone, contents) => *contents = Some(std::mem::take(&mut next)),
             (Event::Apply(object), Some(all)) => set(all, object),
             (Event::Delete(object), Some(all)) => _ = all.remove(&name(&object)),
             (_, None) => {}
@@ -278,17 +294,17 @@ fn look_up(dns_cache: &mut DnsCache, name: String) -> Vec<IpAddr> {
     let allowed = found
         .take(MAX_ADDRESSES)
         .filter(|address| is_routable(address.ip()) && is_remote_or_web_port(*address));
-    let all = Vec::from_iter(allowed.map(|address| address.ip()));
+    let ips = Vec::from_iter(allowed.map(|address| address.ip()));
     if dns_cache.len() >= MAX_NAMES {
         dns_cache.clear();
     }
-    let keep = if all.is_empty() {
+    let ttl = if ips.is_empty() {
         FAILURE_TTL
     } else {
         SUCCESS_TTL
     };
-    dns_cache.insert(name, (all.clone(), Instant::now() + keep));
-    all
+    dns_cache.insert(name, (ips.clone(), Instant::now() + ttl));
+    ips
 }
 
 /// Whether the address is on another machine, or is port 80 or 443 of this one. Other local ports
@@ -299,6 +315,8 @@ fn is_remote_or_web_port(address: SocketAddr) -> bool {
     } else {
         "[::]:0"
     };
+    // Connecting a UDP socket makes the kernel pick a source address. For a local destination, that
+    // is normally the destination itself.
     let source = UdpSocket::bind(any)
         .and_then(|socket| socket.connect(address).and_then(|()| socket.local_addr()));
     source.is_ok_and(|source| {
@@ -379,11 +397,14 @@ mod tests {
         // Columns: the Ingress's namespace, the resolved address, the URL's host, and whether the
         // request is allowed.
         for (from, address, host, expected) in [
+            // The load balancer address, the external IP and the node port of `closed`.
             ("a", "192.0.2.1:80", "h", false),
             ("a", "192.0.2.10:80", "h", false),
             ("a", "192.0.2.9:30001", "h", false),
+            // The policy lists the host, or the request stays in its namespace.
             ("a", "192.0.2.1:80", "listed", true),
             ("closed", "192.0.2.1:80", "h", true),
+            // A UDP port, a namespace without policies, the proxy itself, and no Service at all.
             ("a", "192.0.2.1:53", "h", true),
             ("a", "192.0.2.2:80", "h", true),
             ("a", "192.0.2.3:80", "h", true),

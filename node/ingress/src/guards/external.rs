@@ -2,8 +2,7 @@
 //! gets the request's headers, and responds with 2xx, 401 or 403.
 //!
 //! Connections to that service count against the memory limit of the Ingress's namespace, as
-//! connections to backends do. An Ingress rule is *unguarded* if it admits the client without
-//! authentication.
+//! connections to backends do.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -56,6 +55,13 @@ pub(crate) struct Call<'a> {
 enum Location {
     Service(Arc<Upstream>),
     Outside(Vec<SocketAddr>),
+}
+
+/// Where the host of the authentication request comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum HostSource {
+    ClientRequest,
+    AuthUrl,
 }
 
 impl Call<'_> {
@@ -112,29 +118,31 @@ impl Call<'_> {
                 "the authentication service cannot be reached\n",
             )
         })?;
-        let (head, body) = response.into_parts();
+        let (response_head, response_body) = response.into_parts();
         _ = timeout(
             DRAIN_TIMEOUT,
-            Limited::new(body, MAX_BUFFER_BYTES).collect(),
+            Limited::new(response_body, MAX_BUFFER_BYTES).collect(),
         )
         .await;
-        Ok((head.status, head.headers))
+        Ok((response_head.status, response_head.headers))
     }
 
-    /// Resolves `auth-url` to a Service, or else to an Ingress rule of the same namespace, or else
-    /// to a host outside the cluster. `egress.permit` fails if the Ingress's namespace may not send
-    /// requests to that destination.
+    /// Finds the destination of `auth-url`, and the TLS settings for it. `egress.permit` fails if
+    /// the Ingress's namespace may not send requests to that destination.
     async fn locate(
         &self,
         head: &mut Parts,
     ) -> Result<(Location, Option<BackendTls>), &'static str> {
         let (url, ingress) = (&self.external.url, self.ingress);
         let egress = &self.connection.shared.egress;
-        // A URL without an authority uses `$host`, the host of the client's request.
+        // 1. `https://$host/auth` has no authority, and means the host of the client's request. The
+        // client chooses that host, so it is looked up only among the Ingress rules, never in DNS.
         let Some(host) = url.authority.as_ref().map(Authority::host) else {
-            let own = self.rule_in_namespace(self.request.host, head, true);
-            return own.ok_or("no unguarded rule of this namespace serves the path of auth-url\n");
+            let found = self.rule_in_namespace(self.request.host, head, HostSource::ClientRequest);
+            return found
+                .ok_or("no unguarded rule of this namespace serves the path of auth-url\n");
         };
+        // 2. `http://NAME.NAMESPACE.svc/auth` names a Service of this cluster.
         let service = url
             .service
             .as_ref()
@@ -143,18 +151,22 @@ impl Call<'_> {
             egress
                 .permit(&ingress.namespace, Some(&service.namespace), host)
                 .await?;
-            let slot = self.routes.tenants.auth_service(ingress);
-            let upstream = slot.map(|slot| slot.read().clone()).unwrap_or_default();
+            let auth_service = self.routes.tenants.auth_service(ingress);
+            let upstream = auth_service
+                .map(|upstream| upstream.read().clone())
+                .unwrap_or_default();
             return Ok((
                 Location::Service(upstream),
                 url.is_tls.then(BackendTls::unverified),
             ));
         }
+        // 3. An Ingress of the same namespace serves the host, so use its backend directly.
         if matches!(url.port(), 80 | 443)
-            && let Some(own) = self.rule_in_namespace(host, head, false)
+            && let Some(found) = self.rule_in_namespace(host, head, HostSource::AuthUrl)
         {
-            return Ok(own);
+            return Ok(found);
         }
+        // 4. Any other host is outside the cluster, and is resolved in DNS.
         egress.permit(&ingress.namespace, None, host).await?;
         let tenant = self
             .routes
@@ -165,18 +177,20 @@ impl Call<'_> {
         egress
             .permit_addresses(&ingress.namespace, &addresses, host)
             .await?;
-        Ok((Location::Outside(addresses), verified(url, host)))
+        Ok((Location::Outside(addresses), verifying_tls(url, host)))
     }
 
-    /// Finds an unguarded rule of the Ingress's namespace that serves the URL. Rules of other
-    /// namespaces are never used, because any tenant could name an identity provider's host in an
-    /// Ingress and receive the credentials. If `is_clients_host` is set, `host` comes from the
-    /// client's request, and a rule without a host is accepted too.
+    /// Finds a rule of the Ingress's namespace that serves the URL, and applies its rewrite to
+    /// `head`. The rule must be *unguarded*, which means that it admits the client without
+    /// authentication.
+    ///
+    /// Rules of other namespaces are never used, because any tenant could name an identity
+    /// provider's host in an Ingress and receive the credentials.
     fn rule_in_namespace(
         &self,
         host: &str,
         head: &mut Parts,
-        is_clients_host: bool,
+        host_source: HostSource,
     ) -> Option<(Location, Option<BackendTls>)> {
         let route = self
             .routes
@@ -187,7 +201,9 @@ impl Call<'_> {
             && options.admits(self.request.client)
             && !options.authenticates();
         let is_same_namespace = route.backend.ingress.namespace == self.ingress.namespace;
-        if !is_unguarded || !is_same_namespace || !is_clients_host && !route.has_host() {
+        // A rule without a host matches any host, so it must not capture an outside URL.
+        let may_serve_host = host_source == HostSource::ClientRequest || route.has_host();
+        if !(is_unguarded && is_same_namespace && may_serve_host) {
             return None;
         }
         let request = Variables {
@@ -210,7 +226,8 @@ impl Call<'_> {
     }
 }
 
-/// Turns `head` into the authentication request, with the headers that ingress-nginx sets.
+/// Turns `head` into the authentication request, with the headers that ingress-nginx sets. Returns
+/// `None` if the target or a header would be invalid, or the headers too large.
 fn prepare(external: &External, request: &Variables<'_>, head: &mut Parts) -> Option<()> {
     head.method = external.method.clone();
     head.uri = Uri::try_from(external.url.target.expand(request, &[])?).ok()?;
@@ -268,7 +285,7 @@ fn prepare(external: &External, request: &Variables<'_>, head: &mut Parts) -> Op
 }
 
 /// For an HTTPS URL, returns TLS settings that verify `host` against the node's CAs.
-fn verified(url: &AuthUrl, host: &str) -> Option<BackendTls> {
+fn verifying_tls(url: &AuthUrl, host: &str) -> Option<BackendTls> {
     let hostname = host.trim_matches(['[', ']']).to_owned();
     let policy = config::BackendTls {
         hostname,

@@ -8,6 +8,8 @@ use sha_crypt::{Params, sha256_crypt, sha512_crypt};
 use sha1::Sha1;
 use subtle::ConstantTimeEq as _;
 
+const SHA1_BYTES: usize = 20;
+
 pub(super) fn verify(hash: &str, password: &[u8]) -> bool {
     let is_same = |one: &[u8], other: &[u8]| bool::from(one.ct_eq(other));
     match Hash::parse(hash) {
@@ -20,14 +22,16 @@ pub(super) fn verify(hash: &str, password: &[u8]) -> bool {
         }
         Ok(Hash::Sha1(encoded)) => {
             let decoded = STANDARD.decode(encoded).unwrap_or_default();
-            decoded.split_at_checked(20).is_some_and(|(digest, salt)| {
-                is_same(
-                    digest,
-                    &Sha1::new_with_prefix(password)
-                        .chain_update(salt)
-                        .finalize(),
-                )
-            })
+            decoded
+                .split_at_checked(SHA1_BYTES)
+                .is_some_and(|(digest, salt)| {
+                    is_same(
+                        digest,
+                        &Sha1::new_with_prefix(password)
+                            .chain_update(salt)
+                            .finalize(),
+                    )
+                })
         }
         Ok(Hash::Md5Crypt {
             prefix,
@@ -104,13 +108,13 @@ fn md5_crypt(password: &[u8], prefix: &str, salt: &[u8]) -> Vec<u8> {
 /// the digest.
 fn encode<'a>(digest: &[u8], groups: impl IntoIterator<Item = &'a [usize]>) -> Vec<u8> {
     const DIGITS: &[u8; 64] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
-    let encode = |group: &[usize]| {
+    let encode_group = |group: &[usize]| {
         let bits = group
             .iter()
             .fold(0, |bits, index| bits << 8 | usize::from(digest[*index]));
         (0..=group.len()).map(move |digit| DIGITS[bits >> (6 * digit) & 63])
     };
-    groups.into_iter().flat_map(encode).collect()
+    groups.into_iter().flat_map(encode_group).collect()
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ pub(crate) struct Backlog {
     /// The most bytes that can be buffered for one body.
     capacity: usize,
     /// The charge that the unwritten frames own, if there are any.
-    charge: Weak<Charge>,
+    shared_charge: Weak<Charge>,
     /// A charge that is held until the body is first read.
     unread: Option<Arc<Charge>>,
 }
@@ -53,7 +53,7 @@ impl Backlog {
             client: client.clone(),
             source: source.clone(),
             capacity,
-            charge: Weak::new(),
+            shared_charge: Weak::new(),
             unread: None,
         }
     }
@@ -76,12 +76,13 @@ impl Backlog {
     pub fn attach(&mut self, data: Bytes, rest: Option<u64>) -> Result<Bytes, Full> {
         // This frame was parsed from the source's read buffer, which now counts as empty.
         self.source.note_parsed();
-        let charge = self.charge(rest.map(|rest| rest.saturating_add(data.len() as u64)))?;
+        let unwritten_length = rest.map(|rest| rest.saturating_add(data.len() as u64));
+        let charge = self.charge(unwritten_length)?;
         Ok(Bytes::from_owner(Charged(data, charge)))
     }
 
     fn charge(&mut self, length: Option<u64>) -> Result<Arc<Charge>, Full> {
-        if let Some(charge) = self.charge.upgrade() {
+        if let Some(charge) = self.shared_charge.upgrade() {
             return Ok(charge);
         }
         // Even a short frame keeps its whole read buffer alive, so charge at least the initial size
@@ -90,7 +91,7 @@ impl Backlog {
             .unwrap_or(u64::MAX)
             .clamp(INITIAL_BUFFER_BYTES as u64, self.capacity as u64);
         let charge = Arc::new(self.client.charge(bytes as usize)?);
-        self.charge = Arc::downgrade(&charge);
+        self.shared_charge = Arc::downgrade(&charge);
         Ok(charge)
     }
 }

@@ -1,5 +1,10 @@
 //! The per-client rate and connection limits of one namespace's Ingresses. The algorithm is nginx's
 //! leaky bucket with `nodelay`.
+//!
+//! A bucket is stored as the time at which it will be empty. Each request moves that time forward,
+//! and a request is refused while that time is too far ahead. For example, at 5 requests per second
+//! with a `burst_multiplier` of 2, each request adds 0.2 s, and the time may be 2 s ahead. So 11
+//! requests pass at once, and then 5 in each second.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -39,6 +44,8 @@ pub(crate) struct Open(Arc<Limiter>, u64);
 pub(crate) struct Exceeded;
 
 impl Limiter {
+    /// Counts a request against the limits of `ingress`. If there is a connection limit, returns a
+    /// guard that the caller must keep while the request is open.
     pub fn admit(
         self: &Arc<Self>,
         ingress: &str,
@@ -76,13 +83,15 @@ impl State {
         }
         let older = || self.older.get(&key).copied().unwrap_or([now; 2]);
         let stored = self.recent.entry(key).or_insert_with(older);
+        // Work on a copy, so that a request that one bucket refuses does not fill the other.
         let mut buckets = *stored;
         let rates = [(limits.per_second, 1), (limits.per_minute, 60)];
         for (empty_at, (rate, seconds)) in buckets.iter_mut().zip(rates) {
-            let period = Duration::from_secs(seconds);
-            let Some(interval) = period.checked_div(rate) else {
+            if rate == 0 {
                 continue;
-            };
+            }
+            let period = Duration::from_secs(seconds);
+            let interval = period / rate;
             if empty_at.saturating_duration_since(now) > period * limits.burst_multiplier {
                 return Err(Exceeded);
             }
@@ -95,10 +104,13 @@ impl State {
 
 impl Drop for Open {
     fn drop(&mut self) {
-        let open = &mut self.0.state.lock().open;
-        match open.get_mut(&self.1) {
+        let Self(limiter, key) = &*self;
+        let open = &mut limiter.state.lock().open;
+        match open.get_mut(key) {
             Some(count) if *count > 1 => *count -= 1,
-            _ => _ = open.remove(&self.1),
+            _ => {
+                open.remove(key);
+            }
         }
     }
 }

@@ -1,11 +1,8 @@
 //! Fair sharing of the Ingress proxy's connections and memory (`docs/project/pools.md`).
 //!
-//! - A *pool* is a fixed amount of one resource. There are three: client connections, memory for
-//!   clients, and memory for backends.
-//! - A *holder* is a client address or a namespace. When a pool is full, its largest holder is
-//!   refused or disconnected.
-//! - An *account* is one connection's part of the pools.
-//! - A *charge* is a number of bytes in an account. Dropping the charge returns the bytes.
+//! There are three pools of a fixed size: client connections, memory for clients, and memory for
+//! backends. Each connection has an [`Account`] with its part of them. When a pool is full, the
+//! [`Holder`] (a client address or a namespace) that uses the most is refused or disconnected.
 //!
 //! ```text
 //! 192.0.2.1 leaves responses unread, and fills the pool of client memory.
@@ -70,7 +67,7 @@ pub(crate) enum Holder {
 /// The two pools for connections from clients.
 pub(crate) struct ClientLimits {
     connections: Pool<Holder>,
-    bytes: Arc<Memory>,
+    memory: Arc<Memory>,
 }
 
 /// A pool of bytes. Optimizations that cost memory, such as idle connections and wide HTTP/2
@@ -87,7 +84,13 @@ struct Memory {
 #[derive(Clone)]
 pub(crate) struct BackendLimits(Arc<Memory>);
 
-/// One connection's part of the pools.
+/// One connection's part of the pools. The bytes that it has taken are the sum of three things:
+///
+/// - its [`Charge`]s, which callers take before they use memory;
+/// - an estimate of its I/O buffers, which the `note_*` methods and `set_blocked` keep current;
+/// - its *reserve*: bytes of dropped charges that it keeps for its next charges.
+///
+/// A connection to a pod also holds a fixed [`BACKEND_COST`].
 pub(crate) struct Account {
     /// Cancelled when the connection must close, which stops every task that serves it.
     pub close_token: CancellationToken,
@@ -95,10 +98,10 @@ pub(crate) struct Account {
     pub stall_limit: StallLimit,
     memory: Arc<Memory>,
     holder: Holder,
-    bytes: Permit<Holder>,
+    memory_permit: Permit<Holder>,
     /// The permit from the pool of client connections. Only a client's connection has one, and only
-    /// such a connection keeps a [`MAX_RESERVE_BYTES`].
-    slot: Option<Permit<Holder>>,
+    /// such a connection keeps a reserve.
+    connection_permit: Option<Permit<Holder>>,
     buffers: Mutex<Buffers>,
 }
 
@@ -114,11 +117,11 @@ struct Buffers {
     /// Whether writes are blocked because the peer does not read.
     is_blocked: bool,
     /// The total size of the heads sent over HTTP/2, which flow control does not limit.
-    all_heads: usize,
+    http2_head_bytes: usize,
     /// The largest head sent. The buffer in which heads are encoded never shrinks either.
     largest_head: usize,
-    /// The bytes that are currently charged for these buffers.
-    charged: usize,
+    /// The bytes that are currently taken from the pool for these buffers.
+    taken: usize,
     /// Bytes that are taken from the pool, but not in use.
     reserve: usize,
 }
@@ -136,21 +139,23 @@ impl ClientLimits {
     pub fn new(connections: usize, bytes: usize) -> Self {
         Self {
             connections: Pool::new(connections),
-            bytes: Memory::new(bytes),
+            memory: Memory::new(bytes),
         }
     }
 
     pub fn admit(&self, address: IpAddr) -> Result<Arc<Account>, Full> {
         // One IPv6 host may use a whole /64.
+        const SLASH_64_MASK: u128 = u128::MAX << 64;
         let holder = Holder::Address(match address {
-            IpAddr::V6(address) => IpAddr::V6((address.to_bits() >> 64 << 64).into()),
+            IpAddr::V6(address) => IpAddr::V6((address.to_bits() & SLASH_64_MASK).into()),
             IpAddr::V4(_) => address,
         });
         let close_token = CancellationToken::new();
-        let slot = self
-            .connections
-            .take_cancelling(holder.clone(), 1, close_token.clone())?;
-        self.bytes.account(holder, 0, close_token, Some(slot))
+        let connection_permit =
+            self.connections
+                .take_cancelling(holder.clone(), 1, close_token.clone())?;
+        self.memory
+            .open_account(holder, 0, close_token, Some(connection_permit))
     }
 }
 
@@ -166,7 +171,7 @@ impl BackendLimits {
     }
 
     pub fn admit(&self, namespace: &str) -> Result<Arc<Account>, Full> {
-        self.0.account(
+        self.0.open_account(
             Holder::Namespace(namespace.into()),
             BACKEND_COST,
             CancellationToken::new(),
@@ -184,24 +189,24 @@ impl Memory {
         })
     }
 
-    fn account(
+    fn open_account(
         self: &Arc<Self>,
         holder: Holder,
-        bytes: usize,
+        initial_bytes: usize,
         close_token: CancellationToken,
-        slot: Option<Permit<Holder>>,
+        connection_permit: Option<Permit<Holder>>,
     ) -> Result<Arc<Account>, Full> {
-        let bytes = self
-            .pool
-            .take_cancelling(holder.clone(), bytes, close_token.clone())?;
+        let memory_permit =
+            self.pool
+                .take_cancelling(holder.clone(), initial_bytes, close_token.clone())?;
         self.update_has_spare();
         Ok(Arc::new(Account {
             close_token,
             stall_limit: StallLimit::default(),
             memory: self.clone(),
             holder,
-            bytes,
-            slot,
+            memory_permit,
+            connection_permit,
             buffers: Mutex::default(),
         }))
     }
@@ -216,7 +221,7 @@ impl Account {
     /// balancer. That proxy's address cannot be the holder, because it stands for the clients of
     /// all tenants. If the pool revokes the new account to make room, this connection closes.
     pub fn for_namespace(&self, namespace: &str) -> Result<Arc<Self>, Full> {
-        self.memory.account(
+        self.memory.open_account(
             Holder::Namespace(namespace.into()),
             0,
             self.close_token.clone(),
@@ -224,6 +229,7 @@ impl Account {
         )
     }
 
+    /// Takes `bytes` from the reserve, and from the pool if the reserve is too small.
     pub fn charge(self: &Arc<Self>, bytes: usize) -> Result<Charge, Full> {
         let mut buffers = self.buffers.lock();
         if bytes > buffers.reserve {
@@ -237,8 +243,12 @@ impl Account {
     /// with at most an eighth of the pool.
     pub fn charge_spare(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
         let Memory { pool, half, .. } = &*self.memory;
-        let fits = pool.used() + bytes <= *half && pool.held_by(&self.holder) + bytes <= half / 4;
-        fits.then(|| self.charge(bytes).ok())?
+        let eighth = half / 4;
+        let fits = pool.used() + bytes <= *half && pool.held_by(&self.holder) + bytes <= eighth;
+        if !fits {
+            return None;
+        }
+        self.charge(bytes).ok()
     }
 
     /// Whether half of the pool is free.
@@ -251,14 +261,14 @@ impl Account {
     }
 
     fn grow(&self, bytes: usize) -> Result<(), Full> {
-        self.bytes.grow(bytes)?;
+        self.memory_permit.grow(bytes)?;
         self.memory.update_has_spare();
         Ok(())
     }
 
     fn shrink(&self, bytes: usize) {
         if bytes > 0 {
-            self.bytes.shrink(bytes);
+            self.memory_permit.shrink(bytes);
             self.memory.update_has_spare();
         }
     }
@@ -293,19 +303,20 @@ impl Account {
     pub fn note_sent_head(&self, bytes: usize, is_http2: bool) {
         self.update(|buffers| {
             if is_http2 {
-                buffers.all_heads = buffers.all_heads.saturating_add(bytes);
+                buffers.http2_head_bytes = buffers.http2_head_bytes.saturating_add(bytes);
             }
             buffers.largest_head = buffers.largest_head.max(bytes);
         });
     }
 
-    /// Updates the buffers' charge. The memory is already in use, so if the pool refuses the
-    /// charge, the connection is closed.
+    /// Applies `change`, and takes or returns bytes to match the buffers' new size. The memory is
+    /// already in use, so if the pool refuses more bytes, the connection is closed.
     fn update(&self, change: impl FnOnce(&mut Buffers)) {
         let mut buffers = self.buffers.lock();
         change(&mut buffers);
-        let size = buffers.size();
-        let before = std::mem::replace(&mut buffers.charged, size);
+        let size = buffers.growth();
+        let before = buffers.taken;
+        buffers.taken = size;
         if size < before {
             self.shrink(before - size);
         } else if size > before && self.grow(size - before).is_err() {
@@ -315,26 +326,31 @@ impl Account {
 }
 
 impl Buffers {
-    fn size(&self) -> usize {
-        // hyper doubles a read buffer when it is full.
-        let read =
-            (2 * self.most_unparsed.min(MAX_BUFFER_BYTES / 2)).saturating_sub(INITIAL_BUFFER_BYTES);
-        let kept = read + self.largest_head.saturating_sub(INITIAL_BUFFER_BYTES);
+    /// Estimates by how many bytes the buffers have grown beyond their initial size.
+    fn growth(&self) -> usize {
+        // hyper doubles a read buffer when it is full, so 20 KiB of unparsed bytes count as a
+        // buffer of 40 KiB, which is a growth of 32 KiB.
+        let read_buffer = 2 * self.most_unparsed.min(MAX_BUFFER_BYTES / 2);
+        let permanent = read_buffer.saturating_sub(INITIAL_BUFFER_BYTES)
+            + self.largest_head.saturating_sub(INITIAL_BUFFER_BYTES);
         if self.is_blocked {
             // Add a full write buffer, and the HTTP/2 heads that may be queued.
-            kept + MAX_BUFFER_BYTES + self.all_heads.min(MAX_STREAMS * self.largest_head)
+            permanent
+                + MAX_BUFFER_BYTES
+                + self.http2_head_bytes.min(MAX_STREAMS * self.largest_head)
         } else {
-            kept
+            permanent
         }
     }
 }
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        let account = &self.0;
+        let Self(account, bytes) = &*self;
         let mut buffers = account.buffers.lock();
-        let free = buffers.reserve + self.1;
-        buffers.reserve = if account.has_spare() && account.slot.is_some() {
+        let free = buffers.reserve + *bytes;
+        // A client's connection keeps some of the bytes as its reserve, unless memory is scarce.
+        buffers.reserve = if account.has_spare() && account.connection_permit.is_some() {
             free.min(MAX_RESERVE_BYTES)
         } else {
             0
@@ -345,6 +361,7 @@ impl Drop for Charge {
 
 impl Drop for Account {
     fn drop(&mut self) {
+        // Return all bytes now, so that `has_spare` is updated.
         self.shrink(usize::MAX);
     }
 }
@@ -372,15 +389,17 @@ mod tests {
         let clients = ClientLimits::new(100, 10 * MAX_RESERVE_BYTES);
         let accounts =
             Vec::from_iter((0..50).map(|host| clients.admit([192, 0, 2, host].into()).unwrap()));
+        // The pool has room for ten reserves, but only five of the 50 accounts may keep theirs.
         for account in &accounts {
             drop(account.charge(MAX_RESERVE_BYTES).unwrap());
         }
-        assert_eq!(clients.bytes.pool.used(), 5 * MAX_RESERVE_BYTES);
+        assert_eq!(clients.memory.pool.used(), 5 * MAX_RESERVE_BYTES);
         assert!(accounts[49].charge_spare(1).is_none());
         for account in &accounts {
             account.release_reserve();
         }
-        assert_eq!(clients.bytes.pool.used(), 0);
+        assert_eq!(clients.memory.pool.used(), 0);
+        // A second charge would give client 0 more than an eighth of the pool.
         let charges = [0, 0, 1].map(|client| accounts[client].charge_spare(MAX_RESERVE_BYTES));
         assert_eq!(charges.map(|charge| charge.is_some()), [true, false, true]);
     }
@@ -402,6 +421,8 @@ mod tests {
                 flood(&account);
                 account
             };
+            // The 50 connections are in one /64, and so have one holder. Each costs about a tenth
+            // of the pool.
             let greedy = Vec::from_iter((0..50).map(|host| connect(format!("fd00::{host}"))));
             let other = connect("fd01::1".into());
             assert!(!other.close_token.is_cancelled());
@@ -412,7 +433,7 @@ mod tests {
             assert!((8..=11).contains(&open), "{open}");
             drop((greedy, other));
             assert_eq!(
-                (clients.bytes.pool.used(), clients.connections.used()),
+                (clients.memory.pool.used(), clients.connections.used()),
                 (0, 0)
             );
         }

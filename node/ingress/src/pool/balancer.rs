@@ -117,27 +117,31 @@ impl<'a> Pods<'a> {
     pub fn choose(&self, sequence: u64, tried: &[usize]) -> Option<usize> {
         /// The most pods that are considered for one attempt.
         const CANDIDATES: u64 = 32;
-        let is_healthy = |index: &usize| {
+        const LARGE_PRIMES: [u64; 4] = [2_147_483_647, 1_000_000_007, 998_244_353, 104_395_303];
+        // This can use up the one test of a failed pod, so the first pod that is admitted is taken.
+        let admit = |index: &usize| {
             self.failures
                 .is_none_or(|failures| failures.admit(self.addresses[*index]))
         };
+        // A strict preference applies to every attempt. Any other applies only to the first
+        // attempt, and only if the pod is healthy.
         if let Some(Preference { pod, is_strict }) = self.preference
             && let Some(index) = self.addresses.iter().position(|address| *address == pod)
-            && (is_strict || tried.is_empty() && is_healthy(&index))
+            && (is_strict || (tried.is_empty() && admit(&index)))
         {
             return Some(index);
         }
-        // The candidates are the pods at `start`, `start + step` and so on, modulo `count`. All
-        // Services share the counter `sequence`, so `start` is a hash of it. Otherwise two Services
-        // that are requested alternately would each use only half of their pods. `step` is a large
-        // prime, so no pod is visited twice. It differs between requests, so that the requests for
-        // a failed pod do not all go to the same other pod.
-        let count = u64::try_from(self.addresses.len())
-            .ok()
-            .filter(|count| *count > 0)?;
+        // The candidates are the pods at `start`, `start + step` and so on, modulo `count`.
+        let count = u64::try_from(self.addresses.len()).ok()?;
+        if count == 0 {
+            return None;
+        }
+        // All Services share the counter `sequence`, so `start` is a hash of it. Otherwise two
+        // Services that are requested alternately would each use only half of their pods.
         let start = sequence.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33;
-        let step =
-            [2_147_483_647, 1_000_000_007, 998_244_353, 104_395_303][(sequence % 4) as usize];
+        // `step` is a large prime, so no pod is visited twice. It differs between requests, so that
+        // the requests for a failed pod do not all go to the same other pod.
+        let step = LARGE_PRIMES[(sequence % 4) as usize];
         let mut candidates =
             (0..count.min(CANDIDATES)).map(|number| ((start + number * step) % count) as usize);
         let untried = || candidates.clone().filter(|index| !tried.contains(index));
@@ -146,12 +150,15 @@ impl<'a> Pods<'a> {
                 .iter()
                 .all(|other| self.nodes.get(*other) != self.nodes.get(*index))
         };
+        // In order of preference, take a healthy pod on a node that was not tried, a healthy pod
+        // that was not tried, a healthy pod that was tried, or an unhealthy pod that was not tried.
         let best = untried()
             .filter(is_on_another_node)
-            .find(is_healthy)
-            .or_else(|| untried().find(is_healthy))
-            .or_else(|| tried.iter().copied().find(is_healthy))
+            .find(admit)
+            .or_else(|| untried().find(admit))
+            .or_else(|| tried.iter().copied().find(admit))
             .or_else(|| untried().next());
+        // Every candidate was tried and is unhealthy, so go through them again.
         best.or_else(|| candidates.nth(tried.len() % self.addresses.len()))
     }
 }
@@ -168,20 +175,24 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_retry_goes_to_a_healthy_pod_on_another_node() {
         let addresses = addresses();
-        // Columns: the pods that failed earlier, the pods already tried for this request,
-        // `Some(is_strict)` if session affinity selects pod 0, and the pods that may be chosen.
-        // Only pod 3 is on another node.
+        // Each constant is the `is_strict` of a session affinity for pod 0.
+        const PREFERS_0: Option<bool> = Some(false);
+        const REQUIRES_0: Option<bool> = Some(true);
+        // Columns: the pods that failed earlier, the pods already tried for this request, the
+        // session affinity, and the pods that may be chosen. Only pod 3 is on another node.
         #[rustfmt::skip] // a table
         let cases = [
             (&[][..], &[][..], None, &[0, 1, 2, 3][..]),
             (&[], &[0], None, &[3]),
             (&[0, 1], &[], None, &[2, 3]),
             (&[0, 3], &[0], None, &[1, 2]),
+            // A healthy pod that was tried is better than a failed one.
             (&[1, 2, 3], &[0], None, &[0]),
+            // If all pods have failed, any of them is tried.
             (&[0, 1, 2, 3], &[], None, &[0, 1, 2, 3]),
-            (&[], &[], Some(false), &[0]),
-            (&[0], &[], Some(false), &[1, 2, 3]),
-            (&[0], &[0], Some(true), &[0]),
+            (&[], &[], PREFERS_0, &[0]),
+            (&[0], &[], PREFERS_0, &[1, 2, 3]),
+            (&[0], &[0], REQUIRES_0, &[0]),
         ];
         for (failed, tried, is_strict, expected) in cases {
             let failures = Failures::default();

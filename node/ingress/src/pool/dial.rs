@@ -69,12 +69,13 @@ impl Peer<'_> {
         let Some(tls) = self.tls else {
             return Ok(Box::new(socket));
         };
-        let stream = timeout(HANDSHAKE_TIMEOUT, Box::pin(tls.connect(socket, protocol)))
-            .await
-            .unwrap_or_else(|late| Err(late.into()));
-        Ok(Box::new(stream.map_err(|error| {
-            Failure::Tls(self.address, Arc::new(error))
-        })?))
+        let handshake = Box::pin(tls.connect(socket, protocol));
+        let error = match timeout(HANDSHAKE_TIMEOUT, handshake).await {
+            Ok(Ok(stream)) => return Ok(Box::new(stream)),
+            Ok(Err(error)) => error,
+            Err(elapsed) => elapsed.into(),
+        };
+        Err(Failure::Tls(self.address, Arc::new(error)))
     }
 
     async fn tcp(self) -> io::Result<TcpStream> {
@@ -84,12 +85,14 @@ impl Peer<'_> {
         } else {
             TcpSocket::new_v6()?
         };
-        // NetworkPolicies recognize the proxy by this TTL.
-        let ttl = caravel_net::ingress_identity::TTL.into();
-        match (self.hides_proxy_identity, is_ipv4) {
-            (true, _) => {}
-            (false, true) => SockRef::from(&socket).set_ttl_v4(ttl)?,
-            (false, false) => SockRef::from(&socket).set_unicast_hops_v6(ttl)?,
+        if !self.hides_proxy_identity {
+            // NetworkPolicies recognize the proxy by this TTL.
+            let ttl = caravel_net::ingress_identity::TTL.into();
+            if is_ipv4 {
+                SockRef::from(&socket).set_ttl_v4(ttl)?;
+            } else {
+                SockRef::from(&socket).set_unicast_hops_v6(ttl)?;
+            }
         }
         let stream = timeout(
             CONNECT_TIMEOUT,

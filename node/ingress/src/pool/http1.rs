@@ -1,6 +1,10 @@
 //! Pooled HTTP/1.1 connections to pods. A connection has no task of its own. It is polled by the
 //! task of the request that uses it (ADR 77).
 //!
+//! `Idle::send` takes an idle connection or opens one, and polls it until the response's head
+//! arrives. The connection then moves into a `Lease`, through which the response's body polls it.
+//! Dropping the lease returns the connection to `Idle`.
+//!
 //! An [`Account`] tracks the memory of one connection. Its `close_token` is cancelled when the
 //! connection must close, for example to free memory for another namespace.
 
@@ -77,6 +81,17 @@ pub(super) fn set_framing(request: &mut Request<Body>) {
     }
 }
 
+/// Makes the request's body hold a clone of the returned marker, so that the reference count shows
+/// whether the upload is still running. Returns `None` if there is nothing to upload.
+fn mark_upload(request: &mut Request<Body>) -> Option<Arc<()>> {
+    if request.body().is_end_stream() {
+        return None;
+    }
+    let mark = Arc::new(());
+    *request.body_mut() = body::holding(std::mem::take(request.body_mut()), mark.clone());
+    Some(mark)
+}
+
 impl Idle {
     /// Sends the request on an idle or a new connection. `admit` opens the account of a new
     /// connection. After a failure, `request` still holds the request if it may be sent again.
@@ -86,17 +101,8 @@ impl Idle {
         admit: impl Fn() -> Result<Arc<Account>, Full>,
         request: &mut Option<Request<Body>>,
     ) -> Result<(Response<Incoming>, Arc<Account>, Lease), Failure> {
-        // The body holds a second reference to this marker, so the reference count shows whether
-        // the upload is still running.
-        let upload = request
-            .as_mut()
-            .filter(|request| !request.body().is_end_stream())
-            .map(|request| {
-                let mark = Arc::new(());
-                *request.body_mut() =
-                    body::holding(std::mem::take(request.body_mut()), mark.clone());
-                mark
-            });
+        let upload = request.as_mut().and_then(mark_upload);
+        // The loop repeats only if an idle connection turns out to be closed.
         loop {
             let (mut connection, is_reused) =
                 match self.take(pod.key(), request.as_ref().is_some_and(is_repeatable)) {
@@ -129,6 +135,7 @@ impl Idle {
                 }
                 Err(error) => error,
             };
+            // hyper gives the request back if it has written none of it.
             if let Some(unsent) = error.take_message() {
                 *request = Some(unsent);
                 // The pod closed the connection while it was idle, which does not count as a failed
@@ -141,11 +148,14 @@ impl Idle {
         }
     }
 
+    /// Takes the most recently used idle connection, unless it is too old for this request.
     fn take(&self, key: Key, is_repeatable: bool) -> Option<Connection> {
         let mut pods = self.0.lock();
         let idle = pods.get_mut(&key)?;
-        idle.back()
-            .filter(|(_, since)| is_repeatable || since.elapsed() < MAX_IDLE_FOR_UNSAFE_REQUEST)?;
+        let (_, since) = idle.back()?;
+        if !is_repeatable && since.elapsed() >= MAX_IDLE_FOR_UNSAFE_REQUEST {
+            return None;
+        }
         idle.pop_back().map(|(connection, _)| connection)
     }
 
@@ -203,10 +213,10 @@ impl Connection {
             .map_err(|error| Failure::http(pod.address, error))?;
         let close_token = account.close_token.clone();
         let io = async move {
-            let revoked = pin!(close_token.cancelled());
+            let closing = pin!(close_token.cancelled());
             tokio::select! {
                 biased;
-                () = poll_when_woken(revoked) => {}
+                () = poll_when_woken(closing) => {}
                 _ = connection.with_upgrades() => {}
             }
         };
@@ -218,30 +228,35 @@ impl Connection {
         })
     }
 
-    /// Polls `result`, and the connection along with it. When `result` and the connection wake each
-    /// other, this loop polls them again, without rescheduling the task.
+    /// Polls a response or its next frame with `poll`, and also the connection that produces it.
+    ///
+    /// Both are polled with `tracking_waker`. `take_wake` tells whether either was woken, and
+    /// otherwise registers `task` for their next wake-up. So when the connection has read data and
+    /// wakes `poll`, the next round returns that data, without rescheduling the task.
     fn drive<T>(
         &mut self,
         task: &Context<'_>,
-        mut result: impl FnMut(&mut Context<'_>) -> Poll<T>,
+        mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>,
     ) -> Poll<T> {
         for _ in 0..MAX_POLLS {
-            let result = result(&mut self.tracking_waker.context());
+            let result = poll(&mut self.tracking_waker.context());
             if result.is_ready() || !self.tracking_waker.take_wake(task.waker()) {
                 return result;
             }
             self.poll_io();
         }
+        // There is more to do, but other tasks get their turn first.
         task.waker().wake_by_ref();
         Poll::Pending
     }
 
+    /// Polls `io` once, and drops it if it has completed.
     fn poll_io(&mut self) {
-        self.io.take_if(|io| {
-            io.as_mut()
-                .poll(&mut self.tracking_waker.context())
-                .is_ready()
-        });
+        let Some(io) = &mut self.io else { return };
+        let polled = io.as_mut().poll(&mut self.tracking_waker.context());
+        if polled.is_ready() {
+            self.io = None;
+        }
     }
 
     /// Polls the connection once, and returns whether it can take a request.
@@ -255,17 +270,18 @@ impl Lease {
     pub fn drive<T>(
         &mut self,
         task: &mut Context<'_>,
-        mut result: impl FnMut(&mut Context<'_>) -> Poll<T>,
+        mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>,
     ) -> Poll<T> {
         match &mut self.connection {
-            Some(connection) => connection.drive(task, result),
-            None => result(task),
+            Some(connection) => connection.drive(task, poll),
+            None => poll(task),
         }
     }
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
+        // Only an open connection whose response was read to its end can take another request.
         // Keep the connection only while plenty of memory is free, so that idle connections never
         // take memory that active connections need.
         if let Some(mut connection) = self.connection.take()

@@ -41,29 +41,41 @@ const MAX_STREAMS: usize = 1024;
 /// A pod's connections get no new streams once the first of them is this old.
 const LIFETIME: Duration = Duration::from_secs(30);
 
-/// A connection that may still be opening. Requests that arrive during the handshake wait for it,
-/// instead of opening more connections.
-type Opening = Shared<BoxFuture<'static, Result<Arc<Connection>, Failure>>>;
+/// A connection that is opening, is open, or has failed to open. `peek` returns `None` while it is
+/// opening. Requests that arrive during the handshake await it, instead of opening more
+/// connections.
+type SharedConnection = Shared<BoxFuture<'static, Result<Arc<Connection>, Failure>>>;
 
-/// The connections to each pod, with the time at which the first was opened.
 #[derive(Default)]
-pub(super) struct Connections(Mutex<HashMap<Key, (Vec<Opening>, Instant)>>);
+pub(super) struct Connections(Mutex<HashMap<Key, PodConnections>>);
+
+struct PodConnections {
+    connections: Vec<SharedConnection>,
+    first_opened_at: Instant,
+}
 
 struct Connection {
     sender: SendRequest<Body>,
-    streams: Arc<Streams>,
+    counts: Arc<StreamCounts>,
     account: Arc<Account>,
 }
 
-struct Streams {
+struct StreamCounts {
     open: AtomicUsize,
     /// The pod's `SETTINGS_MAX_CONCURRENT_STREAMS`.
     limit: AtomicUsize,
 }
 
+/// The result of searching a pod's connections for a free stream.
+enum Vacancy {
+    Reserved(SendRequest<Body>, Stream),
+    /// Every open connection is full, and this one is opening.
+    Opening(SharedConnection),
+}
+
 /// A guard that counts as an open stream. The request's and the response's body both hold it.
 pub(super) struct Stream {
-    streams: Arc<Streams>,
+    counts: Arc<StreamCounts>,
     pub account: Arc<Account>,
     /// The memory that is charged to the account for this stream.
     charge: Option<Charge>,
@@ -71,7 +83,7 @@ pub(super) struct Stream {
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        self.streams.open.fetch_sub(1, Relaxed);
+        self.counts.open.fetch_sub(1, Relaxed);
     }
 }
 
@@ -101,93 +113,117 @@ impl Connections {
         admit: impl Fn() -> Result<Arc<Account>, Full>,
         request: &mut Option<Request<Body>>,
     ) -> Result<(Response<Incoming>, Arc<Stream>), Failure> {
-        let (mut sender, stream) = self.stream(pod, admit).await?;
+        let (mut sender, stream) = self.charged_stream(pod, admit).await?;
         // The connection must not count as stalled before this request's timeout.
         stream.account.stall_limit.extend_for(pod.timeout);
         let stream = Arc::new(stream);
+        // `take_request` leaves a copy in `request` if the request is safe to repeat.
         let sent = sender.try_send_request(
             take_request(request)?.map(|body| body::holding(body, stream.clone())),
         );
         let response = sent.await.map_err(|mut error| {
-            *request = request.take().or(error.take_message());
+            // Without a copy, the request can be retried only if hyper has not sent it.
+            let unsent = error.take_message();
+            if request.is_none() {
+                *request = unsent;
+            }
             Failure::http(pod.address, error.into_error())
         })?;
         Ok((response, stream))
     }
 
-    async fn stream(
+    /// Reserves a stream, and charges its memory to the connection's account.
+    async fn charged_stream(
         &self,
         pod: Peer<'_>,
         admit: impl Fn() -> Result<Arc<Account>, Full>,
     ) -> Result<(SendRequest<Body>, Stream), Failure> {
-        let (sender, mut stream) = self.free_stream(pod, admit).await?;
+        let (sender, mut stream) = self.wait_for_stream(pod, admit).await?;
         stream.charge = Some(stream.account.charge(BACKEND_COST)?);
         Ok((sender, stream))
     }
 
-    async fn free_stream(
+    /// Reserves a stream on an open connection. If all are full, waits for a new connection. Other
+    /// waiting requests may fill that connection first, and the loop then repeats.
+    async fn wait_for_stream(
         &self,
         pod: Peer<'_>,
         admit: impl Fn() -> Result<Arc<Account>, Full>,
     ) -> Result<(SendRequest<Body>, Stream), Failure> {
         loop {
-            let opening = {
-                let mut pods = self.0.lock();
-                let (connections, _) = pods
-                    .entry(pod.key())
-                    .or_insert_with(|| (Vec::new(), Instant::now()));
-                connections.retain(|opening| match opening.peek() {
-                    Some(Ok(connection)) => {
-                        !connection.sender.is_closed()
-                            && !connection.account.close_token.is_cancelled()
-                    }
-                    Some(Err(_)) => false,
-                    None => true,
-                });
-                let mut open = connections
-                    .iter()
-                    .filter_map(|opening| opening.peek()?.as_ref().ok());
-                if let Some(stream) = open.find_map(|connection| connection.stream()) {
-                    return Ok(stream);
-                }
-                match connections.last().filter(|last| last.peek().is_none()) {
-                    Some(opening) => opening.clone(),
-                    None if connections.len() >= MAX_CONNECTIONS_PER_POD => {
-                        return Err(Failure::StreamLimit(pod.address));
-                    }
-                    None => {
-                        let opening = connect(pod.address, pod.tls.cloned(), admit()?);
-                        let opening = opening.boxed().shared();
-                        connections.push(opening.clone());
-                        opening
-                    }
-                }
+            let opening = match self.find_vacancy(pod, &admit)? {
+                Vacancy::Reserved(sender, stream) => return Ok((sender, stream)),
+                Vacancy::Opening(opening) => opening,
             };
             let connection = opening.await?;
-            if let Some(stream) = connection.stream() {
-                return Ok(stream);
+            if let Some(reserved) = connection.reserve_stream() {
+                return Ok(reserved);
             }
         }
+    }
+
+    /// Reserves a stream on an open connection, or else makes sure that a connection is opening.
+    fn find_vacancy(
+        &self,
+        pod: Peer<'_>,
+        admit: impl Fn() -> Result<Arc<Account>, Full>,
+    ) -> Result<Vacancy, Failure> {
+        let mut pods = self.0.lock();
+        let of_pod = pods.entry(pod.key()).or_insert_with(|| PodConnections {
+            connections: Vec::new(),
+            first_opened_at: Instant::now(),
+        });
+        let connections = &mut of_pod.connections;
+        connections.retain(is_open_or_opening);
+        for shared in connections.iter() {
+            if let Some(Ok(connection)) = shared.peek()
+                && let Some((sender, stream)) = connection.reserve_stream()
+            {
+                return Ok(Vacancy::Reserved(sender, stream));
+            }
+        }
+        if let Some(newest) = connections.last()
+            && newest.peek().is_none()
+        {
+            return Ok(Vacancy::Opening(newest.clone()));
+        }
+        if connections.len() >= MAX_CONNECTIONS_PER_POD {
+            return Err(Failure::StreamLimit(pod.address));
+        }
+        let opening = connect(pod.address, pod.tls.cloned(), admit()?);
+        let opening = opening.boxed().shared();
+        connections.push(opening.clone());
+        Ok(Vacancy::Opening(opening))
     }
 
     /// Retires old connections. Each closes after its last stream.
     pub fn sweep(&self) {
         self.0
             .lock()
-            .retain(|_, (_, since)| since.elapsed() < LIFETIME);
+            .retain(|_, of_pod| of_pod.first_opened_at.elapsed() < LIFETIME);
+    }
+}
+
+fn is_open_or_opening(shared: &SharedConnection) -> bool {
+    match shared.peek() {
+        Some(Ok(connection)) => {
+            !connection.sender.is_closed() && !connection.account.close_token.is_cancelled()
+        }
+        Some(Err(_)) => false,
+        None => true,
     }
 }
 
 impl Connection {
-    fn stream(&self) -> Option<(SendRequest<Body>, Stream)> {
-        let limit = self.streams.limit.load(Relaxed).min(MAX_STREAMS);
+    /// Returns `None` if the connection is at its limit.
+    fn reserve_stream(&self) -> Option<(SendRequest<Body>, Stream)> {
+        let limit = self.counts.limit.load(Relaxed).min(MAX_STREAMS);
         let one_more = |open| (open < limit).then_some(open + 1);
-        self.streams
-            .open
-            .try_update(Relaxed, Relaxed, one_more)
-            .ok()?;
+        let Ok(_previous) = self.counts.open.try_update(Relaxed, Relaxed, one_more) else {
+            return None;
+        };
         let stream = Stream {
-            streams: self.streams.clone(),
+            counts: self.counts.clone(),
             account: self.account.clone(),
             charge: None,
         };
@@ -201,11 +237,11 @@ async fn connect(
     tls: Option<BackendTls>,
     account: Arc<Account>,
 ) -> Result<Arc<Connection>, Failure> {
-    let tasks = Tasks {
+    let executor = NotifyingExecutor {
         polled: Arc::default(),
         account: account.clone(),
     };
-    let mut builder = Builder::new(tasks.clone());
+    let mut builder = Builder::new(executor.clone());
     builder
         .initial_max_send_streams(0)
         .initial_stream_window_size(STREAM_WINDOW as u32)
@@ -218,35 +254,36 @@ async fn connect(
         hides_proxy_identity: false,
         timeout: Duration::ZERO,
     };
-    let stream = pod.connect(Some(b"h2"), &account).await?;
+    let transport = pod.connect(Some(b"h2"), &account).await?;
     let (sender, mut connection) = builder
-        .handshake(hyper_util::rt::TokioIo::new(stream))
+        .handshake(hyper_util::rt::TokioIo::new(transport))
         .await
         .map_err(|error| Failure::http(address, error))?;
     // The limit was set to 0 above, and stays so until the pod's SETTINGS frame arrives.
     while connection.current_max_send_streams() == 0 {
         tokio::select! {
             _ = &mut connection => return Err(Failure::NoHttp2(address)),
-            () = tasks.polled.notified() => {}
+            () = executor.polled.notified() => {}
         }
     }
-    let streams = Arc::new(Streams {
+    let counts = Arc::new(StreamCounts {
         open: AtomicUsize::new(0),
         limit: connection.current_max_send_streams().into(),
     });
-    let updated = streams.clone();
-    // Drive the connection in a task that stops when the account's `close_token` is cancelled.
+    let counts_of_task = counts.clone();
+    // Drive the connection in a task that stops when the account's `close_token` is cancelled. The
+    // pod may change its stream limit later, so each poll copies the current limit.
     spawn::serving(
         account.clone(),
         poll_fn(move |context| {
             let limit = connection.current_max_send_streams();
-            updated.limit.store(limit, Relaxed);
+            counts_of_task.limit.store(limit, Relaxed);
             Pin::new(&mut connection).poll(context).map(drop)
         }),
     );
     Ok(Arc::new(Connection {
         sender,
-        streams,
+        counts,
         account,
     }))
 }
@@ -254,12 +291,12 @@ async fn connect(
 /// The executor for one connection's hyper tasks. hyper does not signal the arrival of SETTINGS, so
 /// the executor notifies `polled` after every poll.
 #[derive(Clone)]
-struct Tasks {
+struct NotifyingExecutor {
     account: Arc<Account>,
     polled: Arc<Notify>,
 }
 
-impl<F: Future + Send + 'static> hyper::rt::Executor<F> for Tasks {
+impl<F: Future + Send + 'static> hyper::rt::Executor<F> for NotifyingExecutor {
     fn execute(&self, task: F) {
         let polled = self.polled.clone();
         spawn::serving(self.account.clone(), async move {
@@ -282,7 +319,7 @@ mod tests {
 
     /// Starts a pod that allows two streams per connection. Returns its address and a count of its
     /// connections.
-    async fn pod() -> (SocketAddr, Arc<AtomicUsize>) {
+    async fn start_pod() -> (SocketAddr, Arc<AtomicUsize>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, accepted) = (
             listener.local_addr().unwrap(),
@@ -305,7 +342,8 @@ mod tests {
     /// More connections are opened at the stream limit, up to `MAX_CONNECTIONS_PER_POD`.
     #[tokio::test]
     async fn the_proxy_opens_a_bounded_number_of_extra_connections_at_a_pods_http2_stream_limit() {
-        let ((address, accepted), connections) = (pod().await, Connections::default());
+        let (address, accepted) = start_pod().await;
+        let connections = Connections::default();
         let pod = Peer {
             address,
             tls: None,
@@ -314,15 +352,17 @@ mod tests {
         };
         let backends = crate::limits::shares::BackendLimits::default();
         let admit = || backends.admit("a");
-        let burst = (0..5).map(|_| connections.stream(pod, admit));
+        // Five concurrent requests share the handshakes, and so need only three connections.
+        let burst = (0..5).map(|_| connections.charged_stream(pod, admit));
         let mut streams = futures::future::try_join_all(burst).await.unwrap();
         assert_eq!(accepted.load(Relaxed), 3);
-        while let Ok(stream) = connections.stream(pod, admit).await {
+        while let Ok(stream) = connections.charged_stream(pod, admit).await {
             streams.push(stream);
         }
         assert_eq!(streams.len(), 2 * MAX_CONNECTIONS_PER_POD);
+        // A stream that is freed is reused, without another connection.
         streams.swap_remove(0);
-        assert!(connections.stream(pod, admit).await.is_ok());
+        assert!(connections.charged_stream(pod, admit).await.is_ok());
         assert_eq!(accepted.load(Relaxed), MAX_CONNECTIONS_PER_POD);
     }
 }

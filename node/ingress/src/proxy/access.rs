@@ -84,6 +84,7 @@ impl Access<'_> {
             Some(basic) => Some(self.basic(basic).await),
             None => None,
         };
+        // With `satisfy: any`, one method suffices. Otherwise all that are set must pass.
         match (by_password, &features.external) {
             (Some(Ok(())), _) if features.satisfy_any => Ok(HeaderMap::new()),
             (Some(Err(password_prompt)), Some(external)) if features.satisfy_any => {
@@ -98,7 +99,9 @@ impl Access<'_> {
                     }
                 })
             }
+            // The password is wrong, and no other method can make up for it.
             (Some(Err(denied)), _) => Err(denied),
+            // The password is correct or is not needed, so the service decides.
             (_, Some(external)) => self.external(external).await,
             (_, None) => Ok(HeaderMap::new()),
         }
@@ -174,17 +177,16 @@ impl Granted<'_> {
         let Some(external) = &self.features.external else {
             return;
         };
+        // Some servers read `_` as `-`, so the client's headers are removed in both spellings.
         let dashed = |name: &HeaderName| name.as_str().replace('_', "-");
         let trusted = Vec::from_iter(external.response_headers.iter().map(dashed));
-        for name in Vec::from_iter(
-            headers
-                .keys()
-                .filter(|name| trusted.contains(&dashed(name)))
-                .cloned(),
-        ) {
+        let is_trusted = |name: &&HeaderName| trusted.contains(&dashed(name));
+        let sent_by_client = Vec::from_iter(headers.keys().filter(is_trusted).cloned());
+        for name in sent_by_client {
             headers.remove(name);
         }
         for name in &external.response_headers {
+            // A name that is listed twice is copied only once.
             if !headers.contains_key(name) {
                 copy(name, &self.headers, headers);
             }

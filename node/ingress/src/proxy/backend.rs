@@ -1,8 +1,6 @@
 //! The last step of handling a request: forwards it to a pod, and returns the pod's response.
 //!
-//! An `Upstream` is the pods behind a Service's port. An `account` tracks the memory of one
-//! connection, and a `Backlog` charges a body's buffered data to it. `connection.shared.hold_queue`
-//! is the queue of requests that wait for a Service to scale up from zero.
+//! An `Upstream` is the pods behind a Service's port.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -49,7 +47,8 @@ pub(super) struct Call<'a> {
 
 impl Call<'_> {
     /// Sends the request. `admission` holds the memory and the rate limit slot that were reserved
-    /// for it.
+    /// for it. The steps are numbered in the code: find the pods, wrap the request's body, send the
+    /// request, and return the response or open a tunnel.
     pub async fn send(
         self,
         admission: Admission,
@@ -61,6 +60,8 @@ impl Call<'_> {
         if body.size_hint().lower() > route.options.max_body {
             return Err(AbortReason::TooLarge.into());
         }
+
+        // 1. Find the pods.
         let upstream = destination.upstream.read().clone();
         if !upstream.is_available() {
             self.tally.refused();
@@ -75,14 +76,16 @@ impl Call<'_> {
         );
         // A request must wait while its Service is scaled to zero, or the first pod does not listen
         // yet. `external` is set for an ExternalName Service.
-        let awaited = if upstream.must_wait_for_pod() || upstream.external.is_some() {
+        let awaited_addresses = if upstream.must_wait_for_pod() || upstream.external.is_some() {
             Some(Box::pin(self.await_pods(&upstream)).await?)
         } else {
             None
         };
-        let mut pods = awaited.as_deref().map_or_else(|| upstream.pods(), Pods::at);
+        let addresses = awaited_addresses.as_deref();
+        let mut pods = addresses.map_or_else(|| upstream.pods(), Pods::at);
         pods.preference = affinity::preference(context, &head, &pods);
 
+        // 2. Choose the protocol, and wrap the request's body in its limits.
         let is_http2_client = head.version == Version::HTTP_2;
         let speaks_http2 = upstream.h2c || destination.is_grpc || headers::is_grpc(&head);
         let upgrade = Upgrade::take(&mut head, speaks_http2);
@@ -103,6 +106,7 @@ impl Call<'_> {
                 ..limits(route.options.max_body, admission.backlog)
             };
             body = body::limited(body, upload, ());
+            // Buffer a chunked upload, for backends that need a `Content-Length`.
             if route.options.buffers_requests && !speaks_http2 && body.size_hint().exact().is_none()
             {
                 let buffered = Box::pin(buffering::collect(
@@ -115,6 +119,8 @@ impl Call<'_> {
                     .map_err(|_| progress.lock().abort_reason.unwrap_or(AbortReason::Broken))?;
             }
         }
+
+        // 3. Send the request. An upgrade always uses HTTP/1.1.
         let target = Target {
             namespace: context.namespace(),
             pods,
@@ -124,15 +130,17 @@ impl Call<'_> {
             hides_proxy_identity: false,
             timeout: route.timeout,
         };
-        let sent = pin!({
+        let pending_response = pin!({
             let mut request = self.prepare(head, body, upgrade.as_ref())?;
             context.informational.collect(&mut request, &progress);
             connection.worker.pool.send(&target, request)
         });
-        let mut response = self.await_response(sent, &progress).await?;
+        let mut response = self.await_response(pending_response, &progress).await?;
 
+        // 4. Return the response.
         progress.lock().note_response();
         let (pod, backend_account) = (response.body().pod, response.body().account.clone());
+        // With cookie affinity, set the cookie unless the preferred pod has served the request.
         if upstream.external.is_none()
             && pods.preference.is_none_or(|preferred| preferred.pod != pod)
             && let Some(cookie) = affinity::cookie(context, destination.affinity_key, pod)
@@ -140,19 +148,20 @@ impl Call<'_> {
             response.headers_mut().append(header::SET_COOKIE, cookie);
         }
         // An HTTP/1.0 backend must not end the client's keep-alive.
-        let version = std::mem::replace(response.version_mut(), Version::HTTP_11);
+        let backend_version = std::mem::replace(response.version_mut(), Version::HTTP_11);
+        // After a 101, a tunnel takes over both connections and the guards.
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let upgrade = upgrade.ok_or(ErrorPage::new(
                 StatusCode::BAD_GATEWAY,
                 "the backend switched protocols without an upgrade request\n",
             ))?;
             let upgraded = hyper::upgrade::on(&mut response);
-            let (head, lease) = response.into_parts();
+            let (head, backend_body) = response.into_parts();
             upgrade.open(
                 connection.clone(),
                 upgraded,
                 backend_account,
-                (lease, guards),
+                (backend_body, guards),
             );
             return Ok(Response::from_parts(head, body::empty()));
         }
@@ -161,28 +170,31 @@ impl Call<'_> {
         if is_http2_client {
             response.extensions_mut().insert(Timeout(route.timeout));
         }
-        let backlog = Backlog::new(&admission.account, &backend_account, version);
+        // A `Backlog` charges a body's buffered data to a connection's memory account.
+        let backlog = Backlog::new(&admission.account, &backend_account, backend_version);
         Ok(response.map(|body| body::limited(body, limits(u64::MAX, backlog), guards)))
     }
 
     /// Waits for the head of the backend's response, within the route's timeout.
     async fn await_response<T>(
         &self,
-        mut sent: impl Future<Output = Result<T, Failure>> + Unpin,
+        mut pending_response: impl Future<Output = Result<T, Failure>> + Unpin,
         progress: &Mutex<Progress>,
     ) -> Result<T, ErrorPage> {
         // Each frame of the request's body extends the deadline, so that a long upload does not
         // count as a silent backend.
         let deadline = || progress.lock().last_frame + self.context.route.timeout;
         loop {
-            match timeout_at(deadline(), &mut sent).await {
+            match timeout_at(deadline(), &mut pending_response).await {
                 Ok(Ok(response)) => return Ok(response),
+                // If the request's body was aborted, that is the cause, and not the backend.
                 Ok(Err(failure)) => {
-                    return Err(progress
-                        .lock()
-                        .abort_reason
-                        .map_or_else(|| self.failed(&failure), ErrorPage::from));
+                    return Err(match progress.lock().abort_reason {
+                        Some(reason) => ErrorPage::from(reason),
+                        None => self.failed(&failure),
+                    });
                 }
+                // The deadline has moved during the wait, so keep waiting.
                 Err(_) if Instant::now() < deadline() => {}
                 // The client, and not the backend, has stopped sending.
                 Err(_) if progress.lock().awaits_sender => return Err(AbortReason::Stalled.into()),
@@ -205,6 +217,7 @@ impl Call<'_> {
             let target = Target::new(self.context.namespace(), Pods::at(&pods), None);
             connection.worker.pool.open(&target).await.is_ok()
         };
+        // `hold_queue` has the requests that wait for a Service to scale up from zero.
         let woken = connection
             .shared
             .hold_queue
@@ -233,7 +246,7 @@ impl Call<'_> {
             match change {
                 Change::Target(uri) => *request.uri_mut() = uri.clone(),
                 Change::SetHeader(name, value) => {
-                    _ = request.headers_mut().insert(name, value.clone())
+                    request.headers_mut().insert(name, value.clone());
                 }
                 Change::RequestHeaders(modifier) => modifier.apply(request.headers_mut()),
                 Change::Edits(edits) => edits.request(request.headers_mut()),

@@ -64,6 +64,9 @@ pub(crate) struct Limits {
     pub is_request: bool,
 }
 
+/// A body that enforces its [`Limits`]. `poll_frame` records the progress around each call of
+/// `poll_next`, which counts and charges one frame. While no frame is ready, `poll_idle` runs the
+/// idle timer.
 struct Limited<B, T> {
     inner: B,
     limits: Limits,
@@ -102,6 +105,7 @@ pub(crate) fn head_of(request: &Request<Body>) -> Request<Body> {
 
 /// Keeps `guard` until the body is dropped.
 pub(crate) fn holding(body: Body, guard: impl Send + 'static) -> Body {
+    // The closure changes nothing. It exists only to own the guard.
     let body = body.map_err(move |error| {
         let _guard = &guard;
         error
@@ -111,10 +115,14 @@ pub(crate) fn holding(body: Body, guard: impl Send + 'static) -> Body {
 
 /// Wraps a body so that it fails if it is still being read at `deadline`.
 pub(crate) fn until(inner: Body, deadline: Instant) -> Body {
-    Until(inner, Box::pin(sleep_until(deadline))).boxed_unsync()
+    let timer = Box::pin(sleep_until(deadline));
+    Until { inner, timer }.boxed_unsync()
 }
 
-struct Until(Body, Pin<Box<Sleep>>);
+struct Until {
+    inner: Body,
+    timer: Pin<Box<Sleep>>,
+}
 
 impl http_body::Body for Until {
     type Data = Bytes;
@@ -124,18 +132,18 @@ impl http_body::Body for Until {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        if self.1.as_mut().poll(context).is_ready() {
+        if self.timer.as_mut().poll(context).is_ready() {
             return Poll::Ready(Some(Err(AbortReason::Stalled.into())));
         }
-        Pin::new(&mut self.0).poll_frame(context)
+        Pin::new(&mut self.inner).poll_frame(context)
     }
 
     fn is_end_stream(&self) -> bool {
-        self.0.is_end_stream()
+        self.inner.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.0.size_hint()
+        self.inner.size_hint()
     }
 }
 
@@ -176,6 +184,7 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin, T> Limited
             if limits.is_request && progress.has_response {
                 deadline += STALL_GRACE_PERIOD;
             }
+            // If data has passed since the timer was set, the deadline has moved. Set it again.
             if deadline <= timer.deadline() {
                 return Poll::Ready(());
             }
@@ -197,15 +206,15 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin, T> Limited
         self.waiting_since = None;
         let limits = &mut self.limits;
         let mut frame = frame.transpose().map_err(Into::<BoxError>::into)?;
+        // A request's trailers are replaced by the end of the body.
         frame = frame.filter(|frame| frame.is_data() || !limits.is_request);
         if let Some(data) = frame.as_mut().and_then(Frame::data_mut) {
             limits.bytes = limits
                 .bytes
                 .checked_sub(data.len() as u64)
                 .ok_or(AbortReason::TooLarge)?;
-            let charged = limits
-                .backlog
-                .attach(std::mem::take(data), self.inner.size_hint().upper());
+            let max_remaining = self.inner.size_hint().upper();
+            let charged = limits.backlog.attach(std::mem::take(data), max_remaining);
             *data = charged.map_err(|_| AbortReason::OverShare)?;
         }
         Poll::Ready(Ok(frame))
@@ -226,6 +235,7 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin, T: Unpin> 
             return Poll::Ready(Some(Err(error)));
         }
         let next = ready!(self.poll_next(context));
+        // An error that is not an `AbortReason` comes from the inner body, and counts as `Broken`.
         let abort_reason = next
             .as_ref()
             .err()

@@ -17,7 +17,7 @@ const MAX_BUFFERED: usize = 16 << 20;
 
 /// Reads the whole body and sets its length. A body that exceeds `MAX_BUFFERED` or its client's
 /// share of the memory is streamed instead, and stays chunked. The buffer's memory is charged to
-/// the client's `account`, until the `Charged` bytes have been sent.
+/// the client's `account` until the buffer has been sent.
 pub(crate) async fn collect(
     mut body: Body,
     account: &Arc<Account>,
@@ -28,15 +28,16 @@ pub(crate) async fn collect(
         let data = frame?.into_data().unwrap_or_default();
         let capacity = (buffer.len() + data.len()).next_power_of_two();
         if capacity > buffer.capacity() {
-            let charge = (capacity <= MAX_BUFFERED)
-                .then(|| account.charge(capacity - buffer.capacity()).ok());
-            let Some(charge) = charge.flatten() else {
-                let start =
-                    [Bytes::from_owner(Charged(buffer.into(), charges)), data].map(Frame::data);
-                return Ok(StreamBody::new(
-                    stream::iter(start).map(Ok).chain(BodyStream::new(body)),
-                )
-                .boxed_unsync());
+            let charge = if capacity <= MAX_BUFFERED {
+                account.charge(capacity - buffer.capacity()).ok()
+            } else {
+                None
+            };
+            let Some(charge) = charge else {
+                let buffered = Bytes::from_owner(Charged(buffer.into(), charges));
+                let already_read = stream::iter([buffered, data].map(Frame::data)).map(Ok);
+                let frames = already_read.chain(BodyStream::new(body));
+                return Ok(StreamBody::new(frames).boxed_unsync());
             };
             charges.push(charge);
             buffer.reserve_exact(capacity - buffer.len());
@@ -44,10 +45,8 @@ pub(crate) async fn collect(
         buffer.extend_from_slice(&data);
     }
     headers.insert(header::CONTENT_LENGTH, buffer.len().into());
-    Ok(body::full(Bytes::from_owner(Charged(
-        buffer.into(),
-        charges,
-    ))))
+    let buffered = Bytes::from_owner(Charged(buffer.into(), charges));
+    Ok(body::full(buffered))
 }
 
 #[cfg(test)]

@@ -65,23 +65,33 @@ mod tests {
 
     type Headers = [(&'static str, &'static str)];
 
+    fn describe(client: Client) -> String {
+        let scheme = if client.is_tls { "https" } else { "http" };
+        format!("{} via {scheme} on port {}", client.ip, client.port)
+    }
+
     #[test]
     fn only_entries_from_trusted_proxies_are_used() {
         let annotations = json!({"ingress.caravel.io/trusted-proxies": "10.0.0.0/8"});
         let class = json!({"metadata": {"name": "caravel", "annotations": annotations}, "spec": {"controller": "caravel.io/ingress"}});
-        let trusted = Settings::of(&from_value(class).unwrap()).0.trusted_proxies;
-        // Columns: the peer, its `X-Forwarded-*` headers, and the resulting client's address, TLS
-        // flag and port.
+        let (settings, _warnings) = Settings::of(&from_value(class).unwrap());
+        let trusted = settings.trusted_proxies;
+        // Columns: the peer, its `X-Forwarded-*` headers, and the resulting client.
         #[rustfmt::skip] // a table
         let cases: &[(&str, &Headers, &str)] = &[
             ("192.0.2.1", &[("for", "192.0.2.9")], "untrusted"),
-            ("10.0.0.1", &[], "10.0.0.1 false 80"),
-            ("10.0.0.1", &[("for", "192.0.2.9"), ("proto", "HTTPS")], "192.0.2.9 true 443"),
-            ("10.0.0.1", &[("for", "10.0.0.7, 192.0.2.9, 10.0.0.2")], "192.0.2.9 false 80"),
-            ("10.0.0.1", &[("for", "192.0.2.8"), ("for", "[2001:db8::1]:99")], "2001:db8::1 false 80"),
-            ("10.0.0.1", &[("for", "\u{e9}, 192.0.2.9")], "192.0.2.9 false 80"),
-            ("10.0.0.1", &[("for", "192.0.2.8, unknown")], "10.0.0.1 false 80"),
-            ("10.0.0.1", &[("proto", "https, http"), ("port", "8080")], "10.0.0.1 false 8080"),
+            ("10.0.0.1", &[], "10.0.0.1 via http on port 80"),
+            ("10.0.0.1", &[("for", "192.0.2.9"), ("proto", "HTTPS")], "192.0.2.9 via https on port 443"),
+            // The trusted 10.0.0.2 is skipped. The client could have forged 10.0.0.7.
+            ("10.0.0.1", &[("for", "10.0.0.7, 192.0.2.9, 10.0.0.2")], "192.0.2.9 via http on port 80"),
+            // The last header is read first, and an entry's port is ignored.
+            ("10.0.0.1", &[("for", "192.0.2.8"), ("for", "[2001:db8::1]:99")], "2001:db8::1 via http on port 80"),
+            // An entry that is not ASCII does not hide the entry after it.
+            ("10.0.0.1", &[("for", "\u{e9}, 192.0.2.9")], "192.0.2.9 via http on port 80"),
+            // The search stops at an entry that is not an address.
+            ("10.0.0.1", &[("for", "192.0.2.8, unknown")], "10.0.0.1 via http on port 80"),
+            // Only the last scheme counts.
+            ("10.0.0.1", &[("proto", "https, http"), ("port", "8080")], "10.0.0.1 via http on port 8080"),
         ];
         for (peer, sent, expected) in cases {
             let mut headers = HeaderMap::new();
@@ -95,8 +105,7 @@ mod tests {
                 port: 80,
                 is_forwarded: false,
             };
-            let text = |client: Client| format!("{} {} {}", client.ip, client.is_tls, client.port);
-            let found = read(&headers, peer, &trusted).map(text);
+            let found = read(&headers, peer, &trusted).map(describe);
             assert_eq!(found.as_deref().unwrap_or("untrusted"), *expected);
         }
     }

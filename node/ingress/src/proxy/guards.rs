@@ -93,18 +93,20 @@ pub(super) fn reserve(
 
 fn limit_rate(context: &RequestContext<'_>) -> Result<Option<Open>, ErrorPage> {
     let route = context.route;
-    if let Some(limits) = route
+    let Some(limits) = route
         .features()
         .and_then(|features| features.limits.as_ref())
-        && let Some(tenant) = context.state.routes.tenants.get(context.namespace())
-    {
-        let admitted = tenant.limiter.admit(
-            &route.owner.name,
-            limits,
-            context.client.ip,
-            context.started,
-        );
-        return admitted.map_err(|_| RATE_EXCEEDED);
-    }
-    Ok(None)
+    else {
+        return Ok(None);
+    };
+    let Some(tenant) = context.state.routes.tenants.get(context.namespace()) else {
+        return Ok(None);
+    };
+    let admitted = tenant.limiter.admit(
+        &route.owner.name,
+        limits,
+        context.client.ip,
+        context.started,
+    );
+    admitted.map_err(|_| RATE_EXCEEDED)
 }

@@ -94,12 +94,14 @@ pub(crate) fn check(head: &mut Parts) -> Result<Authority, &'static str> {
     if is_hostless && head.version == Version::HTTP_10 {
         return Ok(Authority::from_static("_"));
     }
-    let host = hosts
+    let header_authority: Option<Authority> = hosts
         .next()
-        .and_then(|host| host.as_bytes().try_into().ok());
-    let host: Option<Authority> = uri_authority.or(host);
-    host.filter(|host| hosts.next().is_none() && is_host_and_port(host))
-        .ok_or("the request must have one valid Host header\n")
+        .and_then(|value| value.as_bytes().try_into().ok());
+    let is_host_repeated = hosts.next().is_some();
+    match uri_authority.or(header_authority) {
+        Some(authority) if !is_host_repeated && is_host_and_port(&authority) => Ok(authority),
+        _ => Err("the request must have one valid Host header\n"),
+    }
 }
 
 /// Whether the authority is a host with at most a numeric port (RFC 9110, 7.2). `Authority` also
@@ -185,10 +187,12 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
     let listed: Vec<_> = listed
         .filter_map(|name| HeaderName::from_bytes(name.trim_ascii()).ok())
         .collect();
-    listed.into_iter().for_each(|name| _ = headers.remove(name));
-    HOP_BY_HOP
-        .into_iter()
-        .for_each(|name| _ = headers.remove(name));
+    for name in listed {
+        headers.remove(name);
+    }
+    for name in HOP_BY_HOP {
+        headers.remove(name);
+    }
 }
 
 /// Turns `head` into the request to an HTTP/1.1 backend. It sets the usual `X-Forwarded-*` headers,
@@ -230,7 +234,7 @@ pub(crate) fn forward(
         );
         headers.insert(header::COOKIE, cookies.join(&b"; "[..]).try_into()?);
     }
-    let name = match headers.get(header::HOST) {
+    let host_value = match headers.get(header::HOST) {
         Some(sent) if sent == host.as_str() => sent.clone(),
         _ => host.as_str().try_into()?,
     };
@@ -240,11 +244,11 @@ pub(crate) fn forward(
         other => other.into(),
     };
     headers.reserve(7);
-    headers.insert(header::HOST, name.clone());
+    headers.insert(header::HOST, host_value.clone());
     headers.append(HOP, HeaderValue::from_static("1"));
     headers.insert(FORWARDED_FOR, address.clone());
     headers.insert(REAL_IP, address);
-    headers.entry(FORWARDED_HOST).or_insert(name);
+    headers.entry(FORWARDED_HOST).or_insert(host_value);
     headers.insert(FORWARDED_PROTO, scheme);
     headers.insert(FORWARDED_PORT, port);
     if head.uri.authority().is_some() {
@@ -261,13 +265,15 @@ pub(crate) fn forward(
 /// Whether the header is `X-Forwarded-*` or `X-Real-IP`. A spelling with `_` counts too, because
 /// CGI-style servers read `_` as `-`.
 fn is_forwarding_header(name: &str) -> bool {
+    if !name.starts_with('x') {
+        return false;
+    }
     let mut words = name.split(['-', '_']);
-    name.starts_with('x')
-        && matches!(
-            std::array::from_fn(|_| words.next()),
-            [Some("x"), Some("forwarded"), Some(_), _]
-                | [Some("x"), Some("real"), Some("ip"), None]
-        )
+    match (words.next(), words.next()) {
+        (Some("x"), Some("forwarded")) => words.next().is_some(),
+        (Some("x"), Some("real")) => words.eq(["ip"]),
+        _ => false,
+    }
 }
 
 /// Turns a backend's response headers into those for the client.
@@ -286,20 +292,28 @@ pub(crate) fn forward_response(headers: &mut HeaderMap) -> Result<(), &'static s
         }
         headers.remove(header::CONTENT_LENGTH);
     }
-    // hyper accepts a repeated `Content-Length`, but only one may be forwarded (RFC 9110, 8.6).
-    if let header::Entry::Occupied(mut lengths) = headers.entry(header::CONTENT_LENGTH)
-        && (lengths.iter().nth(1).is_some() || lengths.get().as_bytes().contains(&b','))
-        && let Some(Ok(first)) = lengths
-            .get()
-            .as_bytes()
-            .split(|byte| *byte == b',')
-            .next()
-            .map(|first| first.trim_ascii().try_into())
-    {
-        lengths.insert(first);
-    }
+    keep_first_content_length(headers);
     remove_hop_by_hop(headers);
     Ok(())
+}
+
+/// hyper accepts a repeated `Content-Length`, but only one may be forwarded (RFC 9110, 8.6).
+fn keep_first_content_length(headers: &mut HeaderMap) {
+    let header::Entry::Occupied(mut lengths) = headers.entry(header::CONTENT_LENGTH) else {
+        return;
+    };
+    let first_line = lengths.get().as_bytes();
+    let is_repeated = lengths.iter().nth(1).is_some() || first_line.contains(&b',');
+    if !is_repeated {
+        return;
+    }
+    let first_length = first_line
+        .split(|byte| *byte == b',')
+        .next()
+        .unwrap_or_default();
+    if let Ok(value) = HeaderValue::from_bytes(first_length.trim_ascii()) {
+        lengths.insert(value);
+    }
 }
 
 /// Returns the head of a mirrored request. Its hop count is at the limit, so no Caravel proxy

@@ -23,7 +23,8 @@ const MAX_HELD_OF_SERVICE: u64 = 1024;
 const LONGEST_HOLD: Duration = Duration::from_secs(300);
 /// The bounds of the delay between connection attempts to a pod that is ready but does not listen
 /// yet. The delay is an eighth of the time waited so far.
-const RETRY_DELAY_BOUNDS: [Duration; 2] = [Duration::from_millis(2), Duration::from_millis(250)];
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(2);
+const MAX_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
@@ -72,29 +73,35 @@ impl Queue {
     pub async fn hold<F: Future<Output = bool>>(
         &self,
         load: &Load,
-        deadline: Duration,
+        max_wait: Duration,
         accepts: impl Fn(Arc<[SocketAddr]>) -> F,
     ) -> Result<Arc<[SocketAddr]>, Refusal> {
         // The request counts as waiting while this guard lives.
-        let _waiting = (self.loads.wait(load, MAX_HELD_OF_SERVICE)).ok_or(Refusal::Full)?;
+        let Some(_waiting) = self.loads.wait(load, MAX_HELD_OF_SERVICE) else {
+            return Err(Refusal::Full);
+        };
         let permit = self.held.take(load.service.namespace.clone(), 1);
         let permit = permit.map_err(|_| Refusal::Full)?;
+        let max_wait = max_wait.min(LONGEST_HOLD);
         tokio::select! {
             () = permit.revoked() => Err(Refusal::Full),
-            pods = timeout(deadline.min(LONGEST_HOLD), listening(load, accepts)) => pods.unwrap_or(Err(Refusal::TimedOut)),
+            pods = timeout(max_wait, listening(load, accepts)) => pods.unwrap_or(Err(Refusal::TimedOut)),
         }
     }
 }
 
+/// Waits until the Service has pods and one of them accepts connections.
 async fn listening<F: Future<Output = bool>>(
     load: &Load,
     accepts: impl Fn(Arc<[SocketAddr]>) -> F,
 ) -> Result<Arc<[SocketAddr]>, Refusal> {
     // Only one request probes. The others wait for this lock, in their order of arrival.
     let _probe = load.probe.lock().await;
-    let (mut changes, mut ready_since) = (load.pods.subscribe(), None);
+    let mut changes = load.pods.subscribe();
+    let mut ready_since = None;
     loop {
         let pods = changes.borrow_and_update().clone();
+        // Wait for the autoscaler to start a pod, unless no autoscaler will.
         if pods.addresses.is_empty() {
             if !pods.scales_to_zero {
                 return Err(Refusal::NoEndpoints);
@@ -102,15 +109,17 @@ async fn listening<F: Future<Output = bool>>(
             _ = changes.changed().await;
             continue;
         }
+        // No probe is needed for an ordinary Service, or after an earlier probe has succeeded.
         if !pods.scales_to_zero || load.is_listening.load(SeqCst) {
             return Ok(pods.addresses);
         }
+        // Probe once, and back off after a failure. A change of the pods interrupts both.
         let waited = ready_since.get_or_insert_with(Instant::now).elapsed();
         let attempt = async {
             if accepts(pods.addresses.clone()).await {
                 load.is_listening.store(true, SeqCst);
             } else {
-                sleep((waited / 8).clamp(RETRY_DELAY_BOUNDS[0], RETRY_DELAY_BOUNDS[1])).await;
+                sleep((waited / 8).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY)).await;
             }
         };
         tokio::select! {
@@ -130,11 +139,11 @@ mod tests {
     use std::sync::atomic::AtomicU32;
 
     const MINUTE: Duration = Duration::from_secs(60);
+    const SCALES_TO_ZERO: bool = true;
 
     fn scaled_to_zero(namespace: &str) -> Arc<Load> {
         let load = Load::of(&ObjectName::new(namespace, "web"));
-        // The arguments are `scales_to_zero` and the pods' addresses.
-        load.set_pods(true, &[]);
+        load.set_pods(SCALES_TO_ZERO, &[]);
         load
     }
 
@@ -145,16 +154,18 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn requests_wait_until_a_ready_pod_listens_and_only_one_probes() {
         let (queue, load, probes) = (Queue::default(), scaled_to_zero("a"), AtomicU32::new(0));
+        // The fourth probe succeeds.
         let accepts = |_| ready(probes.fetch_add(1, SeqCst) == 3);
         let requests = join_all((0..100).map(|_| queue.hold(&load, MINUTE, accepts)));
         let scale_up = async {
             sleep(MINUTE / 2).await;
             assert!(queue.loads.has_new_waiter.load(SeqCst));
-            load.set_pods(true, &[pod()]);
+            load.set_pods(SCALES_TO_ZERO, &[pod()]);
         };
         let (results, ()) = tokio::join!(requests, scale_up);
         assert_eq!(results, vec![Ok([pod()].into()); 100]);
-        assert_eq!((probes.load(SeqCst), load.waiting.load(SeqCst)), (4, 0));
+        assert_eq!(probes.load(SeqCst), 4);
+        assert_eq!(load.waiting.load(SeqCst), 0);
     }
 
     #[tokio::test(start_paused = true)]
@@ -162,7 +173,7 @@ mod tests {
         let (queue, load) = (Queue::default(), scaled_to_zero("a"));
         let disable = async {
             sleep(MINUTE / 2).await;
-            load.set_pods(false, &[]);
+            load.set_pods(!SCALES_TO_ZERO, &[]);
         };
         let (result, ()) = tokio::join!(queue.hold(&load, MINUTE, |_| ready(true)), disable);
         assert_eq!(result, Err(Refusal::NoEndpoints));
@@ -173,6 +184,8 @@ mod tests {
         let (queue, other) = (Queue::default(), scaled_to_zero("other"));
         let flooded = [(); 4].map(|()| scaled_to_zero("flooded"));
         let hold = |load| queue.hold(load, MINUTE, |_| ready(true));
+        // Each of four Services gets 2,500 requests. The first two reach their own limit of 1,024,
+        // and together fill the queue.
         let flood = join_all((0..10_000).map(|number| hold(&flooded[number / 2500])));
         let neighbour = async {
             sleep(MINUTE / 4).await;
@@ -180,7 +193,7 @@ mod tests {
             assert_eq!(waiting, [1024, 1024, 0, 0]);
             let scale_up = async {
                 sleep(MINUTE / 4).await;
-                other.set_pods(true, &[pod()]);
+                other.set_pods(SCALES_TO_ZERO, &[pod()]);
             };
             tokio::join!(hold(&other), scale_up).0
         };
@@ -192,7 +205,9 @@ mod tests {
                 .filter(|result| **result == Err(refusal))
                 .count()
         };
-        assert_eq!([Refusal::TimedOut, Refusal::Full].map(count), [2047, 7953]);
+        // The neighbour has displaced one of the 2,048 held requests.
+        assert_eq!(count(Refusal::TimedOut), 2047);
+        assert_eq!(count(Refusal::Full), 10_000 - 2047);
         assert_eq!(queue.held.used(), 0);
     }
 }

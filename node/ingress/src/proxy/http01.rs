@@ -1,4 +1,4 @@
-//! Answers the HTTP-01 challenges of the cluster's ACME account, before any route, redirect or
+//! Answers the HTTP-01 challenges of the cluster's own ACME orders, before any route, redirect or
 //! access rule applies. Requests for other tokens are routed normally.
 //!
 //! The leader publishes the challenges in ConfigMaps. The proxy does not watch these ConfigMaps,
@@ -33,11 +33,14 @@ const WAITING_REQUEST_COST: usize = 8 << 10;
 #[derive(Default)]
 pub(crate) struct Challenges {
     client: OnceLock<kube::Client>,
-    last: Mutex<Option<ListCall>>,
+    last_call: Mutex<Option<ListCall>>,
 }
 
-/// The start time of a list call, and its result unless the call was cancelled.
-type ListCall = (Instant, Option<Arc<[Challenge]>>);
+struct ListCall {
+    started: Instant,
+    /// The result, which is missing if the call was cancelled.
+    challenges: Option<Arc<[Challenge]>>,
+}
 
 impl Challenges {
     /// Sets the API client. Until then, no challenge is answered.
@@ -46,24 +49,22 @@ impl Challenges {
     }
 
     /// Returns the response to a known challenge. `gateway` is the UID of the Gateway that got the
-    /// request, or `None` if the request came through the ports that serve Ingresses. `account`
-    /// tracks the memory that the client's connection uses.
+    /// request, or `None` if the request came through the ports that serve Ingresses.
     pub async fn respond(
         &self,
-        account: &Arc<Account>,
+        memory_account: &Arc<Account>,
         gateway: Option<&str>,
         host: &str,
         head: &Parts,
     ) -> Option<Response<Body>> {
-        let token = token(head)?;
+        let token = requested_token(head)?;
         let client = self.client.get()?;
-        let _charge = account
+        let _charge = memory_account
             .charge(WAITING_REQUEST_COST + size_of_headers(&head.headers))
             .ok()?;
-        let challenges = Box::pin(self.current(|| read(client))).await;
-        // A challenge lists its *frontends*: the Ingress ports or the Gateways that may answer it.
+        let challenges = Box::pin(self.current(|| list_challenges(client))).await;
         let frontend = gateway.map_or(Frontend::Ingress, |uid| Frontend::Gateway(uid.to_owned()));
-        let text = find(&challenges, &frontend, host, token)?;
+        let text = key_authorization(&challenges, &frontend, host, token)?;
         let body = Full::new(Bytes::from(text.to_owned())).map_err(|never| match never {});
         let mut response = Response::new(body.boxed_unsync());
         let headers = response.headers_mut();
@@ -74,48 +75,76 @@ impl Challenges {
 
     /// Returns the result of a list call that started after the request arrived. All waiting
     /// requests share one list call.
-    async fn current<F>(&self, read: impl FnOnce() -> F) -> Arc<[Challenge]>
+    async fn current<F>(&self, list: impl FnOnce() -> F) -> Arc<[Challenge]>
     where
         F: Future<Output = Vec<Challenge>>,
     {
         let arrived = Instant::now();
-        let mut last = self.last.lock().await;
-        if let Some((started, challenges)) = &*last {
-            match challenges {
-                Some(challenges) if *started >= arrived => return challenges.clone(),
-                _ => sleep_until(*started + MIN_LIST_INTERVAL).await,
+        // The lock is held during the call, so other requests wait here for its result.
+        let mut last_call = self.last_call.lock().await;
+        if let Some(previous) = &*last_call {
+            if previous.started >= arrived
+                && let Some(challenges) = &previous.challenges
+            {
+                return challenges.clone();
             }
+            sleep_until(previous.started + MIN_LIST_INTERVAL).await;
         }
         // Record the start time before the call. A client that disconnects cancels the call, and
         // the next call must still wait for `MIN_LIST_INTERVAL`.
-        let (_, result) = last.insert((Instant::now(), None));
-        let challenges = timeout(LIST_TIMEOUT, read()).await.unwrap_or_default();
-        result.insert(challenges.into()).clone()
+        let call = last_call.insert(ListCall {
+            started: Instant::now(),
+            challenges: None,
+        });
+        let listed = timeout(LIST_TIMEOUT, list()).await.unwrap_or_default();
+        let challenges: Arc<[Challenge]> = listed.into();
+        call.challenges = Some(challenges.clone());
+        challenges
     }
 }
 
-fn token(head: &Parts) -> Option<&str> {
+/// The token in the path of a challenge request, or `None` for any other request.
+fn requested_token(head: &Parts) -> Option<&str> {
     let token = head.uri.path().strip_prefix(PATH)?;
     let is_base64url = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
     let is_token = (1..=255).contains(&token.len()) && token.bytes().all(is_base64url);
     (is_token && head.method == Method::GET).then_some(token)
 }
 
-fn find<'a>(all: &'a [Challenge], frontend: &Frontend, host: &str, token: &str) -> Option<&'a str> {
-    let mut matching = all
-        .iter()
-        .filter(|challenge| challenge.token == token && challenge.host == host);
-    let challenge = matching.find(|challenge| challenge.frontends.contains(frontend))?;
+/// The text that answers a challenge. `frontend` is where the request arrived, which must be one of
+/// the places that the challenge lists.
+fn key_authorization<'a>(
+    challenges: &'a [Challenge],
+    frontend: &Frontend,
+    host: &str,
+    token: &str,
+) -> Option<&'a str> {
+    let challenge = challenges.iter().find(|challenge| {
+        challenge.token == token && challenge.host == host && challenge.frontends.contains(frontend)
+    })?;
     Some(&challenge.key_authorization)
 }
 
-async fn read(client: &kube::Client) -> Vec<Challenge> {
+/// Lists the published challenges. After an error, there are none.
+async fn list_challenges(client: &kube::Client) -> Vec<Challenge> {
     let api = Api::<ConfigMap>::namespaced(client.clone(), NAMESPACE);
-    let list = api.list(&ListParams::default().labels(CHALLENGES)).await;
-    let list = list.inspect_err(|error| tracing::debug!(%error, "cannot read the ACME challenges"));
-    let parse = |object: ConfigMap| serde_json::from_str::<Vec<_>>(object.data?.get(KEY)?).ok();
-    let objects = list.into_iter().flat_map(|list| list.items);
-    objects.filter_map(parse).flatten().collect()
+    let config_maps = match api.list(&ListParams::default().labels(CHALLENGES)).await {
+        Ok(list) => list.items,
+        Err(error) => {
+            tracing::debug!(%error, "cannot read the ACME challenges");
+            return Vec::new();
+        }
+    };
+    config_maps
+        .iter()
+        .filter_map(challenges_in)
+        .flatten()
+        .collect()
+}
+
+fn challenges_in(config_map: &ConfigMap) -> Option<Vec<Challenge>> {
+    let json = config_map.data.as_ref()?.get(KEY)?;
+    serde_json::from_str(json).ok()
 }
 
 #[cfg(test)]
@@ -124,6 +153,8 @@ mod tests {
     use futures::FutureExt as _;
     use std::cell::Cell;
 
+    /// Two challenges: `one` for `a.test` at the Ingress ports, and `two` for `b.test` at the
+    /// Gateway `uid-1`.
     fn stored() -> Vec<Challenge> {
         let json = include_str!("../../../../tests/upgrade/acme/challenges.json");
         serde_json::from_str(json).unwrap()
@@ -140,7 +171,10 @@ mod tests {
             (Frontend::Ingress, "b.test", "one", None),
             (Frontend::Ingress, "a.test", "other", None),
         ] {
-            assert_eq!(find(&stored(), &frontend, host, token), expected);
+            assert_eq!(
+                key_authorization(&stored(), &frontend, host, token),
+                expected
+            );
         }
     }
 
@@ -162,9 +196,10 @@ mod tests {
         assert!(results.iter().all(|result| result.len() == 2));
         assert_eq!(reads.get(), 2);
         tokio::time::advance(Duration::from_millis(1)).await;
-        let hangs = challenges.current(std::future::pending).await;
+        // This list call hangs until it times out.
+        let after_timeout = challenges.current(std::future::pending).await;
         assert!(
-            hangs.is_empty(),
+            after_timeout.is_empty(),
             "the result of an earlier list must not be reused"
         );
     }

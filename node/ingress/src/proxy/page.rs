@@ -112,7 +112,8 @@ impl From<ErrorPage> for LocalResponse {
 
 pub(crate) fn redirect(status: StatusCode, url: String) -> LocalResponse {
     let mut response = LocalResponse::from(ErrorPage::new(status, ""));
-    let location = HeaderValue::try_from(url).map(|url| (header::LOCATION, url));
-    response.headers_mut().extend(location);
+    if let Ok(location) = HeaderValue::try_from(url) {
+        response.headers_mut().insert(header::LOCATION, location);
+    }
     response
 }

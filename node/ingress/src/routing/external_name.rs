@@ -37,8 +37,8 @@ pub(crate) struct ExternalNames {
 impl PartialEq for External {
     fn eq(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Host(host, port, _), Self::Host(other, other_port, _)) => {
-                (host, port) == (other, other_port)
+            (Self::Host(host, port, _), Self::Host(other_host, other_port, _)) => {
+                host == other_host && port == other_port
             }
             (Self::Forbidden, Self::Forbidden) => true,
             _ => false,
@@ -87,7 +87,7 @@ impl ExternalNames {
         service: &ObjectName,
         port: &Port,
     ) -> Option<Target> {
-        let name = of(index, service)?;
+        let host = of(index, service)?;
         if !self.are_allowed {
             return Some(Target::External(External::Forbidden));
         }
@@ -98,24 +98,18 @@ impl ExternalNames {
                 spec.ports.as_ref()?.first()?.port
             }
             Port::Name(name) => {
-                let mut ports = index
-                    .service(service)?
-                    .spec
-                    .as_ref()?
-                    .ports
-                    .iter()
-                    .flatten();
-                ports
-                    .find(|listed| listed.name.as_ref() == Some(name))?
-                    .port
+                let spec = index.service(service)?.spec.as_ref()?;
+                let mut ports = spec.ports.iter().flatten();
+                let named = ports.find(|listed| listed.name.as_ref() == Some(name))?;
+                named.port
             }
         };
-        if let Some(other) = in_cluster(name).filter(|other| index.service(other).is_some()) {
+        if let Some(other) = in_cluster(host).filter(|other| index.service(other).is_some()) {
             return Some(Target::Service(other, Port::Number(number)));
         }
         let (port, cache) = (number.try_into().ok()?, self.dns_cache(&service.namespace));
         Some(Target::External(External::Host(
-            name.to_owned(),
+            host.to_owned(),
             port,
             cache,
         )))

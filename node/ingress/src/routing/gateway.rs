@@ -43,7 +43,7 @@ impl Gateways {
                 name: compiled.route.name.clone(),
                 is_grpc: compiled.route.is_grpc,
             };
-            let counters = counters(compiled).into_iter();
+            let counters = counters_of(compiled).into_iter();
             counters.map(move |(service, counter)| Traffic {
                 ingress: String::new(),
                 route: Some(route.clone()),
@@ -98,7 +98,7 @@ impl Builder {
                 ports_have_changed = true;
             }
             Some(Config::Route(route)) => {
-                let old_counters = old_route.as_deref().map(counters).unwrap_or_default();
+                let old_counters = old_route.as_deref().map(counters_of).unwrap_or_default();
                 match Compiled::new(route, |route| {
                     targets(route, old_counters, upstreams, services)
                 }) {
@@ -144,7 +144,7 @@ pub(crate) fn frontends(gateway: config::Gateway) -> Vec<Arc<Frontend>> {
     ports.cloned().map(frontend).map(Arc::new).collect()
 }
 
-fn counters(route: &Compiled<Vec<Target>>) -> BTreeMap<ObjectName, Arc<Counter>> {
+fn counters_of(route: &Compiled<Vec<Target>>) -> BTreeMap<ObjectName, Arc<Counter>> {
     let targets = route.route.services.iter().zip(&route.targets);
     targets
         .map(|(service, target)| (service.name.clone(), target.counter.clone()))
@@ -174,16 +174,22 @@ fn targets(
 
 /// Picks a backend at random by weight. `draw` returns a random number below its argument.
 pub(crate) fn choose(backends: &[Backend], draw: impl FnOnce(u64) -> u64) -> Option<&Backend> {
-    let total = backends
+    let total: u64 = backends
         .iter()
         .map(|backend| u64::from(backend.weight))
         .sum();
-    let mut rest = (total > 0).then(|| draw(total))?;
-    backends.iter().find(|backend| {
-        let next = rest.checked_sub(backend.weight.into());
-        rest = next.unwrap_or(0);
-        next.is_none()
-    })
+    if total == 0 {
+        return None;
+    }
+    let drawn = draw(total);
+    let mut weight_so_far = 0;
+    for backend in backends {
+        weight_so_far += u64::from(backend.weight);
+        if drawn < weight_so_far {
+            return Some(backend);
+        }
+    }
+    None
 }
 
 #[cfg(test)]

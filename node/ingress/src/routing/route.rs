@@ -39,7 +39,8 @@ pub(crate) struct Route<'a> {
     pub changes: Vec<Change<'a>>,
 }
 
-/// A route, with either its backend or a response that the proxy gives itself, such as a redirect.
+/// A route, and where the request goes. `Ok` is a backend. `Err` is a response that the proxy gives
+/// itself, which need not be an error: it may be a redirect.
 pub(crate) type Matched<'a> = (Route<'a>, Result<Destination<'a>, LocalResponse>);
 
 /// A change to the request or response. Changes apply in order, after the proxy has added its own
@@ -58,6 +59,7 @@ pub(crate) enum Change<'a> {
 }
 
 impl Route<'_> {
+    /// The optional features, such as authentication, redirects and snippets.
     pub fn features(&self) -> Option<&Features> {
         self.options.features.as_deref()
     }
@@ -68,6 +70,7 @@ impl Route<'_> {
             Change::Target(uri) => crate::limits::shares::size_of_target(uri),
             Change::SetHeader(_, value) => value.len(),
             Change::Edits(edits) => edits.size(),
+            // These borrow from the configuration, which all requests share.
             Change::RequestHeaders(_) | Change::ResponseHeaders(_) | Change::Mirror(_) => 0,
         });
         sizes.sum()
@@ -88,11 +91,12 @@ impl Change<'_> {
     /// Builds a rewrite, and rejects a path with dot segments. Rewriting `/static(.*)` to
     /// `/files/$1` would otherwise turn `/static../secret` into `/files/../secret`.
     fn target(text: String) -> Result<Self, ErrorPage> {
-        let is_resolved = |path: &str| {
+        let has_no_dot_segments = |path: &str| {
+            // `resolved` removes the segments `.` and `..`.
             caravel_gateway::path::resolved(path).is_ok_and(|resolved| resolved == path)
         };
         match http::uri::PathAndQuery::try_from(text) {
-            Ok(target) if is_resolved(target.path()) => Ok(Self::Target(target.into())),
+            Ok(target) if has_no_dot_segments(target.path()) => Ok(Self::Target(target.into())),
             _ => Err(ErrorPage::bad_request("the rewritten path is not valid\n")),
         }
     }

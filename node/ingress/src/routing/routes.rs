@@ -78,10 +78,13 @@ impl Routes {
     pub fn traffic(&self) -> Vec<Traffic> {
         let mut traffic = Vec::new();
         for rules in self.table.ingresses() {
-            let targets = self.targets.get(&rules.name).into_iter();
+            let Some(targets) = self.targets.get(&rules.name) else {
+                continue;
+            };
             let services = rules.backends.iter().map(|backend| &backend.service);
-            let counters = BTreeMap::from_iter(services.zip(targets.flat_map(|all| all.iter())));
-            for (service, target) in counters {
+            // A Service's targets share one counter, so any one of them will do.
+            let target_by_service = BTreeMap::from_iter(services.zip(targets.iter()));
+            for (service, target) in target_by_service {
                 traffic.push(target.counter.read(&rules.name, service));
             }
         }

@@ -28,8 +28,10 @@ pub(crate) fn frontend<'a>(state: &'a State, port: u16, host: &str) -> Option<&'
     let gateway = node_port.and_then(|node_port| state.gateways.ports.get(&node_port));
     match shared.owner(ingresses, host) {
         Owner::Ingress => None,
+        // An unclaimed host goes to the Gateway if one of its listeners matches.
         Owner::Nobody => gateway.filter(|gateway| gateway.port.listener(host).is_some()),
-        Owner::Gateway(claim) => gateway.or_else(|| {
+        Owner::Gateway(_) if gateway.is_some() => gateway,
+        Owner::Gateway(claim) => {
             // On a port that the Gateway does not use, Ingresses may serve the host if they are in
             // the claim's namespace, or if the claim names no host.
             let is_same_namespace = ingresses.namespace_of(host) == Some(&claim.source.namespace);
@@ -40,7 +42,7 @@ pub(crate) fn frontend<'a>(state: &'a State, port: u16, host: &str) -> Option<&'
             } else {
                 closed(port)
             }
-        }),
+        }
     }
 }
 
@@ -76,11 +78,19 @@ mod tests {
 
     use super::*;
 
+    /// Ranks, in the syntax of the claims annotation, relative to the Gateway's revision 812.
+    const EARLIER: &str = "r811";
+    const TIED: &str = "r812";
+    const LATER: &str = "r813";
+    /// A creation time, which precedes every revision.
+    const BY_AGE: &str = "t1767225600";
+
     /// Returns a state with one Ingress, and a Gateway in the namespace `own` that shares port 443.
+    ///
     /// At revision 812, the Gateway has claimed `a.test`, `*.wild.test`, any host, and
-    /// `*.idle.test`. That last claim loses to every Ingress that names a matching host. `rank`
-    /// says when the Ingress made its claim: `r` and a revision, or `t` and a creation time. A
-    /// claim with a creation time precedes any claim with a revision.
+    /// `*.idle.test`. That last claim loses to every Ingress that names a matching host.
+    ///
+    /// `rank` says when the Ingress claimed `host`.
     fn state(namespace: &str, host: &str, rank: &str) -> State {
         let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
         let paths = json!([{"path": "/", "pathType": "Prefix", "backend": backend}]);
@@ -122,29 +132,39 @@ mod tests {
         let cases = [
             // Columns: the Ingress's namespace, host and rank, the request's host, and who serves
             // it on each of the three ports.
-            ("other", "a.test", "r811", "a.test", "ingress ingress gateway"),
-            ("other", "a.test", "t1767225600", "a.test", "ingress ingress gateway"),
-            ("other", "a.test", "r812", "a.test", "closed gateway gateway"),
-            ("other", "a.test", "r813", "a.test", "closed gateway gateway"),
-            ("own", "a.test", "r812", "a.test", "ingress ingress gateway"),
-            ("own", "a.test", "r813", "a.test", "ingress gateway gateway"),
-            ("other", "*.test", "r811", "a.test", "ingress ingress gateway"),
-            ("other", "*.test", "r813", "a.test", "closed gateway gateway"),
-            ("other", "a.b.wild.test", "r813", "a.b.wild.test", "closed gateway gateway"),
-            ("other", "a.idle.test", "r813", "a.idle.test", "ingress ingress gateway"),
-            ("other", "a.idle.test", "r813", "b.idle.test", "closed gateway gateway"),
-            ("other", "b.test", "r813", "b.test", "ingress ingress gateway"),
-            ("other", "", "r811", "a.test", "closed gateway gateway"),
-            ("other", "", "r811", "b.test", "ingress ingress gateway"),
-            ("other", "", "r811", "", "ingress ingress gateway"),
-            ("other", "", "r811", "b.idle.test", "ingress ingress gateway"),
-            ("other", "", "r813", "b.idle.test", "closed gateway gateway"),
-            ("own", "*.test", "r811", "a.test", "ingress ingress gateway"),
-            ("other", "", "r813", "b.test", "ingress gateway gateway"),
+            // The earlier claim wins. The Gateway does not use port 80, which is then closed.
+            ("other", "a.test", EARLIER, "a.test", "ingress ingress gateway"),
+            ("other", "a.test", BY_AGE, "a.test", "ingress ingress gateway"),
+            ("other", "a.test", TIED, "a.test", "closed gateway gateway"),
+            ("other", "a.test", LATER, "a.test", "closed gateway gateway"),
+            // In the Gateway's namespace, an Ingress wins a tie, and keeps port 80 if it loses.
+            ("own", "a.test", TIED, "a.test", "ingress ingress gateway"),
+            ("own", "a.test", LATER, "a.test", "ingress gateway gateway"),
+            // Wildcards compete by rank too, except for the Gateway's `*.idle.test`.
+            ("other", "*.test", EARLIER, "a.test", "ingress ingress gateway"),
+            ("other", "*.test", LATER, "a.test", "closed gateway gateway"),
+            ("other", "a.b.wild.test", LATER, "a.b.wild.test", "closed gateway gateway"),
+            ("other", "a.idle.test", LATER, "a.idle.test", "ingress ingress gateway"),
+            ("other", "a.idle.test", LATER, "b.idle.test", "closed gateway gateway"),
+            // A claim that names the host beats a claim to any host, which is written "". Such a
+            // hostless claim competes by rank with another hostless one, and with `*.idle.test`.
+            ("other", "b.test", LATER, "b.test", "ingress ingress gateway"),
+            ("other", "", EARLIER, "a.test", "closed gateway gateway"),
+            ("other", "", EARLIER, "b.test", "ingress ingress gateway"),
+            ("other", "", EARLIER, "", "ingress ingress gateway"),
+            ("other", "", EARLIER, "b.idle.test", "ingress ingress gateway"),
+            ("other", "", LATER, "b.idle.test", "closed gateway gateway"),
+            ("own", "*.test", EARLIER, "a.test", "ingress ingress gateway"),
+            ("other", "", LATER, "b.test", "ingress gateway gateway"),
         ];
-        for (namespace, named, rank, host, expected) in cases {
-            let mut state = state(namespace, named, rank);
-            assert_eq!(served(&state, host), expected, "{namespace} {named} {rank}");
+        for (namespace, ingress_host, rank, host, expected) in cases {
+            let mut state = state(namespace, ingress_host, rank);
+            assert_eq!(
+                served(&state, host),
+                expected,
+                "{namespace} {ingress_host} {rank}"
+            );
+            // Without the Gateway's claims, the shared ports belong to the Ingresses.
             state.shared_ports.set("config", None);
             assert_eq!(served(&state, host), "ingress ingress gateway");
         }
@@ -154,7 +174,7 @@ mod tests {
     fn an_upgraded_route_without_hostnames_keeps_its_hosts_from_other_namespaces() {
         // `expected` is whether the Gateway serves the host that an Ingress in `namespace` names.
         for (namespace, expected) in [("other", true), ("own", false)] {
-            let mut state = state(namespace, "b.test", "r813");
+            let mut state = state(namespace, "b.test", LATER);
             // Revision 0 marks a claim that release 0.4.0 already served.
             let record = from_value(json!({"hosts": {"": 0}})).unwrap();
             let source = ObjectName::new("own", "HTTPRoute/web");
@@ -165,7 +185,7 @@ mod tests {
 
     #[test]
     fn a_gateway_whose_config_is_refused_keeps_its_hosts() {
-        let mut state = state("own", "a.test", "r813");
+        let mut state = state("own", "a.test", LATER);
         // A Gateway whose config is refused has no ports, but its claims remain.
         state.gateways.ports = Arc::default();
         assert!(frontend(&state, 443, "a.test").is_some_and(|closed| closed.port.is_tls()));

@@ -1,5 +1,8 @@
 //! Resolves each backend of the routing table to its *upstream*: the pods behind a Service port. A
 //! changed Service or EndpointSlice updates only its own upstreams.
+//!
+//! Routes `acquire` and `release` a Service port, and `update` applies the cluster's changes. Both
+//! `acquire` and `update` call `resolve`, which handles ExternalName Services and calls `select_pods`.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -57,10 +60,16 @@ impl Upstream {
 /// upstream, so the pods can be replaced without changing the routing table.
 pub(crate) type UpstreamSlot = Arc<RwLock<Arc<Upstream>>>;
 
+struct CountedSlot {
+    slot: UpstreamSlot,
+    /// The number of backends that use the slot.
+    users: usize,
+}
+
 #[derive(Default)]
 pub(crate) struct Upstreams {
-    /// The slots by Service and port, each with the number of backends that use it.
-    slots: HashMap<ObjectName, HashMap<Port, (UpstreamSlot, usize)>>,
+    /// The slots by Service and port.
+    slots: HashMap<ObjectName, HashMap<Port, CountedSlot>>,
     /// The Services in `slots` that are of type ExternalName.
     external_name_services: HashSet<ObjectName>,
     /// Resolves ExternalName Services, if they are allowed.
@@ -81,19 +90,18 @@ impl Upstreams {
         port: &Port,
         index: &ServiceIndex,
     ) -> UpstreamSlot {
-        (self.external_name_services)
-            .extend(external_name::of(index, service).map(|_| service.clone()));
+        if external_name::of(index, service).is_some() {
+            self.external_name_services.insert(service.clone());
+        }
         let names = &mut self.names;
-        let resolve = || {
-            (
-                Arc::new(resolve(index, names, Load::of(service), port).into()),
-                0,
-            )
+        let new_slot = || CountedSlot {
+            slot: Arc::new(RwLock::new(resolve(index, names, Load::of(service), port))),
+            users: 0,
         };
         let ports = self.slots.entry(service.clone()).or_default();
-        let (slot, users) = ports.entry(port.clone()).or_insert_with(resolve);
-        *users += 1;
-        slot.clone()
+        let counted = ports.entry(port.clone()).or_insert_with(new_slot);
+        counted.users += 1;
+        counted.slot.clone()
     }
 
     pub fn release(&mut self, backend: &Backend) {
@@ -106,8 +114,10 @@ impl Upstreams {
             return;
         };
         match ports.get_mut(port) {
-            Some((_, users)) if *users > 1 => *users -= 1,
-            _ => _ = ports.remove(port),
+            Some(counted) if counted.users > 1 => counted.users -= 1,
+            _ => {
+                ports.remove(port);
+            }
         }
         if ports.is_empty() {
             self.slots.remove(service);
@@ -120,6 +130,8 @@ impl Upstreams {
     pub fn update(&mut self, index: &mut ServiceIndex, allows_external_names: bool) {
         let mut changed = index.take_changed();
         let was_allowed = std::mem::replace(&mut self.names.are_allowed, allows_external_names);
+        // An ExternalName Service also needs an update if the setting has changed, or if the
+        // Service to which it points has changed.
         let needs_update = |alias: &&ObjectName| {
             let target = external_name::of(index, alias).and_then(external_name::in_cluster);
             was_allowed != allows_external_names
@@ -136,10 +148,11 @@ impl Upstreams {
             let Some(ports) = self.slots.get(&service) else {
                 continue;
             };
-            for (port, (slot, _)) in ports {
+            for (port, CountedSlot { slot, .. }) in ports {
                 let upstream = resolve(index, &mut self.names, slot.read().load.clone(), port);
                 *slot.write() = upstream;
             }
+            // The Service's type may have changed.
             match external_name::of(index, &service) {
                 Some(_) => self.external_name_services.insert(service),
                 None => self.external_name_services.remove(&service),
@@ -156,13 +169,14 @@ fn resolve(
 ) -> Arc<Upstream> {
     let mut unreachable = Vec::new();
     let upstream = match names.target(index, &load.service, port) {
-        None => upstream(index, &load.service, port, &mut unreachable).unwrap_or_default(),
+        // An ordinary Service.
+        None => select_pods(index, &load.service, port, &mut unreachable).unwrap_or_default(),
         // The ExternalName points to another Service of this cluster. Requests are counted for the
         // ExternalName Service, so they would never scale that target up from zero. They must
         // therefore not wait for a scale-up.
         Some(Target::Service(service, port)) => Upstream {
             scales_to_zero: false,
-            ..upstream(index, &service, &port, &mut unreachable).unwrap_or_default()
+            ..select_pods(index, &service, &port, &mut unreachable).unwrap_or_default()
         },
         Some(Target::External(external)) => Upstream {
             external: Some(external),
@@ -175,15 +189,30 @@ fn resolve(
     Arc::new(Upstream { load, ..upstream })
 }
 
+/// How suitable a pod is. The derived order makes reachability count before readiness.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    is_reachable: bool,
+    is_ready: bool,
+}
+
+/// A pod that is ready or serving.
+struct Candidate {
+    rank: Rank,
+    address: SocketAddr,
+    node_hash: u32,
+}
+
 /// Selects the ready pods, or if there are none, those that are terminating but still serving. A
 /// Service that can scale to zero waits for a new pod instead. Pods on unreachable nodes are used
 /// only if no pod is reachable. If they are not used, they are added to `unreachable`.
-fn upstream(
+fn select_pods(
     index: &ServiceIndex,
     service_name: &ObjectName,
     wanted: &Port,
     unreachable: &mut Vec<SocketAddr>,
 ) -> Option<Upstream> {
+    // 1. Find the Service's TCP port. EndpointSlices refer to it by its name.
     let service = index.service(service_name)?;
     let ports = service.spec.as_ref()?.ports.iter().flatten();
     let mut ports = ports.filter(|port| {
@@ -197,6 +226,7 @@ fn upstream(
         Port::First => true,
     })?;
     let name = port.name.as_deref().unwrap_or_default();
+    // 2. Collect the pods that are ready or serving.
     let mut candidates = Vec::new();
     let mut scales_to_zero = false;
     let hasher = BuildHasherDefault::<DefaultHasher>::new();
@@ -206,7 +236,8 @@ fn upstream(
         .slices(service_name)
         .filter(|slice| slice.address_type == family.name())
     {
-        // `ASLEEP` means that the slice's pods are deleted or about to be stopped.
+        // Only the slices of a Service that scales to zero have this annotation. `ASLEEP` means
+        // that the slice's pods are deleted or about to be stopped.
         let sleep_state = annotation(&slice.metadata, SCALE_TO_ZERO);
         scales_to_zero |= sleep_state.is_some();
         if sleep_state == Some(ASLEEP) {
@@ -219,45 +250,56 @@ fn upstream(
         };
         for endpoint in slice.endpoints.iter().flatten() {
             let ip = index.address(endpoint, number);
-            let address = ip.filter(|ip| is_routable(*ip)).map(|ip| {
-                (
-                    SocketAddr::new(ip, number),
-                    hasher.hash_one(&endpoint.node_name) as u32,
-                )
-            });
+            let Some(ip) = ip.filter(|ip| is_routable(*ip)) else {
+                continue;
+            };
             let conditions = endpoint.conditions.clone().unwrap_or_default();
             if sleep_state.is_some() && conditions.terminating == Some(true) {
                 continue;
             }
             let is_ready = conditions.ready != Some(false);
             if is_ready || conditions.serving == Some(true) {
-                candidates.extend(address.map(|pod| ((index.reaches(endpoint), is_ready), pod)));
+                candidates.push(Candidate {
+                    rank: Rank {
+                        is_reachable: index.reaches(endpoint),
+                        is_ready,
+                    },
+                    address: SocketAddr::new(ip, number),
+                    node_hash: hasher.hash_one(&endpoint.node_name) as u32,
+                });
             }
         }
     }
-    // The rank is whether the pod's node is reachable, and then whether the pod is ready.
-    let best = candidates.iter().map(|(rank, _)| *rank).max();
-    let mut pods = Vec::new();
-    for (rank @ (is_reachable, _), pod) in candidates {
-        if Some(rank) == best {
-            pods.push(pod);
-        } else if !is_reachable {
-            unreachable.push(pod.0);
-        }
-    }
-    pods.sort_unstable();
-    pods.dedup_by_key(|(address, _)| *address);
+    // 3. Keep the best of them.
+    let pods = best_ranked(candidates, unreachable);
     let h2c = matches!(
         port.app_protocol.as_deref(),
         Some("kubernetes.io/h2c" | "h2c" | "grpc")
     );
     Some(Upstream {
-        addresses: pods.iter().map(|(address, _)| *address).collect(),
-        nodes: pods.iter().map(|(_, node)| *node).collect(),
+        addresses: pods.iter().map(|pod| pod.address).collect(),
+        nodes: pods.iter().map(|pod| pod.node_hash).collect(),
         h2c,
         scales_to_zero,
         ..Upstream::default()
     })
+}
+
+/// Returns the candidates with the best rank, sorted by address. Those of the others that cannot be
+/// reached are added to `unreachable`.
+fn best_ranked(candidates: Vec<Candidate>, unreachable: &mut Vec<SocketAddr>) -> Vec<Candidate> {
+    let best = candidates.iter().map(|candidate| candidate.rank).max();
+    let mut pods = Vec::new();
+    for candidate in candidates {
+        if Some(candidate.rank) == best {
+            pods.push(candidate);
+        } else if !candidate.rank.is_reachable {
+            unreachable.push(candidate.address);
+        }
+    }
+    pods.sort_unstable_by_key(|pod| (pod.address, pod.node_hash));
+    pods.dedup_by_key(|pod| pod.address);
+    pods
 }
 
 #[cfg(test)]
@@ -379,6 +421,8 @@ mod tests {
         let mut index = ServiceIndex::default();
         let (mut backends, mut slots) = (Vec::new(), Vec::new());
         let mut upstreams = Upstreams::default();
+        // Each step replaces the routes, or changes a Service or a slice. After about every second
+        // step, each slot must equal a slot that is resolved from scratch.
         for step in 0..3000 {
             match draw(8) {
                 0 => {

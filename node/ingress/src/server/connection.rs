@@ -169,7 +169,10 @@ impl Connection {
     pub fn note_request(&self) -> Instant {
         // Parsing the request's head has emptied the read buffer.
         self.account.note_parsed();
-        *self.requests.lock().last_busy.insert(Instant::now())
+        let mut requests = self.requests.lock();
+        let now = Instant::now();
+        requests.last_busy = Some(now);
+        now
     }
 
     /// Starts tracking a request's progress. The request counts as open until the last reference to
@@ -240,6 +243,7 @@ mod tests {
         assert_eq!(after(1), Activity::NoRequestYet);
         connection.note_request();
         let request = connection.track(Duration::from_secs(10));
+        // The request's timeout of 10 s is followed by a grace period of 60 s.
         assert_eq!(after(70), Activity::Busy);
         assert_eq!(after(71), Activity::Stalled);
         drop(request);

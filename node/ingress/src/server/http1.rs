@@ -1,11 +1,15 @@
 //! Serves a client's HTTP/1 connection.
 //!
-//! hyper keeps 16 KiB of buffers for each connection, and cannot release them. So when a connection
-//! is idle, the stream is taken back from hyper, and a new hyper instance is created when the next
-//! request arrives.
+//! hyper keeps 16 KiB of buffers for each connection, and cannot release them. So `serve`
+//! alternates between two steps:
 //!
-//! [`StageTracker`] infers hyper's `Stage` from its I/O: `Fresh` before the first request,
-//! `Flushed` after a response was sent, and `Idle` once hyper has then found nothing to read.
+//! 1. `serve_until_idle` gives the stream to a new hyper instance, which calls `respond` for each
+//!    request. When the connection is idle, the stream is taken back and the instance is dropped.
+//! 2. `serve` itself waits, without buffers, for the first bytes of the next request.
+//!
+//! hyper does not tell when it is idle, so a [`StageTracker`] infers a `Stage` from its I/O:
+//! `Fresh` before the first request, `Flushed` after a response was sent, and `Idle` once hyper has
+//! then found nothing to read.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -67,6 +71,7 @@ pub(super) async fn serve(
     }
 }
 
+/// Runs one hyper instance. Returns `None` if the connection must be dropped at once.
 async fn serve_until_idle(
     mut stream: ClientStream,
     connection: &Arc<Connection>,
@@ -79,27 +84,30 @@ async fn serve_until_idle(
         // The future is boxed, or hyper would reserve its memory even between requests.
         Box::pin(respond(connection, &informational, &stage_tracker, request))
     });
-    let mut served = Builder::new()
+    let mut instance = Builder::new()
         .preserve_header_case(true)
         .title_case_headers(true)
         .max_buf_size(MAX_BUFFER_BYTES)
         .serve_connection(TokioIo::new(stream), service)
         .with_upgrades();
-    let ended = poll_fn(|context| {
+    let run_instance = poll_fn(|context| {
         let is_closing = connection.is_closing();
         if is_closing {
-            Pin::new(&mut served).graceful_shutdown();
+            Pin::new(&mut instance).graceful_shutdown();
         }
-        let mut polled = Pin::new(&mut served).poll(context);
+        let mut polled = Pin::new(&mut instance).poll(context);
         // Buffers are released only occasionally, so that a busy connection rarely allocates new
         // ones.
         let may_release = connection.may_release_buffers();
         if polled.is_pending() && may_release && stage_tracker.stage() == Stage::Flushed {
             // Let hyper try to read the next request. If there is none, the stage becomes `Idle`.
-            polled = Pin::new(&mut served).poll(context);
+            polled = Pin::new(&mut instance).poll(context);
         }
         match polled {
+            // The connection has failed, so there is no response to protect.
             Poll::Ready(Err(error)) if !error.is_parse() => Poll::Ready(None),
+            // hyper has sent its last response, which after a parse error is its own error
+            // response.
             Poll::Ready(_) => Poll::Ready(Some(Ending::Closed)),
             Poll::Pending if may_release && stage_tracker.stage() == Stage::Idle => {
                 connection.set_may_release_buffers(false);
@@ -113,13 +121,15 @@ async fn serve_until_idle(
             Poll::Pending => Poll::Pending,
         }
     });
-    let ending = ended.await?;
-    let parts = served.into_parts()?;
+    let ending = run_instance.await?;
+    // Take the stream back, with any bytes that hyper has read but not parsed.
+    let parts = instance.into_parts()?;
     let mut stream = parts.io.into_inner();
     stream.unread = [&parts.read_buf[..], &stream.unread[..]].concat();
     Some((stream, ending))
 }
 
+/// Passes one request to the proxy, and prepares the response for HTTP/1.
 async fn respond(
     connection: &Arc<Connection>,
     informational: &Informational,
@@ -127,17 +137,19 @@ async fn respond(
     request: Request<Incoming>,
 ) -> Result<Response<TrackedBody>, &'static str> {
     let state = connection.state().ok_or("the port is no longer served")?;
-    // `unread` receives the rest of the request's body if the proxy does not read all of it.
-    let (version, mut unread) = (request.version(), None);
+    let version = request.version();
+    // This receives the rest of the request's body if the proxy does not read all of it.
+    let mut leftover_body = None;
     let request = request.map(|incoming| {
         if incoming.is_end_stream() {
             return body::empty();
         }
         let (body, rest) = UnreadBody::watch(incoming.map_err(Into::into).boxed_unsync());
-        unread = Some(rest);
+        leftover_body = Some(rest);
         body
     });
-    let expects_continue = unread.is_some() && headers::expects_continue(request.headers());
+    let expects_continue = leftover_body.is_some() && headers::expects_continue(request.headers());
+    // An `Err` is a response that the proxy has generated itself.
     let mut response = proxy::handle(connection, &state, informational, request)
         .await
         .unwrap_or_else(|local| *local);
@@ -156,26 +168,28 @@ async fn respond(
         *response.version_mut() = version;
     }
     let headers = response.headers_mut();
-    // Close the connection if the proxy is draining, or if the request had `Expect: 100-continue`
-    // and its body was not read. The client may or may not still send that body, so the next bytes
-    // would be ambiguous.
-    if connection.shared.is_draining()
-        || expects_continue
-            && unread
-                .as_ref()
-                .is_some_and(UnreadBody::was_dropped_before_end)
-    {
+    // If the request had `Expect: 100-continue` and its body was not read, the client may or may
+    // not still send that body. The next bytes could then be a body or a request.
+    let are_next_bytes_ambiguous = expects_continue
+        && leftover_body
+            .as_ref()
+            .is_some_and(UnreadBody::was_dropped_before_end);
+    if connection.shared.is_draining() || are_next_bytes_ambiguous {
         headers
             .entry(header::CONNECTION)
             .or_insert(HeaderValue::from_static("close"));
     }
-    if let Some(unread) = unread.filter(|_| !headers.contains_key(header::CONNECTION)) {
-        unread.discard(&connection.account);
+    // If the connection stays open, the next request can be read only after the rest of this body.
+    // So read and discard that rest in the background.
+    let stays_open = !headers.contains_key(header::CONNECTION);
+    if let Some(rest) = leftover_body.filter(|_| stays_open) {
+        rest.discard(&connection.account);
     }
-    // Count the headers towards the connection's memory. `false` means not HTTP/2.
+    // Count the headers towards the connection's memory.
+    let is_http2 = false;
     connection
         .account
-        .note_sent_head(size_of_headers(headers), false);
+        .note_sent_head(size_of_headers(headers), is_http2);
     // After an upgrade, the connection must never count as idle. So the end of this response is not
     // reported to `stage_tracker`.
     let stage_tracker =

@@ -2,7 +2,13 @@
 //! single stalled stream, to send informational responses, and to widen the flow control windows
 //! only after memory has been reserved for them.
 //!
+//! `serve` accepts the client's streams, and starts one task for each. In that task, `respond`
+//! passes the request to the proxy and sends the response's head, and `send_body` sends its body.
+//!
 //! A connection's `account` tracks the memory that is charged to the connection.
+//!
+//! The functions that return `Option<()>` return `None` when their connection or stream has failed
+//! or closed. The cause is not needed.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -22,7 +28,9 @@ use tokio::time::{sleep, timeout};
 use super::http2_upload::Upload;
 use super::linger::UnreadBody;
 use super::stream::ClientStream;
-use crate::limits::shares::{MAX_BUFFER_BYTES, MAX_STREAMS, STREAM_WINDOW, size_of_headers};
+use crate::limits::shares::{
+    Charge, MAX_BUFFER_BYTES, MAX_STREAMS, STREAM_WINDOW, size_of_headers,
+};
 use crate::proxy::body::{self, Body};
 use crate::server::connection::Connection;
 use crate::server::informational::Informational;
@@ -50,8 +58,8 @@ pub(super) async fn serve(stream: ClientStream, connection: &Arc<Connection>) ->
         .max_header_list_size(MAX_BUFFER_BYTES as u32)
         .handshake::<_, Bytes>(stream);
     let mut session = handshake.await.ok()?;
-    // The bytes received so far by the largest upload that has made progress since this value was
-    // last reset.
+    // Whenever a request body receives data, it raises this value to its size so far.
+    // `widen_windows` resets the value, so only an upload that is still active counts.
     let uploaded = Arc::new(AtomicUsize::new(0));
     // The memory that is reserved for the wide windows. A window that was granted cannot be taken
     // back, so the reservation lasts as long as the connection.
@@ -62,29 +70,43 @@ pub(super) async fn serve(stream: ClientStream, connection: &Arc<Connection>) ->
     ));
     loop {
         let accept = poll_fn(|context| {
+            // `keep_alive` completes only if the client has not answered a ping.
             if pings.as_mut().poll(context).is_ready() {
                 return Poll::Ready(None);
             }
             if connection.is_closing() {
                 session.graceful_shutdown();
             }
-            // Widen the windows once an upload is large, if the proxy has memory to spare.
-            if wide_windows.is_none()
-                && uploaded.swap(0, Relaxed) >= STREAM_WINDOW / 2
-                && let Some(charge) = connection
-                    .account
-                    .charge_spare(WIDE_CONNECTION_WINDOW as usize)
-                && session.set_initial_window_size(WIDE_STREAM_WINDOW).is_ok()
-            {
-                session.set_target_window_size(WIDE_CONNECTION_WINDOW);
-                wide_windows = Some(charge);
+            if wide_windows.is_none() {
+                wide_windows = widen_windows(&mut session, connection, &uploaded);
             }
             session.poll_accept(context)
         });
-        let (request, reply) = accept.await?.ok()?;
+        let Some(Ok((request, reply))) = accept.await else {
+            return None;
+        };
         let (connection, uploaded) = (connection.clone(), uploaded.clone());
         spawn::connection(async move { _ = respond(&connection, request, reply, uploaded).await });
     }
+}
+
+/// Widens the flow control windows if an upload is large and the proxy has memory to spare. Returns
+/// the memory that was reserved for them, or `None` if they stay as they are.
+fn widen_windows(
+    session: &mut h2::server::Connection<ClientStream, Bytes>,
+    connection: &Connection,
+    uploaded: &AtomicUsize,
+) -> Option<Charge> {
+    let largest_upload = uploaded.swap(0, Relaxed);
+    if largest_upload < STREAM_WINDOW / 2 {
+        return None;
+    }
+    let charge = connection
+        .account
+        .charge_spare(WIDE_CONNECTION_WINDOW as usize)?;
+    session.set_initial_window_size(WIDE_STREAM_WINDOW).ok()?;
+    session.set_target_window_size(WIDE_CONNECTION_WINDOW);
+    Some(charge)
 }
 
 /// Pings the client, and returns when the client does not answer. TCP keepalive is not enough: a
@@ -95,16 +117,16 @@ async fn keep_alive(mut pings: PingPong, limit: &StallLimit) -> Option<()> {
         sleep(PING_PERIOD).await;
         // A client that has paused reading does not see the ping either. So wait for as long as the
         // client is allowed to pause.
-        timeout(limit.get(), pings.ping(Ping::opaque()))
-            .await
-            .ok()?
-            .ok()?;
+        let pong = timeout(limit.get(), pings.ping(Ping::opaque())).await;
+        if !matches!(pong, Ok(Ok(_))) {
+            return None;
+        }
     }
 }
 
 /// Returns the error code with which a backend has reset its stream. gRPC clients map that code to
 /// a status.
-fn reason(error: &(dyn std::error::Error + 'static)) -> Reason {
+fn reset_reason(error: &(dyn std::error::Error + 'static)) -> Reason {
     let mut causes = std::iter::successors(Some(error), |error| error.source());
     causes
         .find_map(|cause| cause.downcast_ref::<h2::Error>()?.reason())
@@ -119,6 +141,7 @@ async fn respond(
     mut reply: SendResponse<Bytes>,
     uploaded: Arc<AtomicUsize>,
 ) -> Option<()> {
+    let is_http2 = true;
     let is_head = request.method() == Method::HEAD;
     let (head, stream) = request.into_parts();
     let (body, unread) = if stream.is_end_stream() {
@@ -129,6 +152,7 @@ async fn respond(
             UnreadBody::watch(Upload::new(stream, &head.headers, uploaded).boxed_unsync());
         (body, Some(unread))
     };
+    // Wait for the response's head, and give up if the client resets the stream meanwhile.
     let response = {
         let (state, informational) = (connection.state()?, Informational::default());
         let mut handled = Box::pin(proxy::handle(
@@ -137,21 +161,22 @@ async fn respond(
             &informational,
             Request::from_parts(head, body),
         ));
-        let response = poll_fn(|context| {
+        let response_or_reset = poll_fn(|context| {
             if reply.poll_reset(context).is_ready() {
                 return Poll::Ready(None);
             }
-            let response = handled.as_mut().poll(context);
-            for response in informational.take() {
+            let progress = handled.as_mut().poll(context);
+            // Send the 1xx responses that this poll has queued.
+            for interim in informational.take() {
                 connection
                     .account
-                    .note_sent_head(size_of_headers(response.headers()), true);
-                _ = reply.send_informational(response);
+                    .note_sent_head(size_of_headers(interim.headers()), is_http2);
+                _ = reply.send_informational(interim);
             }
-            response.map(Some)
+            progress.map(Some)
         });
         // An `Err` is a response that the proxy has generated itself.
-        response.await?.unwrap_or_else(|local| *local)
+        response_or_reset.await?.unwrap_or_else(|local| *local)
     };
     // Read and discard the rest of the request's body in the background.
     if let Some(unread) = unread {
@@ -164,23 +189,10 @@ async fn respond(
             .extensions
             .get()
             .map_or(Duration::ZERO, |proxy::Timeout(time)| *time);
-    let headers = &mut head.headers;
-    crate::proxy::headers::remove_hop_by_hop(headers);
-    if !headers.contains_key(header::DATE) {
-        headers.insert(
-            header::DATE,
-            HeaderValue::try_from(httpdate::fmt_http_date(caravel_host::clock::machine())).ok()?,
-        );
-    }
-    if let Some(length @ 1..) = body.size_hint().exact() {
-        headers.insert(header::CONTENT_LENGTH, length.into());
-    }
-    if head.status == StatusCode::NO_CONTENT {
-        headers.remove(header::CONTENT_LENGTH);
-    }
+    adjust_headers(&mut head, &body)?;
     connection
         .account
-        .note_sent_head(size_of_headers(headers), true);
+        .note_sent_head(size_of_headers(&head.headers), is_http2);
     let is_complete = is_head || body.is_end_stream();
     let mut stream = reply
         .send_response(Response::from_parts(head, ()), is_complete)
@@ -191,17 +203,37 @@ async fn respond(
     Some(())
 }
 
+/// Removes the hop-by-hop headers, and sets `Date` and `Content-Length`. h2 does none of that.
+fn adjust_headers(head: &mut http::response::Parts, body: &Body) -> Option<()> {
+    let headers = &mut head.headers;
+    crate::proxy::headers::remove_hop_by_hop(headers);
+    if !headers.contains_key(header::DATE) {
+        let date = httpdate::fmt_http_date(caravel_host::clock::machine());
+        headers.insert(header::DATE, HeaderValue::try_from(date).ok()?);
+    }
+    if let Some(length @ 1..) = body.size_hint().exact() {
+        headers.insert(header::CONTENT_LENGTH, length.into());
+    }
+    if head.status == StatusCode::NO_CONTENT {
+        headers.remove(header::CONTENT_LENGTH);
+    }
+    Some(())
+}
+
 /// Sends a response body. Fails if the client grants no flow control window within `stall`.
 async fn send_body(mut body: Body, stream: &mut SendStream<Bytes>, stall: Duration) -> Option<()> {
     loop {
+        // Wait for the backend's next frame, and give up if the client resets the stream.
         let next = poll_fn(|context| match stream.poll_reset(context) {
             Poll::Ready(_) => Poll::Ready(None),
             Poll::Pending => Pin::new(&mut body).poll_frame(context).map(Some),
         });
         let Some(frame) = next.await? else {
+            // The body has ended, so end the stream with an empty frame.
             return stream.send_data(Bytes::new(), true).ok();
         };
-        let frame = frame.inspect_err(|error| stream.send_reset(reason(&**error)));
+        // If the body fails, pass the backend's error code on to the client.
+        let frame = frame.inspect_err(|error| stream.send_reset(reset_reason(&**error)));
         let data = match frame.ok()?.into_data() {
             Ok(data) => data,
             Err(frame) => return stream.send_trailers(frame.into_trailers().ok()?).ok(),
@@ -209,15 +241,17 @@ async fn send_body(mut body: Body, stream: &mut SendStream<Bytes>, stall: Durati
         // h2 queues a whole frame regardless of the window, so wait for capacity before each frame.
         if !data.is_empty() {
             stream.reserve_capacity(1);
-            let window = poll_fn(|context| {
+            let has_capacity = poll_fn(|context| {
                 while stream.capacity() == 0 {
                     if !matches!(ready!(stream.poll_capacity(context)), Some(Ok(_))) {
-                        return Poll::Ready(None);
+                        return Poll::Ready(false);
                     }
                 }
-                Poll::Ready(Some(()))
+                Poll::Ready(true)
             });
-            timeout(stall, window).await.ok()??;
+            if timeout(stall, has_capacity).await != Ok(true) {
+                return None;
+            }
         }
         let is_last = body.is_end_stream();
         if is_last || !data.is_empty() {

@@ -49,11 +49,14 @@ impl Informational {
             if let Some(progress) = progress.upgrade() {
                 progress.lock().last_frame = Instant::now();
             }
+            if sent.status() == StatusCode::CONTINUE {
+                return;
+            }
             let mut queue = queue.lock();
             let left = queue
                 .bytes_left
                 .checked_sub(RESPONSE_COST + size_of_headers(sent.headers()));
-            if let Some(left) = left.filter(|_| sent.status() != StatusCode::CONTINUE) {
+            if let Some(left) = left {
                 let mut response = response(sent.status());
                 *response.headers_mut() = sent.headers().clone();
                 response.headers_mut().remove(http::header::CONTENT_LENGTH);

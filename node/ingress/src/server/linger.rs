@@ -32,17 +32,17 @@ pub(super) struct UnreadBody(oneshot::Receiver<Body>);
 struct ReturnedOnDrop {
     inner: Body,
     /// The channel to [`UnreadBody`], or `None` once the body has ended.
-    owner: Option<oneshot::Sender<Body>>,
+    return_to: Option<oneshot::Sender<Body>>,
 }
 
 impl UnreadBody {
     /// Wraps `inner`. Returns the body to pass on, and the receiver of its unread rest.
     pub fn watch(inner: Body) -> (Body, Self) {
-        let (owner, unread) = oneshot::channel();
+        let (return_to, unread) = oneshot::channel();
         (
             ReturnedOnDrop {
                 inner,
-                owner: Some(owner),
+                return_to: Some(return_to),
             }
             .boxed_unsync(),
             Self(unread),
@@ -94,7 +94,7 @@ impl http_body::Body for ReturnedOnDrop {
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let frame = ready!(Pin::new(&mut self.inner).poll_frame(context));
         if !matches!(&frame, Some(Ok(frame)) if frame.is_data()) {
-            self.owner = None;
+            self.return_to = None;
         }
         Poll::Ready(frame)
     }
@@ -110,8 +110,10 @@ impl http_body::Body for ReturnedOnDrop {
 
 impl Drop for ReturnedOnDrop {
     fn drop(&mut self) {
-        if let Some(owner) = self.owner.take().filter(|_| !self.inner.is_end_stream()) {
-            _ = owner.send(std::mem::take(&mut self.inner));
+        if let Some(return_to) = self.return_to.take()
+            && !self.inner.is_end_stream()
+        {
+            _ = return_to.send(std::mem::take(&mut self.inner));
         }
     }
 }

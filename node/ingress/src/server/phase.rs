@@ -37,8 +37,8 @@ pub(super) struct StageTracker(Mutex<State>);
 #[derive(Default)]
 struct State {
     stage: Stage,
-    /// The requests whose responses hyper has not dropped yet.
-    open: usize,
+    /// The number of requests whose response bodies hyper has not dropped yet.
+    open_requests: usize,
     /// Whether the latest request has a body. A read may then be for that body, so the connection
     /// never counts as idle.
     has_body: bool,
@@ -62,19 +62,22 @@ impl StageTracker {
     pub fn note_request(&self, has_body: bool) {
         let mut state = self.0.lock();
         state.stage = Stage::Responding;
-        state.open += 1;
+        state.open_requests += 1;
         state.has_body = has_body;
     }
 
     /// Records a write, and returns whether it happens between requests. At that time, hyper writes
     /// only to send a response of its own, such as a 400 for a request that it cannot parse.
     pub fn note_write(&self) -> bool {
-        std::mem::replace(&mut self.0.lock().stage, Stage::Responding) != Stage::Responding
+        let mut state = self.0.lock();
+        let is_between_requests = state.stage != Stage::Responding;
+        state.stage = Stage::Responding;
+        is_between_requests
     }
 
     pub fn note_flush(&self) {
         let mut state = self.0.lock();
-        if state.stage == Stage::Responding && state.open == 0 {
+        if state.stage == Stage::Responding && state.open_requests == 0 {
             state.stage = Stage::Flushed;
         }
     }
@@ -110,7 +113,7 @@ impl http_body::Body for TrackedBody {
 impl Drop for TrackedBody {
     fn drop(&mut self) {
         if let Some(stage_tracker) = &self.stage_tracker {
-            stage_tracker.0.lock().open -= 1;
+            stage_tracker.0.lock().open_requests -= 1;
         }
     }
 }

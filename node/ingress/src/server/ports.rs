@@ -44,6 +44,7 @@ impl Port {
     /// the exclusive lock fail.
     pub async fn handed_over(&self) {
         while self.lock.try_lock().is_ok() {
+            // This proxy is still alone. Go back to a shared lock, so that another can join.
             _ = self.lock.lock_shared();
             sleep(Duration::from_millis(100)).await;
         }
@@ -57,7 +58,8 @@ fn try_open(address: SocketAddr, run_dir: &Path) -> io::Result<Port> {
     if lock.try_lock().is_ok() {
         // No other proxy has the port, so check that it is free by binding without SO_REUSEPORT.
         // With that option, the bind would succeed beside any other program that sets it too.
-        std::net::TcpListener::bind(address)?;
+        let probe = std::net::TcpListener::bind(address)?;
+        drop(probe);
     }
     let socket = bound(address)?;
     let inode = File::from(socket.as_fd().try_clone_to_owned()?)

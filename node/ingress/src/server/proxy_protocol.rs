@@ -24,14 +24,15 @@ pub(super) async fn read(
     stream.read_exact(&mut header).await?;
     if header.starts_with(v2::PROTOCOL_PREFIX) {
         header.push(stream.read_u8().await?);
-        let length = FIXED_PART_BYTES + usize::from(u16::from_be_bytes([header[14], header[15]]));
+        let rest_length = u16::from_be_bytes([header[14], header[15]]);
+        let length = FIXED_PART_BYTES + usize::from(rest_length);
         if length > MAX_BINARY_HEADER_BYTES {
             return Err(io::Error::other("the PROXY protocol header is too long"));
         }
         header.resize(length, 0);
         stream.read_exact(&mut header[FIXED_PART_BYTES..]).await?;
-        let header = v2::Header::try_from(&header[..]).map_err(io::Error::other)?;
-        return Ok(match (header.command, header.addresses) {
+        let parsed = v2::Header::try_from(&header[..]).map_err(io::Error::other)?;
+        return Ok(match (parsed.command, parsed.addresses) {
             (v2::Command::Proxy, v2::Addresses::IPv4(addresses)) => {
                 Some((addresses.source_address.into(), addresses.destination_port))
             }
@@ -48,8 +49,8 @@ pub(super) async fn read(
     while !header.ends_with(b"\n") && header.len() < MAX_TEXT_HEADER_BYTES {
         header.push(stream.read_u8().await?);
     }
-    let header = v1::Header::try_from(&header[..]).map_err(io::Error::other)?;
-    Ok(match header.addresses {
+    let parsed = v1::Header::try_from(&header[..]).map_err(io::Error::other)?;
+    Ok(match parsed.addresses {
         v1::Addresses::Tcp4(addresses) => {
             Some((addresses.source_address.into(), addresses.destination_port))
         }
@@ -89,6 +90,7 @@ mod tests {
             (binary(&ipv4), "192.0.2.9 80"),
             // The command LOCAL.
             (binary(&[0x20, 0, 0, 0]), "own"),
+            // A length of 0 leaves no room for the addresses, and 65,535 exceeds the limit.
             (binary(&[0x21, 0x11, 0, 0]), "refused"),
             (binary(&[0x21, 0x11, 255, 255]), "refused"),
             (line("PROXY TCP4 192.0.2.9\r\n"), "refused"),

@@ -1,5 +1,14 @@
 //! Serves HTTP on a client's connection. The connection is closed if the client sends no first
 //! request, stays idle or stops reading, or when the process shuts down.
+//!
+//! `serve` runs the HTTP server beside `supervise`, which checks the connection every 10 s. With
+//! the default request timeout, `supervise` acts at these times:
+//!
+//! ```text
+//! 10 s without a first request   it drops the connection
+//! 75 s idle                      it asks the HTTP server to close gracefully
+//! over 120 s idle                it drops the connection, if that is still open
+//! ```
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -25,12 +34,14 @@ const ACTIVITY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// a busy client learns from its next response that the connection will close.
 const DRAIN_CLOSE_DELAY: Duration = Duration::from_secs(2);
 
-/// Serves the connection until it is closed. The return value only exists so that `?` can be used.
+/// Serves the connection until it is closed. Returns `None` if there was no lingering close.
 pub(super) async fn serve(io: Box<dyn Io>, connection: Arc<Connection>) -> Option<()> {
     let first_check = Instant::now() + ACTIVITY_CHECK_INTERVAL;
-    let (stream, is_http2) = timeout_at(first_check, ClientStream::detect(io))
-        .await
-        .ok()??;
+    let Ok(Some((stream, is_http2))) = timeout_at(first_check, ClientStream::detect(io)).await
+    else {
+        return None;
+    };
+    // Only the HTTP/1 server gives the stream back when it is done.
     let served = if is_http2 {
         Either::Left(Box::pin(http2::serve(stream, &connection)).map(|_| None))
     } else {
@@ -54,11 +65,11 @@ pub(super) async fn serve(io: Box<dyn Io>, connection: Arc<Connection>) -> Optio
 async fn supervise(connection: &Connection, mut next_check: Instant, is_http2: bool) {
     let draining = &connection.shared.draining;
     loop {
-        if draining
+        let is_shutting_down = draining
             .run_until_cancelled(sleep_until(next_check))
             .await
-            .is_none()
-        {
+            .is_none();
+        if is_shutting_down {
             sleep(DRAIN_CLOSE_DELAY).await;
         }
         let now = Instant::now();
@@ -80,11 +91,12 @@ async fn supervise(connection: &Connection, mut next_check: Instant, is_http2: b
         if idle > connection.account.stall_limit.get() {
             return;
         }
+        // Check again early if the idle timeout expires before the next regular check.
         if idle < KEEP_ALIVE_TIMEOUT {
             next_check = next_check.min(now + (KEEP_ALIVE_TIMEOUT - idle));
         }
-        // `state` returns `None` if the connection's port is no longer served.
-        if idle >= KEEP_ALIVE_TIMEOUT || draining.is_cancelled() || connection.state().is_none() {
+        let is_port_removed = || connection.state().is_none();
+        if idle >= KEEP_ALIVE_TIMEOUT || draining.is_cancelled() || is_port_removed() {
             connection.close();
         }
     }

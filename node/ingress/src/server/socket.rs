@@ -55,11 +55,13 @@ impl Socket {
         length: usize,
     ) -> Poll<io::Result<usize>> {
         let limit = self.account.stall_limit.get();
-        if std::mem::replace(&mut self.stall_limit, limit) != limit {
+        if self.stall_limit != limit {
+            self.stall_limit = limit;
             _ = timeouts::set_stall_limit(&socket2::SockRef::from(&self.stream), limit);
         }
         let is_blocked = written.is_pending();
-        if std::mem::replace(&mut self.is_blocked, is_blocked) != is_blocked {
+        if self.is_blocked != is_blocked {
+            self.is_blocked = is_blocked;
             self.account.set_blocked(is_blocked);
         }
         match written {

@@ -1,6 +1,14 @@
-//! Wraps a client's byte stream for HTTP. It replays the bytes that were read to detect the HTTP
-//! version, and writes two things that hyper's server cannot send: informational responses, and a
-//! body for the 400 that hyper itself generates.
+//! Wraps a client's byte stream, between the socket and the HTTP library (hyper or h2).
+//!
+//! When the library reads, it first gets the bytes that were read ahead, such as those from which
+//! `detect` has told the HTTP version.
+//!
+//! With HTTP/1, the wrapper also writes two things that hyper's server cannot send:
+//!
+//! - `poll_flush` inserts informational (1xx) responses.
+//! - `intercept_write` adds an explanation to hyper's empty 400 for a request that it cannot parse.
+//!
+//! Both put their bytes into `unwritten`, which is written out before hyper's next bytes.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -41,6 +49,7 @@ impl ClientStream {
             informational: Informational::default(),
             stage_tracker: None,
         };
+        // Read until the bytes differ from the preface, or go beyond it.
         while HTTP2_PREFACE.starts_with(&stream.unread) {
             poll_fn(|context| stream.poll_more(context)).await?;
         }
@@ -55,29 +64,36 @@ impl ClientStream {
         let mut buffer = ReadBuf::new(&mut buffer);
         let read = ready!(Pin::new(&mut self.io).poll_read(context, &mut buffer));
         self.unread.extend_from_slice(buffer.filled());
-        Poll::Ready(read.ok().filter(|()| !buffer.filled().is_empty()))
+        let has_ended = read.is_err() || buffer.filled().is_empty();
+        Poll::Ready(if has_ended { None } else { Some(()) })
     }
 
     /// Records a write in `stage_tracker`. If `data` is hyper's empty 400 for an unparsable
     /// request, this queues a version with an explanatory body instead, and returns true.
     fn intercept_write(&mut self, data: &[u8]) -> bool {
-        // `note_write` is true between requests, when only hyper's own responses are written.
-        if self
-            .stage_tracker
-            .as_ref()
-            .is_some_and(|stage_tracker| stage_tracker.note_write())
-            && let Ok(head) = str::from_utf8(data)
-            && head.get(8..13) == Some(" 400 ")
-            && let Some((start, end)) = head.split_once("Content-Length: 0")
-        {
-            let length = UNPARSABLE.len();
-            let fields =
-                format!("Content-Type: text/plain; charset=utf-8\r\nContent-Length: {length}");
-            self.unwritten
-                .extend([start, &fields, end, UNPARSABLE].concat().bytes());
-            return true;
+        let Some(stage_tracker) = &self.stage_tracker else {
+            return false;
+        };
+        // Between requests, only hyper's own responses are written.
+        let is_between_requests = stage_tracker.note_write();
+        if !is_between_requests {
+            return false;
         }
-        false
+        let Ok(head) = str::from_utf8(data) else {
+            return false;
+        };
+        // The status follows the eight bytes of `HTTP/1.1`.
+        if head.get(8..13) != Some(" 400 ") {
+            return false;
+        }
+        let Some((start, end)) = head.split_once("Content-Length: 0") else {
+            return false;
+        };
+        let length = UNPARSABLE.len();
+        let fields = format!("Content-Type: text/plain; charset=utf-8\r\nContent-Length: {length}");
+        self.unwritten
+            .extend([start, &fields, end, UNPARSABLE].concat().bytes());
+        true
     }
 
     fn poll_unwritten(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -99,7 +115,10 @@ impl AsyncRead for ClientStream {
     ) -> Poll<io::Result<()>> {
         if self.unread.is_empty() {
             let read = Pin::new(&mut self.io).poll_read(context, buffer);
-            if let Some(stage_tracker) = self.stage_tracker.as_ref().filter(|_| read.is_pending()) {
+            // A read that finds no data after a response shows that the connection is idle.
+            if read.is_pending()
+                && let Some(stage_tracker) = &self.stage_tracker
+            {
                 stage_tracker.note_waiting_read();
             }
             return read;
@@ -120,6 +139,7 @@ impl AsyncWrite for ClientStream {
         data: &[u8],
     ) -> Poll<io::Result<usize>> {
         if self.intercept_write(data) {
+            // Report `data` as written, because its replacement is queued.
             return Poll::Ready(Ok(data.len()));
         }
         ready!(self.poll_unwritten(context))?;

@@ -38,6 +38,9 @@ use crate::telemetry::busy::busy_pods;
 const PLENTY: usize = 1 << 30;
 /// The client that is a trusted proxy.
 const TRUSTED: u8 = 99;
+/// The HTTP/2 flow control windows of a client that reads responses, and of one that does not.
+const OPEN_WINDOW: u32 = 1 << 16;
+const CLOSED_WINDOW: u32 = 0;
 
 async fn listen() -> (TcpListener, SocketAddr) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -159,7 +162,7 @@ async fn get(session: &mut SendRequest<String>, url: &str) -> hyper::Result<Resp
 }
 
 async fn assert_served(client: u8, proxy: SocketAddr, url: &str) {
-    let mut session = session(client, proxy, 1 << 16).await;
+    let mut session = session(client, proxy, OPEN_WINDOW).await;
     let body = get(&mut session, url).await.unwrap().into_body();
     assert_eq!(body.collect().await.unwrap().to_bytes(), "ok");
 }
@@ -176,7 +179,7 @@ async fn a_client_that_fills_the_connection_pool_is_rejected_and_cannot_lock_out
     .await;
     let mut held = Vec::new();
     for _ in 0..3 {
-        let mut session = session(2, proxy, 1 << 16).await;
+        let mut session = session(2, proxy, OPEN_WINDOW).await;
         get(&mut session, "http://a/").await.unwrap();
         held.push(session);
     }
@@ -203,7 +206,7 @@ async fn a_client_that_fills_memory_with_open_streams_does_not_block_other_clien
             h2c,
         )
         .await;
-        let (mut greedy, mut unread) = (session(2, proxy, 0).await, Vec::new());
+        let (mut greedy, mut unread) = (session(2, proxy, CLOSED_WINDOW).await, Vec::new());
         while unread.len() < fit.end
             && let Ok(response) = get(&mut greedy, url).await
             && response.status() == 200
@@ -223,7 +226,7 @@ async fn behind_a_trusted_proxy_one_namespace_cannot_use_up_the_memory_of_anothe
         false,
     )
     .await;
-    let (mut session, mut open) = (session(TRUSTED, proxy, 0).await, Vec::new());
+    let (mut session, mut open) = (session(TRUSTED, proxy, CLOSED_WINDOW).await, Vec::new());
     let refusal = loop {
         match get(&mut session, "http://a/silent").await.unwrap() {
             response if response.status() == 200 => open.push(response),
@@ -246,7 +249,7 @@ async fn a_hung_backend_causes_rejections_only_for_its_own_namespace() {
             h2c,
         )
         .await;
-        let (mut session, mut open) = (session(2, proxy, 1 << 16).await, Vec::new());
+        let (mut session, mut open) = (session(2, proxy, OPEN_WINDOW).await, Vec::new());
         for _ in 0..10 {
             open.push(get(&mut session, "http://a/silent").await.unwrap());
         }
@@ -278,7 +281,7 @@ async fn until(what: &str, holds: impl Fn() -> bool) {
 #[tokio::test]
 async fn a_pod_is_busy_until_its_response_ends() {
     let (proxy, _, server) = start(ClientLimits::default(), BackendLimits::default(), false).await;
-    let mut session = session(2, proxy, 1 << 16).await;
+    let mut session = session(2, proxy, OPEN_WINDOW).await;
     let response = get(&mut session, "http://a/silent").await.unwrap();
     until("busy", || busy_pods(&server.open_requests).len() == 1).await;
     assert_eq!(response.status(), 200);
@@ -292,7 +295,7 @@ async fn refused_held_and_abandoned_requests_count_as_load() {
         start(ClientLimits::default(), BackendLimits::default(), false).await;
     let target = state.routes.route("a", "/").unwrap().1;
     let traffic = || target.counter.read(&caravel_api::ObjectName::default(), "");
-    let mut session = session(2, proxy, 1 << 16).await;
+    let mut session = session(2, proxy, OPEN_WINDOW).await;
     // A Service without pods. The refused request counts as one second in flight.
     *target.upstream.write() = Arc::default();
     assert_eq!(get(&mut session, "http://a/").await.unwrap().status(), 503);

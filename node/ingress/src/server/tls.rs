@@ -1,6 +1,9 @@
 //! Handles a connection to a TLS port. The server name (SNI) in the ClientHello decides whether the
 //! proxy serves HTTPS, terminates TLS for a TCP backend, or passes the bytes through.
 //!
+//! `accept` reads the ClientHello with `read_hello`, lets `choose` select one of these three, and
+//! carries that choice out.
+//!
 //! If a Gateway does not serve the SNI, the connection is closed without a TLS alert. The handshake
 //! is not completed, because that would reveal another host's certificate.
 
@@ -22,6 +25,7 @@ use crate::routing::shared_ports;
 use crate::routing::upstreams::Upstream;
 use crate::server::connection::{Connection, Handshake};
 use crate::server::socket::{Io, Socket};
+use crate::source::state::State;
 
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size limit of a ClientHello. A real one has about 2 KiB, with post-quantum key shares.
@@ -30,8 +34,11 @@ const MAX_HELLO: usize = 16 << 10;
 const TUNNEL_COST: usize = 32 << 10;
 
 enum Handling {
+    /// The proxy terminates TLS, and serves HTTP requests.
     Https(Arc<ServerConfig>, Handshake),
+    /// The proxy terminates TLS, and relays the decrypted bytes to a backend.
     Terminate(Arc<ServerConfig>, Tunnel),
+    /// The proxy relays the encrypted bytes, beginning with the ClientHello.
     Passthrough(Tunnel),
 }
 
@@ -45,22 +52,24 @@ struct Tunnel {
 }
 
 /// Returns the decrypted stream if the connection carries HTTPS. Otherwise runs a tunnel until the
-/// tunnel closes, and returns `None`. `ingresses` is the TLS configuration for the hosts of
+/// tunnel closes, and returns `None`. `ingress_tls` is the TLS configuration for the hosts of
 /// Ingresses.
 pub(super) async fn accept(
     mut client: Socket,
     connection: &Connection,
-    ingresses: &Arc<ServerConfig>,
+    ingress_tls: &Arc<ServerConfig>,
 ) -> Option<(Box<dyn Io>, Handshake)> {
     let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
-    let (hello, bytes) = timeout_at(deadline, read_hello(&mut client)).await.ok()??;
+    let Ok(Some((hello, bytes))) = timeout_at(deadline, read_hello(&mut client)).await else {
+        return None;
+    };
     let hello = match hello {
         Ok(hello) => hello,
         Err(mut alert) => {
             // With passthrough, the backend may accept a ClientHello that rustls refuses, such as
             // one for TLS 1.0.
             let host = client_hello::server_name(&bytes);
-            let handling = host.and_then(|host| choose(connection, &host, ingresses));
+            let handling = host.and_then(|host| choose(connection, &host, ingress_tls));
             if let Some(Handling::Passthrough(tunnel)) = handling {
                 tunnel.run(connection, Box::new(client), &bytes).await;
             } else {
@@ -76,15 +85,19 @@ pub(super) async fn accept(
         .server_name()
         .unwrap_or_default()
         .to_ascii_lowercase();
+    // This closure completes the TLS handshake, and returns the decrypted stream.
     let terminate = |client, config| async move {
         let stream = timeout_at(
             deadline,
             StartHandshake::from_parts(hello, client).into_stream(config),
         )
         .await;
-        Some(Box::new(stream.ok()?.ok()?) as Box<dyn Io>)
+        let Ok(Ok(stream)) = stream else {
+            return None;
+        };
+        Some(Box::new(stream) as Box<dyn Io>)
     };
-    match choose(connection, &host, ingresses)? {
+    match choose(connection, &host, ingress_tls)? {
         Handling::Https(config, handshake) => {
             return Some((terminate(client, config).await?, handshake));
         }
@@ -100,34 +113,28 @@ pub(super) async fn accept(
 
 /// Decides how to handle the server name `host`. A `frontend` is one port of a Gateway. If no
 /// frontend has this port and host, the Ingresses serve the host.
-fn choose(connection: &Connection, host: &str, ingresses: &Arc<ServerConfig>) -> Option<Handling> {
+fn choose(
+    connection: &Connection,
+    host: &str,
+    ingress_tls: &Arc<ServerConfig>,
+) -> Option<Handling> {
     let (state, certificates) = (connection.state()?, &connection.shared.certificates);
     let Some(frontend) = shared_ports::frontend(&state, connection.port, host) else {
-        // A client that a passthrough rule refuses is served HTTPS instead, so that it gets a 403.
-        let rule = state.routes.table.passthrough(host);
-        let Some(rule) = rule.filter(|rule| {
-            rule.refusal.is_none() && rule.backend.options.admits(connection.client.ip)
-        }) else {
-            return Some(Handling::Https(ingresses.clone(), Handshake::Ingress));
-        };
-        let upstream = state.routes.target(rule.backend)?.upstream.read().clone();
-        return Some(Handling::Passthrough(Tunnel {
-            namespace: rule.backend.ingress.namespace.clone(),
-            upstream,
-            tls: None,
-        }));
+        return choose_for_ingress(connection, &state, host, ingress_tls);
     };
+    // A Gateway serves the host, so the mode of its listener decides. The two closures are lazy,
+    // because not every mode has a certificate or a TCP backend.
     let listener = frontend.port.listener(host)?;
     let config = || frontend.server_config(listener, certificates);
-    let tunnel = || {
-        let listener = Listener {
+    let find_tunnel = || {
+        let router = Listener {
             gateways: &state.gateways,
             frontend,
             name: &listener.name,
             port: frontend.port.port,
             certificates,
         };
-        let (namespace, destination) = listener.tunnel(host)?;
+        let (namespace, destination) = router.tunnel(host)?;
         let upstream = destination.upstream.read().clone();
         Some(Tunnel {
             namespace: namespace.to_owned(),
@@ -141,12 +148,34 @@ fn choose(connection: &Connection, host: &str, ingresses: &Arc<ServerConfig>) ->
             config()?,
             Handshake::Gateway(frontend.clone(), listener.name.clone()),
         ),
-        Mode::Terminate => Handling::Terminate(config()?, tunnel()?),
+        Mode::Terminate => Handling::Terminate(config()?, find_tunnel()?),
+        // The client's bytes are already encrypted, so the proxy adds no TLS of its own.
         Mode::Passthrough => Handling::Passthrough(Tunnel {
             tls: None,
-            ..tunnel()?
+            ..find_tunnel()?
         }),
     })
+}
+
+fn choose_for_ingress(
+    connection: &Connection,
+    state: &State,
+    host: &str,
+    ingress_tls: &Arc<ServerConfig>,
+) -> Option<Handling> {
+    // A client that a passthrough rule refuses is served HTTPS instead, so that it gets a 403.
+    let rule = state.routes.table.passthrough(host);
+    let admitting_rule = rule
+        .filter(|rule| rule.refusal.is_none() && rule.backend.options.admits(connection.client.ip));
+    let Some(rule) = admitting_rule else {
+        return Some(Handling::Https(ingress_tls.clone(), Handshake::Ingress));
+    };
+    let upstream = state.routes.target(rule.backend)?.upstream.read().clone();
+    Some(Handling::Passthrough(Tunnel {
+        namespace: rule.backend.ingress.namespace.clone(),
+        upstream,
+        tls: None,
+    }))
 }
 
 /// Reads the ClientHello. Returns the ClientHello or the alert that refuses it, together with the
@@ -155,16 +184,19 @@ async fn read_hello(client: &mut Socket) -> Option<(Result<Accepted, AcceptedAle
     let (mut acceptor, mut bytes) = (Acceptor::default(), Vec::with_capacity(2048));
     while bytes.len() < MAX_HELLO {
         let before = bytes.len();
-        client
-            .read_buf(&mut bytes)
-            .await
-            .ok()
-            .filter(|read| *read > 0)?;
+        let received_bytes = client.read_buf(&mut bytes).await.ok()?;
+        if received_bytes == 0 {
+            return None;
+        }
         let mut new = &bytes[before..];
         while !new.is_empty() {
-            acceptor.read_tls(&mut new).ok().filter(|read| *read > 0)?;
+            let accepted_bytes = acceptor.read_tls(&mut new).ok()?;
+            if accepted_bytes == 0 {
+                return None;
+            }
         }
         match acceptor.accept() {
+            // The ClientHello is still incomplete.
             Ok(None) => {}
             Ok(Some(hello)) => return Some((Ok(hello), bytes)),
             Err((_, alert)) => return Some((Err(alert), bytes)),
@@ -201,15 +233,16 @@ impl Tunnel {
                 "a TLS backend in {namespace} failed: {failure}"
             ))
         };
-        let (mut pod, account, _open) = opened.inspect_err(log).ok()?;
+        let (mut pod, pod_account, _open) = opened.inspect_err(log).ok()?;
         // Stop counting the bytes from the pod too, and let the pod stop reading for any time.
-        account.note_upgraded();
-        account.stall_limit.extend_for(Duration::MAX);
+        pod_account.note_upgraded();
+        pod_account.stall_limit.extend_for(Duration::MAX);
         let copy = async {
             pod.write_all(hello).await?;
             tokio::io::copy_bidirectional(&mut client, &mut pod).await
         };
-        account
+        // The token is cancelled if the pod's connection must close to free memory.
+        pod_account
             .close_token
             .run_until_cancelled(copy)
             .await

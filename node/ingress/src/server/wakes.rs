@@ -35,6 +35,7 @@ impl Wake for Signal {
 impl Default for TrackingWaker {
     fn default() -> Self {
         let signal = Arc::new(Signal {
+            // A new future must be polled once without a wake-up.
             is_woken: true.into(),
             task: AtomicWaker::new(),
         });
@@ -55,13 +56,12 @@ impl TrackingWaker {
     /// future was not woken, registers `task`, so that the future's next wake-up also wakes the
     /// task.
     pub fn take_wake(&self, task: &Waker) -> bool {
-        let Signal {
-            is_woken,
-            task: waiting,
-        } = &*self.signal;
+        let is_woken = &self.signal.is_woken;
+        // Register first and check again afterwards, so that a wake-up in between is not lost.
         if !is_woken.load(SeqCst) {
-            waiting.register(task);
+            self.signal.task.register(task);
         }
+        // The load spares the costlier swap if the future was not woken.
         is_woken.load(SeqCst) && is_woken.swap(false, SeqCst)
     }
 }
@@ -71,11 +71,13 @@ impl TrackingWaker {
 /// whose state would store the future twice.
 pub(crate) fn poll_when_woken<F: Future + Unpin>(mut future: F) -> impl Future<Output = F::Output> {
     let tracking_waker = TrackingWaker::default();
-    poll_fn(move |task| {
-        if !tracking_waker.take_wake(task.waker()) {
+    poll_fn(move |task_context| {
+        let task = task_context.waker();
+        if !tracking_waker.take_wake(task) {
             return Poll::Pending;
         }
-        tracking_waker.signal.task.register(task.waker());
+        // `take_wake` may not have registered the task, because the future was already woken.
+        tracking_waker.signal.task.register(task);
         Pin::new(&mut future).poll(&mut tracking_waker.context())
     })
 }
@@ -87,7 +89,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_future_is_polled_only_when_it_was_woken() {
-        let ((sender, mut receiver), mut polls) = (tokio::sync::oneshot::channel(), 0);
+        let (sender, mut receiver) = tokio::sync::oneshot::channel();
+        let mut polls = 0;
         let counted = poll_when_woken(poll_fn(|context| {
             polls += 1;
             receiver.poll_unpin(context)
@@ -99,6 +102,7 @@ mod tests {
             sender.send(7).unwrap();
         };
         let (received, ()) = tokio::join!(counted, busy);
+        // The task was polled many times, but the future only at the start and after the send.
         assert_eq!((received, polls), (Ok(7), 2));
     }
 }

@@ -89,8 +89,11 @@ impl Pending {
         self.unlisted.remove(&name);
         if rules.is_some() {
             self.known.insert(name.clone());
-        } else if !self.known.remove(&name) {
-            return;
+        } else {
+            let was_known = self.known.remove(&name);
+            if !was_known {
+                return;
+            }
         }
         self.rules.insert(name, rules);
     }

@@ -95,6 +95,7 @@ mod tests {
         assert_eq!(admitted.count() as u64, LINES_PER_SECOND);
         assert!(log.admits("other", start));
         assert!(log.admits("busy", start + Duration::from_secs(1)));
+        // The limit falls inside a two-byte character, which is dropped whole.
         assert_eq!(
             truncate(&format!("/{}", "é".repeat(30_000)), MAX_PATH).len(),
             MAX_PATH - 1

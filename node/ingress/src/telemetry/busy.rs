@@ -15,10 +15,15 @@ use tokio::time::Instant;
 /// within the pod's grace period, and would only cause needless reports.
 const BUSY_AFTER: Duration = Duration::from_secs(1);
 
-/// The open requests of one worker of the proxy, by pod IP. Each value is the time since which the
-/// pod has had open requests, and their current number.
+/// The open requests of one worker of the proxy, by pod IP.
 #[derive(Clone, Default)]
-pub(crate) struct OpenRequests(Arc<Mutex<BTreeMap<IpAddr, (Instant, usize)>>>);
+pub(crate) struct OpenRequests(Arc<Mutex<BTreeMap<IpAddr, Activity>>>);
+
+struct Activity {
+    /// The time since which the pod has had open requests without a break.
+    since: Instant,
+    open_requests: usize,
+}
 
 /// A request or a tunnel, which counts as open until this value is dropped.
 pub(crate) struct OpenRequest {
@@ -28,11 +33,13 @@ pub(crate) struct OpenRequest {
 
 impl OpenRequests {
     pub fn begin(&self, pod: IpAddr) -> OpenRequest {
-        self.0
-            .lock()
-            .entry(pod)
-            .or_insert_with(|| (Instant::now(), 0))
-            .1 += 1;
+        let mut by_pod = self.0.lock();
+        let activity = by_pod.entry(pod).or_insert_with(|| Activity {
+            since: Instant::now(),
+            open_requests: 0,
+        });
+        activity.open_requests += 1;
+        drop(by_pod);
         OpenRequest {
             all: self.clone(),
             pod,
@@ -43,31 +50,33 @@ impl OpenRequests {
 /// Returns the busy pods of all workers. If there are too many to report, those that have been busy
 /// the longest are kept.
 pub(crate) fn busy_pods(workers: &[OpenRequests]) -> Vec<IpAddr> {
-    let (now, mut pods) = (Instant::now(), Vec::new());
+    let now = Instant::now();
+    let mut busy = Vec::new();
     for worker in workers {
-        pods.extend(
-            worker
-                .0
-                .lock()
-                .iter()
-                .map(|(pod, (since, _))| (*since, *pod)),
-        );
+        for (pod, activity) in worker.0.lock().iter() {
+            if activity.since + BUSY_AFTER <= now {
+                busy.push((activity.since, *pod));
+            }
+        }
     }
-    pods.retain(|(since, _)| *since + BUSY_AFTER <= now);
-    pods.sort_unstable();
+    busy.sort_unstable();
+    // Several workers may list the same pod.
     let mut seen = BTreeSet::new();
-    pods.into_iter()
-        .map(|(_, pod)| pod)
-        .filter(|pod| seen.insert(*pod))
-        .take(MAX_ITEMS)
-        .collect()
+    let mut pods = Vec::new();
+    for (_, pod) in busy {
+        let is_new = seen.insert(pod);
+        if is_new && pods.len() < MAX_ITEMS {
+            pods.push(pod);
+        }
+    }
+    pods
 }
 
 impl Drop for OpenRequest {
     fn drop(&mut self) {
         if let Entry::Occupied(mut entry) = self.all.0.lock().entry(self.pod) {
-            entry.get_mut().1 -= 1;
-            if entry.get().1 == 0 {
+            entry.get_mut().open_requests -= 1;
+            if entry.get().open_requests == 0 {
                 entry.remove();
             }
         }

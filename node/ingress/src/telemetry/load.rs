@@ -90,6 +90,7 @@ impl Loads {
     pub fn open(&self, load: &Arc<Load>) -> Open {
         load.requests.fetch_add(1, SeqCst);
         load.open.fetch_add(1, SeqCst);
+        // The plain read spares most requests the atomic write.
         if !load.is_sampled.load(SeqCst) && !load.is_sampled.swap(true, SeqCst) {
             self.newly_active_ports.lock().push(load.clone());
             self.changed.notify_one();
@@ -99,12 +100,14 @@ impl Loads {
 
     /// Counts a request as waiting, or returns `None` if `limit` requests are already waiting.
     pub fn wait<'a>(&self, load: &'a Load, limit: u64) -> Option<Waiting<'a>> {
-        let (earlier, waiting) = (load.waiting.fetch_add(1, SeqCst), Waiting(load));
-        if earlier == 0 {
+        let already_waiting = load.waiting.fetch_add(1, SeqCst);
+        // If the request is over the limit, dropping this guard undoes the count.
+        let guard = Waiting(load);
+        if already_waiting == 0 {
             self.has_new_waiter.store(true, SeqCst);
             self.changed.notify_one();
         }
-        (earlier < limit).then_some(waiting)
+        (already_waiting < limit).then_some(guard)
     }
 }
 

@@ -25,22 +25,40 @@ use crate::telemetry::busy::{OpenRequests, busy_pods};
 use crate::telemetry::load::{Load, Loads};
 
 /// The smallest rises that are reported: in the requests per tick, and in the requests in flight.
-const REQUESTS_MARGIN: f64 = 2.5;
-const OPEN_MARGIN: f64 = 1.5;
+const RATE_MARGIN: f64 = 2.5;
+const CONCURRENCY_MARGIN: f64 = 1.5;
 
 /// A Service port that is being sampled.
 struct Sampled {
     /// The port's counters, which the requests update.
     load: Arc<Load>,
     /// Detects a sharp rise in the requests per tick.
-    requests: Detector,
+    rate_detector: Detector,
     /// Detects a sharp rise in the requests in flight.
-    open: Detector,
+    concurrency_detector: Detector,
+    /// The number of consecutive ticks without a new or an open request.
     idle_ticks: usize,
+    /// The result of `is_in_use` at the previous tick.
     was_in_use: bool,
 }
 
 impl Sampled {
+    /// Takes one sample, and returns whether the port's traffic has risen sharply.
+    fn sample_and_detect_rise(&mut self) -> bool {
+        let new_requests = self.load.requests.swap(0, SeqCst);
+        let open_requests = self.load.open.load(SeqCst);
+        if new_requests + open_requests == 0 {
+            self.idle_ticks += 1;
+        } else {
+            self.idle_ticks = 0;
+        }
+        let rate_rise = self.rate_detector.observe(new_requests as f64, RATE_MARGIN);
+        let concurrency_rise = self
+            .concurrency_detector
+            .observe(open_requests as f64, CONCURRENCY_MARGIN);
+        rate_rise.is_some() || concurrency_rise.is_some()
+    }
+
     /// Whether to report the Service as in use, which keeps it from being scaled to zero. A Service
     /// that can scale to zero is in use for as long as it is sampled.
     ///
@@ -59,7 +77,13 @@ impl Sampled {
             return true;
         }
         self.load.is_sampled.store(false, SeqCst);
-        self.load.requests.load(SeqCst) > 0 && !self.load.is_sampled.swap(true, SeqCst)
+        let has_new_request = self.load.requests.load(SeqCst) > 0;
+        if !has_new_request {
+            return false;
+        }
+        // If the request has registered the port again, this entry would be a duplicate.
+        let was_registered_again = self.load.is_sampled.swap(true, SeqCst);
+        !was_registered_again
     }
 }
 
@@ -69,59 +93,53 @@ struct Reporter {
     /// The Services whose traffic has risen sharply since the last report.
     risen: BTreeSet<ObjectName>,
     /// Each worker thread's open requests, by pod.
-    requests: Vec<OpenRequests>,
+    open_by_worker: Vec<OpenRequests>,
     /// The busy pods of the last report. A pod that becomes idle does not trigger a new report.
     reported_busy: BTreeSet<IpAddr>,
     /// Whether a report should be sent at once.
-    has_news: bool,
+    must_report: bool,
 }
 
 impl Reporter {
     /// Starts to sample the ports that were idle and now have a request.
     fn start_sampling(&mut self, loads: &Loads) {
-        self.has_news |= loads.has_new_waiter.swap(false, SeqCst);
+        self.must_report |= loads.has_new_waiter.swap(false, SeqCst);
         let started = std::mem::take(&mut *loads.newly_active_ports.lock());
         self.sampled.extend(started.into_iter().map(|load| Sampled {
             load,
-            requests: Detector::default(),
-            open: Detector::default(),
+            rate_detector: Detector::default(),
+            concurrency_detector: Detector::default(),
             idle_ticks: 0,
             was_in_use: false,
         }));
     }
 
+    /// Takes one sample of each port, and sets `must_report` if the daemon must learn of it at once.
     fn tick(&mut self) {
         for sampled in &mut self.sampled {
-            let (requests, open) = (
-                sampled.load.requests.swap(0, SeqCst),
-                sampled.load.open.load(SeqCst),
-            );
-            sampled.idle_ticks = if requests + open == 0 {
-                sampled.idle_ticks + 1
-            } else {
-                0
-            };
-            let rate = sampled.requests.observe(requests as f64, REQUESTS_MARGIN);
-            let concurrency = sampled.open.observe(open as f64, OPEN_MARGIN);
-            if rate.or(concurrency).is_some() && self.risen.len() < MAX_ITEMS {
-                self.has_news |= self.risen.insert(sampled.load.service.clone());
+            let has_risen = sampled.sample_and_detect_rise();
+            if has_risen && self.risen.len() < MAX_ITEMS {
+                let is_first_rise = self.risen.insert(sampled.load.service.clone());
+                self.must_report |= is_first_rise;
             }
             let is_in_use = sampled.is_in_use();
-            self.has_news |= is_in_use && !sampled.was_in_use;
+            self.must_report |= is_in_use && !sampled.was_in_use;
             sampled.was_in_use = is_in_use;
         }
         self.sampled.retain(Sampled::keep_or_retire);
-        let busy = busy_pods(&self.requests);
-        self.has_news |= busy.iter().any(|pod| !self.reported_busy.contains(pod));
+        let busy = busy_pods(&self.open_by_worker);
+        self.must_report |= busy.iter().any(|pod| !self.reported_busy.contains(pod));
     }
 
     fn report(&self) -> traffic::Load {
+        // Map each Service that is in use to whether a request waits for any of its ports.
         let mut services = BTreeMap::<&ObjectName, bool>::new();
         for sampled in self.sampled.iter().filter(|sampled| sampled.is_in_use()) {
-            *services.entry(&sampled.load.service).or_default() |=
-                sampled.load.waiting.load(SeqCst) > 0;
+            let is_waiting = services.entry(&sampled.load.service).or_default();
+            *is_waiting |= sampled.load.waiting.load(SeqCst) > 0;
         }
-        // Interleave the namespaces, so that each is represented if the list is truncated.
+        // Interleave the namespaces, so that each is represented if the list is truncated. For
+        // example, `a/x, a/y, b/z` get the ranks 1, 2, 1, and are sorted as `a/x, b/z, a/y`.
         let mut counts = BTreeMap::<&str, usize>::new();
         let mut ranked = Vec::from_iter(services.into_iter().map(|(name, is_waiting)| {
             let rank = counts.entry(&name.namespace).or_default();
@@ -137,7 +155,7 @@ impl Reporter {
                     .map(|(_, service)| service),
             ),
             risen: Vec::from_iter(self.risen.iter().cloned()),
-            busy: busy_pods(&self.requests),
+            busy: busy_pods(&self.open_by_worker),
         }
     }
 
@@ -145,7 +163,8 @@ impl Reporter {
         let report = self.report();
         let json = serde_json::to_vec(&report).unwrap_or_default();
         if let Ok(Ok(())) = timeout(TICK, stream.write_all(&json)).await {
-            (self.risen, self.has_news) = (BTreeSet::new(), false);
+            self.risen.clear();
+            self.must_report = false;
             self.reported_busy = BTreeSet::from_iter(report.busy);
         }
     }
@@ -153,26 +172,33 @@ impl Reporter {
 
 /// Serves the Unix socket for load reports. A new proxy process that replaces this one takes over
 /// the socket's path. Never returns.
-pub(crate) async fn serve(run_dir: PathBuf, loads: Arc<Loads>, requests: Vec<OpenRequests>) {
+pub(crate) async fn serve(run_dir: PathBuf, loads: Arc<Loads>, open_by_worker: Vec<OpenRequests>) {
     let listener = crate::telemetry::traffic::bind(&run_dir.join(LOAD_SOCKET)).await;
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut reporter = Reporter {
-        requests,
+        open_by_worker,
         ..Reporter::default()
     };
-    let (mut daemon, mut due) = (None, Instant::now());
+    // `daemon` is the connection that waits for a report, and `due` is the deadline of that report.
+    let mut daemon = None;
+    let mut due = Instant::now();
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
-                Ok((stream, _)) => (daemon, due) = (Some(stream), Instant::now() + LOAD_PERIOD),
+                Ok((stream, _)) => {
+                    daemon = Some(stream);
+                    due = Instant::now() + LOAD_PERIOD;
+                }
                 Err(_) => sleep(TICK).await,
             },
             () = loads.changed.notified() => reporter.start_sampling(&loads),
             _ = ticks.tick(), if !reporter.sampled.is_empty() => reporter.tick(),
-            () = sleep_until(due), if daemon.is_some() => reporter.has_news = true,
+            () = sleep_until(due), if daemon.is_some() => reporter.must_report = true,
         }
-        if let Some(stream) = daemon.take_if(|_| reporter.has_news) {
+        if reporter.must_report
+            && let Some(stream) = daemon.take()
+        {
             reporter.send(stream).await;
         }
     }
@@ -193,17 +219,21 @@ mod tests {
         let (request, waiting) = (loads.open(&sleeper), loads.wait(&sleeper, 1));
         (0..10).for_each(|_| drop(loads.open(&plain)));
         reporter.start_sampling(&loads);
-        assert!(reporter.has_news);
+        assert!(reporter.must_report);
         assert_eq!(reporter.report().in_use, [(sleeper.service.clone(), true)]);
         drop(waiting);
+        // The open request keeps `sleeper` in use for any time. The burst of `plain` counts as a
+        // rise.
         (0..100).for_each(|_| reporter.tick());
         let report = reporter.report();
         assert_eq!(report.in_use, [(sleeper.service.clone(), false)]);
         assert_eq!(report.risen, std::slice::from_ref(&plain.service));
+        // Without requests, sampling stops after `REMEMBERED_TICKS`.
         drop(request);
         (0..REMEMBERED_TICKS).for_each(|_| reporter.tick());
         assert_eq!(reporter.report().in_use, []);
         assert!(reporter.sampled.is_empty());
+        // A new request starts it again.
         drop(loads.open(&sleeper));
         reporter.start_sampling(&loads);
         assert_eq!(reporter.report().in_use.len(), 1);
@@ -213,20 +243,22 @@ mod tests {
     async fn a_pod_with_long_requests_triggers_one_report() {
         let mut reporter = Reporter::default();
         let pod = IpAddr::from([192, 0, 2, 1]);
-        reporter.requests = vec![OpenRequests::default(), OpenRequests::default()];
-        let [first, second] = [0, 1].map(|worker| reporter.requests[worker].begin(pod));
+        reporter.open_by_worker = vec![OpenRequests::default(), OpenRequests::default()];
+        let [first, second] = [0, 1].map(|worker| reporter.open_by_worker[worker].begin(pod));
         reporter.tick();
-        assert!(!reporter.has_news);
+        assert!(!reporter.must_report);
+        // The second worker's request has now been open long enough to make the pod busy.
         sleep(TICK * 2).await;
         drop(first);
         reporter.tick();
-        assert!(reporter.has_news);
+        assert!(reporter.must_report);
+        // Once the pod has been reported, it stays busy but causes no further report.
         let (stream, _daemon) = UnixStream::pair().unwrap();
         stream.writable().await.unwrap();
         reporter.send(stream).await;
         reporter.tick();
         assert_eq!(
-            (reporter.has_news, reporter.report().busy),
+            (reporter.must_report, reporter.report().busy),
             (false, vec![pod])
         );
         drop(second);

@@ -3,6 +3,9 @@
 //!
 //! A *counter* holds the total for one pair of an Ingress or route and a Service. Each worker
 //! thread counts in its own *tally* of that counter, so that workers do not contend for a lock.
+//!
+//! A request gets its worker's tally from `Tallies::of`, and counts itself through the guards
+//! `Arrival` and `InFlight`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -21,10 +24,17 @@ const SOCKET_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a request for a Service without ready pods counts as in flight.
 const REFUSED_IN_FLIGHT: Duration = Duration::from_secs(1);
 
-/// The request counts of one Ingress or route to one Service. They are the sum of the tallies that
-/// were already merged, and of the workers' current tallies.
+/// The request counts of one Ingress or route to one Service.
 #[derive(Default)]
-pub(crate) struct Counter(Mutex<(Counts, Vec<Arc<Tally>>)>);
+pub(crate) struct Counter(Mutex<CounterState>);
+
+#[derive(Default)]
+struct CounterState {
+    /// The total of the tallies that `Tallies::merge_idle` has removed.
+    merged: Counts,
+    /// The workers' current tallies.
+    tallies: Vec<Arc<Tally>>,
+}
 
 /// One worker's tallies, keyed by the memory address of their counter. Each entry keeps its counter
 /// alive, so the address cannot be reused.
@@ -51,6 +61,7 @@ struct Counts {
 #[derive(Default)]
 struct TallyState {
     counts: Counts,
+    /// The number of requests in flight.
     open: u32,
     /// The time up to which `counts.in_flight` is summed.
     until: Option<Instant>,
@@ -58,7 +69,11 @@ struct TallyState {
 
 impl Counts {
     fn add(&mut self, tally: &Tally) {
-        let other = tally.0.lock().advance().counts;
+        let other = {
+            let mut state = tally.0.lock();
+            state.accrue_in_flight();
+            state.counts
+        };
         self.received += other.received;
         self.requests = std::array::from_fn(|class| self.requests[class] + other.requests[class]);
         self.micros += other.micros;
@@ -67,13 +82,13 @@ impl Counts {
 }
 
 impl TallyState {
-    /// Adds the time since the last call to `in_flight`, once for each open request.
-    fn advance(&mut self) -> &mut Self {
+    /// Adds the time since the last call to `in_flight`, once for each open request. For example,
+    /// two requests that are open for 3 s add 6 s. Call this before every change of `open`.
+    fn accrue_in_flight(&mut self) {
         let now = Instant::now();
         if let Some(until) = self.until.replace(now) {
             self.counts.in_flight += (now - until) * self.open;
         }
-        self
     }
 }
 
@@ -82,7 +97,10 @@ pub(crate) struct InFlight(Arc<Tally>);
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        self.0.0.lock().advance().open -= 1;
+        let Self(tally) = self;
+        let mut state = tally.0.lock();
+        state.accrue_in_flight();
+        state.open -= 1;
     }
 }
 
@@ -103,14 +121,18 @@ impl Arrival<'_> {
 impl Drop for Arrival<'_> {
     fn drop(&mut self) {
         let counts = &mut self.tally.0.lock().counts;
-        counts.requests[usize::from(self.status / 100).clamp(1, 5) - 1] += 1;
+        let class = usize::from(self.status / 100).clamp(1, 5);
+        counts.requests[class - 1] += 1;
         counts.micros += self.at.elapsed().as_micros() as u64;
     }
 }
 
 impl Tally {
     pub fn begin(self: &Arc<Self>) -> InFlight {
-        self.0.lock().advance().open += 1;
+        let mut state = self.0.lock();
+        state.accrue_in_flight();
+        state.open += 1;
+        drop(state);
         InFlight(self.clone())
     }
 
@@ -137,7 +159,8 @@ impl Tallies {
             .entry(Arc::as_ptr(counter).addr())
             .or_insert_with(|| {
                 let tally = Arc::<Tally>::default();
-                counter.0.lock().1.push(tally.clone());
+                // Register the new tally with its counter, so that `Counter::read` includes it.
+                counter.0.lock().tallies.push(tally.clone());
                 (counter.clone(), tally)
             });
         tally.clone()
@@ -150,8 +173,8 @@ impl Tallies {
             // This map and the counter hold one reference each.
             let is_in_use = Arc::strong_count(tally) > 2;
             if !is_in_use {
-                let (total, tallies) = &mut *counter.0.lock();
-                total.add(tally);
+                let CounterState { merged, tallies } = &mut *counter.0.lock();
+                merged.add(tally);
                 tallies.retain(|other| !Arc::ptr_eq(other, tally));
                 tallies.shrink_to_fit();
             }
@@ -162,8 +185,9 @@ impl Tallies {
 
 impl Counter {
     pub fn read(&self, ingress: &ObjectName, service: &str) -> Traffic {
-        let (mut counts, ref tallies) = *self.0.lock();
-        for tally in tallies {
+        let state = self.0.lock();
+        let mut counts = state.merged;
+        for tally in &state.tallies {
             counts.add(tally);
         }
         Traffic {
@@ -213,25 +237,29 @@ mod tests {
     async fn requests_in_flight_count_while_they_are_open() {
         let counter = Arc::<Counter>::default();
         let workers = [Tallies::default(), Tallies::default()];
-        let after = async |seconds| {
+        let in_flight_after = async |seconds| {
             workers.iter().for_each(Tallies::merge_idle);
             tokio::time::sleep(Duration::from_secs(seconds)).await;
             let traffic = counter.read(&ObjectName::default(), "");
             traffic.in_flight_seconds as u32
         };
         let first = workers[0].of(&counter).begin();
-        assert_eq!(after(2).await, 2);
+        assert_eq!(in_flight_after(2).await, 2);
         let second = workers[1].of(&counter).begin();
-        assert_eq!(after(3).await, 8);
+        // Two requests for 3 s add 6 s to the first 2 s.
+        assert_eq!(in_flight_after(3).await, 8);
         drop((first, second));
-        assert_eq!(after(9).await, 8);
-        assert!(counter.0.lock().1.is_empty());
+        assert_eq!(in_flight_after(9).await, 8);
+        // Both tallies have been merged.
+        assert!(counter.0.lock().tallies.is_empty());
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_request_is_counted_even_if_its_client_disconnects() {
         let counter = Arc::<Counter>::default();
         let tally = Tallies::default().of(&counter);
+        // The first client gives up after 2 s, which counts as a 4xx. The second client gets a
+        // 200 after 4 s.
         for client_timeout in [2, 9] {
             let request = async {
                 let arrival = tally.arrival(Instant::now());

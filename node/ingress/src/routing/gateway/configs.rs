@@ -27,7 +27,7 @@ pub(crate) struct Configs {
     known: HashSet<String>,
     /// During a relist, the known ConfigMaps that have not been listed again yet.
     unlisted: HashSet<String>,
-    is_listed: bool,
+    has_finished_a_list: bool,
     /// The hosts that Gateways and routes ask for on ports 80 and 443, which Ingresses use too.
     pub shared_ports: SharedPorts,
 }
@@ -45,48 +45,56 @@ impl Configs {
 
     /// Whether the initial list is complete, or no watch is needed.
     pub fn is_listed(&self) -> bool {
-        self.is_listed || self.events.is_none()
+        self.has_finished_a_list || self.events.is_none()
     }
 
     /// Waits for one watch event and records it. Cancel-safe.
     pub async fn changed(&mut self) {
-        let event = match &mut self.events {
-            Some(events) => events.next().await,
-            None => None,
+        let Some(events) = &mut self.events else {
+            return std::future::pending().await;
         };
-        match event {
-            Some(Event::Apply(object) | Event::InitApply(object)) => {
-                let name = object.metadata.name.unwrap_or_default();
-                let mut data = object.data.unwrap_or_default();
-                // Besides the configuration at `KEY`, the ConfigMap names its Gateway or route (the
-                // `source`), and has a record of the hosts that this object wants on shared ports.
-                let record = data.get(shared_ports::KEY);
-                let record = record.and_then(|json| serde_json::from_str(json).ok());
-                self.shared_ports
-                    .set(&name, gateways::source(&data).zip(record));
-                let json = data.remove(KEY).unwrap_or_default();
-                let parsed =
-                    caravel_host::blocking_if_large(json.len(), || serde_json::from_str(&json));
-                let log = |error: &_| tracing::warn!(config = name, %error, "it is not served; is this node upgraded?");
-                let config = parsed.inspect_err(log).ok();
-                self.unlisted.remove(&name);
-                self.known.insert(name.clone());
-                self.pending.insert(name, config);
-            }
+        match events.next().await {
+            Some(Event::Apply(object) | Event::InitApply(object)) => self.update(object),
             Some(Event::Delete(object)) => self.remove(object.metadata.name.unwrap_or_default()),
             Some(Event::Init) => self.unlisted = self.known.clone(),
             Some(Event::InitDone) => {
                 for name in std::mem::take(&mut self.unlisted) {
                     self.remove(name);
                 }
-                self.is_listed = true;
+                self.has_finished_a_list = true;
             }
             None => std::future::pending().await,
         }
     }
 
+    /// Takes the buffered changes, in the form of `pending`.
     pub fn take(&mut self) -> HashMap<String, Option<Config>> {
         std::mem::take(&mut self.pending)
+    }
+
+    fn update(&mut self, object: ConfigMap) {
+        let name = object.metadata.name.unwrap_or_default();
+        let mut data = object.data.unwrap_or_default();
+
+        // The ConfigMap names its Gateway or route, and the hosts that it wants on shared ports.
+        let gateway_or_route = gateways::source(&data);
+        let wanted_hosts = data
+            .get(shared_ports::KEY)
+            .and_then(|json| serde_json::from_str(json).ok());
+        match (gateway_or_route, wanted_hosts) {
+            (Some(owner), Some(hosts)) => self.shared_ports.set(&name, Some((owner, hosts))),
+            _ => self.shared_ports.set(&name, None),
+        }
+
+        let json = data.remove(KEY).unwrap_or_default();
+        let parsed =
+            caravel_host::blocking_if_large(json.len(), || serde_json::from_str::<Config>(&json));
+        if let Err(error) = &parsed {
+            tracing::warn!(config = name, %error, "it is not served; is this node upgraded?");
+        }
+        self.unlisted.remove(&name);
+        self.known.insert(name.clone());
+        self.pending.insert(name, parsed.ok());
     }
 
     fn remove(&mut self, name: String) {

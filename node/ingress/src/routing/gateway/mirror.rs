@@ -34,8 +34,11 @@ pub(crate) struct Mirrors(shares::Pool<String>);
 
 type Permit = Arc<shares::Permit<String>>;
 
-/// A chunk of the body, or `None` at its end. If the channel closes without `None`, data was lost.
-type Part = Option<Bytes>;
+/// A message to the copy of a body. If the channel closes without `End`, data was lost.
+enum Part {
+    Chunk(Bytes),
+    End,
+}
 
 impl Default for Mirrors {
     fn default() -> Self {
@@ -89,7 +92,11 @@ fn tee(inner: Body, permit: &Permit) -> (Body, Body) {
         (receiver, permit.clone()),
         async |(mut receiver, permit)| {
             let frame = match receiver.recv().await {
-                Some(part) => Ok(Frame::data(part.inspect(|data| permit.shrink(data.len()))?)),
+                Some(Part::Chunk(data)) => {
+                    permit.shrink(data.len());
+                    Ok(Frame::data(data))
+                }
+                Some(Part::End) => return None,
                 None => Err(BoxError::from("the mirror has fallen behind")),
             };
             Some((frame, (receiver, permit)))
@@ -111,17 +118,23 @@ struct Tee {
 }
 
 impl Tee {
-    /// Sends a chunk, or the end of the body, to the mirror. The channel is closed after the end,
-    /// or as soon as the memory pool or the channel is full.
-    fn pass_on(&mut self, part: Option<&Bytes>) {
-        self.copy.take_if(|(sender, permit)| {
+    /// Sends a chunk to the mirror, or the end of the body if `chunk` is `None`. The channel is
+    /// closed after the end, or as soon as the memory pool or the channel is full.
+    fn pass_on(&mut self, chunk: Option<&Bytes>) {
+        let Some((sender, permit)) = &self.copy else {
+            return;
+        };
+        let part = match chunk {
             // Copy the data. The original buffer counts against the client's memory limit until it
             // is dropped, and a slow mirror must not keep it alive.
-            let copy = part.map(|data| Bytes::copy_from_slice(data));
-            permit.grow(part.map_or(0, Bytes::len)).is_err()
-                || sender.try_send(copy).is_err()
-                || part.is_none()
-        });
+            Some(data) => Part::Chunk(Bytes::copy_from_slice(data)),
+            None => Part::End,
+        };
+        let has_memory = permit.grow(chunk.map_or(0, Bytes::len)).is_ok();
+        let is_sent = has_memory && sender.try_send(part).is_ok();
+        if !is_sent || chunk.is_none() {
+            self.copy = None;
+        }
     }
 }
 
@@ -161,6 +174,7 @@ mod tests {
     #[tokio::test]
     async fn request_mirroring_copies_the_whole_body_or_fails_without_delaying_the_original() {
         for (frames, expected) in [
+            // The end of the body takes the last place in the queue.
             (MAX_QUEUED_CHUNKS - 1, Some(MAX_QUEUED_CHUNKS - 1)),
             (MAX_QUEUED_CHUNKS + 1, None),
         ] {

@@ -22,7 +22,7 @@ impl Frontend {
     /// certificates may have changed.
     pub fn accepts_clients_of(&self, earlier: &Self) -> bool {
         std::ptr::eq(self, earlier)
-            || self.uid == earlier.uid && self.port.client_ca == earlier.port.client_ca
+            || (self.uid == earlier.uid && self.port.client_ca == earlier.port.client_ca)
     }
 
     /// Adds the Gateway's client certificate to the backend's TLS settings. Returns `None` while
@@ -35,7 +35,9 @@ impl Frontend {
         let Some(secret) = &self.client_certificate else {
             return Some(tls);
         };
-        Some(tls.with_certificate(certificates.borrow().as_ref()?.get(secret)?.clone()))
+        let loaded = certificates.borrow();
+        let certificate = loaded.as_ref()?.get(secret)?;
+        Some(tls.with_certificate(certificate.clone()))
     }
 
     /// Returns the rustls configuration for `listener`, or `None` if the listener has no
@@ -45,10 +47,14 @@ impl Frontend {
         listener: &Listener,
         certificates: &LoadedCertificates,
     ) -> Option<Arc<ServerConfig>> {
-        listener.certificates.first()?;
+        if listener.certificates.is_empty() {
+            return None;
+        }
         let is_https = listener.mode == Mode::Https;
         let build = || {
-            let builder = match self.port.client_ca.as_ref().filter(|_| is_https) {
+            // Only HTTPS listeners validate client certificates.
+            let client_ca = self.port.client_ca.as_ref().filter(|_| is_https);
+            let builder = match client_ca {
                 None => caravel_tls::server().with_no_client_auth(),
                 Some(pem) => {
                     let roots = caravel_ingress_rules::certificate::roots(pem);
@@ -62,7 +68,8 @@ impl Frontend {
                 }
             };
             let mut config = builder.with_cert_resolver(Arc::new(Resolver {
-                listeners: caravel_gateway::config::Port {
+                // The resolver needs only the listeners of the port.
+                port: caravel_gateway::config::Port {
                     client_ca: None,
                     ..self.port.clone()
                 },
@@ -78,8 +85,9 @@ impl Frontend {
     }
 }
 
+/// Chooses the server certificate during a handshake.
 struct Resolver {
-    listeners: caravel_gateway::config::Port,
+    port: caravel_gateway::config::Port,
     certificates: LoadedCertificates,
 }
 
@@ -94,27 +102,26 @@ impl ResolvesServerCert for Resolver {
     /// that the client supports. If there is none, picks the listener's first certificate.
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let host = hello.server_name().unwrap_or_default().to_ascii_lowercase();
-        let all = self.certificates.borrow().clone()?;
-        let load = |secret: &ObjectName| all.get(secret);
-        let mut own = self
-            .listeners
-            .listener(&host)?
-            .certificates
-            .iter()
-            .filter_map(load);
-        let first = own.clone().next();
-        let name = ServerName::try_from(host.as_str()).ok();
-        let fits = |key: &&Arc<CertifiedKey>| {
-            let leaf = key
-                .cert
-                .first()
-                .and_then(|leaf| ParsedCertificate::try_from(leaf).ok());
-            let names = leaf.zip(name.as_ref());
-            key.key.choose_scheme(hello.signature_schemes()).is_some()
-                && names.is_some_and(|(leaf, name)| {
-                    rustls::client::verify_server_name(&leaf, name).is_ok()
-                })
+        let loaded = self.certificates.borrow().clone()?;
+        let listener = self.port.listener(&host)?;
+        let lookup = |secret: &ObjectName| loaded.get(secret);
+        let mut candidates = listener.certificates.iter().filter_map(lookup);
+        let fallback = candidates.clone().next();
+        let Ok(name) = ServerName::try_from(host.as_str()) else {
+            return fallback.cloned();
         };
-        own.find(fits).or(first).cloned()
+        let matching = candidates.find(|candidate| {
+            let scheme = candidate.key.choose_scheme(hello.signature_schemes());
+            scheme.is_some() && is_valid_for(candidate, &name)
+        });
+        matching.or(fallback).cloned()
     }
+}
+
+fn is_valid_for(certificate: &CertifiedKey, name: &ServerName<'_>) -> bool {
+    let Some(leaf) = certificate.cert.first() else {
+        return false;
+    };
+    ParsedCertificate::try_from(leaf)
+        .is_ok_and(|parsed| rustls::client::verify_server_name(&parsed, name).is_ok())
 }

@@ -13,7 +13,7 @@ use caravel_ingress_rules::{Options, Variables};
 use http::{StatusCode, header};
 
 use super::{Change, Matched, Route};
-use crate::proxy::page::{self, ErrorPage, FORBIDDEN, NOT_FOUND};
+use crate::proxy::page::{self, ErrorPage, FORBIDDEN, LocalResponse, NOT_FOUND};
 use crate::routing::destination::Destination;
 use crate::routing::gateway::{Frontend, Gateways, Target, choose};
 use crate::source::certificates::LoadedCertificates;
@@ -49,12 +49,11 @@ impl<'a> Listener<'a> {
         path: &str,
         interpretations: &[String],
     ) -> Result<Matched<'a>, ErrorPage> {
-        let found = self.rule(request, path)?.ok_or(NOT_FOUND)?;
+        let found = self.find_rule(request, path)?.ok_or(NOT_FOUND)?;
         for interpretation in interpretations {
-            if let Some(other) = self.rule(request, interpretation)?
-                && other.rule.is_guard()
-                && !found.rule.is_guard()
-            {
+            let other = self.find_rule(request, interpretation)?;
+            let matches_guard = other.is_some_and(|other| other.rule.is_guard());
+            if matches_guard && !found.rule.is_guard() {
                 return Err(FORBIDDEN);
             }
         }
@@ -67,10 +66,10 @@ impl<'a> Listener<'a> {
             query: uri.query(),
             prefix: path::prefix_len(uri.path(), &path[..found.prefix]),
         };
-        self.route(&found, url)
+        self.apply_rule(&found, url)
     }
 
-    fn rule(
+    fn find_rule(
         &self,
         request: &Variables<'_>,
         path: &str,
@@ -90,54 +89,24 @@ impl<'a> Listener<'a> {
         })
     }
 
-    fn route(
+    /// Chooses a backend, and applies the filters of the rule and of that backend.
+    fn apply_rule(
         &self,
         found: &Found<'a, Vec<Target>>,
         url: Url<'_>,
     ) -> Result<Matched<'a>, ErrorPage> {
         let (rule, is_grpc) = (found.rule, found.compiled.route.is_grpc);
-        // The Gateway API prescribes UNAVAILABLE for gRPC requests, and gRPC clients map 503 to
-        // that code.
-        let failure = |text| {
-            if is_grpc {
-                ErrorPage::unavailable(text)
-            } else {
-                ErrorPage::new(StatusCode::INTERNAL_SERVER_ERROR, text)
-            }
-        };
-        let mut route = Route {
-            owner: &found.compiled.route.name,
-            path: "",
-            options: &DEFAULTS,
-            requires_https: false,
-            refusal: None,
-            cors: None,
-            timeout: match rule.timeout_ms {
-                None if !is_grpc => IDLE_TIMEOUT,
-                None | Some(0) => LONG_IDLE_TIMEOUT,
-                // The rule's timeout becomes the `deadline` of the whole request. The idle timeout
-                // is longer, so that the deadline expires first.
-                Some(millis) => Duration::from_millis(millis) + IDLE_TIMEOUT,
-            },
-            deadline: rule
-                .timeout_ms
-                .filter(|millis| *millis > 0)
-                .map(Duration::from_millis),
-            changes: Vec::new(),
-        };
-        // Pick a backend at random, by weight.
-        let backend = choose(&rule.backends, |total| {
-            caravel_host::random::range(0..total)
-        });
-        let (changes, mut redirect) = (&mut route.changes, None);
-        for filter in rule
-            .filters
-            .iter()
-            .chain(backend.into_iter().flat_map(|backend| &backend.filters))
-        {
+        let mut route = unfiltered_route(found);
+        let backend = choose(&rule.backends, random_below);
+        let changes = &mut route.changes;
+        // Of several redirects or CORS filters, the first one applies.
+        let mut redirect = None;
+        let backend_filters = backend.into_iter().flat_map(|backend| &backend.filters);
+        for filter in rule.filters.iter().chain(backend_filters) {
             match filter {
                 Filter::Unsupported => {
                     route.refusal = Some(failure(
+                        is_grpc,
                         "the route is not accepted, or has a filter that is not supported\n",
                     ))
                 }
@@ -149,18 +118,16 @@ impl<'a> Listener<'a> {
                     if rewrite.path.is_some() {
                         changes.push(Change::target(url.target(rewrite.path.as_ref()))?);
                     }
-                    changes.extend(
-                        rewrite
-                            .hostname
-                            .as_ref()
-                            .and_then(|host| Change::header(header::HOST, host)),
-                    );
+                    if let Some(host) = &rewrite.hostname {
+                        changes.extend(Change::header(header::HOST, host));
+                    }
                 }
                 Filter::Mirror {
                     service,
                     share: [numerator, denominator],
                 } => {
-                    if caravel_host::random::range(0..*denominator.max(&1)) < *numerator {
+                    let draw = caravel_host::random::range(0..*denominator.max(&1));
+                    if draw < *numerator {
                         changes.extend(self.destination(found, *service).map(Change::Mirror));
                     }
                 }
@@ -168,22 +135,23 @@ impl<'a> Listener<'a> {
         }
         // Apply rewrites first, so that a mirror gets the rewritten request regardless of the
         // filters' order.
-        changes.sort_by_key(|change| !matches!(change, Change::Target(_) | Change::SetHeader(..)));
-        if let Some(redirect) = redirect {
-            let status = redirect.status_code.and_then(|code| code.try_into().ok());
-            return Ok((
-                route,
+        changes.sort_by_key(|change| match change {
+            Change::Target(_) | Change::SetHeader(..) => 0,
+            _ => 1,
+        });
+        let backend_or_response: Result<Destination<'a>, LocalResponse> = match redirect {
+            Some(redirect) => {
+                let status = redirect.status_code.and_then(|code| code.try_into().ok());
                 Err(page::redirect(
                     status.unwrap_or(StatusCode::FOUND),
                     redirect.location(url),
-                )),
-            ));
-        }
-        let destination = backend.and_then(|backend| self.destination(found, backend.service?));
-        Ok((
-            route,
-            destination.ok_or_else(|| failure("the route has no valid backend\n").into()),
-        ))
+                ))
+            }
+            None => backend
+                .and_then(|backend| self.destination(found, backend.service?))
+                .ok_or_else(|| failure(is_grpc, "the route has no valid backend\n").into()),
+        };
+        Ok((route, backend_or_response))
     }
 
     /// The namespace and the backend of the TLSRoute for `host`.
@@ -194,15 +162,11 @@ impl<'a> Listener<'a> {
             query: "",
             headers: &http::HeaderMap::new(),
         };
-        let found = self
-            .gateways
-            .table
-            .route((&self.frontend.uid, self.name), host, request)
-            .ok()??;
-        let service = choose(&found.rule.backends, |total| {
-            caravel_host::random::range(0..total)
-        })?
-        .service?;
+        let table = &self.gateways.table;
+        let Ok(Some(found)) = table.route((&self.frontend.uid, self.name), host, request) else {
+            return None;
+        };
+        let service = choose(&found.rule.backends, random_below)?.service?;
         Some((
             &found.compiled.route.name.namespace,
             self.destination(&found, service)?,
@@ -233,4 +197,44 @@ impl<'a> Listener<'a> {
             affinity_key: 0,
         })
     }
+}
+
+/// Returns the `Route` of a rule before any filter is applied.
+fn unfiltered_route<'a>(found: &Found<'a, Vec<Target>>) -> Route<'a> {
+    let is_grpc = found.compiled.route.is_grpc;
+    let (idle_timeout, deadline) = match found.rule.timeout_ms {
+        None if !is_grpc => (IDLE_TIMEOUT, None),
+        None | Some(0) => (LONG_IDLE_TIMEOUT, None),
+        // The rule's timeout is the deadline of the whole request. The idle timeout is longer, so
+        // that the deadline expires first.
+        Some(millis) => {
+            let deadline = Duration::from_millis(millis);
+            (deadline + IDLE_TIMEOUT, Some(deadline))
+        }
+    };
+    Route {
+        owner: &found.compiled.route.name,
+        path: "",
+        options: &DEFAULTS,
+        requires_https: false,
+        refusal: None,
+        cors: None,
+        timeout: idle_timeout,
+        deadline,
+        changes: Vec::new(),
+    }
+}
+
+/// The response for a rule that cannot be served. The Gateway API prescribes UNAVAILABLE for gRPC
+/// requests, and gRPC clients map 503 to that code.
+fn failure(is_grpc: bool, text: &'static str) -> ErrorPage {
+    if is_grpc {
+        ErrorPage::unavailable(text)
+    } else {
+        ErrorPage::new(StatusCode::INTERNAL_SERVER_ERROR, text)
+    }
+}
+
+fn random_below(total: u64) -> u64 {
+    caravel_host::random::range(0..total)
 }

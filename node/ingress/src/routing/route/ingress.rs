@@ -13,9 +13,7 @@ use crate::routing::routes::Routes;
 /// Matches a request. Returns its route, with either a backend or a response from the proxy itself.
 ///
 /// `path` is the request's normalized path, and `interpretations` are other ways in which a backend
-/// might interpret that path. A *guard* is an annotation that restricts access, such as
-/// authentication. The request is refused if one of the `interpretations` matches a guarded rule of
-/// a different Ingress.
+/// might interpret that path.
 pub(crate) fn find<'a>(
     routes: &'a Routes,
     request: &Variables<'_>,
@@ -24,29 +22,19 @@ pub(crate) fn find<'a>(
 ) -> Result<Matched<'a>, ErrorPage> {
     let rule = routes.table.find(request.host, path).ok_or(NOT_FOUND)?;
     let (owner, options) = (&*rule.backend.ingress, &*rule.backend.options);
-    let mut others = interpretations
-        .iter()
-        .filter_map(|path| routes.table.find(request.host, path));
-    let evades_guard = others.any(|other| {
-        let guards = &other.backend.options;
-        let is_guarded =
-            other.refusal.is_some() || !guards.admits(request.client) || guards.checks_requests();
-        is_guarded && *other.backend.ingress != *owner
-    });
-    // `claims_https` is true if a load balancer in front says that it has terminated TLS.
-    let wants_https = || {
-        options.force_ssl_redirect && !headers::claims_https(request.head)
-            || options.ssl_redirect && routes.table.has_secret(&owner.namespace, request.host)
-    };
+    let evades_guard = may_evade_guard(routes, &rule, request, interpretations);
     let mut route = Route {
         owner,
         path: rule.path(),
         options,
-        requires_https: !request.is_tls && wants_https() && !path.starts_with(acme::PATH),
-        refusal: rule
-            .refusal
-            .map(refused)
-            .or(evades_guard.then_some(FORBIDDEN)),
+        requires_https: !request.is_tls
+            && wants_https(routes, rule.backend, request)
+            && !path.starts_with(acme::PATH),
+        refusal: match rule.refusal {
+            Some(why) => Some(refused(why)),
+            None if evades_guard => Some(FORBIDDEN),
+            None => None,
+        },
         cors: options
             .cors
             .as_deref()
@@ -55,33 +43,78 @@ pub(crate) fn find<'a>(
         deadline: None,
         changes: Vec::new(),
     };
-    // An nginx snippet in an annotation may rewrite the path to that of another rule, whose backend
-    // settings then apply.
-    let rewritten = rule
-        .is_annotated()
-        .then(|| rule.destination(request))
-        .filter(|other| !std::ptr::eq(*other, rule.backend));
-    let options = rewritten.map_or(options, |other| &other.options);
-    if let Some(host) = &options.backend_host {
+    let diverted = diverted_backend(&rule, request);
+    let backend_options = diverted.map_or(options, |other| &other.options);
+    if let Some(host) = &backend_options.backend_host {
         route
             .changes
             .extend(Change::header(header::HOST, host.as_str()));
     }
-    if rule.is_annotated()
-        && let Err(answer) = apply_annotations(&rule, request, &mut route.changes)
-    {
-        return Ok((route, Err(answer)));
+    if rule.is_annotated() {
+        let applied = apply_annotations(&rule, request, &mut route.changes);
+        if let Err(local_response) = applied {
+            return Ok(without_backend(route, local_response));
+        }
     }
-    let backend = rewritten.unwrap_or_else(|| choose_backend(routes, &rule, request));
-    let destination = routes.target(backend).map(|target| Destination {
+    let backend = diverted.unwrap_or_else(|| choose_backend(routes, &rule, request));
+    let Some(target) = routes.target(backend) else {
+        return Ok(without_backend(route, NOT_FOUND.into()));
+    };
+    // Cookie affinity is one of the optional `features`. Without them, no key is needed.
+    let may_use_affinity = backend_options.features.is_some();
+    let destination = Destination {
         upstream: &target.upstream,
         counter: &target.counter,
-        tls: options.backend_tls.then(BackendTls::unverified),
-        is_grpc: options.is_grpc,
-        // Cookie affinity is one of the optional `features`. Without them, no key is needed.
-        affinity_key: options.features.as_ref().map_or(0, |_| backend.key()),
-    });
-    Ok((route, destination.ok_or_else(|| NOT_FOUND.into())))
+        tls: backend_options.backend_tls.then(BackendTls::unverified),
+        is_grpc: backend_options.is_grpc,
+        affinity_key: if may_use_affinity { backend.key() } else { 0 },
+    };
+    Ok((route, Ok(destination)))
+}
+
+/// A match for which the proxy itself sends `response`.
+fn without_backend(route: Route<'_>, response: LocalResponse) -> Matched<'_> {
+    (route, Err(response))
+}
+
+/// Whether one of the path's `interpretations` matches a guarded rule of a different Ingress. A
+/// *guard* is an annotation that restricts access, such as authentication.
+fn may_evade_guard(
+    routes: &Routes,
+    rule: &rules::Route<'_>,
+    request: &Variables<'_>,
+    interpretations: &[String],
+) -> bool {
+    let mut other_rules = interpretations
+        .iter()
+        .filter_map(|path| routes.table.find(request.host, path));
+    other_rules.any(|other| {
+        let options = &other.backend.options;
+        let is_guarded =
+            other.refusal.is_some() || !options.admits(request.client) || options.checks_requests();
+        is_guarded && *other.backend.ingress != *rule.backend.ingress
+    })
+}
+
+/// Whether the annotations ask for a redirect of this plain HTTP request to HTTPS.
+fn wants_https(routes: &Routes, backend: &Backend, request: &Variables<'_>) -> bool {
+    // `claims_https` is true if a load balancer in front says that it has terminated TLS.
+    if backend.options.force_ssl_redirect && !headers::claims_https(request.head) {
+        return true;
+    }
+    let namespace = &backend.ingress.namespace;
+    backend.options.ssl_redirect && routes.table.has_secret(namespace, request.host)
+}
+
+/// Returns another rule's backend, if an nginx snippet in an annotation rewrites the path to that
+/// rule's path.
+fn diverted_backend<'a>(rule: &rules::Route<'a>, request: &Variables<'_>) -> Option<&'a Backend> {
+    if !rule.is_annotated() {
+        return None;
+    }
+    let backend = rule.destination(request);
+    let is_rules_own = std::ptr::eq(backend, rule.backend);
+    if is_rules_own { None } else { Some(backend) }
 }
 
 /// Adds the annotations' header edits and path rewrite to `changes`. The error is a response that
@@ -131,18 +164,20 @@ fn choose_backend<'a>(
         let has_cookie_for = |backend: &Backend| {
             affinity.is_some_and(|cookie| cookie.is_for(request, backend.key()))
         };
-        let is_for_canary = || {
+        let canary_rule_selects_request = || {
             canary.options.canary().is_some_and(|canary_rule| {
                 canary_rule.takes(request, caravel_host::random::value())
             })
         };
-        if !has_cookie_for(main) && (has_cookie_for(canary) || is_for_canary()) {
+        if !has_cookie_for(main) && (has_cookie_for(canary) || canary_rule_selects_request()) {
             return canary;
         }
     }
-    rule.fallback()
-        .filter(|fallback| !has_pods(main) && has_pods(fallback))
-        .unwrap_or(main)
+    // The `default-backend` is used only while the rule's own backend has no pods.
+    match rule.fallback() {
+        Some(fallback) if !has_pods(main) && has_pods(fallback) => fallback,
+        _ => main,
+    }
 }
 
 fn refused(why: Refusal) -> ErrorPage {

@@ -10,6 +10,7 @@ fn backend(service: &str) -> Value {
     json!({"service": {"name": service, "port": {"number": 80}}})
 }
 
+/// Builds an Ingress rule from pairs of a path and a Service name. `host` may be empty.
 fn rule(host: &str, paths: impl IntoIterator<Item = (String, String)>) -> Value {
     let path = |(path, service): (String, String)| json!({"path": path, "pathType": "Prefix", "backend": backend(&service)});
     json!({"host": host, "http": {"paths": Vec::from_iter(paths.into_iter().map(path))}})
@@ -18,14 +19,14 @@ fn rule(host: &str, paths: impl IntoIterator<Item = (String, String)>) -> Value 
 /// No Ingress takes more memory than its estimated cost.
 #[test]
 fn ingress_memory_use_does_not_exceed_its_estimated_cost() {
-    // `each` builds 1,000 items, and `hostless` one rule without a host that has 1,000 paths.
-    let each = |item: &dyn Fn(usize) -> Value| Value::from_iter((0..1000).map(item));
-    let hostless =
+    let thousand = |item: &dyn Fn(usize) -> Value| Value::from_iter((0..1000).map(item));
+    let thousand_paths =
         |path: &dyn Fn(usize) -> (String, String)| json!([rule("", (0..1000).map(path))]);
     let web = || "web".to_owned();
+    // Cases that need no particular annotation use this one.
     let shared = json!({"ingress.caravel.io/shared-with": "*"});
-    let unknown = (0..8).map(|n| (format!("ingress.caravel.io/{n}"), "\u{1}".repeat(300)));
-    let unknown = Value::from_iter(unknown);
+    let unknown_keys = (0..8).map(|n| (format!("ingress.caravel.io/{n}"), "\u{1}".repeat(300)));
+    let unknown_keys = Value::from_iter(unknown_keys);
     let nginx = |all: &[(&str, &str)]| {
         Value::from_iter(
             all.iter()
@@ -36,25 +37,25 @@ fn ingress_memory_use_does_not_exceed_its_estimated_cost() {
         nginx(&[("rewrite-target", "/$1")]),
         nginx(&[("canary", "true")]),
     );
-    let external = nginx(&[("auth-url", "http://a.b.svc/$uri$uri$uri$uri")]);
+    let external_auth = nginx(&[("auth-url", "http://a.b.svc/$uri$uri$uri$uri")]);
     let snippet = nginx(&[("server-snippet", &"if ($1){set $a $1;}".repeat(800))]);
     let aliases = nginx(&[("from-to-www-redirect", "true")]);
     // Columns: the case, the number of Ingresses, and the annotations and the spec of each.
     #[rustfmt::skip] // a table
     let cases = [
         ("Ingresses", 300, &shared, json!({})),
-        ("annotations", 100, &unknown, json!({})),
-        ("hosts", 1, &shared, json!({"tls": [{"secretName": "s"}], "rules": each(&|n| json!({"host": format!("h.{n}")}))})),
-        ("paths", 1, &shared, json!({"rules": hostless(&|n| (format!("/{n}"), web()))})),
+        ("annotations", 100, &unknown_keys, json!({})),
+        ("hosts", 1, &shared, json!({"tls": [{"secretName": "s"}], "rules": thousand(&|n| json!({"host": format!("h.{n}")}))})),
+        ("paths", 1, &shared, json!({"rules": thousand_paths(&|n| (format!("/{n}"), web()))})),
         ("segments", 1, &shared, json!({"rules": [rule("", (0..20).map(|n| (format!("/{n}{}", "/a".repeat(500)), web())))]})),
-        ("backends", 1, &shared, json!({"rules": hostless(&|n| (format!("/{n}"), format!("s{n}")))})),
-        ("rewrites", 1, &rewrite, json!({"rules": each(&|n| rule(&format!("h.{n}"), [("/a".to_owned(), web())].into_iter()))})),
+        ("backends", 1, &shared, json!({"rules": thousand_paths(&|n| (format!("/{n}"), format!("s{n}")))})),
+        ("rewrites", 1, &rewrite, json!({"rules": thousand(&|n| rule(&format!("h.{n}"), [("/a".to_owned(), web())].into_iter()))})),
         ("expressions", 1, &rewrite, json!({"rules": [rule("", (0..20).map(|n| (format!("/{n}/(a?){{80}}"), web())))]})),
-        ("canaries", 1, &canary, json!({"rules": hostless(&|n| (format!("/{n}"), web()))})),
-        ("authentication", 100, &external, json!({})),
+        ("canaries", 1, &canary, json!({"rules": thousand_paths(&|n| (format!("/{n}"), web()))})),
+        ("authentication", 100, &external_auth, json!({})),
         ("snippets", 2, &snippet, json!({})),
         ("aliases", 1, &aliases, json!({"rules": Value::from_iter((0..64).map(|n| json!({"host": format!("h.{n}")})))})),
-        ("TLS entries", 1, &shared, json!({"tls": each(&|n| json!({"hosts": [format!("h.{n}")], "secretName": format!("s{n}")}))})),
+        ("TLS entries", 1, &shared, json!({"tls": thousand(&|n| json!({"hosts": [format!("h.{n}")], "secretName": format!("s{n}")}))})),
     ];
     for (case, count, annotations, mut spec) in cases {
         spec["ingressClassName"] = "caravel".into();
@@ -66,7 +67,8 @@ fn ingress_memory_use_does_not_exceed_its_estimated_cost() {
         let ingresses = Vec::from_iter((0..count).map(ingress));
         let (mut routes, mut upstreams) = (Routes::default(), Upstreams::default());
         // `ALLOCATED` counts the bytes that this thread has allocated and not freed.
-        let (before, mut cost) = (ALLOCATED.get(), 0);
+        let before = ALLOCATED.get();
+        let mut cost = 0;
         for rules in ingresses.iter().filter_map(Rules::of) {
             // `extras` is the cost of nginx snippets and aliases, which have a separate budget.
             cost += rules.cost + rules.extras;

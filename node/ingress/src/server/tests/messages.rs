@@ -1,12 +1,12 @@
 //! Tests the exact bytes that reach a backend and a client. `tests/proxy` compares the proxy with
 //! nginx for many more messages.
-//!
-//! The `2` in `connect(2, ..)` and similar calls makes the client connect from 127.0.0.2.
 
 use tokio::io::AsyncWriteExt as _;
 
 use super::*;
 
+/// The last byte of the client's address, 127.0.0.2.
+const CLIENT: u8 = 2;
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
 
 /// Starts a proxy whose host `a` routes to `others` and to the returned listener, on which the test
@@ -26,6 +26,7 @@ pub(super) async fn send(stream: &mut TcpStream, text: &str) {
     stream.write_all(text.as_bytes()).await.unwrap();
 }
 
+/// Reads up to and including `end`, and fails the test if `end` does not arrive.
 pub(super) async fn read_until(stream: &mut TcpStream, end: &str) -> String {
     let mut text = String::new();
     while !text.ends_with(end) {
@@ -43,19 +44,23 @@ async fn messages_are_forwarded_with_only_the_necessary_changes() {
     // the client gets.
     #[rustfmt::skip] // a table
     let cases = [
+        // Header names keep their case.
         ("GET / HTTP/1.1\r\nx-aMz: 1", "x-aMz: 1", "200 OK\r\nx-amz-meta: 1", "x-amz-meta: 1"),
+        // Dot segments are resolved in the path, but not in the query.
         ("GET /a/./b/../%7Ec?/./ HTTP/1.1", "GET /a/%7Ec?/./ ", "204 None", "204 None"),
+        // Upgrades are forwarded, except for one to h2c.
         ("GET / HTTP/1.1\r\nUpgrade: DERP", "Upgrade: DERP", "101 Go\r\nUpgrade: DERP\r\n\r\nraw", "\r\n\r\nraw"),
         ("GET / HTTP/1.1\r\nUpgrade: a, H2C", "GET", "101 Go\r\nUpgrade: h2c", "switched protocols without an upgrade request"),
         ("GET / HTTP/1.1", "GET", "103 Hints\r\nLink: </a>\r\n\r\nHTTP/1.1 204 None", "link: </a>\r\n\r\nHTTP/1.1 204"),
         ("GET / HTTP/1.1", "GET", "200 OK\r\nContent-Length: 2, 2\r\n\r\nok", "Content-Length: 2\r\n"),
         ("GET / HTTP/1.1", "GET", "200 OK\r\nTransfer-Encoding: gzip, chunked", "unknown Transfer-Encoding"),
+        // The client gets the part of the body before the malformed chunk `zz`.
         ("GET / HTTP/1.1", "GET", "200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\nzz", "half"),
         ("GET / HTTP/1.1", "GET", "nonsense", "not valid HTTP"),
     ];
     for (request, forwarded, response, returned) in cases {
         let (proxy, listener) = proxy_with_scripted_pod(&[]).await;
-        let mut client = connect(2, proxy).await;
+        let mut client = connect(CLIENT, proxy).await;
         send(&mut client, &format!("{request}\r\nHost: a\r\n\r\n")).await;
         let mut pod = listener.accept().await.unwrap().0;
         let head = read_until(&mut pod, "\r\n\r\n").await;
@@ -71,7 +76,7 @@ async fn a_request_that_cannot_be_parsed_gets_a_400_with_the_reason() {
     // Columns: the number of valid requests that are sent first on the connection, and the invalid
     // request's target.
     for (earlier, target) in [(0, &b"/a`b"[..]), (1, b"/?a=\xe9"), (2, b"/?a=<")] {
-        let mut client = connect(2, proxy).await;
+        let mut client = connect(CLIENT, proxy).await;
         for _ in 0..earlier {
             send(&mut client, "GET / HTTP/1.1\r\nHost: b\r\n\r\n").await;
             read_until(&mut client, "\r\n\r\nok").await;
@@ -91,25 +96,47 @@ async fn a_request_that_cannot_be_parsed_gets_a_400_with_the_reason() {
 
 #[tokio::test]
 async fn a_burst_of_cancelled_requests_closes_the_connection_only_if_it_is_a_flood() {
-    // Builds an HTTP/2 frame. Kind 1 is HEADERS, 3 is RST_STREAM and 4 is SETTINGS.
+    const HEADERS: u8 = 1;
+    const RST_STREAM: u8 = 3;
+    const SETTINGS: u8 = 4;
+    const NO_FLAGS: u8 = 0;
+    const END_STREAM: u8 = 1;
+    const END_HEADERS: u8 = 4;
+    const CONTROL_STREAM: u32 = 0;
+    const CANCEL: [u8; 4] = 8_u32.to_be_bytes();
+    // Builds an HTTP/2 frame, which begins with the payload's length in three bytes.
     let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
         let start = [0, 0, payload.len() as u8, kind, flags];
         [&start[..], &stream.to_be_bytes(), payload].concat()
     };
     // In HPACK: GET, http, the path / and the authority b.
-    let request = |stream| frame(1, 5, stream, b"\x82\x86\x84\x01\x01b");
+    let request = |stream| {
+        frame(
+            HEADERS,
+            END_STREAM | END_HEADERS,
+            stream,
+            b"\x82\x86\x84\x01\x01b",
+        )
+    };
     let (proxy, _) = proxy_with_scripted_pod(&[]).await;
     for (cancelled, expected) in [(200, "ok"), (1000, "too_many_resets")] {
         let mut bytes = [
             &b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..],
-            &frame(4, 0, 0, &[]),
+            &frame(SETTINGS, NO_FLAGS, CONTROL_STREAM, &[]),
         ]
         .concat();
+        // The streams of a client have odd IDs.
         for stream in (0..cancelled).map(|number| 2 * number + 1) {
-            bytes.extend([request(stream), frame(3, 0, stream, &[0, 0, 0, 8])].concat());
+            bytes.extend(
+                [
+                    request(stream),
+                    frame(RST_STREAM, NO_FLAGS, stream, &CANCEL),
+                ]
+                .concat(),
+            );
         }
         bytes.extend(request(2 * cancelled + 1));
-        let mut client = connect(2, proxy).await;
+        let mut client = connect(CLIENT, proxy).await;
         client.write_all(&bytes).await.unwrap();
         read_until(&mut client, expected).await;
     }
@@ -123,7 +150,7 @@ async fn a_grpc_call_loses_the_trailers_of_its_request_and_keeps_those_of_its_re
         fields
     };
     let (proxy, listener) = proxy_with_scripted_pod(&[]).await;
-    let (mut sender, connection) = h2::client::handshake(connect(2, proxy).await)
+    let (mut sender, connection) = h2::client::handshake(connect(CLIENT, proxy).await)
         .await
         .unwrap();
     spawn::connection(connection.map(drop));
@@ -161,7 +188,7 @@ async fn a_client_that_uploads_before_reading_still_gets_the_error_response() {
             read_until(&mut pod, "\r\n\r\n").await;
             send(&mut pod, "HTTP/1.1 413 No\r\nContent-Length: 0\r\n\r\n").await;
         });
-        let mut client = connect(2, proxy).await;
+        let mut client = connect(CLIENT, proxy).await;
         send(
             &mut client,
             &format!("PUT {target} HTTP/1.1\r\nHost: a\r\nContent-Length: {SIZE}\r\n\r\n"),
@@ -178,7 +205,7 @@ async fn a_client_that_uploads_before_reading_still_gets_the_error_response() {
 #[tokio::test]
 async fn a_failure_is_blamed_on_the_side_that_caused_it() {
     let (proxy, listener) = proxy_with_scripted_pod(&[]).await;
-    let mut client = connect(2, proxy).await;
+    let mut client = connect(CLIENT, proxy).await;
     send(
         &mut client,
         "PUT / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n",
@@ -186,7 +213,7 @@ async fn a_failure_is_blamed_on_the_side_that_caused_it() {
     .await;
     read_until(&mut client, "the request body is malformed").await;
     drop(listener);
-    let mut client = connect(2, proxy).await;
+    let mut client = connect(CLIENT, proxy).await;
     send(&mut client, "GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
     read_until(&mut client, "connection refused").await;
 }
@@ -210,14 +237,15 @@ async fn requests_skip_a_pod_that_refuses_connections_and_share_a_connection_to_
         }
     });
     for _ in 0..20 {
-        assert_served(2, proxy, "http://a/").await;
+        assert_served(CLIENT, proxy, "http://a/").await;
     }
 }
 
 #[tokio::test]
 async fn a_stalled_download_resets_only_its_own_stream() {
     let (proxy, listener) = proxy_with_scripted_pod(&[]).await;
-    let mut session = session(2, proxy, 1 << 16).await;
+    let window_bytes = 1 << 16;
+    let mut session = session(CLIENT, proxy, window_bytes).await;
     // The client never reads `paused`. It keeps reading `ticks` on the same connection.
     let paused = get(&mut session, "http://b/endless").await.unwrap();
     let (ticks, mut pod) = tokio::join!(get(&mut session, "http://a/"), async {
@@ -256,7 +284,7 @@ async fn a_large_upload_gets_a_wider_flow_control_window() {
     });
     let handshake = h2::client::Builder::new()
         .max_send_buffer_size(PLENTY)
-        .handshake(connect(2, proxy).await);
+        .handshake(connect(CLIENT, proxy).await);
     let (mut sender, connection) = handshake.await.unwrap();
     spawn::connection(connection.map(drop));
     let (_response, mut upload) = sender
@@ -285,7 +313,7 @@ async fn a_stream_reset_by_the_backend_reaches_the_client_with_its_error_code() 
         body.data().await;
         stream.send_reset(h2::Reason::ENHANCE_YOUR_CALM);
     });
-    let (mut sender, connection) = h2::client::handshake(connect(2, proxy).await)
+    let (mut sender, connection) = h2::client::handshake(connect(CLIENT, proxy).await)
         .await
         .unwrap();
     spawn::connection(connection.map(drop));

@@ -23,6 +23,7 @@ pub(super) struct Protocols {
 pub(super) struct Peers {
     protocols: Protocols,
     server: Arc<Server>,
+    /// Receives the pod's end of each connection that the proxy opens to the pod.
     pod: mpsc::Receiver<DuplexStream>,
 }
 
@@ -49,6 +50,7 @@ impl Protocols {
     }
 }
 
+/// Returns a body, and the sender of its frames.
 pub(super) fn streamed() -> (Sender, Body) {
     let (sender, mut frames) = mpsc::channel::<Frame<Bytes>>(1);
     let frames = futures::stream::poll_fn(move |context| frames.poll_recv(context));
@@ -138,6 +140,7 @@ impl Peers {
 
     /// Sends a request with a streamed body on a new connection.
     pub async fn call(&mut self, head: http::request::Builder) -> Call {
+        // First act as the client, and send the request head to the proxy.
         let (upload, body) = streamed();
         let (stream, pause) = pausable(self.connect());
         let (head, stream) = (head.method("POST"), TokioIo::new(stream));
@@ -161,6 +164,8 @@ impl Peers {
         let (responded, response) = oneshot::channel();
         spawn::connection(sent.map(|response| _ = responded.send(response)));
 
+        // Then act as the pod. Its handler passes the request to the test, and responds with
+        // whatever the test sends to `reply`.
         let (arrived, mut arrivals) = mpsc::channel(1);
         let service = hyper::service::service_fn(move |request: Request<Incoming>| {
             let (reply, response) = oneshot::channel::<Response<Body>>();
@@ -183,8 +188,11 @@ impl Peers {
     }
 }
 
+/// Puts a relay in front of `stream`. Returns the new end, and a sender that stops the relay for
+/// each duration that it sends.
 fn pausable(mut stream: DuplexStream) -> (DuplexStream, mpsc::Sender<Duration>) {
-    let ((near, mut far), (pause, mut pauses)) = (duplex(16 << 10), mpsc::channel::<Duration>(1));
+    let (near, mut far) = duplex(16 << 10);
+    let (pause, mut pauses) = mpsc::channel::<Duration>(1);
     spawn::connection(async move {
         let mut copy = std::pin::pin!(tokio::io::copy_bidirectional(&mut stream, &mut far));
         loop {

@@ -1,6 +1,8 @@
 //! Seeded property tests, on paused time, of the timeouts that `docs/reference/ingress.md`
 //! documents. `Peers` is a client and a pod with the Ingress proxy between them. The client and the
 //! pod each speak HTTP/1.1 or HTTP/2.
+//!
+//! Each seed gives one `Case`, with random protocols and a random `timeout` on its Ingress.
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
@@ -107,6 +109,8 @@ fn each_case(seeds: u64, property: impl AsyncFn(Case)) {
 fn a_stream_is_idle_only_when_both_directions_are() {
     each_case(SEEDS, async |mut case| {
         let mut stream = case.two_way().await;
+        // Send frames in one direction at a time, often for longer than the timeout. The silent
+        // direction must not make the stream time out.
         for _ in 0..4 {
             let is_upload = case.random.random();
             for _ in 0..case.random.random_range(1..6) {
@@ -118,6 +122,7 @@ fn a_stream_is_idle_only_when_both_directions_are() {
                 }
             }
         }
+        // Now both directions are silent, so both must end after the timeout.
         let start = Instant::now();
         let end = stream.downloaded.frame().await;
         assert!(matches!(end, Some(Err(_))), "{}: {end:?}", case.name);
@@ -151,20 +156,23 @@ fn a_client_may_read_nothing_for_a_minute_more_than_the_timeout() {
     each_case(SEEDS, async |mut case| {
         let mut stream = case.two_way().await;
         let (limit, download) = (case.timeout + MINUTE, stream.download.clone());
+        // The pod sends as fast as it can, so the buffers fill whenever the client stops reading.
         spawn::connection(async move {
             let data = Bytes::from_static(&[0; 16 << 10]);
             while download.send(Frame::data(data.clone())).await.is_ok() {}
         });
+        // The client survives two pauses just below the limit, which shows that they do not add up.
         for _ in 0..2 {
             stream.pause.send(limit - SECOND).await.unwrap();
             sleep(limit - SECOND).await;
             // Read 1.5 MiB, which is more than all buffers and flow-control windows hold.
-            let mut left = 3_usize << 19;
+            let mut left: usize = 1536 * 1024;
             while left > 0 {
                 let frame = stream.downloaded.frame().await.expect(&case.name);
                 left = left.saturating_sub(frame.expect(&case.name).into_data().unwrap().len());
             }
         }
+        // The client now stops reading for good, so the proxy must abort the pod's response.
         let start = Instant::now();
         stream.download.closed().await;
         case.assert_took(start, limit, CHECK_INTERVAL);
@@ -182,6 +190,8 @@ fn a_ping_detects_a_frozen_client_before_its_buffers_are_full() {
             json!({"ingress.caravel.io/timeout-seconds": case.timeout.as_secs().to_string()});
         case.peers = Peers::new(protocols, &annotations);
         let stream = case.two_way().await;
+        // The client freezes. The pod sends too little to fill any buffer, so only an unanswered
+        // ping can end the stream.
         stream.pause.send(1000 * MINUTE).await.unwrap();
         let start = Instant::now();
         while stream.download.send(Frame::data("x".into())).await.is_ok() {
@@ -202,7 +212,10 @@ fn an_idle_connection_closes_after_75_s_or_after_10_s_if_it_has_sent_no_request(
             },
             &json!({}),
         );
+        // `expected` is how long the connection may be idle: 10 s at first, and 75 s after a
+        // request.
         let (mut client, mut expected) = (case.peers.connect(), 10 * SECOND);
+        // Send up to two requests, each before that time has passed.
         for _ in 0..case.random.random_range(0..3) {
             sleep((expected - SECOND).mul_f64(case.random.random())).await;
             let request = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n";
@@ -219,10 +232,12 @@ fn an_idle_connection_closes_after_75_s_or_after_10_s_if_it_has_sent_no_request(
                 pod.write_all(head.as_bytes()).await.unwrap();
                 let mut received = [0; 1024];
                 assert_ne!(client.read(&mut received).await.unwrap(), 0);
+                // Compare the version and the status, such as `HTTP/1.1 102`.
                 assert_eq!(received[..12], head.as_bytes()[..12], "{}", case.name);
             }
             expected = 75 * SECOND;
         }
+        // An incomplete request head must not extend the time.
         if case.random.random() {
             client.write_all(b"GET / HT").await.unwrap();
         }
