@@ -1,10 +1,8 @@
-//! The archive of *kept logs*: the logs of deleted pods and earlier container runs, which are moved
-//! out of `/var/log/pods`. A log is *live* while it is still in `/var/log/pods`, and a pod is live
-//! while it is still on the node. A pod's *record* holds its name, namespace, owner and labels for
-//! searches.
+//! The archive that keeps the logs of deleted pods and earlier container runs. They are moved here
+//! from the live logs in `/var/log/pods`.
 //!
 //! ```text
-//! kept-logs/UID/pod.json                        the pod's record
+//! kept-logs/UID/pod.json                        the pod's name, namespace, owner and labels
 //! kept-logs/UID/web.1767225600000000000.0.log   a kept log, formerly web/0.log
 //! ```
 //!
@@ -47,13 +45,15 @@ pub struct Archive {
 /// A pod that a search may read.
 pub(crate) struct Source {
     pub record: Arc<PodRecord>,
+    /// Whether the pod is still on the node.
     pub is_live: bool,
     pub live_directory: PathBuf,
     pub kept_directory: PathBuf,
 }
 
 impl Archive {
-    /// Loads the archive at `root`. `pod_logs` is `/var/log/pods`. Lowered limits take effect with the first [`Archive::sweep`].
+    /// Loads the archive at `root`. `pod_logs` is `/var/log/pods`. Lowered limits take effect with
+    /// the first [`Archive::sweep`].
     #[must_use]
     pub fn open(root: PathBuf, pod_logs: PathBuf, mut retention: Retention) -> Self {
         if retention.max_age.is_zero() {
@@ -81,10 +81,12 @@ impl Archive {
     /// Moves all logs of a pod that leaves the node to the archive. The caller then deletes any
     /// files that were not moved.
     pub fn keep_pod(&self, uid: &str, now: Timestamp) {
-        self.keep(uid, &|_| true, now);
+        let is_any_run = |_: &LogName| true;
+        self.keep(uid, &is_any_run, now);
     }
 
-    /// Records that the pod has left the node. Its directory below `/var/log/pods` must already be deleted.
+    /// Records that the pod has left the node. Its directory below `/var/log/pods` must already be
+    /// deleted.
     pub fn untrack(&self, uid: &str) {
         let mut index = self.index.lock();
         if let Some(pod) = index.pods.get_mut(uid) {
@@ -96,9 +98,12 @@ impl Archive {
     fn keep(&self, uid: &str, selects: &dyn Fn(&LogName) -> bool, now: Timestamp) {
         let max_bytes = self.retention.max_bytes;
         let directories = self.index.lock().prepare_move(uid);
-        let Some((live_directory, kept_directory)) = directories.filter(|_| max_bytes > 0) else {
+        let Some((live_directory, kept_directory)) = directories else {
             return;
         };
+        if max_bytes == 0 {
+            return;
+        }
         let mut live = files::list_live(&live_directory);
         live.retain(|file| selects(&file.name));
         for file in live {

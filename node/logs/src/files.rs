@@ -40,11 +40,14 @@ impl LogName {
     }
 
     pub fn parse_kept(name: &str) -> Option<Self> {
+        if name.ends_with(PARTIAL_SUFFIX) {
+            return None;
+        }
         let (container, rest) = name.split_once('.')?;
         let (last_written, original) = rest.split_once('.')?;
         let last_written =
             Timestamp::from_nanosecond(last_written.parse::<i64>().ok()?.into()).ok()?;
-        Self::new(container, last_written, original).filter(|_| !name.ends_with(PARTIAL_SUFFIX))
+        Self::new(container, last_written, original)
     }
 }
 
@@ -61,7 +64,7 @@ pub(crate) fn entries(directory: &Path) -> impl Iterator<Item = fs::DirEntry> + 
 /// The logs in a pod's directory below `/var/log/pods`, oldest first. Symbolic links and empty
 /// files are left out.
 pub(crate) fn list_live(directory: &Path) -> Vec<LiveFile> {
-    let file = |container: &fs::DirEntry, entry: fs::DirEntry| {
+    let live_file = |container: &fs::DirEntry, entry: fs::DirEntry| {
         let metadata = entry.metadata().ok().filter(fs::Metadata::is_file)?;
         let name = LogName::new(
             container.file_name().to_str()?,
@@ -79,7 +82,7 @@ pub(crate) fn list_live(directory: &Path) -> Vec<LiveFile> {
     for container in
         entries(directory).filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
     {
-        files.extend(entries(&container.path()).filter_map(|entry| file(&container, entry)));
+        files.extend(entries(&container.path()).filter_map(|entry| live_file(&container, entry)));
     }
     files.retain(|file| file.metadata.len() > 0);
     files.sort_by(|one, other| one.name.cmp(&other.name));
@@ -103,6 +106,7 @@ pub(crate) fn move_tail(
     }
     let mut source = BufReader::new(source);
     if size > max_bytes {
+        // Start one byte early, so that a line that begins exactly at the limit is kept.
         source.seek(SeekFrom::Start(size - max_bytes - 1))?;
         source.skip_until(b'\n')?;
     }

@@ -28,6 +28,9 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 const RECHECK_INTERVAL: Duration = Duration::from_secs(600);
 /// The delay before namespaces are read, so that pods that start together share one request.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
+/// An owner whose kind or name is longer than this is not recorded.
+const MAX_OWNER_KIND_BYTES: usize = 63;
+const MAX_OWNER_NAME_BYTES: usize = 253;
 
 pub struct KeptLogs {
     pub archive: Archive,
@@ -49,9 +52,12 @@ impl KeptLogs {
     pub fn track(&self, pod: &Pod) {
         // A pod that was deleted while the daemon was down is passed without containers, because
         // only its identity is known. Such a pod must not overwrite the full record on disk.
-        let is_known = (pod.spec.as_ref()).is_some_and(|spec| !spec.containers.is_empty());
-        // `Archive::track` returns true if the record is unbound.
-        if is_known && self.archive.track(record(pod)) {
+        let has_containers = (pod.spec.as_ref()).is_some_and(|spec| !spec.containers.is_empty());
+        if !has_containers {
+            return;
+        }
+        let is_unbound = self.archive.track(record_of(pod));
+        if is_unbound {
             self.unbound.notify_one();
         }
     }
@@ -70,39 +76,46 @@ impl KeptLogs {
             let now = Instant::now();
             if now >= sweep_at {
                 sweep_at = now + SWEEP_INTERVAL;
-                let logs = self.clone();
-                let _stall_guard = caravel_supervisor::busy();
-                caravel_host::spawn_blocking(move || {
-                    logs.archive.sweep(caravel_api::time::local())
-                })
-                .await;
+                self.sweep().await;
             }
-            let only_unbound = now < recheck_at;
-            if !only_unbound {
+            let is_recheck_due = now >= recheck_at;
+            if is_recheck_due {
                 recheck_at = now + RECHECK_INTERVAL;
             }
+            // Between two rechecks, only the namespaces with an unbound record are read.
+            let only_unbound = !is_recheck_due;
             if let Some(api) = &api {
                 for name in caravel_host::blocking(|| self.archive.namespaces(only_unbound)) {
                     if let Err(error) = self.reconcile(api, &name).await {
                         tracing::debug!(%error, namespace = name, "namespace of kept logs not read");
+                        // Read all namespaces again at the next sweep.
                         recheck_at = recheck_at.min(sweep_at);
                         break;
                     }
                 }
             }
+            // Wait for the next sweep, or for a new unbound record.
             let _ = tokio::time::timeout_at(sweep_at, self.unbound.notified()).await;
             tokio::time::sleep(BATCH_DELAY).await;
         }
     }
 
+    /// Enforces the size and age limits, on a thread that may block.
+    async fn sweep(self: &Arc<Self>) {
+        let logs = self.clone();
+        let _stall_guard = caravel_supervisor::busy();
+        caravel_host::spawn_blocking(move || logs.archive.sweep(caravel_api::time::local())).await;
+    }
+
     /// Reads the namespace `name` from the API, binds its unbound records, and deletes the logs
     /// that belong to a deleted namespace of that name.
     async fn reconcile(&self, api: &Api, name: &str) -> kube::Result<()> {
-        let pods = caravel_host::blocking(|| self.archive.pods_of(name));
+        let pod_uids = caravel_host::blocking(|| self.archive.pods_of(name));
         let namespaces = caravel_client::Api::<Namespace>::all(api.client());
         let current = api.request(namespaces.get_opt(name)).await?;
         let current = current.and_then(|namespace| wire::Namespace::of(&namespace.metadata));
-        let undecided = caravel_host::blocking(|| self.archive.reconcile(&pods, current.as_ref()));
+        let undecided =
+            caravel_host::blocking(|| self.archive.reconcile(&pod_uids, current.as_ref()));
         // A record is undecided if the namespace changed after the pod was last seen, so that the
         // pod may belong to an earlier namespace of the same name.
         for record in undecided {
@@ -118,17 +131,17 @@ impl KeptLogs {
                 Err(error) => return Err(error),
             };
             // If the pod is gone, its record is bound to no namespace, and no search finds it.
-            let uid = current
-                .as_ref()
-                .filter(|_| exists)
-                .map(|namespace| &*namespace.uid);
-            caravel_host::blocking(|| self.archive.bind(&record.uid, uid));
+            let namespace_uid = match &current {
+                Some(namespace) if exists => Some(&*namespace.uid),
+                _ => None,
+            };
+            caravel_host::blocking(|| self.archive.bind(&record.uid, namespace_uid));
         }
         Ok(())
     }
 }
 
-fn record(pod: &Pod) -> PodRecord {
+fn record_of(pod: &Pod) -> PodRecord {
     let meta = &pod.metadata;
     let mut owners = meta.owner_references.iter().flatten();
     let controller = owners.find(|owner| owner.controller == Some(true));
@@ -141,7 +154,9 @@ fn record(pod: &Pod) -> PodRecord {
         uid: meta.uid().to_owned(),
         revision: (!is_static).then(|| revision.parse().unwrap_or(0)),
         owner: controller
-            .filter(|owner| owner.kind.len() <= 63 && owner.name.len() <= 253)
+            .filter(|owner| {
+                owner.kind.len() <= MAX_OWNER_KIND_BYTES && owner.name.len() <= MAX_OWNER_NAME_BYTES
+            })
             .map(|owner| Owner {
                 kind: owner.kind.clone(),
                 name: owner.name.clone(),

@@ -35,29 +35,33 @@ impl PodRecord {
         let mut sorted: Vec<_> = labels.iter().collect();
         sorted.sort_by_key(size);
         let mut total = 0;
-        let fitting = sorted.into_iter().take(MAX_LABELS).take_while(|label| {
-            total += size(label);
-            total <= MAX_LABEL_BYTES
-        });
+        let mut fitting = BTreeMap::new();
+        for (key, value) in sorted.into_iter().take(MAX_LABELS) {
+            total += size(&(key, value));
+            if total > MAX_LABEL_BYTES {
+                break;
+            }
+            fitting.insert(key.clone(), value.clone());
+        }
         fitting
-            .map(|(key, value)| (key.clone(), value.clone()))
-            .collect()
     }
 
     /// Whether the pod is known to belong to this namespace, and not to an earlier one of the same
     /// name. This compares UIDs or resource versions, never clocks. `is_live` says whether the pod
     /// is still on the node.
     pub(crate) fn belongs_to(&self, namespace: &Namespace, is_live: bool) -> bool {
-        self.namespace == namespace.name
-            && match (self.revision, &self.namespace_uid) {
-                // A static pod keeps running while its namespace is deleted and created again.
-                (None, _) if is_live => true,
-                (_, Some(uid)) => *uid == namespace.uid,
-                // Without a UID, check that the pod existed at or after the namespace's current
-                // resource version.
-                (Some(revision), None) => revision >= namespace.revision,
-                (None, None) => false,
-            }
+        if self.namespace != namespace.name {
+            return false;
+        }
+        match (self.revision, &self.namespace_uid) {
+            // A static pod keeps running while its namespace is deleted and created again.
+            (None, _) if is_live => true,
+            (_, Some(uid)) => *uid == namespace.uid,
+            // Without a UID, check that the pod existed at or after the namespace's current
+            // resource version.
+            (Some(revision), None) => revision >= namespace.revision,
+            (None, None) => false,
+        }
     }
 
     /// The name of the pod's directory below `/var/log/pods`.

@@ -4,7 +4,11 @@
 //!
 //! Each file is read backwards by a *cursor*, and the search always continues with the file whose
 //! unread part is newest. A search that stops early has therefore found all matches after some
-//! time, and reports that time.
+//! time, and reports that time. For example, if two files have been read back to 10:05 and 10:02,
+//! the search continues with the first file. If it stopped now, it would report 10:05.
+//!
+//! `Search::new` lists the files, `advance` reads blocks until the caller pauses it, and `finish`
+//! returns the matches.
 
 mod cursor;
 #[cfg(test)]
@@ -64,10 +68,11 @@ impl Search {
                 Some(_) => query.since,
                 None => query.since.max(request.namespace.created),
             };
-            for mut cursor in open(source, query.container.as_deref()) {
+            for mut cursor in cursors_of(source, query.container.as_deref()) {
                 cursor.restrict(since, query.until);
                 if let Some(unread_until) = cursor.unread_until() {
-                    cursors.insert((unread_until, cursors.len()), (cursor, index));
+                    let number = cursors.len();
+                    cursors.insert((unread_until, number), (cursor, index));
                 }
             }
         }
@@ -95,11 +100,11 @@ impl Search {
     /// Continues the search, and pauses as soon as `should_pause` returns true. `should_pause` is
     /// called after each line. Returns whether there is more to search.
     pub fn advance(&mut self, should_pause: &mut dyn FnMut() -> bool) -> bool {
-        while self.unread_until().is_some()
-            && !self.is_over_budget()
-            && let Some(((_, number), (mut cursor, index))) = self.cursors.pop_last()
-        {
-            let source = &self.sources[index];
+        while self.has_more() {
+            let Some(((_, number), (mut cursor, source_index))) = self.cursors.pop_last() else {
+                break;
+            };
+            let source = &self.sources[source_index];
             let name = cursor.name.clone();
             self.scanned_bytes += cursor.read_block(&mut |line, since| {
                 // Skip lines after `until` before matching them. A client continues a truncated
@@ -110,23 +115,29 @@ impl Search {
                         .timestamp
                         .parse()
                         .is_ok_and(|time: Timestamp| time > self.until);
-                if !is_too_new
-                    && self.matcher.matches(line.content)
-                    && let Ok(time) = line.timestamp.parse()
-                    && (since..=self.until).contains(&time)
-                    && self.newest.wants(time)
-                {
-                    self.newest.push(to_line(source, &name, time, line));
+                let is_match = !is_too_new && self.matcher.matches(line.content);
+                if is_match && let Ok(time) = line.timestamp.parse() {
+                    let is_in_range = (since..=self.until).contains(&time);
+                    if is_in_range && self.newest.wants(time) {
+                        self.newest.push(to_line(source, &name, time, line));
+                    }
                 }
+                // The cursor reads on for as long as this closure returns true.
                 !should_pause()
             });
+            // Put an unfinished file back, under the time that it has now reached.
             if let Some(unread_until) = cursor.unread_until() {
-                self.cursors.insert((unread_until, number), (cursor, index));
+                self.cursors
+                    .insert((unread_until, number), (cursor, source_index));
             }
             if should_pause() {
                 break;
             }
         }
+        self.has_more()
+    }
+
+    fn has_more(&self) -> bool {
         self.unread_until().is_some() && !self.is_over_budget()
     }
 
@@ -140,6 +151,7 @@ impl Search {
             Limit::Time
         };
         let unread = self.unread_until().map(|until| Truncated { limit, until });
+        // `dropped` is set if older matches were left out because of the limit on lines.
         let (lines, dropped) = self.newest.finish();
         let summary = Summary {
             truncated: Truncated::later(dropped, unread),
@@ -160,7 +172,7 @@ fn selects(query: &Query, selector: &Selector, Source { record, .. }: &Source) -
 
 /// Creates a cursor for each of a pod's files. A file that is being moved to the archive may be in
 /// both directories. It gets only one cursor, for the kept copy.
-fn open(source: &Source, container: Option<&str>) -> impl Iterator<Item = Cursor> {
+fn cursors_of(source: &Source, container: Option<&str>) -> impl Iterator<Item = Cursor> {
     let mut cursors = BTreeMap::new();
     for file in files::list_live(&source.live_directory) {
         let kept = source.kept_directory.join(file.name.archive_name());

@@ -78,8 +78,8 @@ impl Node {
     }
 
     /// Writes a log file such as `main/0.log`. Each line comes with its time in seconds.
-    pub fn write(&self, pod: &PodRecord, file: &str, lines: &[(i64, impl AsRef<str>)]) {
-        let path = self.directory(pod).join(file);
+    pub fn write(&self, pod: &PodRecord, file_name: &str, lines: &[(i64, impl AsRef<str>)]) {
+        let path = self.directory(pod).join(file_name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         let line = |(second, text): &(i64, _)| {
             format!(

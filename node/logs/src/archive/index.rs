@@ -32,7 +32,9 @@ pub(super) struct Pod {
 }
 
 pub(super) struct Index {
+    /// The archive's directory.
     root: PathBuf,
+    /// The parent of the live directories.
     pod_logs: PathBuf,
     /// The pods, by UID.
     pub pods: BTreeMap<String, Pod>,
@@ -40,18 +42,19 @@ pub(super) struct Index {
 }
 
 impl Pod {
-    fn new(record: PodRecord, is_saved: bool) -> Self {
+    fn unsaved(record: PodRecord) -> Self {
         Self {
             record: Arc::new(record),
             is_live: false,
-            is_saved,
+            is_saved: false,
             files: BTreeMap::new(),
         }
     }
 }
 
 impl Index {
-    /// Reads the index from disk. Logs without a readable record have no known owner, and are deleted.
+    /// Reads the index from disk. Logs without a readable record have no known owner, and are
+    /// deleted.
     pub fn load(root: PathBuf, pod_logs: PathBuf, max_bytes: u64) -> Self {
         let mut index = Self {
             root,
@@ -71,20 +74,24 @@ impl Index {
 
     fn load_pod(&mut self, record: PodRecord) {
         let uid = record.uid.clone();
-        self.pods.insert(uid.clone(), Pod::new(record, true));
+        let pod = Pod {
+            is_saved: true,
+            ..Pod::unsaved(record)
+        };
+        self.pods.insert(uid.clone(), pod);
         for entry in files::entries(&self.directory(&uid)) {
-            let name = entry.file_name().to_string_lossy().into_owned();
-            if name.ends_with(PARTIAL_SUFFIX) {
+            let file_name = entry.file_name().to_string_lossy().into_owned();
+            if file_name.ends_with(PARTIAL_SUFFIX) {
                 let _ = fs::remove_file(entry.path());
-            } else if let Some(name) = LogName::parse_kept(&name)
+            } else if let Some(name) = LogName::parse_kept(&file_name)
                 && let Ok(metadata) = entry.metadata()
             {
-                let kept = metadata
+                let modified = metadata
                     .modified()
                     .ok()
                     .and_then(|time| time.try_into().ok());
                 let file = KeptFile {
-                    kept_at: kept.unwrap_or(name.last_written),
+                    kept_at: modified.unwrap_or(name.last_written),
                     name,
                     pod_uid: uid.clone(),
                 };
@@ -105,12 +112,18 @@ impl Index {
     /// pod's namespace is still unknown.
     pub fn track(&mut self, mut record: PodRecord) -> bool {
         let uid = record.uid.clone();
-        let pod = (self.pods.entry(uid.clone())).or_insert_with(|| Pod::new(record.clone(), false));
+        let pod = self
+            .pods
+            .entry(uid.clone())
+            .or_insert_with(|| Pod::unsaved(record.clone()));
+        // Keep the UID that `set_namespace_uid` may have stored.
         record.namespace_uid.clone_from(&pod.record.namespace_uid);
         // Copy the revision before the comparison, so that a new revision alone does not cause the
         // record to be rewritten.
         Arc::make_mut(&mut pod.record).revision = record.revision;
-        pod.is_saved &= *pod.record == record;
+        if *pod.record != record {
+            pod.is_saved = false;
+        }
         pod.record = Arc::new(record);
         pod.is_live = true;
         let lacks_namespace_uid = pod.record.namespace_uid.is_none();
@@ -172,10 +185,14 @@ impl Index {
     pub fn shrink_to(&mut self, max_bytes: u64) {
         while let Some(victim) = self.quota.victim(max_bytes) {
             let path = self.path(&victim.file);
-            let shorten =
-                |shorten_to| files::move_tail(&path, &path, shorten_to, victim.file.kept_at).ok();
-            match victim.shorten_to.and_then(shorten) {
+            // Moving a file's tail to the file's own path shortens it.
+            let shortened_size = match victim.shorten_to {
+                Some(size) => files::move_tail(&path, &path, size, victim.file.kept_at).ok(),
+                None => None,
+            };
+            match shortened_size {
                 Some(size) => self.insert(victim.file, size),
+                // The file is to be deleted, or could not be shortened.
                 None => self.delete(&victim.namespace, &victim.file),
             }
         }

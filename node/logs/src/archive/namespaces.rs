@@ -14,7 +14,8 @@ use super::Archive;
 use crate::record::PodRecord;
 
 impl Archive {
-    /// The names of the namespaces that have records. With `only_unbound`, only those that have an unbound record.
+    /// The names of the namespaces that have records. With `only_unbound`, only those that have an
+    /// unbound record.
     pub fn namespaces(&self, only_unbound: bool) -> BTreeSet<String> {
         let index = self.index.lock();
         let records = index.pods.values().map(|pod| &pod.record);
@@ -36,39 +37,49 @@ impl Archive {
     }
 
     /// Binds the records of the pods that belong to `current`, and deletes the archived logs of the
-    /// pods that belong to a deleted namespace. Only the pods whose UIDs are in `pods` are
+    /// pods that belong to a deleted namespace. Only the pods whose UIDs are in `pod_uids` are
     /// considered. `current` is the namespace as the API has it, or `None` if it does not exist.
+    ///
+    /// ```text
+    /// the record is                                        its logs are   it is then
+    /// of a namespace that does not exist                   deleted        unchanged
+    /// bound to the current UID                             kept           unchanged
+    /// bound to another UID                                 deleted        unchanged
+    /// bound to another UID, and of a running static pod    deleted        bound to the current UID
+    /// unbound, and known to belong to `current`            kept           bound to the current UID
+    /// unbound otherwise                                    kept           undecided
+    /// ```
     ///
     /// Returns the records that remain undecided, because the namespace was modified after their
     /// pod was last seen, and so might have been created again. The caller checks whether each such
     /// pod still exists, and passes the result to [`Archive::bind`].
     pub fn reconcile(
         &self,
-        pods: &BTreeSet<String>,
+        pod_uids: &BTreeSet<String>,
         current: Option<&Namespace>,
     ) -> Vec<PodRecord> {
         let mut index = self.index.lock();
         let mut undecided = Vec::new();
         let mut of_deleted_namespace = BTreeSet::new();
         let mut to_bind = Vec::new();
-        for pod in pods.iter().filter_map(|uid| index.pods.get(uid)) {
+        for pod in pod_uids.iter().filter_map(|uid| index.pods.get(uid)) {
             let record = &pod.record;
-            let bound = record.namespace_uid.as_deref();
+            let bound_uid = record.namespace_uid.as_deref();
             let Some(namespace) = current else {
                 of_deleted_namespace.insert(record.uid.clone());
                 continue;
             };
-            if bound == Some(&namespace.uid) {
+            if bound_uid == Some(&namespace.uid) {
                 continue;
             }
-            if bound.is_some() {
+            if bound_uid.is_some() {
                 of_deleted_namespace.insert(record.uid.clone());
             }
             // A running static pod belongs to the current namespace even if its record was bound to
             // the deleted namespace.
             if record.belongs_to(namespace, pod.is_live) {
                 to_bind.push((record.uid.clone(), &namespace.uid));
-            } else if bound.is_none() {
+            } else if bound_uid.is_none() {
                 undecided.push(PodRecord::clone(record));
             }
         }

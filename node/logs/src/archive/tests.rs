@@ -31,6 +31,7 @@ fn logs_survive_container_restarts_pod_deletion_and_daemon_restarts_until_they_e
     let node = Node::open(node.top, MIB);
     node.archive.sweep(at(HOUR + 5));
     assert_eq!(node.search(&shop, ""), ["rotated", "crashed", "running"]);
+    // The first run was archived at second 10, so it expires before the second run.
     node.archive.sweep(at(HOUR + 11));
     assert_eq!(node.search(&shop, ""), ["running"]);
     node.archive.sweep(at(2 * HOUR + 1));
@@ -99,6 +100,8 @@ fn a_namespace_that_is_created_again_gets_none_of_the_kept_logs() {
         node.archive.reconcile(&pods, current)
     };
     let (old, new) = (namespace("shop", "old", 1), namespace("shop", "new", 20));
+    // Three pods start in the old namespace: `bound` and `static` before the reconcile, and
+    // `unbound` after it.
     let bound = node.start_pod("shop", "bound");
     // A static pod has no resource version, and keeps running while its namespace is recreated.
     let static_pod = PodRecord {
@@ -108,6 +111,7 @@ fn a_namespace_that_is_created_again_gets_none_of_the_kept_logs() {
     node.archive.track(static_pod.clone());
     assert_eq!(reconcile(Some(&old)), []);
     let unbound = node.start_pod("shop", "unbound");
+    // Each pod gets one archived line, and the static pod two more lines in its live log.
     for pod in [&bound, &unbound, &static_pod] {
         node.write(pod, "main/0.log", &[(1, &pod.name)]);
     }
@@ -123,6 +127,8 @@ fn a_namespace_that_is_created_again_gets_none_of_the_kept_logs() {
         ..new
     };
     assert_eq!(node.search(&new, ""), ["after"]);
+    // This deletes the archived logs of `bound` and `static`. The record of `unbound` is undecided,
+    // because its resource version 10 is older than the 20 of the namespace.
     assert_eq!(reconcile(Some(&new)), [unbound]);
     // `None` reports that the undecided pod no longer exists.
     node.archive.bind("unbound", None);
@@ -130,6 +136,7 @@ fn a_namespace_that_is_created_again_gets_none_of_the_kept_logs() {
     assert_eq!(node.kept_pods(), 1);
     node.delete_pod(&static_pod, 8);
     assert_eq!(node.search(&new, ""), ["after"]);
+    // The namespace is deleted, and all its logs with it.
     reconcile(None);
     assert_eq!(node.kept_pods(), 0);
 }
