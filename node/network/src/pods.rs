@@ -1,5 +1,14 @@
 //! The built-in pod network: attaches pods to the node's bridge, and sets up the routes to other
 //! nodes' pods.
+//!
+//! Each pod has a veth pair, with one end on the bridge. With the pod range 10.42.7.0/24, the
+//! bridge has the address 10.42.7.1. A pod gets an address such as 10.42.7.2/32, so it sends every
+//! packet to the bridge's address, even one for another pod of the node. The host then routes and
+//! filters it.
+//!
+//! [`PodNetwork::open`] prepares the bridge, `attach` and `detach` connect and disconnect pods, and
+//! `repair` restores what other programs have changed. `set_peers` or `set_encrypted_peers` sets
+//! the routes to other nodes.
 
 pub(crate) mod attacher;
 #[cfg(any(test, feature = "test-hooks"))]
@@ -82,7 +91,8 @@ pub struct PodNetwork {
 }
 
 impl PodNetwork {
-    /// Prepares the machine: forwarding, the bridge, the DNS address. Idempotent; existing pods stay connected.
+    /// Prepares the machine: forwarding, the bridge, the DNS address. Idempotent; existing pods
+    /// stay connected.
     pub async fn open(config: NetworkConfig) -> Result<Self, NetworkError> {
         let links = Links::open()?;
         let bridge = AtomicU32::new(prepare(&links, &config, config.mtu).await?);
@@ -108,7 +118,8 @@ impl PodNetwork {
         Attached { ip, second_ip }
     }
 
-    /// Restores what `open` and `attach` configured, with this MTU. `pods` are UIDs with their network namespaces.
+    /// Restores what `open` and `attach` configured, with this MTU. `pods` are UIDs with their
+    /// network namespaces.
     pub async fn repair(&self, pods: &[(String, PathBuf)], mtu: u32) -> Result<(), NetworkError> {
         // The lock is held throughout, so that a pod that is being detached is not connected again.
         let ipam = self.ipam.lock().await;
@@ -161,17 +172,19 @@ impl PodNetwork {
             .ensure_veth(&veth_name(uid), bridge, netns, mtu)
             .await?;
         let addresses = std::iter::once(ip).chain(self.addresses_for(ip).second_ip);
-        let addresses: Vec<_> = addresses.zip(self.ranges().iter().map(gateway)).collect();
+        // The addresses and the ranges are in the same order of IP families.
+        let with_gateways: Vec<_> = addresses.zip(self.ranges().iter().map(gateway)).collect();
         let has_ipv6 = self.ranges().of(Family::V6).is_some();
-        netns::within(netns, move || async move {
+        let configured = netns::within(netns, move || async move {
             configure_ipv6("eth0", has_ipv6)?;
-            Ok::<_, NetworkError>(Links::open()?.configure_pod(&addresses, mtu).await?)
+            Ok::<_, NetworkError>(Links::open()?.configure_pod(&with_gateways, mtu).await?)
         })
         .await
         .map_err(|source| NetworkError::Io {
             doing: format!("enter namespace {}", netns.display()),
             source,
-        })??;
+        })?;
+        configured?;
         Ok(())
     }
 
@@ -225,21 +238,23 @@ impl PodNetwork {
         plan: &RoutePlan,
         tunnel: Option<&Tunnel>,
     ) -> Result<Vec<LinkError>, NetworkError> {
-        let (links, mut refused, mut link) = (&self.links, Vec::new(), None);
+        let links = &self.links;
+        let mut refused = Vec::new();
+        let mut vxlan_index = None;
         match tunnel.filter(|_| !plan.remotes.is_empty()) {
             None => links.remove(tunnel::LINK).await?,
             Some(tunnel) => {
                 let mtu = self.mtu.load(Ordering::Relaxed);
                 match links.ensure_tunnel(tunnel, self.ranges(), mtu).await {
-                    Ok(index) => link = Some(index),
+                    Ok(index) => vxlan_index = Some(index),
                     Err(error) => refused.push(error),
                 }
             }
         }
-        if let Some(link) = link {
+        if let Some(link) = vxlan_index {
             refused.extend(links.set_remotes(link, &plan.remotes).await?);
         }
-        refused.extend(self.set_routes(plan, link).await?);
+        refused.extend(self.set_routes(plan, vxlan_index).await?);
         Ok(refused)
     }
 
@@ -277,12 +292,14 @@ impl PodNetwork {
         plan: &RoutePlan,
         link: Option<u32>,
     ) -> Result<Vec<LinkError>, LinkError> {
-        let (links, mut refused) = (&self.links, Vec::new());
+        let links = &self.links;
+        let mut refused = Vec::new();
         let present = links.peer_routes().await?;
         for route in present.difference(&plan.routes) {
             refused.extend(links.remove_route(route).await.err());
         }
         let missing = plan.routes.difference(&present);
+        // A tunnelled route cannot be added without its link.
         for route in missing.filter(|route| link.is_some() || !route.is_tunnelled()) {
             refused.extend(links.put_route(route, link).await.err());
         }
@@ -298,33 +315,38 @@ pub(crate) fn io_error(doing: impl Into<String>) -> impl FnOnce(std::io::Error) 
 /// Makes a link ignore router advertisements and redirects, so that no pod can become a router for
 /// another pod or the host, and pod traffic keeps crossing the host. Also enables IPv6 on the link,
 /// without duplicate address detection. If the cluster does not use IPv6 (`is_used` is false),
-/// errors are ignored, because the kernel may lack these settings.
+/// only `accept_ra` is set, and an error is ignored, because the kernel may lack that setting.
 fn configure_ipv6(link: &str, is_used: bool) -> Result<(), NetworkError> {
-    let names = [
+    if !is_used {
+        _ = sysctl::set_ipv6(link, "accept_ra", "0");
+        return Ok(());
+    }
+    for name in [
         "accept_ra",
         "accept_redirects",
         "accept_dad",
         "disable_ipv6",
-    ];
-    // Without IPv6, only `accept_ra` is set.
-    for name in names.iter().take(if is_used { 4 } else { 1 }) {
-        let result = sysctl::set_ipv6(link, name, "0")
-            .or_else(|error| if is_used { Err(error) } else { Ok(()) });
-        result.map_err(io_error(format!("set net.ipv6.conf.{link}.{name}=0")))?;
+    ] {
+        sysctl::set_ipv6(link, name, "0")
+            .map_err(io_error(format!("set net.ipv6.conf.{link}.{name}=0")))?;
     }
     Ok(())
 }
 
-/// Sets up forwarding, the bridge and the DNS address, and returns the bridge's index. Changes only what differs.
+/// Sets up forwarding, the bridge and the DNS address, and returns the bridge's index. Changes only
+/// what differs.
 async fn prepare(links: &Links, config: &NetworkConfig, mtu: u32) -> Result<u32, NetworkError> {
     let set = |name: &str, value: &str| {
         caravel_host::blocking(|| sysctl::set(name, value))
             .map_err(io_error(format!("set {name}={value}")))
     };
-    let (name, ranges) = (&config.bridge, config.pod_cidr);
+    let bridge_name = &config.bridge;
+    let ranges = config.pod_cidr;
     let has_ipv6 = ranges.of(Family::V6).is_some();
-    links.ensure_bridge(name, gateway(ranges.primary())).await?;
-    caravel_host::blocking(|| configure_ipv6(name, has_ipv6))?;
+    links
+        .ensure_bridge(bridge_name, gateway(ranges.primary()))
+        .await?;
+    caravel_host::blocking(|| configure_ipv6(bridge_name, has_ipv6))?;
     if has_ipv6 {
         caravel_host::blocking(sysctl::forward_ipv6).map_err(io_error("enable IPv6 forwarding"))?;
     }
@@ -332,14 +354,27 @@ async fn prepare(links: &Links, config: &NetworkConfig, mtu: u32) -> Result<u32,
         set("net.ipv4.ip_forward", "1")?;
         // Pods on one node reach each other through the gateway, which must not send them ICMP
         // redirects to the direct path.
-        set(&format!("net.ipv4.conf.{name}.send_redirects"), "0")?;
+        set(&format!("net.ipv4.conf.{bridge_name}.send_redirects"), "0")?;
         set("net.ipv4.conf.all.send_redirects", "0")?;
     }
-    let bridge = links.bring_up(name, mtu).await?;
-    let address = |range: IpNet| IpNet::new(gateway(range), range.prefix_len()).unwrap_or(range);
+    let bridge = links.bring_up(bridge_name, mtu).await?;
+    set_bridge_addresses(links, config, bridge).await?;
+    links.add_local_address(config.dns_ip).await?;
+    Ok(bridge)
+}
+
+/// Gives the bridge the gateway address of each pod range, and removes those of former ranges.
+async fn set_bridge_addresses(
+    links: &Links,
+    config: &NetworkConfig,
+    bridge: u32,
+) -> Result<(), NetworkError> {
+    let ranges = config.pod_cidr;
+    let gateway_address =
+        |range: IpNet| IpNet::new(gateway(range), range.prefix_len()).unwrap_or(range);
     let is_from_former_range = |found: IpNet| {
         config.cluster_cidr.contains(found.addr())
-            && ranges.iter().all(|range| address(range) != found)
+            && ranges.iter().all(|range| gateway_address(range) != found)
     };
     links.remove_addresses(bridge, is_from_former_range).await?;
     for range in ranges.iter() {
@@ -347,13 +382,12 @@ async fn prepare(links: &Links, config: &NetworkConfig, mtu: u32) -> Result<u32,
             // The route to the pod range was deleted. Remove the address, because the kernel
             // recreates the route when the address is added again.
             links
-                .remove_addresses(bridge, |assigned| assigned == address(range))
+                .remove_addresses(bridge, |assigned| assigned == gateway_address(range))
                 .await?;
         }
-        links.add_address(bridge, address(range)).await?;
+        links.add_address(bridge, gateway_address(range)).await?;
     }
-    links.add_local_address(config.dns_ip).await?;
-    Ok(bridge)
+    Ok(())
 }
 
 /// Returns the name of a pod's veth on the host. It fits the limit of 15 bytes, and contains 52
@@ -424,9 +458,12 @@ mod tests {
                 "attaching twice changes nothing"
             );
 
+            // A restarted daemon still knows the address.
             let reopened = PodNetwork::open(config.clone()).await.unwrap();
             assert_eq!(reopened.address(uid).await, Some(first.ip));
             assert_eq!(first.second_ip, "fd00:0:0:7::2".parse().ok());
+            // Plan one direct route and two tunnelled routes. Apply the plan twice, and then an
+            // empty one.
             let (cidr, via) = (
                 "10.42.8.0/24".parse().unwrap(),
                 "10.42.7.77".parse().unwrap(),
@@ -463,6 +500,7 @@ mod tests {
             // The VXLAN link is kept while the plan is unchanged, and removed with the last route.
             assert_eq!(indexes, [indexes[0], indexes[0], None]);
 
+            // `repair` restores a deleted bridge or veth, and applies a new MTU.
             let pods = [(uid.to_owned(), pod.clone())];
             let monitor = crate::Monitor::links().unwrap();
             for deleted_link in ["caravel0", &veth_name(uid)] {
@@ -478,6 +516,7 @@ mod tests {
                 );
             }
 
+            // The node gets another pod range. The pod moves to it, and the old gateway is removed.
             let pod_cidr = "10.42.9.0/24".parse().unwrap();
             let reopened = PodNetwork::open(NetworkConfig { pod_cidr, ..config })
                 .await

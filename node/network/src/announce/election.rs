@@ -1,10 +1,8 @@
 //! One machine's state machine for electing the owner of one virtual IP. It does no I/O.
 //!
-//! The *candidates* are the machines that could own the address. An *advertisement* tells the other
-//! candidates that the sender claims or owns the address. An *announcement* is a gratuitous ARP or
-//! an unsolicited neighbour advertisement, which tells all hosts where the address is. A
-//! candidate's *skew* is a fixed extra delay that differs between machines, so that few candidates
-//! claim at once.
+//! The machines that could own the address are the candidates. As in VRRP, they send each other
+//! *advertisements*, which say that the sender claims or owns the address. A new owner also
+//! *announces* the address to all hosts, by gratuitous ARP or its IPv6 equivalent.
 //!
 //! An owner keeps its address until it fails or its [`Fitness`] becomes poor, so a former owner
 //! that comes back causes no failover. A failover looks like this:
@@ -66,11 +64,13 @@ enum State {
 #[derive(Debug)]
 pub(super) struct Election {
     id: u64,
+    /// A fixed extra delay that differs between machines, so that few candidates claim at once.
     skew: Duration,
     state: State,
-    last_tick: Instant,
+    /// The time of the last tick or received advertisement.
+    last_active: Instant,
     /// Whether the next tick must advertise this machine's claim, to overrule a weaker one.
-    must_object: bool,
+    must_advertise: bool,
 }
 
 /// The frames to send after a tick.
@@ -83,7 +83,8 @@ pub(super) struct Step {
 }
 
 impl Election {
-    /// `seed` differs between machines and between addresses, which spreads the addresses over the machines.
+    /// `seed` differs between machines and between addresses, which spreads the addresses over the
+    /// machines.
     pub fn new(id: u64, seed: u64, now: Instant) -> Self {
         let skew = Duration::from_millis(seed % MAX_SKEW_MS);
         let until = now + OWNER_TIMEOUT + skew;
@@ -91,8 +92,8 @@ impl Election {
             id,
             skew,
             state: State::Standby { until },
-            last_tick: now,
-            must_object: false,
+            last_active: now,
+            must_advertise: false,
         }
     }
 
@@ -121,34 +122,42 @@ impl Election {
         now: Instant,
     ) {
         self.reclaim_after_pause(now);
-        // `soon` is when this machine would claim a vacant address. A poor machine waits longer
-        // than any skew, so that all other candidates claim first.
-        let soon = match fitness {
+        // A poor machine waits longer than any skew, so that all other candidates claim first.
+        let earliest_claim = match fitness {
             Fitness::Poor => now + self.skew + Duration::from_millis(MAX_SKEW_MS),
             _ => now + self.skew,
         };
-        let is_vacant =
-            claim == Claim::Released || claim == Claim::Poor && fitness == Fitness::Good;
-        let own = self.claim(fitness).map(|own| (own, self.id));
-        let sender_wins =
-            claim != Claim::Released && generation.then(Some((claim, sender)).cmp(&own)).is_gt();
+        let can_replace_sender = claim == Claim::Poor && fitness == Fitness::Good;
+        let is_vacant = claim == Claim::Released || can_replace_sender;
+        // The generations are compared first, then the claims, and then the IDs.
+        let by_claim_and_id = match self.claim(fitness) {
+            Some(own_claim) => (claim, sender).cmp(&(own_claim, self.id)),
+            // A standby machine loses to any sender of the same generation.
+            None => Ordering::Greater,
+        };
+        let sender_wins = claim != Claim::Released && generation.then(by_claim_and_id).is_gt();
         match &mut self.state {
-            State::Standby { until } if is_vacant => *until = soon.min(*until),
+            // Claim the address without waiting for the owner to time out.
+            State::Standby { until } if is_vacant => *until = earliest_claim.min(*until),
+            // Yield to the sender, or stay on standby, and restart the timeout.
             _ if sender_wins => {
-                let until = soon + OWNER_TIMEOUT;
+                let until = earliest_claim + OWNER_TIMEOUT;
                 self.state = State::Standby { until };
             }
+            // This machine keeps the address, and tells the sender so.
             State::Owner {
                 announcements,
                 next,
             } => {
-                self.must_object = true;
+                self.must_advertise = true;
                 // The segment's hosts may have cached the other owner's MAC address.
                 if matches!(claim, Claim::Held | Claim::Poor) {
-                    (*announcements, *next) = (ANNOUNCEMENTS, now);
+                    *announcements = ANNOUNCEMENTS;
+                    *next = now;
                 }
             }
-            _ => self.must_object = true,
+            // The sender has lost, so advertise any claim of this machine at once.
+            _ => self.must_advertise = true,
         }
     }
 
@@ -157,23 +166,23 @@ impl Election {
     pub fn tick(&mut self, now: Instant) -> Step {
         self.reclaim_after_pause(now);
         let mut step = Step {
-            advertise: std::mem::take(&mut self.must_object),
+            advertise: std::mem::take(&mut self.must_advertise),
             announce: false,
         };
         match self.state {
+            // No owner has advertised in time, so claim the address.
             State::Standby { until } if until <= now => {
                 let until = now + CLAIM_DURATION;
-                (self.state, step.advertise) = (State::Claiming { until }, true);
+                self.state = State::Claiming { until };
+                step.advertise = true;
             }
+            // No greater claim has arrived, so take the address.
             State::Claiming { until } if until <= now => {
-                let (announcements, next) = (ANNOUNCEMENTS, now);
-                (self.state, step.advertise) = (
-                    State::Owner {
-                        announcements,
-                        next,
-                    },
-                    true,
-                );
+                self.state = State::Owner {
+                    announcements: ANNOUNCEMENTS,
+                    next: now,
+                };
+                step.advertise = true;
             }
             _ => {}
         }
@@ -184,8 +193,9 @@ impl Election {
             && *announcements > 0
             && *next <= now
         {
-            (*announcements, *next, step.announce) =
-                (*announcements - 1, now + ANNOUNCEMENT_INTERVAL, true);
+            *announcements -= 1;
+            *next = now + ANNOUNCEMENT_INTERVAL;
+            step.announce = true;
         }
         step
     }
@@ -194,11 +204,12 @@ impl Election {
     /// Another machine may have taken over meanwhile. That machine must keep the address, but could
     /// lose it if both claimed to be the owner.
     fn reclaim_after_pause(&mut self, now: Instant) {
-        let paused =
-            now.duration_since(std::mem::replace(&mut self.last_tick, now)) > OWNER_TIMEOUT;
-        if paused && self.is_owner() {
+        let was_paused = now.duration_since(self.last_active) > OWNER_TIMEOUT;
+        self.last_active = now;
+        if was_paused && self.is_owner() {
             let until = now + CLAIM_DURATION;
-            (self.state, self.must_object) = (State::Claiming { until }, true);
+            self.state = State::Claiming { until };
+            self.must_advertise = true;
         }
     }
 }

@@ -1,7 +1,11 @@
 //! Tests the election of a virtual IP's owner, with three machines on a simulated network segment.
-//! Time advances in steps of 50 ms.
 
 use super::*;
+
+/// The simulated time of one step.
+const STEP_MS: u32 = 50;
+/// An owner repeats its claim to the address every 300 ms.
+const STEPS_PER_ADVERTISEMENT: u32 = 300 / STEP_MS;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Condition {
@@ -14,10 +18,47 @@ enum Condition {
     Frozen,
 }
 
+impl Condition {
+    fn fitness(self) -> Fitness {
+        if self == Self::Poor {
+            Fitness::Poor
+        } else {
+            Fitness::Good
+        }
+    }
+
+    fn is_online(self) -> bool {
+        matches!(self, Self::Healthy | Self::Poor)
+    }
+}
+
+struct Machine {
+    election: Election,
+    condition: Condition,
+}
+
+/// The owners of the address during a run. Only online machines count.
+#[derive(Debug, PartialEq)]
+struct Owners {
+    at_end: Vec<usize>,
+    most_at_once: usize,
+}
+
+impl Owners {
+    /// The machine `id` owns the address at the end, and there were never two owners.
+    fn only(id: usize) -> Self {
+        Self {
+            at_end: vec![id],
+            most_at_once: 1,
+        }
+    }
+}
+
 struct Segment {
     now: Instant,
     steps: u32,
-    machines: Vec<(Election, Condition)>,
+    /// The machines, by ID.
+    machines: Vec<Machine>,
     /// The cluster generation of each machine, by its ID. A restored cluster has a higher
     /// generation than the original.
     generations: [u64; 3],
@@ -27,11 +68,12 @@ impl Segment {
     fn new(seed: u64) -> Self {
         let now = Instant::now();
         let machine = |id: u64| {
-            (
-                // The second argument staggers the machines' timeouts.
-                Election::new(id, seed.wrapping_mul(id * 37 + 1) % 977, now),
-                Condition::Healthy,
-            )
+            // The factors are arbitrary. They give the machines different timeouts.
+            let skew_seed = seed.wrapping_mul(id * 37 + 1) % 977;
+            Machine {
+                election: Election::new(id, skew_seed, now),
+                condition: Condition::Healthy,
+            }
         };
         let machines = (0..3).map(machine).collect();
         Self {
@@ -42,58 +84,72 @@ impl Segment {
         }
     }
 
-    /// Runs for `ms` milliseconds. Returns the IDs of the online machines that own the address at
-    /// the end, and the highest number of such owners at any one time.
-    fn run(&mut self, ms: u32) -> (Vec<usize>, usize) {
-        let fitness = |condition| {
-            if condition == Condition::Poor {
-                Fitness::Poor
-            } else {
-                Fitness::Good
-            }
+    fn run_ms(&mut self, ms: u32) -> Owners {
+        let mut owners = Owners {
+            at_end: Vec::new(),
+            most_at_once: 0,
         };
-        let is_online = |condition| matches!(condition, Condition::Healthy | Condition::Poor);
-        let (mut owners, mut max_owners) = (Vec::new(), 0);
-        for _ in 0..ms / 50 {
-            (self.now, self.steps) = (self.now + Duration::from_millis(50), self.steps + 1);
-            let mut sent = Vec::new();
-            for (election, condition) in self
-                .machines
-                .iter_mut()
-                .filter(|machine| machine.1 != Condition::Frozen)
-            {
-                // An owner also advertises its claim to the address every 300 ms, which is every
-                // sixth step.
-                let is_due = election.tick(self.now).advertise || self.steps.is_multiple_of(6);
-                let claim = election.claim(fitness(*condition));
-                sent.extend(
-                    claim
-                        .filter(|_| is_due && is_online(*condition))
-                        .map(|claim| (election.id, claim)),
+        for _ in 0..ms / STEP_MS {
+            self.now += Duration::from_millis(STEP_MS.into());
+            self.steps += 1;
+            let claims = self.tick();
+            self.deliver(&claims);
+            owners.at_end = self.online_owners();
+            owners.most_at_once = owners.most_at_once.max(owners.at_end.len());
+        }
+        owners
+    }
+
+    /// Ticks every running machine. Returns the claims that are sent, each with its sender's ID.
+    fn tick(&mut self) -> Vec<(u64, Claim)> {
+        let is_periodic_step = self.steps.is_multiple_of(STEPS_PER_ADVERTISEMENT);
+        let mut claims = Vec::new();
+        for Machine {
+            election,
+            condition,
+        } in &mut self.machines
+        {
+            if *condition == Condition::Frozen {
+                continue;
+            }
+            let step = election.tick(self.now);
+            let sends = (step.advertise || is_periodic_step) && condition.is_online();
+            if sends && let Some(claim) = election.claim(condition.fitness()) {
+                claims.push((election.id, claim));
+            }
+        }
+        claims
+    }
+
+    /// Passes each claim to every online machine but its sender.
+    fn deliver(&mut self, claims: &[(u64, Claim)]) {
+        for Machine {
+            election,
+            condition,
+        } in &mut self.machines
+        {
+            for &(sender, claim) in claims {
+                if !condition.is_online() || sender == election.id {
+                    continue;
+                }
+                let own_generation = self.generations[election.id as usize];
+                let generation_order = self.generations[sender as usize].cmp(&own_generation);
+                election.on_advertisement(
+                    (sender, generation_order),
+                    claim,
+                    condition.fitness(),
+                    self.now,
                 );
             }
-            for (election, condition) in self
-                .machines
-                .iter_mut()
-                .filter(|machine| is_online(machine.1))
-            {
-                let id = election.id;
-                for (sender, claim) in sent.iter().filter(|frame| frame.0 != id) {
-                    let generation = |id: u64| self.generations[id as usize];
-                    // The receiver learns the sender's ID, and how the sender's generation compares
-                    // with its own.
-                    let sender = (*sender, generation(*sender).cmp(&generation(id)));
-                    election.on_advertisement(sender, *claim, fitness(*condition), self.now);
-                }
-            }
-            let all = self.machines.iter().enumerate();
-            owners = all
-                .filter(|(_, machine)| machine.0.is_owner() && is_online(machine.1))
-                .map(|machine| machine.0)
-                .collect();
-            max_owners = max_owners.max(owners.len());
         }
-        (owners, max_owners)
+    }
+
+    fn online_owners(&self) -> Vec<usize> {
+        self.machines
+            .iter()
+            .filter(|machine| machine.election.is_owner() && machine.condition.is_online())
+            .map(|machine| machine.election.id as usize)
+            .collect()
     }
 }
 
@@ -102,42 +158,53 @@ fn an_address_has_one_owner_within_two_seconds_of_any_fault() {
     for seed in 0..200 {
         for fault in [Condition::Poor, Condition::Unplugged, Condition::Frozen] {
             let mut segment = Segment::new(seed);
-            let (first, max_owners) = segment.run(2000);
-            assert_eq!((first.len(), max_owners), (1, 1), "seed {seed}");
-            assert_eq!(segment.run(5000), (first.clone(), 1), "seed {seed}");
-            segment.machines[first[0]].1 = fault;
-            let (second, max_owners) = segment.run(2000);
-            assert!(
-                second.len() == 1 && second != first && max_owners == 1,
-                "seed {seed}"
-            );
-            segment.machines[first[0]].1 = Condition::Healthy;
-            let (third, _) = segment.run(400);
+            // One owner is elected, and keeps the address while nothing fails.
+            let elected = segment.run_ms(2000);
+            assert_eq!(elected.at_end.len(), 1, "seed {seed}");
+            let first = elected.at_end[0];
+            assert_eq!(elected.most_at_once, 1, "seed {seed}");
+            assert_eq!(segment.run_ms(5000), Owners::only(first), "seed {seed}");
+            // The owner fails. Another machine must take over, and there must never be two owners.
+            segment.machines[first].condition = fault;
+            let failed_over = segment.run_ms(2000);
+            assert_eq!(failed_over.at_end.len(), 1, "seed {seed}");
+            let second = failed_over.at_end[0];
+            assert_eq!(failed_over.most_at_once, 1, "seed {seed}");
+            assert_ne!(second, first, "seed {seed}");
+            // The first owner recovers.
+            segment.machines[first].condition = Condition::Healthy;
+            let recovered = segment.run_ms(400);
             // The address stays with the second owner. The exception is a first owner that was
             // unplugged: it returns with an equal claim, so either machine may win.
-            assert_eq!(third.len(), 1, "seed {seed}");
+            assert_eq!(recovered.at_end.len(), 1, "seed {seed}");
+            let third = recovered.at_end[0];
             assert!(
                 third == second || fault == Condition::Unplugged,
                 "seed {seed}"
             );
-            assert_eq!(segment.run(5000), (third, 1), "seed {seed}");
+            assert_eq!(segment.run_ms(5000), Owners::only(third), "seed {seed}");
         }
     }
 }
 
 #[test]
 fn the_newer_generation_takes_the_address_and_keeps_it() {
-    for (seed, newer) in (0..200).zip((0..3).cycle()) {
+    for seed in 0..200_u64 {
+        // The machines take turns at having the newer generation.
+        let newer = seed as usize % 3;
         let mut segment = Segment::new(seed);
         segment.generations[newer] = 1;
-        segment.machines[newer].1 = Condition::Frozen;
-        assert_eq!(segment.run(2000).0.len(), 1, "seed {seed}");
-        segment.machines[newer] = (
-            Election::new(newer as u64, seed, segment.now),
-            Condition::Healthy,
-        );
-        assert_eq!(segment.run(2000), (vec![newer], 1), "seed {seed}");
-        assert_eq!(segment.run(5000), (vec![newer], 1), "seed {seed}");
+        // The machine of the newer generation is absent at first, so an older one becomes the
+        // owner.
+        segment.machines[newer].condition = Condition::Frozen;
+        assert_eq!(segment.run_ms(2000).at_end.len(), 1, "seed {seed}");
+        // That machine now starts, and must take the address from the healthy owner.
+        segment.machines[newer] = Machine {
+            election: Election::new(newer as u64, seed, segment.now),
+            condition: Condition::Healthy,
+        };
+        assert_eq!(segment.run_ms(2000), Owners::only(newer), "seed {seed}");
+        assert_eq!(segment.run_ms(5000), Owners::only(newer), "seed {seed}");
     }
 }
 
@@ -145,11 +212,10 @@ fn the_newer_generation_takes_the_address_and_keeps_it() {
 fn the_owner_keeps_its_address_when_all_machines_have_poor_fitness() {
     for seed in 0..200 {
         let mut segment = Segment::new(seed);
-        let before = segment.run(2000);
-        segment
-            .machines
-            .iter_mut()
-            .for_each(|machine| machine.1 = Condition::Poor);
-        assert_eq!(segment.run(5000), before, "seed {seed}");
+        let before = segment.run_ms(2000);
+        for machine in &mut segment.machines {
+            machine.condition = Condition::Poor;
+        }
+        assert_eq!(segment.run_ms(5000), before, "seed {seed}");
     }
 }

@@ -21,7 +21,17 @@ pub(super) const SOLICITATION: u8 = 135;
 const BROADCAST: Mac = [0xff; 6];
 /// The start of an ARP packet: Ethernet, IPv4, and the lengths of their addresses.
 const ARP_HEAD: [u8; 6] = [0, 1, 8, 0, 6, 4];
+const ARP_REQUEST: u8 = 1;
+const ARP_REPLY: u8 = 2;
+/// The target's MAC address in an ARP request.
+const UNKNOWN_MAC: Mac = [0; 6];
+const ETHERNET_HEADER_BYTES: usize = 14;
+const MIN_FRAME_BYTES: usize = 60;
 const MAGIC: &[u8] = b"caravel1";
+/// The offset of an advertisement's first claim, counted from the end of `MAGIC`.
+const CLAIMS_OFFSET: usize = 9;
+/// An encoded claim is a code and a 16-byte address.
+const CLAIM_BYTES: usize = 17;
 /// The number of claims per frame, chosen to fit IPv6's minimum MTU.
 const CLAIMS_PER_FRAME: usize = 64;
 /// The claims, indexed by their codes. `Poor` is the claim of a sender that is poorly suited to own
@@ -46,53 +56,77 @@ fn field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
 }
 
 pub(super) fn parse(frame: &[u8]) -> Option<ReceivedFrame> {
-    let body = frame.get(14..)?;
-    match u16::from_be_bytes(field(frame, 12)?) {
-        // Operation 1 is a request. The sender's MAC address is at offset 8, its IP at 14, and the
-        // target IP at 24.
-        ARP if field(body, 0)? == ARP_HEAD && field(body, 6)? == [0, 1] => {
-            let (from, target) = (field::<4>(body, 14)?, field::<4>(body, 24)?);
-            let (is_announcement, from) = (from == target, (field(body, 8)?, from.into()));
-            (!is_announcement).then_some(ReceivedFrame::Request {
-                target: target.into(),
-                from,
-            })
-        }
-        // Next header 58 is ICMPv6. A hop limit of 255 proves that no router has forwarded the
-        // packet. The source IP is at offset 8, and the target IP at 48.
-        IPV6 if field(body, 6)? == [58, 255] && field(body, 40)? == [SOLICITATION, 0] => {
-            Some(ReceivedFrame::Request {
-                target: field::<16>(body, 48)?.into(),
-                from: (field(frame, 6)?, field::<16>(body, 8)?.into()),
-            })
-        }
-        ADVERTISEMENT => {
-            // The magic is followed by the sender's ID (8 bytes), the number of claims (1 byte),
-            // the claims (a code and a 16-byte address each), and the generation (8 bytes).
-            let body = body.strip_prefix(MAGIC)?;
-            let claim = |index: usize| {
-                let code = CLAIM_CODES.get(usize::from(*body.get(9 + index * 17)?))?;
-                let address = IpAddr::from(field::<16>(body, 10 + index * 17)?);
-                Some((address.to_canonical(), *code))
-            };
-            let count = usize::from(*body.get(8)?);
-            // The frame holds the generation plus one, so that the zero padding of a frame without
-            // a generation decodes as `None`.
-            let generation = field(body, 9 + count * 17).map(u64::from_be_bytes);
-            Some(ReceivedFrame::Claims {
-                generation: generation.and_then(|encoded| encoded.checked_sub(1)),
-                sender: u64::from_be_bytes(field(body, 0)?),
-                claims: (0..count).filter_map(claim).collect(),
-            })
-        }
+    let body = frame.get(ETHERNET_HEADER_BYTES..)?;
+    let source_mac: Mac = field(frame, 6)?;
+    let ether_type = u16::from_be_bytes(field(frame, 12)?);
+    match ether_type {
+        ARP => parse_arp_request(body),
+        IPV6 => parse_solicitation(source_mac, body),
+        ADVERTISEMENT => parse_advertisement(body.strip_prefix(MAGIC)?),
         _ => None,
     }
 }
 
-fn frame(to: Mac, from: Mac, kind: u16, body: &[&[u8]]) -> Vec<u8> {
+fn parse_arp_request(packet: &[u8]) -> Option<ReceivedFrame> {
+    let head: [u8; 6] = field(packet, 0)?;
+    let operation: [u8; 2] = field(packet, 6)?;
+    let sender_mac: Mac = field(packet, 8)?;
+    let sender_ip: [u8; 4] = field(packet, 14)?;
+    let target_ip: [u8; 4] = field(packet, 24)?;
+    let is_request = head == ARP_HEAD && operation == [0, ARP_REQUEST];
+    let is_announcement = sender_ip == target_ip;
+    if !is_request || is_announcement {
+        return None;
+    }
+    Some(ReceivedFrame::Request {
+        target: target_ip.into(),
+        from: (sender_mac, sender_ip.into()),
+    })
+}
+
+fn parse_solicitation(source_mac: Mac, packet: &[u8]) -> Option<ReceivedFrame> {
+    const ICMPV6: u8 = 58;
+    let [next_header, hop_limit] = field::<2>(packet, 6)?;
+    let source_ip: [u8; 16] = field(packet, 8)?;
+    let [icmp_type, icmp_code] = field::<2>(packet, 40)?;
+    let target_ip: [u8; 16] = field(packet, 48)?;
+    let is_solicitation = next_header == ICMPV6 && icmp_type == SOLICITATION && icmp_code == 0;
+    let has_passed_router = hop_limit != 255;
+    if !is_solicitation || has_passed_router {
+        return None;
+    }
+    Some(ReceivedFrame::Request {
+        target: target_ip.into(),
+        from: (source_mac, source_ip.into()),
+    })
+}
+
+/// Parses the part after `MAGIC`: the sender's ID (8 bytes), the number of claims (1 byte), the
+/// claims, and the generation (8 bytes). Claims that cannot be decoded are skipped.
+fn parse_advertisement(body: &[u8]) -> Option<ReceivedFrame> {
+    let sender = u64::from_be_bytes(field(body, 0)?);
+    let count = usize::from(*body.get(8)?);
+    let parse_claim = |index: usize| {
+        let start = CLAIMS_OFFSET + index * CLAIM_BYTES;
+        let code = *body.get(start)?;
+        let claim = *CLAIM_CODES.get(usize::from(code))?;
+        let address = IpAddr::from(field::<16>(body, start + 1)?);
+        Some((address.to_canonical(), claim))
+    };
+    // The frame holds the generation plus one, so that the zero padding of a frame without a
+    // generation decodes as `None`.
+    let generation_plus_one =
+        field::<8>(body, CLAIMS_OFFSET + count * CLAIM_BYTES).map_or(0, u64::from_be_bytes);
+    Some(ReceivedFrame::Claims {
+        sender,
+        generation: generation_plus_one.checked_sub(1),
+        claims: (0..count).filter_map(parse_claim).collect(),
+    })
+}
+
+fn ethernet_frame(to: Mac, from: Mac, kind: u16, body: &[&[u8]]) -> Vec<u8> {
     let mut frame = [&to[..], &from, &kind.to_be_bytes(), &body.concat()].concat();
-    // Pad to Ethernet's minimum frame length.
-    frame.resize(frame.len().max(60), 0);
+    frame.resize(frame.len().max(MIN_FRAME_BYTES), 0);
     frame
 }
 
@@ -122,7 +156,7 @@ pub(super) fn claims(
             &entries,
             &generation,
         ];
-        frame(BROADCAST, own, ADVERTISEMENT, &body)
+        ethernet_frame(BROADCAST, own, ADVERTISEMENT, &body)
     };
     claims.chunks(CLAIMS_PER_FRAME).map(encode).collect()
 }
@@ -135,8 +169,8 @@ pub(super) fn reply_or_announcement(
     requester: Option<(Mac, IpAddr)>,
 ) -> Vec<u8> {
     match (address, requester) {
-        (IpAddr::V4(ip), Some((mac, IpAddr::V4(to)))) => arp(mac, 2, (own, ip), (mac, to)),
-        (IpAddr::V4(ip), _) => arp(BROADCAST, 1, (own, ip), ([0; 6], ip)),
+        (IpAddr::V4(ip), Some((mac, IpAddr::V4(to)))) => arp(mac, ARP_REPLY, (own, ip), (mac, to)),
+        (IpAddr::V4(ip), _) => arp(BROADCAST, ARP_REQUEST, (own, ip), (UNKNOWN_MAC, ip)),
         (IpAddr::V6(ip), Some((mac, IpAddr::V6(to)))) if !to.is_unspecified() => {
             neighbour_advertisement((own, ip), (mac, to), true)
         }
@@ -150,7 +184,6 @@ pub(super) fn reply_or_announcement(
     }
 }
 
-/// Builds an ARP frame. `operation` is 1 for a request, and 2 for a reply.
 fn arp(to: Mac, operation: u8, sender: (Mac, Ipv4Addr), target: (Mac, Ipv4Addr)) -> Vec<u8> {
     let (from_ip, to_ip) = (sender.1.octets(), target.1.octets());
     let body = [
@@ -161,7 +194,7 @@ fn arp(to: Mac, operation: u8, sender: (Mac, Ipv4Addr), target: (Mac, Ipv4Addr))
         &target.0,
         &to_ip,
     ];
-    frame(to, sender.0, ARP, &body)
+    ethernet_frame(to, sender.0, ARP, &body)
 }
 
 fn neighbour_advertisement(
@@ -191,7 +224,7 @@ fn neighbour_advertisement(
         &destination,
         &icmp,
     ];
-    frame(to.0, from.0, IPV6, &body)
+    ethernet_frame(to.0, from.0, IPV6, &body)
 }
 
 #[cfg(test)]
@@ -203,7 +236,11 @@ mod tests {
     #[test]
     fn claims_round_trip_and_truncated_frames_do_not_panic() {
         let address = |n: u8| {
-            [IpAddr::from([192, 0, 2, n]), IpAddr::from([n | 0x80; 16])][usize::from(n % 2)]
+            if n.is_multiple_of(2) {
+                IpAddr::from([192, 0, 2, n])
+            } else {
+                IpAddr::from([n | 0x80; 16])
+            }
         };
         let sent: Vec<_> = (0..100)
             .map(|n| (address(n), CLAIM_CODES[usize::from(n % 4)]))
@@ -237,8 +274,10 @@ mod tests {
             let mut frame = claims(OWN, 7, Some(sent), &held).remove(0);
             assert_eq!(generation(&frame), Some(sent));
             // Cut the generation off, and pad the frame as an earlier release would.
-            frame.truncate(14 + 17 + count * 17);
-            frame.resize(frame.len().max(60), 0);
+            frame.truncate(
+                ETHERNET_HEADER_BYTES + MAGIC.len() + CLAIMS_OFFSET + count * CLAIM_BYTES,
+            );
+            frame.resize(frame.len().max(MIN_FRAME_BYTES), 0);
             assert_eq!(generation(&frame), None);
         }
     }
@@ -246,7 +285,12 @@ mod tests {
     #[test]
     fn only_requests_are_parsed_and_not_replies_or_announcements() {
         let (requester, target) = (Ipv4Addr::new(192, 0, 2, 1), Ipv4Addr::new(192, 0, 2, 9));
-        let parsed = parse(&arp(BROADCAST, 1, (OWN, requester), ([0; 6], target)));
+        let parsed = parse(&arp(
+            BROADCAST,
+            ARP_REQUEST,
+            (OWN, requester),
+            (UNKNOWN_MAC, target),
+        ));
         let (target, from) = (target.into(), (OWN, requester.into()));
         assert_eq!(parsed, Some(ReceivedFrame::Request { target, from }));
         assert_eq!(parse(&reply_or_announcement(OWN, target, None)), None);

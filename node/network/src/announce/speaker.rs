@@ -1,11 +1,12 @@
-//! Runs the election for each virtual IP on its link, and answers ARP requests and neighbour
-//! solicitations for the IPs that this machine owns.
+//! Runs the election for each virtual IP on its link (network interface), and answers ARP requests
+//! and neighbour solicitations for the IPs that this machine owns.
 //!
-//! The machines that could own an IP *advertise* their *claims* to it in Ethernet broadcasts, and
-//! the strongest claim wins. With `Delivery::Local`, the owner also *leases* the IP: it adds the IP
-//! to its link with a lifetime of two seconds, and keeps renewing that lifetime.
+//! The machines that could own an IP broadcast their claims to it, and the strongest claim wins.
+//! The loop in [`announce`] has three steps:
 //!
-//! A *link* is a network interface, and its *segments* are its subnets.
+//! 1. `set_addresses` starts and stops elections, when the wanted IPs or the links have changed.
+//! 2. `receive_frames` answers requests, and passes other machines' claims to the elections.
+//! 3. `tick` advances the elections every 50 ms, and sends this machine's claims.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,6 +37,7 @@ pub enum Delivery {
     /// machine's programs is reachable at the address.
     Forwarded,
     /// The address is assigned to the owner's link, so the kernel answers ARP requests for it.
+    /// It is *leased*: it has a lifetime of `LEASE_SECONDS`, which the owner keeps renewing.
     Local,
 }
 
@@ -43,8 +45,8 @@ pub enum Delivery {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Announcements {
     /// The virtual IPs for which this machine is a candidate, each with an optional fallback
-    /// address, which is one of the machine's own. A virtual IP that is on none of the machine's
-    /// segments is announced on the link that has the fallback address.
+    /// address, which is one of the machine's own. A virtual IP that is in none of the machine's
+    /// subnets is announced on the link that has the fallback address.
     pub addresses: BTreeMap<IpAddr, Option<IpAddr>>,
     pub fitness: Fitness,
     /// The cluster's generation, a number that rises when the cluster is restored or reset. If it
@@ -52,10 +54,16 @@ pub struct Announcements {
     pub generation: Option<u64>,
 }
 
+/// A network interface on which elections run.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Link {
+    index: u32,
+    mac: Mac,
+}
+
 /// The state of one virtual IP.
 struct Entry {
-    /// The index and the MAC address of the link on which the election runs.
-    link: (u32, Mac),
+    link: Link,
     election: Election,
     is_leased: bool,
     /// For IPv6, the socket that keeps the link in the address's solicited-node multicast group.
@@ -95,16 +103,19 @@ pub async fn announce(
         sockets: BTreeMap::new(),
         next_advertisement: Instant::now(),
     };
-    let (mut stop, mut monitor) = (std::pin::pin!(stop), None);
+    let mut stop = std::pin::pin!(stop);
+    let mut monitor: Option<Monitor> = None;
     let (mut list_links_at, mut tick_at) = (Instant::now(), Instant::now());
     loop {
         speaker.generation = wanted.borrow().generation.or(speaker.generation);
         if list_links_at <= Instant::now() {
             let addresses = wanted.borrow_and_update().addresses.clone();
-            let is_needed = !addresses.is_empty();
-            monitor = monitor
-                .filter(|_| is_needed)
-                .or_else(|| is_needed.then(Monitor::links)?.ok());
+            // Watch the links only while there are addresses to announce.
+            if addresses.is_empty() {
+                monitor = None;
+            } else if monitor.is_none() {
+                monitor = Monitor::links().ok();
+            }
             speaker.set_addresses(&addresses).await;
             list_links_at = Instant::now() + LIST_LINKS_PERIOD;
         }
@@ -114,23 +125,27 @@ pub async fn announce(
             speaker.tick(fitness, owned).await;
             tick_at = Instant::now() + TICK;
         }
+        // Without elections, there is no need to wake up for ticks.
         let is_idle = speaker.entries.is_empty() && owned.borrow().is_empty();
+        let wake_at = if is_idle { list_links_at } else { tick_at };
         let readable: Vec<_> = speaker
             .sockets
             .values()
-            .map(|wire| Box::pin(wire.readable()))
+            .map(|socket| Box::pin(socket.readable()))
             .collect();
-        let readable = OptionFuture::from((!readable.is_empty()).then(|| select_all(readable)));
+        // `select_all` panics on an empty list.
+        let any_readable = OptionFuture::from((!readable.is_empty()).then(|| select_all(readable)));
         tokio::select! {
             () = &mut stop => break,
             Ok(()) = wanted.changed() => list_links_at = Instant::now(),
             Some(()) = OptionFuture::from(monitor.as_ref().map(Monitor::changed)) => {
                 list_links_at = list_links_at.min(Instant::now() + LIST_LINKS_DELAY);
             }
-            Some(_) = readable => {}
-            () = tokio::time::sleep_until(if is_idle { list_links_at } else { tick_at }.into()) => {}
+            Some(_) = any_readable => {}
+            () = tokio::time::sleep_until(wake_at.into()) => {}
         }
     }
+    // Release all addresses, so that another machine takes over without a timeout.
     speaker.set_addresses(&BTreeMap::new()).await;
     Ok(())
 }
@@ -141,9 +156,9 @@ fn hash(value: impl Hash) -> u64 {
     hasher.finish()
 }
 
-/// Returns the link of the narrowest segment that contains `address`, or else the link that has
-/// `fallback`. Returns `None` if that link is down.
-fn link_for(all: &[Interface], address: IpAddr, fallback: Option<IpAddr>) -> Option<(u32, Mac)> {
+/// Returns the link of the narrowest segment (subnet) that contains `address`, or else the link
+/// that has `fallback`. Returns `None` if that link is down.
+fn link_for(all: &[Interface], address: IpAddr, fallback: Option<IpAddr>) -> Option<Link> {
     let segments = all
         .iter()
         .flat_map(|link| link.segments.iter().map(move |segment| (link, segment)));
@@ -154,9 +169,22 @@ fn link_for(all: &[Interface], address: IpAddr, fallback: Option<IpAddr>) -> Opt
         all.iter()
             .find(|link| fallback.is_some_and(|own| link.has(own)))
     })?;
-    link.mac
-        .filter(|_| link.is_running)
-        .map(|mac| (link.index, mac))
+    if !link.is_running {
+        return None;
+    }
+    Some(Link {
+        index: link.index,
+        mac: link.mac?,
+    })
+}
+
+/// Compares a sender's generation with this machine's. A sender of an earlier release sends no
+/// generation and ignores this machine's, so the two then count as equal.
+fn compare_generations(sender: Option<u64>, own: Option<u64>) -> Ordering {
+    match (sender, own) {
+        (Some(sender), Some(own)) => sender.cmp(&own),
+        _ => Ordering::Equal,
+    }
 }
 
 impl Speaker {
@@ -173,7 +201,9 @@ impl Speaker {
         let link_by_address = addresses
             .iter()
             .filter_map(|(ip, fallback)| Some((*ip, link_for(&all, *ip, *fallback)?)));
-        let link_by_address: BTreeMap<IpAddr, (u32, Mac)> = link_by_address.collect();
+        let link_by_address: BTreeMap<IpAddr, Link> = link_by_address.collect();
+        // Stop the election of each address that is no longer wanted or has moved to another link.
+        // If this machine owned the address, it tells the others that the address is free.
         let leaving = self
             .entries
             .extract_if(.., |ip, entry| link_by_address.get(ip) != Some(&entry.link));
@@ -188,6 +218,7 @@ impl Speaker {
             }
         }
         self.advertise(released);
+        // Start the missing elections, and collect the sockets that all elections need.
         let mut needed = BTreeSet::new();
         for (address, link) in link_by_address {
             let request_type = if address.is_ipv4() {
@@ -195,14 +226,18 @@ impl Speaker {
             } else {
                 frames::IPV6
             };
-            let sends_replies = self.delivery == Delivery::Forwarded;
-            let kinds = [
+            // With `Delivery::Local` the kernel answers the requests, so they need no socket.
+            let needs_request_socket = self.delivery == Delivery::Forwarded;
+            let ether_types = [
                 Some(frames::ADVERTISEMENT),
-                sends_replies.then_some(request_type),
+                needs_request_socket.then_some(request_type),
             ];
-            let keys = kinds.into_iter().flatten().map(|kind| (link.0, kind));
-            needed.extend(keys.clone());
-            if let Err(error) = self.start_election(address, link, keys) {
+            let socket_keys = ether_types
+                .into_iter()
+                .flatten()
+                .map(|ether_type| (link.index, ether_type));
+            needed.extend(socket_keys.clone());
+            if let Err(error) = self.start_election(address, link, socket_keys) {
                 tracing::warn!(%address, %error, "cannot announce the address");
             }
         }
@@ -212,20 +247,20 @@ impl Speaker {
     fn start_election(
         &mut self,
         address: IpAddr,
-        link: (u32, Mac),
-        sockets: impl Iterator<Item = (u32, u16)>,
+        link: Link,
+        socket_keys: impl Iterator<Item = (u32, u16)>,
     ) -> std::io::Result<()> {
         if self.entries.contains_key(&address) {
             return Ok(());
         }
-        for key in sockets {
+        for key @ (link_index, ether_type) in socket_keys {
             if let std::collections::btree_map::Entry::Vacant(slot) = self.sockets.entry(key) {
-                slot.insert(PacketSocket::open(key.0, key.1)?);
+                slot.insert(PacketSocket::open(link_index, ether_type)?);
             }
         }
         let group = match address {
             IpAddr::V4(_) => None,
-            IpAddr::V6(address) => Some(wire::join_solicited_group(link.0, address)?),
+            IpAddr::V6(address) => Some(wire::join_solicited_group(link.index, address)?),
         };
         let entry = Entry {
             link,
@@ -239,17 +274,16 @@ impl Speaker {
 
     fn receive_frames(&mut self, fitness: Fitness) {
         let now = Instant::now();
-        for ((link, _), wire) in &self.sockets {
-            for frame in wire.receive() {
+        for (&(link_index, _), socket) in &self.sockets {
+            for frame in socket.receive() {
                 match frame {
                     ReceivedFrame::Request { target, from } => {
-                        let entry = self
-                            .entries
-                            .get(&target)
-                            .filter(|entry| entry.link.0 == *link);
-                        if let Some(entry) = entry.filter(|entry| entry.election.is_owner()) {
-                            wire.send(&frames::reply_or_announcement(
-                                entry.link.1,
+                        let Some(entry) = self.entries.get(&target) else {
+                            continue;
+                        };
+                        if entry.link.index == link_index && entry.election.is_owner() {
+                            socket.send(&frames::reply_or_announcement(
+                                entry.link.mac,
                                 target,
                                 Some(from),
                             ));
@@ -260,24 +294,19 @@ impl Speaker {
                         generation,
                         claims,
                     } => {
-                        // A sender of an earlier release sends no generation and ignores this
-                        // machine's generation, so the generations count as equal.
-                        let both = generation.zip(self.generation);
-                        let order = both.map_or(Ordering::Equal, |(other, own)| other.cmp(&own));
+                        let generation_order = compare_generations(generation, self.generation);
                         // Ignore this machine's own frames, which arrive if it has two links on one
                         // segment. The ID alone does not identify them, because a machine of
                         // another generation may have the same name and so the same ID.
-                        if sender == self.id && order.is_eq() {
+                        if sender == self.id && generation_order.is_eq() {
                             continue;
                         }
                         for (address, claim) in claims {
-                            if let Some(entry) = self
-                                .entries
-                                .get_mut(&address)
-                                .filter(|entry| entry.link.0 == *link)
+                            if let Some(entry) = self.entries.get_mut(&address)
+                                && entry.link.index == link_index
                             {
                                 entry.election.on_advertisement(
-                                    (sender, order),
+                                    (sender, generation_order),
                                     claim,
                                     fitness,
                                     now,
@@ -301,46 +330,58 @@ impl Speaker {
             // `step.advertise` asks for an immediate claim, and `step.announce` for a gratuitous
             // ARP or an unsolicited neighbour advertisement.
             let step = entry.election.tick(now);
-            let (link, mac) = entry.link;
+            let link = entry.link;
             match entry.election.claim(fitness) {
+                // This machine is on standby, and may just have lost the address.
                 None => entry.end_lease(&self.links, address).await,
                 Some(claim) if is_advertisement_due || step.advertise => {
                     claims.entry(entry.link).or_default().push((address, claim))
                 }
                 Some(_) => {}
             }
+            // Add or renew the lease. It must exist before an announcement draws traffic here.
             if self.delivery == Delivery::Local
                 && entry.election.is_owner()
                 && (is_advertisement_due || step.announce)
             {
                 entry.is_leased = true;
-                if let Err(error) = self.links.lease_address(link, address, LEASE_SECONDS).await {
+                if let Err(error) = self
+                    .links
+                    .lease_address(link.index, address, LEASE_SECONDS)
+                    .await
+                {
                     tracing::warn!(%error, "cannot hold the address");
                 }
             }
-            if let Some(wire) = self
-                .sockets
-                .get(&(link, frames::ADVERTISEMENT))
-                .filter(|_| step.announce)
+            if step.announce
+                && let Some(socket) = self.sockets.get(&(link.index, frames::ADVERTISEMENT))
             {
-                wire.send(&frames::reply_or_announcement(mac, address, None));
+                socket.send(&frames::reply_or_announcement(link.mac, address, None));
             }
         }
         self.advertise(claims);
-        let own = self
+        self.publish_owned(owned);
+    }
+
+    fn publish_owned(&self, owned: &watch::Sender<BTreeSet<IpAddr>>) {
+        let won = self
             .entries
             .iter()
             .filter(|(_, entry)| entry.election.is_owner());
-        let own: BTreeSet<IpAddr> = own.map(|(address, _)| *address).collect();
-        owned.send_if_modified(|known| std::mem::replace(known, own.clone()) != own);
+        let current: BTreeSet<IpAddr> = won.map(|(address, _)| *address).collect();
+        owned.send_if_modified(|published| {
+            let has_changed = *published != current;
+            *published = current;
+            has_changed
+        });
     }
 
-    fn advertise(&self, claims: BTreeMap<(u32, Mac), Vec<(IpAddr, Claim)>>) {
-        for ((link, mac), claims) in claims {
-            if let Some(wire) = self.sockets.get(&(link, frames::ADVERTISEMENT)) {
-                frames::claims(mac, self.id, self.generation, &claims)
+    fn advertise(&self, claims: BTreeMap<Link, Vec<(IpAddr, Claim)>>) {
+        for (link, claims) in claims {
+            if let Some(socket) = self.sockets.get(&(link.index, frames::ADVERTISEMENT)) {
+                frames::claims(link.mac, self.id, self.generation, &claims)
                     .iter()
-                    .for_each(|frame| wire.send(frame));
+                    .for_each(|frame| socket.send(frame));
             }
         }
     }
@@ -348,10 +389,12 @@ impl Speaker {
 
 impl Entry {
     async fn end_lease(&mut self, links: &Links, address: IpAddr) {
-        if std::mem::take(&mut self.is_leased) {
+        if self.is_leased {
+            self.is_leased = false;
             // If the removal fails, the kernel removes the address when its lease expires.
-            let _ =
-                (links.remove_addresses(self.link.0, |assigned| assigned == address.into())).await;
+            let _ = (links
+                .remove_addresses(self.link.index, |assigned| assigned == address.into()))
+            .await;
         }
     }
 }

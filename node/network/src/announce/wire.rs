@@ -73,12 +73,17 @@ fn filter(ether_type: u16) -> Vec<SockFilter> {
     const LOAD_BYTE: u16 = 0x30;
     const JUMP_IF: u16 = 0x15;
     const RETURN: u16 = 0x06;
+    const MUST_EQUAL: bool = true;
+    const MUST_DIFFER: bool = false;
     let packet_type = (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE).cast_unsigned();
     // Each check is a byte's offset, a value, and whether the byte must equal it or differ from it.
-    let mut checks = vec![(packet_type, libc::PACKET_OTHERHOST, false)];
+    let mut checks = vec![(packet_type, libc::PACKET_OTHERHOST, MUST_DIFFER)];
     if ether_type == frames::IPV6 {
-        // The next header must be ICMPv6 (58), and the ICMPv6 type a neighbour solicitation.
-        checks.extend([(20, 58, true), (54, frames::SOLICITATION, true)]);
+        const NEXT_HEADER_OFFSET: u32 = 20;
+        const ICMP_TYPE_OFFSET: u32 = 54;
+        const ICMPV6: u8 = 58;
+        checks.push((NEXT_HEADER_OFFSET, ICMPV6, MUST_EQUAL));
+        checks.push((ICMP_TYPE_OFFSET, frames::SOLICITATION, MUST_EQUAL));
     }
     let check = |(offset, value, must_equal): (u32, u8, bool)| {
         [
@@ -104,10 +109,8 @@ pub(super) fn join_solicited_group(
     address: Ipv6Addr,
 ) -> io::Result<UdpSocket> {
     let prefix = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 0).to_bits();
+    let low_24_bits = address.to_bits() & 0xff_ffff;
     let socket = UdpSocket::from(Socket::new(Domain::IPV6, Type::DGRAM, None)?);
-    socket.join_multicast_v6(
-        &(prefix | address.to_bits() & 0xff_ffff).into(),
-        interface_index,
-    )?;
+    socket.join_multicast_v6(&Ipv6Addr::from_bits(prefix | low_24_bits), interface_index)?;
     Ok(socket)
 }

@@ -118,7 +118,9 @@ impl Links {
     pub async fn ensure_bridge(&self, name: &str, gateway: IpAddr) -> Result<u32, LinkError> {
         if self.index(name).await?.is_none() {
             let [a, b, c, d] = crate::peers::tunnel::node_bytes(gateway);
-            let bridge = LinkBridge::new(name).address(vec![0x02, 0xca, a, b, c, d]);
+            // The first byte marks the address as locally administered.
+            let mac_address = vec![0x02, 0xca, a, b, c, d];
+            let bridge = LinkBridge::new(name).address(mac_address);
             ignore_errno(
                 self.handle.link().add(bridge.build()).execute().await,
                 libc::EEXIST,
@@ -132,7 +134,8 @@ impl Links {
     pub async fn bring_up(&self, name: &str, mtu: u32) -> Result<u32, LinkError> {
         let index = self.require_index(name).await?;
         let change = LinkUnspec::new_with_ifindex(index).mtu(mtu).up();
-        (self.set(change, || format!("bring up {name} with MTU {mtu}"))).await?;
+        self.set(change, || format!("bring up {name} with MTU {mtu}"))
+            .await?;
         Ok(index)
     }
 
@@ -152,7 +155,10 @@ impl Links {
     /// Adds an address to a link. IPv6 duplicate address detection is skipped, because nothing else
     /// allocates these addresses.
     pub async fn add_address(&self, index: u32, address: IpNet) -> Result<(), LinkError> {
-        let mut add = (self.handle.address()).add_ip(index, address.addr(), address.prefix_len());
+        let mut add = self
+            .handle
+            .address()
+            .add_ip(index, address.addr(), address.prefix_len());
         if address.addr().is_ipv6() {
             add.message_mut().header.flags = AddressHeaderFlags::NoDad;
         }
@@ -167,16 +173,19 @@ impl Links {
         address: IpAddr,
         seconds: u32,
     ) -> Result<(), LinkError> {
+        let (preferred_seconds, valid_seconds) = (0, seconds);
         let bits = IpNet::from(address).prefix_len();
         let mut lease = AddressMessageBuilder::<IpAddr>::new()
             .ifindex(index)
             .address(address, bits)
-            .lifetimes(0, seconds);
+            .lifetimes(preferred_seconds, valid_seconds);
         if address.is_ipv6() {
             lease = lease.flags(AddressFlags::NoDad | AddressFlags::NoPrefixRoute);
         }
         let add = self.handle.address().replace(lease.build());
-        (add.execute().await).doing(|| format!("add address {address}"))
+        add.execute()
+            .await
+            .doing(|| format!("add address {address}"))
     }
 
     /// Adds an address to the loopback link.

@@ -40,16 +40,16 @@ pub fn read(ignored: &BTreeSet<u64>) -> Listeners {
             continue;
         };
         for line in BufReader::new(file).lines().map_while(Result::ok).skip(1) {
-            match parse(&line) {
-                // The kernel lists TCP listeners first, so skip the rest: a busy machine has many
-                // connections.
-                Some((_, _, state, _)) if state != listening && protocol == "TCP" => break,
-                Some((ip, number, state, inode))
-                    if state == listening && !ignored.contains(&inode) =>
-                {
-                    found.insert((ip, Port { protocol, number }));
-                }
-                _ => {}
+            let Some((ip, number, state, inode)) = parse(&line) else {
+                continue;
+            };
+            // The kernel lists TCP listeners first, so skip the rest: a busy machine has many
+            // connections.
+            if state != listening && protocol == "TCP" {
+                break;
+            }
+            if state == listening && !ignored.contains(&inode) {
+                found.insert((ip, Port { protocol, number }));
             }
         }
     }
@@ -58,8 +58,11 @@ pub fn read(ignored: &BTreeSet<u64>) -> Listeners {
 
 /// A socket's address, port, state and inode. The address is written as 32-bit words in the machine's byte order.
 fn parse(line: &str) -> Option<(IpAddr, u16, &str, u64)> {
+    const LOCAL_ADDRESS: usize = 1;
+    const STATE: usize = 3;
+    const INODE: usize = 9;
     let fields: Vec<&str> = line.split_whitespace().collect();
-    let (address, port) = fields.get(1)?.split_once(':')?;
+    let (address, port) = fields.get(LOCAL_ADDRESS)?.split_once(':')?;
     let word = |at: usize| {
         Some(
             u32::from_str_radix(address.get(at..at + 8)?, 16)
@@ -76,9 +79,9 @@ fn parse(line: &str) -> Option<(IpAddr, u16, &str, u64)> {
     };
     let (port, inode) = (
         u16::from_str_radix(port, 16).ok()?,
-        fields.get(9)?.parse().ok()?,
+        fields.get(INODE)?.parse().ok()?,
     );
-    Some((ip.to_canonical(), port, *fields.get(3)?, inode))
+    Some((ip.to_canonical(), port, *fields.get(STATE)?, inode))
 }
 
 #[cfg(test)]

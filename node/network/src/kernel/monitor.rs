@@ -60,7 +60,7 @@ impl Monitor {
             libc::RTNLGRP_IPV6_NETCONF,
         ];
         Self::open(SockProtocol::NetlinkRoute, &groups, |datagram| {
-            !renews_lease(datagram)
+            !renews_virtual_ip(datagram)
         })
     }
 
@@ -120,7 +120,11 @@ impl Monitor {
     ) -> io::Result<Self> {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         let socket = socket(AddressFamily::Netlink, SockType::Raw, flags, protocol)?;
-        let mask = groups.iter().fold(0, |mask, group| mask | 1 << (group - 1));
+        // Group numbers start at 1.
+        let mut mask = 0;
+        for group in groups {
+            mask |= 1 << (group - 1);
+        }
         bind(socket.as_raw_fd(), &NetlinkAddr::new(0, mask))?;
         // SAFETY: an OwnedFd is the same open descriptor for as long as it lives.
         #[allow(unsafe_code)]
@@ -152,17 +156,21 @@ impl Monitor {
     pub fn drain(&self) -> bool {
         let mut buffer = [0; 16 * 1024];
         let mut changed = false;
-        let ended_before = (self.ended_at_last_drain.as_ref())
+        let ended_at_previous_drain = self
+            .ended_at_last_drain
+            .as_ref()
             .map(|last| last.swap(TRANSACTIONS_ENDED.load(SeqCst), SeqCst));
+        // Whether a transaction of this process has run at any time since the previous drain.
+        let has_own_transaction_run = || match ended_at_previous_drain {
+            Some(ended) => TRANSACTIONS_BEGUN.load(SeqCst) != ended,
+            None => false,
+        };
         loop {
             match recv(self.socket.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
                 Ok(length) => changed |= (self.is_relevant)(&buffer[..length]),
-                // Notifications were dropped. That counts as a change, unless this process has run
-                // a transaction since the last drain.
-                Err(Errno::ENOBUFS) => {
-                    changed |=
-                        ended_before.is_none_or(|ended| ended == TRANSACTIONS_BEGUN.load(SeqCst))
-                }
+                // Notifications were dropped. That counts as a change, unless this process may have
+                // caused the overflow.
+                Err(Errno::ENOBUFS) => changed |= !has_own_transaction_run(),
                 Err(Errno::EINTR) => {}
                 Err(_) => return changed,
             }
@@ -172,7 +180,7 @@ impl Monitor {
 
 /// Whether the notification only renews the lifetime of a virtual IP, which happens several times a
 /// second. Caravel adds virtual IPs with the flag `IFA_F_DEPRECATED`, which identifies them here.
-fn renews_lease(datagram: &[u8]) -> bool {
+fn renews_virtual_ip(datagram: &[u8]) -> bool {
     // Bytes 4 and 5 are the message type, and byte 18 has the address's flags.
     let is_deprecated = |flags: &u8| u32::from(*flags) & libc::IFA_F_DEPRECATED != 0;
     datagram.get(4..6) == Some(&libc::RTM_NEWADDR.to_ne_bytes())
@@ -183,8 +191,12 @@ fn renews_lease(datagram: &[u8]) -> bool {
 /// have lower numbers than the types for sets. Sets are ignored, because programs such as fail2ban
 /// change them constantly.
 fn changes_rules(datagram: &[u8]) -> bool {
-    let kind = datagram.get(4..6).and_then(|bytes| bytes.try_into().ok());
-    kind.is_some_and(|kind| i32::from(u16::from_ne_bytes(kind) & 0xff) <= libc::NFT_MSG_DELRULE)
+    let Some(&[first, second]) = datagram.get(4..6) else {
+        return false;
+    };
+    // The high byte of the type names the netfilter subsystem, and the low byte the message.
+    let message_type = u16::from_ne_bytes([first, second]) & 0xff;
+    i32::from(message_type) <= libc::NFT_MSG_DELRULE
 }
 
 /// Whether the notification is about `table`. Every nftables notification carries its table's name

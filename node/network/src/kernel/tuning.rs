@@ -55,10 +55,11 @@ fn raise_all(proc: &Path, cores: usize) {
 }
 
 fn is_initial(proc: &Path) -> bool {
-    let is_own = |(kind, link): &(&str, &str)| {
+    let is_initial_link = |(kind, link): &(&str, &str)| {
         fs::read_link(proc.join("self/ns").join(kind)).is_ok_and(|own| own == Path::new(link))
     };
-    INITIAL_NAMESPACES.iter().all(is_own) && proc.join("sys").join(INITIAL_NETWORK_MARKER).exists()
+    INITIAL_NAMESPACES.iter().all(is_initial_link)
+        && proc.join("sys").join(INITIAL_NETWORK_MARKER).exists()
 }
 
 fn raise(path: &Path, minimum: u64) -> io::Result<()> {
@@ -80,8 +81,8 @@ mod tests {
             "net/netfilter/nf_conntrack_max",
             "vm/overcommit_memory",
         ];
-        // Columns: the kind of Linux namespace that is not the initial one (if any), the number of
-        // cores, and the values of `names` before and after.
+        // Columns: the kind of Linux namespace that is not the initial one ("" if all are), the
+        // number of cores, and the values of `names` before and after.
         #[rustfmt::skip] // a table
         let cases = [
             ("", 1, [60, 8192, 0], [3600, 131_072, 1]),
@@ -91,17 +92,17 @@ mod tests {
             ("pid", 1, [60, 8192, 0], [3600, 8192, 0]),
             ("user", 1, [60, 8192, 0], [3600, 8192, 0]),
         ];
-        for (other, cores, before, after) in cases {
+        for (non_initial, cores, before, after) in cases {
             let proc = tempfile::tempdir().unwrap();
             let path = |name: &str| proc.path().join(name);
             for directory in ["self/ns", "sys/net/core", "sys/net/netfilter", "sys/vm"] {
                 fs::create_dir_all(path(directory)).unwrap();
             }
             for (kind, link) in INITIAL_NAMESPACES {
-                let link = if kind == other { "other" } else { link };
+                let link = if kind == non_initial { "other" } else { link };
                 std::os::unix::fs::symlink(link, path("self/ns").join(kind)).unwrap();
             }
-            if other != "net" {
+            if non_initial != "net" {
                 fs::write(path("sys").join(INITIAL_NETWORK_MARKER), "1000").unwrap();
             }
             let files = names.map(|name| path("sys").join(name));
@@ -116,7 +117,7 @@ mod tests {
                     .parse::<u64>()
                     .unwrap()
             };
-            assert_eq!(files.map(read), after, "{other} {cores}");
+            assert_eq!(files.map(read), after, "{non_initial} {cores}");
         }
     }
 }

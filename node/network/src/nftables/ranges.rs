@@ -13,15 +13,16 @@ impl FromIterator<(u128, u128)> for Ranges {
     fn from_iter<I: IntoIterator<Item = (u128, u128)>>(ranges: I) -> Self {
         let mut ranges: Vec<_> = ranges
             .into_iter()
-            .filter(|range| range.0 <= range.1)
+            .filter(|(first, last)| first <= last)
             .collect();
         ranges.sort_unstable();
-        ranges.dedup_by(|next, last| {
-            let joins = next.0 <= last.1.saturating_add(1);
-            if joins {
-                last.1 = last.1.max(next.1);
+        // Merge each range into the previous one if the two overlap or touch.
+        ranges.dedup_by(|(first, last), (_, previous_last)| {
+            let is_merged = *first <= previous_last.saturating_add(1);
+            if is_merged {
+                *previous_last = (*previous_last).max(*last);
             }
-            joins
+            is_merged
         });
         Self(ranges)
     }
@@ -43,14 +44,22 @@ impl Ranges {
                 continue;
             };
             let except: Self = block.except.iter().flatten().filter_map(range).collect();
-            // `next` is the first IP after the exceptions so far, or `None` past the end of the
-            // address space.
-            let mut next = Some(first);
-            for (from, to) in except.0 {
-                allowed.extend(next.zip(from.checked_sub(1).map(|end| end.min(last))));
-                next = to.checked_add(1).map(|after| after.max(first));
+            // Collect the gaps between the exceptions. The block 0-15 without 4-7 gives 0-3 in the
+            // loop, and 8-15 after it. A gap whose end is before its start is dropped by `collect`.
+            //
+            // `gap_start` is `None` after an exception that ends at the highest possible value.
+            let mut gap_start = Some(first);
+            for (except_first, except_last) in except.0 {
+                if let Some(start) = gap_start
+                    && except_first > 0
+                {
+                    allowed.push((start, last.min(except_first - 1)));
+                }
+                gap_start = except_last.checked_add(1).map(|after| after.max(first));
             }
-            allowed.extend(next.map(|from| (from, last)));
+            if let Some(start) = gap_start {
+                allowed.push((start, last));
+            }
         }
         allowed.into_iter().collect()
     }
@@ -65,15 +74,15 @@ impl Ranges {
 
     /// Formats the ranges as the right side of an nftables match. Returns `None` if there are none.
     pub fn expression(&self, show: impl Fn(u128) -> String) -> Option<String> {
-        let one = |(from, to): &(u128, u128)| match from == to {
+        let show_range = |(from, to): &(u128, u128)| match from == to {
             true => show(*from),
             false => format!("{}-{}", show(*from), show(*to)),
         };
         match &self.0[..] {
             [] => None,
-            [only] => Some(one(only)),
+            [only] => Some(show_range(only)),
             all => {
-                let all: Vec<String> = all.iter().map(one).collect();
+                let all: Vec<String> = all.iter().map(show_range).collect();
                 Some(format!("{{ {} }}", all.join(", ")))
             }
         }
@@ -97,7 +106,9 @@ mod tests {
         for (family, bits, base) in windows {
             let window = IpNet::new(family.address(base), bits - 3).unwrap();
             let nets = || (bits - 3..=bits).flat_map(|length| window.subnets(length).unwrap());
-            let blocks: Vec<_> = nets().flat_map(|a| nets().map(move |b| (a, b))).collect();
+            let blocks: Vec<_> = nets()
+                .flat_map(|cidr| nets().map(move |except| (cidr, except)))
+                .collect();
             for (a, b) in blocks
                 .iter()
                 .flat_map(|a| blocks.iter().map(move |b| (a, b)))
@@ -107,10 +118,12 @@ mod tests {
                     except: Some(vec![except.to_string()]),
                 });
                 let ranges = Ranges::of_blocks(written.iter(), family);
+                // The ranges are sorted, and neither overlap nor touch.
                 assert!(ranges.0.windows(2).all(|pair| pair[0].1 + 1 < pair[1].0));
                 for ip in (base..=base + 7).map(|value| family.address(value)) {
-                    let allows =
-                        |block: &(IpNet, IpNet)| block.0.contains(&ip) && !block.1.contains(&ip);
+                    let allows = |(cidr, except): &(IpNet, IpNet)| {
+                        cidr.contains(&ip) && !except.contains(&ip)
+                    };
                     assert_eq!(ranges.contains(number(ip)), allows(a) || allows(b));
                 }
             }

@@ -1,24 +1,23 @@
 //! Computes this node's WireGuard peers and routes from the list of other nodes. It also builds the
 //! *guard*, the nftables rules that drop unencrypted pod traffic. It does no I/O.
 //!
-//! WireGuard always carries the traffic to a peer's pod range. It *carries* the peer's internal IP
-//! too only if the peer is that IP's *holder*: the node that has answered a WireGuard probe at the
-//! IP. If an IP has no holder, the peer must instead have a label that marks its addresses as
-//! trusted.
-//!
-//! If an internal IP is not carried, connections use the node's *bridge address* instead. That is
-//! the first address of the node's pod range, and is always reachable through WireGuard.
+//! WireGuard always carries the traffic to a peer's pod range. It carries the traffic to the peer's
+//! internal IP only if that IP is known to belong to the peer. Otherwise connections use the node's
+//! *bridge address* instead, which is the first address of its pod range.
 
 mod holders;
 mod steering;
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 
 use caravel_net::{Cidrs, Family};
-use caravel_wireguard::{LINK, Peer};
+use caravel_wireguard::{LINK, Peer, PublicKey};
+use ipnet::IpNet;
 
 use crate::nftables::syntax::{Syntax as _, removal};
+use crate::peers::member::Member;
 use crate::peers::routes::{self, PeerNode, Route, RoutePlan};
 use crate::pods::ipam::gateway;
 use crate::services::RuleDiff;
@@ -42,74 +41,124 @@ pub struct EncryptedPlan {
 
 /// Computes the peers and routes. A node gets neither if it has no key, or if it has the same key
 /// as a node earlier in the list. The API server normally refuses a duplicate key.
+///
+/// For example, for a node with the IP 192.0.2.2 and the pod range 10.42.1.0/24:
+///
+/// ```text
+/// the IP is      the peer's allowed IPs        bridge_addresses
+/// carried        10.42.1.0/24, 192.0.2.2/32    no entry
+/// not carried    10.42.1.0/24                  192.0.2.2 -> 10.42.1.1
+/// ```
 pub fn plan(
     own: &PeerNode,
     nodes: &[PeerNode],
     cluster: Cidrs,
     holders: &Holders,
 ) -> EncryptedPlan {
-    let (mut plan, mut positions) = (EncryptedPlan::default(), HashMap::new());
-    let is_machine_ip = |ip: &IpAddr| is_unicast(*ip) && !cluster.contains(*ip);
+    let mut plan = EncryptedPlan::default();
+    // This maps each WireGuard key to the index of its peer in `plan.peers`.
+    let mut peer_indexes: HashMap<PublicKey, usize> = HashMap::new();
     let routable = routes::routable_ranges(own, nodes, cluster, &mut plan.routes.overlapping);
     let mut carried = BTreeSet::new();
+    // A dual-stack node appears twice here, once for each pod range.
     for &(node, cidr) in &routable {
         let Some(member) = &node.wireguard else {
             continue;
         };
-        let position = *positions.entry(member.key).or_insert(plan.peers.len());
-        if position == plan.peers.len() {
-            plan.peers.push(Peer {
-                name: node.name.clone(),
-                key: member.key,
-                endpoints: Vec::new(),
-                allowed_ips: Vec::new(),
-                is_server: member.is_server,
-            });
+        if let Entry::Vacant(new_key) = peer_indexes.entry(member.key) {
+            new_key.insert(plan.peers.len());
+            plan.peers.push(empty_peer(node, member));
         }
-        let peer = &mut plan.peers[position];
+        let peer = &mut plan.peers[peer_indexes[&member.key]];
+        // An earlier node has the same key.
         if peer.name != node.name {
             continue;
         }
         let via = gateway(cidr);
         plan.routes.routes.insert(Route { cidr, via });
         peer.allowed_ips.push(cidr);
-        // A node behind another NAT may have the same private address as this node.
-        let internal = node
-            .site
-            .addresses
-            .iter()
-            .filter(|ip| !own.site.addresses.contains(ip));
-        for ip in internal
-            .clone()
-            .chain(&member.external_ips)
-            .copied()
-            .filter(is_machine_ip)
-        {
-            let endpoint = SocketAddr::new(ip, member.port);
-            if !peer.endpoints.contains(&endpoint) {
-                peer.endpoints.push(endpoint);
+        add_endpoints(peer, internal_ips(node, own, cluster), member, cluster);
+        for ip in internal_ips(node, own, cluster) {
+            if !Family::of(cidr.addr()).has(ip) || !belongs_to(ip, node, member, holders) {
+                continue;
             }
-        }
-        for ip in internal.copied().filter(is_machine_ip) {
-            let is_its_own = holders
-                .get(&ip)
-                .map_or(member.is_trusted, |name| *name == node.name);
-            if is_its_own && Family::of(cidr.addr()).has(ip) && plan.node_ips.insert(ip) {
+            // If several nodes report the IP, only the first gets it.
+            let is_first = plan.node_ips.insert(ip);
+            if is_first {
                 peer.allowed_ips.push(ip.into());
-                carried.insert((&node.name, ip));
+                carried.insert((node.name.as_str(), ip));
             }
         }
     }
-    for (node, cidr) in routable {
-        let internal = Family::of(cidr.addr()).find(node.site.addresses.iter().copied());
-        if let Some(ip) =
-            internal.filter(|ip| is_machine_ip(ip) && !carried.contains(&(&node.name, *ip)))
-        {
-            let of_node = plan.bridge_addresses.entry(node.name.clone()).or_default();
+    plan.bridge_addresses = bridge_addresses(&routable, &carried, cluster);
+    plan
+}
+
+fn empty_peer(node: &PeerNode, member: &Member) -> Peer {
+    Peer {
+        name: node.name.clone(),
+        key: member.key,
+        endpoints: Vec::new(),
+        allowed_ips: Vec::new(),
+        is_server: member.is_server,
+    }
+}
+
+/// The internal IPs at which `own` could reach `node`. An IP that both have is left out: a node
+/// behind another NAT may have the same private address as this node.
+fn internal_ips(node: &PeerNode, own: &PeerNode, cluster: Cidrs) -> impl Iterator<Item = IpAddr> {
+    let addresses = node.site.addresses.iter().copied();
+    addresses.filter(move |ip| !own.site.addresses.contains(ip) && is_machine_ip(*ip, cluster))
+}
+
+/// Lets WireGuard try to reach the peer at each of its internal and external IPs.
+fn add_endpoints(
+    peer: &mut Peer,
+    internal: impl Iterator<Item = IpAddr>,
+    member: &Member,
+    cluster: Cidrs,
+) {
+    let external = member.external_ips.iter().copied();
+    for ip in internal.chain(external.filter(|ip| is_machine_ip(*ip, cluster))) {
+        let endpoint = SocketAddr::new(ip, member.port);
+        if !peer.endpoints.contains(&endpoint) {
+            peer.endpoints.push(endpoint);
+        }
+    }
+}
+
+/// Whether `ip` is known to belong to `node`. An IP belongs to its *holder*: the node that has
+/// answered a WireGuard probe there. If it has no holder, the node needs a label that marks its
+/// addresses as trusted.
+fn belongs_to(ip: IpAddr, node: &PeerNode, member: &Member, holders: &Holders) -> bool {
+    match holders.get(&ip) {
+        Some(holder) => *holder == node.name,
+        None => member.is_trusted,
+    }
+}
+
+/// Maps each node's internal IP to its bridge address, unless `carried` has that node and IP.
+fn bridge_addresses(
+    routable: &[(&PeerNode, IpNet)],
+    carried: &BTreeSet<(&str, IpAddr)>,
+    cluster: Cidrs,
+) -> BridgeAddresses {
+    let mut by_node = BridgeAddresses::new();
+    for &(node, cidr) in routable {
+        let Some(ip) = Family::of(cidr.addr()).find(node.site.addresses.iter().copied()) else {
+            continue;
+        };
+        if is_machine_ip(ip, cluster) && !carried.contains(&(node.name.as_str(), ip)) {
+            let of_node = by_node.entry(node.name.clone()).or_default();
             of_node.insert(ip, gateway(cidr));
         }
     }
-    plan
+    by_node
+}
+
+/// Whether `ip` can be the address of another machine, rather than of a pod.
+fn is_machine_ip(ip: IpAddr, cluster: Cidrs) -> bool {
+    is_unicast(ip) && !cluster.contains(ip)
 }
 
 /// Whether another machine can have this address.
@@ -126,6 +175,12 @@ pub fn is_unicast(ip: IpAddr) -> bool {
 ///
 /// The table also DNATs WireGuard's `port` to the same port. That rule comes before all other DNAT
 /// rules, so no pod's host port can capture WireGuard's traffic.
+///
+/// On any link but the bridge, WireGuard and loopback, the three drop rules match:
+///
+/// 1. An arriving packet that claims to come from a pod.
+/// 2. A leaving packet for a pod.
+/// 3. A leaving packet from a pod to one of `node_ips`.
 pub fn guard(
     cluster: Cidrs,
     bridge: &str,
@@ -178,9 +233,12 @@ pub fn no_guard() -> RuleDiff {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::peers::member::Member;
     use caravel_net::node::Site;
-    use caravel_wireguard::{PrivateKey, PublicKey};
+    use caravel_wireguard::PrivateKey;
+
+    const TRUSTED: bool = true;
+    const UNTRUSTED: bool = false;
+    const NO_KEY: Option<PublicKey> = None;
 
     fn node(number: u8, address: &str, key: Option<PublicKey>, is_trusted: bool) -> PeerNode {
         PeerNode {
@@ -203,17 +261,18 @@ mod tests {
     #[test]
     fn an_address_that_is_not_carried_is_replaced_by_the_bridge_address() {
         let key = || Some(PrivateKey::generate().public());
-        let own = node(0, "192.0.2.1", None, false);
+        let own = node(0, "192.0.2.1", NO_KEY, UNTRUSTED);
         let holders = Holders::from([("192.0.2.2".parse().unwrap(), "1".to_owned())]);
+        // Each case describes node 2. The last column says whether its address is replaced.
         for (case, address, second_key, is_trusted, is_replaced) in [
-            ("behind NAT", "10.0.0.2", key(), false, true),
-            ("trusted", "10.0.0.2", key(), true, false),
-            ("no key", "10.0.0.2", None, true, true),
-            ("another's address", "192.0.2.2", key(), true, true),
-            ("this node's address", "192.0.2.1", key(), true, true),
+            ("behind NAT", "10.0.0.2", key(), UNTRUSTED, true),
+            ("trusted", "10.0.0.2", key(), TRUSTED, false),
+            ("no key", "10.0.0.2", NO_KEY, TRUSTED, true),
+            ("another's address", "192.0.2.2", key(), TRUSTED, true),
+            ("this node's address", "192.0.2.1", key(), TRUSTED, true),
         ] {
             let nodes = [
-                node(1, "192.0.2.2", key(), false),
+                node(1, "192.0.2.2", key(), UNTRUSTED),
                 node(2, address, second_key, is_trusted),
             ];
             let plan = plan(&own, &nodes, "10.42.0.0/16".parse().unwrap(), &holders);
@@ -229,24 +288,25 @@ mod tests {
 
     #[test]
     fn a_peer_is_allowed_only_its_own_range_and_addresses() {
-        let [first_key, second_key] = [(); 2].map(|()| PrivateKey::generate().public());
-        let own = node(0, "192.0.2.1", None, false);
+        let first_key = PrivateKey::generate().public();
+        let second_key = PrivateKey::generate().public();
+        let own = node(0, "192.0.2.1", NO_KEY, UNTRUSTED);
         let holders = Holders::from([("192.0.2.2".parse().unwrap(), "1".to_owned())]);
         // Each case has a second node, and the allowed IPs that it adds to those of node 1.
         let first = "1: 10.42.1.0/24 192.0.2.2/32";
         #[rustfmt::skip] // a table
         let cases = [
-            ("no key", node(2, "192.0.2.3", None, false), ""),
-            ("another's key", node(2, "192.0.2.3", Some(first_key), false), ""),
-            ("an address without a holder", node(2, "198.51.100.1", Some(second_key), false), ", 2: 10.42.2.0/24"),
-            ("another's address", node(2, "192.0.2.2", Some(second_key), false), ", 2: 10.42.2.0/24"),
-            ("trusted", node(2, "10.0.0.2", Some(second_key), true), ", 2: 10.42.2.0/24 10.0.0.2/32"),
-            ("trusted, this node's address", node(2, "192.0.2.1", Some(second_key), true), ", 2: 10.42.2.0/24"),
-            ("trusted, link-local", node(2, "169.254.0.9", Some(second_key), true), ", 2: 10.42.2.0/24"),
-            ("another's range", node(1, "192.0.2.3", Some(second_key), true), ""),
+            ("no key", node(2, "192.0.2.3", NO_KEY, UNTRUSTED), ""),
+            ("another's key", node(2, "192.0.2.3", Some(first_key), UNTRUSTED), ""),
+            ("an address without a holder", node(2, "198.51.100.1", Some(second_key), UNTRUSTED), ", 2: 10.42.2.0/24"),
+            ("another's address", node(2, "192.0.2.2", Some(second_key), UNTRUSTED), ", 2: 10.42.2.0/24"),
+            ("trusted", node(2, "10.0.0.2", Some(second_key), TRUSTED), ", 2: 10.42.2.0/24 10.0.0.2/32"),
+            ("trusted, this node's address", node(2, "192.0.2.1", Some(second_key), TRUSTED), ", 2: 10.42.2.0/24"),
+            ("trusted, link-local", node(2, "169.254.0.9", Some(second_key), TRUSTED), ", 2: 10.42.2.0/24"),
+            ("another's range", node(1, "192.0.2.3", Some(second_key), TRUSTED), ""),
         ];
         for (case, second, expected) in cases {
-            let nodes = [node(1, "192.0.2.2", Some(first_key), false), second];
+            let nodes = [node(1, "192.0.2.2", Some(first_key), UNTRUSTED), second];
             let plan = plan(&own, &nodes, "10.42.0.0/16".parse().unwrap(), &holders);
             let line = |peer: &Peer| {
                 let ranges = Vec::from_iter(peer.allowed_ips.iter().map(ToString::to_string));
@@ -254,6 +314,7 @@ mod tests {
             };
             let found = Vec::from_iter(plan.peers.iter().map(line)).join(", ");
             assert_eq!(found, format!("{first}{expected}"), "{case}");
+            // Each allowed pod range, and nothing else, has a route.
             assert_eq!(
                 plan.routes.routes.len(),
                 found.matches("/24").count(),

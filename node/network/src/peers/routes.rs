@@ -57,33 +57,38 @@ pub struct RoutePlan {
 /// Returns the pod ranges to route, each with its node.
 ///
 /// A range must be inside the `cluster`'s range and must not overlap this node's range, so that no
-/// node can redirect other traffic to itself. A range that is inside an earlier peer's range is
-/// added to `overlapping` instead. A range that contains an earlier peer's range is harmless,
-/// because the longest prefix wins. A peer is skipped if all its IPs are inside the cluster's pod
-/// range.
+/// node can redirect other traffic to itself. A peer is skipped if all its IPs are inside the
+/// cluster's pod range.
+///
+/// A range that is inside an earlier peer's range is added to `overlapping` instead. A range that
+/// contains an earlier peer's range is harmless, because the longest prefix wins.
 pub(crate) fn routable_ranges<'a>(
     own: &PeerNode,
     peers: &'a [PeerNode],
     cluster: Cidrs,
     overlapping: &mut Vec<IpNet>,
 ) -> Vec<(&'a PeerNode, IpNet)> {
-    let (mut routable, mut routed) = (Vec::new(), BTreeSet::new());
+    let mut routable = Vec::new();
+    let mut earlier_ranges = BTreeSet::new();
     for (peer, cidr) in
         (peers.iter()).flat_map(|node| node.ranges.iter().map(move |cidr| (node, cidr)))
     {
         let family = Family::of(cidr.addr());
-        let is_disjoint = |own: IpNet| !own.contains(&cidr) && !cidr.contains(&own);
-        if !own.ranges.of(family).is_some_and(is_disjoint)
-            || !cluster.iter().any(|all| all.contains(&cidr))
-            || peer.site.addresses.iter().all(|ip| cluster.contains(*ip))
-        {
+        let is_disjoint = |other: IpNet| !other.contains(&cidr) && !cidr.contains(&other);
+        // This is also false if this node has no pod range of that family.
+        let is_apart_from_own = own.ranges.of(family).is_some_and(is_disjoint);
+        let is_in_cluster = cluster.iter().any(|all| all.contains(&cidr));
+        let has_only_pod_ips = peer.site.addresses.iter().all(|ip| cluster.contains(*ip));
+        if !is_apart_from_own || !is_in_cluster || has_only_pod_ips {
             continue;
         }
-        if std::iter::successors(Some(cidr), IpNet::supernet).any(|outer| routed.contains(&outer)) {
+        let is_in_earlier_range = std::iter::successors(Some(cidr), IpNet::supernet)
+            .any(|outer| earlier_ranges.contains(&outer));
+        if is_in_earlier_range {
             overlapping.push(cidr);
             continue;
         }
-        routed.insert(cidr);
+        earlier_ranges.insert(cidr);
         routable.push((peer, cidr));
     }
     routable
@@ -167,11 +172,14 @@ mod tests {
                 near,
                 "192.0.2.7 fd00:0:0:2::1 192.0.2.7",
             ),
+            // The peer's only address is inside the cluster's pod range.
             ("10.42.2.0/24", "10.42.2.9/24", ""),
+            // These overlap this node's range.
             ("10.42.1.0/24", near, ""),
             ("10.42.1.128/25", near, ""),
             ("10.42.0.0/16", near, ""),
             ("0.0.0.0/0", near, ""),
+            // This is outside the cluster's pod range.
             ("192.0.2.0/24", near, ""),
         ] {
             let cluster = "10.42.0.0/16,fd00::/56".parse().unwrap();

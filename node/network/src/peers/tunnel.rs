@@ -55,6 +55,7 @@ pub(crate) fn node_bytes(address: IpAddr) -> [u8; 4] {
 
 pub(crate) fn mac(ranges: Cidrs) -> [u8; 6] {
     let [a, b, c, d] = node_bytes(ranges.primary().network());
+    // The first byte marks a locally administered unicast address.
     [0x02, 0xcc, a, b, c, d]
 }
 

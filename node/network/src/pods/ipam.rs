@@ -104,7 +104,7 @@ impl Ipam {
             .rev()
             .filter(|ip| !self.is_used(*ip));
         let pair = [free.next()?, free.next()?];
-        free.next()?;
+        let _left_for_a_pod = free.next()?;
         drop(free);
         self.reserved = pair.into();
         Some(pair)
@@ -183,7 +183,9 @@ fn round_robin(ranges: Cidrs, last: IpAddr) -> impl DoubleEndedIterator<Item = I
     // keeps IPv6 addresses short.
     let end = ranges.iter().map(span).fold(0xffff, u128::min);
     let count = end.saturating_sub(2);
-    let start = (number(last) - number(ranges.primary().network())).saturating_sub(1);
+    let last_offset = number(last) - number(ranges.primary().network());
+    // The next offset is `last_offset + 1`, and `start` counts from offset 2.
+    let start = last_offset.saturating_sub(1);
     (0..count).map(move |i| nth(ranges.primary(), 2 + (start + i) % count))
 }
 

@@ -43,11 +43,14 @@ pub async fn datapath(namespace: &Path, interface: &'static str) -> Result<Datap
         return Ok(Datapath::Bypass);
     };
     let host_end = Links::open()?.link_details(peer).await?;
-    let host_end =
-        host_end.filter(|end| end.kind == Some(InfoKind::Veth) && end.peer == Some(index));
-    Ok(match host_end.map(|end| end.port_of) {
-        Some(None) => Datapath::Routed,
-        Some(Some(InfoPortKind::Bridge)) => Datapath::Bridged,
+    let Some(host_end) =
+        host_end.filter(|end| end.kind == Some(InfoKind::Veth) && end.peer == Some(index))
+    else {
+        return Ok(Datapath::Bypass);
+    };
+    Ok(match host_end.port_of {
+        None => Datapath::Routed,
+        Some(InfoPortKind::Bridge) => Datapath::Bridged,
         _ => Datapath::Bypass,
     })
 }

@@ -5,8 +5,8 @@
 //! depend on how busy the machine is, nor on an API server.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
-use std::os::fd::AsRawFd as _;
+use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::os::fd::AsRawFd;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -22,7 +22,8 @@ use crate::pods::{NetworkError, PodNetwork, io_error};
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 const ATTEMPTS: u32 = 3;
 /// The names that the two namespaces use in place of pod UIDs.
-const PROBE_UIDS: [&str; 2] = ["probe0", "probe1"];
+const SERVER_UID: &str = "probe0";
+const CLIENT_UID: &str = "probe1";
 
 #[derive(Clone, Debug)]
 pub struct Targets {
@@ -71,13 +72,7 @@ impl Targets {
         let Some(dns) = self.dns else {
             return true;
         };
-        // A DNS query for the A record of `name`: the header, the labels, then type and class.
-        let mut query = b"\xca\x7e\x01\0\0\x01\0\0\0\0\0\0".to_vec();
-        for label in self.name.split_terminator('.') {
-            query.push(label.len() as u8);
-            query.extend(label.bytes());
-        }
-        query.extend(b"\0\0\x01\0\x01");
+        let query = a_record_query(&self.name);
         let exchange = async {
             let socket = UdpSocket::bind((Family::of(dns).unspecified(), 0)).await?;
             socket.connect((dns, DNS_PORT)).await?;
@@ -93,22 +88,50 @@ impl Targets {
     }
 }
 
+/// Encodes a DNS query for the A record of `name`.
+fn a_record_query(name: &str) -> Vec<u8> {
+    /// An arbitrary ID, the flag "recursion desired", and a count of one question.
+    const HEADER: &[u8] = b"\xca\x7e\x01\0\0\x01\0\0\0\0\0\0";
+    const END_OF_NAME: u8 = 0;
+    const TYPE_A: u16 = 1;
+    const CLASS_INTERNET: u16 = 1;
+    let mut query = HEADER.to_vec();
+    for label in name.split_terminator('.') {
+        query.push(label.len() as u8);
+        query.extend(label.bytes());
+    }
+    query.push(END_OF_NAME);
+    query.extend(TYPE_A.to_be_bytes());
+    query.extend(CLASS_INTERNET.to_be_bytes());
+    query
+}
+
 async fn connects(address: SocketAddr) -> bool {
-    matches!(
-        timeout(
-            ATTEMPT_TIMEOUT * ATTEMPTS,
-            caravel_host::net::connect(address)
-        )
-        .await,
-        Ok(Ok(_))
-    )
+    let time_limit = ATTEMPT_TIMEOUT * ATTEMPTS;
+    let outcome = timeout(time_limit, caravel_host::net::connect(address)).await;
+    outcome.is_ok_and(|connection| connection.is_ok())
+}
+
+/// A network namespace that is attached to the bridge in place of a pod.
+struct ProbePod {
+    uid: &'static str,
+    netns: PathBuf,
+    ip: IpAddr,
+}
+
+impl ProbePod {
+    /// `namespace` is the open file of the namespace, which must stay open during the probe.
+    fn new(uid: &'static str, namespace: &impl AsRawFd, ip: IpAddr) -> Self {
+        let netns = PathBuf::from(format!("/proc/self/fd/{}", namespace.as_raw_fd()));
+        Self { uid, netns, ip }
+    }
 }
 
 impl PodNetwork {
     /// Runs the probe. Returns `None` if the pod range has no spare addresses. Calls must not
     /// overlap.
     pub async fn probe(&self, targets: &Targets) -> Result<Option<ProbeResults>, NetworkError> {
-        let Some(ips) = self.ipam.lock().await.reserve() else {
+        let Some([server_ip, client_ip]) = self.ipam.lock().await.reserve() else {
             return Ok(None);
         };
         let create = async || {
@@ -116,41 +139,48 @@ impl PodNetwork {
                 .await
                 .map_err(io_error("create a network namespace"))
         };
-        let namespaces = [create().await?, create().await?];
-        let paths = namespaces
-            .each_ref()
-            .map(|file| PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd())));
-        let reached = self.probe_from(&paths, ips, targets.clone()).await;
-        for name in PROBE_UIDS {
-            self.disconnect(name).await?;
+        let [server_namespace, client_namespace] = [create().await?, create().await?];
+        let server = ProbePod::new(SERVER_UID, &server_namespace, server_ip);
+        let client = ProbePod::new(CLIENT_UID, &client_namespace, client_ip);
+        let results = self.probe_from(&server, &client, targets.clone()).await;
+        for uid in [SERVER_UID, CLIENT_UID] {
+            self.disconnect(uid).await?;
         }
         self.ipam.lock().await.unreserve();
-        reached.map(Some)
+        results.map(Some)
     }
 
+    /// Attaches both namespaces. `server` probes the `targets`, and `client` then connects to
+    /// `server`.
     async fn probe_from(
         &self,
-        namespaces: &[PathBuf; 2],
-        ips: [IpAddr; 2],
+        server: &ProbePod,
+        client: &ProbePod,
         targets: Targets,
     ) -> Result<ProbeResults, NetworkError> {
-        for ((name, namespace), ip) in PROBE_UIDS.into_iter().zip(namespaces).zip(ips) {
+        for pod in [server, client] {
             // A killed daemon may have left the veth behind.
-            self.disconnect(name).await?;
-            self.connect(namespace, name, ip).await?;
+            self.disconnect(pod.uid).await?;
+            self.connect(&pod.netns, pod.uid, pod.ip).await?;
         }
-        // Send from the listener's namespace first. The host may still map this IP to the MAC
-        // address from the previous probe. A packet from the namespace updates that mapping.
-        let first = netns::within(&namespaces[0], move || async move {
-            let listener = std::net::TcpListener::bind((ips[0], 0))?;
-            Ok((targets.reach().await, listener.local_addr()?, listener))
-        });
-        let (mut reached, address, _listener) = first
-            .await
-            .and_then(|result: io::Result<_>| result)
-            .map_err(io_error("probe the pod network"))?;
-        let second = netns::within(&namespaces[1], move || connects(address));
-        reached.neighbour = second.await.map_err(io_error("probe the pod network"))?;
-        Ok(reached)
+        let probe_error = || io_error("probe the pod network");
+        // The server must send first. The host may still map the server's IP to the MAC address
+        // from the previous probe, and a packet from the server updates that mapping.
+        let server_ip = server.ip;
+        let in_server = netns::within(&server.netns, move || listen_and_reach(server_ip, targets));
+        // The outer error is a failure to enter the namespace.
+        let outcome = in_server.await.map_err(probe_error())?;
+        let (mut results, listener) = outcome.map_err(probe_error())?;
+
+        let address = listener.local_addr().map_err(probe_error())?;
+        let in_client = netns::within(&client.netns, move || connects(address));
+        results.neighbour = in_client.await.map_err(probe_error())?;
+        Ok(results)
     }
+}
+
+/// Listens on a free port of `ip`, and probes the `targets`.
+async fn listen_and_reach(ip: IpAddr, targets: Targets) -> io::Result<(ProbeResults, TcpListener)> {
+    let listener = TcpListener::bind((ip, 0))?;
+    Ok((targets.reach().await, listener))
 }

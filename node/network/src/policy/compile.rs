@@ -31,6 +31,9 @@ use super::table::Table;
 use super::{Machine, Objects, keys_in};
 use crate::nftables::syntax::Syntax as _;
 
+/// A rule's only port match is repeated for each peer if it has fewer bytes than this.
+const SHORT_MATCH_BYTES: usize = 100;
+
 /// One namespace's part of the table of one IP family.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Compiled {
@@ -151,23 +154,26 @@ pub(super) fn compile(
         #[cfg(test)]
         super::tests::POLICIES_VISITED.set(super::tests::POLICIES_VISITED.get() + 1);
         let Some(spec) = &policy.spec else { continue };
-        let selector = selector(spec.pod_selector.as_ref());
+        let pod_selector = selector(spec.pod_selector.as_ref());
         let selected = local_pods
             .iter()
-            .filter(|(pod, _)| selector.matches(&pod.labels));
+            .filter(|(pod, _)| pod_selector.matches(&pod.labels));
         let selected: Vec<IpAddr> = selected.map(|(_, ip)| *ip).collect();
-        for direction in Direction::BOTH.into_iter().filter(|_| !selected.is_empty()) {
+        if selected.is_empty() {
+            continue;
+        }
+        for direction in Direction::BOTH {
             let Some(rules) = direction.rules(spec) else {
                 continue;
             };
             // A key may exceed the length limit of a chain name, so the name has the truncated key
             // and a hash of the whole key.
             let chain = format!("{}/{key:.128}/{}", direction.name(), hash(key));
-            let built = (builder.spend(selected.len() * RULE_COST))
-                .and_then(|()| policy_chain(&mut builder, &chain, namespace, direction, &rules));
+            let fits_budget = builder.spend(selected.len() * RULE_COST).is_ok()
+                && add_policy_chain(&mut builder, &chain, namespace, direction, &rules).is_ok();
             // A failure exhausts the budget, so no later policy can succeed and pick up the partial
             // chains that remain in the builder.
-            if built.is_ok() {
+            if fits_budget {
                 compiled.table.merge(std::mem::take(&mut builder.table));
                 compiled.sets.extend(builder.new_set_names.drain(..));
                 compiled.cost = BUDGET - builder.budget - builder.set_cost;
@@ -175,8 +181,11 @@ pub(super) fn compile(
                 compiled.over_budget.insert(key.clone());
             }
             for ip in &selected {
+                // The entry isolates the pod, even if it gets no jump.
                 let jumps = isolated.entry((direction, *ip)).or_default();
-                jumps.extend(built.is_ok().then(|| format!("jump {chain}")));
+                if fits_budget {
+                    jumps.push(format!("jump {chain}"));
+                }
             }
         }
     }
@@ -187,7 +196,7 @@ pub(super) fn compile(
 }
 
 /// Adds the chain that accepts what a policy allows in one direction.
-fn policy_chain(
+fn add_policy_chain(
     builder: &mut Builder<'_>,
     chain: &str,
     namespace: &str,
@@ -216,7 +225,7 @@ fn policy_chain(
         let verdict = match &port_matches[..] {
             // A single short port match is repeated for each peer. Otherwise, the ports get a chain
             // of their own, which the rule of each peer jumps to.
-            [only] if only.len() < 100 => accept(only),
+            [only] if only.len() < SHORT_MATCH_BYTES => accept(only),
             several => {
                 let name = format!("{chain}/{index}");
                 (builder.table).chain(&name, several.iter().map(accept).collect());

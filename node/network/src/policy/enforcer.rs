@@ -32,12 +32,13 @@ impl<F: Firewall> Enforcer<F> {
     /// may be left for later calls: see [`Self::stale`]. After an error the previous rules are
     /// still in force, and the next call replaces the tables completely.
     pub fn sync(&mut self, objects: &Objects, machine: &Machine) -> Result<bool, FirewallError> {
-        let known = self.state.take();
+        let previous = self.state.take();
         if objects.policies.is_empty() {
             return self.remove();
         }
         self.is_removed = false;
-        let (state, script) = match known.filter(|state| state.machine.ranges == machine.ranges) {
+        let (state, script) = match previous.filter(|state| state.machine.ranges == machine.ranges)
+        {
             Some(mut state) => {
                 let script = state.advance(objects, machine);
                 (state, script)
@@ -92,10 +93,10 @@ impl<F: Firewall> Enforcer<F> {
         state.retry_over_budget();
         // Listing a chain changes nothing, and fails if its table is missing.
         let families = state.machine.ranges.families().map(|family| family.ip());
-        let mut lists = families
+        let mut list_commands = families
             .chain(state.machine.is_builtin.then_some("bridge"))
             .map(|family| format!("list chain {family} {TABLE} to-pod\n"));
-        if lists.any(|script| self.apply(script).is_err()) {
+        if list_commands.any(|script| self.apply(script).is_err()) {
             self.invalidate();
         }
     }

@@ -4,11 +4,9 @@
 //! The table consists of each namespace's chains, the sets that namespaces share, and the `base`:
 //! the base chains and verdict maps that send packets to the pods' chains.
 //!
-//! The methods record what they change in a `Change`, which has the old and the new version of the
-//! affected chains and sets. The nft script is later computed from the `Change`.
-//!
-//! `Machine` describes this node. Its field `pods` maps each local pod's UID to the pod's IPs and,
-//! once they are known, its details, such as its namespace and labels.
+//! An update calls `forget_pods` for deleted pods, `compile` for a changed namespace, and finally
+//! `finish`. Each records what it changes in a `Change`, which has the old and the new version of
+//! the affected chains and sets. The nft script is later computed from the `Change`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -56,8 +54,10 @@ impl Filter {
     pub fn forget_pods(&mut self, machine: &Machine, change: &mut Change) {
         for compiled in self.namespaces.values_mut() {
             let is_deleted = |uid: &String, ip: &mut IpAddr| {
-                let pod = machine.pods.get(uid).and_then(|(_, pod)| pod.as_ref());
-                pod.is_none_or(|pod| pod.ips().all(|own| own != *ip))
+                let Some((_, Some(pod))) = machine.pods.get(uid) else {
+                    return true;
+                };
+                pod.ips().all(|current| current != *ip)
             };
             for (_, ip) in compiled.pods.extract_if(.., is_deleted) {
                 for direction in Direction::BOTH {
@@ -71,6 +71,7 @@ impl Filter {
     /// Recompiles one namespace, and updates the count of namespaces that use each set.
     pub fn compile(&mut self, namespace: &str, inputs: (&Objects, &Machine), change: &mut Change) {
         let (compiled, new_sets) = compile(namespace, inputs, self.family, &self.sets);
+        // Add the new sets, except those that were built for a policy that exceeded the budget.
         for (name, set) in new_sets
             .into_iter()
             .filter(|(name, _)| compiled.sets.contains(name))
@@ -81,11 +82,15 @@ impl Filter {
             self.sets.insert(name, set);
         }
         let old = self.namespaces.remove(namespace).unwrap_or_default();
-        for (names, step) in [(&compiled.sets, 1), (&old.sets, -1)] {
-            for name in names {
-                if let Some(set) = self.sets.get_mut(name) {
-                    set.users = set.users.saturating_add_signed(step);
-                }
+        // The namespace now uses the sets of its new rules, and no longer those of its old rules.
+        for name in &compiled.sets {
+            if let Some(set) = self.sets.get_mut(name) {
+                set.users = set.users.saturating_add(1);
+            }
+        }
+        for name in &old.sets {
+            if let Some(set) = self.sets.get_mut(name) {
+                set.users = set.users.saturating_sub(1);
             }
         }
         change.old.merge(old.table);
@@ -109,24 +114,29 @@ impl Filter {
             let Some(ip) = self.family.find(ips.iter().copied()) else {
                 continue;
             };
+            // `compiled` is the pod's namespace, but only if that was compiled with this pod.
             let compiled = pod
                 .as_ref()
                 .and_then(|pod| self.namespaces.get(&pod.namespace));
             let compiled = compiled.filter(|compiled| compiled.pods.contains_key(uid));
             for direction in Direction::BOTH {
-                // Deny all traffic of a new pod until its labels are known and its namespace has
-                // been recompiled with that pod.
-                if compiled.is_none() {
-                    direction.isolate(&mut base, ip, Vec::new());
-                }
-                if compiled.is_none_or(|compiled| {
-                    compiled.table.chains.contains_key(&direction.pod_chain(ip))
-                }) {
+                let has_chain = match compiled {
+                    // A compiled pod has a chain only if a policy selects it in this direction.
+                    Some(compiled) => compiled.table.chains.contains_key(&direction.pod_chain(ip)),
+                    // Deny all traffic of a new pod until its labels are known and its namespace
+                    // has been recompiled with that pod.
+                    None => {
+                        direction.isolate(&mut base, ip, Vec::new());
+                        true
+                    }
+                };
+                if has_chain {
                     isolated.insert((direction, ip));
                 }
             }
         }
-        dispatch(&mut base, &isolated, self.family);
+        add_base_chains(&mut base, &isolated, self.family);
+        // The rules that allow other nodes' Ingress proxies match the set `nodes`.
         let nodes = machine.nodes.iter().filter(|ip| self.family.has(**ip));
         base.set("nodes", self.family.addr(), nodes.map(IpAddr::to_string));
         change.new.merge(base.clone());
@@ -137,7 +147,7 @@ impl Filter {
 
 /// Adds the base chains and the maps that lead to the pods' chains. Egress and ingress have
 /// separate base chains, so that a packet between two local pods must be accepted by both.
-fn dispatch(table: &mut Table, isolated: &BTreeSet<(Direction, IpAddr)>, family: Family) {
+fn add_base_chains(table: &mut Table, isolated: &BTreeSet<(Direction, IpAddr)>, family: Family) {
     for direction in Direction::BOTH {
         let pods = isolated
             .iter()
@@ -146,18 +156,21 @@ fn dispatch(table: &mut Table, isolated: &BTreeSet<(Direction, IpAddr)>, family:
         let map = format!("{}-pods", direction.name());
         table.set(&map, &format!("{} : verdict", family.addr()), elements);
     }
-    let (ip, established) = (family.ip(), "ct state established,related accept");
-    let egress = format!("{ip} saddr vmap @egress-pods");
-    // An isolated pod still needs neighbour discovery to find its gateway. The IPv4 table omits
-    // this rule, which is the first in `to_node`.
+    let protocol = family.ip();
+    let established = "ct state established,related accept";
+    let egress = format!("{protocol} saddr vmap @egress-pods");
+    // An isolated pod still needs neighbour discovery to find its gateway.
     let discovery = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept";
-    let to_node = [discovery, established, &egress];
-    table.base_chain(
-        "to-node",
-        "input priority -20",
-        &to_node[usize::from(family == Family::V4)..],
-    );
+    if family == Family::V4 {
+        table.base_chain("to-node", "input priority -20", &[established, &egress]);
+    } else {
+        table.base_chain(
+            "to-node",
+            "input priority -20",
+            &[discovery, established, &egress],
+        );
+    }
     table.base_chain("from-pod", "forward priority -20", &[established, &egress]);
-    let ingress = format!("{ip} daddr vmap @ingress-pods");
+    let ingress = format!("{protocol} daddr vmap @ingress-pods");
     table.base_chain("to-pod", "forward priority -19", &[established, &ingress]);
 }

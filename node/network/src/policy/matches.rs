@@ -1,7 +1,16 @@
-//! Translates the peers and ports of one NetworkPolicy rule into nftables matches. Does no I/O.
+//! Translates the peers and ports of one NetworkPolicy rule into nftables matches. It does no I/O.
 //!
-//! Pods are always matched through named sets, so creating or deleting a pod changes set elements
-//! but no rule.
+//! A *match* is a part of an nftables rule. It ends with a space, so that the caller can join a
+//! peer match, a port match and a verdict. The empty match matches every packet. For example:
+//!
+//! ```text
+//! peers   an ipBlock      "ip saddr 192.0.2.0-192.0.2.255 "
+//!         a podSelector   "ip saddr @pods/HASH "
+//! ports   a number        "tcp dport 5432 "
+//!         a name          "ip daddr . tcp dport @port/HASH "
+//! ```
+//!
+//! Pods are always matched through named sets, so creating or deleting a pod changes no rule.
 //!
 //! Each namespace has a *budget*: a limit on the estimated cost of compiling and loading its rules.
 
@@ -49,6 +58,7 @@ pub(super) struct Builder<'a> {
     pub budget: usize,
 }
 
+/// Compiles a label selector. A missing one selects everything, and an invalid one nothing.
 pub(super) fn selector(label_selector: Option<&LabelSelector>) -> Selector {
     match label_selector {
         Some(_) => {
@@ -65,19 +75,28 @@ pub(super) fn hash(value: &impl Hash) -> String {
 }
 
 impl<'a> Builder<'a> {
+    /// Takes `cost` from the budget. If too little is left, it empties the budget and fails.
     pub fn spend(&mut self, cost: usize) -> Result<(), OverBudget> {
-        let left = self.budget.checked_sub(cost);
-        self.budget = left.unwrap_or(0);
-        left.map(drop).ok_or(OverBudget)
+        self.check_affordable(cost)?;
+        self.budget -= cost;
+        Ok(())
+    }
+
+    /// Empties the budget and fails if `cost` exceeds it. Otherwise, the budget stays unchanged.
+    fn check_affordable(&mut self, cost: usize) -> Result<(), OverBudget> {
+        if cost > self.budget {
+            self.budget = 0;
+            return Err(OverBudget);
+        }
+        Ok(())
     }
 
     /// Charges for the anonymous set that nftables creates if a match has more than one range.
     fn spend_on_ranges(&mut self, ranges: &Ranges) -> Result<(), OverBudget> {
-        self.spend(if ranges.len() > 1 {
-            SET_COST + ranges.len() * RANGE_COST
-        } else {
-            0
-        })
+        if ranges.len() > 1 {
+            self.spend(SET_COST + ranges.len() * RANGE_COST)?;
+        }
+        Ok(())
     }
 
     /// Returns alternative matches for `peers` on `field`, such as `ip saddr`. An empty list of
@@ -93,9 +112,9 @@ impl<'a> Builder<'a> {
         }
         let family = self.family;
         self.spend(peers.len() * ELEMENT_COST)?;
-        let ip_blocks = ip_blocks(peers, family);
-        self.spend_on_ranges(&ip_blocks)?;
-        let mut values = Vec::from_iter(ip_blocks.expression(|ip| family.address(ip).to_string()));
+        let ranges = ip_blocks(peers, family);
+        self.spend_on_ranges(&ranges)?;
+        let mut values = Vec::from_iter(ranges.expression(|ip| family.address(ip).to_string()));
         for selection in selections(namespace, peers) {
             values.push(format!("@{}", self.pod_set(selection)?));
         }
@@ -136,14 +155,6 @@ impl<'a> Builder<'a> {
         Ok(name)
     }
 
-    /// Fails if `cost` exceeds the remaining budget, and then exhausts it as `spend` does.
-    /// Otherwise, the budget stays unchanged.
-    fn check_affordable(&mut self, cost: usize) -> Result<(), OverBudget> {
-        self.spend(cost)?;
-        self.budget += cost;
-        Ok(())
-    }
-
     /// Returns the pods that could be members of the set: those of the namespaces that it covers.
     /// For a pod selector, the pods of other namespaces are not visited at all.
     fn candidates(&self, members: &Members) -> Vec<&'a Peer> {
@@ -160,7 +171,7 @@ impl<'a> Builder<'a> {
             Members::Port { .. } => objects.pods.values().map(AsRef::as_ref).collect(),
             Members::Selected(selection) => match &selection.namespaces {
                 // Without a namespace selector, `Err` has the policy's own namespace.
-                Err(own) => pods_in(own).collect(),
+                Err(own_namespace) => pods_in(own_namespace).collect(),
                 Ok(selector) => {
                     let covered = objects
                         .namespaces
@@ -190,11 +201,12 @@ impl<'a> Builder<'a> {
         self.spend(ports.len() * ELEMENT_COST)?;
         let mut matches = Vec::new();
         for (protocol, keyword) in PROTOCOLS {
-            let numbers = numbers(ports, protocol);
-            self.spend_on_ranges(&numbers)?;
-            let numbers = numbers.expression(|port| port.to_string());
-            matches.extend(numbers.map(|numbers| format!("{keyword} dport {numbers} ")));
-            for name in names(ports, protocol) {
+            let ranges = port_ranges(ports, protocol);
+            self.spend_on_ranges(&ranges)?;
+            if let Some(numbers) = ranges.expression(|port| port.to_string()) {
+                matches.push(format!("{keyword} dport {numbers} "));
+            }
+            for name in port_names(ports, protocol) {
                 let set = self.port_set(protocol, name)?;
                 matches.push(format!(
                     "{} daddr . {keyword} dport @{set} ",
@@ -244,36 +256,64 @@ impl<'a> Builder<'a> {
         peers: &[NetworkPolicyPeer],
         ports: &[NetworkPolicyPort],
     ) -> Vec<String> {
-        let allows_port = |protocol, port: u16| {
-            ports.is_empty() || numbers(ports, protocol).contains(port.into())
-        };
-        let (dns, api, mut matches) = (self.machine.dns, self.machine.api, Vec::new());
-        let ip = self.family.ip();
-        if !self.family.has(dns) {
-            return matches;
+        if !self.family.has(self.machine.dns) {
+            return Vec::new();
         }
+        let mut matches = self.dns_server(namespace, peers, ports);
+        matches.extend(self.api_load_balancer(peers, ports));
+        matches
+    }
+
+    /// Returns the matches for the node's DNS server, if the rule allows the kube-dns pods.
+    fn dns_server(
+        &self,
+        namespace: &str,
+        peers: &[NetworkPolicyPeer],
+        ports: &[NetworkPolicyPort],
+    ) -> Vec<String> {
         let labels = BTreeMap::from([("k8s-app".to_owned(), "kube-dns".to_owned())]);
-        if peers.is_empty()
+        let selects_kube_dns = peers.is_empty()
             || selections(namespace, peers).any(|selection| {
                 selection.covers(self.objects, "kube-system") && selection.pods.matches(&labels)
-            })
-        {
-            for (protocol, keyword, name) in [("UDP", "udp", "dns"), ("TCP", "tcp", "dns-tcp")] {
-                if allows_port(protocol, 53) || names(ports, protocol).any(|named| named == name) {
-                    matches.push(format!("{ip} daddr {dns} {keyword} dport 53 "));
-                }
-            }
+            });
+        if !selects_kube_dns {
+            return Vec::new();
         }
-        let allows = |to: &SocketAddr| {
-            (peers.is_empty() || ip_blocks(peers, Family::of(to.ip())).contains(number(to.ip())))
-                && allows_port("TCP", to.port())
-        };
-        // These are the addresses of the Service `default/kubernetes` and of its endpoints.
-        if self.machine.api_service_addresses.iter().any(allows) {
-            matches.push(format!("{ip} daddr {} tcp dport {} ", api.ip(), api.port()));
+        let (ip, dns) = (self.family.ip(), self.machine.dns);
+        let mut matches = Vec::new();
+        // A rule may give the port by its number, or by its name in the kube-dns pods.
+        for (protocol, keyword, name) in [("UDP", "udp", "dns"), ("TCP", "tcp", "dns-tcp")] {
+            if allows_port(ports, protocol, 53)
+                || port_names(ports, protocol).any(|named| named == name)
+            {
+                matches.push(format!("{ip} daddr {dns} {keyword} dport 53 "));
+            }
         }
         matches
     }
+
+    /// Returns the match for the node's API load balancer, if the rule allows an address of the
+    /// Service `default/kubernetes` or of its endpoints.
+    fn api_load_balancer(
+        &self,
+        peers: &[NetworkPolicyPeer],
+        ports: &[NetworkPolicyPort],
+    ) -> Option<String> {
+        let is_allowed = |to: &SocketAddr| {
+            let allows_ip =
+                peers.is_empty() || ip_blocks(peers, Family::of(to.ip())).contains(number(to.ip()));
+            allows_ip && allows_port(ports, "TCP", to.port())
+        };
+        if !self.machine.api_service_addresses.iter().any(is_allowed) {
+            return None;
+        }
+        let (ip, api) = (self.family.ip(), self.machine.api);
+        Some(format!("{ip} daddr {} tcp dport {} ", api.ip(), api.port()))
+    }
+}
+
+fn allows_port(ports: &[NetworkPolicyPort], protocol: &str, port: u16) -> bool {
+    ports.is_empty() || port_ranges(ports, protocol).contains(port.into())
 }
 
 fn ip_blocks(peers: &[NetworkPolicyPeer], family: Family) -> Ranges {
@@ -305,17 +345,23 @@ fn of_protocol<'a>(
     (ports.iter()).filter(move |port| port.protocol.as_deref().unwrap_or("TCP") == protocol)
 }
 
-fn numbers(ports: &[NetworkPolicyPort], protocol: &str) -> Ranges {
-    let number = |port: i32| u16::try_from(port).ok().map(u128::from);
+fn port_ranges(ports: &[NetworkPolicyPort], protocol: &str) -> Ranges {
+    let valid_port = |port: i32| u16::try_from(port).ok().map(u128::from);
     let range = |port: &NetworkPolicyPort| match port.port {
         None => Some((0, u16::MAX.into())),
-        Some(IntOrString::Int(first)) => number(first).zip(number(port.end_port.unwrap_or(first))),
+        Some(IntOrString::Int(first)) => {
+            let last = port.end_port.unwrap_or(first);
+            Some((valid_port(first)?, valid_port(last)?))
+        }
         Some(IntOrString::String(_)) => None,
     };
     of_protocol(ports, protocol).filter_map(range).collect()
 }
 
-fn names<'a>(ports: &'a [NetworkPolicyPort], protocol: &'a str) -> impl Iterator<Item = &'a str> {
+fn port_names<'a>(
+    ports: &'a [NetworkPolicyPort],
+    protocol: &'a str,
+) -> impl Iterator<Item = &'a str> {
     of_protocol(ports, protocol).filter_map(|port| match &port.port {
         Some(IntOrString::String(name)) => Some(name.as_str()),
         _ => None,

@@ -2,8 +2,7 @@
 //! of those rules costs. This module does no I/O.
 //!
 //! Each namespace has a *budget*, a limit on the total cost of its rules, so that its policies
-//! cannot make the node slow for all other namespaces. A set's *candidates* are the pods that must
-//! be examined to build the set. A `Peer` has the parts of a pod that a policy can match.
+//! cannot make the node slow for all other namespaces.
 
 use caravel_api::selector::Selector;
 use caravel_net::Family;
@@ -22,11 +21,11 @@ pub(super) const SET_COST: usize = 5000;
 /// every later transaction.
 pub(super) const RANGE_COST: usize = 250;
 
-/// The pods that one peer of a NetworkPolicy rule selects.
+/// The pods that one `from` or `to` entry of a NetworkPolicy rule selects.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Selection {
-    /// `Ok` holds the peer's namespace selector. If the peer has no such selector, `Err` holds the
-    /// name of the policy's own namespace.
+    /// `Ok` holds the entry's namespace selector. If the entry has no such selector, `Err` holds
+    /// the name of the policy's own namespace.
     pub namespaces: Result<Selector, String>,
     pub pods: Selector,
 }
@@ -43,6 +42,7 @@ impl Selection {
     }
 }
 
+/// The contents of a set. Its *candidates* are the pods that must be examined to build it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Members {
     /// The IPs of the selected pods.
@@ -66,7 +66,7 @@ impl Members {
             Self::Selected(Selection {
                 namespaces: Ok(selector),
                 ..
-            }) => size(selector),
+            }) => matching_cost(selector),
             _ => 0,
         }
     }
@@ -74,7 +74,7 @@ impl Members {
     /// Returns the cost of examining one candidate, whether or not it becomes an element.
     pub fn candidate_cost(&self) -> usize {
         match self {
-            Self::Selected(selection) => size(&selection.pods),
+            Self::Selected(selection) => matching_cost(&selection.pods),
             Self::Port { .. } => 1,
         }
     }
@@ -90,12 +90,13 @@ impl Members {
             Self::Port { protocol, name } => {
                 let mut ports = candidate.ports.iter();
                 let found = ports.find(|port| port.name == *name && port.protocol == *protocol)?;
+                // In nftables, a dot concatenates the parts of an element.
                 Some(format!("{ip} . {}", found.port))
             }
         }
     }
 }
 
-fn size(selector: &Selector) -> usize {
+fn matching_cost(selector: &Selector) -> usize {
     selector.requirements.len().max(1)
 }

@@ -1,6 +1,6 @@
 //! The nftables sets of pod IPs that NetworkPolicy rules match, for one IP family. Namespaces with
 //! the same selector share a set. A pod change updates the sets' elements without recompiling any
-//! policy. Pure.
+//! policy. This module does no I/O.
 //!
 //! A [`Peer`] has the parts of a pod that a policy can match. [`Objects`] is a snapshot of the
 //! cluster's pods, namespaces and policies. [`Machine`] describes this node and its local pods, for
@@ -71,9 +71,13 @@ impl NamedSet {
     }
 }
 
-/// A pod to remove from the sets (-1) or to add to them (1). The `Objects` supply the labels of
-/// the pod's namespace: the old snapshot for a removal, and the new snapshot for an addition.
+/// A pod to remove from the sets or to add to them. The `Objects` supply the labels of the pod's
+/// namespace: the old snapshot for a removal, and the new snapshot for an addition. The number is
+/// [`REMOVE`] or [`ADD`].
 pub(super) type PodDelta<'a> = (&'a Peer, &'a Objects, isize);
+
+const REMOVE: isize = -1;
+const ADD: isize = 1;
 
 /// Returns the deltas between two versions of the cluster. A changed pod yields two: its old
 /// version is removed, and its new one is added. All pods of a relabelled namespace count as
@@ -82,29 +86,34 @@ pub(super) fn pod_deltas<'a>(
     old: (&'a Objects, &'a Machine),
     new: (&'a Objects, &'a Machine),
 ) -> Vec<PodDelta<'a>> {
-    let relabelled = differences(&old.0.namespaces, &new.0.namespaces);
+    let (old_objects, old_machine) = old;
+    let (new_objects, new_machine) = new;
+    let relabelled = differences(&old_objects.namespaces, &new_objects.namespaces);
     let relabelled = BTreeSet::from_iter(relabelled.map(|(name, _, _)| name));
-    let changed = Vec::from_iter(differences(&old.0.pods, &new.0.pods));
+    let changed = Vec::from_iter(differences(&old_objects.pods, &new_objects.pods));
     let mut pod_deltas = Vec::new();
     // The first pass removes the old versions of pods, and the second adds the new versions.
-    for ((objects, machine), other_machine, sign) in [(old, new.1, -1), (new, old.1, 1)] {
+    let passes = [(old, new_machine, REMOVE), (new, old_machine, ADD)];
+    for ((objects, machine), other_machine, sign) in passes {
         let is_relabelled = |pod: &&Peer| relabelled.contains(&pod.namespace);
         let changed_pods = changed
             .iter()
-            .filter_map(|(_, before, after)| if sign < 0 { *before } else { *after });
+            .filter_map(|(_, before, after)| if sign == REMOVE { *before } else { *after });
         let pods_in_relabelled = relabelled
             .iter()
             .flat_map(|name| objects.pods.range(keys_in(name)));
         // Remote pods are taken from the API objects, and local pods from the node's own records.
-        let remote = (changed_pods
+        // A changed pod of a relabelled namespace is taken only with its namespace, or it would
+        // count twice.
+        let remote = changed_pods
             .map(|pod| &**pod)
-            .filter(|pod| !is_relabelled(pod)))
-        .chain(pods_in_relabelled.map(|(_, pod)| &**pod))
-        .filter(|pod| machine.is_remote(pod));
-        let local = (machine
+            .filter(|pod| !is_relabelled(pod))
+            .chain(pods_in_relabelled.map(|(_, pod)| &**pod))
+            .filter(|pod| machine.is_remote(pod));
+        let changed_local = machine
             .pods_differing_from(other_machine)
-            .filter(|pod| !is_relabelled(pod)))
-        .chain(machine.local_pods().filter(is_relabelled));
+            .filter(|pod| !is_relabelled(pod));
+        let local = changed_local.chain(machine.local_pods().filter(is_relabelled));
         pod_deltas.extend(remote.chain(local).map(|pod| (pod, objects, sign)));
     }
     pod_deltas
@@ -119,6 +128,7 @@ pub(super) fn update(
     change: &mut Change,
 ) {
     for (name, set) in sets {
+        // Sum the deltas of each element. If a changed pod stays a member, its -1 and 1 cancel out.
         let mut deltas = BTreeMap::<String, isize>::new();
         for (pod, objects, sign) in pod_deltas {
             if set.members.covers(objects, &pod.namespace) {
@@ -128,12 +138,14 @@ pub(super) fn update(
                 }
             }
         }
+        // The kernel's set changes only when an element loses its last pod, or gets its first.
         let (mut deleted, mut added) = (Vec::new(), Vec::new());
         for (element, delta) in deltas {
             let before = set.elements.remove(&element).unwrap_or(0);
             let after = before.saturating_add_signed(delta);
-            set.elements
-                .extend((after > 0).then(|| (element.clone(), after)));
+            if after > 0 {
+                set.elements.insert(element.clone(), after);
+            }
             if before > 0 && after == 0 {
                 deleted.push(element);
             } else if before == 0 && after > 0 {

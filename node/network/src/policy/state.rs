@@ -1,15 +1,13 @@
 //! Tracks the nftables tables that enforce NetworkPolicies, and computes the next transaction. This
 //! module does no I/O.
 //!
-//! Every transaction updates the nftables sets of pod IPs, and removes the rules of deleted pods.
-//! Recompiling a namespace's policies can be slow, so namespaces take turns:
+//! Recompiling a namespace's policies can be slow, so a changed namespace is *stale*, and waits in
+//! a queue for its *turn*: the transaction that recompiles it. [`State::advance`] builds each
+//! transaction in three steps:
 //!
-//! - A namespace is *stale* if its policies or local pods have changed since it was compiled.
-//! - Its *turn* is the transaction that recompiles it. A transaction compiles at most one namespace
-//!   that has policies, and all stale namespaces without policies.
-//! - A new pod gets no traffic until its namespace's turn. A namespace with a new pod may therefore
-//!   jump the queue. That never happens in two consecutive turns, so that the other namespaces are
-//!   not starved.
+//! 1. It updates the nftables sets of pod IPs, and removes the rules of deleted pods.
+//! 2. It queues the namespaces that have become stale (`mark_stale`).
+//! 3. It recompiles the namespaces whose turn it is (`next_turn` and `compile`).
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -29,13 +27,16 @@ pub(super) struct State {
     pub bridge: Table,
     /// The stale namespaces, longest waiting first.
     pub stale: VecDeque<String>,
-    /// Whether the last transaction left out the namespaces with policies, so that a new pod in a
-    /// namespace without policies did not have to wait for their compilation. This never happens
-    /// twice in a row.
+    /// Whether the last transaction left out all namespaces with policies, in favour of a new pod.
     skipped_last_turn: bool,
     /// Whether the last turn went to a namespace with a new pod, ahead of others that had waited
     /// longer.
     jumped_queue: bool,
+}
+
+/// Returns the first part of a policy's key, `namespace/name`.
+fn namespace_of(key: &str) -> &str {
+    key.split('/').next().unwrap_or_default()
 }
 
 impl State {
@@ -69,40 +70,17 @@ impl State {
         let pod_deltas = sets::pod_deltas((&old_objects, &old_machine), (objects, machine));
         let mut changes = self.no_changes();
         let mut stale = BTreeSet::new();
+        // Step 1. A set that grows can push a namespace over its budget, the limit on the cost of
+        // its rules. Such a namespace becomes stale.
         for (filter, change) in self.filters.iter_mut().zip(&mut changes) {
             sets::update(&mut filter.sets, &pod_deltas, filter.family, change);
             filter.forget_pods(machine, change);
             stale.extend(filter.newly_over_budget(objects).cloned());
         }
-        let local = BTreeSet::from_iter(machine.local_pods().map(|pod| pod.namespace.as_str()));
-        // The rules for the node's DNS server, its API load balancer and the Ingress proxies depend
-        // on the labels of `kube-system` and on these addresses. Every namespace may have such
-        // rules.
-        let affects_all = old_objects.namespaces.get("kube-system")
-            != objects.namespaces.get("kube-system")
-            || (
-                old_machine.dns,
-                old_machine.api,
-                &old_machine.api_service_addresses,
-            ) != (machine.dns, machine.api, &machine.api_service_addresses);
-        let policies = differences(&old_objects.policies, &objects.policies);
-        let edited = policies.filter_map(|(key, _, _)| key.split('/').next());
-        let pods = machine
-            .pods_differing_from(&old_machine)
-            .chain(old_machine.pods_differing_from(machine));
-        stale.extend(
-            edited
-                .filter(|name| local.contains(name))
-                .map(str::to_owned),
-        );
-        stale.extend(pods.map(|pod| pod.namespace.clone()));
-        stale.extend(
-            local
-                .iter()
-                .filter(|_| affects_all)
-                .map(|name| (*name).to_owned()),
-        );
+        // Step 2.
+        stale.extend(self.changed_namespaces(&old_objects, &old_machine));
         self.mark_stale(stale);
+        // Step 3.
         let turn = self.next_turn();
         let changes = self.compile(&turn, changes);
         changes
@@ -111,8 +89,39 @@ impl State {
             .collect()
     }
 
-    /// Returns the policies, as `namespace/name`, that exceed their namespace's *budget*: the limit
-    /// on the cost of the namespace's rules.
+    /// Returns the namespaces whose rules are affected by the changes since the given old state.
+    fn changed_namespaces(&self, old_objects: &Objects, old_machine: &Machine) -> BTreeSet<String> {
+        let Self {
+            objects, machine, ..
+        } = self;
+        let mut changed = BTreeSet::new();
+        // Only the namespaces with a pod on this node have rules.
+        let local = BTreeSet::from_iter(machine.local_pods().map(|pod| pod.namespace.as_str()));
+        for (key, _, _) in differences(&old_objects.policies, &objects.policies) {
+            let namespace = namespace_of(key);
+            if local.contains(namespace) {
+                changed.insert(namespace.to_owned());
+            }
+        }
+        let changed_pods = machine
+            .pods_differing_from(old_machine)
+            .chain(old_machine.pods_differing_from(machine));
+        changed.extend(changed_pods.map(|pod| pod.namespace.clone()));
+        // The rules for the node's DNS server, its API load balancer and the Ingress proxies depend
+        // on the labels of `kube-system` and on these addresses. Every namespace may have such
+        // rules.
+        let affects_all = old_objects.namespaces.get("kube-system")
+            != objects.namespaces.get("kube-system")
+            || old_machine.dns != machine.dns
+            || old_machine.api != machine.api
+            || old_machine.api_service_addresses != machine.api_service_addresses;
+        if affects_all {
+            changed.extend(local.into_iter().map(str::to_owned));
+        }
+        changed
+    }
+
+    /// Returns the policies, as `namespace/name`, that exceed their namespace's budget.
     pub fn over_budget(&self) -> BTreeSet<String> {
         let namespaces = self
             .filters
@@ -130,8 +139,7 @@ impl State {
         let keys = self.over_budget();
         self.mark_stale(
             keys.iter()
-                .filter_map(|key| key.split('/').next())
-                .map(str::to_owned)
+                .map(|key| namespace_of(key).to_owned())
                 .collect(),
         );
     }
@@ -142,10 +150,17 @@ impl State {
     }
 
     /// Removes and returns the stale namespaces to compile now: all that have no policy, and at
-    /// most one that has policies.
+    /// most one that has policies. That one is normally the longest waiting.
+    ///
+    /// A new pod gets no traffic until its namespace's turn, so there are two exceptions. Neither
+    /// applies twice in a row, so that no namespace is starved.
+    ///
+    /// - If the pod's namespace has no policy, all namespaces with policies are left out, so that
+    ///   the transaction is quick.
+    /// - If the pod's namespace has policies, it jumps the queue.
     fn next_turn(&mut self) -> Vec<String> {
         // The namespaces that have a new pod, for which no rules are compiled yet.
-        let mut starting = BTreeSet::new();
+        let mut with_new_pod = BTreeSet::new();
         for (uid, (_, pod)) in &self.machine.pods {
             let Some(pod) = pod else { continue };
             let mut compiled = self
@@ -153,22 +168,30 @@ impl State {
                 .iter()
                 .filter_map(|filter| filter.namespaces.get(&pod.namespace));
             if compiled.all(|compiled| !compiled.pods.contains_key(uid)) {
-                starting.insert(&pod.namespace);
+                with_new_pod.insert(&pod.namespace);
             }
         }
         let has_policy =
             |name: &String| self.objects.policies.range(keys_in(name)).next().is_some();
-        let (mut waiting, mut turn): (Vec<_>, Vec<_>) = self.stale.drain(..).partition(has_policy);
-        self.skipped_last_turn = !self.skipped_last_turn
-            && !waiting.is_empty()
-            && turn.iter().any(|name| starting.contains(name));
-        if !self.skipped_last_turn && !waiting.is_empty() {
-            let preferred = waiting.iter().position(|name| starting.contains(name));
-            let index = preferred.filter(|_| !self.jumped_queue).unwrap_or(0);
+        let (mut with_policy, mut turn): (Vec<_>, Vec<_>) =
+            self.stale.drain(..).partition(has_policy);
+        // So far, `turn` has only the namespaces without a policy.
+        let turn_has_new_pod = turn.iter().any(|name| with_new_pod.contains(name));
+        let leaves_out_policies =
+            turn_has_new_pod && !with_policy.is_empty() && !self.skipped_last_turn;
+        self.skipped_last_turn = leaves_out_policies;
+        if !leaves_out_policies && !with_policy.is_empty() {
+            let first_with_new_pod = with_policy
+                .iter()
+                .position(|name| with_new_pod.contains(name));
+            let index = match first_with_new_pod {
+                Some(index) if !self.jumped_queue => index,
+                _ => 0,
+            };
             self.jumped_queue = index > 0;
-            turn.push(waiting.remove(index));
+            turn.push(with_policy.remove(index));
         }
-        self.stale = waiting.into();
+        self.stale = with_policy.into();
         turn
     }
 

@@ -71,13 +71,25 @@ impl Table {
 
     /// Returns the nft commands that turn `old` into this table. Without `old`, the commands
     /// replace whatever the kernel has.
+    ///
+    /// Rules refer to sets and chains, and a map's elements refer to chains. So new sets and chains
+    /// come first, then rules and elements, and unused chains and sets are deleted last.
     pub fn script(&self, old: Option<&Table>) -> String {
-        let (table, empty) = (format!("{} {TABLE}", self.family), Table::default());
+        let table = format!("{} {TABLE}", self.family);
         let mut lines = Vec::new();
-        let old = old.unwrap_or_else(|| {
+        if old.is_none() {
             lines.push(format!("{}add table {table}", removal(self.family)));
-            &empty
-        });
+        }
+        let empty = Table::default();
+        let old = old.unwrap_or(&empty);
+        self.add_empty_sets(old, &table, &mut lines);
+        self.rewrite_changed_chains(old, &table, &mut lines);
+        self.update_elements(old, &table, &mut lines);
+        self.delete_unused(old, &table, &mut lines);
+        lines.into_iter().map(|line| line + "\n").collect()
+    }
+
+    fn add_empty_sets(&self, old: &Table, table: &str, lines: &mut Vec<String>) {
         for (name, set) in absent(&self.sets, &old.sets) {
             let kind = if set.element_type.contains(':') {
                 "map"
@@ -89,22 +101,35 @@ impl Table {
                 set.element_type
             ));
         }
+    }
+
+    /// Rewrites each new or changed chain in full. All of them must exist before a rule is added.
+    fn rewrite_changed_chains(&self, old: &Table, table: &str, lines: &mut Vec<String>) {
         let changed = || {
             let all = self.chains.iter();
             all.filter(|(name, chain)| old.chains.get(*name) != Some(chain))
         };
-        lines.extend(changed().map(|(name, chain)| match chain.hook {
-            _ if old.chains.contains_key(name) => format!("flush chain {table} {name}"),
-            Some(hook) => format!("add chain {table} {name} {{ type filter hook {hook}; }}"),
-            None => format!("add chain {table} {name}"),
-        }));
+        for (name, chain) in changed() {
+            let command = if old.chains.contains_key(name) {
+                format!("flush chain {table} {name}")
+            } else if let Some(hook) = chain.hook {
+                format!("add chain {table} {name} {{ type filter hook {hook}; }}")
+            } else {
+                format!("add chain {table} {name}")
+            };
+            lines.push(command);
+        }
         for (name, chain) in changed() {
             let rules = chain.rules.iter();
             lines.extend(rules.map(|rule| format!("add rule {table} {name} {rule}")));
         }
-        let none = BTreeSet::new();
+    }
+
+    /// Deletes elements before it adds others, because a map's key may get a new value.
+    fn update_elements(&self, old: &Table, table: &str, lines: &mut Vec<String>) {
+        let no_elements = BTreeSet::new();
         for (name, set) in &self.sets {
-            let before = old.sets.get(name).map_or(&none, |set| &set.elements);
+            let before = old.sets.get(name).map_or(&no_elements, |set| &set.elements);
             let removed = before.difference(&set.elements);
             // A map's element is `key : value`, and is deleted by its key alone.
             let removed: Vec<&str> = removed
@@ -118,6 +143,9 @@ impl Table {
                 }
             }
         }
+    }
+
+    fn delete_unused(&self, old: &Table, table: &str, lines: &mut Vec<String>) {
         // Flush all unused chains before deleting any, because they refer to each other.
         for verb in ["flush", "delete"] {
             let unused = absent(&old.chains, &self.chains);
@@ -125,7 +153,6 @@ impl Table {
         }
         let unused = absent(&old.sets, &self.sets);
         lines.extend(unused.map(|(name, _)| format!("delete set {table} {name}")));
-        lines.into_iter().map(|line| line + "\n").collect()
     }
 }
 

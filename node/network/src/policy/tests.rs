@@ -83,12 +83,16 @@ fn cluster(spec: Value) -> (Objects, Machine) {
     (objects, machine)
 }
 
-/// Returns the rules of the chain `pod/{pod}`, with jumps followed and sets written out. It leaves
-/// out the last two rules, which accept the pod's own packets and drop the rest. Returns `None` if
-/// the pod is not isolated.
-fn allowed(compiled: &State, pod: &str) -> Option<Vec<String>> {
+/// Returns the rules of the chain `pod/{ip_and_direction}`, with jumps followed and sets written
+/// out. It leaves out the last two rules, which accept the pod's own packets and drop the rest.
+/// Returns `None` if the pod is not isolated.
+///
+/// `ip_and_direction` is, for example, `10.42.0.2/ingress`. A resulting rule looks like
+/// `ip saddr [10.42.1.2] accept`. An empty list means that the pod is isolated, and that no rule
+/// allows any peer.
+fn allowed(compiled: &State, ip_and_direction: &str) -> Option<Vec<String>> {
     fn expand(table: &table::Table, rule: &str) -> Vec<String> {
-        let word = |word: &str| match word.strip_prefix('@') {
+        let expand_set = |word: &str| match word.strip_prefix('@') {
             Some(set) => format!(
                 "[{}]",
                 Vec::from_iter(table.sets[set].elements.clone()).join(", ")
@@ -96,13 +100,19 @@ fn allowed(compiled: &State, pod: &str) -> Option<Vec<String>> {
             None => word.to_owned(),
         };
         let Some((before, chain)) = rule.split_once("jump ") else {
-            return vec![rule.split(' ').map(word).collect::<Vec<_>>().join(" ")];
+            return vec![
+                rule.split(' ')
+                    .map(expand_set)
+                    .collect::<Vec<_>>()
+                    .join(" "),
+            ];
         };
+        // Replace `CONDITION jump CHAIN` by the chain's rules, each with the condition in front.
         let rules = table.chains[chain].rules.iter();
         (rules.flat_map(|rule| expand(table, &format!("{before}{rule}")))).collect()
     }
     let table = &full_table(compiled);
-    let rules = &table.chains.get(&format!("pod/{pod}"))?.rules;
+    let rules = &table.chains.get(&format!("pod/{ip_and_direction}"))?.rules;
     assert_eq!(rules.last().unwrap(), "drop");
     let jumps = rules[..rules.len() - 2].iter();
     Some(jumps.flat_map(|rule| expand(table, rule)).collect())
@@ -125,6 +135,7 @@ fn a_policy_without_policy_types_gets_the_default_types() {
 
 #[test]
 fn rules_allow_their_peers_and_ports() {
+    // A `podSelector` for the pods `web`, and a `namespaceSelector` for the namespace `b`.
     let (web, b) = (
         json!({"matchLabels": {"app": "web"}}),
         json!({"matchLabels": {"name": "b"}}),
@@ -134,7 +145,8 @@ fn rules_allow_their_peers_and_ports() {
     // Columns: the direction, the policy's rules, and the expected rules for the pod `a/db`. Square
     // brackets show the elements of a named set. The built-in Ingress proxy is not a pod, and is
     // recognized by a node's address and the TTL 254. The node's own DNS server and its load
-    // balancer for the API (port 6444) are at 10.43.0.10.
+    // balancer for the API (port 6444) are at 10.43.0.10. The named port `http` is 8002 in the pods
+    // `db`, and 8003 in the pods `web`.
     #[rustfmt::skip] // a table
     let cases: &[(&str, Value, &[&str])] = &[
         ("ingress", json!([]), &[]),
@@ -206,6 +218,7 @@ fn an_over_budget_network_policy_fails_closed_without_affecting_other_namespaces
         objects.policies.insert("b/p".into(), small.clone());
         let compiled = compile(&objects, &machine);
         assert_eq!(Vec::from_iter(compiled.over_budget()), ["a/p"]);
+        // The pod `a/db` is isolated and accepts nothing, while `b/db` has its usual rule.
         assert_eq!(allowed(&compiled, "10.42.0.2/ingress"), Some(Vec::new()));
         assert_eq!(allowed(&compiled, "10.42.0.3/ingress").unwrap(), ["accept"]);
         assert_eq!(
@@ -222,6 +235,8 @@ fn each_ip_family_has_its_own_peers_and_ip_blocks() {
     let rules = json!([{"from": blocks}, {"from": [{"podSelector": {}}]}]);
     let (objects, mut machine) = cluster(json!({"policyTypes": ["Ingress"], "ingress": rules}));
     machine.ranges = "fd42::/64,10.42.0.0/24".parse().unwrap();
+    // Give `a/db`, whose UID is `a`, an IPv6 address. IPv6 is the first family here, so `allowed`
+    // reads the IPv6 table. A chain's name has dots instead of colons.
     let (ips, pod) = machine.pods.get_mut("a").unwrap();
     ips.push("fd42::2".parse().unwrap());
     pod.as_mut().unwrap().second_ip = Some(ips[1]);
@@ -237,8 +252,90 @@ fn each_ip_family_has_its_own_peers_and_ip_blocks() {
     );
 }
 
-/// Changes policies, namespaces and pods at random. `apply` gets each nft script, including those
-/// that leave some namespaces stale. The result is often compared with a full compilation.
+/// Returns the spec of an egress policy whose peers and ports need sets of pods. `draw(n)` returns
+/// a random number below `n`.
+fn random_egress_spec(app: &str, draw: &mut impl FnMut(usize) -> usize) -> Value {
+    let pods = json!({"matchLabels": {"app": app}});
+    let namespaces = json!({"matchLabels": {"name": app}});
+    let peers = [
+        json!({"podSelector": pods}),
+        json!({"namespaceSelector": namespaces}),
+        json!({"namespaceSelector": {}, "podSelector": pods}),
+    ];
+    let ports = [json!([]), json!([{"port": "http"}])];
+    let egress = json!([{"to": [peers[draw(3)]], "ports": ports[draw(2)]}]);
+    let pod_selectors = [pods, json!({})];
+    json!({"podSelector": pod_selectors[draw(2)], "policyTypes": ["Egress"], "egress": egress})
+}
+
+/// Removes the local pod that has a random IP. Usually a new pod takes the IP, and sometimes the
+/// node does not know the new pod's labels.
+fn replace_local_pod(
+    machine: &mut Machine,
+    namespace: &str,
+    app: &str,
+    draw: &mut impl FnMut(usize) -> usize,
+) {
+    let host = 2 + draw(5);
+    let mut new_pod = pod(namespace, app, &format!("10.42.0.{host}"));
+    new_pod.second_ip = format!("fd42::{host}").parse().ok();
+    machine.pods.retain(|_, (ips, _)| ips[0] != new_pod.ip);
+    let knows_labels = draw(6) > 0;
+    let is_replaced = draw(4) > 0;
+    if is_replaced {
+        let uid = format!("{host}{namespace}");
+        let labelled_pod = knows_labels.then(|| new_pod.clone());
+        machine
+            .pods
+            .insert(uid, (new_pod.ips().collect(), labelled_pod));
+    }
+}
+
+/// Makes one random change to a policy, a namespace or a pod.
+fn make_random_change(
+    objects: &mut Objects,
+    machine: &mut Machine,
+    draw: &mut impl FnMut(usize) -> usize,
+) {
+    let namespace = ["a", "b", "c", "a-b", "kube-system"][draw(5)];
+    let key = format!("{namespace}/{}", draw(3));
+    let app = ["web", "db"][draw(2)];
+    // The more numbers an arm matches, the more frequent its change is.
+    match draw(13) {
+        0 => {
+            objects.policies.remove(&key);
+        }
+        1 | 2 => {
+            let spec = random_egress_spec(app, draw);
+            let policy = serde_json::from_value(json!({"spec": spec})).unwrap();
+            objects.policies.insert(key, Arc::new(policy));
+        }
+        3 => {
+            objects.namespaces.remove(namespace);
+        }
+        // Relabel a namespace, which changes the pods that selectors match.
+        4 => {
+            let labels = [("name".to_owned(), app.to_owned())];
+            objects
+                .namespaces
+                .insert(namespace.into(), Arc::new(labels.into()));
+        }
+        5 | 6 => {
+            objects.pods.remove(&key);
+        }
+        7..10 => replace_local_pod(machine, namespace, app, draw),
+        // Write a pod's API object. Some IPs are used twice, and some are in this node's range.
+        _ => {
+            let mut new_pod = pod(namespace, app, &format!("10.42.{}.{}", draw(3), draw(4)));
+            new_pod.second_ip =
+                (draw(2) == 0).then(|| format!("fd43::{}", draw(4)).parse().unwrap());
+            objects.pods.insert(key, Arc::new(new_pod));
+        }
+    }
+}
+
+/// Makes `steps` batches of random changes, and asserts that the incremental result equals a full
+/// compilation. `apply` gets each nft script, including those that leave some namespaces stale.
 fn apply_random_changes(steps: usize, mut apply: impl FnMut(String)) {
     let mut random = StdRng::seed_from_u64(1);
     let mut draw = |below: usize| random.random_range(0..below);
@@ -248,55 +345,10 @@ fn apply_random_changes(steps: usize, mut apply: impl FnMut(String)) {
     apply(script);
     for step in 0..steps {
         for _ in 0..=draw(8) {
-            let namespace = ["a", "b", "c", "a-b", "kube-system"][draw(5)];
-            let key = format!("{namespace}/{}", draw(3));
-            let app = ["web", "db"][draw(2)];
-            match draw(13) {
-                0 => drop(objects.policies.remove(&key)),
-                1 | 2 => {
-                    let pods = json!({"matchLabels": {"app": app}});
-                    let namespaces = json!({"matchLabels": {"name": app}});
-                    let peers = [
-                        json!({"podSelector": pods}),
-                        json!({"namespaceSelector": namespaces}),
-                        json!({"namespaceSelector": {}, "podSelector": pods}),
-                    ];
-                    let ports = [json!([]), json!([{"port": "http"}])];
-                    let egress = json!([{"to": [peers[draw(3)]], "ports": ports[draw(2)]}]);
-                    let spec = json!({"podSelector": ([&pods, &json!({})][draw(2)]), "policyTypes": ["Egress"], "egress": egress});
-                    objects.policies.insert(
-                        key,
-                        Arc::new(serde_json::from_value(json!({"spec": spec})).unwrap()),
-                    );
-                }
-                3 => drop(objects.namespaces.remove(namespace)),
-                4 => drop(objects.namespaces.insert(
-                    namespace.into(),
-                    Arc::new([("name".into(), app.into())].into()),
-                )),
-                5 | 6 => drop(objects.pods.remove(&key)),
-                7..10 => {
-                    // The IP passes to another pod, or its pod is relabelled or becomes unknown.
-                    let host = 2 + draw(5);
-                    let mut pod = pod(namespace, app, &format!("10.42.0.{host}"));
-                    pod.second_ip = format!("fd42::{host}").parse().ok();
-                    machine.pods.retain(|_, (ips, _)| ips[0] != pod.ip);
-                    let known = (draw(6) > 0).then(|| pod.clone());
-                    machine.pods.extend(
-                        (draw(4) > 0)
-                            .then(|| (format!("{host}{namespace}"), (pod.ips().collect(), known))),
-                    );
-                }
-                _ => {
-                    // Some IPs are used twice, and some are in this node's range.
-                    let mut pod = pod(namespace, app, &format!("10.42.{}.{}", draw(3), draw(4)));
-                    pod.second_ip =
-                        (draw(2) == 0).then(|| format!("fd43::{}", draw(4)).parse().unwrap());
-                    objects.pods.insert(key, Arc::new(pod));
-                }
-            }
+            make_random_change(&mut objects, &mut machine, &mut draw);
         }
         apply(state.advance(&objects, &machine));
+        // At times, and at the end, let all stale namespaces catch up, and then compare.
         if draw(3) == 0 || step + 1 == steps {
             while !state.stale.is_empty() {
                 apply(state.advance(&objects, &machine));
@@ -309,12 +361,15 @@ fn apply_random_changes(steps: usize, mut apply: impl FnMut(String)) {
             );
         }
     }
-    apply(State::new(&objects, &machine).1);
+    // The last script replaces all tables with a full compilation.
+    let (_, replacement) = State::new(&objects, &machine);
+    apply(replacement);
 }
 
 #[test]
 fn incremental_changes_give_the_same_rules_as_a_full_compilation() {
-    apply_random_changes(1000, drop);
+    // The assertions are in `apply_random_changes`, and need no scripts.
+    apply_random_changes(1000, |_script| {});
 }
 
 #[test]
@@ -324,6 +379,7 @@ fn the_kernel_has_the_same_rules_after_changes_as_after_a_fresh_start() {
     }
     let in_namespace = std::thread::spawn(|| {
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
+        // Returns the kernel's rules as sorted words, so that their order does not matter.
         let words = || {
             let listed = std::process::Command::new("nft")
                 .args(["list", "ruleset"])
@@ -335,7 +391,8 @@ fn the_kernel_has_the_same_rules_after_changes_as_after_a_fresh_start() {
             words.sort();
             words
         };
-        // The last script replaces all tables with a full compilation.
+        // Only the first and the last script delete tables. So this variable ends up with the
+        // result of all incremental changes, which the last script's full compilation must match.
         let mut before_last_replacement = Vec::new();
         apply_random_changes(40, |script| {
             if script.contains("delete table") {
@@ -355,6 +412,8 @@ fn the_network_policy_budget_is_reevaluated_when_pods_are_added_or_removed() {
     rules.push(json!({"from": [{"podSelector": {}}]}));
     let (mut objects, machine) = cluster(json!({"policyTypes": ["Ingress"], "ingress": rules}));
     let mut state = compile(&objects, &machine);
+    // Each step sets the number of additional pods in that set: it fits, outgrows the budget, and
+    // fits again.
     for (count, is_over) in [(20, false), (100, true), (20, false)] {
         for number in 0..100 {
             let key = format!("a/{number}");
@@ -382,6 +441,7 @@ fn no_change_visits_the_pods_of_unrelated_namespaces() {
         objects
             .pods
             .extend((0..count).map(|number| (format!("b/{number}"), unrelated.clone())));
+        // The compiler counts the pods that it examines. `take` reads and resets that counter.
         PODS_VISITED.take();
         let mut state = compile(&objects, &machine);
         let to_compile = PODS_VISITED.take();
@@ -405,9 +465,9 @@ fn a_namespace_with_a_new_pod_is_compiled_alone_and_before_network_policy_change
         let (mut objects, mut machine) =
             cluster(json!({"policyTypes": ["Ingress"], "ingress": [{}]}));
         let policy = objects.policies["a/p"].clone();
-        objects
-            .policies
-            .extend((0..policies_in_b).map(|_| ("b/p".to_owned(), policy.clone())));
+        if policies_in_b == 1 {
+            objects.policies.insert("b/p".to_owned(), policy.clone());
+        }
         let mut state = compile(&objects, &machine);
         objects
             .policies
@@ -415,6 +475,7 @@ fn a_namespace_with_a_new_pod_is_compiled_alone_and_before_network_policy_change
         add_local(&mut machine, "new", pod("b", "web", "10.42.0.4"));
         POLICIES_VISITED.take();
         state.advance(&objects, &machine);
+        // Only the policies of `b` were compiled, and the 101 policies of `a` still wait.
         assert_eq!(POLICIES_VISITED.take(), policies_in_b);
         assert_eq!(state.stale, ["a"]);
 

@@ -5,12 +5,11 @@
 //! One unit of cost is the time that nft takes to add one map element, about 12 microseconds.
 //! `docs/project/pools.md` has the measurements. The cost is estimated without compiling the
 //! Service to rules, because compiling is part of the work to be limited.
-//!
-//! `Inputs` holds a Service and its EndpointSlices, and `Machine` describes this node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use caravel_net::{Family, Port, balancer};
+use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::Timestamp;
 
 use super::catalog::{Inputs, Key, namespace};
@@ -38,6 +37,8 @@ const MAX_ENDPOINTS: usize = 1000;
 const MAX_ELEMENTS: usize = 100_000;
 
 /// Returns the most endpoints per port, for a Service with these numbers of ports and addresses.
+/// A node port counts as one more address. For example, 10 ports on 19 addresses share the 100,000
+/// elements among 200 lists, so each port gets 500 endpoints.
 pub(super) fn max_endpoints_per_port(ports: usize, addresses: usize) -> usize {
     (MAX_ELEMENTS / (ports * (addresses + 1)).max(1)).clamp(1, MAX_ENDPOINTS)
 }
@@ -53,7 +54,11 @@ pub(super) fn exceeded_limit(inputs: &Inputs, machine: &Machine, family: Family)
     (addresses > 0 && machine.proxies_services && ready.count() > limit).then_some(limit)
 }
 
-/// Estimates the cost of a Service. It is 0 if the Service gets no rules.
+/// Estimates the cost of a Service, as the sum of its map elements, its chains and its source
+/// ranges. The cost is 0 if the Service gets no rules.
+///
+/// For example, a Service with only a cluster IP, one port and 16 endpoints needs no chain, and
+/// costs 21: 2 for the IP, 1 for the port, 16 for the endpoints' elements, and 2 for reading them.
 pub(super) fn cost(inputs: &Inputs, machine: &Machine, family: Family) -> usize {
     let Some(service) = inputs.service.as_deref() else {
         return 0;
@@ -67,45 +72,67 @@ pub(super) fn cost(inputs: &Inputs, machine: &Machine, family: Family) -> usize 
     // `external` counts the destinations that are not on the cluster IP. Each of those has a second
     // list if the external traffic policy is `Local`.
     let external = ports * (addresses - 1) + reserved::node_ports(service).count();
-    let lists = ports + external * (1 + usize::from(balancer::is_local(service)));
+    let lists_per_external = if balancer::is_local(service) { 2 } else { 1 };
+    let lists = ports + external * lists_per_external;
     let endpoints = inputs.endpoints(family).count();
     let is_sticky = spec.session_affinity.as_deref() == Some("ClientIP");
-    let elements_per_list =
-        endpoints.min(max_endpoints_per_port(ports, addresses)) * (1 + usize::from(is_sticky));
-    let elements =
-        2 + ports + external + lists * elements_per_list + lists * endpoints / ENDPOINTS_PER_UNIT;
+    // With session affinity, each endpoint is in two maps.
+    let maps = if is_sticky { 2 } else { 1 };
+    let elements_per_list = endpoints.min(max_endpoints_per_port(ports, addresses)) * maps;
+    // The cluster IP is in two sets, and each destination is in one verdict map.
+    let address_elements = 2 + ports + external;
+    let reading_cost = lists * endpoints / ENDPOINTS_PER_UNIT;
+    let elements_cost = address_elements + lists * elements_per_list + reading_cost;
+    let counts = distinct_endpoint_counts(inputs, family, ports, endpoints);
+    let has_external = external > 0;
+    elements_cost + chains_cost(counts, has_external, is_sticky) + source_ranges_cost(service)
+}
 
-    // Ports that have the same number of endpoints share their chains. `variants` is an upper bound
-    // on how many different endpoint counts the ports have. It is 1 if every slice lists all ports.
+/// An upper bound on how many different numbers of endpoints the ports have. It is 1 if every slice
+/// lists all ports.
+fn distinct_endpoint_counts(
+    inputs: &Inputs,
+    family: Family,
+    ports: usize,
+    endpoints: usize,
+) -> usize {
     let mut slices = inputs.slices(family);
     let is_uniform = slices.all(|slice| {
-        slice
-            .ports
-            .as_ref()
-            .is_none_or(|own| own.is_empty() || own.len() >= ports)
+        let listed = slice.ports.as_ref();
+        listed.is_none_or(|listed| listed.is_empty() || listed.len() >= ports)
     });
-    let variants = if is_uniform {
+    if is_uniform {
         1
     } else {
         ports.min(endpoints + 1).max(1)
-    };
-    // Both terms have the form: number of chains * (one chain + that chain's rules).
-    let external_chains = if external > 0 {
-        3 * (CHAIN_COST + 3 * RULE_COST)
-    } else {
-        0
-    };
-    let sticky_chains =
-        usize::from(is_sticky) * if external > 0 { 4 } else { 1 } * (CHAIN_COST + 6 * RULE_COST);
-    let chains = variants * (external_chains + sticky_chains) + (variants - 1) * SET_COST;
+    }
+}
 
-    // A few `loadBalancerSourceRanges` get one rule each, and more of them get a set.
-    let ranges = match sources::configured_ranges(service).len() {
+/// Ports that have the same number of endpoints share their chains. Each further number needs its
+/// own chains, and a map.
+fn chains_cost(endpoint_counts: usize, has_external: bool, is_sticky: bool) -> usize {
+    let mut cost_per_count = 0;
+    if has_external {
+        // There are up to three chains: for node ports, for other addresses, and for source ranges.
+        // Each is counted with three rules.
+        cost_per_count += 3 * (CHAIN_COST + 3 * RULE_COST);
+    }
+    if is_sticky {
+        // Session affinity needs a chain of six rules. External destinations can need four: for
+        // addresses and for node ports, each with all endpoints and with only the local ones.
+        let chains = if has_external { 4 } else { 1 };
+        cost_per_count += chains * (CHAIN_COST + 6 * RULE_COST);
+    }
+    endpoint_counts * cost_per_count + (endpoint_counts - 1) * SET_COST
+}
+
+/// A few `loadBalancerSourceRanges` get one rule each, and more of them get a set.
+fn source_ranges_cost(service: &Service) -> usize {
+    match sources::configured_ranges(service).len() {
         0 => 0,
         few @ ..=sources::MAX_RULES => CHAIN_COST + (few + 1) * RULE_COST,
         many => CHAIN_COST + SET_COST + many * RANGE_COST,
-    };
-    elements + chains + ranges
+    }
 }
 
 /// The costs of all Services, with one account per namespace.
@@ -135,10 +162,13 @@ impl Ledger {
         machine: &Machine,
         family: Family,
     ) -> BTreeSet<Key> {
+        // Replace the cost of each changed Service. A deleted Service has none.
         let mut namespaces = BTreeSet::new();
         for (key, inputs) in changed {
             let account = self.0.entry(namespace(key).to_owned()).or_default();
-            account.total -= account.costs.remove(key).map_or(0, |(_, cost)| cost);
+            if let Some((_, old_cost)) = account.costs.remove(key) {
+                account.total -= old_cost;
+            }
             if let Some(service) = &inputs.service {
                 let created = service
                     .metadata
@@ -151,6 +181,7 @@ impl Ledger {
             }
             namespaces.insert(namespace(key));
         }
+        // Decide again which Services of those namespaces fit, and drop the empty accounts.
         let mut flipped = BTreeSet::new();
         for name in namespaces {
             let Some(mut account) = self.0.remove(name) else {
@@ -178,9 +209,10 @@ impl Account {
         by_age.sort_by_key(|(_, (created, _))| *created);
         let mut left = BUDGET;
         for (key, (_, cost)) in by_age {
-            match left.checked_sub(*cost) {
-                Some(rest) => left = rest,
-                None => drop(refused.insert(key.clone())),
+            if *cost <= left {
+                left -= *cost;
+            } else {
+                refused.insert(key.clone());
             }
         }
         refused

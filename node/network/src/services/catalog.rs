@@ -1,5 +1,17 @@
 //! The input of the Services' nftables rules: each Service with its EndpointSlices, and which
 //! Services have changed since the last sync. A *sync* applies the rules to the kernel.
+//!
+//! Watch events arrive through `set_service` and `set_slice`. A sync compares each changed
+//! Service's old inputs (`before`) with its current ones (`all`). It may `postpone` a costly
+//! change, which hides that change until the sync calls `synced`:
+//!
+//! ```text
+//!                          all    before
+//! after the last sync      v1     -
+//! set_service, twice       v3     v1
+//! postpone                 v1     -        this sync sees no change
+//! synced                   v3     v1       the change waits for the next sync
+//! ```
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -48,6 +60,7 @@ impl HealthCheck {
 
 #[derive(Default)]
 pub struct Catalog {
+    /// The current inputs of every Service.
     pub(super) all: BTreeMap<Key, Inputs>,
     /// For each Service that has changed since the last sync, its inputs at that sync.
     pub(super) before: BTreeMap<Key, Inputs>,
@@ -66,15 +79,21 @@ pub struct Catalog {
 #[derive(Default)]
 struct ObjectCache<T>(HashMap<ObjectName, Arc<T>>);
 
+/// An object was added, updated or removed.
+struct Changed<T> {
+    /// The previous version, or `None` for an added object.
+    old: Option<Arc<T>>,
+}
+
 impl<T: Metadata<Ty = ObjectMeta>> ObjectCache<T> {
-    /// Stores or removes an object. Returns `None` if nothing has changed, and otherwise `Some`
-    /// with the previous object, if there was one.
-    fn set(&mut self, name: ObjectName, new: Option<&Arc<T>>) -> Option<Option<Arc<T>>> {
+    /// Stores or removes an object. Returns `None` if nothing has changed.
+    fn set(&mut self, name: ObjectName, new: Option<&Arc<T>>) -> Option<Changed<T>> {
         let old = match new {
             Some(new) => self.0.insert(name, new.clone()),
             None => self.0.remove(&name),
         };
-        (old.as_ref().map(Arc::as_ptr) != new.map(Arc::as_ptr)).then_some(old)
+        let has_changed = old.as_ref().map(Arc::as_ptr) != new.map(Arc::as_ptr);
+        has_changed.then_some(Changed { old })
     }
 
     /// Returns the updates that turn the cache into `all`, with `None` for each object to remove.
@@ -114,7 +133,7 @@ impl Catalog {
 
     /// Adds or updates a Service, or deletes it if `new` is `None`.
     pub fn set_service(&mut self, name: ObjectName, new: Option<Arc<Service>>) {
-        let Some(old) = self.services.set(name, new.as_ref()) else {
+        let Some(Changed { old }) = self.services.set(name, new.as_ref()) else {
             return;
         };
         // Subtract the old version's ports and IPs from the usage, and add the new version's.
@@ -126,6 +145,8 @@ impl Catalog {
                 self.usage.count(service, step);
             }
         }
+        // Remove the old version, and then add the new one. A version that is labelled for another
+        // proxy has no key, and is skipped.
         self.change(old.as_deref().and_then(service_key), |inputs| {
             inputs.service = None
         });
@@ -136,7 +157,7 @@ impl Catalog {
 
     /// Adds or updates an EndpointSlice, or deletes it if `new` is `None`.
     pub fn set_slice(&mut self, name: ObjectName, new: Option<Arc<EndpointSlice>>) {
-        let Some(old) = self.slices.set(name, new.as_ref()) else {
+        let Some(Changed { old }) = self.slices.set(name, new.as_ref()) else {
             return;
         };
         if let Some(old) = old {
@@ -158,18 +179,21 @@ impl Catalog {
         })
     }
 
-    fn change(&mut self, key: Option<Key>, change: impl FnOnce(&mut Inputs)) {
+    /// Applies `edit` to the inputs of the Service `key`, if there is a key. The first change after
+    /// a sync saves the old inputs.
+    fn change(&mut self, key: Option<Key>, edit: impl FnOnce(&mut Inputs)) {
         let Some(key) = key else { return };
         let mut inputs = self.all.remove(&key).unwrap_or_default();
         if !self.before.contains_key(&key) {
             self.before.insert(key.clone(), inputs.clone());
             self.queue.push(key.clone());
         }
-        change(&mut inputs);
-        match inputs.service.as_deref().is_some_and(balancer::is_balanced) {
-            true => self.balancers.insert(key.clone()),
-            false => self.balancers.remove(&key),
-        };
+        edit(&mut inputs);
+        if inputs.service.as_deref().is_some_and(balancer::is_balanced) {
+            self.balancers.insert(key.clone());
+        } else {
+            self.balancers.remove(&key);
+        }
         if inputs.service.is_some() || !inputs.slices.is_empty() {
             self.all.insert(key, inputs);
         }
@@ -204,19 +228,9 @@ impl Catalog {
 
     /// Returns the health check of each load balancer that has one, by port.
     pub fn health_checks(&self, node: &str) -> BTreeMap<u16, HealthCheck> {
-        let check = |(service, inputs): (&Service, &Inputs)| {
+        let port_and_check = |(service, inputs): (&Service, &Inputs)| {
             let port = u16::try_from(service.spec.as_ref()?.health_check_node_port?).ok()?;
-            let count = |family| {
-                let has_ports =
-                    |slice: &&EndpointSlice| slice.ports.iter().flatten().next().is_some();
-                let slices = inputs.slices(family).filter(has_ports);
-                let all = slices.flat_map(|slice| slice.endpoints.iter().flatten());
-                let here = all.filter(|endpoint| endpoint.node_name.as_deref() == Some(node));
-                let ready = here.filter(|endpoint| super::endpoints::is_ready(endpoint));
-                // An endpoint may be in several slices.
-                let ips = BTreeSet::from_iter(ready.map(|endpoint| endpoint.addresses.first()));
-                (family, ips.len())
-            };
+            let count = |family| (family, inputs.count_ready_on(node, family));
             let check = HealthCheck {
                 namespace: service.metadata.namespace.clone()?,
                 name: service.metadata.name.clone()?,
@@ -224,7 +238,7 @@ impl Catalog {
             };
             (port > 0).then_some((port, check))
         };
-        self.balancers().filter_map(check).collect()
+        self.balancers().filter_map(port_and_check).collect()
     }
 }
 
@@ -253,6 +267,18 @@ impl Inputs {
             .flat_map(|slice| slice.endpoints.iter().flatten())
     }
 
+    /// Counts the ready endpoints on `node`. Slices without ports are ignored.
+    fn count_ready_on(&self, node: &str, family: Family) -> usize {
+        let has_ports = |slice: &&EndpointSlice| slice.ports.iter().flatten().next().is_some();
+        let slices = self.slices(family).filter(has_ports);
+        let endpoints = slices.flat_map(|slice| slice.endpoints.iter().flatten());
+        let here = endpoints.filter(|endpoint| endpoint.node_name.as_deref() == Some(node));
+        let ready = here.filter(|endpoint| super::endpoints::is_ready(endpoint));
+        // An endpoint may be in several slices.
+        let ips = BTreeSet::from_iter(ready.map(|endpoint| endpoint.addresses.first()));
+        ips.len()
+    }
+
     /// Returns the nodes that have a ready endpoint. If no endpoint is ready, returns the nodes
     /// with an endpoint that is terminating but still serving.
     pub fn serving_nodes(&self, family: Family) -> BTreeSet<&str> {
@@ -262,8 +288,12 @@ impl Inputs {
                 .filter(|endpoint| is_usable(endpoint));
             BTreeSet::from_iter(usable.filter_map(|endpoint| endpoint.node_name.as_deref()))
         };
-        let ready = Some(nodes(super::endpoints::is_ready)).filter(|ready| !ready.is_empty());
-        ready.unwrap_or_else(|| nodes(super::endpoints::is_draining))
+        let ready = nodes(super::endpoints::is_ready);
+        if ready.is_empty() {
+            nodes(super::endpoints::is_draining)
+        } else {
+            ready
+        }
     }
 }
 
@@ -275,8 +305,10 @@ fn has_label(meta: &ObjectMeta, key: &str) -> bool {
 
 /// Returns the Service's key, or `None` if its label assigns it to another proxy.
 fn service_key(service: &Service) -> Option<Key> {
-    let meta = Some(&service.metadata)
-        .filter(|meta| !has_label(meta, "service.kubernetes.io/service-proxy-name"))?;
+    let meta = &service.metadata;
+    if has_label(meta, "service.kubernetes.io/service-proxy-name") {
+        return None;
+    }
     Some(format!(
         "{}/{}",
         meta.namespace.as_ref()?,
@@ -287,8 +319,10 @@ fn service_key(service: &Service) -> Option<Key> {
 /// Returns the key of the slice's Service, or `None` for a headless slice, which no proxy routes
 /// to.
 fn slice_key(slice: &EndpointSlice) -> Option<Key> {
-    let meta =
-        Some(&slice.metadata).filter(|meta| !has_label(meta, "service.kubernetes.io/headless"))?;
+    let meta = &slice.metadata;
+    if has_label(meta, "service.kubernetes.io/headless") {
+        return None;
+    }
     let name = meta.labels.as_ref()?.get(caravel_net::SERVICE_NAME_LABEL)?;
     Some(format!("{}/{name}", meta.namespace.as_ref()?))
 }

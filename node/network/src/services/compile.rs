@@ -6,8 +6,9 @@
 //! shared chain that DNATs to a random endpoint. A destination without endpoints is rejected
 //! instead.
 //!
-//! [`Machine`] describes this node, and [`Inputs`] holds the Service and its EndpointSlices. A
-//! [`Shared`] is an nftables object that several Services may need.
+//! `compile` goes through the Service's ports. For each port, a `Builder` adds the cluster IP with
+//! `add_internal`, and every other destination with `add_external`. Both call `pick`, which selects
+//! the endpoints.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -28,6 +29,15 @@ use super::{budget, frontends};
 use crate::nftables::syntax::Syntax as _;
 
 const REFUSE: &str = "goto no-endpoint";
+/// Kubernetes' default for `sessionAffinityConfig.clientIP.timeoutSeconds`.
+const DEFAULT_AFFINITY_SECONDS: i32 = 10800;
+
+/// The endpoints that a picker chooses from.
+#[derive(Clone, Copy, PartialEq)]
+enum Scope {
+    AllNodes,
+    ThisNode,
+}
 
 /// Builds the rules for one port of a Service.
 struct Builder<'a> {
@@ -51,26 +61,29 @@ struct Builder<'a> {
     max_endpoints: usize,
 }
 
-/// Returns the Service's rules. `key` is the Service's `namespace/name`. `owns` says whether the
+/// Returns the Service's rules. `service_key` is its `namespace/name`. `owns` says whether the
 /// Service may use an address and port; it is false if they are reserved or belong to another
 /// Service.
 pub(super) fn compile(
-    key: &str,
+    service_key: &str,
     inputs: &Inputs,
     machine: &Machine,
     family: Family,
     owns: impl Fn(IpAddr, Port) -> bool,
 ) -> RuleSet {
     let mut rules = RuleSet::default();
-    let service = inputs
-        .service
-        .as_deref()
-        .filter(|_| machine.proxies_services);
+    if !machine.proxies_services {
+        return rules;
+    }
+    let service = inputs.service.as_deref();
     let (Some(service), Some(pods)) = (service, machine.cluster_cidr.of(family)) else {
         return rules;
     };
     let addresses = frontends::addresses(service, machine, family);
-    let Some(spec) = service.spec.as_ref().filter(|_| !addresses.is_empty()) else {
+    if addresses.is_empty() {
+        return rules;
+    }
+    let Some(spec) = &service.spec else {
         return rules;
     };
     for (&ip, &role) in &addresses {
@@ -80,14 +93,16 @@ pub(super) fn compile(
         // Cluster IPs and addresses from a load balancer pool belong to no machine, so connections
         // to their unused ports are rejected. The DNS address is exempt, because the node's API
         // load balancer listens on it too.
-        if role == Role::Cluster && ip != machine.dns_ip
-            || role == Role::Balancer && Mode::of(service) == Some(Mode::Pool)
-        {
+        let rejects_unused_ports = match role {
+            Role::Cluster => ip != machine.dns_ip,
+            Role::Balancer => Mode::of(service) == Some(Mode::Pool),
+            _ => false,
+        };
+        if rejects_unused_ports {
             rules.shared.insert(Shared::Virtual(ip));
         }
     }
-    // The name of the chain that enforces `loadBalancerSourceRanges`, if there is one.
-    let sources = sources::add(&mut rules, key, service, family);
+    let source_ranges_chain = sources::add(&mut rules, service_key, service, family);
     let ports = spec.ports.as_deref().unwrap_or_default();
     let max_endpoints = budget::max_endpoints_per_port(ports.len(), addresses.len());
     let slices = by_port(inputs.slices(family));
@@ -98,7 +113,8 @@ pub(super) fn compile(
             continue;
         };
         let name = service_port.name.as_deref().unwrap_or_default();
-        let [endpoints, avoided] = match (key, name) {
+        // `avoided` has the endpoints on unreachable nodes.
+        let [endpoints, avoided] = match (service_key, name) {
             // The API is reached through this node's local load balancer.
             ("default/kubernetes", "https") if family.has(machine.api.ip()) => {
                 [vec![Endpoint::on_this_node(machine.api)], Vec::new()]
@@ -108,14 +124,7 @@ pub(super) fn compile(
                 serving(listed.map_or(&[], Vec::as_slice), machine, family)
             }
         };
-        // A pod on this node may reach itself through the Service, which needs masquerading.
-        let maybe_local = endpoints
-            .iter()
-            .filter(|endpoint| endpoint.local || endpoint.has_no_node);
-        let maybe_local = maybe_local
-            .map(|endpoint| endpoint.address.ip())
-            .filter(|ip| pods.contains(ip));
-        rules.shared.extend(maybe_local.map(Shared::Hairpin));
+        add_hairpins(&mut rules, &endpoints, pods);
         let protocol = port.protocol.to_lowercase();
         let mut builder = Builder {
             rules: &mut rules,
@@ -123,7 +132,7 @@ pub(super) fn compile(
             spec,
             node: &machine.node,
             pods,
-            id: format!("{key}/{protocol}/{}", port.number),
+            id: format!("{service_key}/{protocol}/{}", port.number),
             udp: (protocol == "udp").then(|| {
                 let [usable, avoided] = [&endpoints, &avoided]
                     .map(|all| all.iter().map(|endpoint| endpoint.address).collect());
@@ -134,20 +143,24 @@ pub(super) fn compile(
             avoided,
             max_endpoints,
         };
-        for (&ip, &role) in addresses.iter().filter(|entry| owns(*entry.0, port)) {
+        for (&ip, &role) in &addresses {
+            if !owns(ip, port) {
+                continue;
+            }
             let to = SocketAddr::new(ip, port.number);
             match role {
                 Role::Cluster => builder.add_internal(to),
                 Role::External | Role::NodePort => builder.add_external(to, None),
-                // An unlisted balancer is on an address of this machine that its Node does not
-                // list. The Ingress proxy's ports get no DNAT rule, so that connections reach the
-                // proxy directly.
+                // The Ingress proxy's ports get no DNAT rule, so that connections reach the proxy
+                // directly. "Unlisted" is an address of this machine that its Node does not list.
                 Role::Balancer | Role::UnlistedBalancer if ingress_proxy_ports.contains(&port) => {}
+                // Only a load balancer's addresses are subject to the source ranges.
                 Role::Balancer | Role::UnlistedBalancer => {
-                    builder.add_external(to, sources.as_deref())
+                    builder.add_external(to, source_ranges_chain.as_deref())
                 }
             }
         }
+        // The unspecified address stands for a node port.
         let node_port = service_port
             .node_port
             .and_then(|number| Port::new(Some(port.protocol), number));
@@ -158,11 +171,24 @@ pub(super) fn compile(
     rules
 }
 
+/// A pod on this node may reach itself through the Service, which needs masquerading.
+fn add_hairpins(rules: &mut RuleSet, endpoints: &[Endpoint], pods: IpNet) {
+    for endpoint in endpoints {
+        let ip = endpoint.address.ip();
+        let may_be_local = endpoint.local || endpoint.has_no_node;
+        if may_be_local && pods.contains(&ip) {
+            rules.shared.insert(Shared::Hairpin(ip));
+        }
+    }
+}
+
 impl Builder<'_> {
     /// Returns a destination's key in the verdict maps. For UDP, it also records the destination's
     /// endpoints in the rule set. The unspecified address stands for a node port.
-    fn key(&mut self, to: SocketAddr) -> String {
-        self.rules.udp.extend(self.udp.clone().map(|all| (to, all)));
+    fn register_destination(&mut self, to: SocketAddr) -> String {
+        if let Some(endpoints) = &self.udp {
+            self.rules.udp.insert(to, endpoints.clone());
+        }
         match to.ip().is_unspecified() {
             true => format!("{} . {}", self.protocol, to.port()),
             false => format!("{} . {} . {}", self.protocol, to.ip(), to.port()),
@@ -170,9 +196,9 @@ impl Builder<'_> {
     }
 
     /// Adds the endpoints of the destination `key`, and returns the verdict that picks one of them,
-    /// or `None` if there are no endpoints. `by_port` is true for a node port, and `local` allows
-    /// only this node's endpoints.
-    fn pick(&mut self, key: &str, by_port: bool, local: bool) -> Option<String> {
+    /// or `None` if there are no endpoints.
+    fn pick(&mut self, key: &str, is_node_port: bool, scope: Scope) -> Option<String> {
+        let local = scope == Scope::ThisNode;
         let mut chosen = choose(
             &self.endpoints,
             local,
@@ -185,9 +211,12 @@ impl Builder<'_> {
             // IP.
             affinity::keep_distinct(&mut chosen);
         }
-        let count = Some(chosen.len()).filter(|count| *count > 0)?;
+        if chosen.is_empty() {
+            return None;
+        }
+        let count = chosen.len();
         let picker = Picker {
-            by_port,
+            by_port: is_node_port,
             local,
             count,
         };
@@ -198,7 +227,7 @@ impl Builder<'_> {
         let seconds = config.and_then(|config| config.client_ip.as_ref()?.timeout_seconds);
         let sticky = Sticky {
             namespace: namespace(&self.id).to_owned(),
-            seconds: seconds.unwrap_or(10800),
+            seconds: seconds.unwrap_or(DEFAULT_AFFINITY_SECONDS),
             picker,
         };
         // Clients that are pinned to an avoided endpoint get a substitute, as far as the limit on
@@ -221,9 +250,13 @@ impl Builder<'_> {
 
     /// Adds the rules for a cluster IP.
     fn add_internal(&mut self, to: SocketAddr) {
-        let key = self.key(to);
-        let local = self.spec.internal_traffic_policy.as_deref() == Some("Local");
-        match self.pick(&key, false, local) {
+        let key = self.register_destination(to);
+        let is_node_port = false;
+        let scope = match self.spec.internal_traffic_policy.as_deref() {
+            Some("Local") => Scope::ThisNode,
+            _ => Scope::AllNodes,
+        };
+        match self.pick(&key, is_node_port, scope) {
             Some(verdict) => self.rules.element("services", key, verdict),
             None => self.rules.element("refused", key, REFUSE),
         }
@@ -231,17 +264,29 @@ impl Builder<'_> {
 
     /// Adds the rules for a node port, an external IP or a load balancer's address. `sources` names
     /// the chain that enforces `loadBalancerSourceRanges`.
+    ///
+    /// Unlike a cluster IP, such a destination passes through a chain of the Service before it
+    /// reaches a picker. For a load balancer with source ranges and two endpoints:
+    ///
+    /// ```text
+    /// @services        tcp . 192.0.2.9 . 80 : goto fw/ns/a/tcp/80
+    /// fw/ns/a/tcp/80   jump sources/ns/a; goto ext/ns/a/tcp/80
+    /// ext/ns/a/tcp/80  jump to-masquerade; goto pick/2
+    /// ```
     fn add_external(&mut self, to: SocketAddr, sources: Option<&str>) {
-        let (key, by_port) = (self.key(to), to.ip().is_unspecified());
-        // The verdict map, the map of refused destinations, and the prefix of the chain's name.
-        let (map, refused, kind) = match by_port {
+        let key = self.register_destination(to);
+        let is_node_port = to.ip().is_unspecified();
+        let (verdict_map, refused_map, chain_prefix) = match is_node_port {
             true => ("nodeports", "refusedports", "port"),
             false => ("services", "refused", "ext"),
         };
         let (family, pods) = (Family::of(to.ip()), self.pods);
-        // `ip` is the family's nftables keyword, `ip` or `ip6`.
-        let (ip, any_endpoint) = (family.ip(), self.pick(&key, by_port, false));
+        // The family's nftables keyword, `ip` or `ip6`.
+        let ip = family.ip();
+        // The verdict that picks among the endpoints of all nodes.
+        let any_endpoint = self.pick(&key, is_node_port, Scope::AllNodes);
         let mut body = Vec::new();
+        // The chain's last rule, or `None` if external clients have no endpoint.
         let for_external_clients = match any_endpoint {
             Some(any_endpoint) if self.spec.external_traffic_policy.as_deref() == Some("Local") => {
                 // The policy `Local` restricts only external clients: pods and the node itself
@@ -254,28 +299,28 @@ impl Builder<'_> {
                 ));
                 body.push("fib saddr type local jump to-masquerade".to_owned());
                 body.push(format!("fib saddr type local {any_endpoint}"));
-                self.pick(&key, by_port, true)
+                // All other clients reach only this node's endpoints, and keep their source IP.
+                self.pick(&key, is_node_port, Scope::ThisNode)
             }
-            any_endpoint => {
-                body.extend(
-                    any_endpoint
-                        .as_ref()
-                        .map(|_| "jump to-masquerade".to_owned()),
-                );
-                any_endpoint
+            // With the policy `Cluster`, masquerading makes the replies return through this node.
+            Some(any_endpoint) => {
+                body.push("jump to-masquerade".to_owned());
+                Some(any_endpoint)
             }
+            None => None,
         };
-        if for_external_clients.is_none() {
-            self.rules.element(refused, key.clone(), REFUSE);
+        match for_external_clients {
+            Some(verdict) => body.push(verdict),
+            None => self.rules.element(refused_map, key.clone(), REFUSE),
         }
-        body.extend(for_external_clients);
-        let mut chain = self.chain(kind, body);
+        let mut chain = self.chain(chain_prefix, body);
         if let Some(sources) = sources {
             chain = self.chain(
                 "fw",
                 vec![format!("jump {sources}"), format!("goto {chain}")],
             );
         }
-        self.rules.element(map, key, format!("goto {chain}"));
+        self.rules
+            .element(verdict_map, key, format!("goto {chain}"));
     }
 }

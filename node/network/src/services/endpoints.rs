@@ -1,11 +1,18 @@
 //! Selects the endpoints of a Service port that receive traffic. It does no I/O.
 //!
+//! The selection has four steps, in this order:
+//!
+//! 1. `by_port` finds the EndpointSlices that have the port.
+//! 2. `serving` lists their usable endpoints, each with the address to send its traffic to.
+//! 3. `choose` applies the traffic policy and `trafficDistribution`.
+//! 4. `limit_per_node` caps the number of endpoints.
+//!
 //! [`Machine`] describes this node. A node's *bridge address* is its own address on the bridge of
-//! its pods, which `Machine::gateway` returns for this node.
+//! its pods.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use caravel_net::Family;
 use caravel_net::node::{DNS_METRICS_PORT, DNS_PORT};
@@ -61,10 +68,10 @@ pub(super) fn by_port<'a>(slices: impl Iterator<Item = &'a EndpointSlice>) -> Sl
         for port in slice.ports.iter().flatten() {
             let name = port.name.as_deref().unwrap_or("");
             let protocol = port.protocol.as_deref().unwrap_or("TCP");
-            let number = port.port.and_then(|number| u16::try_from(number).ok());
-            all.entry((name, protocol))
-                .or_default()
-                .extend(number.map(|number| (slice, number)));
+            let slices_with_port = all.entry((name, protocol)).or_default();
+            if let Some(number) = port.port.and_then(|number| u16::try_from(number).ok()) {
+                slices_with_port.push((slice, number));
+            }
         }
     }
     all
@@ -80,44 +87,24 @@ pub(crate) fn serving(
 ) -> [Vec<Endpoint>; 2] {
     let mut usable = Vec::new();
     let mut unreachable = Vec::new();
-    for &(slice, number) in slices {
+    for &(slice, port) in slices {
         let all = slice.endpoints.iter().flatten();
         for endpoint in all.filter(|endpoint| is_ready(endpoint) || is_draining(endpoint)) {
-            // Ignore an address of another IP family. Even one would make nft refuse the rules of
-            // all Services.
-            let ip = family.find(
-                endpoint
-                    .addresses
-                    .first()
-                    .and_then(|address| address.parse().ok()),
-            );
-            let is_dns_port = machine.serves_dns
-                && family.has(machine.dns_ip)
-                && [DNS_PORT, DNS_METRICS_PORT].contains(&number);
-            // If WireGuard cannot reach a `hostNetwork` endpoint at its node's IP, that node's
-            // bridge address is used instead.
-            let ip = match machine.bridge_address(endpoint) {
-                // Skip the endpoint, because cluster DNS answers on this port of a bridge address.
-                Some(_) if is_dns_port => continue,
-                Some(bridge) => ip.and(Some(bridge)),
-                None => ip,
+            let Some(ip) = destination_ip(endpoint, port, machine, family) else {
+                continue;
             };
-            // The `kube-dns` endpoint of this node is the node's bridge address, which another rule
-            // DNATs to `dns_ip`. A packet gets only one DNAT, so use `dns_ip` directly.
-            let is_own_dns = ip == machine.gateway(family) && is_dns_port;
-            let ip = ip.map(|ip| if is_own_dns { machine.dns_ip } else { ip });
             let list = if machine.reaches(endpoint) {
                 &mut usable
             } else {
                 &mut unreachable
             };
-            list.extend(ip.map(|ip| Endpoint {
-                address: SocketAddr::new(ip, number),
+            list.push(Endpoint {
+                address: SocketAddr::new(ip, port),
                 local: endpoint.node_name.as_deref() == Some(&machine.node),
                 has_no_node: endpoint.node_name.is_none(),
                 same_zone: machine.zone.is_some() && endpoint.zone == machine.zone,
                 ready: is_ready(endpoint),
-            }));
+            });
         }
     }
     if usable.is_empty() {
@@ -130,6 +117,39 @@ pub(crate) fn serving(
     })
 }
 
+/// Returns the IP to which the endpoint's traffic is sent, or `None` if the endpoint is skipped.
+fn destination_ip(
+    endpoint: &v1::Endpoint,
+    port: u16,
+    machine: &Machine,
+    family: Family,
+) -> Option<IpAddr> {
+    let listed_ip: IpAddr = endpoint.addresses.first()?.parse().ok()?;
+    // Even one address of another IP family would make nft refuse the rules of all Services.
+    let listed_ip = family.find(Some(listed_ip))?;
+    // Whether the built-in DNS server answers on this port of each node's bridge address.
+    let is_dns_port = machine.serves_dns
+        && family.has(machine.dns_ip)
+        && [DNS_PORT, DNS_METRICS_PORT].contains(&port);
+    // If WireGuard cannot reach a `hostNetwork` endpoint at its node's IP, that node's bridge
+    // address is used instead.
+    if let Some(bridge_address) = machine.bridge_address(endpoint) {
+        // On a DNS port, the traffic would reach that node's DNS server and not the endpoint.
+        return if is_dns_port {
+            None
+        } else {
+            Some(bridge_address)
+        };
+    }
+    // The `kube-dns` endpoint of this node is the node's bridge address, which another rule DNATs
+    // to `dns_ip`. A packet gets only one DNAT, so use `dns_ip` directly.
+    let own_bridge_address = machine.gateway(family);
+    if is_dns_port && own_bridge_address == Some(listed_ip) {
+        return Some(machine.dns_ip);
+    }
+    Some(listed_ip)
+}
+
 /// Picks the endpoints that receive traffic. `only_local`, the traffic policy `Local`, excludes the
 /// endpoints of other nodes. Of the remaining endpoints, ready ones are preferred. Ready endpoints
 /// are then ranked by `trafficDistribution`.
@@ -138,6 +158,7 @@ pub(crate) fn choose<'a>(
     only_local: bool,
     distribution: Option<&str>,
 ) -> Vec<&'a Endpoint> {
+    // Tuples compare field by field, and all endpoints with the highest rank are kept.
     let rank = |endpoint: &Endpoint| {
         let distribution = distribution.filter(|_| endpoint.ready);
         (

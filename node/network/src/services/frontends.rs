@@ -24,6 +24,10 @@ const MAX_DESTINATIONS: usize = 20_000;
 
 /// Returns the Service's addresses with their roles. There are none for a Service without a cluster
 /// IP of the family, or for the DNS Service, whose address is local to the node.
+///
+/// The addresses are collected in this order, which is also their priority at the limit: the
+/// cluster IP, the load balancer's addresses, the external IPs, and the load balancer's *unlisted*
+/// addresses, which are addresses of this machine that its Node does not list.
 pub(super) fn addresses(
     service: &Service,
     machine: &Machine,
@@ -40,36 +44,60 @@ pub(super) fn addresses(
     let Some(cluster_ip) = cluster_ip.filter(|ip| !is_builtin_dns(ip)) else {
         return BTreeMap::new();
     };
-    let mut balancer_ips: Vec<IpAddr> = balancer::addresses(service).collect();
-    let mut unlisted = Vec::new();
-    if Mode::of(service) == Some(Mode::Nodes) {
-        // Only a node itself knows which of its ports are free, so each node makes rules only for
-        // its own addresses.
-        let is_listed = machine.addresses.iter().any(|ip| balancer_ips.contains(ip));
-        let granted = &balancer::granted_ports(service) | &ingress_proxy_ports(service);
-        let is_free = Port::of_service(service)
-            .all(|port| granted.contains(&port) && !machine.ports_in_use.contains(&port));
-        balancer_ips.clear();
-        if is_listed && is_free {
-            balancer_ips.clone_from(&machine.addresses);
-            unlisted = unlisted_addresses(service, machine);
-        }
-    }
-    let external = spec
+    let BalancerAddresses {
+        listed,
+        mut unlisted,
+    } = balancer_addresses(service, machine);
+    let external_ips = spec
         .iter()
-        .flat_map(|spec| spec.external_ips.iter().flatten());
-    let others = (balancer_ips.into_iter().map(|ip| (ip, Role::Balancer)))
-        .chain(external.filter_map(|ip| Some((ip.parse().ok()?, Role::External))))
-        .filter(|(ip, _)| !ip.is_unspecified() && !ip.is_loopback());
-    let mut others: Vec<_> = others.collect();
-    unlisted.retain(|ip| others.iter().all(|(other, _)| other != ip));
-    others.extend(unlisted.into_iter().map(|ip| (ip, Role::UnlistedBalancer)));
-    let others = (others.into_iter())
+        .flat_map(|spec| spec.external_ips.iter().flatten())
+        .filter_map(|ip| ip.parse::<IpAddr>().ok());
+    let mut candidates = Vec::from_iter(listed.into_iter().map(|ip| (ip, Role::Balancer)));
+    candidates.extend(external_ips.map(|ip| (ip, Role::External)));
+    candidates.retain(|(ip, _)| !ip.is_unspecified() && !ip.is_loopback());
+    // An unlisted address that the Service already has keeps its earlier role.
+    unlisted.retain(|ip| candidates.iter().all(|(other, _)| other != ip));
+    candidates.extend(unlisted.into_iter().map(|ip| (ip, Role::UnlistedBalancer)));
+    let max_addresses = MAX_DESTINATIONS / Port::of_service(service).count().max(1);
+    let usable = candidates
+        .into_iter()
         .filter(|(ip, role)| family.has(*ip) && !reserved::is_reserved_address(*ip, *role, machine))
-        .take(MAX_DESTINATIONS / Port::of_service(service).count().max(1));
+        .take(max_addresses);
     // If an address occurs twice, the later role wins. So an address that is both a load balancer's
     // and an external IP counts as external, and is not subject to source ranges.
-    others.chain([(cluster_ip, Role::Cluster)]).collect()
+    usable.chain([(cluster_ip, Role::Cluster)]).collect()
+}
+
+/// The addresses on which this node serves a Service's load balancer.
+#[derive(Default)]
+struct BalancerAddresses {
+    /// The addresses in the Service's status or, with `Mode::Nodes`, those that this Node lists.
+    listed: Vec<IpAddr>,
+    unlisted: Vec<IpAddr>,
+}
+
+fn balancer_addresses(service: &Service, machine: &Machine) -> BalancerAddresses {
+    let status_ips: Vec<IpAddr> = balancer::addresses(service).collect();
+    if Mode::of(service) != Some(Mode::Nodes) {
+        return BalancerAddresses {
+            listed: status_ips,
+            unlisted: Vec::new(),
+        };
+    }
+    // Only a node itself knows which of its ports are free, so each node makes rules only for its
+    // own addresses.
+    let is_in_status = machine.addresses.iter().any(|ip| status_ips.contains(ip));
+    let mut granted = balancer::granted_ports(service);
+    granted.extend(ingress_proxy_ports(service));
+    let has_all_ports = Port::of_service(service)
+        .all(|port| granted.contains(&port) && !machine.ports_in_use.contains(&port));
+    if !is_in_status || !has_all_ports {
+        return BalancerAddresses::default();
+    }
+    BalancerAddresses {
+        listed: machine.addresses.clone(),
+        unlisted: unlisted_addresses(service, machine),
+    }
 }
 
 /// Returns the ports that a Gateway's Service shares with the Ingresses (ADR 81), as listed in the
@@ -101,6 +129,7 @@ pub(super) fn destinations(
 /// load balancer are free. A load balancer that requests a specific address gets none.
 fn unlisted_addresses(service: &Service, machine: &Machine) -> Vec<IpAddr> {
     let mut annotations = service.metadata.annotations.iter().flatten();
+    // Matches annotations such as `metallb.io/loadBalancerIPs`, whatever their prefix and spelling.
     let names_address = |key: &str| {
         key.to_lowercase()
             .replace('-', "")
@@ -115,7 +144,8 @@ fn unlisted_addresses(service: &Service, machine: &Machine) -> Vec<IpAddr> {
     {
         return Vec::new();
     }
-    // Serving on loopback needs the IPv4 address of the pod bridge.
+    // Loopback has two more conditions. Serving on it needs the IPv4 address of the pod bridge, and
+    // the port of the node's load balancer for the API is reserved on it.
     let is_usable = |ip: IpAddr, in_use: &BTreeSet<Port>| {
         let is_reserved = |port: Port| ip.is_loopback() && port.number == machine.api.port();
         !is_public(ip)

@@ -22,15 +22,16 @@ pub struct Machine {
     pub addresses: Vec<IpAddr>,
     /// The ports in use on `addresses`. No load balancer is served on these ports.
     pub ports_in_use: BTreeSet<Port>,
-    /// The machine's addresses that the Node does not list, including 127.0.0.1, each with its
+    /// The node's addresses that its Node object does not list, including 127.0.0.1, each with its
     /// ports in use. The load balancers that are served on `addresses` are served on these too.
     pub other_addresses: BTreeMap<IpAddr, BTreeSet<Port>>,
-    /// The ports, such as SSH's, that no Service gets on any machine of the cluster, even while
+    /// The ports, such as SSH's, that no Service gets on any node of the cluster, even while
     /// nothing listens on them.
     pub reserved_ports: BTreeSet<Port>,
     /// The ports of the API servers. No Service's external IP is served on these ports, because an
     /// API server may also be reached at addresses that this node does not know.
     pub api_ports: BTreeSet<Port>,
+    /// The addresses and ports that a Service's external IPs and load balancer must avoid.
     pub occupied: Occupied,
     /// Maps each node IP that is not routed through WireGuard to the address of that node's pod
     /// bridge. Traffic for an endpoint at such an IP is sent to the bridge address instead. The map
@@ -45,7 +46,7 @@ pub struct Machine {
     pub service_cidrs: BTreeSet<IpNet>,
     /// The ranges of all pods of the cluster. Each of their IP families gets an nftables table.
     pub cluster_cidr: Cidrs,
-    /// The cluster IP of the DNS Service. This address is assigned to the machine, even if
+    /// The cluster IP of the DNS Service. This address is assigned to this node, even if
     /// `serves_dns` is false.
     pub dns_ip: IpAddr,
     /// Whether the node runs its own DNS server. If not, the Service with `dns_ip` gets rules like
@@ -68,9 +69,9 @@ pub struct Machine {
 pub struct Occupied {
     /// The addresses of all Nodes and API servers.
     pub machines: Arc<BTreeSet<IpAddr>>,
-    /// The ports on this machine's addresses that a program or a host port uses.
+    /// The ports on this node's addresses that a program or a host port uses.
     pub ports: BTreeSet<(IpAddr, Port)>,
-    /// The ports on this machine's addresses that the Ingress proxy uses.
+    /// The ports on this node's addresses that the Ingress proxy uses.
     pub ingress_ports: BTreeSet<(IpAddr, Port)>,
     /// The addresses that load balancers got from the address pool, each with the namespace of a
     /// Service that has the address.
@@ -102,17 +103,19 @@ impl Machine {
     /// Returns the address of the pod bridge on the endpoint's node, if the endpoint is at a node
     /// IP that is not routed through WireGuard.
     pub(super) fn bridge_address(&self, endpoint: &Endpoint) -> Option<IpAddr> {
-        let of_node = self.bridge_addresses.get(endpoint.node_name.as_ref()?)?;
-        let ip: IpAddr = endpoint.addresses.first()?.parse().ok()?;
-        of_node.get(&ip).copied()
+        let node = endpoint.node_name.as_ref()?;
+        let bridge_by_node_ip = self.bridge_addresses.get(node)?;
+        let endpoint_ip: IpAddr = endpoint.addresses.first()?.parse().ok()?;
+        bridge_by_node_ip.get(&endpoint_ip).copied()
     }
 
+    /// Returns false if the endpoint is on one of the `unreachable_nodes`.
     pub(super) fn reaches(&self, endpoint: &Endpoint) -> bool {
         let node = endpoint.node_name.as_ref();
         node.is_none_or(|node| !self.unreachable_nodes.contains(node))
     }
 
-    /// The address of the pods' bridge.
+    /// The address of this node's pod bridge, which is its pods' gateway.
     pub(super) fn gateway(&self, family: Family) -> Option<IpAddr> {
         self.pod_ranges?.of(family).map(crate::pods::ipam::gateway)
     }

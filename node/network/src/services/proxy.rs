@@ -42,61 +42,53 @@ impl<F: Firewall> ServiceProxy<F> {
         machine: &Machine,
         host_ports: &[HostPort],
     ) -> Result<bool, FirewallError> {
-        let mut known = std::mem::take(&mut self.tables);
+        let mut old_tables = std::mem::take(&mut self.tables);
         // Postpone nothing if a table must be rebuilt, because a postponed Service could be missing
         // from the new table, and would lose its traffic.
         let keeps_tables =
-            !known.is_empty() && known.iter().all(|table| table.can_be_kept(machine));
-        let waiting = if keeps_tables {
+            !old_tables.is_empty() && old_tables.iter().all(|table| table.can_be_kept(machine));
+        let postponed_services = if keeps_tables {
             self.turns.postponed(&self.catalog, machine)
         } else {
             Vec::new()
         };
         // Hide the changes of these Services from this sync. `synced`, below, queues them again.
-        let postponed = self.catalog.postpone(waiting);
+        let postponed_changes = self.catalog.postpone(postponed_services);
+
+        let mut script = String::new();
+        let mut tables = Vec::new();
         let mut problems = Vec::new();
-        let (mut script, mut tables, mut udp) = (String::new(), Vec::new(), UdpRoutes::new());
+        let mut changed_udp = UdpRoutes::new();
         for family in machine.cluster_cidr.families() {
             let name = format!("{} caravel", family.ip());
-            let reusable = known
-                .extract_if(.., |table| {
-                    table.family == family && table.can_be_kept(machine)
-                })
-                .next();
-            let mut table = reusable.unwrap_or_else(|| {
+            let reusable = old_tables
+                .iter()
+                .position(|table| table.family == family && table.can_be_kept(machine));
+            let mut table = if let Some(index) = reusable {
+                old_tables.remove(index)
+            } else {
+                // Replace the kernel's table with one that has only the base rules.
                 script += &format!(
                     "{}add table {name}\n{}",
                     removal(&name),
                     base(machine, family)
                 );
                 Table::new(family, machine)
-            });
-            // Update `table`, and get the affected rules before and after the update.
-            let (old, new) = table.advance(&self.catalog, machine, host_ports);
-            script += &diff(&name, &old, &new);
-            // Collect the UDP destinations whose endpoints changed, so that their stale conntrack
-            // entries are deleted. This is needed even if no rule changed: a terminating endpoint
-            // leaves the rules first, but keeps its flows until it is removed from its
-            // EndpointSlice.
-            let closed = old
-                .udp
-                .keys()
-                .filter(|address| !new.udp.contains_key(address));
-            udp.extend(closed.map(|address| (*address, Default::default())));
-            udp.extend(
-                (new.udp.into_iter())
-                    .filter(|(address, endpoints)| old.udp.get(address) != Some(endpoints)),
-            );
+            };
+            let (old_rules, new_rules) = table.advance(&self.catalog, machine, host_ports);
+            script += &diff(&name, &old_rules, &new_rules);
+            collect_udp_changes(&old_rules.udp, new_rules.udp, &mut changed_udp);
             problems.append(&mut table.problems);
             tables.push(table);
         }
-        self.catalog.synced(postponed);
+        self.catalog.synced(postponed_changes);
+
         let change = RuleDiff { script };
         if !change.is_empty() {
             self.firewall.apply(&change)?;
         }
-        if !udp.is_empty()
-            && let Err(error) = self.firewall.delete_stale_udp_flows(&udp)
+        if !changed_udp.is_empty()
+            && let Err(error) = self.firewall.delete_stale_udp_flows(&changed_udp)
         {
             tracing::warn!(%error, "UDP flows may not have followed their endpoints");
         }
@@ -136,5 +128,23 @@ impl<F: Firewall> ServiceProxy<F> {
     /// Makes the next `sync` replace the tables, after another process has changed one.
     pub fn invalidate(&mut self) {
         self.tables.clear();
+    }
+}
+
+/// Adds to `changed` the UDP destinations whose endpoints differ between `old` and `new`, so that
+/// their stale conntrack entries are deleted. A removed destination is added without endpoints.
+///
+/// This is needed even if no rule changed: a terminating endpoint leaves the rules first, but keeps
+/// its flows until it is removed from its EndpointSlice.
+fn collect_udp_changes(old: &UdpRoutes, new: UdpRoutes, changed: &mut UdpRoutes) {
+    for address in old.keys() {
+        if !new.contains_key(address) {
+            changed.insert(*address, Default::default());
+        }
+    }
+    for (address, endpoints) in new {
+        if old.get(&address) != Some(&endpoints) {
+            changed.insert(address, endpoints);
+        }
     }
 }

@@ -49,10 +49,14 @@ pub(super) fn user_of(
     let is_other_namespaces_pool_address = || {
         // The set pairs each address from the load balancer pool with a namespace that has it.
         let from = machine.occupied.pool_addresses.range((ip, String::new())..);
-        let mut namespaces = from.take_while(|(address, _)| *address == ip).peekable();
-        namespaces.peek().is_some()
-            && namespaces
-                .all(|(_, namespace)| Some(namespace) != service.metadata.namespace.as_ref())
+        let mut is_assigned = false;
+        for (_, namespace) in from.take_while(|(address, _)| *address == ip) {
+            if Some(namespace) == service.metadata.namespace.as_ref() {
+                return false;
+            }
+            is_assigned = true;
+        }
+        is_assigned
     };
     if (is_any_machine || role == Role::External) && machine.api_ports.contains(&port) {
         Some("the API server")

@@ -6,9 +6,8 @@
 //! EndpointSlices: the current ones in `all`, and the previous ones of changed Services in
 //! `before`. `Machine` has the properties of this node that the rules depend on.
 //!
-//! A Service lacks the rules for an address and port if its *claim* to them loses to another
-//! Service's, or if the port is reserved. It lacks all rules if it is *refused*, because its
-//! namespace's Services exceed their *budget*, the limit on the cost of their rules.
+//! A Service lacks all rules if it is *refused*, because the rules of its namespace's Services
+//! would cost too much.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -28,9 +27,17 @@ use super::rules::ruleset::{Role, RuleSet, Shared};
 use super::{frontends, reserved};
 
 /// A Service's claim to an address and port. Of several claims to the same pair, the first in sort
-/// order wins: by the address's role (such as cluster IP, node port or external IP), then by the
-/// Unix time at which the claim was made, then by the Service's key.
-type Claim = (IpAddr, Port, Role, i64, Key);
+/// order wins, so the order of the fields matters.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Claim {
+    ip: IpAddr,
+    port: Port,
+    /// How the Service uses the address, such as for a cluster IP, a node port or an external IP.
+    role: Role,
+    /// The Unix time at which the claim was made.
+    since: i64,
+    service: Key,
+}
 
 /// Why a Service lacks rules on this node, as the reason and message of an Event.
 pub struct Problem {
@@ -48,8 +55,7 @@ pub(super) struct Table {
     users: BTreeMap<Shared, usize>,
     /// The cost of each Service, and which Services are refused.
     ledger: Ledger,
-    /// Whether `advance` has not been called yet.
-    is_empty: bool,
+    has_advanced: bool,
     /// The new problems, until the caller takes them.
     pub problems: Vec<Problem>,
     /// The Services that are refused or name a reserved port, each with a message that says which.
@@ -66,7 +72,7 @@ impl Table {
             claims: BTreeSet::new(),
             users: BTreeMap::new(),
             ledger: Ledger::default(),
-            is_empty: true,
+            has_advanced: false,
             problems: Vec::new(),
             declined: BTreeMap::new(),
         }
@@ -79,45 +85,57 @@ impl Table {
     }
 
     /// Advances to the catalog's current state. Returns the old and the new version of the rules
-    /// that may have changed.
+    /// that may have changed. The steps are:
+    ///
+    /// 1. Find the Services to recompile: those that changed, those that a change of `machine`
+    ///    affects, and those that have become refused or are no longer refused.
+    /// 2. Collect their old and new claims, and report their problems.
+    /// 3. Add the other Services that claim the same addresses and ports, because the winner may
+    ///    have changed.
+    /// 4. Compile the old rules, switch `self` to the new state, and compile the new rules.
+    /// 5. Count the users of the shared objects.
     pub fn advance(
         &mut self,
         catalog: &Catalog,
         machine: &Machine,
         host_ports: &[HostPort],
     ) -> (RuleSet, RuleSet) {
-        let (none, was_empty) = (Inputs::default(), std::mem::take(&mut self.is_empty));
+        let was_empty = !self.has_advanced;
+        self.has_advanced = true;
+        let no_inputs = Inputs::default();
+        // Step 1.
         let mut keys: BTreeSet<Key> = catalog.before.keys().cloned().collect();
         if was_empty || self.machine != *machine {
             keys.extend(self.affected_services(catalog, machine, was_empty));
         }
-        // `in_catalog` returns a Service's current inputs. `new_inputs` and `old_inputs` return the
-        // inputs for its new and its old rules, and those are empty while the Service is refused.
-        // `flipped` has the Services that have just become refused, or have stopped being refused.
-        let in_catalog = |key: &Key| catalog.all.get(key).unwrap_or(&none);
+        // Returns a Service's current inputs, which are empty if it was deleted.
+        let in_catalog = |key: &Key| catalog.all.get(key).unwrap_or(&no_inputs);
         let mut ledger = std::mem::take(&mut self.ledger);
+        // The Services that have just become refused, or have stopped being refused.
         let flipped = ledger.update(
             keys.iter().map(|key| (key, in_catalog(key))),
             machine,
             self.family,
         );
         keys.extend(flipped.iter().cloned());
+        // The inputs of a Service's new and old rules. A refused Service counts as absent.
         let new_inputs = |key: &Key| {
             if ledger.is_refused(key) {
-                &none
+                &no_inputs
             } else {
                 in_catalog(key)
             }
         };
         let old_inputs = |key: &Key| {
+            // The ledger is already updated, so a flipped Service had the opposite state.
             let was_refused = ledger.is_refused(key) != flipped.contains(key);
             if was_empty || was_refused {
-                &none
+                &no_inputs
             } else {
                 catalog.before.get(key).unwrap_or_else(|| in_catalog(key))
             }
         };
-        // Collect the old and the new claims, and report problems.
+        // Step 2.
         let (mut removed_claims, mut added_claims) = (Vec::new(), Vec::new());
         for key in &keys {
             let (old_claims, old_conflict) = self.claims_of(key, old_inputs(key), &self.machine);
@@ -126,6 +144,8 @@ impl Table {
             added_claims.extend(claims);
             let problem = self.too_many_endpoints(old_inputs(key), new_inputs(key), machine);
             self.problems.extend(problem);
+            // `message` is `None` if the Service has neither problem. A problem stays in `declined`
+            // while it lasts, but goes to `problems` only when it is new.
             let (reason, message, is_new) = if ledger.is_refused(key) {
                 let message = format!(
                     "The Services of this namespace are too large for node {}: this one gets no traffic there",
@@ -150,20 +170,11 @@ impl Table {
                 });
             }
         }
-        // Also recompile the other Services that claim one of these addresses and ports, because
-        // the winner may have changed.
-        let contested: BTreeSet<_> = removed_claims
-            .iter()
-            .chain(&added_claims)
-            .map(|claim| (claim.0, claim.1))
-            .collect();
-        keys.extend(
-            contested
-                .iter()
-                .flat_map(|claim| self.claimants(claim.0, claim.1))
-                .cloned(),
-        );
+        // Step 3.
+        keys.extend(self.rivals(removed_claims.iter().chain(&added_claims)));
 
+        // Step 4. `rules` reads the claims, the machine and the host ports from `self`. `released`
+        // and `acquired` list the uses of shared objects by the old and by the new rules.
         let (mut old, released) = self.rules(keys.iter().map(|key| (key, old_inputs(key))));
         for claim in &removed_claims {
             self.claims.remove(claim);
@@ -173,27 +184,55 @@ impl Table {
         let (mut new, acquired) = self.rules(keys.iter().map(|key| (key, new_inputs(key))));
         self.ledger = ledger;
 
-        // A shared object is created for its first user, and deleted after its last.
-        for shared in acquired {
+        // Step 5. Acquiring comes first, so that an object which stays in use is declared in
+        // neither `old` nor `new`.
+        self.acquire(acquired, &mut new);
+        self.release(released, &mut old);
+        (old, new)
+    }
+
+    /// Returns the Services that now claim the address and port of any of `claims`.
+    fn rivals<'a>(&self, claims: impl Iterator<Item = &'a Claim>) -> Vec<Key> {
+        let contested: BTreeSet<_> = claims.map(|claim| (claim.ip, claim.port)).collect();
+        contested
+            .into_iter()
+            .flat_map(|(ip, port)| self.claimants(ip, port))
+            .cloned()
+            .collect()
+    }
+
+    /// Counts new uses of shared objects. An object that gets its first user is declared in `new`,
+    /// so that the caller's diff creates it.
+    fn acquire(&mut self, uses: Vec<Shared>, new: &mut RuleSet) {
+        for shared in uses {
             let users = self.users.entry(shared.clone()).or_default();
             *users += 1;
             if *users == 1 {
-                declare(&mut new, shared, self.family);
+                declare(new, shared, self.family);
             }
         }
-        for shared in released {
-            match self.users.remove(&shared) {
-                Some(users) if users > 1 => drop(self.users.insert(shared, users - 1)),
-                _ => declare(&mut old, shared, self.family),
+    }
+
+    /// Counts ended uses of shared objects. An object that loses its last user is declared in
+    /// `old`, so that the caller's diff deletes it.
+    fn release(&mut self, uses: Vec<Shared>, old: &mut RuleSet) {
+        for shared in uses {
+            let users = self.users.remove(&shared).unwrap_or(0);
+            if users > 1 {
+                self.users.insert(shared, users - 1);
+            } else {
+                declare(old, shared, self.family);
             }
         }
-        (old, new)
     }
 
     /// Reports a Service that has just exceeded the limit on endpoints.
     fn too_many_endpoints(&self, old: &Inputs, new: &Inputs, machine: &Machine) -> Option<Problem> {
-        let limit = exceeded_limit(new, machine, self.family)
-            .filter(|_| exceeded_limit(old, &self.machine, self.family).is_none())?;
+        let limit = exceeded_limit(new, machine, self.family)?;
+        let was_exceeded = exceeded_limit(old, &self.machine, self.family).is_some();
+        if was_exceeded {
+            return None;
+        }
         Some(Problem {
             service: new.service.clone()?,
             reason: "TooManyEndpoints",
@@ -250,10 +289,21 @@ impl Table {
         let record = Record::of(service);
         for ((ip, port), role) in frontends::destinations(service, machine, self.family) {
             match reserved::user_of((ip, port), role, (service, &record), machine) {
-                None if role == Role::External => {
-                    claims.push((ip, port, role, record.since(ip, port), key.clone()))
+                None => {
+                    let since = if role == Role::External {
+                        record.since(ip, port)
+                    } else {
+                        record.created
+                    };
+                    claims.push(Claim {
+                        ip,
+                        port,
+                        role,
+                        since,
+                        service: key.clone(),
+                    });
                 }
-                None => claims.push((ip, port, role, record.created, key.clone())),
+                // The port is reserved. The unspecified address stands for a node port.
                 Some(user)
                     if conflict.is_none() && (ip.is_unspecified() || machine.has_address(ip)) =>
                 {
@@ -270,11 +320,17 @@ impl Table {
 
     /// Returns the Services that claim the address and port, the winner first.
     fn claimants(&self, ip: IpAddr, port: Port) -> impl Iterator<Item = &Key> {
-        let from = self
-            .claims
-            .range((ip, port, Role::Cluster, i64::MIN, Key::new())..);
-        from.take_while(move |claim| (claim.0, claim.1) == (ip, port))
-            .map(|claim| &claim.4)
+        let lowest = Claim {
+            ip,
+            port,
+            role: Role::Cluster,
+            since: i64::MIN,
+            service: Key::new(),
+        };
+        self.claims
+            .range(lowest..)
+            .take_while(move |claim| claim.ip == ip && claim.port == port)
+            .map(|claim| &claim.service)
     }
 
     /// Compiles these Services and the host ports. Also returns one entry for each use of a shared

@@ -1,10 +1,8 @@
-//! Tests the nftables rules that Services compile to, on a fake firewall and in the kernel. `sync`
-//! returns whether any rule changed, and `check` returns whether the tables exist.
+//! Tests the nftables rules that Services compile to, on a fake firewall and in the kernel.
 //!
 //! The maps `services` and `nodeports` send a protocol, address and port to a chain such as
-//! `pick/2`, which picks one of two endpoints from the map of the same name. With session affinity,
-//! the map `draw` picks an endpoint for a new client, and `sticky` translates the IP that is
-//! remembered for a client to an endpoint. The map `refused` has the ports without endpoints.
+//! `pick/2`, which picks one of two endpoints from the map of the same name. The map `refused` has
+//! the ports without endpoints.
 
 use std::sync::Arc;
 
@@ -88,64 +86,74 @@ fn balancer(reason: &str, ips: &[&str], more: Value) -> Value {
 /// Returns an EndpointSlice. An address in 10.42.1.0/24 or fd42:0:0:1::/64 is on this node, `one`,
 /// and any other on `two`. A leading `-` marks an endpoint that is terminating but still serving.
 pub(super) fn slice(service: &str, addresses: &[&str]) -> Value {
-    let endpoint = |written: &&str| {
-        let ip = written.trim_start_matches('-');
-        let node = if ip.contains(".1.") || ip.contains(":1:") {
-            "one"
-        } else {
-            "two"
-        };
-        json!({"addresses": [ip], "nodeName": node, "conditions": {"ready": ip == *written, "serving": true, "terminating": ip != *written}})
+    let endpoint = |address: &&str| {
+        let is_terminating = address.starts_with('-');
+        let ip = address.trim_start_matches('-');
+        let is_local = ip.contains(".1.") || ip.contains(":1:");
+        let node = if is_local { "one" } else { "two" };
+        json!({"addresses": [ip], "nodeName": node, "conditions": {"ready": !is_terminating, "serving": true, "terminating": is_terminating}})
     };
     json!({"metadata": {"namespace": "ns", "name": format!("{service}{addresses:?}"), "labels": {"kubernetes.io/service-name": service}},
         "addressType": if addresses.concat().contains(':') { "IPv6" } else { "IPv4" },
         "ports": [{"name": "", "port": 8080}], "endpoints": Vec::from_iter(addresses.iter().map(endpoint))})
 }
 
+/// Replaces the proxy's Services and slices with `objects`, and returns whether any rule changed.
 fn sync(
     proxy: &mut ServiceProxy<impl Firewall>,
     objects: &[Value],
     host_ports: &[HostPort],
 ) -> bool {
-    fn all<T: k8s_openapi::serde::de::DeserializeOwned>(
-        objects: &[Value],
-        field: &str,
-    ) -> Vec<Arc<T>> {
-        let chosen = objects.iter().filter(|object| object.get(field).is_some());
-        chosen
-            .map(|object| Arc::new(serde_json::from_value(object.clone()).unwrap()))
-            .collect()
-    }
-    proxy.catalog.replace_services(all(objects, "spec"));
-    proxy.catalog.replace_slices(all(objects, "addressType"));
+    proxy.catalog.replace_services(having(objects, "spec"));
+    proxy.catalog.replace_slices(having(objects, "addressType"));
     proxy.sync(&machine(), host_ports).unwrap()
+}
+
+/// Decodes the objects that have `field`, which tells their kind.
+fn having<T: k8s_openapi::serde::de::DeserializeOwned>(
+    objects: &[Value],
+    field: &str,
+) -> Vec<Arc<T>> {
+    let chosen = objects.iter().filter(|object| object.get(field).is_some());
+    chosen
+        .map(|object| Arc::new(serde_json::from_value(object.clone()).unwrap()))
+        .collect()
+}
+
+/// Returns a firewall with the rules for these objects.
+fn firewall_for(objects: &[Value], host_ports: &[HostPort]) -> FakeFirewall {
+    let mut proxy = ServiceProxy::new(FakeFirewall::default());
+    sync(&mut proxy, objects, host_ports);
+    proxy.firewall
 }
 
 /// Returns the map elements and chains that these objects add to the tables, as text. It leaves out
 /// the shared chains that pick endpoints, and the sets of cluster IPs and virtual IPs.
+///
+/// A line is either `MAP: KEY VALUE` or `CHAIN: RULE; RULE`. The first line here sends 10.43.0.5:80
+/// to the chain that picks among one endpoint. The second says that its endpoint number 0 is
+/// 10.42.2.2:8080.
+///
+/// ```text
+/// services: tcp . 10.43.0.5 . 80 goto pick/1
+/// pick/1: tcp . 10.43.0.5 . 80 . 0 10.42.2.2 . 8080
+/// ```
 fn text(objects: &[Value], host_ports: &[HostPort]) -> String {
-    let [empty, full] = [(&[][..], &[][..]), (objects, host_ports)].map(|(objects, ports)| {
-        let mut proxy = ServiceProxy::new(FakeFirewall::default());
-        sync(&mut proxy, objects, ports);
-        proxy.firewall.tables
-    });
+    let without_objects = firewall_for(&[], &[]).tables;
     let mut lines = Vec::new();
-    for (family, table) in &full {
-        for (map, elements) in table.maps.iter().filter(|map| !map.0.ends_with("ips")) {
-            lines.extend(
-                elements
-                    .iter()
-                    .map(|(key, value)| format!("{map}: {key} {value}").trim_end().to_owned()),
-            );
+    for (family, table) in &firewall_for(objects, host_ports).tables {
+        for (map, elements) in table.maps.iter().filter(|(map, _)| !map.ends_with("ips")) {
+            for (key, value) in elements {
+                lines.push(format!("{map}: {key} {value}").trim_end().to_owned());
+            }
         }
-        let is_own = |name: &String| {
-            !empty[family].chains.contains_key(name)
-                && !["pick", "draw", "sticky"]
-                    .iter()
-                    .any(|shared| name.starts_with(shared))
-        };
-        for (chain, rules) in table.chains.iter().filter(|chain| is_own(chain.0)) {
-            lines.push(format!("{chain}: {}", rules.join("; ")));
+        for (chain, rules) in &table.chains {
+            let always_exists = without_objects[family].chains.contains_key(chain);
+            let shared_prefixes = ["pick", "draw", "sticky"];
+            let is_shared = shared_prefixes.iter().any(|name| chain.starts_with(name));
+            if !always_exists && !is_shared {
+                lines.push(format!("{chain}: {}", rules.join("; ")));
+            }
         }
     }
     lines.join("\n")
@@ -167,11 +175,11 @@ fn an_endpoint_at_a_node_ip_is_reached_at_that_nodes_bridge_address() {
         let mut proxy = ServiceProxy::new(FakeFirewall::default());
         sync(&mut proxy, &[service("a", json!({})), endpoints], &[]);
         let bridges = serde_json::from_value(json!({node: {"192.0.2.2": "10.42.2.1"}})).unwrap();
-        let machine = Machine {
+        let with_bridges = Machine {
             bridge_addresses: Arc::new(bridges),
             ..machine()
         };
-        proxy.sync(&machine, &[]).unwrap();
+        proxy.sync(&with_bridges, &[]).unwrap();
         let tables = proxy.firewall.tables.values();
         let picked = tables.filter_map(|table| table.maps.get("pick/1"));
         let found: String = picked.flat_map(|map| map.values().cloned()).collect();
@@ -184,11 +192,11 @@ fn without_built_in_dns_the_dns_ip_is_an_ordinary_service_and_not_a_virtual_ip()
     let dns = service("a", json!({"clusterIP": "10.43.0.10"}));
     let mut proxy = ServiceProxy::new(FakeFirewall::default());
     sync(&mut proxy, &[dns, slice("a", &["10.42.2.2"])], &[]);
-    let machine = Machine {
+    let without_dns = Machine {
         serves_dns: false,
         ..machine()
     };
-    proxy.sync(&machine, &[]).unwrap();
+    proxy.sync(&without_dns, &[]).unwrap();
     let elements = |name: &str| {
         let tables = proxy.firewall.tables.values();
         let maps = tables.filter_map(|table| table.maps.get(name));
@@ -201,27 +209,24 @@ fn without_built_in_dns_the_dns_ip_is_an_ordinary_service_and_not_a_virtual_ip()
 
 #[test]
 fn endpoints_on_an_unreachable_node_are_used_only_if_there_are_no_others() {
+    // Columns: the Service's endpoints, and those that it uses while the node `two` is unreachable.
+    // The rules must then equal those of a Service that has only the endpoints in `used`.
     for (listed, used) in [
         (&["10.42.1.2", "10.42.2.2"][..], &["10.42.1.2"][..]),
         (&["-10.42.1.2", "10.42.2.2"], &["10.42.1.2"]),
         (&["10.42.2.2", "10.42.2.3"], &["10.42.2.2", "10.42.2.3"]),
     ] {
-        let [mut proxy, expected] = [listed, used].map(|addresses| {
-            let mut proxy = ServiceProxy::new(FakeFirewall::default());
-            sync(
-                &mut proxy,
-                &[service("a", json!({})), slice("a", addresses)],
-                &[],
-            );
-            proxy
-        });
+        let objects = |addresses: &[&str]| [service("a", json!({})), slice("a", addresses)];
+        let mut proxy = ServiceProxy::new(FakeFirewall::default());
+        sync(&mut proxy, &objects(listed), &[]);
         let before = proxy.firewall.clone();
         let cut_off = Machine {
             unreachable_nodes: Arc::new(["two".to_owned()].into()),
             ..machine()
         };
         proxy.sync(&cut_off, &[]).unwrap();
-        assert_eq!(proxy.firewall, expected.firewall, "{listed:?}");
+        let expected = firewall_for(&objects(used), &[]);
+        assert_eq!(proxy.firewall, expected, "{listed:?}");
         proxy.sync(&machine(), &[]).unwrap();
         assert_eq!(proxy.firewall, before, "{listed:?}");
     }
@@ -240,6 +245,8 @@ fn a_sticky_client_gets_a_substitute_endpoint_until_its_node_returns() {
     };
     proxy.sync(&cut_off, &[]).unwrap();
     let maps = &proxy.firewall.tables["ip"].maps;
+    // `sticky` translates the IP that is remembered for a client to an endpoint, and `draw` picks
+    // the IP for a new client. Both now lead to 10.42.1.2.
     assert_eq!(
         maps["sticky"]["tcp . 10.43.0.5 . 80 . 10.42.2.2"],
         "10.42.1.2 . 8080"
@@ -348,6 +355,7 @@ services: tcp . 192.0.2.9 . 80 goto fw/ns/a/tcp/80
 ext/ns/a/tcp/80: jump to-masquerade; goto pick/1
 fw/ns/a/tcp/80: jump sources/ns/a; goto ext/ns/a/tcp/80
 sources/ns/a: ip saddr 198.51.100.0/24 return; drop"),
+        // These Services have no endpoints, so an address that is served appears in `refused`.
         ("a load balancer is served on each of the machine's addresses where its port is free", vec![balancer("NodeAddresses", &["192.0.2.1", "192.0.2.2"], json!({}))], "\
 refused: tcp . 10.43.0.5 . 80 goto no-endpoint
 refused: tcp . 127.0.0.1 . 80 goto no-endpoint
@@ -378,10 +386,9 @@ services: tcp . 10.43.0.5 . 80 goto pick/1"),
 }
 
 fn host_ports() -> [HostPort; 2] {
-    let (host_ip, port) = (None, Port::tcp(8081));
     ["10.42.1.9:80", "[fd42::9]:80"].map(|pod| HostPort {
-        host_ip,
-        port,
+        host_ip: None,
+        port: Port::tcp(8081),
         pod: pod.parse().unwrap(),
     })
 }
@@ -414,10 +421,13 @@ fn the_kernel_accepts_each_case_after_the_one_before() {
     let in_namespace = std::thread::spawn(|| {
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
         let mut proxy = ServiceProxy::new(Nft);
+        // `check` returns whether the tables exist.
         assert!(!proxy.check(machine().cluster_cidr).unwrap());
+        // The number of host ports varies from 0 to 2. A repeated sync must change nothing.
         for (index, (_, objects, _)) in cases().iter().enumerate() {
-            sync(&mut proxy, objects, &host_ports()[..index % 3]);
-            assert!(!sync(&mut proxy, objects, &host_ports()[..index % 3]));
+            let ports = &host_ports()[..index % 3];
+            sync(&mut proxy, objects, ports);
+            assert!(!sync(&mut proxy, objects, ports));
         }
         assert!(proxy.check(machine().cluster_cidr).unwrap());
     });
@@ -428,57 +438,53 @@ fn the_kernel_accepts_each_case_after_the_one_before() {
 /// addresses, and share the chains that pick endpoints.
 #[test]
 fn incremental_changes_give_the_same_tables_as_a_fresh_start() {
+    // This is a linear congruential generator with a fixed seed.
     let mut seed = 1u64;
     let mut random_below = |below: usize| {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         (seed >> 33) as usize % below
     };
     let (mut services, mut slices) = (vec![None; 4], vec![None; 4]);
-    let (mut proxy, mut machine) = (ServiceProxy::new(FakeFirewall::default()), machine());
+    let mut proxy = ServiceProxy::new(FakeFirewall::default());
+    let mut node = machine();
     for step in 0..1000 {
         let n = random_below(4);
         let name = format!("s{n}");
         match random_below(7) {
-            6 => {
-                machine.occupied.ports = [(
-                    [192, 0, 2, 1].into(),
-                    Port::tcp(80 + random_below(2) as u16),
-                )]
-                .into();
-                machine.occupied.machines =
-                    Arc::new([[192, 0, 2, random_below(4) as u8].into()].into());
-            }
+            // Delete a Service.
             0 => services[n] = None,
-            1 => machine.ports_in_use = [Port::tcp(80 + random_below(2) as u16)].into(),
+            // Take or free port 80, which decides whether load balancers are served on this node.
+            1 => node.ports_in_use = [Port::tcp(80 + random_below(2) as u16)].into(),
+            // Write a Service. Its addresses and node port come from small ranges, so they collide.
             2 | 3 => {
-                let (policy, affinity) = (
-                    ["Local", "Cluster"][random_below(2)],
-                    ["None", "ClientIP"][random_below(2)],
-                );
+                let policy = ["Local", "Cluster"][random_below(2)];
+                let affinity = ["None", "ClientIP"][random_below(2)];
                 let spec = json!({"clusterIP": format!("10.43.1.{}", random_below(6)), "externalIPs": [format!("192.0.2.{}", random_below(4))],
                     "externalTrafficPolicy": policy, "sessionAffinity": affinity, "ports": [{"port": 80, "nodePort": 30000 + random_below(4)}]});
-                let mut object = balancer(
-                    ["PoolAddress", "NodeAddresses"][random_below(2)],
-                    &["192.0.2.1"],
-                    spec,
-                );
+                let reason = ["PoolAddress", "NodeAddresses"][random_below(2)];
+                let mut object = balancer(reason, &["192.0.2.1"], spec);
                 object["metadata"]["name"] = json!(name);
                 services[n] = Some(Arc::new(serde_json::from_value(object).unwrap()));
             }
-            _ => {
-                let owner = format!("s{}", [n, n, random_below(4)][random_below(3)]);
-                let mut object = slice(
-                    &owner,
-                    &["10.42.2.2", "10.42.1.2", "10.42.1.3"][random_below(4)..],
-                );
+            // Write a slice with up to three endpoints. Sometimes it moves to another Service.
+            4 | 5 => {
+                let other = random_below(4);
+                let owner = if random_below(3) == 2 { other } else { n };
+                let addresses = &["10.42.2.2", "10.42.1.2", "10.42.1.3"][random_below(4)..];
+                let mut object = slice(&format!("s{owner}"), addresses);
                 object["metadata"]["name"] = json!(name);
                 slices[n] = Some(Arc::new(serde_json::from_value(object).unwrap()));
             }
+            // Change which ports and addresses are denied to external IPs.
+            _ => {
+                let port = Port::tcp(80 + random_below(2) as u16);
+                node.occupied.ports = [([192, 0, 2, 1].into(), port)].into();
+                let address = [192, 0, 2, random_below(4) as u8];
+                node.occupied.machines = Arc::new([address.into()].into());
+            }
         }
-        let (mut fresh, ports) = (
-            ServiceProxy::new(FakeFirewall::default()),
-            &host_ports()[..random_below(3)],
-        );
+        let mut fresh = ServiceProxy::new(FakeFirewall::default());
+        let ports = &host_ports()[..random_below(3)];
         // Usually the proxy's cache of objects, `catalog`, gets only the changed objects, as from a
         // watch. Sometimes it gets all objects, as from a list.
         let is_list = random_below(10) == 0;
@@ -496,7 +502,7 @@ fn incremental_changes_give_the_same_tables_as_a_fresh_start() {
                     .catalog
                     .replace_slices(slices.iter().flatten().cloned().collect());
             }
-            proxy.sync(&machine, ports).unwrap();
+            proxy.sync(&node, ports).unwrap();
         }
         assert_eq!(proxy.firewall, fresh.firewall, "step {step}");
     }
@@ -515,27 +521,30 @@ fn a_flushed_table_comes_back_and_health_checks_count_local_endpoints() {
     ];
     let mut proxy = ServiceProxy::new(FakeFirewall::default());
     assert!(sync(&mut proxy, &objects, &[]));
+    // Empty the firewall, as if another program had flushed the ruleset.
     let before = std::mem::take(&mut proxy.firewall);
     assert!(!proxy.check(machine().cluster_cidr).unwrap());
     assert!(sync(&mut proxy, &objects, &[]));
     assert_eq!(proxy.firewall, before);
+    // Only 10.42.1.2 counts, and only once. The others are terminating, remote or without ports.
+    // An IPv4-mapped client gets the count for IPv4, and there is no IPv6 endpoint.
     let check = &proxy.catalog.health_checks("one")[&31000];
-    let clients = ["192.0.2.9", "::ffff:192.0.2.9", "2001:db8::9"];
-    assert_eq!(
-        clients.map(|client| check.ready_for(client.parse().unwrap())),
-        [1, 1, 0]
-    );
+    let ready_for = |client: &str| check.ready_for(client.parse().unwrap());
+    assert_eq!(ready_for("192.0.2.9"), 1);
+    assert_eq!(ready_for("::ffff:192.0.2.9"), 1);
+    assert_eq!(ready_for("2001:db8::9"), 0);
 }
 
 #[test]
 fn a_changed_slice_compiles_one_service_however_many_there_are() {
-    let compiled = [2, 500].map(|count| {
+    let [among_few, among_many] = [2, 500].map(|count| {
         let objects = (0..count).map(|number| {
             let ip = format!("10.43.{}.{}", 1 + number / 250, number % 250);
             service(&format!("s{number}"), json!({"clusterIP": ip}))
         });
         let mut proxy = ServiceProxy::new(FakeFirewall::default());
         sync(&mut proxy, &Vec::from_iter(objects), &[]);
+        // Bring a separate table up to date, so that its next `advance` shows only the change.
         let mut table = super::table::Table::new(caravel_net::Family::V4, &machine());
         table.advance(&proxy.catalog, &machine(), &[]);
         let new = serde_json::from_value(slice("s1", &["10.42.2.2"])).unwrap();
@@ -547,7 +556,7 @@ fn a_changed_slice_compiles_one_service_however_many_there_are() {
         assert!(!proxy.catalog.has_changed_balancers());
         table.advance(&proxy.catalog, &machine(), &[])
     });
-    assert_eq!(compiled[0], compiled[1]);
+    assert_eq!(among_few, among_many);
 }
 
 #[test]

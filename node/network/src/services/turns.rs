@@ -6,6 +6,15 @@
 //! round-robin order: a transaction has changes of at most one large namespace, up to `TURN_LIMIT`.
 //! If a small namespace has pending changes after a turn, the next transaction includes no turn, so
 //! that it is quick.
+//!
+//! For example, the namespace `a` has two changes that each exceed the limit, and `b` has one:
+//!
+//! ```text
+//! transaction 1    the first change of a
+//! transaction 2    only a small change of c, which has arrived meanwhile
+//! transaction 3    the change of b
+//! transaction 4    the second change of a
+//! ```
 
 use std::collections::BTreeMap;
 
@@ -29,49 +38,59 @@ impl Turns {
     /// Returns the changed Services that must wait for a later transaction, in queue order.
     /// `catalog.queue` lists the changed Services, and `machine` has this node's network settings.
     pub fn postponed(&mut self, catalog: &Catalog, machine: &Machine) -> Vec<Key> {
-        let mut spent = BTreeMap::<&str, usize>::new();
-        let mut fits = Vec::new();
+        // The cost of each namespace's changes. Counting stops once it is over the limit.
+        let mut costs = BTreeMap::<&str, usize>::new();
+        // Each Service in the queue, and whether it would be included in its namespace's turn.
+        let mut changes = Vec::new();
         for key in &catalog.queue {
-            let spent = spent.entry(namespace(key)).or_default();
-            fits.push(*spent <= TURN_LIMIT);
-            if *spent <= TURN_LIMIT {
-                // A change costs the elements of the Service's old version (`before`) and of its
-                // current version (`all`).
-                for service in catalog
-                    .before
-                    .get(key)
-                    .into_iter()
-                    .chain(catalog.all.get(key))
-                {
-                    let families = machine.cluster_cidr.families();
-                    *spent += families
-                        .map(|family| cost(service, machine, family))
-                        .sum::<usize>();
-                }
+            let namespace_cost = costs.entry(namespace(key)).or_default();
+            let fits_turn = *namespace_cost <= TURN_LIMIT;
+            if fits_turn {
+                *namespace_cost += change_cost(key, catalog, machine);
+            }
+            changes.push((key, fits_turn));
+        }
+        let turn = self.take_turn(&costs);
+        let mut postponed = Vec::new();
+        for (key, fits_turn) in changes {
+            let is_small = costs[namespace(key)] <= TURN_LIMIT;
+            let is_in_turn = fits_turn && turn == Some(namespace(key));
+            if !is_small && !is_in_turn {
+                postponed.push(key.clone());
             }
         }
-        let is_small = |namespace: &str| {
-            spent
-                .get(namespace)
-                .is_some_and(|spent| *spent <= TURN_LIMIT)
-        };
-        let mut large = spent
-            .keys()
-            .copied()
-            .filter(|namespace| !is_small(namespace));
-        let next = large.clone().find(|namespace| **namespace > *self.last);
-        let skips_turn = self.had_turn && spent.keys().any(|namespace| is_small(namespace));
-        let turn = next.or_else(|| large.next()).filter(|_| !skips_turn);
-        self.had_turn = turn.is_some();
-        if let Some(turn) = turn {
-            turn.clone_into(&mut self.last);
-        }
-        let waits = |key: &Key, fits: bool| {
-            !(is_small(namespace(key)) || fits && turn == Some(namespace(key)))
-        };
-        let keys = catalog.queue.iter().zip(fits);
-        keys.filter(|(key, fits)| waits(key, *fits))
-            .map(|(key, _)| key.clone())
-            .collect()
+        postponed
     }
+
+    /// Chooses and records the large namespace, if any, that has its turn in this transaction.
+    fn take_turn<'a>(&mut self, costs: &BTreeMap<&'a str, usize>) -> Option<&'a str> {
+        let has_small = costs.values().any(|total| *total <= TURN_LIMIT);
+        if self.had_turn && has_small {
+            self.had_turn = false;
+            return None;
+        }
+        let large = costs.iter().filter(|(_, total)| **total > TURN_LIMIT);
+        let mut large_names = large.map(|(name, _)| *name);
+        // The turn goes to the next large namespace in alphabetical order, or else to the first.
+        let first = large_names.clone().next();
+        let after_last = large_names.find(|name| *name > self.last.as_str());
+        let turn = after_last.or(first);
+        self.had_turn = turn.is_some();
+        if let Some(name) = turn {
+            name.clone_into(&mut self.last);
+        }
+        turn
+    }
+}
+
+/// The cost of changing one Service: the map elements of its old and of its current version.
+fn change_cost(key: &Key, catalog: &Catalog, machine: &Machine) -> usize {
+    let (old, current) = (catalog.before.get(key), catalog.all.get(key));
+    let mut total = 0;
+    for service in old.into_iter().chain(current) {
+        for family in machine.cluster_cidr.families() {
+            total += cost(service, machine, family);
+        }
+    }
+    total
 }

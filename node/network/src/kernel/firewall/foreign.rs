@@ -2,6 +2,7 @@
 //! that an administrator can run to make those chains accept the packets. [`Needs`] describes the
 //! traffic that must be allowed: the pod CIDRs, the pods' bridge, and the address of cluster DNS.
 
+use std::net::IpAddr;
 use std::process::Command;
 
 use caravel_net::Family;
@@ -29,14 +30,14 @@ struct Chain {
     table: String,
     name: String,
     hook: Hook,
-    /// The listing of the whole table.
-    rules: String,
+    /// The output of `nft list table`, which includes the table's other chains.
+    table_listing: String,
 }
 
 /// Returns the commands to suggest after a probe has shown that pods' packets are dropped at
 /// `hooks`. Blocks while it runs `nft`.
 pub fn remedy(needs: &Needs, hooks: &[Hook]) -> String {
-    let mut chains = chains();
+    let mut chains = foreign_chains();
     chains.retain(|chain| hooks.contains(&chain.hook) && chain.can_drop());
     if chains.is_empty() {
         // `nft` does not list the legacy tables of iptables, so assume that a legacy table drops
@@ -45,18 +46,18 @@ pub fn remedy(needs: &Needs, hooks: &[Hook]) -> String {
             table: "ip filter".to_owned(),
             name: format!("{hook:?}").to_uppercase(),
             hook,
-            rules: String::new(),
+            table_listing: String::new(),
         }));
     }
-    commands(needs, &chains)
+    advice(needs, &chains)
 }
 
 /// Returns the commands to suggest for the chains that probably block pods, without running a
 /// probe. Blocks while it runs `nft`.
 pub fn suspects(needs: &Needs) -> Option<String> {
-    let mut chains = chains();
+    let mut chains = foreign_chains();
     chains.retain(|chain| chain.is_suspect(needs));
-    (!chains.is_empty()).then(|| commands(needs, &chains))
+    (!chains.is_empty()).then(|| advice(needs, &chains))
 }
 
 fn nft(arguments: &[&str]) -> String {
@@ -66,7 +67,7 @@ fn nft(arguments: &[&str]) -> String {
     })
 }
 
-fn chains() -> Vec<Chain> {
+fn foreign_chains() -> Vec<Chain> {
     let listed: Value =
         serde_json::from_str(&nft(&["--json", "list", "chains"])).unwrap_or_default();
     let read = |object: &Value| {
@@ -82,7 +83,7 @@ fn chains() -> Vec<Chain> {
             table: format!("{family} {table}"),
             name: field("name").unwrap_or_default().to_owned(),
             hook,
-            rules: nft(&["--terse", "--stateless", "list", "table", family, table]),
+            table_listing: nft(&["--terse", "--stateless", "list", "table", family, table]),
         })
     };
     listed["nftables"]
@@ -103,8 +104,12 @@ impl Chain {
         self.table == "inet firewalld"
     }
 
+    fn belongs_to_ufw(&self) -> bool {
+        self.table_listing.contains("jump ufw")
+    }
+
     fn can_drop(&self) -> bool {
-        let rules = self.rules.to_lowercase();
+        let rules = self.table_listing.to_lowercase();
         rules.contains("drop") || rules.contains("reject")
     }
 
@@ -113,90 +118,98 @@ impl Chain {
     /// its own accept rules to them.
     fn is_suspect(&self, needs: &Needs) -> bool {
         let start = format!("chain {} {{", self.name);
-        let lines = self.rules.lines().skip_while(|line| line.trim() != start);
-        let drops_rest = lines.take_while(|line| *line != "\t}").any(|line| {
+        let lines = self
+            .table_listing
+            .lines()
+            .skip_while(|line| line.trim() != start);
+        let drops_by_default = lines.take_while(|line| *line != "\t}").any(|line| {
             let rule = line.trim().trim_start_matches("counter ");
             rule.contains("policy drop") || rule.starts_with("drop") || rule.starts_with("reject")
         });
-        let mentions_pods = self.rules.contains(&needs.bridge)
+        let mentions_pods = self.table_listing.contains(&needs.bridge)
             || needs
                 .pods
                 .iter()
-                .any(|pods| self.rules.contains(&pods.trunc().to_string()));
-        drops_rest && !mentions_pods && !self.belongs_to_iptables()
+                .any(|pods| self.table_listing.contains(&pods.trunc().to_string()));
+        drops_by_default && !mentions_pods && !self.belongs_to_iptables()
     }
 
-    fn commands(&self, needs: &Needs) -> Vec<String> {
-        let Self { table, name, .. } = self;
-        let dns = needs.dns;
+    /// Returns the commands that make this chain accept the pods' packets.
+    fn accept_commands(&self, needs: &Needs) -> Vec<String> {
         let mut commands = Vec::new();
-        for pods in needs.pods.iter().map(|pods| pods.trunc()) {
-            let family = Family::of(pods.addr());
-            // This is the keyword `ip` or `ip6`.
-            let ip = family.ip();
+        for cidr in needs.pods.iter().map(|cidr| cidr.trunc()) {
+            let family = Family::of(cidr.addr());
+            let cidr = cidr.to_string();
             if self.belongs_to_firewalld() {
-                // The zone accepts packets from pods. The policy accepts packets from other nodes
-                // to pods.
-                let name = family.name().to_lowercase();
-                let rule = format!("rule family={name} destination address={pods} accept");
-                let options = [
-                    format!("--zone=trusted --add-source={pods}"),
-                    "--new-policy=caravel".to_owned(),
-                    "--policy=caravel --add-ingress-zone=ANY".to_owned(),
-                    "--policy=caravel --add-egress-zone=ANY".to_owned(),
-                    format!("--policy=caravel --add-rich-rule='{rule}'"),
-                ];
-                commands
-                    .extend(options.map(|options| format!("firewall-cmd --permanent {options}")));
+                commands.extend(firewalld_commands(family, &cidr));
                 continue;
             }
-            // Skip a table that is only for the other IP family.
-            if table.starts_with(&format!("{} ", family.other().ip())) {
+            let is_for_other_family = self.table.starts_with(&format!("{} ", family.other().ip()));
+            if is_for_other_family {
                 continue;
             }
-            let to_dns = |word: &str| format!(" {word} {dns}");
-            let has_ufw = self.rules.contains("jump ufw");
             match self.hook {
-                Hook::Input if !family.has(dns) => {}
-                Hook::Input if has_ufw => {
-                    commands.push(format!("ufw prepend allow from {pods}{}", to_dns("to")))
+                Hook::Input if family.has(needs.dns) => {
+                    commands.push(self.input_command(family, &cidr, needs.dns))
                 }
-                Hook::Input if self.belongs_to_iptables() => {
-                    commands.push(format!(
-                        "{ip}tables -I INPUT -s {pods}{} -j ACCEPT",
-                        to_dns("-d")
-                    ));
-                }
-                Hook::Input => commands.push(format!(
-                    "nft insert rule {table} {name} {ip} saddr {pods} {ip}{} accept",
-                    to_dns("daddr")
-                )),
-                Hook::Forward if has_ufw => {
-                    commands.extend(
-                        ["from", "to"].map(|side| format!("ufw route prepend allow {side} {pods}")),
-                    );
-                }
-                Hook::Forward if self.belongs_to_iptables() => {
-                    commands.extend(
-                        ["-s", "-d"]
-                            .map(|side| format!("{ip}tables -I FORWARD {side} {pods} -j ACCEPT")),
-                    );
-                }
-                Hook::Forward => commands.extend(["saddr", "daddr"].map(|side| {
-                    format!("nft insert rule {table} {name} {ip} {side} {pods} accept")
-                })),
+                Hook::Input => {}
+                Hook::Forward => commands.extend(self.forward_commands(family, &cidr)),
             }
         }
         commands
     }
+
+    /// Returns the command that accepts packets from the pods in `cidr` to `dns`.
+    fn input_command(&self, family: Family, cidr: &str, dns: IpAddr) -> String {
+        let Self { table, name, .. } = self;
+        // This is the keyword `ip` or `ip6`.
+        let ip = family.ip();
+        if self.belongs_to_ufw() {
+            format!("ufw prepend allow from {cidr} to {dns}")
+        } else if self.belongs_to_iptables() {
+            format!("{ip}tables -I INPUT -s {cidr} -d {dns} -j ACCEPT")
+        } else {
+            format!("nft insert rule {table} {name} {ip} saddr {cidr} {ip} daddr {dns} accept")
+        }
+    }
+
+    /// Returns the commands that accept forwarded packets from and to the pods in `cidr`.
+    fn forward_commands(&self, family: Family, cidr: &str) -> [String; 2] {
+        let Self { table, name, .. } = self;
+        let ip = family.ip();
+        if self.belongs_to_ufw() {
+            ["from", "to"].map(|side| format!("ufw route prepend allow {side} {cidr}"))
+        } else if self.belongs_to_iptables() {
+            ["-s", "-d"].map(|side| format!("{ip}tables -I FORWARD {side} {cidr} -j ACCEPT"))
+        } else {
+            ["saddr", "daddr"]
+                .map(|side| format!("nft insert rule {table} {name} {ip} {side} {cidr} accept"))
+        }
+    }
 }
 
-fn commands(needs: &Needs, chains: &[Chain]) -> String {
+/// The zone accepts packets from the pods in `cidr`. The policy accepts packets from other nodes to
+/// those pods.
+fn firewalld_commands(family: Family, cidr: &str) -> [String; 5] {
+    let family_name = family.name().to_lowercase();
+    let rule = format!("rule family={family_name} destination address={cidr} accept");
+    let options = [
+        format!("--zone=trusted --add-source={cidr}"),
+        "--new-policy=caravel".to_owned(),
+        "--policy=caravel --add-ingress-zone=ANY".to_owned(),
+        "--policy=caravel --add-egress-zone=ANY".to_owned(),
+        format!("--policy=caravel --add-rich-rule='{rule}'"),
+    ];
+    options.map(|options| format!("firewall-cmd --permanent {options}"))
+}
+
+/// Joins the commands for `chains` into one sentence for the administrator.
+fn advice(needs: &Needs, chains: &[Chain]) -> String {
     let mut commands = Vec::new();
     for command in chains
         .iter()
         .take(MAX_CHAINS)
-        .flat_map(|chain| chain.commands(needs))
+        .flat_map(|chain| chain.accept_commands(needs))
     {
         if !commands.contains(&command) {
             commands.push(command);
@@ -248,10 +261,12 @@ mod tests {
                 table: table.into(),
                 name: name.into(),
                 hook,
-                rules: format!("\tchain {name} {{\n{rules}\n\t}}\n\tchain other {{\ndrop\n\t}}"),
+                table_listing: format!(
+                    "\tchain {name} {{\n{rules}\n\t}}\n\tchain other {{\ndrop\n\t}}"
+                ),
             };
             assert_eq!(chain.is_suspect(&needs), is_suspect, "{rules}");
-            let commands = commands(&needs, &[chain]);
+            let commands = advice(&needs, &[chain]);
             assert!(commands.contains(expected), "{commands}");
         }
     }

@@ -18,7 +18,7 @@ impl Links {
         let up = links
             .into_iter()
             .filter(|link| link.header.flags.contains(LinkFlags::Up));
-        let port = |attributes: Vec<LinkAttribute>| {
+        let as_bridge_port = |attributes: Vec<LinkAttribute>| {
             let (mut name, mut bridge, mut mtu) = (None, None, None);
             for attribute in attributes {
                 match attribute {
@@ -28,16 +28,21 @@ impl Links {
                     _ => {}
                 }
             }
-            name.zip(bridge.zip(mtu))
+            Some((name?, (bridge?, mtu?)))
         };
-        Ok(up.filter_map(|link| port(link.attributes)).collect())
+        Ok(up
+            .filter_map(|link| as_bridge_port(link.attributes))
+            .collect())
     }
 
     /// Whether any link of this machine has the address.
     pub async fn is_local(&self, address: IpAddr) -> Result<bool, LinkError> {
         let all = self.all_addresses().await?;
         let mut attributes = all.iter().flat_map(|message| &message.attributes);
-        let is_assigned = attributes.any(|attribute| matches!(attribute, AddressAttribute::Local(ip) | AddressAttribute::Address(ip) if *ip == address));
+        let is_assigned = attributes.any(|attribute| match attribute {
+            AddressAttribute::Local(ip) | AddressAttribute::Address(ip) => *ip == address,
+            _ => false,
+        });
         Ok(address.is_loopback() || is_assigned)
     }
 

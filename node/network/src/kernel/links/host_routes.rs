@@ -142,7 +142,7 @@ fn overlaps(
         // A very short prefix, such as a VPN's 0.0.0.0/1, is a catch-all and not a real network.
         let is_attached = route.via.is_none() && route.to.prefix_len() >= 8;
         for range in ranges {
-            if range.contains(&route.to) || is_attached && route.to.contains(range) {
+            if range.contains(&route.to) || (is_attached && route.to.contains(range)) {
                 found.push(Overlap {
                     cluster: *range,
                     host: route.to,

@@ -92,8 +92,9 @@ mod tests {
     async fn an_interrupted_dump_is_repeated() {
         let attempts = Cell::new(0);
         let dump = || {
-            let last = match attempts.replace(attempts.get() + 1) {
-                0 => Err(Error::IncompleteDump),
+            attempts.set(attempts.get() + 1);
+            let last = match attempts.get() {
+                1 => Err(Error::IncompleteDump),
                 _ => Ok(2),
             };
             futures::stream::iter([Ok(1), last])

@@ -28,7 +28,12 @@ impl Links {
     pub(super) async fn routes(&self) -> Result<Vec<KernelRoute>, LinkError> {
         let mut found = Vec::new();
         for family in Family::BOTH {
-            found.extend(self.all_routes(family).await?.iter().filter_map(read));
+            found.extend(
+                self.all_routes(family)
+                    .await?
+                    .iter()
+                    .filter_map(parse_route),
+            );
         }
         Ok(found)
     }
@@ -88,7 +93,7 @@ impl Links {
     ) -> Result<(), LinkError> {
         let mut on_link = route_to(gateway.into());
         on_link.header.scope = RouteScope::Link;
-        let mut default = blank(Family::of(gateway));
+        let mut default = unicast_message(Family::of(gateway));
         (default.attributes).push(RouteAttribute::Gateway(gateway.into()));
         for mut route in [on_link, default] {
             route.attributes.push(RouteAttribute::Oif(link));
@@ -107,7 +112,7 @@ pub(super) fn address_family(family: Family) -> AddressFamily {
 }
 
 /// Returns the message for a static unicast route of the main table, without any attribute.
-fn blank(family: Family) -> RouteMessage {
+fn unicast_message(family: Family) -> RouteMessage {
     let mut route = RouteMessage::default();
     route.header.address_family = address_family(family);
     route.header.table = RouteHeader::RT_TABLE_MAIN;
@@ -117,7 +122,7 @@ fn blank(family: Family) -> RouteMessage {
 }
 
 pub(super) fn route_to(range: IpNet) -> RouteMessage {
-    let mut route = blank(Family::of(range.addr()));
+    let mut route = unicast_message(Family::of(range.addr()));
     route.header.destination_prefix_length = range.prefix_len();
     (route.attributes).push(RouteAttribute::Destination(range.network().into()));
     route
@@ -148,7 +153,7 @@ pub(super) fn destination(route: &RouteMessage) -> Option<IpAddr> {
         })
 }
 
-fn read(route: &RouteMessage) -> Option<KernelRoute> {
+fn parse_route(route: &RouteMessage) -> Option<KernelRoute> {
     let header = &route.header;
     if header.table != RouteHeader::RT_TABLE_MAIN || header.kind != RouteType::Unicast {
         return None;

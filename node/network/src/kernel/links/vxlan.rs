@@ -1,5 +1,12 @@
 //! Maintains the VXLAN link, and its neighbour and forwarding database (FDB) entries for the other
-//! nodes.
+//! nodes. Each other node needs both kinds of entry. For example, a packet for the pod range
+//! 10.42.2.0/24 of the node 198.51.100.7 is sent like this:
+//!
+//! ```text
+//! route            10.42.2.0/24       -> next hop 10.42.2.1
+//! neighbour entry  10.42.2.1          -> MAC address 02:cc:0a:2a:02:00
+//! FDB entry        02:cc:0a:2a:02:00  -> node 198.51.100.7
+//! ```
 //!
 //! `Links` manages this node's network links through netlink. `.doing(...)` adds the name of the
 //! failed operation to an error.
@@ -19,9 +26,13 @@ use super::{ErrorContext, LinkError, Links, ignore_errno, query};
 use crate::peers::tunnel::{LINK, Remote, Tunnel, VNI, mac};
 use crate::pods::ipam::gateway;
 
-/// An FDB entry (true) or a neighbour entry (false) of the link, with the entry's MAC and IP
-/// address.
-type Entry = (bool, Vec<u8>, IpAddr);
+/// A neighbour entry or an FDB entry of the link.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Entry {
+    is_fdb: bool,
+    mac: Vec<u8>,
+    address: IpAddr,
+}
 
 impl Links {
     /// Creates the VXLAN link and returns its index. An existing link with other settings is
@@ -33,14 +44,14 @@ impl Links {
         ranges: Cidrs,
         mtu: u32,
     ) -> Result<u32, LinkError> {
-        let link = LinkVxlan::new(LINK, VNI).port(tunnel.port).learning(false);
-        let link = match tunnel.address {
+        let builder = LinkVxlan::new(LINK, VNI).port(tunnel.port).learning(false);
+        let builder = match tunnel.address {
             // Behind NAT, the tunnel's address is not on this node, and so cannot be the source.
-            IpAddr::V4(_) if !tunnel.is_local => link,
-            IpAddr::V4(address) => link.local(address),
-            IpAddr::V6(address) => link.local6(address),
+            IpAddr::V4(_) if !tunnel.is_local => builder,
+            IpAddr::V4(address) => builder.local(address),
+            IpAddr::V6(address) => builder.local6(address),
         };
-        let wanted = link.address(mac(ranges).to_vec()).down().build();
+        let wanted = builder.address(mac(ranges).to_vec()).down().build();
         let found = query::link(self.handle.link().dump().match_name(LINK)).await;
         let found = found.ok().flatten();
         if found.is_none_or(|found| immutable_settings(&found) != immutable_settings(&wanted)) {
@@ -71,34 +82,52 @@ impl Links {
     /// nodes' tunnel endpoints. Returns an error for each change that the kernel refused.
     pub(crate) async fn set_remotes(
         &self,
-        link: u32,
+        link_index: u32,
         remotes: &BTreeSet<Remote>,
     ) -> Result<Vec<LinkError>, LinkError> {
         let entries = |remote: &Remote| {
-            [
-                (true, remote.mac.to_vec(), remote.address),
-                (false, remote.mac.to_vec(), remote.next_hop),
-            ]
+            let fdb_entry = Entry {
+                is_fdb: true,
+                mac: remote.mac.to_vec(),
+                address: remote.address,
+            };
+            let neighbour_entry = Entry {
+                is_fdb: false,
+                mac: remote.mac.to_vec(),
+                address: remote.next_hop,
+            };
+            [fdb_entry, neighbour_entry]
         };
         let mut missing: BTreeSet<Entry> = remotes.iter().flat_map(entries).collect();
         let (neighbours, mut refused) = (self.handle.neighbour(), Vec::new());
+        // The family `Unspec` lists the neighbour entries, and `Bridge` the FDB entries.
         for family in [AddressFamily::Unspec, AddressFamily::Bridge] {
             let listed = query::list(|| neighbours.dump().match_family(family).execute()).await;
             let all = listed.doing(|| "list neighbours".into())?;
             for found in all
                 .into_iter()
-                .filter(|neighbour| neighbour.header.ifindex == link)
+                .filter(|neighbour| neighbour.header.ifindex == link_index)
             {
-                // A wanted entry is taken off the `missing` list. Any other entry is deleted.
-                if entry(&found).is_some_and(|existing| !missing.remove(&existing)) {
+                let Some(existing) = parse_entry(&found) else {
+                    continue;
+                };
+                let is_wanted = missing.remove(&existing);
+                if !is_wanted {
                     let removed = ignore_errno(neighbours.del(found).execute().await, libc::ENOENT);
-                    refused.extend(removed.doing(|| format!("remove an entry of {LINK}")).err());
+                    if let Err(error) = removed.doing(|| format!("remove an entry of {LINK}")) {
+                        refused.push(error);
+                    }
                 }
             }
         }
-        for (is_fdb, mac, address) in missing {
+        for Entry {
+            is_fdb,
+            mac,
+            address,
+        } in missing
+        {
             let mut message = NeighbourMessageBuilder::new()
-                .ifindex(link)
+                .ifindex(link_index)
                 .destination(address)
                 .link_layer_address(&mac);
             if is_fdb {
@@ -107,7 +136,9 @@ impl Links {
                     .flags(NeighbourFlags::Own);
             }
             let added = neighbours.replace(message.build()).execute().await;
-            refused.extend(added.doing(|| format!("add {address} to {LINK}")).err());
+            if let Err(error) = added.doing(|| format!("add {address} to {LINK}")) {
+                refused.push(error);
+            }
         }
         Ok(refused)
     }
@@ -140,7 +171,7 @@ fn immutable_settings(link: &LinkMessage) -> BTreeSet<String> {
 
 /// Parses an entry. Returns `None` for an entry that the kernel created itself, such as that of a
 /// multicast group.
-fn entry(message: &NeighbourMessage) -> Option<Entry> {
+fn parse_entry(message: &NeighbourMessage) -> Option<Entry> {
     let (mut mac, mut address) = (None, None);
     for attribute in &message.attributes {
         match attribute {
@@ -156,5 +187,9 @@ fn entry(message: &NeighbourMessage) -> Option<Entry> {
     }
     let is_fdb = message.header.family == AddressFamily::Bridge;
     let is_ours = is_fdb || message.header.state == NeighbourState::Permanent;
-    is_ours.then_some((is_fdb, mac?, address?))
+    is_ours.then_some(Entry {
+        is_fdb,
+        mac: mac?,
+        address: address?,
+    })
 }

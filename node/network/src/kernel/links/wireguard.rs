@@ -85,7 +85,11 @@ impl Links {
             self.add_rule(family, 0, &mark).await?;
             let all = self.all_routes(family).await?;
             for route in all.into_iter().filter(is_node_route) {
-                if !super::routing::destination(&route).is_some_and(|ip| missing.remove(&ip)) {
+                let is_wanted = match super::routing::destination(&route) {
+                    Some(ip) => missing.remove(&ip),
+                    None => false,
+                };
+                if !is_wanted {
                     let removed = self.handle.route().del(route).execute().await;
                     ignore_errno(removed, libc::ESRCH)
                         .doing(|| "remove a route to a node".into())?;

@@ -50,19 +50,25 @@ mod tests {
 
     #[test]
     fn a_node_holds_an_address_from_its_first_answer_until_it_stops_reporting_it() {
+        const WIREGUARD_PORT: u16 = 1;
+        const OTHER_PORT: u16 = 2;
+        const NODE_PORT: u16 = 30_000;
         let ip: IpAddr = "192.0.2.2".parse().unwrap();
         // Columns: the earlier holder, the nodes that report the IP (one letter each), the node
-        // that answers and its port, and the new holder. WireGuard's port is 1.
+        // that answers and its port, and the new holder.
         for (before, claimants, answer, expected) in [
             (None, "a", None, None),
-            (None, "a", Some(("a", 1)), Some("a")),
-            (None, "a", Some(("a", 2)), Some("a")),
-            (None, "a", Some(("b", 1)), None),
+            (None, "a", Some(("a", WIREGUARD_PORT)), Some("a")),
+            // Any port counts if only one node reports the IP.
+            (None, "a", Some(("a", OTHER_PORT)), Some("a")),
+            // `b` answers, but does not report the IP.
+            (None, "a", Some(("b", WIREGUARD_PORT)), None),
             (Some("a"), "a", None, Some("a")),
             (Some("a"), "b", None, None),
-            (Some("a"), "ba", Some(("b", 30_000)), Some("a")),
-            (None, "ba", Some(("b", 30_000)), None),
-            (Some("b"), "ba", Some(("a", 1)), Some("a")),
+            // If two nodes report the IP, only WireGuard's port counts.
+            (Some("a"), "ba", Some(("b", NODE_PORT)), Some("a")),
+            (None, "ba", Some(("b", NODE_PORT)), None),
+            (Some("b"), "ba", Some(("a", WIREGUARD_PORT)), Some("a")),
         ] {
             let node = |name: char| PeerNode {
                 name: name.into(),
@@ -78,7 +84,7 @@ mod tests {
             let answers = Answers::from_iter(
                 answer.map(|(name, port)| (name.to_owned(), [(ip, port).into()].into())),
             );
-            let found = holders(&before, &nodes, &answers, 1);
+            let found = holders(&before, &nodes, &answers, WIREGUARD_PORT);
             assert_eq!(
                 found.get(&ip).map(String::as_str),
                 expected,

@@ -1,6 +1,6 @@
 //! Builds the nftables rules that route a connection to another node's IP through WireGuard if the
 //! connection is made for a workload (ADR 80). There are two such cases: a Service's DNAT chose the
-//! node's IP, or the Ingress proxy opened the connection. Pure.
+//! node's IP, or the Ingress proxy opened the connection. This module does no I/O.
 //!
 //! No other traffic of the machine may match. A node needs the API servers to repair a broken
 //! WireGuard setup, so its own connections must not depend on WireGuard.
@@ -27,9 +27,17 @@ pub struct Users {
 /// `leaving`, and the sets `nodes-ip` and `nodes-ip6` with the nodes' IPs. The mark `0x4000` is set
 /// by the Service rules, on packets that are to be masqueraded.
 ///
-/// The first packet of a connection is marked after the Services' DNAT. It is then masqueraded to
-/// the address of this node's pod bridge, so that the reply passes through WireGuard too. Later
-/// packets are recognized by that address, so a connection keeps the path on which it began.
+/// A packet for a node's IP passes these chains:
+///
+/// 1. `forwarded` or `sent` jumps to `steer`, after the Services' DNAT.
+/// 2. `steer` sets [`MARK`] on the first packet of a Service's or the Ingress proxy's connection.
+///    The mark makes the kernel route the packet to WireGuard.
+/// 3. `leaving` drops a marked packet that is about to leave on a link outside `allowed_links`.
+/// 4. `source` masquerades the connection to the address of this node's pod bridge, so that the
+///    reply passes through WireGuard too.
+///
+/// `steer` recognizes later packets by that address (`ct reply`), and marks them too. A connection
+/// therefore keeps the path on which it began.
 pub(super) fn rules(table: &str, cluster: Cidrs, allowed_links: &str, users: Users) -> String {
     let mark = format!("meta mark set meta mark or {MARK:#x}");
     let is_marked = format!("meta mark & {MARK:#x} != 0");

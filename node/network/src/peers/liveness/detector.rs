@@ -1,12 +1,12 @@
 //! One node's failure detector: which peers to probe, and which are unreachable. It does no I/O.
 //!
-//! The detector counts unanswered probes and reads no clock, so a process that was paused does not
+//! The caller calls [`Detector::round`] periodically, and sends the messages that it returns. The
+//! detector counts unanswered probes and reads no clock, so a process that was paused does not
 //! conclude from the pause that its peers were silent.
 //!
-//! - A *round* is one call of `Detector::round`, which returns the messages to send.
-//! - The *neighbours* are the few peers that this node probes all the time.
-//! - A *hint* tells a neighbour that some peer has stopped answering. The receiver forwards the
-//!   hint and probes that peer itself. A hint alone never makes a peer unreachable.
+//! A node constantly probes only a few peers, its *neighbours*. When a peer stops answering, the
+//! node sends its neighbours a *hint* about that peer. They forward the hint, and probe the peer
+//! themselves. A hint alone never makes a peer unreachable.
 //!
 //! ```text
 //! 1 probe is unanswered     the peer is suspect, and is probed by TCP too
@@ -15,6 +15,7 @@
 //! ```
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -29,28 +30,56 @@ const UNREACHABLE_AFTER: u32 = 6;
 /// A hint is sent after each of these numbers of unanswered probes. The second and third hint,
 /// about 5 and 15 s later, are for nodes that missed the first hint.
 const HINT_AFTER: [u32; 3] = [4, 15, 35];
-/// A hint counts as this many unanswered probes.
+/// A peer that is probed because of a hint starts with this many unanswered probes.
 const HINT_WEIGHT: u32 = 2;
 /// Further hints about the same peer are ignored for this many rounds, so that a hint does not
 /// circulate forever.
 const HINT_COOLDOWN_ROUNDS: u64 = 8;
-/// The most hints that a node forwards in a burst without having confirmed them by its own probes.
-/// A failed rack causes such a burst. This budget grows back by one hint each round.
+/// The most hints that are accepted from one peer in a burst, and the most that are forwarded in a
+/// burst. A failed rack causes such a burst.
 const MAX_HINT_BURST: usize = 64;
-/// The number of hints per round that are accepted from one peer, after a first burst of
-/// `MAX_HINT_BURST`. An honest peer stays below this rate.
+/// The sustained number of hints per round that are accepted from one peer. An honest peer stays
+/// below this rate.
 const HINTS_PER_SENDER: u64 = 2;
-/// The maximum number of probes in one round, by the state of the peers.
-const PROBE_BUDGETS: [(State, usize); 4] = [
-    (State::Reachable, NEIGHBOURS),
-    (State::Suspect, NEIGHBOURS + MAX_HINT_BURST),
-    (State::Unreachable, 8),
-    (State::Unknown, 8),
-];
+
+/// The number of probes that may still be sent in this round, by the state of the probed peer.
+struct ProbeBudget {
+    reachable: usize,
+    suspect: usize,
+    unreachable: usize,
+    unknown: usize,
+}
+
+impl ProbeBudget {
+    fn full() -> Self {
+        Self {
+            reachable: NEIGHBOURS,
+            suspect: NEIGHBOURS + MAX_HINT_BURST,
+            unreachable: 8,
+            unknown: 8,
+        }
+    }
+
+    /// Takes one probe from the budget, and returns false if none is left.
+    fn try_spend(&mut self, state: State) -> bool {
+        let left = match state {
+            State::Reachable => &mut self.reachable,
+            State::Suspect => &mut self.suspect,
+            State::Unreachable => &mut self.unreachable,
+            State::Unknown => &mut self.unknown,
+        };
+        if *left == 0 {
+            return false;
+        }
+        *left -= 1;
+        true
+    }
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Message {
-    /// An ICMP echo request. A peer that has missed one is also probed by TCP, and either answer counts.
+    /// An ICMP echo request. A peer that has missed one is also probed by TCP, and either answer
+    /// counts.
     Probe {
         to: IpAddr,
         with_tcp: bool,
@@ -78,11 +107,44 @@ struct Peer {
     unanswered: u32,
     /// The first round in which a hint about this peer is accepted or sent again.
     next_hint_round: u64,
-    /// Counts the hints from this peer, for the rate limit. The peer earns `HINTS_PER_SENDER` hints
-    /// each round, and its hints are ignored while the counter is `MAX_HINT_BURST` or more above
-    /// the earned total. A counter below that total is raised to it, so the peer cannot save up
-    /// hints.
-    hint_counter: u64,
+    /// How much of its allowance for sending hints this peer has used or let expire.
+    spent_hint_allowance: u64,
+}
+
+impl Peer {
+    /// Counts a hint from this peer, and returns false if it exceeds the rate limit. The peer's
+    /// allowance grows in every round, and may be overdrawn by `MAX_HINT_BURST`.
+    fn try_spend_hint_allowance(&mut self, current_round: u64) -> bool {
+        let allowance = current_round * HINTS_PER_SENDER;
+        if self.spent_hint_allowance >= allowance + MAX_HINT_BURST as u64 {
+            return false;
+        }
+        // Unused allowance expires, so that a quiet peer cannot save up for a larger burst.
+        self.spent_hint_allowance = self.spent_hint_allowance.max(allowance) + 1;
+        true
+    }
+
+    /// Judges the peer by the probes that it has not answered so far.
+    fn update_state(&mut self) {
+        if self.state == State::Reachable && self.unanswered > 0 {
+            self.state = State::Suspect;
+        } else if self.state == State::Suspect && self.unanswered >= UNREACHABLE_AFTER {
+            self.state = State::Unreachable;
+        }
+    }
+
+    /// The delay of the next probe if the current one is not answered.
+    fn rounds_until_next_probe(&self) -> u64 {
+        match self.state {
+            State::Reachable | State::Suspect => 1,
+            State::Unreachable => PROBE_INTERVAL_ROUNDS,
+            // The delay doubles after every fourth probe, up to 128 rounds.
+            State::Unknown => {
+                let doublings = (self.unanswered / 4).min(7);
+                2_u64.pow(doublings)
+            }
+        }
+    }
 }
 
 pub struct Detector {
@@ -90,10 +152,11 @@ pub struct Detector {
     peers: BTreeMap<IpAddr, Peer>,
     neighbours: Vec<IpAddr>,
     /// The round of each peer's next probe. Reachable peers that are not neighbours have no entry.
-    due: BTreeMap<IpAddr, u64>,
-    round: u64,
-    /// The number of unconfirmed hints that this node may still forward.
-    hint_budget: usize,
+    next_probe: BTreeMap<IpAddr, u64>,
+    current_round: u64,
+    /// The number of other nodes' hints that this node may still forward. It grows back by one in
+    /// each round.
+    forwarding_budget: usize,
 }
 
 impl Detector {
@@ -102,9 +165,9 @@ impl Detector {
             own,
             peers: BTreeMap::new(),
             neighbours: Vec::new(),
-            due: BTreeMap::new(),
-            round: 0,
-            hint_budget: MAX_HINT_BURST,
+            next_probe: BTreeMap::new(),
+            current_round: 0,
+            forwarding_budget: MAX_HINT_BURST,
         }
     }
 
@@ -115,37 +178,38 @@ impl Detector {
             .filter(|address| *address != self.own)
             .map(|address| (address, Peer::default()))
             .collect();
-        self.neighbours = neighbours(self.own, &Vec::from_iter(self.peers.keys().copied()));
-        self.due
+        let sorted_addresses = Vec::from_iter(self.peers.keys().copied());
+        self.neighbours = choose_neighbours(self.own, &sorted_addresses);
+        self.next_probe
             .retain(|address, _| self.peers.contains_key(address));
         for (address, peer) in &mut self.peers {
             *peer = old.remove(address).unwrap_or_default();
             if peer.state == State::Unknown || self.neighbours.contains(address) {
-                self.due.entry(*address).or_insert(self.round);
+                self.next_probe
+                    .entry(*address)
+                    .or_insert(self.current_round);
             }
         }
     }
 
     /// Marks a peer as unreachable, because it was unreachable before this process restarted.
     pub fn restore_unreachable(&mut self, address: IpAddr) {
-        if let Some(peer) = self
-            .peers
-            .get_mut(&address)
-            .filter(|peer| peer.state == State::Unknown)
+        if let Some(peer) = self.peers.get_mut(&address)
+            && peer.state == State::Unknown
         {
             peer.state = State::Unreachable;
         }
     }
 
     pub fn unreachable(&self) -> impl Iterator<Item = IpAddr> {
-        let probed = self.due.keys().copied();
+        let probed = self.next_probe.keys().copied();
         probed.filter(|address| self.peers[address].state == State::Unreachable)
     }
 
     /// Returns the peers whose probes seem to be blocked: they do not answer, but they do not count
     /// as unreachable either, because their state is unknown.
     pub fn blocked(&self) -> impl Iterator<Item = IpAddr> {
-        self.due.keys().copied().filter(|address| {
+        self.next_probe.keys().copied().filter(|address| {
             let peer = &self.peers[address];
             peer.state == State::Unknown && peer.unanswered >= UNREACHABLE_AFTER
         })
@@ -155,8 +219,9 @@ impl Detector {
     /// firewall evidently drops the probes, so the peer cannot become unreachable again until it
     /// has answered a probe.
     pub fn on_other_traffic(&mut self, address: IpAddr) {
-        let peer = self.peers.get_mut(&address);
-        if let Some(peer) = peer.filter(|peer| peer.state == State::Unreachable) {
+        if let Some(peer) = self.peers.get_mut(&address)
+            && peer.state == State::Unreachable
+        {
             peer.state = State::Unknown;
             peer.unanswered = 0;
         }
@@ -168,79 +233,66 @@ impl Detector {
             peer.state = State::Reachable;
             peer.unanswered = 0;
             if self.neighbours.contains(&from) {
-                self.due.insert(from, self.round + PROBE_INTERVAL_ROUNDS);
+                self.next_probe
+                    .insert(from, self.current_round + PROBE_INTERVAL_ROUNDS);
             } else {
-                self.due.remove(&from);
+                self.next_probe.remove(&from);
             }
         }
     }
 
-    /// Handles a hint: starts to probe `suspect`, and returns the hints to forward. While
-    /// `hint_budget` is used up, for example by false hints, nothing is forwarded. The neighbours
-    /// then get a hint only if this node's own probes of `suspect` go unanswered.
+    /// Handles a hint: starts to probe `suspect`, and returns the hints to forward.
     pub fn on_hint(&mut self, from: IpAddr, suspect: IpAddr) -> Vec<Message> {
         let Some(sender) = self.peers.get_mut(&from) else {
             return Vec::new();
         };
-        let allowance = self.round * HINTS_PER_SENDER;
-        if sender.hint_counter >= allowance + MAX_HINT_BURST as u64 {
+        let is_within_rate_limit = sender.try_spend_hint_allowance(self.current_round);
+        if !is_within_rate_limit {
             return Vec::new();
         }
-        sender.hint_counter = sender.hint_counter.max(allowance) + 1;
-        let Some(peer) = self
-            .peers
-            .get_mut(&suspect)
-            .filter(|peer| peer.next_hint_round <= self.round)
-        else {
+        let Some(peer) = self.peers.get_mut(&suspect) else {
             return Vec::new();
         };
-        self.due.entry(suspect).or_insert_with(|| {
-            peer.unanswered = HINT_WEIGHT;
-            self.round
-        });
-        if self.hint_budget == 0 {
+        let was_hinted_recently = self.current_round < peer.next_hint_round;
+        if was_hinted_recently {
             return Vec::new();
         }
-        self.hint_budget -= 1;
+        // Probe the suspect from the next round on, unless it is being probed already.
+        if let Entry::Vacant(not_probed) = self.next_probe.entry(suspect) {
+            not_probed.insert(self.current_round);
+            peer.unanswered = HINT_WEIGHT;
+        }
+        // False hints can use up the budget. The neighbours then still get a hint if this node's
+        // own probes of `suspect` go unanswered.
+        if self.forwarding_budget == 0 {
+            return Vec::new();
+        }
+        self.forwarding_budget -= 1;
         self.hints_about(suspect)
     }
 
     /// Runs one round, and returns the messages to send. The caller must first pass every answer
     /// that has arrived to `answered`.
     pub fn round(&mut self) -> Vec<Message> {
-        self.round += 1;
-        self.hint_budget = MAX_HINT_BURST.min(self.hint_budget + 1);
+        self.current_round += 1;
+        self.forwarding_budget = MAX_HINT_BURST.min(self.forwarding_budget + 1);
         let mut messages = Vec::new();
-        let mut budgets = PROBE_BUDGETS;
-        let mut queue = Vec::from_iter(self.due.iter().map(|(address, due)| (*due, *address)));
-        // The neighbours come first, and then the longest overdue peers. Among equals, the
-        // addresses above this node's come first, so that nodes which start together do not all
-        // probe the same ones.
-        queue.sort_by_key(|(due, to)| (!self.neighbours.contains(to), *due, *to < self.own));
-        for (due, to) in queue {
-            let Some(peer) = self.peers.get_mut(&to).filter(|_| due <= self.round) else {
+        let mut probe_budget = ProbeBudget::full();
+        for to in self.due_peers() {
+            let Some(peer) = self.peers.get_mut(&to) else {
                 continue;
             };
-            peer.state = match (peer.state, peer.unanswered) {
-                (State::Reachable, 1..) => State::Suspect,
-                (State::Suspect, UNREACHABLE_AFTER..) => State::Unreachable,
-                (state, _) => state,
-            };
-            let Some((_, left @ 1..)) = budgets.iter_mut().find(|(state, _)| *state == peer.state)
-            else {
+            peer.update_state();
+            if !probe_budget.try_spend(peer.state) {
+                // The peer stays due for the next round.
                 continue;
-            };
-            *left -= 1;
-            let pause = match peer.state {
-                State::Reachable | State::Suspect => 1,
-                State::Unreachable => PROBE_INTERVAL_ROUNDS,
-                // Back off exponentially, to at most 128 rounds.
-                State::Unknown => 1 << (peer.unanswered / 4).min(7),
-            };
+            }
+            let next_round = self.current_round + peer.rounds_until_next_probe();
             let needs_hint = peer.state != State::Unknown && HINT_AFTER.contains(&peer.unanswered);
             let with_tcp = peer.unanswered > 0 || peer.state == State::Unreachable;
+            // Assume that this probe goes unanswered. Otherwise `answered` corrects both values.
             peer.unanswered = peer.unanswered.saturating_add(1);
-            self.due.insert(to, self.round + pause);
+            self.next_probe.insert(to, next_round);
             messages.push(Message::Probe { to, with_tcp });
             if needs_hint {
                 messages.extend(self.hints_about(to));
@@ -249,16 +301,39 @@ impl Detector {
         messages
     }
 
-    /// Returns hints about `suspect` for the neighbours. Returns none if such hints were sent in
-    /// the last `HINT_COOLDOWN_ROUNDS` rounds, or if the cluster is so small that all nodes probe
-    /// each other.
+    /// Returns the peers whose probe is due: first the neighbours, and then the others. In both
+    /// groups, the longest overdue come first.
+    fn due_peers(&self) -> Vec<IpAddr> {
+        let mut due: Vec<IpAddr> = Vec::new();
+        for (address, round) in &self.next_probe {
+            if *round <= self.current_round {
+                due.push(*address);
+            }
+        }
+        due.sort_by_key(|address| {
+            let is_not_neighbour = !self.neighbours.contains(address);
+            // Among equals, the addresses above this node's come first, so that nodes which start
+            // together do not all probe the same peers.
+            let is_below_own = *address < self.own;
+            (is_not_neighbour, self.next_probe[address], is_below_own)
+        });
+        due
+    }
+
+    /// Returns hints about `suspect` for the neighbours, and starts the cooldown for such hints.
     fn hints_about(&mut self, suspect: IpAddr) -> Vec<Message> {
-        let is_needed = self.peers.len() > NEIGHBOURS;
-        let peer = self.peers.get_mut(&suspect);
-        let Some(peer) = peer.filter(|peer| is_needed && peer.next_hint_round <= self.round) else {
+        let do_all_probe_each_other = self.peers.len() <= NEIGHBOURS;
+        if do_all_probe_each_other {
+            return Vec::new();
+        }
+        let Some(peer) = self.peers.get_mut(&suspect) else {
             return Vec::new();
         };
-        peer.next_hint_round = self.round + HINT_COOLDOWN_ROUNDS;
+        let was_hinted_recently = self.current_round < peer.next_hint_round;
+        if was_hinted_recently {
+            return Vec::new();
+        }
+        peer.next_hint_round = self.current_round + HINT_COOLDOWN_ROUNDS;
         let others = self.neighbours.iter().filter(|to| **to != suspect);
         others.map(|&to| Message::Hint { to, suspect }).collect()
     }
@@ -266,23 +341,28 @@ impl Detector {
 
 /// Picks the peers at geometrically growing distances, in both directions on the ring of sorted
 /// addresses. Every node is then probed by equally many nodes, not all in its own rack, and a hint
-/// reaches all nodes in a few hops.
-fn neighbours(own: IpAddr, peers: &[IpAddr]) -> Vec<IpAddr> {
+/// reaches all nodes in a few hops. With 100 peers, the distances are 1, 4, 11 and 30 upwards, and
+/// 2, 7, 18 and 50 downwards.
+fn choose_neighbours(own: IpAddr, peers: &[IpAddr]) -> Vec<IpAddr> {
     if peers.len() <= NEIGHBOURS {
         return peers.to_vec();
     }
-    let next = peers.partition_point(|address| *address < own);
+    let first_above = peers.partition_point(|address| *address < own);
+    let half_ring = (peers.len() / 2) as f64;
     let neighbour = |index: usize| {
-        let distance =
-            ((peers.len() / 2) as f64).powf((index + 1) as f64 / NEIGHBOURS as f64) as usize;
-        // Even indexes count upwards from this node, and odd ones downwards.
-        let skipped = (index / 2).max(distance - 1);
-        let offset = if index.is_multiple_of(2) {
-            skipped
+        // The exponent grows to 1, so the last neighbour is half the ring away.
+        let exponent = (index + 1) as f64 / NEIGHBOURS as f64;
+        let geometric_distance = half_ring.powf(exponent) as usize;
+        // The minimum keeps the neighbours of one direction distinct in a small cluster.
+        let min_distance = index / 2 + 1;
+        let distance = geometric_distance.max(min_distance);
+        let is_upwards = index.is_multiple_of(2);
+        let position = if is_upwards {
+            first_above + distance - 1
         } else {
-            peers.len() - 1 - skipped
+            first_above + peers.len() - distance
         };
-        peers[(next + offset) % peers.len()]
+        peers[position % peers.len()]
     };
     (0..NEIGHBOURS).map(neighbour).collect()
 }

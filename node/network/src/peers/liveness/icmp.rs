@@ -19,6 +19,15 @@ const HINT_TAG: [u8; 4] = *b"cvh1";
 /// once.
 const MAX_BATCH: usize = 200;
 
+// The ICMP types.
+const ECHO_REQUEST_V4: u8 = 8;
+const ECHO_REPLY_V4: u8 = 0;
+const ECHO_REQUEST_V6: u8 = 128;
+const ECHO_REPLY_V6: u8 = 129;
+// The header of an echo has a type byte, a code byte, a checksum of two bytes, and the tag.
+const TAG_OFFSET: u32 = 4;
+const PAYLOAD_OFFSET: usize = 8;
+
 /// The ICMP sockets. Answers to probes have their own socket, so that a flood of hints cannot
 /// displace them.
 pub struct Icmp {
@@ -33,21 +42,21 @@ impl Icmp {
     #[allow(unsafe_code)]
     pub fn open(own: IpAddr) -> io::Result<Self> {
         let (protocol, request_type, reply_type) = match own {
-            IpAddr::V4(_) => (Protocol::ICMPV4, 8, 0),
-            IpAddr::V6(_) => (Protocol::ICMPV6, 128, 129),
+            IpAddr::V4(_) => (Protocol::ICMPV4, ECHO_REQUEST_V4, ECHO_REPLY_V4),
+            IpAddr::V6(_) => (Protocol::ICMPV6, ECHO_REQUEST_V6, ECHO_REPLY_V6),
         };
-        let open = |icmp_type, tag| {
+        let open_socket = |icmp_type, tag| {
             let socket = raw::socket(own, protocol)?;
             socket.attach_filter(&filter(header_length(own), icmp_type, tag))?;
             socket.bind(&SocketAddr::new(own, 0).into())?;
             io::Result::Ok(UdpSocket::from(socket))
         };
         let tag = caravel_host::random::value::<u32>().to_be_bytes();
-        let hints = open(request_type, HINT_TAG)?;
+        let hints = open_socket(request_type, HINT_TAG)?;
         Ok(Self {
             tag,
             request_type,
-            answers: open(reply_type, tag)?,
+            answers: open_socket(reply_type, tag)?,
             // SAFETY: a UdpSocket is the same open descriptor for as long as it lives.
             hints: unsafe { AsyncFd::register(hints) }?,
         })
@@ -57,6 +66,7 @@ impl Icmp {
     /// same peer would be lost too.
     pub fn send(&self, messages: Vec<Message>) {
         for message in messages {
+            // The code is 0, and the checksum is filled in below.
             let mut packet = vec![self.request_type, 0, 0, 0];
             let to = match message {
                 Message::Probe { to, .. } => {
@@ -91,7 +101,8 @@ impl Icmp {
     pub async fn hints(&self) -> io::Result<Vec<(IpAddr, IpAddr)>> {
         let mut ready = self.hints.readable().await?;
         let packets = receive(self.hints.get_ref());
-        if packets.len() < MAX_BATCH {
+        let is_drained = packets.len() < MAX_BATCH;
+        if is_drained {
             ready.clear_ready();
         }
         let hints = packets
@@ -106,9 +117,8 @@ fn receive(socket: &UdpSocket) -> Vec<(IpAddr, Option<IpAddr>)> {
     let mut buffer = [0; 64];
     let next = || {
         let (length, from) = socket.recv_from(&mut buffer).ok()?;
-        let payload = buffer
-            .get(header_length(from.ip()) as usize + 8..length)
-            .unwrap_or_default();
+        let payload_start = header_length(from.ip()) as usize + PAYLOAD_OFFSET;
+        let payload = buffer.get(payload_start..length).unwrap_or_default();
         let address = match from {
             SocketAddr::V4(_) => payload
                 .first_chunk::<4>()
@@ -133,15 +143,22 @@ fn header_length(address: IpAddr) -> u32 {
 fn filter(offset: u32, icmp_type: u8, tag: [u8; 4]) -> [SockFilter; 6] {
     const LOAD_WORD: u16 = 0x20;
     const LOAD_BYTE: u16 = 0x30;
-    const JUMP_IF: u16 = 0x15;
+    const JUMP_IF_EQUAL: u16 = 0x15;
     const RETURN: u16 = 0x06;
+    // A program returns the number of bytes to accept.
+    const WHOLE_PACKET: u32 = u32::MAX;
+    const NOTHING: u32 = 0;
+    let statement = |code: u16, value: u32| SockFilter::new(code, 0, 0, value);
+    let skip_unless_equal =
+        |value: u32, instructions: u8| SockFilter::new(JUMP_IF_EQUAL, 0, instructions, value);
+    // Both jumps lead to the last instruction.
     [
-        SockFilter::new(LOAD_BYTE, 0, 0, offset),
-        SockFilter::new(JUMP_IF, 0, 3, icmp_type.into()),
-        SockFilter::new(LOAD_WORD, 0, 0, offset + 4),
-        SockFilter::new(JUMP_IF, 0, 1, u32::from_be_bytes(tag)),
-        SockFilter::new(RETURN, 0, 0, u32::MAX),
-        SockFilter::new(RETURN, 0, 0, 0),
+        statement(LOAD_BYTE, offset),
+        skip_unless_equal(icmp_type.into(), 3),
+        statement(LOAD_WORD, offset + TAG_OFFSET),
+        skip_unless_equal(u32::from_be_bytes(tag), 1),
+        statement(RETURN, WHOLE_PACKET),
+        statement(RETURN, NOTHING),
     ]
 }
 
@@ -165,7 +182,8 @@ mod tests {
                         .args(["link", "set", "lo", "up"])
                         .status();
                     assert!(up.unwrap().success());
-                    let [icmp, other] = [(); 2].map(|()| Icmp::open(own).unwrap());
+                    let icmp = Icmp::open(own).unwrap();
+                    let other = Icmp::open(own).unwrap();
                     icmp.send(vec![
                         Message::Probe {
                             to: own,
@@ -174,10 +192,12 @@ mod tests {
                         Message::Hint { to: own, suspect },
                     ]);
                     assert_eq!(other.hints().await.unwrap(), [(own, suspect)]);
-                    while icmp.answers() != (vec![own], true) {
+                    let is_complete = true;
+                    while icmp.answers() != (vec![own], is_complete) {
                         tokio::task::yield_now().await;
                     }
-                    assert_eq!(other.answers(), (vec![], true));
+                    // The other instance has another tag, so it does not get the answer.
+                    assert_eq!(other.answers(), (vec![], is_complete));
                 },
             );
             tokio::time::timeout(Duration::from_secs(60), exchange)

@@ -147,9 +147,11 @@ fn all_nodes_notice_a_death_at_a_cost_that_does_not_grow_with_the_cluster() {
     // Columns: the number of nodes, and the milliseconds within which all must notice the death.
     for (size, limit) in [(2, 2000), (9, 2000), (10, 2750), (100, 2750), (1000, 2750)] {
         let mut cluster = Cluster::settled(size);
-        assert!(cluster.run(1000) <= 16, "{size}");
+        let messages_per_node = cluster.run(1000);
+        assert!(messages_per_node <= 16, "{size}");
         cluster.dead.insert(size / 2);
-        assert!(cluster.run(limit) <= 64, "{size}");
+        let messages_per_node = cluster.run(limit);
+        assert!(messages_per_node <= 64, "{size}");
         cluster.assert_exactly_the_dead_are_unreachable();
         cluster.dead.clear();
         cluster.run(600);
@@ -269,16 +271,16 @@ fn false_hints_cause_bounded_probing_and_hide_no_death() {
         if second == 5 {
             cluster.dead.insert(99);
         }
-        // Node 0 sends each of the 100 nodes a hint about each node.
-        for pair in 0..10_000 {
-            cluster.schedule(
-                0,
-                pair / 100,
-                Event::Hint(0, address((pair + second * 8) % 100)),
-            );
+        // Node 0 sends each node a hint about each node, in another order every second.
+        for receiver in 0..100 {
+            for position in 0..100 {
+                let suspect = address((position + second * 8) % 100);
+                cluster.schedule(0, receiver, Event::Hint(0, suspect));
+            }
         }
         // The nodes react with a burst of messages in the first second, and send few after that.
-        assert!(cluster.run(1000) <= if second == 0 { 750 } else { 120 });
+        let max_messages_per_node = if second == 0 { 750 } else { 120 };
+        assert!(cluster.run(1000) <= max_messages_per_node);
     }
     cluster.assert_exactly_the_dead_are_unreachable();
     assert_eq!(cluster.ever_unreachable, [99].into());

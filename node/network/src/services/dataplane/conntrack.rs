@@ -1,6 +1,17 @@
 //! Reads and deletes conntrack entries through ctnetlink: the flows of a deleted pod's IP, and the
 //! TCP flows that a caller selects. The module `udp` keeps UDP flows on valid endpoints. The
 //! constants are from linux/netfilter/nfnetlink_conntrack.h.
+//!
+//! `Netlink::dump` yields each flow as the bytes of a list of netlink attributes. An attribute's
+//! value may be another list, and `attribute` descends one level:
+//!
+//! ```text
+//! flow
+//!   TUPLE_ORIGINAL, TUPLE_REPLY    the packets from the client, and those from the server
+//!     TUPLE_IP                     SOURCE and DESTINATION address
+//!     TUPLE_PROTOCOL               PROTOCOL_NUMBER, SOURCE and DESTINATION port
+//!   STATUS, ZONE, COUNTERS, PROTOCOL_INFO
+//! ```
 
 pub(crate) mod udp;
 
@@ -14,11 +25,14 @@ use nix::sys::socket::{
 };
 use nix::sys::time::TimeVal;
 
+// Message types.
 const GET: u16 = 0x101;
 const DELETE: u16 = 0x102;
+/// The bit in an attribute's type which says that its value is a list of attributes.
 const NESTED: u16 = 0x8000;
 /// The combined length of the netlink and netfilter headers.
 const HEADER_BYTES: usize = 20;
+// Attribute types. They are numbered separately within each kind of list.
 const TUPLE_ORIGINAL: u16 = 1;
 const TUPLE_REPLY: u16 = 2;
 const STATUS: u16 = 3;
@@ -26,12 +40,14 @@ const ZONE: u16 = 18;
 /// The attributes with the counters of the original and of the reply direction.
 const COUNTERS: [u16; 2] = [9, 10];
 const COUNTER_PACKETS: u16 = 1;
+/// A bit in the value of `STATUS`.
 const STATUS_ASSURED: u32 = 4;
 const TUPLE_IP: u16 = 1;
 const TUPLE_PROTOCOL: u16 = 2;
 const PROTOCOL_NUMBER: u16 = 1;
-/// The nested attributes that lead to the state of a TCP flow.
-const TCP_STATE: [u16; 3] = [4, 1, 1];
+const PROTOCOL_INFO: u16 = 4;
+const PROTOCOL_INFO_TCP: u16 = 1;
+const TCP_STATE: u16 = 1;
 /// Each pair has the attribute type of an IPv4 address and that of the port. The attribute type of
 /// an IPv6 address is that of the IPv4 address plus two.
 const SOURCE: (u16, u16) = (1, 2);
@@ -69,7 +85,9 @@ pub(crate) fn delete_tcp_flows_if(mut select: impl FnMut(&TcpFlow) -> bool) -> i
 }
 
 fn tcp_flow(flow: &[u8]) -> Option<TcpFlow> {
-    let state = match TCP_STATE.into_iter().try_fold(flow, attribute)? {
+    let protocol_info = attribute(flow, PROTOCOL_INFO)?;
+    let tcp_info = attribute(protocol_info, PROTOCOL_INFO_TCP)?;
+    let state = match attribute(tcp_info, TCP_STATE)? {
         // State 1 is SYN_SENT. States 2 to 5 are SYN_RECV, ESTABLISHED, FIN_WAIT and CLOSE_WAIT.
         [1] => TcpState::Connecting,
         [2..=5] => TcpState::Open,
@@ -96,9 +114,11 @@ fn tcp_flow(flow: &[u8]) -> Option<TcpFlow> {
 pub fn delete_flows_of(ip: IpAddr) -> io::Result<()> {
     delete_flows_if(|flow| {
         // A flow to `ip` has `ip` as the source of its reply direction.
-        let mut tuples = [TUPLE_ORIGINAL, TUPLE_REPLY].into_iter();
-        tuples.any(|which| {
-            attribute(flow, which).and_then(|tuple| address(tuple, SOURCE.0)) == Some(ip)
+        let (source_attribute, _) = SOURCE;
+        let mut directions = [TUPLE_ORIGINAL, TUPLE_REPLY].into_iter();
+        directions.any(|direction| {
+            attribute(flow, direction).and_then(|tuple| address(tuple, source_attribute))
+                == Some(ip)
         })
     })
 }
@@ -108,7 +128,10 @@ fn delete_flows_if(mut select: impl FnMut(&[u8]) -> bool) -> io::Result<()> {
     let netlink = Netlink::open()?;
     let mut deletions = Vec::new();
     netlink.dump(|family, flow| {
-        if let Some(tuple) = attribute(flow, TUPLE_ORIGINAL).filter(|_| select(flow)) {
+        if let Some(tuple) = attribute(flow, TUPLE_ORIGINAL)
+            && select(flow)
+        {
+            // A flow is identified by its original tuple and its zone.
             let mut key = encode(TUPLE_ORIGINAL | NESTED, tuple);
             if let Some(zone) = attribute(flow, ZONE) {
                 key.extend(encode(ZONE, zone));
@@ -144,25 +167,28 @@ impl Netlink {
         send(fd, &request, MsgFlags::empty())?;
         let mut buffer = vec![0; 64 * 1024];
         loop {
-            let length = recv(fd, &mut buffer, MsgFlags::empty())?;
-            let mut rest = &buffer[..length];
+            let received = recv(fd, &mut buffer, MsgFlags::empty())?;
+            let mut rest = &buffer[..received];
             // A netlink header starts with four bytes of length and two bytes of message type.
-            while let Some(&[a, b, c, d, e, f]) = rest.first_chunk() {
-                match i32::from(u16::from_ne_bytes([e, f])) {
+            while let Some(&[length_bytes @ .., type_0, type_1]) = rest.first_chunk::<6>() {
+                let message_type = u16::from_ne_bytes([type_0, type_1]);
+                match i32::from(message_type) {
                     libc::NLMSG_DONE => return Ok(()),
                     libc::NLMSG_ERROR => {
                         return Err(io::Error::other("the kernel refused to list its flows"));
                     }
                     _ => {}
                 }
-                let length = u32::from_ne_bytes([a, b, c, d]) as usize;
+                let length = u32::from_ne_bytes(length_bytes) as usize;
                 let flow = rest
                     .get(HEADER_BYTES..length)
                     .ok_or(io::ErrorKind::InvalidData)?;
                 if attribute(flow, ZONE).is_none_or(|zone| zone == udp::PARKING_ZONE) {
+                    // The family is the first of the netfilter header's four bytes.
                     let family = rest[HEADER_BYTES - 4];
                     visit(family, flow);
                 }
+                // Messages are padded to a multiple of four bytes.
                 rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
             }
         }
@@ -197,6 +223,7 @@ fn status(flow: &[u8]) -> u32 {
     bits.map_or(0, u32::from_be_bytes)
 }
 
+/// Parses one direction of a flow. Returns `None` if the flow has another protocol.
 fn tuple(flow: &[u8], direction: u16, protocol: i32) -> Option<Tuple> {
     let tuple = attribute(flow, direction)?;
     Some(Tuple {
@@ -205,6 +232,7 @@ fn tuple(flow: &[u8], direction: u16, protocol: i32) -> Option<Tuple> {
     })
 }
 
+/// Encodes one attribute: its length, its type, its value, and padding.
 fn encode(kind: u16, value: &[u8]) -> Vec<u8> {
     let length = (value.len() + 4) as u16;
     let mut bytes = [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), value].concat();
@@ -215,42 +243,43 @@ fn encode(kind: u16, value: &[u8]) -> Vec<u8> {
 fn socket_address(
     tuple: &[u8],
     protocol_number: i32,
-    (ip, port): (u16, u16),
+    (ip_attribute, port_attribute): (u16, u16),
 ) -> Option<SocketAddr> {
     let protocol = attribute(tuple, TUPLE_PROTOCOL)?;
     if attribute(protocol, PROTOCOL_NUMBER)? != [protocol_number as u8] {
         return None;
     }
-    let port = u16::from_be_bytes(attribute(protocol, port)?.try_into().ok()?);
-    Some(SocketAddr::new(address(tuple, ip)?, port))
+    let port = u16::from_be_bytes(attribute(protocol, port_attribute)?.try_into().ok()?);
+    Some(SocketAddr::new(address(tuple, ip_attribute)?, port))
 }
 
-fn address(tuple: &[u8], which: u16) -> Option<IpAddr> {
+/// Returns a tuple's source or destination IP.
+fn address(tuple: &[u8], ipv4_attribute: u16) -> Option<IpAddr> {
     let addresses = attribute(tuple, TUPLE_IP)?;
-    match attribute(addresses, which) {
-        Some(ipv4) => Some(<[u8; 4]>::try_from(ipv4).ok()?.into()),
-        None => Some(
-            <[u8; 16]>::try_from(attribute(addresses, which + 2)?)
-                .ok()?
-                .into(),
-        ),
+    if let Some(ipv4) = attribute(addresses, ipv4_attribute) {
+        return <[u8; 4]>::try_from(ipv4).ok().map(IpAddr::from);
     }
+    let ipv6_attribute = ipv4_attribute + 2;
+    let ipv6 = attribute(addresses, ipv6_attribute)?;
+    <[u8; 16]>::try_from(ipv6).ok().map(IpAddr::from)
 }
 
 /// Returns the value of the attribute of type `wanted`. Each attribute in `list` starts with two
 /// bytes of length and two bytes of type.
 fn attribute(mut list: &[u8], wanted: u16) -> Option<&[u8]> {
     loop {
-        let &[a, b, c, d] = list.first_chunk()?;
-        let length = usize::from(u16::from_ne_bytes([a, b]));
+        let &[length_0, length_1, type_0, type_1] = list.first_chunk()?;
+        let length = usize::from(u16::from_ne_bytes([length_0, length_1]));
         let value = list.get(4..length)?;
-        if u16::from_ne_bytes([c, d]) & !NESTED == wanted {
+        let attribute_type = u16::from_ne_bytes([type_0, type_1]) & !NESTED;
+        if attribute_type == wanted {
             return Some(value);
         }
         list = list.get(length.next_multiple_of(4)..)?;
     }
 }
 
+/// Builds a request. The eight zero bytes are the sequence number and the sender's port ID.
 fn message(kind: u16, flags: i32, family: u8, attributes: &[u8]) -> Vec<u8> {
     let length = (HEADER_BYTES + attributes.len()) as u32;
     let flags = (libc::NLM_F_REQUEST | flags) as u16;
@@ -278,6 +307,7 @@ mod tests {
         }
         let in_namespace = std::thread::spawn(|| {
             nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
+            // The kernel tracks flows only while a rule uses conntrack.
             let track = "ip link set lo up && nft 'table ip t { chain c { type filter hook output priority 0; ct state new; }; }'";
             assert!(
                 Command::new("sh")
@@ -293,18 +323,19 @@ mod tests {
                     .send_to(b"a", sockets[to].local_addr().unwrap())
                     .unwrap();
             }
-            let flows = || {
-                let count = std::cell::Cell::new(0);
+            let count_flows = || {
+                let mut count = 0;
                 delete_flows_if(|_| {
-                    count.set(count.get() + 1);
+                    count += 1;
                     false
                 })
                 .unwrap();
-                count.get()
+                count
             };
-            assert_eq!(flows(), 3);
+            assert_eq!(count_flows(), 3);
+            // 127.0.0.2 is the server of the first flow, and the client of the second.
             delete_flows_of([127, 0, 0, 2].into()).unwrap();
-            assert_eq!(flows(), 1);
+            assert_eq!(count_flows(), 1);
         });
         in_namespace.join().unwrap();
     }

@@ -23,70 +23,131 @@ impl RuleDiff {
 
 /// Returns the commands for `table`, such as `ip caravel`.
 pub(crate) fn diff(table: &str, old: &RuleSet, new: &RuleSet) -> String {
-    let mut lines = Vec::new();
-    let kind = |declaration: &str| {
-        if declaration.contains(" : ") {
-            "map"
-        } else {
-            "set"
-        }
+    let mut script = Script {
+        table,
+        lines: Vec::new(),
     };
-    for (name, declaration) in new.sets.iter().filter(|set| !old.sets.contains_key(set.0)) {
-        lines.push(format!(
-            "add {} {table} {name} {{ {declaration} }}",
-            kind(declaration)
-        ));
-    }
-    let changed = || {
-        new.chains
-            .iter()
-            .filter(|chain| old.chains.get(chain.0) != Some(chain.1))
-    };
-    for (name, _) in changed() {
-        let verb = if old.chains.contains_key(name) {
-            "flush"
-        } else {
-            "add"
-        };
-        lines.push(format!("{verb} chain {table} {name}"));
-    }
-    for (name, rules) in changed() {
-        lines.extend(
-            rules
-                .iter()
-                .map(|rule| format!("add rule {table} {name} {rule}")),
-        );
-    }
-    // Delete the elements that only `old` has, and then add those that only `new` has. An element
-    // whose value has changed is both deleted and added.
-    let none = BTreeMap::new();
-    for (verb, these, others) in [("delete", old, new), ("add", new, old)] {
-        for (set, elements) in &these.elements {
-            let others = others.elements.get(set).unwrap_or(&none);
-            let differing = elements
-                .iter()
-                .filter(|element| others.get(element.0) != Some(element.1));
-            let entries =
-                differing.map(|(key, value)| match verb == "delete" || value.is_empty() {
-                    true => key.clone(),
-                    false => format!("{key} : {value}"),
-                });
-            let entries = Vec::from_iter(entries).join(", ");
-            if !entries.is_empty() {
-                lines.push(format!("{verb} element {table} {set} {{ {entries} }}"));
+    script.add_sets(old, new);
+    script.write_changed_chains(old, new);
+    // An element whose value has changed is both deleted and added.
+    script.delete_elements(old, new);
+    script.add_elements(old, new);
+    script.delete_unused_chains(old, new);
+    script.delete_unused_sets(old, new);
+    script.lines.into_iter().map(|line| line + "\n").collect()
+}
+
+/// The commands for one table. A "set" in a method's name may also be a map.
+struct Script<'a> {
+    table: &'a str,
+    lines: Vec<String>,
+}
+
+impl Script<'_> {
+    fn add_sets(&mut self, old: &RuleSet, new: &RuleSet) {
+        let table = self.table;
+        for (name, declaration) in &new.sets {
+            if !old.sets.contains_key(name) {
+                let kind = set_or_map(declaration);
+                self.lines
+                    .push(format!("add {kind} {table} {name} {{ {declaration} }}"));
             }
         }
     }
-    // Flush all unused chains before deleting any, because they refer to each other.
-    for verb in ["flush", "delete"] {
-        let unused = old
+
+    /// Creates or empties all changed chains before it fills any, because rules refer to chains.
+    fn write_changed_chains(&mut self, old: &RuleSet, new: &RuleSet) {
+        let table = self.table;
+        let changed = new
             .chains
-            .keys()
-            .filter(|name| !new.chains.contains_key(*name));
-        lines.extend(unused.map(|name| format!("{verb} chain {table} {name}")));
+            .iter()
+            .filter(|&(name, rules)| old.chains.get(name) != Some(rules));
+        for (name, _) in changed.clone() {
+            let verb = if old.chains.contains_key(name) {
+                "flush"
+            } else {
+                "add"
+            };
+            self.lines.push(format!("{verb} chain {table} {name}"));
+        }
+        for (name, rules) in changed {
+            for rule in rules {
+                self.lines.push(format!("add rule {table} {name} {rule}"));
+            }
+        }
     }
-    for (name, declaration) in old.sets.iter().filter(|set| !new.sets.contains_key(set.0)) {
-        lines.push(format!("delete {} {table} {name}", kind(declaration)));
+
+    fn delete_elements(&mut self, old: &RuleSet, new: &RuleSet) {
+        for (set, elements) in &old.elements {
+            let outdated = missing_from(elements, new.elements.get(set));
+            let keys = outdated.map(|(key, _)| key.clone());
+            self.change_elements("delete", set, keys);
+        }
     }
-    lines.into_iter().map(|line| line + "\n").collect()
+
+    fn add_elements(&mut self, old: &RuleSet, new: &RuleSet) {
+        for (set, elements) in &new.elements {
+            let added = missing_from(elements, old.elements.get(set));
+            // Only the elements of a map have values.
+            let entries = added.map(|(key, value)| {
+                if value.is_empty() {
+                    key.clone()
+                } else {
+                    format!("{key} : {value}")
+                }
+            });
+            self.change_elements("add", set, entries);
+        }
+    }
+
+    fn change_elements(&mut self, verb: &str, set: &str, entries: impl Iterator<Item = String>) {
+        let table = self.table;
+        let list = Vec::from_iter(entries).join(", ");
+        if !list.is_empty() {
+            self.lines
+                .push(format!("{verb} element {table} {set} {{ {list} }}"));
+        }
+    }
+
+    /// Flushes all unused chains before it deletes any, because they refer to each other.
+    fn delete_unused_chains(&mut self, old: &RuleSet, new: &RuleSet) {
+        let table = self.table;
+        for verb in ["flush", "delete"] {
+            for name in old.chains.keys() {
+                if !new.chains.contains_key(name) {
+                    self.lines.push(format!("{verb} chain {table} {name}"));
+                }
+            }
+        }
+    }
+
+    fn delete_unused_sets(&mut self, old: &RuleSet, new: &RuleSet) {
+        let table = self.table;
+        for (name, declaration) in &old.sets {
+            if !new.sets.contains_key(name) {
+                let kind = set_or_map(declaration);
+                self.lines.push(format!("delete {kind} {table} {name}"));
+            }
+        }
+    }
+}
+
+/// Returns nft's keyword for a declaration. A map's type has the form `KEY : VALUE`.
+fn set_or_map(declaration: &str) -> &'static str {
+    if declaration.contains(" : ") {
+        "map"
+    } else {
+        "set"
+    }
+}
+
+/// Returns the `elements` that `others` lacks, or has with another value.
+fn missing_from<'a>(
+    elements: &'a BTreeMap<String, String>,
+    others: Option<&'a BTreeMap<String, String>>,
+) -> impl Iterator<Item = (&'a String, &'a String)> {
+    elements.iter().filter(move |&(key, value)| {
+        let other_value = others.and_then(|others| others.get(key));
+        other_value != Some(value)
+    })
 }

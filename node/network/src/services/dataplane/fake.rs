@@ -28,7 +28,7 @@ impl Firewall for FakeFirewall {
             apply_command(&mut tables, line)
                 .map_err(|why| FirewallError::Refused(format!("{why}: {line}")))?;
         }
-        (tables.values().try_for_each(check)).map_err(FirewallError::Refused)?;
+        (tables.values().try_for_each(check_references)).map_err(FirewallError::Refused)?;
         self.tables = tables;
         Ok(())
     }
@@ -88,7 +88,7 @@ fn apply_command(tables: &mut BTreeMap<String, Table>, line: &str) -> Result<(),
 }
 
 /// Checks that every chain and set that a rule refers to exists.
-fn check(table: &Table) -> Result<(), String> {
+fn check_references(table: &Table) -> Result<(), String> {
     let rules = table
         .chains
         .values()
@@ -97,8 +97,9 @@ fn check(table: &Table) -> Result<(), String> {
     for rule in rules {
         let words: Vec<&str> = rule.split([' ', ',']).collect();
         for pair in words.windows(2) {
-            if matches!(pair[0], "goto" | "jump") && !table.chains.contains_key(pair[1]) {
-                return Err(format!("no chain {} in: {rule}", pair[1]));
+            let (verdict, chain) = (pair[0], pair[1]);
+            if matches!(verdict, "goto" | "jump") && !table.chains.contains_key(chain) {
+                return Err(format!("no chain {chain} in: {rule}"));
             }
         }
         for name in words.iter().filter_map(|word| word.strip_prefix('@')) {

@@ -59,14 +59,12 @@ fn nft(arguments: &[&str], script: &str) -> Result<Vec<u8>, FirewallError> {
     let mebibytes = u32::try_from(script.len() >> 20).unwrap_or(u32::MAX);
     let mut command = Command::new("nft");
     command.args(arguments);
-    match run(
-        command,
-        script,
-        BASE_TIMEOUT + TIMEOUT_PER_MEBIBYTE * mebibytes,
-    )? {
-        (status, output) if status.success() => Ok(output),
-        (_, output) => Err(FirewallError::Refused(first_lines(&output))),
+    let limit = BASE_TIMEOUT + TIMEOUT_PER_MEBIBYTE * mebibytes;
+    let (status, output) = run(command, script, limit)?;
+    if !status.success() {
+        return Err(FirewallError::Refused(first_lines(&output)));
     }
+    Ok(output)
 }
 
 /// Runs the command, and returns its status and its combined stdout and stderr. Kills it after
@@ -96,11 +94,13 @@ fn run(
             &mut [PollFd::new(reader.as_fd(), PollFlags::POLLIN)],
             timeout,
         ) {
+            // The poll has timed out.
             Ok(0) => continue,
             Ok(_) => reader.read(&mut buffer),
             Err(errno) => Err(errno.into()),
         };
         match read {
+            // The command has closed its output.
             Ok(0) => return Ok((child.wait()?, output)),
             Ok(length) if output.len() < MAX_OUTPUT => output.extend(&buffer[..length]),
             Ok(_) => {}

@@ -1,4 +1,5 @@
-//! Schedules the actions on the TCP connections to and from the pods of an unreachable node. Pure.
+//! Schedules the actions on the TCP connections to and from the pods of an unreachable node. This
+//! module does no I/O.
 //!
 //! An *outage* begins when a node stops answering this node's probes. A *sample* reads the packet
 //! counters of all connections from conntrack, and a connection is *silent* if the samples show no
@@ -67,6 +68,14 @@ struct Outage {
 /// The pod ranges of each node, by node name.
 pub(crate) type Ranges = BTreeMap<String, Vec<IpNet>>;
 
+/// The periodic work that is due in one call of `plan`. All unreachable nodes share it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Due {
+    Nothing,
+    Sample,
+    SampleAndRedirect,
+}
+
 #[derive(Default)]
 pub(crate) struct Outages {
     nodes: BTreeMap<String, Outage>,
@@ -86,6 +95,59 @@ impl Outages {
         has_new_rules: bool,
         now: Instant,
     ) -> BTreeMap<Action, Ranges> {
+        self.start_outages(unreachable, &ranges_of, now);
+        let due = self.take_due(unreachable, has_new_rules, now);
+        let mut plan = BTreeMap::<_, Ranges>::new();
+        self.nodes.retain(|node, outage| {
+            let mut add = |action| {
+                let nodes = plan.entry(action).or_default();
+                nodes.insert(node.clone(), outage.ranges.clone());
+            };
+            let mut is_over = false;
+            match outage.phase {
+                // The outage continues.
+                Phase::Unreachable if unreachable.contains(node) => {
+                    if due == Due::SampleAndRedirect && now < outage.since + REDIRECT_FOR {
+                        add(Action::Redirect);
+                    }
+                    if due != Due::Nothing {
+                        add(Action::Sample);
+                        if now >= outage.since + RESET_AFTER {
+                            add(Action::Reset);
+                        }
+                    }
+                }
+                // The node has left `unreachable` because its Node was deleted.
+                Phase::Unreachable if ranges_of(node).is_none() => {
+                    add(Action::Sample);
+                    add(Action::ResetAll);
+                    is_over = true;
+                }
+                // The node has just returned.
+                Phase::Unreachable => {
+                    outage.phase = Phase::Returned { verified: 0 };
+                    outage.since = now;
+                }
+                Phase::Returned { verified } if now >= outage.since + VERIFY_AFTER[verified] => {
+                    add(Action::Verify);
+                    let verified = verified + 1;
+                    outage.phase = Phase::Returned { verified };
+                    is_over = verified == VERIFY_AFTER.len();
+                }
+                Phase::Returned { .. } => {}
+            }
+            !is_over
+        });
+        plan
+    }
+
+    /// Starts an outage for each node that has become unreachable, or has become so again.
+    fn start_outages(
+        &mut self,
+        unreachable: &BTreeSet<String>,
+        ranges_of: impl Fn(&str) -> Option<Vec<IpNet>>,
+        now: Instant,
+    ) {
         for node in unreachable {
             let known = self.nodes.get(node);
             if known.is_none_or(|outage| outage.phase != Phase::Unreachable) {
@@ -97,57 +159,32 @@ impl Outages {
                 self.nodes.insert(node.clone(), outage);
             }
         }
+    }
+
+    /// Returns the work that is due, and records it as done. A redirect helps only once the rules
+    /// avoid the node, so it follows new rules, and waits for the next sample.
+    fn take_due(
+        &mut self,
+        unreachable: &BTreeSet<String>,
+        has_new_rules: bool,
+        now: Instant,
+    ) -> Due {
         let is_recent = |node: &String| now < self.nodes[node].since + REDIRECT_FOR;
         self.is_redirect_pending =
             (self.is_redirect_pending || has_new_rules) && unreachable.iter().any(is_recent);
-        let next_sample = self.last_sample.zip(self.period(now));
-        let is_sample_due = !unreachable.is_empty()
-            && next_sample.is_none_or(|(last, period)| now >= last + period);
-        let is_redirect_due = is_sample_due && std::mem::take(&mut self.is_redirect_pending);
-        if is_sample_due {
-            self.last_sample = Some(now);
+        let is_too_early = match (self.last_sample, self.period(now)) {
+            (Some(last_sample), Some(period)) => now < last_sample + period,
+            _ => false,
+        };
+        if unreachable.is_empty() || is_too_early {
+            return Due::Nothing;
         }
-        let mut plan = BTreeMap::<_, Ranges>::new();
-        self.nodes.retain(|node, outage| {
-            let Outage {
-                phase,
-                since,
-                ranges,
-            } = outage;
-            let mut add = |action, is_due: bool| {
-                if is_due {
-                    let nodes = plan.entry(action).or_default();
-                    nodes.insert(node.clone(), ranges.clone());
-                }
-            };
-            match phase {
-                Phase::Unreachable if unreachable.contains(node) => {
-                    add(
-                        Action::Redirect,
-                        is_redirect_due && now < *since + REDIRECT_FOR,
-                    );
-                    add(Action::Sample, is_sample_due);
-                    add(Action::Reset, is_sample_due && now >= *since + RESET_AFTER);
-                }
-                Phase::Unreachable if ranges_of(node).is_none() => {
-                    add(Action::Sample, true);
-                    add(Action::ResetAll, true);
-                    return false;
-                }
-                Phase::Unreachable => {
-                    *phase = Phase::Returned { verified: 0 };
-                    *since = now;
-                }
-                Phase::Returned { verified } if now >= *since + VERIFY_AFTER[*verified] => {
-                    add(Action::Verify, true);
-                    *verified += 1;
-                    return *verified < VERIFY_AFTER.len();
-                }
-                Phase::Returned { .. } => {}
-            }
-            true
-        });
-        plan
+        self.last_sample = Some(now);
+        if self.is_redirect_pending {
+            self.is_redirect_pending = false;
+            return Due::SampleAndRedirect;
+        }
+        Due::Sample
     }
 
     /// Returns the interval at which to call `plan`, or `None` if nothing is left to do. The
@@ -185,29 +222,35 @@ mod tests {
 
     #[test]
     fn only_a_long_outage_resets_connections() {
-        // Columns: the time in seconds, whether the node is unreachable, whether the rules changed,
-        // the expected actions, and the seconds until the next call.
+        let (down, up) = (true, false);
+        let (new_rules, same_rules) = (true, false);
+        // Columns: the time in seconds, the node's state, the Service rules, the expected actions,
+        // and the seconds until the next call.
         #[rustfmt::skip] // a table
         let steps = [
-            (0, false, true, &[][..], None),
-            (1, true, true, &[Redirect, Sample], Some(1)),
-            (1, true, true, &[], Some(1)),
-            (2, true, false, &[Redirect, Sample], Some(1)),
-            (8, false, true, &[], Some(1)),
-            (13, false, false, &[Verify], Some(1)),
-            (38, false, false, &[Verify], None),
-            (40, true, false, &[Sample], Some(1)),
-            (41, false, false, &[], Some(1)),
-            (42, true, false, &[Sample], Some(1)),
-            (49, true, false, &[Sample], Some(1)),
-            (50, true, false, &[Sample, Reset], Some(1)),
-            (58, true, false, &[], Some(10)),
-            (59, true, true, &[Redirect, Sample, Reset], Some(10)),
-            (200, true, false, &[Sample, Reset], Some(10)),
-            (202, true, true, &[], Some(10)),
-            (700, true, false, &[Sample, Reset], Some(60)),
-            (701, false, true, &[], Some(1)),
-            (706, false, false, &[Verify], Some(1)),
+            (0, up, new_rules, &[][..], None),
+            // An outage of 7 s resets nothing. A second redirect waits for the next sample.
+            (1, down, new_rules, &[Redirect, Sample], Some(1)),
+            (1, down, new_rules, &[], Some(1)),
+            (2, down, same_rules, &[Redirect, Sample], Some(1)),
+            (8, up, new_rules, &[], Some(1)),
+            (13, up, same_rules, &[Verify], Some(1)),
+            (38, up, same_rules, &[Verify], None),
+            // A brief return restarts the 8 s, so the first reset is at second 50 instead of 48.
+            (40, down, same_rules, &[Sample], Some(1)),
+            (41, up, same_rules, &[], Some(1)),
+            (42, down, same_rules, &[Sample], Some(1)),
+            (49, down, same_rules, &[Sample], Some(1)),
+            (50, down, same_rules, &[Sample, Reset], Some(1)),
+            // After 15 s, samples are 10 s apart, unless new rules need a redirect.
+            (58, down, same_rules, &[], Some(10)),
+            (59, down, new_rules, &[Redirect, Sample, Reset], Some(10)),
+            (200, down, same_rules, &[Sample, Reset], Some(10)),
+            // After 120 s, new rules cause no redirect. After 600 s, samples are a minute apart.
+            (202, down, new_rules, &[], Some(10)),
+            (700, down, same_rules, &[Sample, Reset], Some(60)),
+            (701, up, new_rules, &[], Some(1)),
+            (706, up, same_rules, &[Verify], Some(1)),
         ];
         let start = Instant::now();
         let mut outages = Outages::default();

@@ -19,7 +19,7 @@ use caravel_net::Family;
 use ipnet::IpNet;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
-use super::conntrack::{self, TcpState, Tuple};
+use super::conntrack::{self, TcpFlow, TcpState, Tuple};
 use super::outages::last_endpoints::LastEndpoints;
 use super::outages::lost::LostPods;
 use super::outages::traffic::{Sample, Traffic};
@@ -66,6 +66,11 @@ impl Connections {
     /// Performs the actions that are due: it redirects, resets or verifies connections. The Service
     /// rules must already avoid the unreachable nodes. `has_new_rules` says whether those rules
     /// have just changed.
+    ///
+    /// - `redirect` sends the connections that are still in their handshake to another endpoint.
+    /// - `sample` reads the packet counters, `to_reset` selects the connections that get no
+    ///   packets, and `reset` performs the three steps of a reset on those.
+    /// - `verify` tests the connections with a node that has returned.
     pub fn release(&mut self, cluster: &Cluster<'_>, has_new_rules: bool) -> Released {
         let unreachable = &cluster.machine.unreachable_nodes;
         let plan = self.outages.plan(
@@ -104,10 +109,8 @@ impl Connections {
             time: self.first_sample.get_or_insert_with(Instant::now).elapsed(),
             ..Sample::default()
         };
-        // The closure always returns false, so this only visits the flows.
-        conntrack::delete_tcp_flows_if(|flow| {
+        for_each_flow(|flow| {
             self.traffic.visit(flow, lost, &mut sample);
-            false
         })?;
         self.traffic.finish(nodes.keys().cloned(), &mut sample);
         Ok(sample)
@@ -159,12 +162,14 @@ fn redirect(lost: &LostPods) -> io::Result<()> {
     })
 }
 
+/// Resets the connections. Each is a pair of its original tuple, which identifies the conntrack
+/// entry, and the tuple of the packets that its survivor sends.
 fn reset(connections: &[(Tuple, Tuple)]) -> io::Result<()> {
     if connections.is_empty() {
         return Ok(());
     }
     let (originals, survivors): (HashSet<Tuple>, Vec<Tuple>) = connections.iter().copied().unzip();
-    // Add the rule first, or a retransmission would recreate the conntrack entry.
+    // Fill the set `lost` first, or a retransmission would recreate the conntrack entry.
     Nft.apply(&rejection(&survivors))
         .map_err(io::Error::other)?;
     conntrack::delete_tcp_flows_if(|flow| originals.contains(&flow.original))?;
@@ -179,12 +184,22 @@ fn reset(connections: &[(Tuple, Tuple)]) -> io::Result<()> {
 /// A pod that no longer knows the connection replies with a reset.
 fn verify(lost: &LostPods) -> io::Result<()> {
     let mut survivors = Vec::new();
-    conntrack::delete_tcp_flows_if(|flow| {
-        let end = lost.end(flow).filter(|_| flow.state == TcpState::Open);
-        survivors.extend(end.map(|end| end.survivor(flow)));
-        false
+    for_each_flow(|flow| {
+        if flow.state == TcpState::Open
+            && let Some(end) = lost.end(flow)
+        {
+            survivors.push(end.survivor(flow));
+        }
     })?;
     challenge(&survivors)
+}
+
+/// Visits all TCP flows in conntrack, and deletes none.
+fn for_each_flow(mut visit: impl FnMut(&TcpFlow)) -> io::Result<()> {
+    conntrack::delete_tcp_flows_if(|flow| {
+        visit(flow);
+        false
+    })
 }
 
 /// Builds the script that adds the survivors' peers to the set `lost`.
@@ -237,6 +252,7 @@ fn syn_ack(from: SocketAddr, to: SocketAddr) -> Vec<u8> {
     segment[2..4].copy_from_slice(&to.port().to_be_bytes());
     // The header's length of five words, and the flags SYN and ACK.
     segment[12..14].copy_from_slice(&[0x50, 0x12]);
+    // The checksum also covers a pseudo-header: the addresses, the protocol and the length.
     let checksum = raw::checksum(&[&addresses[..], &[0, TCP, 0, LENGTH], &segment].concat());
     segment[16..18].copy_from_slice(&checksum);
     // The kernel fills in the length and the checksum of an IPv4 header.

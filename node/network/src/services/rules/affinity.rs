@@ -1,4 +1,5 @@
-//! Client IP session affinity, without a chain or a set per endpoint or port (ADR 43). Pure.
+//! Client IP session affinity, without a chain or a set per endpoint or port (ADR 43). This
+//! module does no I/O.
 //!
 //! A connection takes two lookups. A *destination* is a protocol, address and port of a Service. A
 //! map per namespace remembers an endpoint IP for each client and destination. The map `sticky`
@@ -10,18 +11,9 @@
 //! @sticky               tcp . 10.43.0.5 . 80 . 10.42.2.2   : 10.42.2.2 . 8080
 //! ```
 //!
-//! While an endpoint's node is unreachable, the endpoint's element of `sticky` points to a
-//! substitute. The affinity map still has the original IP for its clients, so they return to the
-//! original endpoint afterwards.
-//!
-//! nft cannot use the result of one lookup in the key of another, so the first lookup writes the IP
-//! into the packet's destination address, and the second reads it from there. Conntrack still knows
-//! the original address, and the DNAT overwrites the field.
-//!
-//! Chains are shared. A [`Picker`] identifies the `draw` chain of all destinations with the same
-//! number of endpoints. Its flag `by_port` is set for node ports, whose keys have no address. A
-//! [`Sticky`] identifies the chain that does the two lookups, for one namespace, timeout and
-//! picker.
+//! Destinations share chains. Those with the same [`Picker`] (such as the same number of endpoints)
+//! share the `draw` chain. Those with the same [`Sticky`] (namespace, timeout and picker) share the
+//! chain that does the two lookups.
 
 use std::collections::BTreeSet;
 
@@ -40,10 +32,11 @@ const MAX_CLIENTS: usize = 1 << 18;
 pub(crate) fn permanent_maps(family: Family) -> String {
     let (ip, addr) = (family.ip(), family.addr());
     let mut maps = String::new();
-    for (port, address) in [("", format!("{addr} . ")), ("-port", String::new())] {
-        for local in ["", "-local"] {
+    // The key of a node port has no address.
+    for (port_suffix, address_field) in [("", format!("{addr} . ")), ("-port", String::new())] {
+        for local_suffix in ["", "-local"] {
             maps += &format!(
-                "add map {ip} caravel sticky{port}{local} {{ type inet_proto . {address}inet_service . {addr} : {addr} . inet_service; }}\n"
+                "add map {ip} caravel sticky{port_suffix}{local_suffix} {{ type inet_proto . {address_field}inet_service . {addr} : {addr} . inet_service; }}\n"
             );
         }
     }
@@ -63,8 +56,9 @@ fn destination(picker: Picker, family: Family) -> String {
     }
 }
 
-/// The key of a client and its destination. nft 1.0.6 cannot update a map whose key has more than 16 bytes, so IPv6 uses a 64-bit hash.
-fn client(family: Family) -> String {
+/// Returns the key of a client and its destination. nft 1.0.6 cannot update a map whose key has
+/// more than 16 bytes, so IPv6 uses two 32-bit hashes with different seeds.
+fn client_key(family: Family) -> String {
     let ip = family.ip();
     let fields = format!("{ip} saddr . meta l4proto . ct original {ip} daddr . th dport");
     match family {
@@ -113,26 +107,36 @@ impl Sticky {
         )
     }
 
+    /// Declares the chain that does the two lookups.
+    ///
+    /// nft cannot use the result of one lookup in the key of another, so the first lookup writes
+    /// the IP into the packet's destination address, and the second reads it from there. Conntrack
+    /// still knows the original address, and the DNAT overwrites the field.
     pub fn declare(&self, rules: &mut RuleSet, family: Family) {
         let Self {
             namespace,
             seconds,
             picker,
         } = self;
-        let (ip, clients) = (family.ip(), format!("@affinity/{namespace}"));
-        let client = client(family);
-        let remember = format!("update {clients} {{ {client} timeout {seconds}s : {ip} daddr }}");
+        let (ip, affinity_map) = (family.ip(), format!("@affinity/{namespace}"));
+        let key = client_key(family);
+        // Stores the packet's destination address as the client's endpoint, or renews the entry.
+        let remember = format!("update {affinity_map} {{ {key} timeout {seconds}s : {ip} daddr }}");
+        // The second lookup. If it succeeds, the DNAT ends the chain.
         let translate = format!(
             "dnat {ip} to {} . {ip} daddr map @sticky{}",
             destination(*picker, family),
             picker.suffix()
         );
         let body = vec![
-            // A failed lookup skips the rest of this rule: the client is new, or its endpoint was
-            // removed.
-            format!("{ip} daddr set {client} map {clients} {remember} {translate}"),
-            format!("delete {clients} {{ {client} : {ip} daddr }}"),
+            // A known client needs only this rule. A failed lookup skips the rest of the rule: the
+            // client is new, or its endpoint was removed.
+            format!("{ip} daddr set {key} map {affinity_map} {remember} {translate}"),
+            // Forget the removed endpoint, if there is one.
+            format!("delete {affinity_map} {{ {key} : {ip} daddr }}"),
+            // Write a random endpoint's IP into the packet.
             format!("jump {}", picker.name_for("draw")),
+            // These are two rules, so that the client is served even if the map is full.
             remember,
             translate,
             "drop".to_owned(),
@@ -141,8 +145,11 @@ impl Sticky {
     }
 
     /// Adds the endpoints of the destination `key`, and returns the verdict that picks among them.
-    /// `endpoints` must not be empty. `avoided` are the endpoints on unreachable nodes, whose
-    /// clients get a substitute.
+    /// `endpoints` must not be empty.
+    ///
+    /// `avoided` are the endpoints on unreachable nodes. Each keeps its element of `sticky`, which
+    /// points to a substitute. The affinity map still has the original IP for their clients, so
+    /// those return to the original endpoint once its node is reachable.
     pub fn add(
         self,
         rules: &mut RuleSet,
@@ -150,12 +157,12 @@ impl Sticky {
         endpoints: &[&Endpoint],
         avoided: &[Endpoint],
     ) -> String {
-        let (draw, sticky_map) = (
-            self.picker.name_for("draw"),
-            format!("sticky{}", self.picker.suffix()),
-        );
+        let draw_map = self.picker.name_for("draw");
+        let sticky_map = format!("sticky{}", self.picker.suffix());
         for ip in avoided.iter().map(|endpoint| endpoint.address.ip()) {
-            let substitute = endpoints[caravel_net::number(ip) as usize % endpoints.len()].address;
+            // Choose by IP, so that avoided endpoints can get different substitutes.
+            let index = caravel_net::number(ip) as usize % endpoints.len();
+            let substitute = endpoints[index].address;
             rules.element(
                 &sticky_map,
                 format!("{key} . {ip}"),
@@ -164,7 +171,7 @@ impl Sticky {
         }
         for (index, Endpoint { address, .. }) in endpoints.iter().enumerate() {
             let ip = address.ip();
-            rules.element(&draw, format!("{key} . {index}"), ip.to_string());
+            rules.element(&draw_map, format!("{key} . {index}"), ip.to_string());
             rules.element(
                 &sticky_map,
                 format!("{key} . {ip}"),

@@ -1,5 +1,14 @@
 //! The permanent part of the Services' nftables table for one IP family: the maps and chains that
-//! exist regardless of any Service. Pure.
+//! exist regardless of any Service. This module does no I/O.
+//!
+//! Services and host ports fill the maps and sets. The first packet of a connection then passes
+//! three chains:
+//!
+//! 1. `dispatch`, in the NAT hooks prerouting and output, looks up the packet's destination, and
+//!    continues in the chain that DNATs it to an endpoint.
+//! 2. `refuse`, in the filter hooks, rejects or drops a packet that found no endpoint.
+//! 3. `postrouting` masquerades. As with kube-proxy, it does so for traffic that leaves the pod
+//!    range, reaches a Service from outside that range, or returns to the sending pod.
 
 use caravel_net::Family;
 use caravel_net::node::PROBE_PORT;
@@ -8,18 +17,6 @@ use crate::nftables::syntax::Syntax as _;
 use crate::services::machine::Machine;
 
 /// Returns the nft commands that create the permanent maps and chains.
-///
-/// - As with kube-proxy, traffic is masqueraded if it leaves the pod range, reaches a Service from
-///   outside that range, or returns to the sending pod through a Service. The packet mark `0x4000`
-///   requests masquerading. It is cleared afterwards, because a tunnel's outer packet would
-///   otherwise inherit the mark.
-/// - The cluster DNS address is assigned to every node, but no host port or node port applies to
-///   that address. Otherwise such a port could take over the node's DNS server or API load
-///   balancer.
-/// - The set `clusterips` has the Services' cluster IPs. The set `virtualips` has the cluster IPs
-///   and load balancer addresses on which connections to unused ports are rejected.
-/// - The chain `input` answers the other nodes' TCP liveness probes with a reset, before the host's
-///   firewall can drop them (ADR 89).
 pub(crate) fn base(machine: &Machine, family: Family) -> String {
     let Some(cluster) = machine.cluster_cidr.of(family).map(|range| range.trunc()) else {
         return String::new();
@@ -32,19 +29,22 @@ pub(crate) fn base(machine: &Machine, family: Family) -> String {
         Family::V4 => ("127.0.0.0/8", "224.0.0.0/4"),
         Family::V6 => ("::1", "ff00::/8"),
     };
+    // The cluster DNS address is assigned to every node, but no host port or node port applies to
+    // it. Otherwise such a port could take over the node's DNS server or API load balancer.
     let exempt_dns = match family.has(dns) {
         true => format!("add rule {t} dispatch {ip} daddr {dns} return\n"),
         false => String::new(),
     };
     // Packets to unallocated cluster IPs are dropped, not rejected: the Service may be new, and
     // then the client's retransmission gets through.
-    let drop =
+    let drop_rule =
         |range| format!("add rule {t} refuse {ip} daddr {range} fib daddr type != local drop\n");
     let service_ranges = machine
         .service_cidrs
         .iter()
         .filter(|range| machine.proxies_services && family.has(range.addr()));
-    let unallocated: String = service_ranges.map(drop).collect();
+    let unallocated: String = service_ranges.map(drop_rule).collect();
+    // Masquerade the pods' traffic out of the cluster, unless a CNI plugin does that.
     let egress = if machine.masquerades_pods {
         format!(
             "add rule {t} postrouting {ip} saddr {cluster} {ip} daddr != {cluster} {ip} daddr != {multicast} fib saddr type != local masquerade fully-random\n"
@@ -56,10 +56,33 @@ pub(crate) fn base(machine: &Machine, family: Family) -> String {
     // expression matches a packet of such a connection, and the chain `refuse` rejects the packet
     // with a TCP reset. The packet must skip DNAT: with bridge netfilter, the reset would not be
     // translated back, and the client would ignore the reset.
-    let lost = format!("tcp flags & (syn | rst) == 0 {ip} daddr @lost");
+    let is_lost = format!("tcp flags & (syn | rst) == 0 {ip} daddr @lost");
     let dns_rules = super::dns::rules(machine, family);
     let loopback_rules = super::loopback::rules(machine, family);
     let affinity_maps = super::affinity::permanent_maps(family);
+    // The rules of `dispatch`, in order:
+    //
+    // - A packet of a lost connection is left alone, and `dns_rules` translate DNS addresses.
+    // - A packet from outside the pod range to a cluster IP is marked for masquerading.
+    // - `services` matches a Service's address and port.
+    // - The rest applies only to the machine's own addresses. `hostports` matches a host port with
+    //   an address, and `loopback_rules` match a node port on 127.0.0.1.
+    // - Except on loopback, `anyhostports` and `nodeports` match by protocol and port alone.
+    //
+    // The rules of `postrouting`:
+    //
+    // - A packet with the mark 0x4000 is masqueraded. The mark is cleared, because a tunnel's outer
+    //   packet would otherwise inherit it.
+    // - `hairpins` matches a pod that has reached itself through DNAT.
+    //
+    // The rules of `refuse`, after the one for lost connections:
+    //
+    // - `refused` and `refusedports` have the Service ports and node ports without endpoints.
+    // - `virtualips` has the cluster IPs and load balancer addresses whose unused ports are
+    //   rejected.
+    //
+    // The chain `input` also answers the other nodes' TCP liveness probes with a reset, before the
+    // host's firewall can drop them (ADR 89).
     let mut base = format!(
         "\
 add map {t} services {{ type inet_proto . {addr} . inet_service : verdict; }}
@@ -77,7 +100,7 @@ add rule {t} to-masquerade meta mark set meta mark or 0x4000
 add chain {t} no-endpoint
 add rule {t} no-endpoint reject
 add chain {t} dispatch
-add rule {t} dispatch {lost} return
+add rule {t} dispatch {is_lost} return
 {dns_rules}add rule {t} dispatch {ip} saddr != {cluster} {ip} daddr @clusterips jump to-masquerade
 add rule {t} dispatch meta l4proto . {ip} daddr . th dport vmap @services
 {exempt_dns}add rule {t} dispatch fib daddr type != local return
@@ -93,7 +116,7 @@ add chain {t} postrouting {{ type nat hook postrouting priority srcnat; policy a
 add rule {t} postrouting meta mark & 0x4000 == 0x4000 meta mark set meta mark xor 0x4000 masquerade fully-random
 add rule {t} postrouting ct status dnat {ip} saddr . {ip} daddr @hairpins masquerade fully-random
 {egress}add chain {t} refuse
-add rule {t} refuse {lost} reject with tcp reset
+add rule {t} refuse {is_lost} reject with tcp reset
 add rule {t} refuse meta l4proto . {ip} daddr . th dport vmap @refused
 add rule {t} refuse fib daddr type local meta l4proto . th dport vmap @refusedports
 add rule {t} refuse {ip} daddr @virtualips goto no-endpoint
@@ -109,6 +132,7 @@ add rule {t} localout ct state new jump refuse
     // Host ports on loopback need `route_localnet` on the bridge. That setting disables the
     // kernel's check for loopback addresses in packets from other links, so the chain `martians`
     // drops such packets.
+    // A connection from loopback to a pod is also masqueraded, so that the pod can reply.
     if family == Family::V4 {
         base += &format!(
             "\

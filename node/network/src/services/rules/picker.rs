@@ -48,10 +48,8 @@ impl Picker {
             "meta l4proto . {address}th dport . numgen random mod {}",
             self.count
         );
-        (rules.sets).insert(
-            name.clone(),
-            format!("typeof {key} : {ip} daddr . th dport;"),
-        );
+        let map_type = format!("typeof {key} : {ip} daddr . th dport;");
+        rules.sets.insert(name.clone(), map_type);
         let rule = format!("dnat {ip} to {key} map @{name}");
         rules.chains.insert(name, vec![rule]);
     }

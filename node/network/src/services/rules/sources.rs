@@ -1,4 +1,4 @@
-//! Builds the nftables chain that enforces `loadBalancerSourceRanges`. Pure.
+//! Builds the nftables chain that enforces `loadBalancerSourceRanges`. This module does no I/O.
 
 use caravel_api::storage::annotation;
 use caravel_net::{Family, balancer, number};

@@ -49,22 +49,31 @@ enum Change {
     Restore,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Zone {
+    Default,
+    Parking,
+}
+
 struct Flow {
     family: u8,
     original: Tuple,
     reply: Tuple,
     status: u32,
-    is_parked: bool,
+    zone: Zone,
 }
 
 /// Deletes, parks and restores the flows to the destinations in `routes`. After an error, it
-/// continues with the other flows.
+/// continues with the other flows, and returns the first error in the end.
 pub(in crate::services) fn reconcile(routes: &UdpRoutes) -> io::Result<()> {
     let netlink = Netlink::open()?;
     let mut changes = Vec::new();
     netlink.dump(|family, attributes| {
-        let flow = Flow::parse(family, attributes);
-        changes.extend(flow.and_then(|flow| Some((flow.change(routes)?, flow))));
+        if let Some(flow) = Flow::parse(family, attributes)
+            && let Some(change) = flow.needed_change(routes)
+        {
+            changes.push((change, flow));
+        }
     })?;
     changes.sort_by_key(|(change, _)| *change);
     let mut result = Ok(());
@@ -76,8 +85,10 @@ pub(in crate::services) fn reconcile(routes: &UdpRoutes) -> io::Result<()> {
             Change::Park => flow.park(&netlink),
             Change::Restore => flow.restore(&netlink),
         };
-        let deleted = netlink.delete(flow.family, &flow.key(flow.is_parked));
-        result = result.and(copied).and(deleted);
+        let deleted = netlink.delete(flow.family, &flow.key_in(flow.zone));
+        if result.is_ok() {
+            result = copied.and(deleted);
+        }
     }
     result
 }
@@ -89,27 +100,34 @@ impl Flow {
             original: tuple(attributes, TUPLE_ORIGINAL, libc::IPPROTO_UDP)?,
             reply: tuple(attributes, TUPLE_REPLY, libc::IPPROTO_UDP)?,
             status: status(attributes),
-            is_parked: attribute(attributes, ZONE).is_some(),
+            zone: match attribute(attributes, ZONE) {
+                Some(_) => Zone::Parking,
+                None => Zone::Default,
+            },
         })
     }
 
-    fn change(&self, routes: &UdpRoutes) -> Option<Change> {
-        let to = self.original.destination;
-        let node_port = SocketAddr::new(Family::of(to.ip()).unspecified(), to.port());
-        let endpoints = routes.get(&to).or_else(|| routes.get(&node_port))?;
+    /// Decides what to do with the flow. `None` leaves the flow as it is.
+    fn needed_change(&self, routes: &UdpRoutes) -> Option<Change> {
+        let service = self.original.destination;
+        // In `routes`, a node port has the unspecified address.
+        let node_port = SocketAddr::new(Family::of(service.ip()).unspecified(), service.port());
+        let endpoints = routes.get(&service).or_else(|| routes.get(&node_port))?;
         // The source of the replies is the endpoint that the flow reaches.
-        if endpoints.usable.contains(&self.reply.source) {
-            self.is_parked.then_some(Change::Restore)
-        } else if endpoints.avoided.contains(&self.reply.source) {
-            (!self.is_parked).then_some(Change::Park)
+        let endpoint = self.reply.source;
+        if endpoints.usable.contains(&endpoint) {
+            (self.zone == Zone::Parking).then_some(Change::Restore)
+        } else if endpoints.avoided.contains(&endpoint) {
+            (self.zone == Zone::Default).then_some(Change::Park)
         } else {
             Some(Change::Delete)
         }
     }
 
-    fn key(&self, is_parked: bool) -> Vec<u8> {
+    /// Encodes the attributes that identify this flow in `zone`.
+    fn key_in(&self, zone: Zone) -> Vec<u8> {
         let mut key = encode_tuple(TUPLE_ORIGINAL, self.original);
-        if is_parked {
+        if zone == Zone::Parking {
             key.extend(encode(ZONE, PARKING_ZONE));
         }
         key
@@ -118,26 +136,42 @@ impl Flow {
     /// Copies the flow to the parking zone. If the client already has a parked flow, the older
     /// parked flow is kept, so that the client returns to its first endpoint.
     fn park(&self, netlink: &Netlink) -> io::Result<()> {
-        let attributes = [self.key(true), encode_tuple(TUPLE_REPLY, self.reply)].concat();
+        let attributes = [
+            self.key_in(Zone::Parking),
+            encode_tuple(TUPLE_REPLY, self.reply),
+        ]
+        .concat();
         match self.create(netlink, &attributes, PARKED_SECONDS) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
             result => result,
         }
     }
 
+    /// Copies the parked flow to the default zone, where it replaces the client's current flow.
+    ///
+    /// The new entry has to translate packets. So it is created with the reply tuple that it would
+    /// have without NAT, and with NAT attributes from which the kernel derives the real one:
+    ///
+    /// ```text
+    /// original          client   -> Service
+    /// untranslated      Service  -> client
+    /// NAT_DESTINATION   endpoint
+    /// resulting reply   endpoint -> client
+    /// ```
     fn restore(&self, netlink: &Netlink) -> io::Result<()> {
         let untranslated = Tuple {
             source: self.original.destination,
             destination: self.original.source,
         };
-        let mut attributes = self.key(false);
+        let mut attributes = self.key_in(Zone::Default);
         attributes.extend(encode_tuple(TUPLE_REPLY, untranslated));
         attributes.extend(encode_nat(NAT_DESTINATION, self.reply.source));
-        if self.reply.destination != self.original.source {
+        let is_masqueraded = self.reply.destination != self.original.source;
+        if is_masqueraded {
             attributes.extend(encode_nat(NAT_SOURCE, self.reply.destination));
         }
         for _ in 0..MAX_RESTORE_ATTEMPTS {
-            netlink.delete(self.family, &self.key(false))?;
+            netlink.delete(self.family, &self.key_in(Zone::Default))?;
             match self.create(netlink, &attributes, RESTORED_SECONDS) {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
                 result => return result,
@@ -161,11 +195,16 @@ impl Flow {
 fn encode_tuple(direction: u16, tuple: Tuple) -> Vec<u8> {
     let mut ips = Vec::new();
     let mut protocol = encode(PROTOCOL_NUMBER, &[libc::IPPROTO_UDP as u8]);
-    for ((ip, port), address) in [(SOURCE, tuple.source), (DESTINATION, tuple.destination)] {
-        // `ip` and `port` are attribute types. The type for IPv6 is that for IPv4 plus two.
-        let ip = if address.is_ipv4() { ip } else { ip + 2 };
-        ips.extend(encode(ip, &octets(address.ip())));
-        protocol.extend(encode(port, &address.port().to_be_bytes()));
+    for (attribute_types, address) in [(SOURCE, tuple.source), (DESTINATION, tuple.destination)] {
+        let (ipv4_type, port_type) = attribute_types;
+        let ipv6_type = ipv4_type + 2;
+        let ip_type = if address.is_ipv4() {
+            ipv4_type
+        } else {
+            ipv6_type
+        };
+        ips.extend(encode(ip_type, &octets(address.ip())));
+        protocol.extend(encode(port_type, &address.port().to_be_bytes()));
     }
     let parts = [
         encode(TUPLE_IP | NESTED, &ips),
@@ -180,14 +219,14 @@ fn encode_nat(kind: u16, address: SocketAddr) -> Vec<u8> {
     const MIN_IPV6: u16 = 4;
     const PORTS: u16 = 3;
     const MIN_PORT: u16 = 1;
-    let ip = if address.is_ipv4() {
+    let ip_type = if address.is_ipv4() {
         MIN_IPV4
     } else {
         MIN_IPV6
     };
     let port = encode(MIN_PORT, &address.port().to_be_bytes());
     let parts = [
-        encode(ip, &octets(address.ip())),
+        encode(ip_type, &octets(address.ip())),
         encode(PORTS | NESTED, &port),
     ];
     encode(kind | NESTED, &parts.concat())
@@ -204,6 +243,23 @@ mod tests {
     use crate::services::delete_flows_of;
     use crate::services::rules::ruleset::UdpEndpoints;
 
+    const CLIENT_PORT: u16 = 1;
+    // The ports of the Service's two endpoints.
+    const FIRST_PORT: u16 = 2;
+    const SECOND_PORT: u16 = 3;
+
+    fn count_parked() -> usize {
+        let mut count = 0;
+        let netlink = Netlink::open().unwrap();
+        let dumped = netlink.dump(|_family, attributes| {
+            if attribute(attributes, ZONE).is_some() {
+                count += 1;
+            }
+        });
+        dumped.unwrap();
+        count
+    }
+
     fn run(script: &str) {
         let status = Command::new("sh").args(["-c", script]).status();
         assert!(status.unwrap().success(), "{script}");
@@ -219,9 +275,10 @@ mod tests {
             run("ip link set lo up && ip address add fd00::2 dev lo nodad");
             for (family, ip) in [("ip", "127.0.0.2"), ("ip6", "fd00::2")] {
                 let at = |port| SocketAddr::new(ip.parse().unwrap(), port);
-                let [client, first, second] =
-                    [1, 2, 3].map(|port| UdpSocket::bind(at(port)).unwrap());
-                // Routes port 53 to the endpoint on port `usable`, and reconciles the flows.
+                let [client, first, second] = [CLIENT_PORT, FIRST_PORT, SECOND_PORT]
+                    .map(|port| UdpSocket::bind(at(port)).unwrap());
+                // Routes port 53 to the endpoint on port `usable`, and reconciles the flows. Each
+                // new flow gets a random source port, which tells it from a restored flow.
                 let route_to = |usable: u16, avoided: &[u16]| {
                     run(&format!(
                         "nft 'flush ruleset; table {family} t {{ \
@@ -235,7 +292,8 @@ mod tests {
                     };
                     reconcile(&[(at(53), Arc::new(endpoints))].into()).unwrap();
                 };
-                // Returns the client's address as the server sees it.
+                // Sends a request to port 53, and fails unless `server` gets it. Returns the
+                // client's address as the server sees it.
                 let exchange = |server: &UdpSocket| {
                     for socket in [&client, server] {
                         socket
@@ -248,31 +306,24 @@ mod tests {
                     assert_eq!(client.recv_from(&mut [0]).unwrap().1, at(53));
                     seen
                 };
-                let parked = || {
-                    let mut count = 0;
-                    let visit =
-                        |_, flow: &[u8]| count += usize::from(attribute(flow, ZONE).is_some());
-                    Netlink::open().unwrap().dump(visit).unwrap();
-                    count
-                };
-                // The endpoint `first` is on port 2, and `second` on port 3. The flow to `first` is
-                // parked, and then restored with the same source address.
-                route_to(2, &[]);
+                // The flow to `first` is parked, and then restored with the same source address.
+                route_to(FIRST_PORT, &[]);
                 let seen = exchange(&first);
-                route_to(3, &[2]);
+                route_to(SECOND_PORT, &[FIRST_PORT]);
                 exchange(&second);
-                route_to(2, &[]);
-                assert_eq!((exchange(&first), parked()), (seen, 0));
+                route_to(FIRST_PORT, &[]);
+                assert_eq!(exchange(&first), seen);
+                assert_eq!(count_parked(), 0);
                 // A parked flow is deleted when its endpoint is removed.
-                route_to(3, &[2]);
+                route_to(SECOND_PORT, &[FIRST_PORT]);
                 exchange(&second);
-                route_to(3, &[]);
-                assert_eq!(parked(), 0);
+                route_to(SECOND_PORT, &[]);
+                assert_eq!(count_parked(), 0);
                 // A parked flow is also deleted when the client's address is released.
-                route_to(2, &[3]);
-                assert_eq!(parked(), 1);
-                delete_flows_of(at(1).ip()).unwrap();
-                assert_eq!(parked(), 0);
+                route_to(FIRST_PORT, &[SECOND_PORT]);
+                assert_eq!(count_parked(), 1);
+                delete_flows_of(at(CLIENT_PORT).ip()).unwrap();
+                assert_eq!(count_parked(), 0);
             }
         });
         in_namespace.join().unwrap();

@@ -1,14 +1,8 @@
 //! Tests which TCP connections with an unreachable node are reset, and which show that the node is
 //! alive after all.
 //!
-//! - A connection's *lost* end is on the unreachable node, which is named `two`. The other end is
-//!   the *survivor*.
-//! - A *flow* is conntrack's entry for a connection. Its `packets` are the numbers that the client
-//!   and the server have sent.
-//! - A *sample* is one pass over all flows: `Traffic::visit` for each, and then `Traffic::finish`.
-//! - A connection is *idle* if its lost end has sent nothing since the previous sample. It is
-//!   *silent*, and may be reset, if no pod on the unreachable node has sent a packet for 130 s.
-//!   Packets from before the first sample do not count.
+//! The unreachable node is named `two`, and its pods, in 10.42.2.0/24, are *lost*. A *flow* is
+//! conntrack's entry for a connection.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -28,7 +22,8 @@ fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-fn flow(client: &str, dialed: &str, server: &str) -> TcpFlow {
+/// Returns an open connection from `client` to the address `dialed`, which DNAT sent to `server`.
+fn open_flow(client: &str, dialed: &str, server: &str) -> TcpFlow {
     let tuple = |source, destination| Tuple {
         source: (ip(source), 1).into(),
         destination: (ip(destination), 1).into(),
@@ -38,12 +33,13 @@ fn flow(client: &str, dialed: &str, server: &str) -> TcpFlow {
         reply: tuple(server, client),
         state: TcpState::Open,
         is_assured: true,
+        // The packets that the client and the server have sent.
         packets: [Some(1); 2],
     }
 }
 
 /// The pods on `two`: its pod CIDR, and one hostNetwork endpoint of the Service at 10.43.0.5.
-fn lost() -> LostPods {
+fn lost_pods() -> LostPods {
     let host_network = LostEnd {
         node: "two".into(),
         is_server: true,
@@ -55,10 +51,25 @@ fn lost() -> LostPods {
     }
 }
 
+/// Shows `flows` to `traffic` as one pass over conntrack's table, and returns the findings. A flow
+/// is `idle` if its lost pod has sent nothing since the previous sample. It is `silent`, and may be
+/// reset, if no lost pod has sent a packet for 130 s. Packets before the first sample do not count.
+fn take_sample(traffic: &mut Traffic, time: Duration, flows: &[TcpFlow]) -> Sample {
+    let mut sample = Sample {
+        time,
+        ..Sample::default()
+    };
+    for flow in flows {
+        traffic.visit(flow, &lost_pods(), &mut sample);
+    }
+    traffic.finish(["two".to_owned()].into_iter(), &mut sample);
+    sample
+}
+
 #[test]
 fn only_connections_with_a_lost_pod_have_a_survivor() {
     // Columns: the case, the client, the address that it connected to, the server after DNAT, and
-    // the expected survivor.
+    // the expected survivor, which is the end of the connection that is not lost.
     #[rustfmt::skip] // a table
     let cases = [
         ("through a Service", "10.42.1.2", "10.43.0.6", "10.42.2.2", Some("10.42.1.2")),
@@ -69,56 +80,65 @@ fn only_connections_with_a_lost_pod_have_a_survivor() {
         ("between the machines", "192.0.2.1", "192.0.2.2", "192.0.2.2", None),
     ];
     for (case, client, dialed, server, expected) in cases {
-        let flow = flow(client, dialed, server);
-        let survivor = lost().end(&flow).map(|end| end.survivor(&flow).source.ip());
+        let flow = open_flow(client, dialed, server);
+        let survivor = lost_pods()
+            .end(&flow)
+            .map(|end| end.survivor(&flow).source.ip());
         assert_eq!(survivor, expected.map(ip), "{case}");
     }
 }
 
 #[test]
 fn any_packet_prevents_resets_and_only_a_two_way_exchange_shows_the_node_alive() {
-    let idle = flow("10.42.1.9", "10.43.0.6", "10.42.2.9");
-    let pod = flow("10.42.1.2", "10.43.0.6", "10.42.2.2");
-    let host = flow("10.42.1.2", "10.43.0.5", "192.0.2.2");
+    // This flow is in every sample, and never gets a packet.
+    let bystander = open_flow("10.42.1.9", "10.43.0.6", "10.42.2.9");
+    let pod = open_flow("10.42.1.2", "10.43.0.6", "10.42.2.2");
+    let host = open_flow("10.42.1.2", "10.43.0.5", "192.0.2.2");
     let unanswered = TcpFlow {
         is_assured: false,
         ..pod
     };
-    // Columns: the case, the flow, its samples, the number of silent flows at the end, and whether
-    // the node is alive. The silent flows may include `idle`, a second flow that never gets a
-    // packet. Each character of the samples is one sample: the server's packets so far, `?` without
-    // counters, or `-` while the flow does not exist.
+    // Columns: the case, the flow, its history, the number of silent flows at the end (which may
+    // include `bystander`), and whether the node is alive.
+    //
+    // The history has one character for each sample: a digit for the server's packets so far, `?`
+    // if conntrack has no counters, or `-` while the flow does not exist.
     #[rustfmt::skip] // a table
     let cases = [
         ("silence", pod, "1111111", 2, false),
+        // One new packet, in the third sample, prevents the reset of both flows.
         ("one packet", pod, "1122222", 0, false),
+        // To be alive takes new packets in five consecutive samples, and this has only four.
         ("retransmissions", pod, "12345556666666", 0, false),
         ("a stream", pod, "123456", 0, true),
         ("a new handshake", pod, "--1", 0, true),
         ("a new flow without a handshake", unanswered, "--0", 1, false),
+        // A flow without counters is never silent, so only `bystander` is.
         ("no counters", pod, "???", 1, false),
+        // A hostNetwork pod's packets protect its own flow, but say nothing about other pods.
         ("a stream from the host's network", host, "123456", 1, false),
         ("a new handshake with the host's network", host, "--1", 1, false),
     ];
-    for (case, flow, samples, silent, is_alive) in cases {
+    for (case, flow, history, silent, is_alive) in cases {
         let mut traffic = Traffic::default();
         let mut sample = Sample::default();
-        for (sent, received) in (0..).zip(samples.chars()) {
-            sample = Sample::default();
-            traffic.visit(&idle, &lost(), &mut sample);
-            if received != '-' {
-                let packets = [Some(sent), received.to_digit(10).map(u64::from)];
-                traffic.visit(&TcpFlow { packets, ..flow }, &lost(), &mut sample);
+        for (index, symbol) in history.chars().enumerate() {
+            let mut flows = vec![bystander];
+            if symbol != '-' {
+                let from_client = Some(index as u64);
+                let from_server = symbol.to_digit(10).map(u64::from);
+                let packets = [from_client, from_server];
+                flows.push(TcpFlow { packets, ..flow });
             }
-            traffic.finish(["two".to_owned()].into_iter(), &mut sample);
+            sample = take_sample(&mut traffic, Duration::ZERO, &flows);
         }
-        let found = (sample.silent.len(), !sample.alive.is_empty());
-        assert_eq!(found, (silent, is_alive), "{case}");
+        assert_eq!(sample.silent.len(), silent, "{case}");
+        assert_eq!(!sample.alive.is_empty(), is_alive, "{case}");
 
         // Once no node is unreachable any more, the earlier samples are forgotten.
         traffic.retain(&BTreeSet::new());
         sample = Sample::default();
-        traffic.visit(&pod, &lost(), &mut sample);
+        traffic.visit(&pod, &lost_pods(), &mut sample);
         assert!(
             sample.alive.is_empty() && sample.silent.is_empty(),
             "{case}"
@@ -128,47 +148,44 @@ fn any_packet_prevents_resets_and_only_a_two_way_exchange_shows_the_node_alive()
 
 #[test]
 fn a_single_packet_prevents_resets_only_for_a_while() {
-    let pod = flow("10.42.1.2", "10.43.0.6", "10.42.2.2");
+    let pod = open_flow("10.42.1.2", "10.43.0.6", "10.42.2.2");
     let uncounted = TcpFlow {
         packets: [None; 2],
-        ..flow("10.42.1.9", "10.43.0.6", "10.42.2.9")
+        ..open_flow("10.42.1.9", "10.43.0.6", "10.42.2.9")
     };
     let mut traffic = Traffic::default();
-    // Columns: the time in seconds, the server's packets so far, and the numbers of silent and of
-    // idle flows.
-    for (second, received, expected) in [
-        (0, 1, (0, 0)),
-        (1, 2, (0, 1)),
-        (130, 2, (0, 2)),
-        (131, 2, (1, 2)),
+    // `received` is the server's packets so far. `silent` and `idle` are numbers of flows.
+    for (second, received, silent, idle) in [
+        // The first sample only records the counters.
+        (0, 1, 0, 0),
+        // `pod` gets a packet, so only `uncounted` is idle.
+        (1, 2, 0, 1),
+        // The packet is 129 s old, so both flows are idle and neither is silent.
+        (130, 2, 0, 2),
+        // The packet is now 130 s old, so `pod` is silent. `uncounted` never becomes silent.
+        (131, 2, 1, 2),
     ] {
-        let mut sample = Sample {
-            time: Duration::from_secs(second),
-            ..Sample::default()
-        };
         let packets = [Some(1), Some(received)];
-        traffic.visit(&TcpFlow { packets, ..pod }, &lost(), &mut sample);
-        traffic.visit(&uncounted, &lost(), &mut sample);
-        traffic.finish(["two".to_owned()].into_iter(), &mut sample);
-        assert_eq!(
-            (sample.silent.len(), sample.idle.len()),
-            expected,
-            "{second}"
-        );
+        let flows = [TcpFlow { packets, ..pod }, uncounted];
+        let sample = take_sample(&mut traffic, Duration::from_secs(second), &flows);
+        assert_eq!(sample.silent.len(), silent, "{second}");
+        assert_eq!(sample.idle.len(), idle, "{second}");
     }
 }
 
 #[test]
 fn a_reused_port_says_nothing_about_the_lost_node() {
-    let old = flow("10.42.1.2", "10.43.0.6", "10.42.2.2");
-    let idle = flow("10.42.1.9", "10.43.0.6", "10.42.2.2");
-    let elsewhere = flow("10.42.1.2", "10.43.0.6", "10.42.3.2");
+    let old = open_flow("10.42.1.2", "10.43.0.6", "10.42.2.2");
+    let bystander = open_flow("10.42.1.9", "10.43.0.6", "10.42.2.2");
+    let elsewhere = open_flow("10.42.1.2", "10.43.0.6", "10.42.3.2");
     let unanswered = TcpFlow {
         state: TcpState::Connecting,
         is_assured: false,
         ..old
     };
-    // After the first sample, a new connection reuses the client port of `old`.
+    // After the first sample, a new connection reuses the client port of `old`. It either streams
+    // from another node, or never gets a reply. If its counter were taken for that of `old`, the
+    // change would look like packets from `two`, and `bystander` would not be silent.
     for (new, received_per_sample) in [(elsewhere, 2), (unanswered, 0)] {
         let mut traffic = Traffic::default();
         let mut sample = Sample::default();
@@ -179,12 +196,10 @@ fn a_reused_port_says_nothing_about_the_lost_node() {
             } else {
                 TcpFlow { packets, ..new }
             };
-            sample = Sample::default();
-            traffic.visit(&idle, &lost(), &mut sample);
-            traffic.visit(&reused, &lost(), &mut sample);
-            traffic.finish(["two".to_owned()].into_iter(), &mut sample);
+            sample = take_sample(&mut traffic, Duration::ZERO, &[bystander, reused]);
         }
-        assert_eq!((sample.silent.len(), sample.alive.len()), (1, 0));
+        assert_eq!(sample.silent.len(), 1);
+        assert!(sample.alive.is_empty());
     }
 }
 
@@ -195,23 +210,27 @@ fn a_connection_is_kept_if_its_service_has_no_other_endpoint() {
         ..machine()
     };
     let mut catalog = Catalog::default();
-    let service = service("a", json!({"clusterIPs": ["10.43.0.5"]}));
-    catalog.replace_services(vec![Arc::new(from_value(service).unwrap())]);
+    let service_a = service("a", json!({"clusterIPs": ["10.43.0.5"]}));
+    catalog.replace_services(vec![Arc::new(from_value(service_a).unwrap())]);
     // `near` is a pod on this node, and `far` is a pod on the unreachable node.
     let [near, far] = ["10.42.1.2", "10.42.2.2"];
-    let through_a = flow(near, "10.43.0.5", far);
-    let direct = flow(near, far, far);
-    let inbound = flow(far, near, near);
-    // Columns: the endpoints of the Service `a`, those of a headless one, the flow, and whether it is kept.
+    let through_a = open_flow(near, "10.43.0.5", far);
+    let direct = open_flow(near, far, far);
+    let inbound = open_flow(far, near, near);
+    // Columns: the endpoints of the Service `a`, those of a headless one, the flow, and whether the
+    // flow is kept rather than reset.
     #[rustfmt::skip] // a table
     let cases = [
+        // Through a cluster IP, only a reachable endpoint of that Service is a reason to reset.
         (&[far][..], &[][..], through_a, true),
         (&[far, "10.42.2.3"], &[], through_a, true),
         (&[far, near], &[], through_a, false),
         (&[far, near], &[far], through_a, false),
+        // A direct connection is kept if `far` is the last endpoint of any Service.
         (&[far, near], &[far], direct, true),
         (&[], &[far, near], direct, false),
         (&[], &[], direct, false),
+        // A client on the unreachable node needs an endpoint that is not on this node.
         (&[near, "10.42.1.3"], &[], inbound, true),
         (&[near, far], &[], inbound, false),
     ];
@@ -220,11 +239,11 @@ fn a_connection_is_kept_if_its_service_has_no_other_endpoint() {
             slice("a", endpoints_of_a),
             slice("headless", endpoints_of_headless),
         ]
-        .map(|slice| Arc::new(from_value(slice).unwrap()));
+        .map(|json| Arc::new(from_value(json).unwrap()));
         let servers = [flow.reply.source.ip()].into();
-        let last = LastEndpoints::new(&servers, &slices, &catalog, &machine);
+        let kept = LastEndpoints::new(&servers, &slices, &catalog, &machine);
         assert_eq!(
-            last.contains(&flow),
+            kept.contains(&flow),
             is_kept,
             "{endpoints_of_a:?} {endpoints_of_headless:?}"
         );

@@ -4,7 +4,15 @@
 //! another endpoint. If a client has no other endpoint, a reset would not help, and would break a
 //! connection that may still recover. This module does no I/O.
 //!
-//! A *server* here is the IP of the endpoint that a connection reached.
+//! A *server* here is the IP of the endpoint that a connection reached. Suppose that the server
+//! X is on the unreachable node, that Service A has only X, and that Service B has X and a
+//! reachable endpoint:
+//!
+//! ```text
+//! a connection to X through A    is kept     X is in `last`
+//! a connection to X through B    is reset    B's cluster IP and X are in `replaceable`
+//! a direct connection to X       is kept     its client may have found X through A
+//! ```
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -36,44 +44,58 @@ impl LastEndpoints {
         catalog: &Catalog,
         machine: &Machine,
     ) -> Self {
+        // Group the endpoints by Service and IP family.
         let mut services = BTreeMap::<_, Vec<&Endpoint>>::new();
         for slice in slices {
             let labels = slice.metadata.labels.as_ref();
             let name = labels.and_then(|labels| labels.get(SERVICE_NAME_LABEL));
-            if let Some((namespace, name)) = slice.metadata.namespace.as_ref().zip(name) {
+            if let Some(namespace) = &slice.metadata.namespace
+                && let Some(name) = name
+            {
                 let endpoints = services.entry((namespace, name, &slice.address_type));
                 endpoints
                     .or_default()
                     .extend(slice.endpoints.iter().flatten());
             }
         }
-        let ip = |endpoint: &Endpoint| endpoint.addresses.first()?.parse::<IpAddr>().ok();
+        let ip_of = |endpoint: &Endpoint| endpoint.addresses.first()?.parse::<IpAddr>().ok();
         let is_local = |endpoint: &Endpoint| endpoint.node_name.as_ref() == Some(&machine.node);
         let mut found = Self::default();
         for ((namespace, name, _), endpoints) in services {
-            // Of the usable (ready or draining) endpoints, `reachable` has those that this node can
-            // reach, and `remote` has those on other nodes. `listed` has the Service's endpoints
-            // that are among `servers`, each with whether it is on this node.
+            // The usable (ready or draining) endpoints that this node can reach.
             let mut reachable = BTreeSet::new();
+            // The usable endpoints on other nodes.
             let mut remote = BTreeSet::new();
-            let mut listed = Vec::new();
+            // Those of `servers` that this Service lists, each with its endpoint.
+            let mut listed_servers = Vec::new();
             for endpoint in endpoints {
-                let Some(ip) = ip(endpoint) else { continue };
+                let Some(ip) = ip_of(endpoint) else { continue };
                 if is_ready(endpoint) || is_draining(endpoint) {
-                    reachable.extend(machine.reaches(endpoint).then_some(ip));
-                    remote.extend((!is_local(endpoint)).then_some(ip));
+                    if machine.reaches(endpoint) {
+                        reachable.insert(ip);
+                    }
+                    if !is_local(endpoint) {
+                        remote.insert(ip);
+                    }
                 }
-                listed.extend(servers.contains(&ip).then(|| (ip, is_local(endpoint))));
+                if servers.contains(&ip) {
+                    listed_servers.push((ip, endpoint));
+                }
             }
-            for (server, is_here) in listed {
+            for (server, endpoint) in listed_servers {
                 // If the server is on this node, the client is on the unreachable node. The client
                 // cannot reach this node either, so it needs an endpoint on another node.
-                let others = if is_here { &remote } else { &reachable };
-                if others.iter().all(|other| *other == server) {
+                let candidates = if is_local(endpoint) {
+                    &remote
+                } else {
+                    &reachable
+                };
+                let has_no_alternative = candidates.iter().all(|ip| *ip == server);
+                if has_no_alternative {
                     found.last.insert(server);
                 } else {
-                    let inputs = catalog.all.get(&format!("{namespace}/{name}"));
-                    let cluster_ips = inputs.into_iter().flat_map(Inputs::cluster_ips);
+                    let service = catalog.all.get(&format!("{namespace}/{name}"));
+                    let cluster_ips = service.into_iter().flat_map(Inputs::cluster_ips);
                     found.replaceable.extend(cluster_ips.map(|ip| (ip, server)));
                 }
             }

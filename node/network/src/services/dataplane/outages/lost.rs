@@ -1,5 +1,12 @@
 //! Finds the *lost* end of a TCP connection, which is the end (client or server) that is a pod on
-//! an unreachable node. The other end is the *survivor*. Pure.
+//! an unreachable node. The other end is the *survivor*. This module does no I/O.
+//!
+//! `LostPods::end` recognizes a lost pod in two ways:
+//!
+//! - Its IP is in the pod range of an unreachable node. Only the built-in pod network provides
+//!   such ranges.
+//! - It is a Service's endpoint on an unreachable node, and the client connected to the Service's
+//!   cluster IP. This finds `hostNetwork` pods, and the pods of a CNI plugin, but only as servers.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -34,7 +41,12 @@ impl LostEnd {
 
     /// Returns the number of packets that the lost end has sent, if conntrack counts them.
     pub fn packets(&self, flow: &TcpFlow) -> Option<u64> {
-        flow.packets[usize::from(self.is_server)]
+        let [from_client, from_server] = flow.packets;
+        if self.is_server {
+            from_server
+        } else {
+            from_client
+        }
     }
 }
 
@@ -54,54 +66,77 @@ impl LostPods {
     /// `nodes` has the pod ranges of each unreachable node, `catalog` has every Service with its
     /// endpoints, and `machine` describes this node.
     pub fn new(nodes: &Ranges, catalog: &Catalog, machine: &Machine) -> Self {
-        let mut endpoints = BTreeMap::new();
-        for service in catalog.all.values() {
-            for cluster_ip in service.cluster_ips() {
-                let listed = service.endpoints(Family::of(cluster_ip));
-                endpoints.extend(listed.filter_map(|endpoint| {
-                    let (node, ranges) = nodes.get_key_value(endpoint.node_name.as_ref()?)?;
-                    let end = LostEnd {
-                        node: node.as_str().into(),
-                        is_server: true,
-                        // On the built-in network, the node has pod ranges, and `Self::end` tries
-                        // those first. It uses this entry only for an endpoint outside them, which
-                        // is a `hostNetwork` pod, so the flag is false. With a CNI plugin there are
-                        // no ranges. Ordinary pods are then found here too, so the flag is true.
-                        shows_pod_network_works: ranges.is_empty(),
-                    };
-                    Some(((cluster_ip, endpoint.addresses.first()?.parse().ok()?), end))
-                }));
-            }
-        }
-        // Use only ranges that are inside the cluster CIDR and do not contain this node's bridge
-        // address.
-        let is_remote = |range: &&IpNet| {
-            let own = machine.gateway(Family::of(range.addr()));
-            machine.cluster_cidr.iter().any(|all| all.contains(*range))
-                && own.is_some_and(|own| !range.contains(&own))
-        };
+        let endpoints = endpoints_on(nodes, catalog);
         let mut ranges = Vec::new();
-        for (node, all) in nodes {
-            let remote = all.iter().filter(is_remote);
-            ranges.extend(remote.map(|range| (*range, node.as_str().into())));
+        for (node, pod_ranges) in nodes {
+            for range in pod_ranges {
+                if is_remote_pod_range(range, machine) {
+                    ranges.push((*range, node.as_str().into()));
+                }
+            }
         }
         Self { ranges, endpoints }
     }
 
     /// Returns the lost end of a connection, if it has one.
     pub fn end(&self, flow: &TcpFlow) -> Option<LostEnd> {
-        let in_range = |ip: IpAddr, is_server| {
-            let (_, node) = self.ranges.iter().find(|(range, _)| range.contains(&ip))?;
-            Some(LostEnd {
-                node: node.clone(),
-                is_server,
-                shows_pod_network_works: true,
-            })
-        };
         let server = flow.reply.source.ip();
-        let listed = (flow.original.destination.ip(), server);
-        in_range(server, true)
-            .or_else(|| self.endpoints.get(&listed).cloned())
-            .or_else(|| in_range(flow.original.source.ip(), false))
+        let client = flow.original.source.ip();
+        let dialed = flow.original.destination.ip();
+        if let Some(node) = self.node_with(server) {
+            return Some(LostEnd {
+                node,
+                is_server: true,
+                shows_pod_network_works: true,
+            });
+        }
+        if let Some(end) = self.endpoints.get(&(dialed, server)) {
+            return Some(end.clone());
+        }
+        let node = self.node_with(client)?;
+        Some(LostEnd {
+            node,
+            is_server: false,
+            shows_pod_network_works: true,
+        })
     }
+
+    /// Returns the unreachable node whose pod range contains `ip`.
+    fn node_with(&self, ip: IpAddr) -> Option<Arc<str>> {
+        let (_, node) = self.ranges.iter().find(|(range, _)| range.contains(&ip))?;
+        Some(node.clone())
+    }
+}
+
+/// Returns the Services' endpoints on `nodes`, keyed by the cluster IP and the endpoint's IP.
+fn endpoints_on(nodes: &Ranges, catalog: &Catalog) -> BTreeMap<(IpAddr, IpAddr), LostEnd> {
+    let mut endpoints = BTreeMap::new();
+    for service in catalog.all.values() {
+        for cluster_ip in service.cluster_ips() {
+            let listed = service.endpoints(Family::of(cluster_ip));
+            endpoints.extend(listed.filter_map(|endpoint| {
+                let node_name = endpoint.node_name.as_ref()?;
+                let pod_ranges = nodes.get(node_name)?;
+                let endpoint_ip: IpAddr = endpoint.addresses.first()?.parse().ok()?;
+                let end = LostEnd {
+                    node: node_name.as_str().into(),
+                    is_server: true,
+                    // If the node has pod ranges, its ordinary pods are found by range, so only a
+                    // `hostNetwork` pod is ever found through this entry.
+                    shows_pod_network_works: pod_ranges.is_empty(),
+                };
+                Some(((cluster_ip, endpoint_ip), end))
+            }));
+        }
+    }
+    endpoints
+}
+
+/// Whether `range` is inside the cluster CIDR, and does not contain this node's bridge address.
+fn is_remote_pod_range(range: &IpNet, machine: &Machine) -> bool {
+    let Some(bridge_ip) = machine.gateway(Family::of(range.addr())) else {
+        return false;
+    };
+    let is_in_cluster = machine.cluster_cidr.iter().any(|cidr| cidr.contains(range));
+    is_in_cluster && !range.contains(&bridge_ip)
 }

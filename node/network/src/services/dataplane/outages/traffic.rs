@@ -1,5 +1,5 @@
 //! Tracks the packet counters of TCP connections to and from pods on unreachable nodes, to find the
-//! connections that may be reset. Pure.
+//! connections that may be reset. This module does no I/O.
 //!
 //! A *sample* is one pass over the conntrack table. The first sample of a node's outage is the
 //! node's *baseline*. Later samples show which connections are silent, and which nodes are alive
@@ -36,6 +36,26 @@ struct TrackedFlow {
     last_heard: Option<Duration>,
 }
 
+impl TrackedFlow {
+    /// Whether `flow` is still the tracked connection. A lower packet counter shows that the client
+    /// has reused its port for a new one.
+    fn is_same_connection(&self, flow: &TcpFlow) -> bool {
+        self.end.packets(flow) >= self.packets
+    }
+
+    /// Compares the packet counter of `flow` with that of the previous sample, and stores it.
+    fn update(&mut self, flow: &TcpFlow, now: Duration) {
+        let packets = self.end.packets(flow);
+        if packets == self.packets {
+            self.streak = 0;
+        } else {
+            self.streak = self.streak.saturating_add(1);
+            self.last_heard = Some(now);
+        }
+        self.packets = packets;
+    }
+}
+
 #[derive(Default)]
 pub(in crate::services) struct Traffic {
     /// The nodes that have a baseline.
@@ -61,24 +81,16 @@ pub(in crate::services) struct Sample {
 }
 
 impl Traffic {
-    /// Adds one conntrack entry to the sample.
+    /// Adds one conntrack entry to the sample, if its connection has a lost end.
     pub fn visit(&mut self, flow: &TcpFlow, lost: &LostPods, sample: &mut Sample) {
-        // A client may reuse its port. The new connection is recognized by another server, or by a
-        // lower packet counter.
         let key = (flow.original, flow.reply.source.ip());
-        let tracked = self.flows.get_mut(&key);
-        if let Some(tracked) =
-            tracked.filter(|tracked| tracked.end.packets(flow) >= tracked.packets)
+        if let Some(tracked) = self.flows.get_mut(&key)
+            && tracked.is_same_connection(flow)
         {
-            let packets = tracked.end.packets(flow);
-            if std::mem::replace(&mut tracked.packets, packets) == packets {
-                tracked.streak = 0;
-            } else {
-                tracked.streak = tracked.streak.saturating_add(1);
-                tracked.last_heard = Some(sample.time);
-            }
-            // The flag is false for a `hostNetwork` pod whose packets take another path than pod
-            // traffic.
+            // The connection is in its node's baseline.
+            tracked.update(flow, sample.time);
+            // New packets also count for the whole node, unless they come from a `hostNetwork` pod
+            // and take another path than pod traffic.
             if tracked.end.shows_pod_network_works && tracked.streak > 0 {
                 self.last_heard
                     .insert(tracked.end.node.clone(), sample.time);
@@ -89,19 +101,21 @@ impl Traffic {
             if tracked.streak == 0 && flow.state == TcpState::Open {
                 sample.idle.push((*flow, tracked.end.clone()));
                 // Without counters, nothing shows that the connection is silent.
-                if packets.is_some() && has_expired(tracked.last_heard, sample.time) {
+                if tracked.packets.is_some() && has_expired(tracked.last_heard, sample.time) {
                     sample.silent.push((*flow, tracked.end.clone()));
                 }
             }
         } else if let Some(end) = lost.end(flow) {
-            if self.nodes.contains(&*end.node) {
-                // This connection is newer than the baseline. If conntrack marks it as assured, it
-                // has completed a handshake.
+            let has_baseline = self.nodes.contains(&*end.node);
+            if has_baseline {
+                // The connection is newer than the baseline, so a completed handshake shows that
+                // the node is alive. Conntrack marks such a flow as assured.
                 if flow.is_assured && end.shows_pod_network_works {
                     sample.alive.insert(end.node.to_string());
                     self.last_heard.insert(end.node, sample.time);
                 }
             } else if flow.state != TcpState::Connecting {
+                // The node has no baseline yet, and the connection becomes a part of it.
                 let packets = end.packets(flow);
                 let tracked = TrackedFlow {
                     end,
@@ -114,7 +128,9 @@ impl Traffic {
         }
     }
 
-    /// Ends a sample of these nodes, after all flows have been visited.
+    /// Ends a sample of these nodes, after all flows have been visited. From now on, each of them
+    /// has a baseline. `visit` judged each connection alone, so this removes a connection from
+    /// `silent` if another pod on its node was heard recently.
     pub fn finish(&mut self, nodes: impl Iterator<Item = String>, sample: &mut Sample) {
         self.nodes.extend(nodes);
         let now = sample.time;
