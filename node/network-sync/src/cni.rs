@@ -74,7 +74,8 @@ impl Cni {
 /// is the primary one.
 pub fn attached(addresses: &[IpAddr], cluster: Cidrs) -> Option<Attached> {
     let mut ordered = addresses.to_vec();
-    ordered.sort_by_key(|ip| ip.is_ipv4() != cluster.primary().addr().is_ipv4());
+    let is_secondary = |ip: &IpAddr| ip.is_ipv4() != cluster.primary().addr().is_ipv4();
+    ordered.sort_by_key(is_secondary);
     Some(Attached {
         ip: *ordered.first()?,
         second_ip: ordered.get(1).copied(),

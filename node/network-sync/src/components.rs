@@ -1,10 +1,12 @@
 //! Creates the node's network components, and gives each its inputs. Creating them never touches
 //! the kernel.
 //!
-//! A *component* is a named loop that the daemon supervises and restarts. The health of an
-//! *auxiliary* one does not affect the node's readiness. A *finite* one may return, and a
-//! *graceful* one gets time to finish at shutdown. One that *may block* is not reported as stalled
-//! during a long poll.
+//! A *component* is a named loop that the daemon supervises and restarts. Its options are:
+//!
+//! - `auxiliary`: its health does not affect the node's readiness.
+//! - `finite`: it may return.
+//! - `graceful`: it gets time to finish at shutdown.
+//! - `may_block`: it is not reported as stalled during a long poll.
 //!
 //! A method returns `None` for a component that the settings disable.
 

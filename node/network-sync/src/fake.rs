@@ -53,14 +53,14 @@ pub(crate) struct FakeKernel {
 
 impl FakeKernel {
     pub async fn run(self) -> Result<(), NetworkError> {
-        let mut requested = self.standalone.requested.subscribe();
+        let mut saved_settings = self.standalone.requested.subscribe();
         let opened = self.bridge.for_pods();
         loop {
             // The pod CIDRs of this node's Node object.
             let assigned = own_ranges(&self.settings, &self.nodes);
             let current = opened.borrow().as_ref().map(|network| network.ranges());
             // A node that starts without an API server uses the pod CIDRs that it saved earlier.
-            let saved = requested
+            let saved = saved_settings
                 .borrow()
                 .as_ref()
                 .and_then(|saved| saved.pod_cidrs().ok());
@@ -83,7 +83,7 @@ impl FakeKernel {
                 biased;
                 () = self.changed.notified() => {}
                 () = self.policies.changed.notified() => {}
-                Ok(()) = requested.changed() => {}
+                Ok(()) = saved_settings.changed() => {}
             }
         }
     }

@@ -1,13 +1,17 @@
 //! Reconciles the node's pod network: the bridge, the pods' veths, the routes to other nodes, the
-//! VXLAN or WireGuard link, and sysctls. It runs when a Node changes, on netlink events, and
-//! periodically.
+//! VXLAN or WireGuard link, and sysctls. The work has three layers:
+//!
+//! 1. `LinkSync::run` decides when to reconcile: when a Node changes, on netlink events, and
+//!    periodically.
+//! 2. `Reconciler::reconcile` observes the *uplink*, which is the set of network interfaces that
+//!    have the node's IPs. It then calls `repair`, and reports the node's health.
+//! 3. `Reconciler::repair` changes the kernel.
 //!
 //! A failure on this machine makes the node NotReady. If a route cannot be created because of
 //! another node's addresses or ranges, there is only a warning.
 //!
-//! The *uplink* is the set of network interfaces that have the node's IPs. A *guard* is an nftables
-//! table that protects a tunnel: for VXLAN it filters the tunnel's port, and for WireGuard it drops
-//! unencrypted pod traffic.
+//! A *guard* is an nftables table that protects a tunnel: for VXLAN it filters the tunnel's port,
+//! and for WireGuard it drops unencrypted pod traffic.
 
 pub(crate) mod desired;
 pub(crate) mod encryption;
@@ -94,32 +98,38 @@ impl LinkSync {
             failing_since: None,
             refused_routes: Warnings::default(),
             uplink: self.uplink.last(),
-            guard: Guard::new(Monitor::tunnel_guard),
+            vxlan_guard: Guard::new(Monitor::tunnel_guard),
             encryption: Encryption::new(),
             host_routes: HostRoutes::default(),
         };
         let mut service_ranges = self.facts.service_ranges.subscribe();
         let mut wireguard_answers = self.facts.wireguard_answers.subscribe();
-        let mut last = None;
+        let mut last_wanted = None;
         let mut due = Instant::now();
         loop {
             let wanted = self.desired();
-            if wanted != last || due <= Instant::now() {
+            if wanted != last_wanted || due <= Instant::now() {
+                // This reconcile covers all events so far.
                 netlink.drain();
                 if let Some(wanted) = &wanted {
                     reconciler.reconcile(wanted).await;
                 }
-                last = wanted;
-                due = Instant::now() + reconciler.failing_since.map_or(PERIOD, |_| RETRY);
+                last_wanted = wanted;
+                let is_failing = reconciler.failing_since.is_some();
+                due = Instant::now() + if is_failing { RETRY } else { PERIOD };
             }
             tokio::select! {
                 () = self.stop.cancelled() => return,
+                // A changed object causes a reconcile only if it changes `wanted`.
                 () = self.links_changed.notified() => {}
+                // Answers to WireGuard's pings decide which node IPs are routed through WireGuard.
                 Ok(()) = wireguard_answers.changed() => due = Instant::now(),
+                // Restore WireGuard's guard without delay, because it keeps clear text from being
+                // sent.
                 () = reconciler.encryption.guard.changed() => due = Instant::now(),
                 () = netlink.changed() => due = due.min(Instant::now() + DEBOUNCE),
                 Ok(()) = service_ranges.changed() => due = Instant::now(),
-                () = reconciler.guard.changed() => due = due.min(Instant::now() + DEBOUNCE),
+                () = reconciler.vxlan_guard.changed() => due = due.min(Instant::now() + DEBOUNCE),
                 () = tokio::time::sleep_until(due) => {}
             }
         }
@@ -155,8 +165,7 @@ struct Reconciler<'a> {
     failing_since: Option<Instant>,
     refused_routes: Warnings,
     uplink: Arc<Uplink>,
-    /// The guard of the VXLAN port.
-    guard: Guard,
+    vxlan_guard: Guard,
     encryption: Encryption,
     host_routes: HostRoutes,
 }
@@ -168,17 +177,32 @@ impl Reconciler<'_> {
         let network_problem = self.repair(wanted).await.err().map(|error| {
             format!("container runtime network not ready: NetworkReady=false reason:NetworkPluginNotReady message:{error}")
         });
-        // With WireGuard, some nodes are reached at their bridge address instead of their IP. The
-        // Service rules wait for the list of those addresses. If `repair` has not published the
-        // list, publish an empty one, so that the rules are not blocked.
+        self.unblock_service_rules();
+        let address_problem = self.address_problem(wanted);
+        self.report_health(network_problem, address_problem).await;
+    }
+
+    /// With WireGuard, some nodes are reached at their bridge address instead of their IP. The
+    /// Service rules wait for the list of those addresses, so this publishes an empty list if
+    /// `repair` has published none.
+    fn unblock_service_rules(&self) {
         let bridge_addresses = &self.inputs.facts.bridge_addresses;
         if bridge_addresses.borrow().is_none() {
             bridge_addresses.send_replace(Some(Arc::default()));
             self.inputs.rules_changed.notify_one();
         }
-        let address_problem = self.address_problem(wanted);
-        let failing = network_problem.is_some() || address_problem.is_some();
-        self.failing_since = failing.then(|| self.failing_since.unwrap_or_else(Instant::now));
+    }
+
+    async fn report_health(
+        &mut self,
+        network_problem: Option<String>,
+        address_problem: Option<String>,
+    ) {
+        if network_problem.is_none() && address_problem.is_none() {
+            self.failing_since = None;
+        } else if self.failing_since.is_none() {
+            self.failing_since = Some(Instant::now());
+        }
         let is_recent = self
             .failing_since
             .is_some_and(|at| at.elapsed() < FAILURE_GRACE_PERIOD);
@@ -188,7 +212,8 @@ impl Reconciler<'_> {
             self.inputs.bridge.get().is_some()
         };
         // A recent failure is tolerated only if the pod network is already up.
-        if !is_recent || !is_up {
+        let is_tolerated = is_recent && is_up;
+        if !is_tolerated {
             let was_lost = self.inputs.has_problem(Part::Address);
             if address_problem.is_some() && !was_lost {
                 // Reconnect, because connections from the lost address hang, and the NotReady
@@ -200,13 +225,17 @@ impl Reconciler<'_> {
         }
     }
 
+    /// Plans the routes to other nodes, repairs the bridge and the pods' veths, and applies the
+    /// guards and the routes. Finally it warns of each route that could not be created.
     async fn repair(&mut self, wanted: &DesiredLinks) -> Result<(), NetworkError> {
         let settings = &self.inputs.settings;
         let ranges = wanted.ranges;
         // A *site* is a node's IPs and the network segments that it is attached to. A site without
         // segments stands for a node without VXLAN.
         let mut site = self.uplink.site.clone();
-        site.segments.take_if(|_| settings.tunnels == Some(false));
+        if settings.tunnels == Some(false) {
+            site.segments = None;
+        }
         let own = PeerNode {
             name: settings.name.clone(),
             ranges,
@@ -219,12 +248,12 @@ impl Reconciler<'_> {
             return Box::pin(self.repair_with_cni_plugin(wanted, &own)).await;
         }
         // If WireGuard is on, this is the node's key and the plan for its peers.
-        let encrypted = self
+        let wireguard = self
             .encryption
             .plan(self.inputs, encryption_mode, &own, &wanted.peers)
             .await?;
-        let plan = match &encrypted {
-            Some((_, encrypted)) => encrypted.routes.clone(),
+        let plan = match &wireguard {
+            Some((_, encrypted_plan)) => encrypted_plan.routes.clone(),
             None => routes::plan(&own, &wanted.peers, settings.cluster_cidr),
         };
         let next_hops = Arc::new(plan.routes.iter().map(|route| route.via).collect());
@@ -232,10 +261,11 @@ impl Reconciler<'_> {
         let own_tunnel = self.uplink.tunnel.as_ref();
         // `remotes` are the far ends of the routes that use VXLAN.
         let is_tunnelled = !plan.remotes.is_empty();
-        let mtu = match encrypted {
+        let mtu = match wireguard {
             Some(_) => self.uplink.encrypted_pod_mtu(settings.mtu),
             None => self.uplink.pod_mtu(settings.mtu, is_tunnelled),
         };
+        // Open the pod network at the first reconcile, and again when the node's range changes.
         let current = self.inputs.bridge.get();
         let network = match current.filter(|network| network.ranges() == ranges) {
             Some(network) => network,
@@ -254,31 +284,41 @@ impl Reconciler<'_> {
             .collect();
         network.repair(&pods, mtu).await?;
         let rules = tunnel::guard(own_tunnel, &plan.remotes, &settings.bridge);
-        let guard_error = self.guard.apply(rules, is_tunnelled).await.err();
+        let guard_error = self.vxlan_guard.apply(rules, is_tunnelled).await.err();
         // Both branches return the changes that the kernel refused.
-        let refused = match &encrypted {
-            Some((key, plan)) => {
+        let refused = match &wireguard {
+            Some((key, encrypted_plan)) => {
                 self.encryption
-                    .apply(settings, &network, *key, plan)
+                    .apply(settings, &network, *key, encrypted_plan)
                     .await?
             }
             None => {
-                network
-                    .set_peers(&plan, own_tunnel.filter(|_| guard_error.is_none()))
-                    .await?
+                // VXLAN has no authentication, so the tunnel is not set up without its guard.
+                let guarded_tunnel = if guard_error.is_none() {
+                    own_tunnel
+                } else {
+                    None
+                };
+                network.set_peers(&plan, guarded_tunnel).await?
             }
         };
         let no_common_family =
             |range| format!("the node of {range} and this one have no IP family in common");
         let overlaps = |range| format!("the pod range {range} is a part of another node's");
-        let refused: Vec<String> = (refused.iter().map(ToString::to_string))
+        let route_errors: Vec<String> = (refused.iter().map(ToString::to_string))
             .chain(guard_error.map(|error| error.to_string()))
             .chain(plan.unreachable.iter().map(no_common_family))
             .chain(plan.overlapping.iter().map(overlaps))
             .collect();
+        self.warn_of_routes(&route_errors);
+        self.repair_host_routes().await;
+        Ok(())
+    }
+
+    fn warn_of_routes(&mut self, route_errors: &[String]) {
         let remedy =
             "pods on the two nodes cannot reach each other; see `caravel doctor --network`";
-        let refused = refused.iter().map(|error| {
+        let warnings = route_errors.iter().map(|error| {
             (
                 format!("Could not create route to another node's pods: {error}"),
                 remedy.to_owned(),
@@ -287,10 +327,8 @@ impl Reconciler<'_> {
         self.refused_routes.set(
             &self.inputs.node_events,
             "FailedToCreateRoute",
-            refused.collect(),
+            warnings.collect(),
         );
-        self.repair_host_routes().await;
-        Ok(())
     }
 
     /// Prepares the host if a CNI plugin provides the pod network.
@@ -317,15 +355,14 @@ impl Reconciler<'_> {
         // DNS can be served only if the plugin has given this host the first address (the gateway)
         // of each pod range.
         let has_gateways = plugin_host::has_gateways(wanted.ranges, &self.uplink);
-        if publish(
-            &inputs.facts.gateway_ranges,
-            has_gateways.then_some(wanted.ranges),
-        ) {
+        let gateway_ranges = has_gateways.then_some(wanted.ranges);
+        let has_changed = publish(&inputs.facts.gateway_ranges, gateway_ranges);
+        if has_changed {
             inputs.rules_changed.notify_one();
         }
         let family = Family::of(inputs.settings.cluster_dns).name();
-        let served = (has_gateways && inputs.settings.cni.dns).then(|| family.to_owned());
-        inputs.annotations.set(node::SERVES_DNS, served);
+        let dns_family = (has_gateways && inputs.settings.cni.dns).then(|| family.to_owned());
+        inputs.annotations.set(node::SERVES_DNS, dns_family);
         self.repair_host_routes().await;
         plugin_host::reconcile(&inputs.settings, is_encrypted).await
     }
@@ -351,9 +388,9 @@ impl Reconciler<'_> {
         let had_address = self.inputs.had_address.fetch_or(is_local, Relaxed);
         // If a peer is on a local network segment, there is no NAT between that peer and this node,
         // so the node's IP must be local.
-        let mut peers = wanted.peers.iter().flat_map(|peer| &peer.site.addresses);
-        let is_needed =
-            had_address || peers.any(|peer| links.iter().any(|link| link.is_neighbour_of(*peer)));
+        let mut peer_ips = wanted.peers.iter().flat_map(|peer| &peer.site.addresses);
+        let is_on_local_segment = |ip| links.iter().any(|link| link.is_neighbour_of(ip));
+        let is_needed = had_address || peer_ips.any(|ip| is_on_local_segment(*ip));
         (!is_local && is_needed).then(|| format!("node IP {address} {ADDRESS_GONE} of the machine"))
     }
 }

@@ -1,9 +1,8 @@
 //! Probes the other nodes, and tells the Service rules and the Ingress proxy which are unreachable
 //! (ADR 89). It works without an API server.
 //!
-//! The failure detector works in *rounds* of 250 ms, in each of which it pings a few peers. A
-//! *hint* is a message from a peer that a third node has stopped answering, and makes this node
-//! probe the third node too.
+//! The `Detector` makes the decisions, and this module does its I/O. It works in *rounds* of
+//! 250 ms, in each of which it pings a few peers.
 
 mod report;
 
@@ -30,7 +29,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::settings::Settings;
-use crate::shared::facts::{Facts, publish};
+use crate::shared::facts::{self, Facts};
 use crate::shared::warnings::{NodeEvents, Warnings};
 use report::{Report, Silence};
 
@@ -53,6 +52,15 @@ pub(crate) enum ProbeError {
     File(io::Error),
 }
 
+/// The result of the last attempt to publish the unreachable nodes.
+#[derive(Default)]
+struct Published {
+    /// The addresses that were last published successfully. `None` forces the next attempt.
+    unreachable: Option<BTreeSet<IpAddr>>,
+    /// `caravel doctor` shows this warning until it is dropped.
+    _warning: Option<Warning>,
+}
+
 #[derive(Clone)]
 pub(crate) struct PeerProbes {
     pub settings: Arc<Settings>,
@@ -65,6 +73,7 @@ pub(crate) struct PeerProbes {
 }
 
 impl PeerProbes {
+    /// Probes whenever this node has an address and at least one peer.
     pub async fn run(self) -> Result<(), ProbeError> {
         let _ = self.nodes.wait_until_ready().await;
         loop {
@@ -97,38 +106,33 @@ impl PeerProbes {
     ) -> Result<(), ProbeError> {
         let mut detector = Detector::new(own);
         detector.set_peers(addresses.values().copied());
+        // Nodes that were unreachable before a restart stay so until they answer.
         for name in blocking(|| load(&self.directory())) {
             if let Some(address) = addresses.get(&name) {
                 detector.restore_unreachable(*address);
             }
         }
         let mut tcp = Tcp::new(own);
-        let mut published = None;
-        // `caravel doctor` shows the warning until this variable drops it.
-        let mut _notice = None;
+        let mut published = Published::default();
         let mut report = Report::default();
         let mut warnings = Warnings::default();
+        // Each iteration is one round.
         loop {
-            if self.nodes_changed.notified().now_or_never().is_some() {
+            let have_nodes_changed = self.nodes_changed.notified().now_or_never().is_some();
+            if have_nodes_changed {
                 addresses = self.addresses();
                 if self.own_address(&addresses) != Some(own) {
                     return Ok(());
                 }
                 detector.set_peers(addresses.values().copied());
-                published = None;
+                // An address may now belong to another node, so publish the names again.
+                published.unreachable = None;
             }
             let (answers, is_complete) = icmp.answers();
             for from in answers.into_iter().chain(tcp.answers()) {
                 detector.answered(from);
             }
-            // The Service proxy reports the unreachable nodes whose pods still exchange packets
-            // with this node. Those nodes no longer count as unreachable.
-            for node in std::mem::take(&mut *self.facts.alive_nodes.lock()) {
-                if let Some(address) = addresses.get(&node) {
-                    tracing::info!(%node, "a node misses its probes, but its pods respond");
-                    detector.on_other_traffic(*address);
-                }
-            }
+            self.note_pod_traffic(&mut detector, &addresses);
             // Skip the round if answers may have been dropped in a flood of packets. Otherwise
             // healthy peers would be suspected.
             if is_complete {
@@ -136,37 +140,49 @@ impl PeerProbes {
                 tcp.send(&messages);
                 icmp.send(messages);
             }
-            let unreachable = BTreeSet::from_iter(detector.unreachable());
-            if published.as_ref() != Some(&unreachable) {
-                let nodes = addresses
-                    .iter()
-                    .filter(|(_, address)| unreachable.contains(address));
-                let names = nodes.map(|(name, _)| name.clone()).collect();
-                _notice = notice(&names);
-                match self.publish(names) {
-                    Ok(()) => published = Some(unreachable),
-                    // Do not return the error: a restart would forget which peers have answered.
-                    Err(error) => {
-                        _notice = Some(Warning::problem(
-                            error.to_string(),
-                            "free space in the run directory",
-                        ))
-                    }
-                }
-            }
+            self.publish_if_changed(&detector, &addresses, &mut published);
             // Warn about Ready nodes that have not answered for a long time.
             let silent = || self.silent_ready_nodes(&detector, &addresses);
             if let Some(problems) = report.update(silent, Instant::now()) {
                 warnings.set(&self.node_events, report::REASON, problems);
             }
-            let next_round = Instant::now() + ROUND;
-            while Instant::now() < next_round
-                && let Ok(hints) = timeout_at(next_round, icmp.hints()).await
-            {
-                for (from, suspect) in hints? {
-                    icmp.send(detector.on_hint(from, suspect));
-                }
-                sleep(HINT_PAUSE).await;
+            handle_hints_until(Instant::now() + ROUND, icmp, &mut detector).await?;
+        }
+    }
+
+    /// The Service proxy reports the unreachable nodes whose pods still exchange packets with this
+    /// node. Those nodes no longer count as unreachable.
+    fn note_pod_traffic(&self, detector: &mut Detector, addresses: &Addresses) {
+        for node in std::mem::take(&mut *self.facts.alive_nodes.lock()) {
+            if let Some(address) = addresses.get(&node) {
+                tracing::info!(%node, "a node misses its probes, but its pods respond");
+                detector.on_other_traffic(*address);
+            }
+        }
+    }
+
+    /// A failure only becomes a warning, because a restart would forget which peers have answered.
+    fn publish_if_changed(
+        &self,
+        detector: &Detector,
+        addresses: &Addresses,
+        published: &mut Published,
+    ) {
+        let unreachable = BTreeSet::from_iter(detector.unreachable());
+        if published.unreachable.as_ref() == Some(&unreachable) {
+            return;
+        }
+        let names = addresses
+            .iter()
+            .filter(|(_, address)| unreachable.contains(address))
+            .map(|(name, _)| name.clone())
+            .collect();
+        published._warning = notice(&names);
+        match self.publish(names) {
+            Ok(()) => published.unreachable = Some(unreachable),
+            Err(error) => {
+                let remedy = "free space in the run directory";
+                published._warning = Some(Warning::problem(error.to_string(), remedy));
             }
         }
     }
@@ -192,10 +208,10 @@ impl PeerProbes {
 
     /// Returns this node's probe address, or `None` if it has none or there are no peers.
     fn own_address(&self, addresses: &Addresses) -> Option<IpAddr> {
-        addresses
-            .get(&self.settings.name)
-            .copied()
-            .filter(|_| addresses.len() > 1)
+        if addresses.len() <= 1 {
+            return None;
+        }
+        addresses.get(&self.settings.name).copied()
     }
 
     /// Returns the address of each node's pod bridge, so that probes take the path of pod traffic.
@@ -233,7 +249,7 @@ impl PeerProbes {
             tracing::info!(%node, "no longer avoiding a node's endpoints");
         }
         let names = Arc::new(names);
-        if publish(&self.facts.unreachable_nodes, names.clone()) {
+        if facts::publish(&self.facts.unreachable_nodes, names.clone()) {
             self.rules_changed.notify_one();
         }
         blocking(|| save(&self.directory(), &names)).map_err(ProbeError::File)
@@ -242,6 +258,22 @@ impl PeerProbes {
     fn directory(&self) -> PathBuf {
         self.settings.run_dir.join("ingress.d")
     }
+}
+
+/// A *hint* is a message from a peer that a third node has stopped answering. It makes this node
+/// probe the third node too, and may be forwarded.
+async fn handle_hints_until(end: Instant, icmp: &Icmp, detector: &mut Detector) -> io::Result<()> {
+    while Instant::now() < end {
+        let Ok(hints) = timeout_at(end, icmp.hints()).await else {
+            break;
+        };
+        for (from, suspect) in hints? {
+            let to_forward = detector.on_hint(from, suspect);
+            icmp.send(to_forward);
+        }
+        sleep(HINT_PAUSE).await;
+    }
+    Ok(())
 }
 
 fn notice(names: &BTreeSet<String>) -> Option<Warning> {

@@ -3,6 +3,10 @@
 //!
 //! A new pod waits until it is *covered*: until the kernel's rules include the pod's IP and every
 //! policy that is older than the pod.
+//!
+//! A *revision* is a resource version of the API server. For example, a pod with the resource
+//! version 120 waits in [`Policies::cover`] until `feed` has received all policies up to 120, and
+//! `rules` has loaded them together with the pod's IP.
 
 pub(crate) mod feed;
 pub(crate) mod rules;
@@ -25,6 +29,7 @@ use tokio::sync::{Notify, watch};
 
 /// A pod waits this long for its policies before it reports an error.
 const COVER_TIMEOUT: Duration = Duration::from_secs(20);
+const FIRST_REVISION: u64 = 1;
 
 #[derive(Debug, thiserror::Error)]
 pub enum CoverError {
@@ -61,7 +66,8 @@ pub(crate) struct Received {
 #[derive(Default)]
 pub(crate) struct InForce {
     pub revision: u64,
-    /// Maps each pod's UID to its IP and the revision of its namespace's policies. It is `None` if there is no policy.
+    /// Maps each pod's UID to its IP and the revision of its namespace's policies. It is `None` if
+    /// there is no policy, and only `revision` counts then.
     pods: Option<BTreeMap<String, (IpAddr, u64)>>,
     error: Option<Arc<FirewallError>>,
 }
@@ -106,7 +112,7 @@ impl Policies {
         // A static pod has no resourceVersion, so it waits only for the first policies to be
         // applied.
         let revision = if is_static(uid) {
-            1
+            FIRST_REVISION
         } else {
             let version = pod.metadata.resource_version.as_deref();
             version.and_then(|text| text.parse().ok()).unwrap_or(0)
@@ -118,9 +124,12 @@ impl Policies {
             let error = in_force.borrow().error.clone();
             return Err(error.map_or(CoverError::NotReceived, CoverError::NotApplied));
         }
+        // Without policies, no old connection can bypass one.
         if in_force.borrow().pods.is_none() {
             return Ok(());
         }
+        // The rules accept established connections, so a connection of the IP's previous pod would
+        // bypass the new pod's policies.
         let mut ips = std::iter::once(ip).chain(second_ip);
         caravel_host::spawn_blocking(move || ips.try_for_each(delete_flows_of))
             .await

@@ -5,6 +5,13 @@
 //! pods. It runs at startup, after a firewall change, and repeatedly while it fails. Between
 //! probes, the host only queries its DNS server. No check needs an API server, so an outage or a
 //! partition does not affect the result.
+//!
+//! Each iteration of `Readiness::run` has these steps:
+//!
+//! 1. `open_firewall` adds the node's rules to iptables.
+//! 2. `until_configured` waits for the Service rules and the bridge.
+//! 3. `probe` runs if it is due, or if DNS does not answer. `record_failure` makes the node
+//!    NotReady once a fault has lasted.
 
 pub(crate) mod residents;
 mod verdict;
@@ -57,16 +64,19 @@ pub fn require_probe(health: &watch::Sender<Health>, registered: &Node) {
     }
 }
 
-/// Counts consecutive failures. It holds the time of the first failure, and their number.
+/// Counts consecutive failures.
 #[derive(Default)]
-struct FailureStreak(Option<(Instant, u32)>);
+struct FailureStreak {
+    first_at: Option<Instant>,
+    count: u32,
+}
 
 impl FailureStreak {
-    /// Adds a failure, and returns their number and the time since the first.
-    fn extend(&mut self) -> (u32, Duration) {
-        let (since, count) = self.0.get_or_insert((Instant::now(), 0));
-        *count = count.saturating_add(1);
-        (*count, since.elapsed())
+    /// Adds a failure, and returns the number of failures and the time since the first.
+    fn add_failure(&mut self) -> (u32, Duration) {
+        let first_at = *self.first_at.get_or_insert(Instant::now());
+        self.count = self.count.saturating_add(1);
+        (self.count, first_at.elapsed())
     }
 }
 
@@ -97,11 +107,12 @@ pub(crate) struct Readiness {
 impl Readiness {
     pub async fn run(mut self) {
         let netlink = Subscription::new(Monitor::firewall());
-        let mut listing = None;
+        let mut last_outcome = None;
+        // This is the time of the last successful probe. `None` makes a probe due.
         let mut probed_at: Option<Instant> = None;
         let mut failures = Failures::default();
         loop {
-            let has_changed = self.open_firewall(&mut listing).await;
+            let has_changed = self.open_firewall(&mut last_outcome).await;
             // Any notification triggers a probe, because the iptables listing does not show changes
             // to native nftables tables.
             if netlink.drain() || has_changed {
@@ -135,6 +146,8 @@ impl Readiness {
                 }
             }
             drop(stall_guard);
+            // A change of the firewall or the bridge makes a probe due, but the timer alone does
+            // not.
             tokio::select! {
                 () = sleep(delay) => continue,
                 () = netlink.changed() => sleep(DEBOUNCE).await,
@@ -144,22 +157,21 @@ impl Readiness {
         }
     }
 
-    /// Adds the node's rules to iptables. Returns whether the outcome differs from `last_output`.
+    /// Adds the node's rules to iptables. Returns whether the outcome differs from `last_outcome`.
     /// The outcome is a listing of the iptables rules, or an error message.
-    async fn open_firewall(&self, last_output: &mut Option<String>) -> bool {
+    async fn open_firewall(&self, last_outcome: &mut Option<String>) -> bool {
         let _stall_guard = busy();
         let needs = self.settings.firewall_needs();
         let result = spawn_blocking(move || firewall::allow(&needs)).await;
-        let output = Some(
-            result
-                .as_ref()
-                .map_or_else(ToString::to_string, String::clone),
-        );
-        let has_changed = *last_output != output;
+        let outcome = match &result {
+            Ok(listing) => listing.clone(),
+            Err(error) => error.to_string(),
+        };
+        let has_changed = last_outcome.as_ref() != Some(&outcome);
         if has_changed && let Err(error) = result {
             tracing::warn!(%error, "the node cannot add its rules to iptables");
         }
-        *last_output = output;
+        *last_outcome = Some(outcome);
         has_changed
     }
 
@@ -177,19 +189,23 @@ impl Readiness {
     /// Reports the fault if it has lasted long enough, and returns the delay before the next probe.
     async fn record_failure(&self, fault: &Fault, failures: &mut Failures) -> Duration {
         tracing::debug!(?fault, "the probe of the pod network failed");
-        let (mut count, mut duration) = failures.all.extend();
-        let delay = RETRY.delay(count);
-        if matches!(fault, Fault::Blocked(_)) {
-            (count, duration) = failures.blocked.extend();
+        let (total_count, total_duration) = failures.all.add_failure();
+        let delay = RETRY.delay(total_count);
+        // The back-off follows all failures, but a block must last for its own streak.
+        let (count, duration) = if matches!(fault, Fault::Blocked(_)) {
+            failures.blocked.add_failure()
         } else {
             failures.blocked = FailureStreak::default();
-        }
+            (total_count, total_duration)
+        };
         if fault.is_persistent(count, duration) {
             self.report(fault, &mut failures.notice).await;
         }
         delay
     }
 
+    /// Probes from the host first, and then as a pod. The firewall is blamed only if the host
+    /// reaches a target that a pod does not.
     async fn probe(&self, targets: &Targets) -> Result<(), Fault> {
         let from_host = async || {
             let direct = Targets {
@@ -207,10 +223,14 @@ impl Readiness {
             return Ok(());
         };
         match network.probe(targets).await {
+            // `None` means that the pod range has no spare addresses for the probe.
             Ok(None | Some(ProbeResults::ALL)) => Ok(()),
             // Repeat the probe from the host, because the DNS server or the load balancer may have
             // exited meanwhile, which is not the firewall's fault.
-            Ok(Some(reached)) => from_host().await.and(Err(Fault::Blocked(reached))),
+            Ok(Some(reached)) => {
+                from_host().await?;
+                Err(Fault::Blocked(reached))
+            }
             Err(error) => Err(Fault::NoProbe(error)),
         }
     }
@@ -220,12 +240,15 @@ impl Readiness {
         // Find the commands that would open the netfilter hooks at which pods are blocked.
         let hooks = fault.hooks();
         let commands = spawn_blocking(move || firewall::remedy(&needs, &hooks)).await;
-        let mut problem = Some(fault.message(&commands));
-        let allowed = problem
-            .take_if(|_| self.settings.allow_blocked_pods && matches!(fault, Fault::Blocked(_)));
-        let remedy = "the node stays Ready, since allow-blocked-pods is set";
-        *notice = allowed.map(|message| Warning::notice(message, remedy));
-        health::report(&self.health, Part::Reachability, problem);
+        let message = fault.message(&commands);
+        if self.settings.allow_blocked_pods && matches!(fault, Fault::Blocked(_)) {
+            let remedy = "the node stays Ready, since allow-blocked-pods is set";
+            *notice = Some(Warning::notice(message, remedy));
+            health::report(&self.health, Part::Reachability, None);
+        } else {
+            *notice = None;
+            health::report(&self.health, Part::Reachability, Some(message));
+        }
     }
 
     /// Returns what to probe. The API is probed at the address of its Service, as pods reach it. If

@@ -3,6 +3,14 @@
 //!
 //! This code never replaces the routes or rules from the daemon's previous run, whose pods may
 //! still be running.
+//!
+//! The two types here work together:
+//!
+//! 1. The agent calls [`Standalone::serve`] with the saved settings.
+//! 2. That wakes `StandaloneNetwork::run`, which takes the lock `kernel`, and reconciles the
+//!    network until the node is registered.
+//! 3. `serve` waits for that lock, so the regular network loops start only after the last
+//!    reconcile.
 
 pub(crate) mod saved;
 
@@ -48,11 +56,17 @@ enum SetupError {
 pub struct Standalone {
     connectivity: Connectivity,
     pub(crate) requested: watch::Sender<Option<SavedNetwork>>,
-    /// `StandaloneNetwork` holds this lock while it may change the kernel. The value says whether
-    /// `StandaloneNetwork` manages the Service rules, which is so only if the kernel had no such
-    /// rules at first. The value must outlive a restart of `StandaloneNetwork::run`, which would
-    /// otherwise mistake its own rules for those of the daemon's previous run.
-    owns_rules: Arc<Mutex<Option<bool>>>,
+    /// `StandaloneNetwork` holds this lock while it may change the kernel.
+    kernel: Arc<Mutex<KernelState>>,
+}
+
+/// This state outlives a restart of `StandaloneNetwork::run`, which would otherwise mistake its own
+/// rules for the previous daemon's.
+#[derive(Default)]
+struct KernelState {
+    /// Whether the kernel had no Service rules at first, as after a reboot. Only then does
+    /// `StandaloneNetwork` write such rules. It is `None` until that has been checked.
+    owns_rules: Option<bool>,
 }
 
 impl Standalone {
@@ -60,7 +74,7 @@ impl Standalone {
         Self {
             connectivity,
             requested: watch::Sender::default(),
-            owns_rules: Arc::default(),
+            kernel: Arc::default(),
         }
     }
 
@@ -69,11 +83,13 @@ impl Standalone {
     pub async fn serve(&self, saved: &SavedNetwork) {
         self.requested.send_replace(Some(saved.clone()));
         self.connectivity.until_standalone_ends().await;
-        drop(self.owns_rules.lock().await);
+        // Wait for the last reconcile to end.
+        drop(self.kernel.lock().await);
     }
 }
 
-/// Opens the bridge on request, and reconciles masquerading and host ports until the node is registered.
+/// Opens the bridge on request, and reconciles masquerading and host ports until the node is
+/// registered.
 #[derive(Clone)]
 pub(crate) struct StandaloneNetwork {
     pub settings: Arc<Settings>,
@@ -88,18 +104,17 @@ pub(crate) struct StandaloneNetwork {
 impl StandaloneNetwork {
     pub async fn run(self) {
         let mut requested = self.standalone.requested.subscribe();
+        // Wait for the first call of `serve`.
         drop(requested.wait_for(Option::is_some).await);
         let Some(saved) = requested.borrow().clone() else {
             return;
         };
-        let mut lock = self.standalone.owns_rules.lock().await;
+        let mut kernel = self.standalone.kernel.lock().await;
         let mut proxy = ServiceProxy::new(Nft);
-        // `check` returns whether Caravel's nftables tables already exist.
-        let owns_rules = *lock.get_or_insert_with(|| {
-            matches!(
-                blocking(|| proxy.check(self.settings.cluster_cidr)),
-                Ok(false)
-            )
+        let owns_rules = *kernel.owns_rules.get_or_insert_with(|| {
+            let tables_exist = blocking(|| proxy.check(self.settings.cluster_cidr));
+            // If the check fails, the tables may exist, and so they are left alone.
+            matches!(tables_exist, Ok(false))
         });
         let mut encryption =
             (owns_rules && Encryption::was_on(&self.settings)).then(Encryption::new);
@@ -176,7 +191,7 @@ mod tests {
         assert!(serving.as_mut().now_or_never().is_none());
         assert_eq!(standalone.requested.borrow().as_ref(), Some(&saved));
 
-        let lock_guard = standalone.owns_rules.lock().await;
+        let lock_guard = standalone.kernel.lock().await;
         connectivity.set_standalone(false);
         assert!(serving.as_mut().now_or_never().is_none());
         drop(lock_guard);

@@ -1,9 +1,6 @@
 //! Checks the *datapath* of pods on a CNI plugin's network: whether their packets pass through the
 //! host's netfilter hooks. The built-in Services and NetworkPolicy apply only to packets that do,
 //! and a policy must never be silently ignored.
-//!
-//! [`Cni`] runs the node's CNI plugins. `settings.cni.services` and `settings.cni.network_policy`
-//! say whether the built-in Services and NetworkPolicy are enabled.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -24,6 +21,7 @@ use super::Cni;
 use crate::shared::warnings::{NodeEvents, Warnings};
 
 const PERIOD: Duration = Duration::from_secs(30);
+/// The common end of the messages of [`DatapathError`].
 const UNENFORCEABLE: &str = "past the node's packet rules, so the built-in NetworkPolicy cannot be enforced. Set `disable-network-policy: true` on the node to leave policies to the plugin";
 
 #[derive(Debug, thiserror::Error)]
@@ -83,6 +81,7 @@ impl Cni {
         }
     }
 
+    /// Whether the built-in Services or the built-in NetworkPolicy are enabled.
     pub(crate) fn needs_netfilter(&self) -> bool {
         self.settings.cni.services || self.settings.cni.network_policy
     }
@@ -104,7 +103,7 @@ impl DatapathCheck {
         loop {
             // The supervisor reports a stall if this guard is held for too long.
             let stall_guard = busy();
-            bypassing.retain(|uid| self.cni.attachments.addresses(uid).is_some());
+            bypassing.retain(|uid| self.is_attached(uid));
             let mut problems = Vec::new();
             if !bypassing.is_empty() {
                 let message = "NetworkPolicy is not enforced for running pods whose packets bypass the node's rules";
@@ -114,6 +113,7 @@ impl DatapathCheck {
             if self.cni.facts.has_plugin_bridge.load(Relaxed)
                 && let Err(error) = plugin::filter_bridges(self.cni.settings.cluster_cidr).await
             {
+                // The error names the kernel module `br_netfilter`, to which the remedy refers.
                 let message = format!(
                     "Services and NetworkPolicy do not apply between the pods of this node: {error}"
                 );
@@ -125,24 +125,31 @@ impl DatapathCheck {
         }
     }
 
+    /// Whether the CNI plugins have connected the pod, and have not disconnected it since.
+    fn is_attached(&self, pod_uid: &str) -> bool {
+        self.cni.attachments.addresses(pod_uid).is_some()
+    }
+
     /// Records whether any pod is on a bridge, and returns the UIDs of the pods that bypass NetworkPolicy.
     async fn inspect_running_pods(&self) -> Vec<String> {
         let _stall_guard = busy();
         let cni = &self.cni;
         // If the configured network is Cilium's, every pod on it bypasses the rules.
-        let is_refused = cni.load().is_ok_and(|network| cni.admit(&network).is_err());
+        let all_bypass = cni.load().is_ok_and(|network| cni.admit(&network).is_err());
         let mut bypassing = Vec::new();
         for sandbox in self.runtime.sandboxes().await.unwrap_or_default() {
             let uid = sandbox.spec.pod_uid;
-            let is_attached = cni.attachments.addresses(&uid).is_some();
-            let Some(netns) = sandbox.netns.filter(|_| is_attached) else {
+            if !self.is_attached(&uid) {
+                continue;
+            }
+            let Some(netns) = sandbox.netns else {
                 continue;
             };
             let datapath = plugin::datapath(&netns, INTERFACE).await.ok();
             if datapath == Some(Datapath::Bridged) {
                 cni.facts.has_plugin_bridge.store(true, Relaxed);
             }
-            let bypasses = is_refused || datapath == Some(Datapath::Bypass);
+            let bypasses = all_bypass || datapath == Some(Datapath::Bypass);
             if cni.settings.cni.network_policy && bypasses {
                 bypassing.push(uid);
             }

@@ -1,6 +1,9 @@
 //! Switches WireGuard on and off, and reconciles its key, link and peers (ADR 66). It also
 //! maintains the *guard*, an nftables table that drops unencrypted pod traffic.
 //!
+//! Each reconcile calls `plan`, which switches WireGuard on or off and computes the peers. If
+//! WireGuard is on, `apply` then installs the guard, the routes and the peers.
+//!
 //! WireGuard is on while the node has a key. Only an explicit `none` in the cluster's setting
 //! removes the key, so no outage causes a fallback to clear text.
 //!
@@ -8,9 +11,6 @@
 //! at that address. Pods' traffic to such an IP is routed through WireGuard to its holder, and the
 //! guard drops that traffic on any other link. The holders are saved, so that the guard covers
 //! their IPs after a reboot, before any ping is answered.
-//!
-//! `inputs.facts` holds the values that the node's network components share. `publish` sets one of
-//! them, and returns whether it has changed.
 
 mod files;
 pub(crate) mod paths;
@@ -40,6 +40,7 @@ use crate::shared::warnings::{NodeEvents, Warnings};
 
 pub(crate) struct Encryption {
     pub guard: Guard,
+    /// This node's public key, which is `None` while WireGuard is off and before the first `plan`.
     key: Option<PublicKey>,
     holders: Holders,
     warnings: Warnings,
@@ -71,52 +72,44 @@ impl Encryption {
     ) -> Result<Option<(PublicKey, EncryptedPlan)>, NetworkError> {
         let settings = &inputs.settings;
         let was_on = self.key.is_some() || Self::was_on(settings);
+        // A missing or invalid setting changes nothing.
         let is_on = self.parse_mode(&inputs.node_events, mode).unwrap_or(was_on);
         if is_on && self.key.is_none() {
             // Block clear text before any other step, because the other steps can fail.
             self.block_clear_text(settings).await?;
         }
         if is_on {
-            let directory = settings.wireguard_dir();
-            let is_taken = |key| {
-                peers
-                    .iter()
-                    .flat_map(|peer| &peer.wireguard)
-                    .any(|member| member.key == key)
-            };
-            let key = blocking(|| files::load_or_create_key(&directory, is_taken));
-            let doing = format!("keep the WireGuard key in {}", directory.display());
-            self.key = Some(key.map_err(io_error(doing))?);
+            self.key = Some(ensure_key(settings, peers)?);
         } else if was_on {
             self.switch_off(settings).await?;
         }
+        self.publish_state(inputs, is_on);
+        let Some(key) = self.key else {
+            publish_bridge_addresses(inputs, None);
+            return Ok(None);
+        };
+        self.update_holders(inputs, peers);
+        let plan = encryption::plan(own, peers, settings.cluster_cidr, &self.holders);
+        publish_bridge_addresses(inputs, Some(&plan));
+        Ok(Some((key, plan)))
+    }
+
+    /// Tells the peers and this node's other network components whether WireGuard is on. The Node
+    /// has annotations with the key and the port only while it is.
+    fn publish_state(&self, inputs: &LinkSync, is_on: bool) {
         inputs
             .annotations
             .set(WIREGUARD_KEY, self.key.map(String::from));
-        let port = self.key.map(|_| settings.wireguard_port.to_string());
+        let port = self.key.map(|_| inputs.settings.wireguard_port.to_string());
         inputs.annotations.set(WIREGUARD_PORT, port);
-        if publish(&inputs.facts.encrypts, is_on) {
+        let has_changed = publish(&inputs.facts.encrypts, is_on);
+        if has_changed {
             inputs.rules_changed.notify_one();
         }
-        let planned = self.key.map(|key| {
-            self.update_holders(inputs, peers);
-            (
-                key,
-                encryption::plan(own, peers, settings.cluster_cidr, &self.holders),
-            )
-        });
-        // Tell the Service rules which node IPs are not routed through WireGuard. For each such
-        // IP, the rules use the address of that node's pod bridge instead.
-        let bridges = planned
-            .as_ref()
-            .map(|(_, plan)| plan.bridge_addresses.clone());
-        let bridges = Some(Arc::new(bridges.unwrap_or_default()));
-        if publish(&inputs.facts.bridge_addresses, bridges) {
-            inputs.rules_changed.notify_one();
-        }
-        Ok(planned)
     }
 
+    /// Returns whether `mode` enables WireGuard, or `None` if it is missing or invalid. An invalid
+    /// mode causes a warning.
     fn parse_mode(&mut self, events: &NodeEvents, mode: Option<&str>) -> Option<bool> {
         let is_on = match mode {
             Some("wireguard") => Some(true),
@@ -172,7 +165,8 @@ impl Encryption {
         }
         Links::open()?.remove_wireguard().await?;
         *self = Self::new();
-        ignore_missing(blocking(|| Nft.apply(&encryption::no_guard())).map_err(io::Error::other))?;
+        let guard_removed = blocking(|| Nft.apply(&encryption::no_guard()));
+        ignore_missing(guard_removed.map_err(io::Error::other))?;
         ignore_missing(blocking(|| {
             std::fs::remove_dir_all(settings.wireguard_dir())
         }))?;
@@ -204,7 +198,6 @@ impl Encryption {
             &node_ips,
             users,
         );
-        // The flag would be false for rules that only delete the table.
         let has_table = true;
         let applied = self
             .guard
@@ -249,6 +242,32 @@ impl Encryption {
         });
         written.map_err(io_error("write WireGuard's peers".into()))?;
         Ok(refused)
+    }
+}
+
+/// Loads or creates this node's key, which must differ from every peer's.
+fn ensure_key(settings: &Settings, peers: &[PeerNode]) -> Result<PublicKey, NetworkError> {
+    let directory = settings.wireguard_dir();
+    let is_taken = |key| {
+        peers
+            .iter()
+            .flat_map(|peer| &peer.wireguard)
+            .any(|member| member.key == key)
+    };
+    let key = blocking(|| files::load_or_create_key(&directory, is_taken));
+    let doing = format!("keep the WireGuard key in {}", directory.display());
+    key.map_err(io_error(doing))
+}
+
+/// Tells the Service rules which node IPs are not routed through WireGuard. For each such IP, the
+/// rules use the address of that node's pod bridge instead. Without a plan, WireGuard is off.
+fn publish_bridge_addresses(inputs: &LinkSync, plan: Option<&EncryptedPlan>) {
+    let addresses = plan
+        .map(|plan| plan.bridge_addresses.clone())
+        .unwrap_or_default();
+    let has_changed = publish(&inputs.facts.bridge_addresses, Some(Arc::new(addresses)));
+    if has_changed {
+        inputs.rules_changed.notify_one();
     }
 }
 

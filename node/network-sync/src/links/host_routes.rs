@@ -26,7 +26,7 @@ impl HostRoutes {
         events: &NodeEvents,
         interfaces: &[Interface],
     ) {
-        match reconcile(settings, facts, interfaces).await {
+        match route_and_find_overlaps(settings, facts, interfaces).await {
             Ok(overlaps) => {
                 let reported = overlaps.iter().take(MAX_REPORTED);
                 let texts =
@@ -39,7 +39,7 @@ impl HostRoutes {
     }
 }
 
-async fn reconcile(
+async fn route_and_find_overlaps(
     settings: &Settings,
     facts: &Facts,
     interfaces: &[Interface],
@@ -52,23 +52,20 @@ async fn reconcile(
         let sources: Vec<_> = settings.node_ips().filter(is_local).collect();
         // With a CNI plugin there may be no bridge, so route to the link that has the node's IP.
         let uplink = interfaces.iter().find(|link| link.has(settings.node_ip));
-        let link = if settings.has_plugin_network() {
+        let link_name = if settings.has_plugin_network() {
             uplink.map(|link| &link.name)
         } else {
             Some(&settings.bridge)
         };
-        if let Some(link) = link {
-            links.route_services(&ranges, &sources, link).await?;
+        if let Some(link_name) = link_name {
+            links.route_services(&ranges, &sources, link_name).await?;
         }
     }
     // Do not check the pod range with a CNI plugin, because the plugin's routes to pods would be
     // mistaken for networks of the host.
-    ranges.extend(
-        settings
-            .cluster_cidr
-            .iter()
-            .filter(|_| !settings.has_plugin_network()),
-    );
+    if !settings.has_plugin_network() {
+        ranges.extend(settings.cluster_cidr.iter());
+    }
     let mut overlaps = links
         .overlaps(&ranges, interfaces, &settings.bridge)
         .await?;

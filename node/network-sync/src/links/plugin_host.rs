@@ -83,13 +83,11 @@ pub(super) fn source_addresses(nodes: &[Arc<Node>], own: &str) -> BTreeSet<IpAdd
                 .filter_map(|key| annotation(key)?.parse::<IpAddr>().ok()),
         );
         // Flannel's tunnel link has the network address of the node's pod range.
-        let flannel = annotation(FLANNEL_ANNOTATION).and_then(|_| node::pod_ranges(other));
-        all.extend(
-            flannel
-                .into_iter()
-                .flat_map(Cidrs::iter)
-                .map(|range| range.network()),
-        );
+        if annotation(FLANNEL_ANNOTATION).is_some()
+            && let Some(ranges) = node::pod_ranges(other)
+        {
+            all.extend(ranges.iter().map(|range| range.network()));
+        }
     }
     all
 }

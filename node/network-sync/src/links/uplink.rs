@@ -20,6 +20,8 @@ use crate::shared::facts::{Facts, publish};
 /// The most addresses besides the node's IPs on which Services are served. Each address adds rules
 /// for every LoadBalancer Service.
 const MAX_OTHER_ADDRESSES: usize = 32;
+const LOOPBACK_MTU: u32 = 65_536;
+const ETHERNET_MTU: u32 = 1500;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Uplink {
@@ -28,6 +30,7 @@ pub(crate) struct Uplink {
     pub mtu: u32,
     /// This node's end of the VXLAN tunnel.
     pub tunnel: Option<Tunnel>,
+    /// All links of the machine, including those without a node IP.
     pub interfaces: Vec<Interface>,
 }
 
@@ -72,14 +75,14 @@ impl UplinkObserver {
             uplink.mtu = last.mtu;
         }
         self.annotate(&uplink.site);
-        // `publish` stores the value, and returns whether it changed.
-        if publish(
-            &self.facts.other_addresses,
-            uplink.other_addresses(&self.settings),
-        ) {
+        let other_addresses = uplink.other_addresses(&self.settings);
+        let has_changed = publish(&self.facts.other_addresses, other_addresses);
+        if has_changed {
             self.rules_changed.notify_one();
         }
-        self.last.lock().insert(Arc::new(uplink)).clone()
+        let uplink = Arc::new(uplink);
+        *self.last.lock() = Some(uplink.clone());
+        uplink
     }
 
     /// Returns the last observation, or an uplink without interfaces if there has been none yet.
@@ -130,7 +133,7 @@ impl Uplink {
     }
 
     fn of(settings: &Settings, interfaces: Vec<Interface>) -> Self {
-        let own = || {
+        let links_with_node_ip = || {
             interfaces
                 .iter()
                 .filter(|link| settings.node_ips().any(|ip| link.has(ip)))
@@ -140,17 +143,15 @@ impl Uplink {
                 .node_ips()
                 .any(|ip| ip.is_ipv4() == segment.addr().is_ipv4())
         };
-        let mut segments: Vec<_> = own()
+        let mut segments: Vec<_> = links_with_node_ip()
             .flat_map(|link| &link.segments)
             .filter(is_of_node_family)
             .copied()
             .collect();
         // Segments that contain a node IP come first, so that they survive the truncation.
         segments.sort_by_key(|segment| {
-            (
-                !settings.node_ips().any(|ip| segment.contains(&ip)),
-                *segment,
-            )
+            let lacks_node_ip = !settings.node_ips().any(|ip| segment.contains(&ip));
+            (lacks_node_ip, *segment)
         });
         segments.dedup();
         segments.truncate(MAX_SEGMENTS);
@@ -164,12 +165,12 @@ impl Uplink {
             is_local: interfaces.iter().any(|link| link.has(address)),
             port: settings.vxlan_port,
         });
-        // If the node's IP is on loopback or behind NAT, the real link is unknown, so assume 1500.
-        let mtu = own()
+        // If the node's IP is on loopback or behind NAT, the real link is unknown. Assume Ethernet.
+        let mtu = links_with_node_ip()
             .map(|link| link.mtu)
-            .filter(|mtu| *mtu < 65_536)
+            .filter(|mtu| *mtu < LOOPBACK_MTU)
             .min()
-            .unwrap_or(1500);
+            .unwrap_or(ETHERNET_MTU);
         Self {
             site,
             mtu,
@@ -180,10 +181,10 @@ impl Uplink {
 
     /// Returns the largest pod MTU, up to `max`, that fits the uplink.
     pub fn pod_mtu(&self, max: u32, is_tunnelled: bool) -> u32 {
-        let overhead = self
-            .tunnel
-            .filter(|_| is_tunnelled)
-            .map_or(0, |tunnel| tunnel.overhead());
+        let overhead = match self.tunnel {
+            Some(tunnel) if is_tunnelled => tunnel.overhead(),
+            _ => 0,
+        };
         max.min(self.mtu.saturating_sub(overhead))
     }
 

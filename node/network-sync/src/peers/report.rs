@@ -46,9 +46,10 @@ impl Report {
         let mut silent_peers = silent();
         self.silent_since
             .retain(|node, _| silent_peers.contains_key(node));
-        silent_peers.retain(|node, _| {
-            now >= *self.silent_since.entry(node.clone()).or_insert(now) + REPORT_AFTER
-        });
+        for node in silent_peers.keys() {
+            self.silent_since.entry(node.clone()).or_insert(now);
+        }
+        silent_peers.retain(|node, _| now >= self.silent_since[node] + REPORT_AFTER);
         let effects = [
             (Silence::Avoided, "its Services avoid their pods"),
             (

@@ -3,8 +3,7 @@
 //! is a full snapshot. The last state is kept while no server responds.
 //!
 //! The state is stored in `Policies::received` with its revision. A new pod does not start until
-//! the node enforces the policies up to the pod's own resource version. Storing the revision
-//! `u64::MAX` therefore lets every pod start at once.
+//! the node enforces the policies up to the pod's own resource version.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +21,8 @@ use super::{Policies, Received};
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The delay after a stream that the server closed.
 const RECONNECT_DELAY: Duration = Duration::from_millis(10);
+/// A revision above every resource version, which lets every pod start at once.
+const START_ALL_PODS: u64 = u64::MAX;
 const LIST_POLICIES_PATH: &str = "/apis/networking.k8s.io/v1/networkpolicies?limit=1";
 
 #[derive(Debug, thiserror::Error)]
@@ -46,6 +47,13 @@ impl StreamError {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Batch {
+    /// The updates replace all previous objects.
+    Snapshot,
+    Incremental,
+}
+
 #[derive(Clone)]
 pub(crate) struct Feed {
     /// False on a node that leaves policies to a CNI plugin.
@@ -59,7 +67,7 @@ impl Feed {
     pub async fn run(self) {
         if !self.is_enabled {
             // An empty snapshot removes any rules that remain from when policies were enabled.
-            return self.apply(Vec::new(), true, u64::MAX);
+            return self.apply(Vec::new(), Batch::Snapshot, START_ALL_PODS);
         }
         loop {
             let Err(error) = self.stream().await else {
@@ -68,11 +76,12 @@ impl Feed {
             };
             // Call `lacks_policies` first, whatever the error is. If this server is down, the
             // failure of that request makes the client fail over to another server.
-            if lacks_policies(&self.api).await && error.is_forbidden_or_not_found() {
+            let is_resource_missing = lacks_policies(&self.api).await;
+            if is_resource_missing && error.is_forbidden_or_not_found() {
                 // The server's release has no NetworkPolicy. If no server has sent any policies
                 // either, let pods start without them.
                 if self.policies.received.lock().objects.is_none() {
-                    self.policies.received.lock().revision = u64::MAX;
+                    self.policies.received.lock().revision = START_ALL_PODS;
                     self.policies.request_sync();
                 } else {
                     tracing::warn!("this server's release has no NetworkPolicy: trying another");
@@ -95,42 +104,38 @@ impl Feed {
             .map_err(Box::new)?;
         let mut lines = std::pin::pin!(body.lines());
         let mut updates = Vec::new();
-        let mut is_first = true;
-        let mut bytes = 0;
+        let mut batch = Batch::Snapshot;
+        let mut batch_bytes = 0;
         while let Some(line) = tokio::time::timeout(HEARTBEAT * 3, lines.next()).await? {
             // The supervisor reports a stall if this guard is held for too long.
             let _stall_guard = caravel_supervisor::busy();
             let line = line?;
-            bytes += line.len();
+            batch_bytes += line.len();
             // Yield now and then, or all buffered lines would be parsed in one poll.
             tokio::task::coop::consume_budget().await;
             match blocking_if_large(line.len(), || serde_json::from_str(&line))? {
                 Update::Synced(revision) => {
-                    let is_snapshot = std::mem::take(&mut is_first);
                     let updates = std::mem::take(&mut updates);
-                    blocking_if_large(std::mem::take(&mut bytes), || {
-                        self.apply(updates, is_snapshot, revision)
-                    });
+                    blocking_if_large(batch_bytes, || self.apply(updates, batch, revision));
+                    batch = Batch::Incremental;
+                    batch_bytes = 0;
                 }
                 update => updates.push(update),
             }
         }
-        if is_first {
+        if batch == Batch::Snapshot {
             return Err(StreamError::Incomplete);
         }
         Ok(())
     }
 
-    /// Applies a batch of updates. A snapshot replaces all previous objects.
-    fn apply(&self, updates: Vec<Update>, is_snapshot: bool, revision: u64) {
+    /// Applies a batch of updates.
+    fn apply(&self, updates: Vec<Update>, batch: Batch, revision: u64) {
         // Only this task writes, so the lock need not be held during the update.
-        let before = self
-            .policies
-            .received
-            .lock()
-            .objects
-            .clone()
-            .filter(|_| !is_snapshot);
+        let before = match batch {
+            Batch::Snapshot => None,
+            Batch::Incremental => self.policies.received.lock().objects.clone(),
+        };
         let mut objects = before.unwrap_or_default();
         for update in updates {
             let objects = Arc::make_mut(&mut objects);

@@ -5,8 +5,7 @@
 //! The kernel's previous rules stay in force until the policies and all pods of the node are known.
 //!
 //! Each sync compiles the policies of at most one namespace. A namespace whose changes wait for a
-//! later sync is *stale*. Each namespace has a *budget*, which limits the cost of its rules. A
-//! policy that does not fit into the budget allows no traffic.
+//! later sync is *stale*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -39,8 +38,9 @@ use crate::shared::warnings::{NodeEvents, UnservedObjectsWarning, Warnings};
 /// The pause after another process has changed the nftables tables. The pause limits how often that
 /// process can make the node rebuild the tables.
 const REBUILD_DELAY: Duration = Duration::from_millis(250);
-const RETRY: Duration = Duration::from_secs(1);
-const PERIOD: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How often the loop checks that the tables still exist.
+const CHECK_PERIOD: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 pub(crate) struct PolicyRules {
@@ -64,76 +64,95 @@ pub(crate) struct PolicyRules {
     pub stop: CancellationToken,
 }
 
+/// The inputs of a sync that left no namespace stale. Syncing them again would change nothing.
+struct Applied {
+    objects: Arc<Objects>,
+    machine: Machine,
+}
+
+impl Applied {
+    fn is_same(&self, objects: &Arc<Objects>, machine: &Machine) -> bool {
+        Arc::ptr_eq(&self.objects, objects) && self.machine == *machine
+    }
+}
+
+/// Each namespace has a *budget*, which limits the cost of its rules. A policy that does not fit
+/// into the budget allows no traffic. This holds the reports about such policies.
+#[derive(Default)]
+struct BudgetReports {
+    node_warning: UnservedObjectsWarning,
+    /// The policies, as `namespace/name`, that already have an Event.
+    reported: BTreeSet<String>,
+}
+
 impl PolicyRules {
+    /// Repeats three steps until it is stopped:
+    ///
+    /// 1. If the policies or the node have changed, the `Enforcer` syncs the kernel's rules.
+    /// 2. The loop publishes which pods are covered, which lets waiting pods start.
+    /// 3. The loop waits for the next change.
     pub async fn run(mut self) {
         let netlink = Subscription::new(Monitor::policies());
         let mut enforcer = Enforcer::new(Nft);
         let mut warnings = Warnings::default();
-        let mut budget_warning = UnservedObjectsWarning::default();
-        let mut timer = tokio::time::interval(PERIOD);
-        let mut applied: Option<(Arc<Objects>, Machine)> = None;
-        let mut reported = BTreeSet::new();
+        let mut budget_reports = BudgetReports::default();
+        let mut check_timer = tokio::time::interval(CHECK_PERIOD);
+        // Clearing this forces a sync.
+        let mut applied: Option<Applied> = None;
         loop {
             // The supervisor reports a stall if this guard is held for too long.
             let stall_guard = busy();
             let Received { objects, revision } = self.policies.received.lock().clone();
-            // `drain` returns true if another process has changed the tables.
-            if netlink.drain() {
+            let others_changed_tables = netlink.drain();
+            if others_changed_tables {
                 enforcer.invalidate();
                 applied = None;
             }
-            let mut error = None;
-            let needs_rules = objects
+            let mut error: Option<Arc<FirewallError>> = None;
+            let has_policies = objects
                 .as_ref()
                 .is_some_and(|objects| !objects.policies.is_empty());
-            if let Some(machine) = self.machine(needs_rules).await {
-                let is_applied = |objects: &Arc<Objects>| {
-                    applied.as_ref().is_some_and(|(old_objects, old_machine)| {
-                        Arc::ptr_eq(old_objects, objects) && *old_machine == machine
-                    })
-                };
-                if let Some(objects) = objects.filter(|objects| !is_applied(objects)) {
+            if let Some(machine) = self.describe_machine(has_policies).await {
+                if let Some(objects) = objects
+                    && !applied
+                        .as_ref()
+                        .is_some_and(|last| last.is_same(&objects, &machine))
+                {
                     let result;
                     (enforcer, result) = sync(enforcer, objects.clone(), machine.clone()).await;
-                    // `Ok(true)` means that the sync has changed the tables.
-                    if matches!(result, Ok(true)) {
-                        // Discard the notifications of the node's own changes.
-                        netlink.drain();
-                    }
-                    error = result.err().map(Arc::new);
-                    if error.is_none() {
-                        let over_budget = enforcer.over_budget();
-                        self.report_too_large(&objects, over_budget.difference(&reported));
-                        let first = over_budget.first().map(|key| {
-                            format!("NetworkPolicy {key} exceeds its namespace's budget, and allows nothing")
-                        });
-                        let remedy = "simplify the NetworkPolicies of that namespace";
-                        budget_warning.set(first, over_budget.len(), remedy);
-                        reported = over_budget;
+                    match result {
+                        Ok(has_changed_tables) => {
+                            if has_changed_tables {
+                                // Discard the notifications of the node's own changes.
+                                netlink.drain();
+                            }
+                            self.report_over_budget(&mut budget_reports, &objects, &enforcer);
+                        }
+                        Err(cause) => error = Some(Arc::new(cause)),
                     }
                     let is_complete = error.is_none() && enforcer.stale().is_empty();
-                    applied = is_complete.then(|| (objects, machine.clone()));
+                    applied = is_complete.then(|| Applied {
+                        objects,
+                        machine: machine.clone(),
+                    });
                 }
                 self.report_failure(&mut warnings, error.as_deref());
                 let stale = enforcer.stale();
+                // Run again at once, to compile the next stale namespace.
                 if !stale.is_empty() {
                     self.policies.request_sync();
                 }
-                self.policies.in_force.send_modify(|in_force| {
-                    if error.is_none() {
-                        let before = in_force.pods.take().unwrap_or_default();
-                        in_force.pods =
-                            needs_rules.then(|| covered(&machine, &stale, revision, &before));
-                        in_force.revision = revision;
-                    }
-                    in_force.error.clone_from(&error);
-                });
+                match &error {
+                    None => self.publish_coverage(&machine, &stale, revision, has_policies),
+                    Some(cause) => self.publish_error(cause),
+                }
             }
             drop(stall_guard);
             tokio::select! {
                 () = self.stop.cancelled() => return,
+                // After an error, new requests do not shorten the wait for the retry.
                 () = self.policies.changed.notified(), if error.is_none() => {}
-                () = tokio::time::sleep(RETRY), if error.is_some() => {}
+                () = tokio::time::sleep(RETRY_DELAY), if error.is_some() => {}
                 Ok(()) = self.network.changed() => {}
                 Ok(()) = self.next_hops.changed() => {}
                 () = netlink.changed() => {
@@ -142,7 +161,7 @@ impl PolicyRules {
                     applied = None;
                     tokio::time::sleep(REBUILD_DELAY).await;
                 }
-                _ = timer.tick() => {
+                _ = check_timer.tick() => {
                     applied = None;
                     enforcer = check(enforcer).await;
                 }
@@ -152,40 +171,57 @@ impl PolicyRules {
 
     /// Returns the properties of this node that the rules depend on, or `None` until its pod ranges
     /// and its pods are known.
-    async fn machine(&self, needs_rules: bool) -> Option<Machine> {
-        let network = self.network.borrow().clone();
+    async fn describe_machine(&self, has_policies: bool) -> Option<Machine> {
+        let builtin_network = self.network.borrow().clone();
         let cluster = self.settings.cluster_cidr;
-        let plugin_ranges = self.settings.has_plugin_network().then_some(cluster);
+        let is_builtin = !self.settings.has_plugin_network();
+        let ranges = if is_builtin {
+            builtin_network.as_ref()?.ranges()
+        } else {
+            cluster
+        };
         let mut machine = Machine {
-            ranges: plugin_ranges.or_else(|| Some(network.as_ref()?.ranges()))?,
-            is_builtin: plugin_ranges.is_none(),
+            ranges,
+            is_builtin,
             pods: BTreeMap::new(),
             dns: self.settings.cluster_dns,
             api: self.settings.api_for_pods,
             api_service_addresses: Vec::new(),
             nodes: self.next_hops.borrow().clone(),
         };
-        if needs_rules {
-            if !self.pods.are_known() {
-                return None;
-            }
-            let addresses = match network {
-                Some(network) => network.addresses().await,
-                None => (self.attachments.all_addresses().into_iter())
-                    .filter_map(|(uid, ips)| Some((uid, attached(&ips, cluster)?)))
-                    .collect(),
-            };
-            for (uid, Attached { ip, second_ip }) in addresses {
-                let pod = self
-                    .pods
-                    .by_uid(&uid)
-                    .map(|view| Peer::at(&view.pod, ip, second_ip));
-                let ips: Vec<IpAddr> = std::iter::once(ip).chain(second_ip).collect();
-                machine.pods.insert(uid, (ips, pod));
-            }
-            machine.api_service_addresses = self.api_service_addresses();
+        // Without policies there are no rules, so the pods do not matter.
+        if !has_policies {
+            return Some(machine);
         }
+        if !self.pods.are_known() {
+            return None;
+        }
+        let addresses = match builtin_network {
+            Some(network) => network.addresses().await,
+            None => self.plugin_addresses(),
+        };
+        for (uid, Attached { ip, second_ip }) in addresses {
+            // The details are the pod's namespace, labels and ports.
+            let details = self
+                .pods
+                .by_uid(&uid)
+                .map(|view| Peer::at(&view.pod, ip, second_ip));
+            let ips: Vec<IpAddr> = std::iter::once(ip).chain(second_ip).collect();
+            machine.pods.insert(uid, (ips, details));
+        }
+        machine.api_service_addresses = self.api_service_addresses();
         Some(machine)
+    }
+
+    /// The addresses that the CNI plugin has assigned, by pod UID.
+    fn plugin_addresses(&self) -> Vec<(String, Attached)> {
+        let mut addresses = Vec::new();
+        for (uid, ips) in self.attachments.all_addresses() {
+            if let Some(pod_addresses) = attached(&ips, self.settings.cluster_cidr) {
+                addresses.push((uid, pod_addresses));
+            }
+        }
+        addresses
     }
 
     /// Returns the cluster IP and the endpoints of the Service `default/kubernetes`. A policy that
@@ -203,12 +239,43 @@ impl PolicyRules {
             .collect()
     }
 
-    fn report_too_large<'a>(
+    fn publish_coverage(
         &self,
-        objects: &Objects,
-        over_budget: impl Iterator<Item = &'a String>,
+        machine: &Machine,
+        stale: &BTreeSet<&str>,
+        revision: u64,
+        has_policies: bool,
     ) {
-        for policy in over_budget.filter_map(|key| objects.policies.get(key)) {
+        self.policies.in_force.send_modify(|in_force| {
+            let before = in_force.pods.take().unwrap_or_default();
+            // Without policies, `pods` stays `None`, and only the revision decides whether a pod is
+            // covered.
+            if has_policies {
+                in_force.pods = Some(covered_pods(machine, stale, revision, &before));
+            }
+            in_force.revision = revision;
+            in_force.error = None;
+        });
+    }
+
+    /// After an error the previous rules are still in force, so their coverage stays published.
+    fn publish_error(&self, error: &Arc<FirewallError>) {
+        self.policies
+            .in_force
+            .send_modify(|in_force| in_force.error = Some(error.clone()));
+    }
+
+    /// Emits an Event for each policy that has newly exceeded its budget, and updates the node's
+    /// warning.
+    fn report_over_budget(
+        &self,
+        reports: &mut BudgetReports,
+        objects: &Objects,
+        enforcer: &Enforcer<Nft>,
+    ) {
+        let over_budget = enforcer.over_budget();
+        let unreported = over_budget.difference(&reports.reported);
+        for policy in unreported.filter_map(|key| objects.policies.get(key)) {
             let message = format!(
                 "The policies of this namespace are too large for node {}: this one isolates its pods there and allows nothing",
                 self.settings.name
@@ -216,6 +283,12 @@ impl PolicyRules {
             let about = kube::Resource::object_ref(&**policy, &());
             self.events.warn(about, "PolicyTooLarge", message);
         }
+        let first = over_budget.first().map(|key| {
+            format!("NetworkPolicy {key} exceeds its namespace's budget, and allows nothing")
+        });
+        let remedy = "simplify the NetworkPolicies of that namespace";
+        reports.node_warning.set(first, over_budget.len(), remedy);
+        reports.reported = over_budget;
     }
 
     fn report_failure(&self, warnings: &mut Warnings, error: Option<&FirewallError>) {
@@ -231,6 +304,7 @@ impl PolicyRules {
     }
 }
 
+/// Runs `Enforcer::sync` on a blocking thread, and hands the enforcer back with the result.
 async fn sync(
     mut enforcer: Enforcer<Nft>,
     objects: Arc<Objects>,
@@ -256,22 +330,22 @@ async fn check(mut enforcer: Enforcer<Nft>) -> Enforcer<Nft> {
 
 /// Maps each pod's UID to its IP and to the revision of the policies that are in force for the pod.
 /// A pod of a stale namespace keeps its entry from `before`, or is left out if it has none.
-fn covered(
+fn covered_pods(
     machine: &Machine,
     stale: &BTreeSet<&str>,
     revision: u64,
     before: &BTreeMap<String, (IpAddr, u64)>,
 ) -> BTreeMap<String, (IpAddr, u64)> {
-    let pods = machine.pods.iter().filter_map(|(uid, (ips, pod))| {
-        let is_stale = pod
+    let pods = machine.pods.iter().filter_map(|(uid, (ips, details))| {
+        let is_stale = details
             .as_ref()
             .is_some_and(|pod| stale.contains(pod.namespace.as_str()));
-        let covered = if is_stale {
+        let ip_and_revision = if is_stale {
             *before.get(uid)?
         } else {
             (*ips.first()?, revision)
         };
-        Some((uid.clone(), covered))
+        Some((uid.clone(), ip_and_revision))
     });
     pods.collect()
 }

@@ -36,11 +36,14 @@ impl Fault {
         let Self::Blocked(reached) = self else {
             return Vec::new();
         };
-        let input = (!reached.dns || !reached.api).then_some(Hook::Input);
-        input
-            .into_iter()
-            .chain((!reached.neighbour).then_some(Hook::Forward))
-            .collect()
+        let mut hooks = Vec::new();
+        if !reached.dns || !reached.api {
+            hooks.push(Hook::Input);
+        }
+        if !reached.neighbour {
+            hooks.push(Hook::Forward);
+        }
+        hooks
     }
 
     /// Describes the fault. `commands` are the shell commands that would open the firewall at

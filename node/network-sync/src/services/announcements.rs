@@ -69,9 +69,11 @@ pub(super) fn candidates(
         return addresses;
     }
     let nodes = nodes.state();
-    if (nodes.iter())
-        .any(|node| node.metadata.name.as_ref() == Some(&settings.name) && node::is_excluded(node))
-    {
+    let is_excluded = nodes
+        .iter()
+        .filter(|node| node.metadata.name.as_ref() == Some(&settings.name))
+        .any(|node| node::is_excluded(node));
+    if is_excluded {
         return BTreeMap::new();
     }
     // A node's segments are the subnets of its links.
@@ -81,8 +83,10 @@ pub(super) fn candidates(
         .flatten()
         .collect();
     for (address, fallback) in &mut addresses {
-        *fallback =
-            (!segments.iter().any(|segment| segment.contains(address))).then_some(settings.node_ip);
+        let is_on_a_segment = segments.iter().any(|segment| segment.contains(address));
+        if !is_on_a_segment {
+            *fallback = Some(settings.node_ip);
+        }
     }
     addresses
 }
@@ -114,27 +118,26 @@ impl Announcer {
         }
     }
 
+    /// Keeps the fitness in `announcements` current. `owned` has the addresses that this node has
+    /// won in the elections.
     async fn update_fitness(&self, owned: &watch::Sender<BTreeSet<IpAddr>>) -> Infallible {
         let mut is_isolated = false;
-        let mut announced = BTreeSet::new();
+        let mut last_owned = BTreeSet::new();
         let mut changes = self.announcements.subscribe();
         loop {
-            if announced.is_empty() {
+            // Sleep while the node neither owns an address nor is a candidate for one.
+            if last_owned.is_empty() {
                 let _ = changes
                     .wait_for(|wanted| !wanted.addresses.is_empty())
                     .await;
             }
             // While this guard lives, the supervisor times the iteration, to detect a stalled loop.
             let stall_guard = busy();
-            let current = owned.borrow().clone();
-            for address in current.difference(&announced) {
-                tracing::info!(%address, "announcing a load balancer address");
-            }
-            for address in announced.difference(&current) {
-                tracing::info!(%address, "no longer announcing a load balancer address");
-            }
-            announced = current;
-            if is_isolated || !announced.is_empty() {
+            let now_owned = owned.borrow().clone();
+            log_changes(&last_owned, &now_owned);
+            last_owned = now_owned;
+            // Only an owner needs to probe. An isolated node goes on, to notice its recovery.
+            if is_isolated || !last_owned.is_empty() {
                 let targets = probe_targets(&self.node, &self.nodes, &self.slices);
                 is_isolated = !reaches_any(targets).await;
             }
@@ -145,7 +148,9 @@ impl Announcer {
                 self.heartbeat.lock().fitness(Instant::now())
             };
             self.announcements.send_if_modified(|wanted| {
-                std::mem::replace(&mut wanted.fitness, fitness) != fitness
+                let has_changed = wanted.fitness != fitness;
+                wanted.fitness = fitness;
+                has_changed
             });
             drop(stall_guard);
             tokio::time::sleep(PERIOD).await;
@@ -153,24 +158,30 @@ impl Announcer {
     }
 }
 
-/// Selects a few other nodes and API servers to probe. `own` is this node's name.
-fn probe_targets(own: &str, nodes: &Store<Node>, slices: &Store<EndpointSlice>) -> Vec<SocketAddr> {
-    let kubelet = |node: &Arc<Node>| {
-        let port = node
-            .status
-            .as_ref()?
-            .daemon_endpoints
-            .as_ref()?
-            .kubelet_endpoint
-            .as_ref()?
-            .port;
-        Some(SocketAddr::new(
-            *node::addresses(node, "InternalIP").first()?,
-            port.try_into().ok()?,
-        ))
-    };
-    let (this_node, others): (Vec<_>, Vec<_>) =
-        (nodes.state().into_iter()).partition(|node| node.metadata.name.as_deref() == Some(own));
+fn log_changes(last_owned: &BTreeSet<IpAddr>, now_owned: &BTreeSet<IpAddr>) {
+    for address in now_owned.difference(last_owned) {
+        tracing::info!(%address, "announcing a load balancer address");
+    }
+    for address in last_owned.difference(now_owned) {
+        tracing::info!(%address, "no longer announcing a load balancer address");
+    }
+}
+
+fn kubelet_address(node: &Node) -> Option<SocketAddr> {
+    let daemons = node.status.as_ref()?.daemon_endpoints.as_ref()?;
+    let port = daemons.kubelet_endpoint.as_ref()?.port;
+    let ip = *node::addresses(node, "InternalIP").first()?;
+    Some(SocketAddr::new(ip, port.try_into().ok()?))
+}
+
+/// Selects a few other nodes and API servers to probe.
+fn probe_targets(
+    own_name: &str,
+    nodes: &Store<Node>,
+    slices: &Store<EndpointSlice>,
+) -> Vec<SocketAddr> {
+    let (this_node, others): (Vec<_>, Vec<_>) = (nodes.state().into_iter())
+        .partition(|node| node.metadata.name.as_deref() == Some(own_name));
     let own_ips: Vec<IpAddr> = this_node
         .iter()
         .flat_map(|node| node::addresses(node, "InternalIP"))
@@ -181,7 +192,7 @@ fn probe_targets(own: &str, nodes: &Store<Node>, slices: &Store<EndpointSlice>) 
     let ready = others
         .iter()
         .filter(|node| node::is_ready(node))
-        .filter_map(kubelet);
+        .filter_map(|node| kubelet_address(node));
     ready
         .take(MAX_PROBED)
         .chain(servers.take(MAX_PROBED))
@@ -197,13 +208,14 @@ async fn reaches_any(machines: Vec<SocketAddr>) -> bool {
     let probes = FuturesUnordered::new();
     for (index, address) in machines.into_iter().enumerate() {
         probes.push(async move {
-            tokio::time::sleep(Duration::from_millis(if index == 0 { 0 } else { 100 })).await;
+            let delay_ms = if index == 0 { 0 } else { 100 };
+            tokio::time::sleep(Duration::from_millis(delay_ms)).await;
             let error = caravel_host::net::connect(address).await.err();
             error.is_none_or(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
         });
     }
-    let any = probes.any(std::future::ready);
-    tokio::time::timeout(PROBE_TIMEOUT, any)
+    let any_responds = probes.any(std::future::ready);
+    tokio::time::timeout(PROBE_TIMEOUT, any_responds)
         .await
         .unwrap_or(false)
 }

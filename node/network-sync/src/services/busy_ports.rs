@@ -1,5 +1,8 @@
 //! Finds which of the ports that load balancers, external IPs and Ingresses request are already
-//! used by programs on this machine.
+//! used by programs on this machine. The Service rules leave such ports alone, so that a Service
+//! cannot take a program's traffic.
+//!
+//! The result is written to the `Machine`, which describes this node to the Service rules.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -50,63 +53,45 @@ impl BusyPorts {
     ) {
         let proxy_files = SharedFile::open(&run_dir.join(LISTENERS))
             .and_then(|directory| std::fs::read_dir(directory.path()));
+        // The directory exists if an Ingress proxy has run on this node.
         let has_proxy = proxy_files.is_ok();
-        let external = Vec::from_iter(
+        let own_external_ips = Vec::from_iter(
             machine
                 .own_addresses()
                 .filter(|ip| usage.external_ips.contains_key(ip)),
         );
-        let has_external_ip = !external.is_empty();
+        let has_external_ip = !own_external_ips.is_empty();
         self.is_watching = has_proxy || has_external_ip || !usage.load_balancer_ports.is_empty();
+        // The reading is also outdated when the first external IP appears or the last one
+        // disappears.
         let is_stale = has_external_ip != self.all_listening.is_some()
             || self.read_at.is_none_or(|at| at.elapsed() >= PERIOD / 2);
         if is_stale && self.is_watching {
-            let files = proxy_files
-                .into_iter()
-                .flatten()
-                .take(MAX_LISTENER_FILES)
-                .flatten();
-            let proxy_inodes = files
-                .filter_map(|file| file.file_name().to_str()?.parse().ok())
-                .collect();
-            // `read` skips the sockets with the given inodes.
-            self.listening = listeners::read(&proxy_inodes);
-            self.all_listening = has_external_ip.then(|| listeners::read(&BTreeSet::new()));
-            self.read_at = Some(Instant::now());
+            let proxy_inodes = proxy_files.map(inodes_named_in).unwrap_or_default();
+            self.read_listeners(&proxy_inodes, has_external_ip);
         }
-        // Returns the ports on `addresses` that a socket listens on or a pod has as a host port.
-        let taken_ports = |listening: &Listeners, addresses: &[IpAddr]| {
-            let mut ports = listening.ports(addresses);
-            let is_on_addresses =
-                |port: &&HostPort| port.host_ip.is_none_or(|ip| addresses.contains(&ip));
-            ports.extend(
-                host_ports
-                    .iter()
-                    .filter(is_on_addresses)
-                    .map(|host_port| host_port.port),
-            );
-            ports
-        };
         // List only the ports that something requests, because each change of `machine` rebuilds
         // the Services' rules.
         let is_load_balancer_port = |port: &Port| usage.load_balancer_ports.contains_key(port);
         let is_external_ip_port =
             |port: &Port| has_external_ip && usage.external_ports.contains_key(port);
-        let in_use = |addresses: &[IpAddr]| {
-            let mut ports = taken_ports(&self.listening, addresses);
+        let requested_and_taken = |addresses: &[IpAddr]| {
+            let mut ports = taken_ports(&self.listening, host_ports, addresses);
             ports.retain(|port| {
-                is_load_balancer_port(port) || has_proxy && INGRESS_PORTS.contains(port)
+                is_load_balancer_port(port) || (has_proxy && INGRESS_PORTS.contains(port))
             });
             ports
         };
-        machine.ports_in_use = in_use(&machine.addresses);
+        // The Node's own addresses share one set of ports, and each other address has its own.
+        machine.ports_in_use = requested_and_taken(&machine.addresses);
         for (address, ports) in &mut machine.other_addresses {
-            *ports = in_use(&[*address]);
+            *ports = requested_and_taken(&[*address]);
         }
-        if let Some(listening) = &self.all_listening {
-            for ip in external {
-                let without_proxy = taken_ports(&self.listening, &[ip]);
-                for port in taken_ports(listening, &[ip])
+        // On each external IP of this machine, tell the Ingress proxy's ports from the others.
+        if let Some(all_listening) = &self.all_listening {
+            for ip in own_external_ips {
+                let without_proxy = taken_ports(&self.listening, host_ports, &[ip]);
+                for port in taken_ports(all_listening, host_ports, &[ip])
                     .into_iter()
                     .filter(is_external_ip_port)
                 {
@@ -118,6 +103,7 @@ impl BusyPorts {
                 }
             }
         }
+        // List the load balancers' pool addresses and the node ports that Services also request.
         let pooled = usage
             .pool_addresses
             .keys()
@@ -128,6 +114,35 @@ impl BusyPorts {
             .filter(|port| is_load_balancer_port(port) || is_external_ip_port(port))
             .collect();
     }
+
+    fn read_listeners(&mut self, proxy_inodes: &BTreeSet<u64>, has_external_ip: bool) {
+        // `read` skips the sockets with the given inodes.
+        self.listening = listeners::read(proxy_inodes);
+        self.all_listening = has_external_ip.then(|| listeners::read(&BTreeSet::new()));
+        self.read_at = Some(Instant::now());
+    }
+}
+
+fn inodes_named_in(directory: std::fs::ReadDir) -> BTreeSet<u64> {
+    let files = directory.take(MAX_LISTENER_FILES).flatten();
+    files
+        .filter_map(|file| file.file_name().to_str()?.parse().ok())
+        .collect()
+}
+
+/// Returns the ports on `addresses` that a socket listens on or a pod has as a host port.
+fn taken_ports(
+    listening: &Listeners,
+    host_ports: &[HostPort],
+    addresses: &[IpAddr],
+) -> BTreeSet<Port> {
+    let mut ports = listening.ports(addresses);
+    for host_port in host_ports {
+        if host_port.host_ip.is_none_or(|ip| addresses.contains(&ip)) {
+            ports.insert(host_port.port);
+        }
+    }
+    ports
 }
 
 /// Formats the ports in use for the Node's annotation, which tells the control plane about them.

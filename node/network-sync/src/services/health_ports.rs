@@ -24,19 +24,25 @@ const MAX_CONNECTIONS: usize = 256;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct HealthPorts {
-    /// For each open port, the sender of the state that it reports, and its listener task.
-    open: BTreeMap<u16, (watch::Sender<HealthCheck>, AbortHandle)>,
-    listeners: JoinSet<()>,
+    open: BTreeMap<u16, OpenPort>,
+    tasks: JoinSet<()>,
     /// Divides `MAX_CONNECTIONS` among the source addresses.
-    connections: Pool<IpAddr>,
+    pool: Pool<IpAddr>,
+}
+
+struct OpenPort {
+    /// The state that the port reports.
+    check: watch::Sender<HealthCheck>,
+    /// The task that accepts the port's connections.
+    task: AbortHandle,
 }
 
 impl Default for HealthPorts {
     fn default() -> Self {
         Self {
             open: BTreeMap::new(),
-            listeners: JoinSet::new(),
-            connections: Pool::new(MAX_CONNECTIONS),
+            tasks: JoinSet::new(),
+            pool: Pool::new(MAX_CONNECTIONS),
         }
     }
 }
@@ -44,24 +50,32 @@ impl Default for HealthPorts {
 impl HealthPorts {
     /// Listens on exactly these ports.
     pub fn serve(&mut self, wanted: BTreeMap<u16, HealthCheck>, ip: IpAddr) {
-        for (_, (_, listener)) in self
+        let unwanted = self
             .open
-            .extract_if(.., |port, _| !wanted.contains_key(port))
-        {
-            listener.abort();
+            .extract_if(.., |port, _| !wanted.contains_key(port));
+        for (_, open_port) in unwanted {
+            open_port.task.abort();
         }
-        while self.listeners.try_join_next().is_some() {}
+        // Remove the tasks that have ended from the set.
+        while self.tasks.try_join_next().is_some() {}
         for (port, check) in wanted {
-            if let Some((known, _)) = self.open.get(&port) {
-                known.send_replace(check);
+            if let Some(open_port) = self.open.get(&port) {
+                open_port.check.send_replace(check);
                 continue;
             }
             match listen((ip, port).into()) {
                 Ok(listener) => {
-                    let (sender, check) = watch::channel(check);
-                    let accept = accept(listener, check, self.connections.clone());
-                    self.open
-                        .insert(port, (sender, self.listeners.spawn(accept)));
+                    let (sender, receiver) = watch::channel(check);
+                    let task = self
+                        .tasks
+                        .spawn(accept(listener, receiver, self.pool.clone()));
+                    self.open.insert(
+                        port,
+                        OpenPort {
+                            check: sender,
+                            task,
+                        },
+                    );
                 }
                 Err(error) => tracing::warn!(port, %error, "health check node port not opened"),
             }
@@ -137,7 +151,7 @@ mod tests {
         };
         let mut running = JoinSet::new();
         running.spawn(accept(listener, watch::channel(check).1, Pool::new(1)));
-        let silent = caravel_host::net::connect(address).await.unwrap();
+        let idle = caravel_host::net::connect(address).await.unwrap();
         let mut client = caravel_host::net::connect(address).await.unwrap();
         client
             .write_all(b"GET / HTTP/1.1\r\nHost: n\r\n\r\n")
@@ -147,8 +161,9 @@ mod tests {
         client.read_to_string(&mut response).await.unwrap();
         assert!(response.starts_with("HTTP/1.1 200"), "{response}");
         assert!(response.contains("endpoint-weight: 1"), "{response}");
+        // The socket does not block, so `peek` would fail with `WouldBlock` if it were still open.
         assert!(
-            silent.into_std().unwrap().peek(&mut [0]).is_ok(),
+            idle.into_std().unwrap().peek(&mut [0]).is_ok(),
             "the idle connection is closed"
         );
     }

@@ -60,6 +60,8 @@ impl LocalRules {
             .iter()
             .flat_map(|own| node::addresses(own, "ExternalIP"));
         let assigned = own.and_then(node::pod_ranges);
+        let is_encrypted = *self.facts.encrypts.borrow();
+        let wireguard_port = is_encrypted.then(|| Port::udp(self.settings.wireguard_port));
         Machine {
             addresses: self.settings.node_ips().chain(external).collect(),
             ports_in_use: BTreeSet::new(),
@@ -69,10 +71,7 @@ impl LocalRules {
                     Port::tcp(self.settings.listen.port()),
                     Port::udp(self.settings.vxlan_port),
                 ])
-                .chain(
-                    (*self.facts.encrypts.borrow())
-                        .then(|| Port::udp(self.settings.wireguard_port)),
-                )
+                .chain(wireguard_port)
                 .collect(),
             api_ports: BTreeSet::new(),
             occupied: Occupied::default(),

@@ -89,8 +89,10 @@ struct State {
     connections: Connections,
     /// The warning about Services that the node does not fully serve.
     declined: UnservedObjectsWarning,
+    /// Whether the published load balancer addresses reflect the current Services and Nodes.
     are_announcements_current: bool,
     has_raised_sysctls: bool,
+    /// The number of consecutive failed syncs.
     failures: u32,
 }
 
@@ -104,6 +106,8 @@ impl ServiceRules {
             if let Some(machine) = self.machine() {
                 self.reconcile(&mut state, &netlink, machine);
             }
+            // While a node is unreachable, the connections to its pods are checked at this
+            // interval.
             let outage_period = state.connections.period().filter(|_| state.failures == 0);
             tokio::select! {
                 () = self.rules_changed.notified() => sleep(DEBOUNCE).await,
@@ -114,6 +118,7 @@ impl ServiceRules {
                     sleep(REBUILD_DELAY).await;
                 }
                 () = sleep(RETRY * state.failures.min(5)), if state.failures > 0 => {}
+                // No event tells that a program has opened a port, so the ports are polled.
                 () = sleep(busy_ports::PERIOD), if state.busy_ports.is_watching() => {}
                 () = sleep(outage_period.unwrap_or_default()), if outage_period.is_some() => {}
                 _ = timer.tick() => check(&mut state.proxy, self.settings.cluster_cidr),
@@ -144,6 +149,13 @@ impl ServiceRules {
         }
     }
 
+    /// Runs one reconcile:
+    ///
+    /// 1. It updates the catalog, completes `machine`, and syncs the rules.
+    /// 2. It warns of the Services that are not fully served.
+    /// 3. It updates what follows from the rules: health check ports, the Node's annotation, the
+    ///    values that other components read, and connections to unreachable nodes.
+    /// 4. It reports the node's health.
     fn reconcile(&self, state: &mut State, netlink: &Subscription, mut machine: Machine) {
         let _stall_guard = busy_for(STALL_LIMIT);
         let proxy = &mut state.proxy;
@@ -155,11 +167,12 @@ impl ServiceRules {
         let (host_ports, plugin_ports) = self.local.host_ports();
         let has_host_ports =
             !self.settings.has_plugin_network() && host_ports.iter().any(|port| port.pod.is_ipv4());
-        let (result, has_table) = blocking(|| {
+        let (sync_result, has_table) = blocking(|| {
             self.update_catalog(&mut proxy.catalog);
             let nodes_changed = !self.node_changes.take().is_empty();
-            state.are_announcements_current &=
-                !nodes_changed && !proxy.catalog.has_changed_balancers();
+            if nodes_changed || proxy.catalog.has_changed_balancers() {
+                state.are_announcements_current = false;
+            }
             state
                 .cluster_addresses
                 .update(self, nodes_changed, &mut machine);
@@ -169,29 +182,25 @@ impl ServiceRules {
                 &[host_ports.as_slice(), &plugin_ports].concat(),
                 &self.settings.run_dir,
             );
-            // `result` is `Ok(true)` if any rule has changed.
-            let result = proxy.sync(&machine, &host_ports);
-            let has_table = result.is_ok() || proxy.check(machine.cluster_cidr).unwrap_or(false);
-            (result, has_table)
+            // The result is `Ok(true)` if any rule has changed.
+            let sync_result = proxy.sync(&machine, &host_ports);
+            // After a failed sync, the previous rules may still be in force.
+            let has_table =
+                sync_result.is_ok() || proxy.check(machine.cluster_cidr).unwrap_or(false);
+            (sync_result, has_table)
         });
-        if result.is_ok() && !std::mem::replace(&mut state.has_raised_sysctls, true) {
+        let is_synced = sync_result.is_ok();
+        // Conntrack's sysctls exist only once a rule has loaded its module.
+        if is_synced && !state.has_raised_sysctls {
+            state.has_raised_sysctls = true;
             blocking(caravel_network::tuning::raise_defaults);
         }
-        for problem in proxy.take_problems() {
-            let about = kube::Resource::object_ref(&*problem.service, &());
-            self.events.warn(about, problem.reason, problem.message);
-        }
-        let declined = proxy.declined();
-        let first = declined.and_then(|all| all.first_key_value());
-        state.declined.set(
-            first.map(|(key, why)| format!("Service {key} is not fully served: {why}")),
-            declined.map_or(0, |all| all.len()),
-            "give the Service another address or port, or make its namespace's Services smaller",
-        );
-        if proxy.has_backlog() {
+        self.warn_of_unserved_services(state);
+        // The sync has left some changes for the next one, so run again at once.
+        if state.proxy.has_backlog() {
             self.rules_changed.notify_one();
         }
-        let checks = proxy.catalog.health_checks(&machine.node);
+        let checks = state.proxy.catalog.health_checks(&machine.node);
         if machine.proxies_services {
             state.health_ports.serve(checks, self.settings.listen.ip());
         }
@@ -200,32 +209,26 @@ impl ServiceRules {
             busy_ports::annotation(&machine.ports_in_use),
         );
         publish(&self.facts.service_ranges, machine.service_cidrs.clone());
-        if result.is_ok() {
+        if let Ok(has_new_rules) = sync_result {
             publish(&self.translated_to, Some(machine.dns_ports));
-        }
-        if result.is_ok() && !std::mem::replace(&mut state.are_announcements_current, true) {
-            let new =
-                blocking(|| announcements::candidates(&proxy.catalog, &self.nodes, &self.settings));
-            self.announcements.send_if_modified(|current| {
-                std::mem::replace(&mut current.addresses, new.clone()) != new
-            });
-        }
-        let has_changed_table = result
-            .as_ref()
-            .is_ok_and(|has_new_rules| self.release_connections(state, &machine, *has_new_rules));
-        if has_changed_table || matches!(result, Ok(true)) {
-            // Discard the notifications of the node's own changes.
-            netlink.drain();
+            // Offer to announce a load balancer's address only once its rules are in force.
+            self.update_announcements(state);
+            let has_release_changed_table =
+                self.release_connections(state, &machine, has_new_rules);
+            if has_new_rules || has_release_changed_table {
+                // Discard the notifications of the node's own changes.
+                netlink.drain();
+            }
         }
         // Host ports need `route_localnet`, which is safe only while the table keeps pods away from
         // the node's loopback addresses.
         blocking(|| route_loopback(&self.settings.bridge, has_host_ports && has_table));
-        state.failures = if result.is_ok() {
+        state.failures = if is_synced {
             0
         } else {
             state.failures.saturating_add(1)
         };
-        let problem = result
+        let problem = sync_result
             .err()
             .map(|error| format!("{RULES_NOT_APPLIED}: {error}"));
         if let Some(problem) = &problem {
@@ -238,6 +241,36 @@ impl ServiceRules {
             Part::Rules,
             problem.filter(|_| !has_table && state.failures > 1),
         );
+    }
+
+    fn warn_of_unserved_services(&self, state: &mut State) {
+        for problem in state.proxy.take_problems() {
+            let about = kube::Resource::object_ref(&*problem.service, &());
+            self.events.warn(about, problem.reason, problem.message);
+        }
+        let declined = state.proxy.declined();
+        let first = declined.and_then(|all| all.first_key_value());
+        state.declined.set(
+            first.map(|(key, why)| format!("Service {key} is not fully served: {why}")),
+            declined.map_or(0, |all| all.len()),
+            "give the Service another address or port, or make its namespace's Services smaller",
+        );
+    }
+
+    /// Publishes the load balancer addresses that this node may announce, if they are outdated.
+    fn update_announcements(&self, state: &mut State) {
+        if state.are_announcements_current {
+            return;
+        }
+        let catalog = &state.proxy.catalog;
+        let addresses =
+            blocking(|| announcements::candidates(catalog, &self.nodes, &self.settings));
+        self.announcements.send_if_modified(|current| {
+            let is_modified = current.addresses != addresses;
+            current.addresses = addresses;
+            is_modified
+        });
+        state.are_announcements_current = true;
     }
 
     /// Redirects or resets connections to the pods of unreachable nodes, once the rules avoid those
@@ -266,18 +299,22 @@ impl ServiceRules {
         released.has_changed_table
     }
 
-    /// Returns `None` until all inputs have synced, so that incomplete rules never replace the previous daemon's.
+    /// Returns `None` until all inputs have synced, so that incomplete rules never replace the
+    /// previous daemon's.
     fn machine(&self) -> Option<Machine> {
         let has_slices = self.slices.wait_until_ready().now_or_never().is_some();
-        self.nodes.wait_until_ready().now_or_never()?.ok()?;
-        let known = *self.services_synced.borrow() && self.local.pods.are_known();
+        let has_nodes = matches!(self.nodes.wait_until_ready().now_or_never(), Some(Ok(())));
+        if !has_nodes {
+            return None;
+        }
+        let has_services_and_pods = *self.services_synced.borrow() && self.local.pods.are_known();
         let own = self.nodes.get(&ObjectRef::new(&self.settings.name));
         // With WireGuard, some endpoints are reached at their node's bridge address, so wait until
         // the bridge addresses are known.
         let bridge_addresses = self.facts.bridge_addresses.borrow().clone();
         let has_bridge_addresses =
             bridge_addresses.is_some() || !Encryption::was_on(&self.settings);
-        (known && has_slices && has_bridge_addresses).then(|| Machine {
+        (has_services_and_pods && has_slices && has_bridge_addresses).then(|| Machine {
             bridge_addresses: bridge_addresses.unwrap_or_default(),
             service_cidrs: service_ranges(&self.service_cidrs),
             zone: zone(&self.nodes, &self.settings.name),

@@ -1,5 +1,9 @@
 //! The observations that the network components publish for each other. A *component* is one of the
 //! daemon's supervised loops, and its observations survive its restart.
+//!
+//! Each node has a pod range, such as 10.42.1.0/24. In the built-in network, the node's pods are
+//! attached to a Linux bridge, which has the first address of that range, 10.42.1.1. That *bridge
+//! address* is the pods' gateway. Other nodes reach it in the same way as they reach the pods.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -22,8 +26,9 @@ pub(crate) struct Facts {
     pub next_hops: watch::Sender<Arc<BTreeSet<IpAddr>>>,
     /// The node's `podCIDRs`.
     pub pod_ranges: watch::Sender<Option<Cidrs>>,
-    /// The node's `podCIDRs`, but only if a CNI plugin provides the pod network and has given this
-    /// machine the gateway address (the first address) of each range.
+    /// The node's `podCIDRs` if a CNI plugin provides the pod network, and has given this machine
+    /// the first address of each range, as the built-in network would. The Service rules need that
+    /// address to serve DNS, and a plugin may instead give it to a pod.
     pub gateway_ranges: watch::Sender<Option<Cidrs>>,
     /// Whether a CNI plugin has put a pod on a Linux bridge.
     pub has_plugin_bridge: AtomicBool,
@@ -31,16 +36,21 @@ pub(crate) struct Facts {
     pub service_ranges: watch::Sender<BTreeSet<IpNet>>,
     /// Whether pod traffic between nodes uses WireGuard.
     pub encrypts: watch::Sender<bool>,
-    /// For each node whose IP is not routed through WireGuard, the address of its pod bridge, which
-    /// is used instead of that IP. The value is `None` until the links have been reconciled once.
+    /// The bridge addresses that replace node IPs as the endpoints of Services. WireGuard always
+    /// carries the traffic to another node's pod range, but not always to the node's IP. A Service
+    /// then reaches a `hostNetwork` pod at the bridge address, so that the traffic is encrypted.
+    /// The value is `None` until the links have been reconciled once.
     pub bridge_addresses: watch::Sender<Option<Arc<BridgeAddresses>>>,
-    /// The addresses at which the other nodes have responded to WireGuard's pings.
+    /// The addresses at which the other nodes have responded to WireGuard's pings. A response
+    /// proves that the node owns the IP, which is then routed through WireGuard.
     pub wireguard_answers: watch::Sender<Arc<Answers>>,
-    /// The nodes that no longer answer this node's probes.
+    /// The nodes that no longer answer this node's probes. The Service rules avoid their pods.
     pub unreachable_nodes: watch::Sender<Arc<BTreeSet<String>>>,
-    /// The unreachable nodes whose pods still exchange packets with this node. The component for
-    /// the Service rules adds nodes to this set. The component that probes the nodes empties the
-    /// set, and stops treating those nodes as unreachable.
+    /// The corrections to `unreachable_nodes`, for nodes whose firewall only drops the probes:
+    ///
+    /// 1. The Service rules' component sees that an unreachable node's pods still exchange packets
+    ///    with this node, and adds the node to this set.
+    /// 2. The probing component takes the node out of this set and out of `unreachable_nodes`.
     pub alive_nodes: Mutex<BTreeSet<String>>,
 }
 

@@ -64,27 +64,35 @@ pub(crate) struct Saver {
 
 impl Saver {
     pub async fn run(self) {
-        let data_dir = &self.data_dir;
-        let mut saved = blocking(|| SavedNetwork::load(data_dir));
+        let mut saved = blocking(|| SavedNetwork::load(&self.data_dir));
         // This channel is notified after each change of the pod CIDR or the policies, and every
         // minute.
         let mut changes = self.policies.in_force.subscribe();
         loop {
             // The supervisor reports a stall if this guard is held for too long.
             let stall_guard = busy();
-            blocking(|| {
-                let current = self.observe();
-                if let Some(current) = current.filter(|current| saved.as_ref() != Some(current)) {
-                    let result = current.save(data_dir);
-                    if let Err(error) = &result {
-                        tracing::warn!(%error, "{FILE} is not saved: without a server, only static pods with hostNetwork will start");
-                    }
-                    saved = result.is_ok().then_some(current);
-                }
-            });
+            blocking(|| self.save_if_changed(&mut saved));
             drop(stall_guard);
             tokio::time::sleep(SAVE_EVERY).await;
             let _ = changes.changed().await;
+        }
+    }
+
+    /// Saves the current state unless it equals `saved`, the content of the file, and updates
+    /// `saved`.
+    fn save_if_changed(&self, saved: &mut Option<SavedNetwork>) {
+        let Some(current) = self.observe() else {
+            return;
+        };
+        if saved.as_ref() == Some(&current) {
+            return;
+        }
+        match current.save(&self.data_dir) {
+            Ok(()) => *saved = Some(current),
+            Err(error) => {
+                tracing::warn!(%error, "{FILE} is not saved: without a server, only static pods with hostNetwork will start");
+                *saved = None;
+            }
         }
     }
 
@@ -95,7 +103,8 @@ impl Saver {
         let namespaces = objects
             .policies
             .keys()
-            .filter_map(|key| Some(key.split_once('/')?.0.to_owned()));
+            .filter_map(|key| key.split_once('/'))
+            .map(|(namespace, _name)| namespace.to_owned());
         Some(SavedNetwork {
             pod_cidrs,
             namespaces_with_policies: namespaces.collect(),

@@ -9,7 +9,7 @@ use caravel_network::encryption::Holders;
 use caravel_node_state::record;
 use caravel_wireguard::{PrivateKey, PublicKey};
 
-use crate::settings::WIREGUARD_KEY_FILE as KEY;
+use crate::settings::WIREGUARD_KEY_FILE;
 
 /// The file that stores the holders, and thereby the node IPs to which traffic must be encrypted.
 /// Without this file, if WireGuard's port were blocked after a reboot, pods' packets to those IPs
@@ -23,7 +23,7 @@ pub(super) fn load_or_create_key(
     directory: &Path,
     is_taken: impl Fn(PublicKey) -> bool,
 ) -> io::Result<PublicKey> {
-    let file = directory.join(KEY);
+    let file = directory.join(WIREGUARD_KEY_FILE);
     let stored = match std::fs::read(&file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         read => read?,
@@ -65,7 +65,11 @@ mod tests {
         assert_eq!(load_holders(&fixture)[&[192, 0, 2, 2].into()], "node-2");
         let directory = tempfile::tempdir().unwrap();
         let (directory, is_never_taken) = (directory.path(), |_| false);
-        std::fs::copy(fixture.join(KEY), directory.join(KEY)).unwrap();
+        std::fs::copy(
+            fixture.join(WIREGUARD_KEY_FILE),
+            directory.join(WIREGUARD_KEY_FILE),
+        )
+        .unwrap();
         let first = load_or_create_key(directory, is_never_taken).unwrap();
         // The expected value comes from `wg pubkey`.
         assert_eq!(
@@ -73,7 +77,7 @@ mod tests {
             "9ut+DbvbRu7mPCFlEtZtswJx0Snw+QkKnUYhA7sLhQ0="
         );
         let second = load_or_create_key(directory, |key| key == first).unwrap();
-        std::fs::write(directory.join(KEY), b"\xff").unwrap();
+        std::fs::write(directory.join(WIREGUARD_KEY_FILE), b"\xff").unwrap();
         let third = load_or_create_key(directory, is_never_taken).unwrap();
         assert!(second != first && third != second);
         assert_eq!(

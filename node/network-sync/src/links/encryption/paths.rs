@@ -42,7 +42,7 @@ impl PathCheck {
         loop {
             // While this guard is held, the supervisor can detect that the loop is stuck.
             let stall_guard = busy();
-            let names = blocking(|| {
+            let unreachable_now = blocking(|| {
                 let status = self.status()?;
                 let wireguard_answers = status
                     .peers
@@ -54,9 +54,9 @@ impl PathCheck {
                 );
                 Some(without_path(&status, &self.nodes))
             });
-            let names = names.unwrap_or_default();
-            unreachable.retain(|name, _| names.contains(name));
-            for name in names {
+            let unreachable_now = unreachable_now.unwrap_or_default();
+            unreachable.retain(|name, _| unreachable_now.contains(name));
+            for name in unreachable_now {
                 unreachable.entry(name).or_insert_with(Instant::now);
             }
             warnings.set(
