@@ -26,17 +26,25 @@ pub(crate) struct LocalPod {
 pub(crate) type LocalPods = BTreeMap<String, LocalPod>;
 
 pub(crate) fn local_pods(pods: &[Arc<Pod>]) -> LocalPods {
-    let local = |pod: &Arc<Pod>| {
-        let ips = pod.status.as_ref()?.pod_ips.as_ref()?;
+    let mut by_uid = LocalPods::new();
+    for pod in pods.iter().filter(|pod| !is_terminal(pod)) {
+        let Some(ips) = pod
+            .status
+            .as_ref()
+            .and_then(|status| status.pod_ips.as_ref())
+        else {
+            continue;
+        };
         let local = LocalPod {
             addresses: ips.iter().map(|pod_ip| pod_ip.ip.clone()).collect(),
             is_ready: is_ready(pod),
         };
-        (!is_terminal(pod)).then(|| (pod.metadata.uid().to_owned(), local))
-    };
-    pods.iter().filter_map(local).collect()
+        by_uid.insert(pod.metadata.uid().to_owned(), local);
+    }
+    by_uid
 }
 
+/// The cached EndpointSlices, with the facts about Services and pods that updating them needs.
 pub(crate) struct Endpoints {
     slices: Vec<EndpointSlice>,
     /// The namespaces and names of the Services with `publishNotReadyAddresses`.
@@ -47,17 +55,12 @@ pub(crate) struct Endpoints {
 
 impl Endpoints {
     pub fn new(snapshot: &Snapshot) -> Self {
-        let always_ready = |service: Service| {
-            let name = (service.metadata.namespace?, service.metadata.name?);
-            service.spec?.publish_not_ready_addresses?.then_some(name)
-        };
-        let uids = |pod: Pod| Some((pod.metadata.uid.clone()?, static_uid(&pod)?.clone()));
         let services = snapshot.objects(&Source::Services.path());
         let pods = snapshot.objects(&Source::Pods.path());
         Self {
             slices: snapshot.objects(&Source::EndpointSlices.path()).collect(),
-            always_ready: services.filter_map(always_ready).collect(),
-            static_uids: pods.filter_map(uids).collect(),
+            always_ready: services.filter_map(name_if_always_ready).collect(),
+            static_uids: pods.filter_map(mirror_and_static_uid).collect(),
         }
     }
 
@@ -67,8 +70,11 @@ impl Endpoints {
         let mut section = Section::new();
         for slice in &self.slices {
             let mut corrected = slice.clone();
-            if let Some(endpoints) = &mut corrected.endpoints {
-                endpoints.retain_mut(|endpoint| self.update(endpoint, slice, pods).is_some());
+            if let Some(cached) = corrected.endpoints.take() {
+                let updated = cached
+                    .into_iter()
+                    .filter_map(|endpoint| self.updated(endpoint, slice, pods));
+                corrected.endpoints = Some(updated.collect());
             }
             let key = format!("{}/{}", slice.metadata.namespace(), slice.metadata.name());
             section.insert(key, Json::of_object(&corrected));
@@ -76,36 +82,51 @@ impl Endpoints {
         section
     }
 
-    /// Updates an endpoint from its pod. Returns `None` if it must be removed, because the pod does
-    /// not run on this node, or has no address of the slice's IP family.
-    fn update(
+    /// Returns the endpoint with its pod's current state. Returns `None` if it must be removed,
+    /// because the pod does not run on this node, or has no address of the slice's IP family.
+    fn updated(
         &self,
-        endpoint: &mut Endpoint,
+        mut endpoint: Endpoint,
         slice: &EndpointSlice,
         pods: &LocalPods,
-    ) -> Option<()> {
+    ) -> Option<Endpoint> {
         // An endpoint that refers to no pod is kept unchanged.
-        let Some(target) = target_pod(endpoint) else {
-            return Some(());
+        let Some(target) = target_pod(&endpoint) else {
+            return Some(endpoint);
         };
-        let uid = target.uid.as_ref()?;
-        let pod = pods.get(self.static_uids.get(uid).unwrap_or(uid))?;
+        let target_uid = target.uid.as_ref()?;
+        let local_uid = self.static_uids.get(target_uid).unwrap_or(target_uid);
+        let pod = pods.get(local_uid)?;
         let is_ipv6 = slice.address_type == "IPv6";
         let address = pod
             .addresses
             .iter()
             .find(|ip| ip.contains(':') == is_ipv6)?;
         let labels = slice.metadata.labels.as_ref()?;
-        let service = labels.get(caravel_net::SERVICE_NAME_LABEL)?.clone();
-        let service = (slice.metadata.namespace().to_owned(), service);
+        let service_name = labels.get(caravel_net::SERVICE_NAME_LABEL)?.clone();
+        let service = (slice.metadata.namespace().to_owned(), service_name);
         endpoint.addresses = vec![address.clone()];
         endpoint.conditions = Some(EndpointConditions {
             ready: Some(pod.is_ready || self.always_ready.contains(&service)),
             serving: Some(pod.is_ready),
             terminating: Some(false),
         });
-        Some(())
+        Some(endpoint)
     }
+}
+
+/// The Service's namespace and name, if it has `publishNotReadyAddresses`.
+fn name_if_always_ready(service: Service) -> Option<(String, String)> {
+    if service.spec?.publish_not_ready_addresses != Some(true) {
+        return None;
+    }
+    Some((service.metadata.namespace?, service.metadata.name?))
+}
+
+/// The UID of a mirror pod and that of its static pod. Returns `None` for any other pod.
+fn mirror_and_static_uid(pod: Pod) -> Option<(String, String)> {
+    let of_static_pod = static_uid(&pod)?.clone();
+    Some((pod.metadata.uid?, of_static_pod))
 }
 
 #[cfg(test)]
@@ -124,11 +145,15 @@ mod tests {
             ("web", Some("u"), ("u", "10.42.0.2", "Running", "True"), Some(("10.42.0.2", true))),
             ("web", Some("u"), ("u", "10.42.0.9", "Running", "True"), Some(("10.42.0.9", true))),
             ("web", Some("u"), ("u", "10.42.0.2", "Running", "False"), Some(("10.42.0.2", false))),
+            // `eager` publishes pods that are not ready, but not pods that have terminated.
             ("eager", Some("u"), ("u", "10.42.0.2", "Running", "False"), Some(("10.42.0.2", true))),
             ("eager", Some("u"), ("u", "10.42.0.2", "Failed", "False"), None),
+            // Another pod has the address now.
             ("web", Some("u"), ("other", "10.42.0.2", "Running", "True"), None),
+            // The pod has no IPv4 address.
             ("web", Some("u"), ("u", "fd00::2", "Running", "True"), None),
             ("web", Some("mirror"), ("static", "10.42.0.3", "Running", "True"), Some(("10.42.0.3", true))),
+            // An endpoint that refers to no pod is unchanged.
             ("web", None, ("u", "10.42.0.9", "Running", "False"), Some(("10.42.0.2", true))),
         ];
         for (service, target, (uid, ip, phase, ready), expected) in cases {

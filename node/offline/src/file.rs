@@ -118,8 +118,10 @@ impl CacheFile {
             || files::is_unfinished(&self.path)
             || old_temporary(&self.path).exists()
         {
-            let key = remove(&self.key);
-            remove(&self.path).and(key)?;
+            // Remove the cache even if the key cannot be removed.
+            let key_removed = remove(&self.key);
+            remove(&self.path)?;
+            key_removed?;
         }
         Ok(())
     }
@@ -202,6 +204,7 @@ mod tests {
         for path in [&file.path, &file.key] {
             assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
         }
+        // These differ from `own` in the node, the cluster's ID, and its generation.
         let others = [owner("m", "c", 5), owner("n", "d", 5), owner("n", "c", 6)];
         for other in others.iter().map(Some).chain([None]) {
             assert!(matches!(file.load(other), Err(LoadError::Foreign(_))));

@@ -2,10 +2,15 @@
 //! the API server. The objects are read as endless streams of changes. A failed read is retried,
 //! and is never mistaken for a missing object.
 //!
-//! There is one stream for each *source*: a list, a single object, a token or a feed. The objects
-//! of one source form its *section* of the cache. A *feed* is a streaming endpoint of Caravel's API
-//! server that sends one JSON update per line. NetworkPolicies and Ingress certificates each have
-//! a feed.
+//! There is one stream for each *source*, such as the list of Services or one Secret. The objects
+//! of one source form its *section* of the cache. `Clients::follow` reads a source in one of four
+//! ways:
+//!
+//! - `watch` lists and watches objects.
+//! - `poll` rereads one object of a kind that a node may not watch.
+//! - `token` requests a service account token, and renews it.
+//! - `feed` reads a *feed*, a streaming endpoint of Caravel's API server that sends one JSON update
+//!   per line. NetworkPolicies and Ingress certificates each have a feed.
 
 use std::future::ready;
 use std::time::Duration;
@@ -109,7 +114,10 @@ impl Clients {
             Source::Volume(_, name) => poll::<PersistentVolume>(Api::all(own), name, |volume| {
                 !caravel_backup::operation::is_held(volume)
             }),
-            Source::RuntimeClass(name) => poll::<RuntimeClass>(Api::all(own), name, |_| true),
+            Source::RuntimeClass(name) => {
+                let always_final = |_: &RuntimeClass| true;
+                poll(Api::all(own), name, always_final)
+            }
             Source::Token {
                 pod,
                 account,
@@ -123,13 +131,15 @@ impl Clients {
         }
     }
 
+    /// Yields each complete list as one `Change::Replace`, and each later event as a `Change::Set`.
     fn watch<K>(&self, api: Api<K>, config: Config, trim: Trim<K>) -> Changes
     where
         K: Metadata<Ty = ObjectMeta> + Codec + Send + 'static,
     {
         let node = self.node.clone();
+        // Returns an object's key and JSON. The JSON is `None` if `trim` leaves the object out.
         let entry = move |object: K| {
-            let key = key(object.metadata());
+            let key = key_of(object.metadata());
             (key, blocking(|| trim(object, &node).map(encode)))
         };
         let mut listed = Section::new();
@@ -142,7 +152,9 @@ impl Clients {
                 }
                 Ok(Event::InitApply(object)) => {
                     let (key, json) = entry(object);
-                    listed.extend(json.map(|json| (key, json)));
+                    if let Some(json) = json {
+                        listed.insert(key, json);
+                    }
                     None
                 }
                 Ok(Event::InitDone) => Some(Change::Replace(std::mem::take(&mut listed))),
@@ -150,7 +162,7 @@ impl Clients {
                     let (key, json) = entry(object);
                     Some(Change::Set(key, json))
                 }
-                Ok(Event::Delete(object)) => Some(Change::Set(key(object.metadata()), None)),
+                Ok(Event::Delete(object)) => Some(Change::Set(key_of(object.metadata()), None)),
                 Err(error) => {
                     tracing::debug!(kind = K::KIND, %error, "the offline cache cannot watch");
                     None
@@ -161,7 +173,7 @@ impl Clients {
     }
 }
 
-fn key(metadata: &ObjectMeta) -> String {
+fn key_of(metadata: &ObjectMeta) -> String {
     match metadata.namespace() {
         "" => metadata.name().to_owned(),
         namespace => format!("{namespace}/{}", metadata.name()),
@@ -173,7 +185,8 @@ fn encode<K: Metadata<Ty = ObjectMeta> + Codec>(mut object: K) -> Json {
     Json::of_object(&object)
 }
 
-/// Repeats `read`, which returns a section and the time until the next read.
+/// Repeats `read`, which returns a section and the time until the next read. A read that fails or
+/// times out yields no change, and is repeated after `RETRY`.
 fn repeat<F>(read: impl Fn() -> F + Send + 'static) -> Changes
 where
     F: Future<Output = kube::Result<(Section, Duration)>> + Send + 'static,
@@ -182,11 +195,11 @@ where
         let reading = read();
         async move {
             sleep(pause).await;
-            let result = timeout(READ_TIMEOUT, reading).await.ok();
-            Some(match result.and_then(Result::ok) {
-                Some((section, pause)) => (Some(Change::Replace(section)), pause),
-                None => (None, RETRY),
-            })
+            let (change, next_pause) = match timeout(READ_TIMEOUT, reading).await {
+                Ok(Ok((section, next_pause))) => (Some(Change::Replace(section)), next_pause),
+                Ok(Err(_)) | Err(_) => (None, RETRY),
+            };
+            Some((change, next_pause))
         }
     });
     reads.filter_map(ready).boxed()
@@ -203,10 +216,13 @@ where
         async move {
             let (api, name) = &*shared;
             let object = api.get_opt(name).await?;
-            let is_final = object.as_ref().is_some_and(is_final);
-            let section = object.map(|object| (key(object.metadata()), encode(object)));
-            let pause = if is_final { REREAD_PERIOD } else { RETRY };
-            Ok((Section::from_iter(section), pause))
+            let pause = if object.as_ref().is_some_and(is_final) {
+                REREAD_PERIOD
+            } else {
+                RETRY
+            };
+            let entry = object.map(|object| (key_of(object.metadata()), encode(object)));
+            Ok((Section::from_iter(entry), pause))
         }
     })
 }
@@ -282,10 +298,12 @@ type Parse = fn(&str) -> serde_json::Result<Line>;
 fn feed(client: Client, path: String, parse: Parse) -> Changes {
     let attempts = stream::repeat_with(move || {
         let changes = stream::once(open_feed(client.clone(), path.clone(), parse)).try_flatten();
+        // `scan` ends the stream at the first `None`, which is the first error.
         let until_error = changes.scan((), |(), change| {
             let log = |error: &_| tracing::debug!(%error, "the offline cache cannot read a feed");
             ready(change.inspect_err(log).ok())
         });
+        // This stream yields nothing, and ends after a second.
         let pause = stream::once(sleep(Duration::from_secs(1))).filter_map(|()| ready(None));
         until_error.chain(pause)
     });
@@ -301,22 +319,31 @@ async fn open_feed(
 ) -> anyhow::Result<BoxStream<'static, anyhow::Result<Change>>> {
     let request = http::Request::get(path).body(Vec::new())?;
     let body = timeout(READ_TIMEOUT, client.request_stream(request)).await??;
-    let start = (body.lines().boxed(), Section::new(), true);
+    // `needs_yield` starts as true, so that even an empty section is yielded once.
+    let needs_yield = true;
+    let start = (body.lines().boxed(), Section::new(), needs_yield);
     let changes = stream::try_unfold(start, move |state| async move {
-        let (mut lines, mut section, mut has_changed) = state;
+        let (mut lines, mut section, mut needs_yield) = state;
+        // The server sends heartbeats, so a feed that stays silent has failed.
         while let Some(line) = timeout(HEARTBEAT * 3, lines.next()).await? {
             let line = line?;
             tokio::task::coop::consume_budget().await;
             match caravel_host::blocking_if_large(line.len(), || parse(&line))? {
-                Line::Set(key) => drop(section.insert(key, Json::parse(line)?)),
-                Line::Remove(key) => drop(section.remove(&key)),
-                Line::Synced if has_changed => {
-                    let change = Change::Replace(section.clone());
-                    return Ok(Some((change, (lines, section, false))));
+                Line::Set(key) => {
+                    section.insert(key, Json::parse(line)?);
+                    needs_yield = true;
                 }
-                Line::Synced | Line::Ignored => continue,
+                Line::Remove(key) => {
+                    section.remove(&key);
+                    needs_yield = true;
+                }
+                Line::Synced if needs_yield => {
+                    let change = Change::Replace(section.clone());
+                    needs_yield = false;
+                    return Ok(Some((change, (lines, section, needs_yield))));
+                }
+                Line::Synced | Line::Ignored => {}
             }
-            has_changed = true;
         }
         Ok(None)
     });

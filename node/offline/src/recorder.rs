@@ -73,13 +73,24 @@ impl Recorder {
     }
 
     /// Records until `shutdown`, or until the node belongs to another cluster.
+    ///
+    /// Each change from a source's stream is applied to the snapshot at once. All other work is
+    /// done once per tick, and one last time at shutdown:
+    ///
+    /// 1. Start and stop streams, to match the objects that the snapshot's pods refer to.
+    /// 2. Ask the `Schedule` whether a write is due.
+    /// 3. If so, publish the snapshot in `synced`, and write the part that fits into the file.
     async fn record(&self, clients: &Clients, owner: Owner, shutdown: &CancellationToken) {
         // Start from the previous content, so that a restart loses nothing and rewrites little.
-        let previous = blocking(|| self.file.load(Some(&owner)));
-        let mut state = Recording::new(previous.unwrap_or_default().unwrap_or_default());
+        let previous = match blocking(|| self.file.load(Some(&owner))) {
+            Ok(Some(snapshot)) => snapshot,
+            Ok(None) | Err(_) => Snapshot::default(),
+        };
+        let mut state = Recording::new(previous);
         let mut streams = StreamMap::<Source, Changes>::new();
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // This is `Some` while the last write has failed, and keeps that failure reported.
         let mut write_warning = None;
         while !shutdown.is_cancelled() {
             tokio::select! {
@@ -91,31 +102,44 @@ impl Recorder {
                 }
             }
             let is_same_cluster = blocking(|| {
-                if (self.cluster)().as_ref() != Some(&owner.cluster) {
-                    return false;
+                let is_same_cluster = (self.cluster)().as_ref() == Some(&owner.cluster);
+                if is_same_cluster {
+                    state.follow_references(clients, &mut streams);
+                    self.write_if_due(&owner, &mut state, &mut write_warning, shutdown);
                 }
-                state.follow_references(clients, &mut streams);
-                // Write nothing until all essential sources have arrived.
-                if !state.unread_essential.is_empty() {
-                    return true;
-                }
-                let now = Instant::now();
-                // Schedule a write that is not urgent, to retry or to replace a deleted file.
-                if write_warning.is_some() || !self.file.exists() {
-                    state.schedule.changed(now, false);
-                }
-                let is_due = state.schedule.take_due(now, shutdown.is_cancelled());
-                if is_due || self.synced.borrow().is_none() {
-                    self.synced.send_replace(Some(state.snapshot.clone()));
-                }
-                if is_due {
-                    self.save(&owner, &state.content(), &mut write_warning);
-                }
-                true
+                is_same_cluster
             });
             if !is_same_cluster {
                 return;
             }
+        }
+    }
+
+    /// Publishes and saves the snapshot if a write is due. It does nothing until all essential
+    /// sources have arrived.
+    fn write_if_due(
+        &self,
+        owner: &Owner,
+        state: &mut Recording,
+        write_warning: &mut Option<Warning>,
+        shutdown: &CancellationToken,
+    ) {
+        if !state.unread_essential.is_empty() {
+            return;
+        }
+        let now = Instant::now();
+        // Schedule a write to retry a failed one, or to replace a deleted file.
+        if write_warning.is_some() || !self.file.exists() {
+            let is_urgent = false;
+            state.schedule.changed(now, is_urgent);
+        }
+        let is_due = state.schedule.take_due(now, shutdown.is_cancelled());
+        // The first complete snapshot is published even if the file needs no write.
+        if is_due || self.synced.borrow().is_none() {
+            self.synced.send_replace(Some(state.snapshot.clone()));
+        }
+        if is_due {
+            self.save(owner, &state.content(), write_warning);
         }
     }
 
@@ -134,6 +158,7 @@ impl Recorder {
     }
 }
 
+/// The state of the recording for one cluster.
 struct Recording {
     snapshot: Snapshot,
     /// The essential sources that no server has sent yet.
@@ -189,8 +214,8 @@ impl Recording {
         } else {
             self.over_budget.remove(&path);
         }
-        let is_urgent =
-            source == Source::Policies || source == Source::Pods && effect == Effect::Shrunk;
+        let is_pod_removed = source == Source::Pods && effect == Effect::Shrunk;
+        let is_urgent = source == Source::Policies || is_pod_removed;
         self.schedule.changed(Instant::now(), is_urgent);
         self.has_new_references = true;
     }
@@ -198,20 +223,22 @@ impl Recording {
     /// Starts and stops watch streams to match the sources that the node's pods need,
     /// and drops the sections that no pod refers to any more.
     fn follow_references(&mut self, clients: &Clients, streams: &mut StreamMap<Source, Changes>) {
-        if !std::mem::take(&mut self.has_new_references) {
+        if !self.has_new_references {
             return;
         }
-        let mut wanted = wanted(&self.snapshot, &clients.node);
-        let paths = BTreeSet::from_iter(wanted.iter().map(Source::path));
+        self.has_new_references = false;
+        let mut needed = wanted(&self.snapshot, &clients.node);
+        let paths = BTreeSet::from_iter(needed.iter().map(Source::path));
         self.snapshot.0.retain(|path, _| paths.contains(path));
         self.over_budget.retain(|path, _| paths.contains(path));
-        // After this loop, `wanted` has only the sources that have no stream yet.
+        // After this loop, `needed` has only the sources that have no stream yet.
         for source in Vec::from_iter(streams.keys().cloned()) {
-            if !wanted.remove(&source) {
+            let is_needed = needed.remove(&source);
+            if !is_needed {
                 streams.remove(&source);
             }
         }
-        for source in wanted {
+        for source in needed {
             let changes = clients.follow(&source);
             streams.insert(source, changes);
         }
@@ -238,9 +265,9 @@ impl Schedule {
             return false;
         };
         let has_elapsed_since_write = |period| self.written_at.is_none_or(|at| now >= at + period);
-        let is_due = is_exiting
-            || self.is_urgent && has_elapsed_since_write(URGENT_EVERY)
-            || now >= changed_at + DEBOUNCE && has_elapsed_since_write(WRITE_EVERY);
+        let is_due_urgently = self.is_urgent && has_elapsed_since_write(URGENT_EVERY);
+        let is_due_normally = now >= changed_at + DEBOUNCE && has_elapsed_since_write(WRITE_EVERY);
+        let is_due = is_exiting || is_due_urgently || is_due_normally;
         if is_due {
             *self = Self {
                 written_at: Some(now),

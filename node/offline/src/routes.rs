@@ -28,19 +28,23 @@ pub enum Consumer {
 
 impl Consumer {
     fn may_read(self, section: &str) -> bool {
-        let specific = match self {
-            Self::Agent => return section != Source::IngressCertificates.path(),
-            Self::Dns => vec![Source::Nodes, Source::dns_settings()],
-            Self::Ingress => vec![
+        let is_one_of = |sources: &[Source]| sources.iter().any(|source| source.path() == section);
+        match self {
+            Self::Agent => !is_one_of(&[Source::IngressCertificates]),
+            Self::Dns => is_one_of(&[
+                Source::Nodes,
+                Source::dns_settings(),
+                Source::Services,
+                Source::EndpointSlices,
+            ]),
+            Self::Ingress => is_one_of(&[
                 Source::Ingresses,
                 Source::IngressClasses,
                 Source::IngressCertificates,
-            ],
-        };
-        let mut all = specific
-            .iter()
-            .chain(&[Source::Services, Source::EndpointSlices]);
-        all.any(|source| source.path() == section)
+                Source::Services,
+                Source::EndpointSlices,
+            ]),
+        }
     }
 }
 
@@ -74,55 +78,34 @@ pub(crate) fn route(
     consumer: Consumer,
     (method, uri, body): (&Method, &Uri, &[u8]),
 ) -> Reply {
-    let parameter = |name: &str| {
-        let mut all = form_urlencoded::parse(uri.query()?.as_bytes());
-        Some(all.find(|(key, _)| key == name)?.1.into_owned())
-    };
-    let path = uri.path();
-    let is_list = is_collection(path);
-    // Find the section, and the key of the object if the request is for a single one.
-    let (name, key) = if method == Method::POST {
-        // The only POST that is served is a TokenRequest whose token is cached.
-        let request = caravel_codec::from_slice::<TokenRequest>(body).ok();
-        match request.and_then(|request| requested_token(path, &request.spec?)) {
-            Some(section) => (section, None),
-            None => return UNAVAILABLE,
-        }
-    } else if method != Method::GET {
+    let Some(Location { section_name, key }) = locate_request(snapshot, method, uri, body) else {
         return UNAVAILABLE;
-    } else if is_list {
-        let selector = parameter("fieldSelector").unwrap_or_default();
-        match selector.strip_prefix("metadata.name=") {
-            Some(name) => locate(snapshot, &format!("{path}/{name}")),
-            None => (path.to_owned(), None),
-        }
-    } else {
-        locate(snapshot, path)
     };
-    if !consumer.may_read(&name) {
+    if !consumer.may_read(&section_name) {
         return FORBIDDEN;
     }
-    let Some(section) = snapshot.0.get(&name) else {
+    let Some(section) = snapshot.0.get(&section_name) else {
         return UNAVAILABLE;
     };
-    let of_slices = name == Source::EndpointSlices.path();
+    let of_slices = section_name == Source::EndpointSlices.path();
     let section = if of_slices { slices } else { section };
     let is_selected = |cached: &String| key.as_ref().is_none_or(|key| key == cached);
     let mut objects = section
         .iter()
         .filter(|(cached, _)| is_selected(cached))
         .map(|(_, json)| json);
-    if name == Source::Policies.path() {
+    // The reply takes the form that the client expects: a feed, one object, a watch or a list.
+    if section_name == Source::Policies.path() {
         let synced = caravel_pod::policy_feed::Update::Synced(u64::MAX);
         Reply::Feed(objects.cloned().collect(), line(&synced))
-    } else if name == Source::IngressCertificates.path() {
+    } else if section_name == Source::IngressCertificates.path() {
         let synced = caravel_ingress_rules::feed::Update::Synced;
         Reply::Feed(objects.cloned().collect(), line(&synced))
-    } else if !is_list {
+    } else if !is_collection(uri.path()) {
         let object = objects.next();
         object.map_or(NOT_FOUND, |json| Reply::Json(json.text().to_owned()))
-    } else if parameter("watch").is_some() {
-        let seconds = parameter("timeoutSeconds").and_then(|text| text.parse().ok());
+    } else if parameter(uri, "watch").is_some() {
+        let seconds = parameter(uri, "timeoutSeconds").and_then(|text| text.parse().ok());
         let duration =
             Duration::from_secs(seconds.unwrap_or(MAX_WATCH_SECONDS).min(MAX_WATCH_SECONDS));
         Reply::Watch {
@@ -137,6 +120,54 @@ pub(crate) fn route(
     }
 }
 
+fn parameter(uri: &Uri, name: &str) -> Option<String> {
+    let mut parameters = form_urlencoded::parse(uri.query()?.as_bytes());
+    let (_, value) = parameters.find(|(key, _)| key == name)?;
+    Some(value.into_owned())
+}
+
+/// The part of the cache that a request asks for.
+struct Location {
+    section_name: String,
+    /// The key of one object in the section, or `None` for the whole section.
+    key: Option<String>,
+}
+
+impl Location {
+    fn whole_section(section_name: String) -> Self {
+        Self {
+            section_name,
+            key: None,
+        }
+    }
+}
+
+/// Returns `None` for a request that is neither a GET nor a TokenRequest that could be cached.
+fn locate_request(
+    snapshot: &Snapshot,
+    method: &Method,
+    uri: &Uri,
+    body: &[u8],
+) -> Option<Location> {
+    let path = uri.path();
+    if method == Method::POST {
+        let request = caravel_codec::from_slice::<TokenRequest>(body).ok()?;
+        return requested_token(path, &request.spec?).map(Location::whole_section);
+    }
+    if method != Method::GET {
+        return None;
+    }
+    if !is_collection(path) {
+        return Some(locate_object(snapshot, path));
+    }
+    // A list with the selector `metadata.name=NAME` is a request for that one object.
+    let selector = parameter(uri, "fieldSelector").unwrap_or_default();
+    Some(match selector.strip_prefix("metadata.name=") {
+        Some(name) => locate_object(snapshot, &format!("{path}/{name}")),
+        None => Location::whole_section(path.to_owned()),
+    })
+}
+
 fn line(update: &impl serde::Serialize) -> String {
     serde_json::to_string(update).expect("a marker has no content that could fail")
 }
@@ -144,13 +175,23 @@ fn line(update: &impl serde::Serialize) -> String {
 /// Returns the section and the key of the object at `path`. If the object's whole list is cached,
 /// the object is in that list's section. Otherwise the object has a section of its own, and needs
 /// no key.
-fn locate(snapshot: &Snapshot, path: &str) -> (String, Option<String>) {
+///
+/// ```text
+/// path                              section          key
+/// /api/v1/nodes/n                   /api/v1/nodes    n
+/// /api/v1/namespaces/a/secrets/s    the same path    none
+/// ```
+fn locate_object(snapshot: &Snapshot, path: &str) -> Location {
     match path.rsplit_once('/') {
-        Some((list, name)) if snapshot.0.contains_key(list) => (list.into(), Some(name.into())),
-        _ => (path.to_owned(), None),
+        Some((list, name)) if snapshot.0.contains_key(list) => Location {
+            section_name: list.into(),
+            key: Some(name.into()),
+        },
+        _ => Location::whole_section(path.to_owned()),
     }
 }
 
+/// Whether the path names a list, such as `/api/v1/nodes` or `/api/v1/namespaces/a/secrets`.
 fn is_collection(path: &str) -> bool {
     let segments = Vec::from_iter(path.split('/').skip(1));
     let rest = match &segments[..] {

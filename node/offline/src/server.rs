@@ -35,7 +35,7 @@ use tokio_stream::wrappers::WatchStream;
 
 use crate::endpoints::{Endpoints, local_pods};
 use crate::routes::{Consumer, Reply, route};
-use crate::snapshot::{Section, Snapshot};
+use crate::snapshot::{Json, Section, Snapshot};
 use crate::source::Source;
 
 /// How often the pods' addresses and readiness are read.
@@ -135,22 +135,24 @@ impl LocalServer {
         let mut connections = FuturesUnordered::new();
         let mut ticks = tokio::time::interval(PERIOD);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut last = None;
+        let mut published_pods = None;
         loop {
             tokio::select! {
                 biased;
                 _ = ticks.tick() => {
                     let Some(pods) = pods() else { continue };
                     let current = local_pods(&pods);
-                    if last.as_ref() != Some(&current) {
-                        self.state.slices.send_replace(blocking(|| endpoints.slices_for(&current)).into());
+                    if published_pods.as_ref() != Some(&current) {
+                        let slices = blocking(|| endpoints.slices_for(&current));
+                        self.state.slices.send_replace(slices.into());
                         self.state.has_slices.send_replace(true);
-                        last = Some(current);
+                        published_pods = Some(current);
                     }
                 }
                 Some(()) = connections.next() => {}
                 accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
                     Ok((socket, _)) => connections.push(serve(socket, self.tls.clone(), self.state.clone())),
+                    // Pause, so that a lasting error does not make the loop spin.
                     Err(_) => sleep(PERIOD).await,
                 },
             }
@@ -158,13 +160,16 @@ impl LocalServer {
     }
 }
 
+/// Serves one connection, until it closes or fails to authenticate in time.
 async fn serve(socket: TcpStream, tls: TlsAcceptor, state: Arc<State>) {
     let is_authenticated = Arc::new(AtomicBool::new(false));
-    let seen = is_authenticated.clone();
+    let is_authenticated_in_service = is_authenticated.clone();
     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
         let state = state.clone();
         let consumer = state.authenticate(request.headers().get(AUTHORIZATION));
-        seen.fetch_or(consumer.is_some(), Ordering::Relaxed);
+        if consumer.is_some() {
+            is_authenticated_in_service.store(true, Ordering::Relaxed);
+        }
         async move { Ok::<_, Infallible>(state.respond(consumer, request).await) }
     });
     let connection = async {
@@ -174,13 +179,15 @@ async fn serve(socket: TcpStream, tls: TlsAcceptor, state: Arc<State>) {
         builder.max_concurrent_streams(MAX_STREAMS);
         anyhow::Ok(builder.serve_connection(socket, service).await?)
     };
-    let is_unauthenticated = async {
+    let authentication_timeout = async {
         sleep(AUTHENTICATE_WITHIN).await;
-        !is_authenticated.load(Ordering::Relaxed)
+        if is_authenticated.load(Ordering::Relaxed) {
+            std::future::pending::<()>().await;
+        }
     };
     tokio::select! {
         _ = Box::pin(connection) => {}
-        true = is_unauthenticated => {}
+        () = authentication_timeout => {}
     }
 }
 
@@ -191,6 +198,11 @@ impl State {
         let mut tokens = self.tokens.iter();
         let found = tokens.find(|(_, token)| Sha256::digest(token) == digest);
         found.map(|(consumer, _)| *consumer)
+    }
+
+    async fn wait_for_slices(&self) {
+        // The wait cannot fail, because `self` owns the sender.
+        let _ = self.has_slices.subscribe().wait_for(|has| *has).await;
     }
 
     async fn respond(
@@ -205,7 +217,7 @@ impl State {
         let body = Limited::new(body, MAX_BODY).collect().await;
         let body = body.map(|body| body.to_bytes()).unwrap_or_default();
         if head.uri.path() == Source::EndpointSlices.path() {
-            drop(self.has_slices.subscribe().wait_for(|has| *has).await);
+            self.wait_for_slices().await;
         }
         let slices = self.slices.borrow().clone();
         let request = (&head.method, &head.uri, &body[..]);
@@ -224,22 +236,26 @@ impl State {
                 };
                 events.take_until(sleep(duration)).boxed()
             }
-            // A stream of JSON lines, as for NetworkPolicies. After the cached lines, the line
-            // `synced` is repeated at intervals of `HEARTBEAT`.
-            Reply::Feed(lines, synced) => {
-                let lines = stream::iter(lines).map(|json| json.text().to_owned());
-                let heartbeats = stream::unfold(Duration::ZERO, move |pause| {
-                    let synced = synced.clone();
-                    async move {
-                        sleep(pause).await;
-                        Some((synced, HEARTBEAT))
-                    }
-                });
-                lines.chain(heartbeats).map(|line| line + "\n").boxed()
-            }
+            Reply::Feed(updates, synced) => feed(updates, synced),
         };
         response(StatusCode::OK, chunks)
     }
+}
+
+/// Streams the `updates` as JSON lines. The line `synced` follows at once, and is then repeated as
+/// a heartbeat.
+fn feed(updates: Vec<Json>, synced: String) -> BoxStream<'static, String> {
+    let updates = stream::iter(updates).map(|json| json.text().to_owned());
+    let first_pause = Duration::ZERO;
+    let heartbeats = stream::unfold(first_pause, move |pause| {
+        let synced = synced.clone();
+        async move {
+            sleep(pause).await;
+            let next_pause = HEARTBEAT;
+            Some((synced, next_pause))
+        }
+    });
+    updates.chain(heartbeats).map(|line| line + "\n").boxed()
 }
 
 /// Returns the watch events for the slices. The stream starts with an event for every slice,

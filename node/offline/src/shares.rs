@@ -117,6 +117,8 @@ mod tests {
 
     #[test]
     fn the_largest_namespace_is_left_out_of_a_full_offline_cache() {
+        // `default` grows by one large object of any source, or by a path that is large only
+        // because JSON escapes each of its control characters as six bytes.
         let escaped = format!("/api/v1/namespaces/default/token?{}", "\u{1}".repeat(900));
         let large = sources("default").map(|source| (source.path(), 5000));
         for (path, bytes) in large.into_iter().chain([(escaped, 0)]) {

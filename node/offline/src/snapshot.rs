@@ -89,7 +89,10 @@ impl Snapshot {
                 let is_shrunk = old.keys().any(|key| !section.contains_key(key));
                 (old != *section, is_shrunk)
             }
-            Change::Set(key, Some(new)) => (section.insert(key, new.clone()) != Some(new), false),
+            Change::Set(key, Some(new)) => {
+                let old = section.insert(key, new.clone());
+                (old != Some(new), false)
+            }
             Change::Set(key, None) => (false, section.remove(&key).is_some()),
         };
         if is_shrunk {
@@ -110,12 +113,12 @@ impl Snapshot {
         };
         let (mut of_namespace, mut total) = (0, 0);
         for (path, section) in &self.0 {
-            let Some(namespace) = namespace(path) else {
+            let Some(section_namespace) = namespace(path) else {
                 continue;
             };
             let bytes: usize = section.values().map(|json| json.text().len()).sum();
             total += bytes;
-            if namespace == changed_namespace {
+            if section_namespace == changed_namespace {
                 of_namespace += bytes;
             }
         }

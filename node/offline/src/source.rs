@@ -159,8 +159,9 @@ pub(crate) fn wanted(snapshot: &Snapshot, node: &str) -> BTreeSet<Source> {
     sources
 }
 
+/// Whether there are Ingresses, and a built-in IngressClass selects the node.
 fn serves_ingresses(snapshot: &Snapshot, node: &str) -> bool {
-    let labels = || {
+    let node_labels = || {
         let json = snapshot.0.get(&Source::Nodes.path())?.get(node)?;
         let own: Node = caravel_codec::from_slice(json.text().as_bytes()).ok()?;
         own.metadata.labels
@@ -169,7 +170,7 @@ fn serves_ingresses(snapshot: &Snapshot, node: &str) -> bool {
     let mut classes = snapshot.objects::<IngressClass>(&Source::IngressClasses.path());
     ingresses.is_some_and(|all| !all.is_empty())
         && classes.any(|class| {
-            is_built_in(&class) && node_selector(&class).matches(&labels().unwrap_or_default())
+            is_built_in(&class) && node_selector(&class).matches(&node_labels().unwrap_or_default())
         })
 }
 

@@ -48,6 +48,8 @@ pub(crate) fn pod(pod: Pod, _: &str) -> Option<Pod> {
     (!is_finished || static_uid(&pod).is_some()).then_some(pod)
 }
 
+/// Removes the fields that change often: taints, cordoning, conditions, images, and all annotations
+/// but those of the network. Of another node's status, only the addresses are kept.
 pub(crate) fn node(mut node: Node, this_node: &str) -> Option<Node> {
     if let Some(annotations) = &mut node.metadata.annotations {
         annotations.retain(|key, _| key.starts_with("network.caravel.io/"));
