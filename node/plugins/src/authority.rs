@@ -2,6 +2,11 @@
 //!
 //! Go's gRPC clients put the Unix socket's path into that header, plain or percent-encoded. Go's
 //! servers accept such a value, but the `h2` crate resets the stream.
+//!
+//! `AuthorityRewriter` wraps the socket, and passes everything that it reads through a `Rewriter`.
+//! That copies all HTTP/2 frames unchanged, except those with headers. A request's *header block*
+//! is HPACK-compressed, and may span a HEADERS frame and several CONTINUATION frames. The block is
+//! collected, decoded, and written again as one HEADERS frame.
 
 use std::io;
 use std::pin::Pin;
@@ -15,8 +20,18 @@ use tokio::net::UnixStream;
 use tonic::transport::server::Connected;
 
 const PREFACE_BYTES: usize = 24;
-/// A frame's header has the length (bytes 0 to 2), the type (3), the flags (4) and the stream ID.
+/// A frame's header has the length, the type, the flags and the stream ID, in that order.
 const FRAME_HEADER_BYTES: usize = 9;
+const LENGTH_BYTES: usize = 3;
+const TYPE_OFFSET: usize = 3;
+const FLAGS_OFFSET: usize = 4;
+const STREAM_ID_OFFSET: usize = 5;
+/// The size of the stream dependency and the weight in a frame with the flag `PRIORITY`.
+const PRIORITY_BYTES: usize = 5;
+/// HTTP/2's default size of the HPACK dynamic table.
+const HPACK_TABLE_BYTES: usize = 4096;
+/// HPACK encodes a string's length as an integer with a prefix of this many bits.
+const HPACK_LENGTH_PREFIX_BITS: u8 = 7;
 /// HTTP/2's default frame size, which the server does not raise. It also limits one request's
 /// headers.
 const MAX_FRAME: usize = 16_384;
@@ -35,20 +50,23 @@ struct Rewriter {
     output: BytesMut,
     past_preface: bool,
     decoder: Decoder<'static>,
-    /// The header block so far, and the flags of its first frame.
-    block: (Vec<u8>, u8),
+    /// The header block so far.
+    block: Vec<u8>,
+    /// The flags of the block's first frame.
+    first_flags: u8,
 }
 
 impl Rewriter {
     fn new() -> Self {
         let mut decoder = Decoder::new();
-        decoder.set_max_allowed_table_size(4096);
+        decoder.set_max_allowed_table_size(HPACK_TABLE_BYTES);
         Self {
             input: BytesMut::new(),
             output: BytesMut::new(),
             past_preface: false,
             decoder,
-            block: (Vec::new(), 0),
+            block: Vec::new(),
+            first_flags: 0,
         }
     }
 
@@ -61,13 +79,15 @@ impl Rewriter {
             self.past_preface = true;
         }
         while self.past_preface && self.input.len() >= FRAME_HEADER_BYTES {
-            let length = usize::try_from((&self.input[..3]).get_uint(3)).ok();
-            let length = length.filter(|length| *length <= MAX_FRAME)?;
+            let length = usize::try_from((&self.input[..]).get_uint(LENGTH_BYTES)).ok()?;
+            if length > MAX_FRAME {
+                return None;
+            }
             if self.input.len() < FRAME_HEADER_BYTES + length {
                 break;
             }
             let frame = self.input.split_to(FRAME_HEADER_BYTES + length);
-            match frame[3] {
+            match frame[TYPE_OFFSET] {
                 HEADERS | CONTINUATION => self.rewrite_headers(&frame)?,
                 _ => self.output.put(frame),
             }
@@ -75,45 +95,67 @@ impl Rewriter {
         Some(())
     }
 
+    /// Adds a frame's fragment to the header block. After the block's last frame, appends the
+    /// rewritten frame to `output`. Returns `None` if the block is malformed or too large.
     fn rewrite_headers(&mut self, frame: &[u8]) -> Option<()> {
-        let (flags, mut fragment) = (frame[4], &frame[FRAME_HEADER_BYTES..]);
-        if frame[3] == HEADERS {
-            self.block = (Vec::new(), flags);
-            if flags & PADDED != 0 {
-                let (padding, rest) = fragment.split_first()?;
-                fragment = &rest[..rest.len().checked_sub(usize::from(*padding))?];
-            }
-            if flags & PRIORITY != 0 {
-                // Skip the stream dependency and the weight.
-                fragment = fragment.get(5..)?;
-            }
+        let flags = frame[FLAGS_OFFSET];
+        let mut fragment = &frame[FRAME_HEADER_BYTES..];
+        if frame[TYPE_OFFSET] == HEADERS {
+            self.block = Vec::new();
+            self.first_flags = flags;
+            fragment = without_padding_and_priority(fragment, flags)?;
         }
-        self.block.0.extend(fragment);
-        (self.block.0.len() <= MAX_FRAME).then_some(())?;
+        self.block.extend(fragment);
+        if self.block.len() > MAX_FRAME {
+            return None;
+        }
         if flags & END_HEADERS == 0 {
             return Some(());
         }
-        // Encode the headers as HPACK literals without indexing, so that the server needs no
-        // dynamic table.
-        let mut block = Vec::new();
-        let decoded = self.decoder.decode_with_cb(&self.block.0, |name, value| {
-            if block.len() <= MAX_FRAME {
+        let new_block = self.reencode_block()?;
+        let new_flags = END_HEADERS | (self.first_flags & END_STREAM);
+        let stream_id = &frame[STREAM_ID_OFFSET..FRAME_HEADER_BYTES];
+        self.output.put_uint(new_block.len() as u64, LENGTH_BYTES);
+        self.output.put_slice(&[HEADERS, new_flags]);
+        self.output.put(stream_id);
+        self.output.put(&new_block[..]);
+        Some(())
+    }
+
+    /// Returns the header block with `:authority` replaced, or `None` if it is malformed or too
+    /// large. The headers become HPACK literals without indexing, so the server needs no dynamic
+    /// table. Each is a zero byte, and then the name and the value with their lengths.
+    fn reencode_block(&mut self) -> Option<Vec<u8>> {
+        let mut new_block = Vec::new();
+        let decoded = self.decoder.decode_with_cb(&self.block, |name, value| {
+            if new_block.len() <= MAX_FRAME {
                 let is_authority = *name == *b":authority";
-                block.push(0);
+                new_block.push(0);
                 for text in [&*name, if is_authority { b"localhost" } else { &*value }] {
-                    block.extend(encode_integer(text.len(), 7));
-                    block.extend(text);
+                    new_block.extend(encode_integer(text.len(), HPACK_LENGTH_PREFIX_BITS));
+                    new_block.extend(text);
                 }
             }
         });
-        (decoded.is_ok() && block.len() <= MAX_FRAME).then_some(())?;
-        self.output.put_uint(block.len() as u64, 3);
-        self.output
-            .put_slice(&[HEADERS, END_HEADERS | self.block.1 & END_STREAM]);
-        self.output.put(&frame[5..FRAME_HEADER_BYTES]);
-        self.output.put(&block[..]);
-        Some(())
+        if decoded.is_err() || new_block.len() > MAX_FRAME {
+            return None;
+        }
+        Some(new_block)
     }
+}
+
+/// Returns the header block fragment in a HEADERS frame's payload, or `None` if it is too short.
+fn without_padding_and_priority(mut payload: &[u8], flags: u8) -> Option<&[u8]> {
+    if flags & PADDED != 0 {
+        // The first byte is the number of padding bytes at the end.
+        let (padding, rest) = payload.split_first()?;
+        let end = rest.len().checked_sub(usize::from(*padding))?;
+        payload = &rest[..end];
+    }
+    if flags & PRIORITY != 0 {
+        payload = payload.get(PRIORITY_BYTES..)?;
+    }
+    Some(payload)
 }
 
 /// Wraps the server's end of a gRPC connection.
@@ -183,6 +225,7 @@ mod tests {
     fn the_authority_is_replaced_however_the_input_is_split() {
         let headers = [(&b":authority"[..], &b"/a/b.sock"[..]), (b"x", b"y")];
         let block = loona_hpack::Encoder::new().encode(headers);
+        // The block is split over a HEADERS frame with two bytes of padding, and a CONTINUATION.
         let padded = [&[2], &block[..3], &[0, 0]].concat();
         let data = frame(0, END_STREAM, b"data");
         let input = [
@@ -209,8 +252,11 @@ mod tests {
     #[test]
     fn a_malformed_frame_is_a_protocol_error() {
         for bad in [
+            // The frame is longer than `MAX_FRAME`.
             vec![0xff; FRAME_HEADER_BYTES],
+            // The padding is longer than the frame.
             frame(HEADERS, PADDED, &[9]),
+            // The block is not valid HPACK.
             frame(HEADERS, END_HEADERS, &[0xff]),
         ] {
             let input = [vec![b'P'; PREFACE_BYTES], bad].concat();

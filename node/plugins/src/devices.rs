@@ -155,7 +155,7 @@ impl Devices {
             let resource = resources
                 .get(&name)
                 .filter(|resource| resource.plugin.is_ok());
-            let health = |id: String| {
+            let health_of = |id: String| {
                 let health = match resource.and_then(|resource| resource.devices.get(&id)) {
                     Some(device) if device.is_healthy => "Healthy",
                     Some(_) => "Unhealthy",
@@ -167,11 +167,11 @@ impl Devices {
                     message: None,
                 }
             };
-            let resources = Some(ids.into_iter().map(health).collect());
-            statuses
-                .entry(container)
-                .or_default()
-                .push(ResourceStatus { name, resources });
+            let healths = Some(ids.into_iter().map(health_of).collect());
+            statuses.entry(container).or_default().push(ResourceStatus {
+                name,
+                resources: healths,
+            });
         }
         statuses
     }
@@ -185,8 +185,11 @@ impl Devices {
             .iter()
             .map(|(name, resource)| (name.clone(), count(resource)));
         let counts = BTreeMap::from_iter(counts);
-        self.counts
-            .send_if_modified(|old| std::mem::replace(old, counts.clone()) != counts);
+        self.counts.send_if_modified(|published| {
+            let has_changed = *published != counts;
+            *published = counts;
+            has_changed
+        });
         result
     }
 }

@@ -66,6 +66,7 @@ pub(crate) async fn call<Q, A, F: Future<Output = Result<Response<A>, Status>>>(
     match tokio::time::timeout(limit, Box::pin(method(request))).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) if started.elapsed() < limit => Err(status.into()),
+        // An error after the deadline counts as a timeout too.
         _ => Err(timed_out().into()),
     }
 }

@@ -1,6 +1,11 @@
 //! Registers the CSI, DRA and device plugins that put a socket into the kubelet's directory
 //! `plugins_registry`. A plugin stays registered for as long as its socket exists.
 //!
+//! `run` scans the directory every second, and keeps one task for each socket. That task,
+//! `register_with_retries`, calls `register`: it asks the plugin for its type, lets `accept` hand
+//! the plugin to the manager for that type, and tells the plugin the outcome. The result is a
+//! future that keeps the plugin registered, so aborting the task deregisters the plugin.
+//!
 //! It follows upstream's `pkg/kubelet/pluginmanager`.
 
 use std::collections::BTreeMap;
@@ -33,7 +38,7 @@ const MAX_DEPTH: usize = 3;
 
 /// A socket's path, inode number, and modification time in seconds and nanoseconds. The path alone
 /// is not enough, since a restarted plugin creates a new socket at the same path.
-type Socket = (PathBuf, u64, i64, i64);
+type SocketIdentity = (PathBuf, u64, i64, i64);
 
 #[derive(Clone)]
 pub struct PluginWatcher {
@@ -55,19 +60,21 @@ impl PluginWatcher {
     async fn run(self: Arc<Self>) {
         let directory = self.settings.kubelet_dir.join("plugins_registry");
         let mut running = JoinSet::new();
-        let mut known = BTreeMap::<Socket, AbortHandle>::new();
+        let mut known = BTreeMap::<SocketIdentity, AbortHandle>::new();
         loop {
             // The supervisor reports this task as stalled if the guard is held for too long.
             let stall_guard = busy();
             let mut found = Vec::new();
             caravel_host::blocking(|| scan(&directory, MAX_DEPTH, &mut found));
+            // Deregister the plugins whose socket has been removed or replaced.
             for (_, task) in known.extract_if(.., |socket, _| !found.contains(socket)) {
                 task.abort();
             }
+            // Reap the finished tasks, and then start a task for each new socket.
             while running.try_join_next().is_some() {}
             for socket in found {
-                let task =
-                    restart_on_panic((self.clone(), socket.0.clone()), register_with_retries);
+                let (path, ..) = &socket;
+                let task = restart_on_panic((self.clone(), path.clone()), register_with_retries);
                 known.entry(socket).or_insert_with(|| running.spawn(task));
             }
             drop(stall_guard);
@@ -76,12 +83,14 @@ impl PluginWatcher {
     }
 }
 
-fn scan(directory: &Path, depth: usize, found: &mut Vec<Socket>) {
+fn scan(directory: &Path, depth: usize, found: &mut Vec<SocketIdentity>) {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     for entry in entries.take(MAX_ENTRIES) {
         let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
+        if is_hidden || found.len() == MAX_ENTRIES {
+            continue;
+        }
         match entry.metadata() {
-            _ if is_hidden || found.len() == MAX_ENTRIES => {}
             Ok(metadata) if metadata.is_dir() && depth > 0 => scan(&entry.path(), depth - 1, found),
             Ok(metadata) if metadata.file_type().is_socket() => {
                 found.push((
@@ -100,8 +109,9 @@ async fn register_with_retries((watcher, socket): (Arc<PluginWatcher>, PathBuf))
     let mut backoff = Backoff::new(SCAN_PERIOD, MAX_BACKOFF);
     loop {
         match register(&watcher, &socket).await {
-            Ok(deregistered) => {
-                deregistered.await;
+            Ok(registration) => {
+                // This completes only for a device plugin that has disconnected or been replaced.
+                registration.await;
                 backoff.reset();
             }
             Err(error) => {
@@ -139,9 +149,11 @@ async fn register<'a>(
         client.notify_registration_status(request)
     })
     .await;
-    let accepted = accepted?;
+    // A refusal is the more useful error. If only the notification failed, dropping `accepted`
+    // deregisters the plugin, and the caller retries.
+    let registration = accepted?;
     notified?;
-    Ok(accepted)
+    Ok(registration)
 }
 
 /// Returns a future that never completes, and keeps `registered` alive until it is dropped.

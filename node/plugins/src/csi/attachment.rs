@@ -139,10 +139,12 @@ pub(super) async fn publish_context(
     let attachments = caravel_client::Api::<VolumeAttachment>::all(csi.api.client());
     let found = csi.api.request(attachments.get(&name)).await;
     let found = found.map_err(|error| CsiError::read("VolumeAttachment", &name, error))?;
-    let status = found.status.filter(|status| status.attached);
-    match status.filter(|_| found.metadata.deletion_timestamp.is_none()) {
-        Some(status) => Ok(status.attachment_metadata.unwrap_or_default()),
-        None => Err(CsiError::AttachmentNotReady(name)),
+    let is_terminating = found.metadata.deletion_timestamp.is_some();
+    match found.status {
+        Some(status) if status.attached && !is_terminating => {
+            Ok(status.attachment_metadata.unwrap_or_default())
+        }
+        _ => Err(CsiError::AttachmentNotReady(name)),
     }
 }
 

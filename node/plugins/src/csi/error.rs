@@ -66,7 +66,7 @@ pub enum CsiError {
     Predecessor,
     #[error("apply fsGroup: {0}")]
     FsGroup(#[source] io::Error),
-    /// The fields are `pod` or `node`, and the limit.
+    /// The first field is the word "pod" or "node", and the second is the limit that applies to it.
     #[error("a {0} can mount at most {1} shared volumes")]
     TooManyShares(&'static str, usize),
     #[error(transparent)]

@@ -1,6 +1,12 @@
 //! Expands a CSI volume on the node (`NodeExpandVolume`), after the driver's external resizer has
 //! expanded it in the storage backend. It follows upstream's `operationexecutor/node_expander.go`.
 //!
+//! There are two entry points:
+//!
+//! - `expand_if_pending` acts on a claim that is waiting for a node, and updates its status.
+//! - `expand_after_other_node` catches up on a ReadWriteMany volume whose claim another node has
+//!   already marked as resized. It leaves the claim unchanged.
+//!
 //! `csi.uses` is this node's saved record of which pod uses which volume, and at which size.
 //! `Claimed` is a claim together with its PersistentVolume.
 
@@ -105,30 +111,29 @@ pub(super) async fn expand_if_pending(
     features: &[Feature],
 ) {
     let is_expandable = features.contains(&Feature::Expand) && !volume.read_only;
-    let claimed = volume.claimed.as_ref().filter(|_| is_expandable);
-    let Some((claimed, size)) = claimed.and_then(|claimed| Some((claimed, pending_size(claimed)?)))
-    else {
+    if !is_expandable {
+        return;
+    }
+    let Some(claimed) = &volume.claimed else {
         return;
     };
-    let expanded = async {
-        let claim = patch_resize_status(
-            csi,
-            &claimed.claim,
-            Some("NodeResizeInProgress"),
-            None,
-            None,
-        )
-        .await?;
+    let Some(size) = pending_size(claimed) else {
+        return;
+    };
+    let expansion = async {
+        let claim = patch_resize_status(csi, &claimed.claim, Progress::Started).await?;
         let message = expand_request(csi, pod, volume, features, bytes(size)).await?;
         let mut client = driver.client();
-        let Err(failure) = call(TIMEOUT, message, |request| {
+        let response = call(TIMEOUT, message, |request| {
             client.node_expand_volume(request)
         })
-        .await
-        else {
+        .await;
+        let Err(failure) = response else {
+            // The volume has its new size, which completes the resize.
             record_size(csi, volume, bytes(size)).await;
-            return patch_resize_status(csi, &claim, None, Some(size), None).await;
+            return patch_resize_status(csi, &claim, Progress::Completed(size)).await;
         };
+        // An infeasible resize is not tried again, while one in progress is.
         let resize_status = match failure.code() {
             Code::InvalidArgument | Code::OutOfRange | Code::NotFound => "NodeResizeInfeasible",
             // The user has since requested another size, and the external resizer starts on that
@@ -142,11 +147,15 @@ pub(super) async fn expand_if_pending(
         // cannot expand the volume while it is mounted.
         if failure.is_final() && failure.code() != Code::FailedPrecondition {
             let message = format!("failed to expand pvc with {failure}");
-            patch_resize_status(csi, &claim, Some(resize_status), None, Some(message)).await?;
+            let failed = Progress::Failed {
+                resize_status,
+                message,
+            };
+            patch_resize_status(csi, &claim, failed).await?;
         }
         Err(failure.into())
     };
-    let result = expanded.await.map(drop);
+    let result = expansion.await.map(drop);
     emit_event(csi, pod, volume, result);
 }
 
@@ -193,11 +202,13 @@ pub(super) async fn expand_after_other_node(
     features: &[Feature],
 ) {
     let applied = applied_size(csi, volume);
-    let missed = missed_size(volume, applied).filter(|_| features.contains(&Feature::Expand));
-    let Some(size) = missed else {
+    if !features.contains(&Feature::Expand) {
+        return;
+    }
+    let Some(size) = missed_size(volume, applied) else {
         return;
     };
-    let expanded = async {
+    let expansion = async {
         let message = expand_request(csi, pod, volume, features, size).await?;
         let mut client = driver.client();
         let result = call(TIMEOUT, message, |request| {
@@ -206,18 +217,19 @@ pub(super) async fn expand_after_other_node(
         .await;
         // Like the kubelet, do not retry if the driver cannot expand this volume while it is
         // mounted.
-        let needs_no_retry = result.as_ref().err().is_none_or(|failure| {
-            matches!(
+        let needs_no_retry = match &result {
+            Ok(_) => true,
+            Err(failure) => matches!(
                 failure.code(),
                 Code::Unimplemented | Code::FailedPrecondition
-            )
-        });
+            ),
+        };
         if needs_no_retry {
             record_size(csi, volume, size).await;
         }
-        Ok(result.map(drop)?)
+        result.map(drop).map_err(CsiError::from)
     };
-    let result = expanded.await;
+    let result = expansion.await;
     // Without a recorded size, this node could not tell whether the volume had grown, and called
     // the driver only as a precaution. A success then needs no Event.
     if applied.is_some() || result.is_err() {
@@ -245,20 +257,37 @@ async fn expand_request(
     })
 }
 
-/// Updates the claim's resize status, and fails if the claim has changed since it was read. Passing
-/// a `capacity` marks the resize as complete.
+/// The stage of a resize that is written to the claim's status.
+enum Progress<'a> {
+    Started,
+    /// The volume has this capacity now. The resize's status and conditions are removed.
+    Completed(&'a QuantityText),
+    Failed {
+        resize_status: &'static str,
+        /// The message of the condition `NodeResizeError`.
+        message: String,
+    },
+}
+
+/// Updates the claim's resize status, and fails if the claim has changed since it was read.
 async fn patch_resize_status(
     csi: &Csi,
     claim: &Claim,
-    resize_status: Option<&str>,
-    capacity: Option<&QuantityText>,
-    error: Option<String>,
+    progress: Progress<'_>,
 ) -> Result<Claim, CsiError> {
+    let (resize_status, new_capacity, error) = match progress {
+        Progress::Started => (Some("NodeResizeInProgress"), None, None),
+        Progress::Completed(size) => (None, Some(size), None),
+        Progress::Failed {
+            resize_status,
+            message,
+        } => (Some(resize_status), None, Some(message)),
+    };
     let status = claim.status.clone().unwrap_or_default();
     let mut conditions = status.conditions.unwrap_or_default();
-    conditions.retain(|condition| {
-        capacity.is_none() || !RESIZE_CONDITIONS.contains(&condition.type_.as_str())
-    });
+    if new_capacity.is_some() {
+        conditions.retain(|condition| !RESIZE_CONDITIONS.contains(&condition.type_.as_str()));
+    }
     if let Some(message) = error {
         conditions.retain(|condition| condition.type_ != ERROR_CONDITION);
         conditions.push(Condition {
@@ -269,6 +298,7 @@ async fn patch_resize_status(
             ..Condition::default()
         });
     }
+    // Wrap the conditions in an empty claim, only to serialize them.
     let mut changed = Claim::default();
     changed.status.get_or_insert_default().conditions = Some(conditions);
     let conditions = caravel_codec::to_value(&changed)["status"]["conditions"].take();
@@ -277,7 +307,7 @@ async fn patch_resize_status(
         "metadata": {"resourceVersion": meta.resource_version},
         "status": {"conditions": conditions, "allocatedResourceStatuses": {STORAGE: resize_status}},
     });
-    if let Some(size) = capacity {
+    if let Some(size) = new_capacity {
         patch["status"]["capacity"] = json!({STORAGE: size.0});
     }
     let claims = csi.api.namespaced::<Claim>(meta.namespace());

@@ -8,14 +8,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use caravel_api::ObjectMetaExt;
-use caravel_kubelet::csi::{Feature, Location, Stats, Unit};
+use caravel_kubelet::csi::{Feature, Location, Publish, Stats, Unit};
 use caravel_node_state::events::Kind;
 use caravel_node_state::pods::VolumeUsage;
 use caravel_pod::shared_fs::DRIVER as SHARED_FS_DRIVER;
 use caravel_volumes::Objects;
 use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::storage::v1::CSIDriverSpec;
 
-use super::client::TIMEOUT;
+use super::client::{Driver, TIMEOUT};
 use super::error::CsiError;
 use super::{Csi, driver};
 use super::{VolumeUse, expand, request, volume};
@@ -41,7 +42,10 @@ impl Csi {
                 if !is_published(self, uid, &target) {
                     return;
                 }
-                if let Err(error) = reconcile(self, pod, (&target, &volume_use), round == 0).await {
+                let is_refresh_round = round == 0;
+                if let Err(error) =
+                    reconcile(self, pod, &target, &volume_use, is_refresh_round).await
+                {
                     tracing::debug!(%error, pod = pod.metadata.name, "CSI volume not maintained");
                 }
             }
@@ -57,10 +61,13 @@ fn is_published(csi: &Csi, uid: &str, target: &Path) -> bool {
         .is_some_and(|volume_use| csi.is_ready(volume_use) || volume_use.driver == SHARED_FS_DRIVER)
 }
 
+/// Runs one round for one volume. Every round expands the volume if that is due. A refresh round
+/// first also reads the volume's usage, and republishes the volume if its driver requires that.
 async fn reconcile(
     csi: &Csi,
     pod: &Pod,
-    (target, volume_use): (&Path, &VolumeUse),
+    target: &Path,
+    volume_use: &VolumeUse,
     is_refresh_round: bool,
 ) -> Result<(), CsiError> {
     if volume_use.driver == SHARED_FS_DRIVER {
@@ -71,60 +78,45 @@ async fn reconcile(
     }
     let uid = pod.metadata.uid();
     let driver = driver::find(csi, &volume_use.driver).await?;
-    let (features, mut client) = (driver.features().await?, driver.client());
-    let mut spec = Default::default();
+    let features = driver.features().await?;
+    // The CSIDriver is read only in a refresh round, so `republishes` is false in the others.
+    let mut driver_spec = CSIDriverSpec::default();
     if is_refresh_round {
         if features.contains(&Feature::Stats) {
-            let location = Location {
-                volume_id: volume_use.handle.clone(),
-                path: target.display().to_string(),
-            };
-            let stats = call(PERIOD, location, |request| {
-                client.node_get_volume_stats(request)
-            })
-            .await;
-            let stats = stats.ok().filter(|_| is_published(csi, uid, target));
-            csi.pods.report_volume(target, stats.map(usage));
+            report_usage(csi, &driver, uid, target, volume_use).await;
         }
-        spec = request::driver_spec(csi, &volume_use.driver).await?;
+        driver_spec = request::driver_spec(csi, &volume_use.driver).await?;
     }
-    let republishes = spec.requires_republish == Some(true);
+    let republishes = driver_spec.requires_republish == Some(true);
     if !republishes && !features.contains(&Feature::Expand) {
         return Ok(());
     }
-    let is_this_volume = |name: &str| volume_use.names.iter().any(|own| own == name);
-    // Fetch only this volume's claim, by passing a copy of the pod without its other volumes.
-    let mut filtered = pod.clone();
-    let volumes = filtered
-        .spec
-        .iter_mut()
-        .filter_map(|spec| spec.volumes.as_mut());
-    volumes.for_each(|all| all.retain(|volume| is_this_volume(&volume.name)));
-    let claims = claims::of_pod(&csi.api, &filtered).await;
+    // Fetch only this volume's claim, and not those of the pod's other volumes.
+    let reduced_pod = with_only_volumes(pod, &volume_use.names);
     let objects = Objects {
-        claims: claims?,
+        claims: claims::of_pod(&csi.api, &reduced_pod).await?,
         ..Objects::default()
     };
+    let is_this_volume = |name: &str| volume_use.names.iter().any(|own| own == name);
     for volume in volume::of_pod(pod, &objects, is_this_volume)? {
         let name = volume_use.unique_name();
-        let guard = tokio::time::timeout(LOCK_WAIT, csi.locks.lock(&name)).await;
-        if guard.is_err() || !is_published(csi, uid, target) {
+        let Ok(_guard) = tokio::time::timeout(LOCK_WAIT, csi.locks.lock(&name)).await else {
+            break;
+        };
+        // Check again under the lock, so that a volume that was just torn down is not republished.
+        if !is_published(csi, uid, target) {
             break;
         }
         if republishes {
-            let published = async {
-                let message = request::publish(csi, pod, (&volume, volume_use), &spec, &features);
-                let message = message.await?;
-                Ok::<_, CsiError>(
-                    call(TIMEOUT, message, |request| {
-                        client.node_publish_volume(request)
-                    })
-                    .await?,
-                )
+            let message =
+                request::publish(csi, pod, (&volume, volume_use), &driver_spec, &features).await;
+            let result = match message {
+                Ok(message) => republish(&driver, message).await,
+                Err(error) => Err(error),
             };
-            if let Err(error) = published.await {
-                let message = error.during("MountVolume.SetUp", &volume.name).to_string();
-                csi.events.pod(pod, Kind::Warning, "FailedMount", message);
+            if let Err(error) = result {
+                let why = error.during("MountVolume.SetUp", &volume.name).to_string();
+                csi.events.pod(pod, Kind::Warning, "FailedMount", why);
             }
         }
         expand::expand_if_pending(csi, pod, &volume, &driver, &features).await;
@@ -134,6 +126,50 @@ async fn reconcile(
     Ok(())
 }
 
+/// Asks the driver for the volume's usage, and reports it for the pod with the UID `uid`.
+async fn report_usage(
+    csi: &Csi,
+    driver: &Driver,
+    uid: &str,
+    target: &Path,
+    volume_use: &VolumeUse,
+) {
+    let mut client = driver.client();
+    let location = Location {
+        volume_id: volume_use.handle.clone(),
+        path: target.display().to_string(),
+    };
+    let response = call(PERIOD, location, |request| {
+        client.node_get_volume_stats(request)
+    })
+    .await;
+    // Report no usage for a volume that was unpublished during the call.
+    let volume_usage = match response {
+        Ok(stats) if is_published(csi, uid, target) => Some(usage(stats)),
+        _ => None,
+    };
+    csi.pods.report_volume(target, volume_usage);
+}
+
+async fn republish(driver: &Driver, message: Publish) -> Result<(), CsiError> {
+    let mut client = driver.client();
+    call(TIMEOUT, message, |request| {
+        client.node_publish_volume(request)
+    })
+    .await?;
+    Ok(())
+}
+
+/// Returns a copy of the pod that has only the volumes with these names.
+fn with_only_volumes(pod: &Pod, names: &[String]) -> Pod {
+    let mut pod = pod.clone();
+    if let Some(volumes) = pod.spec.as_mut().and_then(|spec| spec.volumes.as_mut()) {
+        volumes.retain(|volume| names.contains(&volume.name));
+    }
+    pod
+}
+
+/// Returns the total, available and used amounts, first of bytes and then of inodes.
 fn usage(stats: Stats) -> VolumeUsage {
     [Unit::Bytes, Unit::Inodes].map(|unit| {
         let found = stats.usage.iter().find(|usage| usage.unit() == unit)?;

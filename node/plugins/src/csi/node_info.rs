@@ -31,6 +31,14 @@ const NODE_IDS_ANNOTATION: &str = "csi.volume.kubernetes.io/nodeid";
 const STARTUP_GRACE: Duration = Duration::from_secs(10);
 /// The interval between reconciles, and the timeout of a call to a driver.
 const PERIOD: Duration = Duration::from_secs(5);
+const MAX_REFRESH_SECONDS: u64 = 24 * 60 * 60;
+
+/// The treatment of the CSINode's entries for drivers that are not registered.
+#[derive(Clone, Copy, PartialEq)]
+enum Unregistered {
+    Keep,
+    Remove,
+}
 
 /// Publishes a newly registered driver. Fails if its topology contradicts the node's labels.
 pub(super) async fn add(csi: &Csi, driver: &Driver) -> Result<(), RegistrationError> {
@@ -39,9 +47,8 @@ pub(super) async fn add(csi: &Csi, driver: &Driver) -> Result<(), RegistrationEr
     let node = node.map_err(ApiError::from)?;
     for (key, value) in &driver.topology {
         let labels = node.metadata.labels.as_ref();
-        if let Some(other) = labels
-            .and_then(|labels| labels.get(key))
-            .filter(|label| *label != value)
+        if let Some(other) = labels.and_then(|labels| labels.get(key))
+            && other != value
         {
             return Err(RegistrationError::TopologyCollision {
                 key: key.clone(),
@@ -50,7 +57,9 @@ pub(super) async fn add(csi: &Csi, driver: &Driver) -> Result<(), RegistrationEr
             });
         }
     }
-    Ok(write(csi, &node, true).await.map_err(ApiError::from)?)
+    Ok(write(csi, &node, Unregistered::Keep)
+        .await
+        .map_err(ApiError::from)?)
 }
 
 impl Csi {
@@ -62,9 +71,13 @@ impl Csi {
     }
 }
 
+/// Reconciles every `PERIOD`, and whenever a driver registers or deregisters. Unlike `add`, this
+/// also removes the entries of drivers that are not registered.
 async fn run((csi, nodes): (Csi, Store<Node>)) {
     let mut changes = csi.drivers.subscribe();
-    let (mut written, mut next_refresh) = (None, BTreeMap::new());
+    // The Node's UID and the entries of the last successful write. `None` forces a write.
+    let mut written = None;
+    let mut next_refresh = BTreeMap::new();
     tokio::time::sleep(STARTUP_GRACE).await;
     loop {
         changes.mark_unchanged();
@@ -76,39 +89,43 @@ async fn run((csi, nodes): (Csi, Store<Node>)) {
             // owner reference must be updated.
             let wanted = Some((node.metadata.uid.clone(), entries(&csi)));
             if written != wanted {
-                match write(&csi, &node, false).await {
+                match write(&csi, &node, Unregistered::Remove).await {
                     Ok(()) => written = wanted,
                     Err(error) => tracing::debug!(%error, "CSINode not written"),
                 }
             }
             attachment::repair_in_use(&csi, &node).await;
         }
-        if tokio::time::timeout(PERIOD, changes.changed())
+        let drivers_changed = tokio::time::timeout(PERIOD, changes.changed())
             .await
-            .is_ok()
-        {
+            .is_ok();
+        if drivers_changed {
             written = None;
         }
     }
 }
 
-/// Refreshes the volume limit of each driver that sets `nodeAllocatableUpdatePeriodSeconds`. `due`
-/// has the time of the next check, by driver name.
-async fn refresh_limits(csi: &Csi, due: &mut BTreeMap<String, Instant>) {
+/// Refreshes the volume limit of each driver that sets `nodeAllocatableUpdatePeriodSeconds`.
+/// The keys of `next_refresh` are driver names.
+async fn refresh_limits(csi: &Csi, next_refresh: &mut BTreeMap<String, Instant>) {
     let drivers = csi.drivers.borrow().clone();
-    due.retain(|name, at| {
+    // Keep only the checks that are in the future. A driver without an entry is then due.
+    next_refresh.retain(|name, at| {
         *at > Instant::now() && drivers.iter().any(|driver| driver.name == *name)
     });
     for driver in drivers {
-        if due.contains_key(&driver.name) {
+        if next_refresh.contains_key(&driver.name) {
             continue;
         }
         let spec = request::driver_spec(csi, &driver.name).await;
         let spec = spec.unwrap_or_default();
         let period = spec.node_allocatable_update_period_seconds;
         // A driver without a period is checked again after a minute, in case it has set one.
-        let seconds = period.map_or(60, |period| period.unsigned_abs().min(86_400));
-        due.insert(
+        let seconds = match period {
+            Some(period) => period.unsigned_abs().min(MAX_REFRESH_SECONDS),
+            None => 60,
+        };
+        next_refresh.insert(
             driver.name.clone(),
             Instant::now() + Duration::from_secs(seconds),
         );
@@ -125,11 +142,11 @@ async fn refresh_limits(csi: &Csi, due: &mut BTreeMap<String, Instant>) {
 fn entries(csi: &Csi) -> BTreeMap<String, CSINodeDriver> {
     let entry = |driver: &Arc<Driver>| {
         let limit = i32::try_from(*driver.max_volumes.lock()).unwrap_or(i32::MAX);
+        let keys = Vec::from_iter(driver.topology.keys().cloned());
         let entry = CSINodeDriver {
             name: driver.name.clone(),
             node_id: driver.node_id.clone(),
-            topology_keys: Some(Vec::from_iter(driver.topology.keys().cloned()))
-                .filter(|keys| !keys.is_empty()),
+            topology_keys: (!keys.is_empty()).then_some(keys),
             allocatable: (limit > 0).then_some(VolumeNodeResources { count: Some(limit) }),
         };
         (driver.name.clone(), entry)
@@ -137,12 +154,11 @@ fn entries(csi: &Csi) -> BTreeMap<String, CSINodeDriver> {
     csi.drivers.borrow().iter().map(entry).collect()
 }
 
-/// Writes the CSINode and the Node's labels and annotation. With `keeps_unregistered`, it keeps the
-/// entries of drivers that are not registered.
-async fn write(csi: &Csi, node: &Node, keeps_unregistered: bool) -> kube::Result<()> {
+/// Writes the CSINode and the Node's labels and annotation.
+async fn write(csi: &Csi, node: &Node, unregistered: Unregistered) -> kube::Result<()> {
     let _guard = csi.writing_node_info.lock().await;
-    let (api, name, params) = (&csi.api, &csi.settings.node_name, PostParams::default());
-    let objects = caravel_client::Api::<CSINode>::all(api.client());
+    let (api, name) = (&csi.api, &csi.settings.node_name);
+    let csi_nodes = caravel_client::Api::<CSINode>::all(api.client());
     let owners = Some(vec![OwnerReference {
         api_version: "v1".into(),
         kind: "Node".into(),
@@ -150,53 +166,60 @@ async fn write(csi: &Csi, node: &Node, keeps_unregistered: bool) -> kube::Result
         uid: node.metadata.uid().to_owned(),
         ..OwnerReference::default()
     }]);
-    let mut object = match api.request(objects.get(name)).await {
+    let mut csi_node = match api.request(csi_nodes.get(name)).await {
         Err(error) if code(&error) == Some(404) => {
             let mut new = CSINode::default();
             new.metadata.name = Some(name.clone());
             new.metadata.owner_references.clone_from(&owners);
-            api.request(objects.create(&params, &new)).await?
+            api.request(csi_nodes.create(&PostParams::default(), &new))
+                .await?
         }
         found => found?,
     };
     let mut wanted = entries(csi);
-    for old in object.spec.drivers.iter().filter(|_| keeps_unregistered) {
-        wanted.entry(old.name.clone()).or_insert(old.clone());
+    if unregistered == Unregistered::Keep {
+        for old in &csi_node.spec.drivers {
+            wanted.entry(old.name.clone()).or_insert(old.clone());
+        }
     }
     let wanted = Vec::from_iter(wanted.into_values());
+    patch_node(csi, node, &wanted).await?;
 
-    let ids = BTreeMap::from_iter(wanted.iter().map(|driver| (&driver.name, &driver.node_id)));
-    let ids = (!ids.is_empty()).then(|| json!(ids).to_string());
+    // The node ID and the topology keys of an entry are immutable. So a first patch removes the
+    // entries in which they have changed, and a second patch adds those again.
+    let mut kept = csi_node.spec.drivers.clone();
+    kept.retain(|old| !wanted.iter().any(|new| changes_immutable_fields(old, new)));
+    for step in [kept, wanted] {
+        if csi_node.spec.drivers != step || csi_node.metadata.owner_references != owners {
+            csi_node.spec.drivers = step;
+            csi_node.metadata.owner_references.clone_from(&owners);
+            let json = caravel_codec::to_value(&csi_node);
+            let (params, patch) = (PatchParams::default(), Patch::Merge(&json));
+            csi_node = api.request(csi_nodes.patch(name, &params, &patch)).await?;
+        }
+    }
+    Ok(())
+}
+
+fn changes_immutable_fields(old: &CSINodeDriver, new: &CSINodeDriver) -> bool {
+    old.name == new.name && (old.node_id != new.node_id || old.topology_keys != new.topology_keys)
+}
+
+/// Sets the Node's topology labels, and its annotation with the node IDs of the `wanted` entries.
+async fn patch_node(csi: &Csi, node: &Node, wanted: &[CSINodeDriver]) -> kube::Result<()> {
+    let (api, name) = (&csi.api, &csi.settings.node_name);
+    // The annotation is JSON, such as `{"csi.example.com":"node-1"}`. `None` removes it.
+    let ids = BTreeMap::from_iter(wanted.iter().map(|entry| (&entry.name, &entry.node_id)));
+    let annotation = (!ids.is_empty()).then(|| json!(ids).to_string());
     let drivers = csi.drivers.borrow().clone();
     let labels = BTreeMap::from_iter(drivers.iter().flat_map(|driver| &driver.topology));
-    if ids.is_some()
-        || caravel_api::storage::annotation(&node.metadata, NODE_IDS_ANNOTATION).is_some()
-    {
-        let patch =
-            json!({"metadata": {"labels": labels, "annotations": {NODE_IDS_ANNOTATION: ids}}});
+    let had_annotation =
+        caravel_api::storage::annotation(&node.metadata, NODE_IDS_ANNOTATION).is_some();
+    if annotation.is_some() || had_annotation {
+        let json = json!({"metadata": {"labels": labels, "annotations": {NODE_IDS_ANNOTATION: annotation}}});
         let nodes = caravel_client::Api::<Node>::all(api.client());
-        (api.request(nodes.patch(name, &PatchParams::default(), &Patch::Merge(&patch)))).await?;
-    }
-
-    // The node ID and the topology keys of a CSINode entry are immutable. So a first patch removes
-    // the entries that have changed, and a second patch adds them again.
-    let is_same = |old: &CSINodeDriver, new: &CSINodeDriver| {
-        old.node_id == new.node_id && old.topology_keys == new.topology_keys
-    };
-    let mut kept = object.spec.drivers.clone();
-    kept.retain(|old| {
-        wanted
-            .iter()
-            .all(|new| new.name != old.name || is_same(old, new))
-    });
-    for drivers in [kept, wanted] {
-        if object.spec.drivers != drivers || object.metadata.owner_references != owners {
-            object.spec.drivers = drivers;
-            object.metadata.owner_references.clone_from(&owners);
-            let patch = caravel_codec::to_value(&object);
-            let (params, patch) = (PatchParams::default(), Patch::Merge(&patch));
-            object = api.request(objects.patch(name, &params, &patch)).await?;
-        }
+        let (params, patch) = (PatchParams::default(), Patch::Merge(&json));
+        api.request(nodes.patch(name, &params, &patch)).await?;
     }
     Ok(())
 }

@@ -13,6 +13,7 @@ use caravel_kubelet::csi::{Publish, Stage};
 use caravel_pod::shared_fs::DRIVER as SHARED_FS_DRIVER;
 use caravel_volumes::{KernelMounter, Mounter as _, Objects};
 use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::storage::v1::CSIDriverSpec;
 
 use super::client::{Driver, TIMEOUT};
 use super::error::CsiError;
@@ -30,6 +31,7 @@ impl Csi {
         objects: &Objects,
     ) -> Result<BTreeMap<String, PathBuf>, CsiError> {
         let uid = pod.metadata.uid();
+        // Start with the volumes that are already set up.
         let mut paths = BTreeMap::new();
         for (target, volume_use) in self.uses_of(uid) {
             if is_usable(self, &target, &volume_use) {
@@ -42,6 +44,7 @@ impl Csi {
             }
         }
         let missing = volume::of_pod(pod, objects, |name| !paths.contains_key(name))?;
+        // An inline volume that is named like a PersistentVolume would get the same target path.
         let mut targets = BTreeSet::from_iter(paths.values().cloned());
         for volume in &missing {
             if !targets.insert(volume.target_path(&self.settings.kubelet_dir, uid)) {
@@ -86,6 +89,12 @@ fn is_mounted(path: &Path) -> bool {
 
 /// Attaches, stages and publishes one volume. An error names the step that failed, in the kubelet's
 /// words.
+///
+/// 1. Check that the driver supports the volume's mode, persistent or inline.
+/// 2. Record the use, and wait until the volume is attached.
+/// 3. Take the volume's lock for the remaining steps, and build the driver's request.
+/// 4. Stage the volume, which is done once per node, and publish it for this pod.
+/// 5. Apply `fsGroup` and a pending expansion, and record the volume as ready.
 async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf, CsiError> {
     let during =
         |operation: &'static str| move |error: CsiError| error.during(operation, &volume.name);
@@ -96,43 +105,30 @@ async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf,
             .await
             .map_err(set_up_failed);
     }
+    // Step 1.
     let spec = request::driver_spec(csi, &source.driver).await;
     let spec = spec.map_err(set_up_failed)?;
-    let mode = volume
-        .claimed
-        .as_ref()
-        .map_or("Ephemeral", |_| "Persistent");
-    let modes = spec
-        .volume_lifecycle_modes
-        .clone()
-        .unwrap_or(vec!["Persistent".into()]);
-    if !modes.iter().any(|supported| supported == mode) {
-        let driver = source.driver.clone();
-        return Err(set_up_failed(match spec.volume_lifecycle_modes {
-            None => CsiError::NoCsiDriver(driver),
-            Some(modes) => CsiError::UnsupportedMode {
-                mode,
-                driver,
-                modes,
-            },
-        }));
-    }
+    check_lifecycle_mode(volume, &spec).map_err(set_up_failed)?;
+    let needs_attaching = volume.claimed.is_some() && spec.attach_required != Some(false);
     let target = volume.target_path(&csi.settings.kubelet_dir, uid);
     let mut volume_use = VolumeUse {
         driver: source.driver.clone(),
         handle: source.volume_handle.clone(),
         names: volume.names.clone(),
-        attached: volume.claimed.is_some() && spec.attach_required != Some(false),
+        attached: needs_attaching,
         ..VolumeUse::default()
     };
-    let name = volume_use.unique_name();
+    let lock_name = volume_use.unique_name();
     // Read the record only under the volume's lock, because another pod's teardown can change it.
     // If that pod shares the volume, its teardown leaves the volume staged, and copies the staging
     // path into this pod's `VolumeUse`. This pod's teardown then unstages the volume.
-    let recorded = || csi.uses_of(uid).remove(&target);
-    // If the volume needs attaching, record the use, and wait for the attachment.
-    if volume_use.attached {
-        let guard = csi.locks.lock(&name).await;
+    let recorded = || {
+        let mut copy_of_record = csi.uses_of(uid);
+        copy_of_record.remove(&target)
+    };
+    // Step 2. The wait does not hold the lock.
+    if needs_attaching {
+        let guard = csi.locks.lock(&lock_name).await;
         if recorded().is_none() {
             (csi.record(uid, &target, &volume_use).await).map_err(set_up_failed)?;
         }
@@ -140,12 +136,15 @@ async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf,
         (attachment::wait(csi, uid, &volume_use).await)
             .map_err(during("MountVolume.WaitForAttach"))?;
     }
+    // Step 3.
     let driver = driver::find(csi, &source.driver)
         .await
         .map_err(set_up_failed)?;
-    let _guard = csi.locks.lock(&name).await;
+    let _guard = csi.locks.lock(&lock_name).await;
     if let Some(old) = recorded() {
-        (volume_use.staged, volume_use.published) = (old.staged, old.published);
+        // Keep what an earlier attempt may have done, so that the teardown undoes it.
+        volume_use.staged = old.staged;
+        volume_use.published = old.published;
     }
     volume_use.size = expand::applied_size(csi, volume).or_else(|| expand::capacity(volume));
     let features = driver
@@ -161,11 +160,13 @@ async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf,
         target: &target,
         volume_use,
     };
+    // Step 4.
     (setup.stage(volume, &message).await).map_err(during("MountVolume.MountDevice"))?;
     setup
         .publish(volume, message)
         .await
         .map_err(set_up_failed)?;
+    // Step 5.
     let policy = spec.fs_group_policy.as_deref();
     if volume.needs_fs_group(&features, policy) {
         // Applying `fsGroup` fails on NFS servers that squash root. The pod starts anyway.
@@ -178,6 +179,30 @@ async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf,
     setup.volume_use.ready_in = Some(csi.settings.boot_id.clone());
     setup.save().await.map_err(set_up_failed)?;
     Ok(target)
+}
+
+fn lifecycle_mode(volume: &Volume) -> &'static str {
+    if volume.claimed.is_some() {
+        "Persistent"
+    } else {
+        "Ephemeral"
+    }
+}
+
+fn check_lifecycle_mode(volume: &Volume, spec: &CSIDriverSpec) -> Result<(), CsiError> {
+    let mode = lifecycle_mode(volume);
+    let driver = &volume.source.driver;
+    match &spec.volume_lifecycle_modes {
+        Some(modes) if modes.iter().any(|supported| supported == mode) => Ok(()),
+        Some(modes) => Err(CsiError::UnsupportedMode {
+            mode,
+            driver: driver.clone(),
+            modes: modes.clone(),
+        }),
+        // Without a CSIDriver that lists its modes, a driver supports only persistent volumes.
+        None if mode == "Persistent" => Ok(()),
+        None => Err(CsiError::NoCsiDriver(driver.clone())),
+    }
 }
 
 /// Runs and records the steps of one volume's setup. Each step is recorded before the driver is
@@ -205,6 +230,7 @@ impl VolumeSetup<'_> {
     }
 
     async fn stage(&mut self, volume: &Volume, publish: &Publish) -> Result<(), CsiError> {
+        // The path is empty for an inline volume, and for a driver that does not stage.
         if publish.staging_path.is_empty() {
             return Ok(());
         }
@@ -230,10 +256,10 @@ impl VolumeSetup<'_> {
             client.node_stage_volume(request)
         })
         .await;
-        if previously_staged.is_none()
+        let is_certainly_not_staged = previously_staged.is_none()
             && result.as_ref().is_err_and(|error| error.is_final())
-            && !is_mounted(&path)
-        {
+            && !is_mounted(&path);
+        if is_certainly_not_staged {
             self.volume_use.staged = None;
             self.save().await?;
             let _ = super::unpublish::remove(path).await;
@@ -251,7 +277,7 @@ impl VolumeSetup<'_> {
             let data = serde_json::json!({
                 "specVolID": volume.name, "volumeHandle": self.volume_use.handle, "driverName": self.volume_use.driver,
                 "nodeName": self.csi.settings.node_name,
-                "volumeLifecycleMode": volume.claimed.as_ref().map_or("Ephemeral", |_| "Persistent"),
+                "volumeLifecycleMode": lifecycle_mode(volume),
             });
             let _ = tokio::fs::write(parent.join("vol_data.json"), data.to_string()).await;
         }
@@ -260,10 +286,10 @@ impl VolumeSetup<'_> {
             client.node_publish_volume(request)
         })
         .await;
-        if !was_published
+        let is_certainly_not_published = !was_published
             && result.as_ref().is_err_and(|error| error.is_final())
-            && !is_mounted(self.target)
-        {
+            && !is_mounted(self.target);
+        if is_certainly_not_published {
             self.volume_use.published = false;
             self.save().await?;
         }

@@ -36,11 +36,12 @@ pub(super) async fn secrets(
         return Ok(BTreeMap::new());
     };
     let [namespace, name] = [reference.namespace, reference.name].map(Option::unwrap_or_default);
-    let secrets = csi.api.namespaced::<Secret>(&namespace);
-    let secret = csi.api.request(secrets.get(&name)).await;
+    let api = csi.api.namespaced::<Secret>(&namespace);
+    let secret = csi.api.request(api.get(&name)).await;
     let full_name = format!("{namespace}/{name}");
     let secret = secret.map_err(|error| CsiError::read("Secret", &full_name, error))?;
-    let text = |(key, value): (String, k8s_openapi::ByteString)| match String::from_utf8(value.0) {
+    let decode = |(key, value): (String, k8s_openapi::ByteString)| match String::from_utf8(value.0)
+    {
         Ok(text) => Ok((key, text)),
         Err(error) => Err(CsiError::BinarySecret {
             key,
@@ -48,11 +49,19 @@ pub(super) async fn secrets(
             source: error.utf8_error(),
         }),
     };
-    secret.data.into_iter().flatten().map(text).collect()
+    secret.data.into_iter().flatten().map(decode).collect()
 }
 
 pub(super) fn fs_group(pod: &Pod) -> Option<i64> {
     pod.spec.as_ref()?.security_context.as_ref()?.fs_group
+}
+
+fn service_account(pod: &Pod) -> &str {
+    let spec = pod.spec.as_ref();
+    match spec.and_then(|spec| spec.service_account_name.as_deref()) {
+        None | Some("") => "default",
+        Some(name) => name,
+    }
 }
 
 /// Builds the `NodePublishVolume` request. `features` are the driver's node capabilities.
@@ -65,32 +74,28 @@ pub(super) async fn publish(
 ) -> Result<Publish, CsiError> {
     let (meta, directory) = (&pod.metadata, &csi.settings.kubelet_dir);
     let text = |value: &Option<String>| value.clone().unwrap_or_default();
-    let account = pod
-        .spec
-        .as_ref()
-        .map(|spec| text(&spec.service_account_name));
-    let account = (account.filter(|name| !name.is_empty())).unwrap_or_else(|| "default".into());
-    // A volume that is not `claimed` has no PersistentVolumeClaim: it is an inline volume.
+    let account = service_account(pod);
+    let is_inline = volume.claimed.is_none();
     let mut attributes = volume.source.volume_attributes.clone().unwrap_or_default();
     if spec.pod_info_on_mount == Some(true) {
         let pod_info = [
             ("pod.name", text(&meta.name)),
             ("pod.namespace", text(&meta.namespace)),
             ("pod.uid", text(&meta.uid)),
-            ("serviceAccount.name", account.clone()),
-            ("ephemeral", volume.claimed.is_none().to_string()),
+            ("serviceAccount.name", account.to_owned()),
+            ("ephemeral", is_inline.to_string()),
         ];
         attributes.extend(pod_info.map(|(key, value)| (format!("{PREFIX}{key}"), value)));
     }
-    let mut secrets = secrets(csi, volume.source.node_publish_secret_ref.as_ref()).await?;
-    if let Some(tokens) = tokens(csi, pod, &account, spec).await? {
+    let mut secret_values = secrets(csi, volume.source.node_publish_secret_ref.as_ref()).await?;
+    if let Some(tokens) = request_tokens(csi, pod, account, spec).await? {
         let destination = match spec.service_account_token_in_secrets {
-            Some(true) => &mut secrets,
+            Some(true) => &mut secret_values,
             _ => &mut attributes,
         };
         destination.insert(format!("{PREFIX}serviceAccount.tokens"), tokens);
     }
-    let is_staged = volume.claimed.is_some() && features.contains(&Feature::Stage);
+    let is_staged = !is_inline && features.contains(&Feature::Stage);
     let staging = is_staged.then(|| volume.staging_path(directory));
     let target = volume.target_path(directory, &text(&meta.uid));
     Ok(Publish {
@@ -100,33 +105,38 @@ pub(super) async fn publish(
         target_path: target.display().to_string(),
         access: Some(volume.access(features, fs_group(pod))),
         read_only: volume.read_only,
-        secrets,
+        secrets: secret_values,
         volume_context: attributes,
     })
 }
 
 /// Requests the service account tokens that the CSIDriver asks for. Returns them as a JSON object,
 /// by audience.
-async fn tokens(
+async fn request_tokens(
     csi: &Csi,
     pod: &Pod,
     account: &str,
     spec: &CSIDriverSpec,
 ) -> Result<Option<String>, CsiError> {
-    let (meta, mut tokens) = (&pod.metadata, BTreeMap::new());
+    let meta = &pod.metadata;
+    let mut tokens = BTreeMap::new();
     let namespace = meta.namespace();
     let accounts = csi.api.namespaced::<ServiceAccount>(namespace);
     for wanted in spec.token_requests.iter().flatten() {
-        let audiences =
-            Vec::from_iter(Some(&wanted.audience).filter(|audience| !audience.is_empty()));
-        let pod = json!({"apiVersion": "v1", "kind": "Pod", "name": meta.name, "uid": meta.uid});
-        let token_spec = json!({"audiences": audiences, "expirationSeconds": wanted.expiration_seconds, "boundObjectRef": pod});
+        let audiences = if wanted.audience.is_empty() {
+            Vec::new()
+        } else {
+            vec![&wanted.audience]
+        };
+        let pod_ref =
+            json!({"apiVersion": "v1", "kind": "Pod", "name": meta.name, "uid": meta.uid});
+        let token_spec = json!({"audiences": audiences, "expirationSeconds": wanted.expiration_seconds, "boundObjectRef": pod_ref});
         let body: TokenRequest = caravel_codec::from_value(&json!({"spec": token_spec}))
             .map_err(CsiError::TokenRequest)?;
         let params = PostParams::default();
-        let created = accounts.create_subresource("token", account, &params, &body);
-        let created = csi.api.request(created).await;
-        let created = created.map_err(|error| CsiError::Token(error.into()))?;
+        let request = accounts.create_subresource("token", account, &params, &body);
+        let response = csi.api.request(request).await;
+        let created = response.map_err(|error| CsiError::Token(error.into()))?;
         tokens.insert(
             &wanted.audience,
             caravel_codec::to_value(&created)["status"].take(),

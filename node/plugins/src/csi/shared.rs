@@ -3,9 +3,7 @@
 //! the node mounts them without calling a driver. [`Csi`] is the node's CSI volume manager. It
 //! records a `VolumeUse` on disk for each pod and mount point (*target*).
 //!
-//! Each pod mounts a volume through its own *client*, a FUSE process or a kernel NFS mount. A
-//! client is *stale* if the file server has invalidated the mount. *Aborting* a client discards its
-//! pending writes. A volume is *exclusive* if only one node may use it at a time.
+//! Each pod mounts a volume through its own *client*, a FUSE process or a kernel NFS mount.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -29,18 +27,22 @@ const MAX_PREDECESSOR_POLLS: usize = 40;
 
 impl Csi {
     /// Whether one of the pod's shared volumes has lost its mount or its client, and must be
-    /// published again. Aborts stale clients.
+    /// published again. If the file server has invalidated a mount, its client is aborted, which
+    /// discards its pending writes.
     pub async fn has_broken_share(&self, uid: &str) -> bool {
         let mut uses = self.uses_of(uid);
         uses.retain(|_, volume_use| volume_use.driver == DRIVER);
-        let each = uses.keys().map(|target| async move {
+        let checks = uses.keys().map(|target| async move {
             let _guard = self.locks.lock(&target.to_string_lossy()).await;
             if let Err(error) = run_with_timeout(self, target, shared::abort_if_stale).await {
                 tracing::warn!(%error, target = %target.display(), "a stale mount may remain");
             }
             !is_usable(self, target)
         });
-        futures::future::join_all(each).await.contains(&true)
+        futures::future::join_all(checks)
+            .await
+            .into_iter()
+            .any(|is_broken| is_broken)
     }
 }
 
@@ -48,6 +50,11 @@ pub(super) fn is_usable(csi: &Csi, target: &Path) -> bool {
     blocking(|| shared::is_usable(target, &*csi.mounter))
 }
 
+/// Records and mounts the volume for the pod, unless it is already usable, and returns its target.
+///
+/// An *exclusive* volume, which only one node may use at a time, has more steps. Before the mount,
+/// it waits for the pods that this pod replaces, and for its attachment. After the mount, it gets
+/// the pod's `fsGroup`.
 pub(super) async fn set_up(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf, CsiError> {
     let claimed = volume.claimed.as_ref();
     // Require a PersistentVolume. With an inline volume, a pod's author could choose any server and
@@ -55,9 +62,9 @@ pub(super) async fn set_up(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<Path
     let spec = claimed.and_then(|claimed| claimed.volume.as_ref()?.spec.as_ref());
     let spec = spec.ok_or(CsiError::InlineShare)?;
     let mut share = Share::of_volume(spec)?;
-    share
-        .options
-        .extend((volume.read_only || is_read_only(spec)).then(|| "ro".to_owned()));
+    if volume.read_only || is_read_only(spec) {
+        share.options.push("ro".to_owned());
+    }
     let uid = pod.metadata.uid();
     let pod_dir = csi.settings.kubelet_dir.join("pods").join(uid);
     let target = shared::target(&pod_dir, &volume.name);
@@ -78,7 +85,7 @@ pub(super) async fn set_up(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<Path
     check_limits(csi, uid, &target)?;
     csi.record(uid, &target, &volume_use).await?;
     // Only an exclusive volume needs a VolumeAttachment.
-    if volume_use.attached {
+    if is_exclusive(spec) {
         wait_for_predecessors(csi, pod, &volume_use).await?;
         attachment::wait(csi, uid, &volume_use).await?;
     }
@@ -88,8 +95,9 @@ pub(super) async fn set_up(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<Path
         shared::mount(&share, &secret, target, &cgroup_parent, mounter)
     };
     run_with_timeout(csi, &target, mount).await?;
-    if is_exclusive(spec)
-        && !volume.read_only
+    // A permanent refusal of `fsGroup`, as with `root_squash`, does not keep the pod from starting.
+    let needs_fs_group = is_exclusive(spec) && !volume.read_only;
+    if needs_fs_group
         && let Err(error) = fs_group::apply(csi, pod, volume, &target).await
         && fs_group::is_retryable(error.kind())
     {
@@ -113,19 +121,21 @@ async fn wait_for_predecessors(
     volume_use: &VolumeUse,
 ) -> Result<(), CsiError> {
     for _ in 0..MAX_PREDECESSOR_POLLS {
-        let mut users = csi.uses.lock().clone();
-        users.retain(|uid, uses| {
+        // Find the other pods on this node that may still have a client for the volume.
+        let mut other_pods = csi.uses.lock().clone();
+        other_pods.retain(|uid, uses| {
             let has_client = |(target, other): (&PathBuf, &VolumeUse)| {
                 other.is_same_volume(volume_use) && target.parent().is_some_and(Path::exists)
             };
             uid != pod.metadata.uid() && uses.iter().any(has_client)
         });
-        let is_not_replaced = |uid: &String| {
+        // A pod that the node no longer knows counts as a predecessor.
+        let may_stay = |uid: &String| {
             csi.pods
                 .by_uid(uid)
                 .is_some_and(|view| !is_predecessor(&view.pod, pod))
         };
-        if users.keys().all(is_not_replaced) {
+        if other_pods.keys().all(may_stay) {
             return Ok(());
         }
         tokio::time::sleep(PREDECESSOR_POLL).await;
@@ -142,13 +152,21 @@ fn is_predecessor(other: &Pod, pod: &Pod) -> bool {
 }
 
 fn check_limits(csi: &Csi, uid: &str, target: &Path) -> Result<(), CsiError> {
-    let is_other = |(path, volume_use): &(&PathBuf, &VolumeUse)| {
+    let is_other_share = |(path, volume_use): &(&PathBuf, &VolumeUse)| {
         volume_use.driver == DRIVER && *path != target
     };
-    if csi.uses_of(uid).iter().filter(is_other).count() >= MAX_PER_POD {
+    if csi.uses_of(uid).iter().filter(is_other_share).count() >= MAX_PER_POD {
         return Err(CsiError::TooManyShares("pod", MAX_PER_POD));
     }
-    if csi.uses.lock().values().flatten().filter(is_other).count() >= MAX_PER_NODE {
+    if csi
+        .uses
+        .lock()
+        .values()
+        .flatten()
+        .filter(is_other_share)
+        .count()
+        >= MAX_PER_NODE
+    {
         return Err(CsiError::TooManyShares("node", MAX_PER_NODE));
     }
     Ok(())

@@ -44,7 +44,7 @@ impl Csi {
         let mounter = self.mounter.clone();
         let unmounted = spawn_blocking(move || caravel_volumes::teardown(&directory, &*mounter));
         unmounted.await.map_err(CsiError::Unmount)?;
-        let each = uses.iter().map(|(target, volume_use)| async move {
+        let teardowns = uses.iter().map(|(target, volume_use)| async move {
             let result = tear_down_volume(self, uid, target, volume_use).await;
             result.map_err(|error| {
                 let name = volume_use.names.first().map_or("", String::as_str);
@@ -54,19 +54,20 @@ impl Csi {
                 error
             })
         });
-        let results = futures::future::join_all(each).await;
+        let results = futures::future::join_all(teardowns).await;
         if uses.values().any(|volume_use| volume_use.attached) {
             // Update the Node's `volumesInUse`. If that fails, a background task normally repairs
             // the list later. For a shared volume, retry here instead, before the pod is deleted.
             // Otherwise the volume would stay listed if this node died before the repair. Fencing,
             // which takes volumes away from a dead node, can free a volume only while its pod still
             // exists.
-            while attachment::report_in_use(self).await.is_err()
-                && uses
-                    .values()
-                    .any(|volume_use| volume_use.driver == SHARED_FS_DRIVER)
-                && !self.health.borrow().is_shutting_down()
-            {
+            let has_shared_volume = uses
+                .values()
+                .any(|volume_use| volume_use.driver == SHARED_FS_DRIVER);
+            while attachment::report_in_use(self).await.is_err() {
+                if !has_shared_volume || self.health.borrow().is_shutting_down() {
+                    break;
+                }
                 tokio::time::sleep(REPORT_RETRY).await;
             }
         }
@@ -74,6 +75,8 @@ impl Csi {
     }
 }
 
+/// Undoes the setup of one volume, in reverse order, and skips the steps that were never recorded.
+/// `known` was read without the volume's lock, so it only identifies the volume.
 async fn tear_down_volume(
     csi: &Csi,
     uid: &str,
@@ -86,15 +89,17 @@ async fn tear_down_volume(
     };
     // Ignore failures to save the record, since a full disk must not keep a pod from being deleted.
     // An outdated record only causes repeated calls, which drivers allow.
-    let record = async |volume_use: &VolumeUse| drop(csi.record(uid, target, volume_use).await);
+    let save = async |volume_use: &VolumeUse| drop(csi.record(uid, target, volume_use).await);
+    // 1. Mark the volume as not ready.
     volume_use.ready_in = None;
-    record(&volume_use).await;
+    save(&volume_use).await;
     // Remove the volume's usage statistics.
     csi.pods.report_volume(target, None);
     let location = |path: &Path| Location {
         volume_id: known.handle.clone(),
         path: path.display().to_string(),
     };
+    // 2. Unpublish the volume, and remove its mount point.
     if volume_use.published {
         let mut client = driver::find(csi, &volume_use.driver).await?.client();
         call(TIMEOUT, location(target), |request| {
@@ -112,10 +117,11 @@ async fn tear_down_volume(
         }
     }
     volume_use.published = false;
-    record(&volume_use).await;
-    if let Some(path) = &volume_use.staged
-        && !transfer_staging_path(csi, (uid, target), &volume_use)
-    {
+    save(&volume_use).await;
+    // 3. Unstage the volume, unless another pod's use takes that duty over.
+    let is_transferred =
+        volume_use.staged.is_some() && transfer_staging_path(csi, (uid, target), &volume_use);
+    if !is_transferred && let Some(path) = &volume_use.staged {
         let mut client = driver::find(csi, &volume_use.driver).await?.client();
         let unstaged = call(TIMEOUT, location(path), |request| {
             client.node_unstage_volume(request)
@@ -133,8 +139,11 @@ async fn tear_down_volume(
         unstaged?;
         remove(path.clone()).await?;
     }
+    // 4. Remove the use from the record, and the pod's entry along with its last use.
     csi.uses.lock().retain(|owner, uses| {
-        uses.retain(|path, _| owner != uid || path != target);
+        if owner == uid {
+            uses.remove(target);
+        }
         !uses.is_empty()
     });
     if let Err(error) = csi.uses.save().await {
@@ -171,6 +180,7 @@ pub(super) async fn remove(path: PathBuf) -> Result<(), CsiError> {
         if let Some(left) = mounts.first() {
             return Err(CsiError::StillMounted(left.clone()));
         }
+        // The mount point of a block volume is a file.
         if std::fs::remove_dir(&path).is_err_and(|error| error.kind() == ErrorKind::NotADirectory) {
             let _ = std::fs::remove_file(&path);
         }

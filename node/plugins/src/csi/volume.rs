@@ -76,6 +76,7 @@ pub(super) fn of_pod(
             {
                 Some(same) => {
                     same.names.extend(names);
+                    // The volume is read-only only if every use of the claim is.
                     same.read_only &= read_only;
                 }
                 None => found.push(Volume {
@@ -154,10 +155,10 @@ impl Volume {
             .access_modes
             .iter()
             .any(|mode| mode.starts_with("ReadWriteOnce"));
+        if self.is_block || self.read_only || features.contains(&Feature::MountGroup) {
+            return false;
+        }
         match policy {
-            _ if self.is_block || self.read_only || features.contains(&Feature::MountGroup) => {
-                false
-            }
             Some("None") => false,
             Some("File") => true,
             _ => has_type && is_read_write_once,

@@ -48,6 +48,8 @@ impl Devices {
                 source: Box::new(error),
             })?);
         }
+        // DRA drivers have already prepared their devices, and name them as devices of the
+        // Container Device Interface (CDI). `cdi::resolve` below turns such names into edits.
         let claims = self.dra.of_container(pod, container)?.into_iter();
         let cdi = claims
             .flat_map(|claim| claim.devices)
@@ -77,6 +79,11 @@ fn is_regular_init_container(pod: &Pod, container: &Container) -> bool {
 }
 
 /// Allocates `count` devices for `new`, which so far only names the container and the resource.
+///
+/// 1. If the container got devices earlier in this boot, return their edits again.
+/// 2. Choose the devices: first those that can be reused, and then free ones, in the order that the
+///    plugin prefers.
+/// 3. Call the plugin's `Allocate`, record the result, and call its `PreStartContainer`.
 async fn allocate_resource(
     devices: &Devices,
     mut new: Allocation,
@@ -84,60 +91,23 @@ async fn allocate_resource(
 ) -> Result<Edits, DeviceError> {
     let resource = new.resource.clone();
     let _guard = devices.allocating.lock(&resource).await;
-    let registered = devices
-        .resources
-        .lock()
-        .get(&resource)
-        .and_then(|resource| {
-            let healthy = BTreeSet::from_iter(resource.healthy().map(|(id, _)| id.clone()));
-            Some((resource.plugin.clone().ok()?, healthy))
-        });
-    let mut others = devices.state.lock().allocations.clone();
-    others.retain(|other| other.resource == resource);
-    let old = others
-        .extract_if(.., |other| new.is_of_same_container(other))
-        .next();
-    // A container that restarts keeps its allocation. After a reboot, the plugin is asked again.
+    let connected = connected_plugin(devices, &resource);
+    let (old, others) = own_and_other_allocations(devices, &new);
+    // Step 1. A restarted container needs its plugin only if that requires `PreStartContainer`.
     if let Some(current) = old.as_ref().filter(|old| old.boot == new.boot) {
         if current.pre_start {
-            pre_start(
-                &registered.ok_or(DeviceError::NotRegistered)?.0,
-                &current.ids,
-            )
-            .await?;
+            let (plugin, _) = connected.ok_or(DeviceError::NotRegistered)?;
+            pre_start(&plugin, &current.ids).await?;
         }
         return Ok(current.edits.clone());
     }
-    let (plugin, healthy) = registered.ok_or(DeviceError::NotRegistered)?;
+    // Step 2.
+    let (plugin, healthy) = connected.ok_or(DeviceError::NotRegistered)?;
     new.pre_start = plugin.options.pre_start;
-    let (mut chosen, mut free) = candidates(&new.pod, old.as_ref(), &others, healthy);
-    chosen.truncate(count);
-    if chosen.len() + free.len() < count {
-        let available = chosen.len() + free.len();
-        return Err(DeviceError::Unavailable {
-            requested: count,
-            available,
-        });
-    }
+    let (reused, free) = candidates(&new.pod, old.as_ref(), &others, healthy);
+    new.ids = choose(&plugin, reused, free, count).await?;
+    // Step 3.
     let mut client = plugin.client.clone();
-    if plugin.options.has_preference && chosen.len() < count {
-        let containers = vec![Choice {
-            available: [&chosen[..], &free].concat(),
-            must_include: chosen.clone(),
-            size: i32::try_from(count).unwrap_or(i32::MAX),
-        }];
-        let response = call(TIMEOUT, Choices { containers }, |request| {
-            client.get_preferred_allocation(request)
-        });
-        let preferred = response
-            .await?
-            .containers
-            .into_iter()
-            .flat_map(|container| container.ids);
-        let preferred = BTreeSet::from_iter(preferred);
-        free.sort_by_key(|id| !preferred.contains(id));
-    }
-    new.ids = chosen.into_iter().chain(free).take(count).collect();
     let containers = vec![selection(&new.ids)];
     let response = call(TIMEOUT, Selections { containers }, |request| {
         client.allocate(request)
@@ -155,6 +125,69 @@ async fn allocate_resource(
     Ok(new.edits)
 }
 
+/// Returns the resource's plugin and the IDs of its healthy devices, if the plugin is connected.
+fn connected_plugin(devices: &Devices, name: &str) -> Option<(Arc<Plugin>, BTreeSet<String>)> {
+    let resources = devices.resources.lock();
+    let resource = resources.get(name)?;
+    let Ok(plugin) = &resource.plugin else {
+        return None;
+    };
+    let healthy = BTreeSet::from_iter(resource.healthy().map(|(id, _)| id.clone()));
+    Some((plugin.clone(), healthy))
+}
+
+/// Splits the recorded allocations of `new`'s resource into that of `new`'s container, and the rest.
+fn own_and_other_allocations(
+    devices: &Devices,
+    new: &Allocation,
+) -> (Option<Allocation>, Vec<Allocation>) {
+    let mut others = devices.state.lock().allocations.clone();
+    others.retain(|other| other.resource == new.resource);
+    let position = others
+        .iter()
+        .position(|other| new.is_of_same_container(other));
+    let own = position.map(|position| others.remove(position));
+    (own, others)
+}
+
+/// Chooses `count` devices: first the `reused` ones, and then `free` ones.
+async fn choose(
+    plugin: &Plugin,
+    mut reused: Vec<String>,
+    mut free: Vec<String>,
+    count: usize,
+) -> Result<BTreeSet<String>, DeviceError> {
+    reused.truncate(count);
+    let available = reused.len() + free.len();
+    if available < count {
+        return Err(DeviceError::Unavailable {
+            requested: count,
+            available,
+        });
+    }
+    if plugin.options.has_preference && reused.len() < count {
+        let containers = vec![Choice {
+            available: [&reused[..], &free].concat(),
+            must_include: reused.clone(),
+            size: i32::try_from(count).unwrap_or(i32::MAX),
+        }];
+        let mut client = plugin.client.clone();
+        let response = call(TIMEOUT, Choices { containers }, |request| {
+            client.get_preferred_allocation(request)
+        })
+        .await?;
+        let preferred = BTreeSet::from_iter(
+            response
+                .containers
+                .into_iter()
+                .flat_map(|container| container.ids),
+        );
+        // The response is only advice: it moves the preferred devices to the front.
+        free.sort_by_key(|id| !preferred.contains(id));
+    }
+    Ok(reused.into_iter().chain(free).take(count).collect())
+}
+
 impl Allocation {
     fn is_of_same_container(&self, other: &Self) -> bool {
         (&self.pod, &self.container, &self.resource)
@@ -163,7 +196,7 @@ impl Allocation {
 }
 
 /// Returns two lists of the healthy devices that a container of `pod` may get. The first list has
-/// the preferred devices: those that the container had before a reboot (`old`), and those of the
+/// the devices to reuse: those that the container had before a reboot (`old`), and those of the
 /// pod's finished init containers. The second list has the free devices. `others` are the
 /// allocations of all other containers.
 fn candidates(
@@ -172,18 +205,20 @@ fn candidates(
     others: &[Allocation],
     mut healthy: BTreeSet<String>,
 ) -> (Vec<String>, Vec<String>) {
-    let (reusable, taken): (Vec<_>, Vec<_>) = others
+    let (of_own_init_containers, taken): (Vec<_>, Vec<_>) = others
         .iter()
         .partition(|other| other.pod == pod && other.reusable);
-    let mut preferred = Vec::new();
+    let mut reused = Vec::new();
     let own = old.iter().flat_map(|old| &old.ids);
-    preferred.extend(own.filter_map(|id| healthy.take(id)));
+    reused.extend(own.filter_map(|id| healthy.take(id)));
+    // Remove the taken devices first, because another container of this pod may already reuse an
+    // init container's device.
     for id in taken.iter().flat_map(|other| &other.ids) {
         healthy.remove(id);
     }
-    let reusable = reusable.iter().flat_map(|other| &other.ids);
-    preferred.extend(reusable.filter_map(|id| healthy.take(id)));
-    (preferred, healthy.into_iter().collect())
+    let reusable = of_own_init_containers.iter().flat_map(|other| &other.ids);
+    reused.extend(reusable.filter_map(|id| healthy.take(id)));
+    (reused, healthy.into_iter().collect())
 }
 
 fn selection(ids: &BTreeSet<String>) -> Selection {
@@ -215,22 +250,26 @@ mod tests {
             reusable,
             ..Allocation::default()
         };
-        // Each letter is a device ID, and a, b and c are healthy. The `bool` marks an init
-        // container's allocation. `expected` has the preferred devices, and the free ones.
+        let of_init = |pod: &str, text: &str| allocation(pod, text, true);
+        let of_regular = |pod: &str, text: &str| allocation(pod, text, false);
+        // Each letter is a device ID, and a, b and c are healthy. `expected` has the devices to
+        // reuse, and the free ones.
         for (old, others, expected) in [
             (None, vec![], ["", "abc"]),
-            (None, vec![allocation("other", "a", true)], ["", "bc"]),
-            (None, vec![allocation("own", "b", false)], ["", "ac"]),
-            (None, vec![allocation("own", "bc", true)], ["bc", "a"]),
+            (None, vec![of_init("other", "a")], ["", "bc"]),
+            (None, vec![of_regular("own", "b")], ["", "ac"]),
+            (None, vec![of_init("own", "bc")], ["bc", "a"]),
+            // Another container of the pod already reuses b.
             (
                 None,
-                vec![allocation("own", "bc", true), allocation("own", "b", false)],
+                vec![of_init("own", "bc"), of_regular("own", "b")],
                 ["c", "a"],
             ),
-            (Some(allocation("own", "cz", false)), vec![], ["c", "ab"]),
+            // The container had c and z before a reboot, and z is no longer healthy.
+            (Some(of_regular("own", "cz")), vec![], ["c", "ab"]),
         ] {
-            let (preferred, free) = candidates("own", old.as_ref(), &others, ids("abc"));
-            assert_eq!([preferred.concat(), free.concat()], expected);
+            let (reused, free) = candidates("own", old.as_ref(), &others, ids("abc"));
+            assert_eq!([reused.concat(), free.concat()], expected);
         }
     }
 }

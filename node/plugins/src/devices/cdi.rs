@@ -98,33 +98,11 @@ pub(super) fn resolve(mut edits: Edits, directories: &[&str]) -> Result<Edits, C
     let mut missing = BTreeSet::from_iter(std::mem::take(&mut edits.cdi));
     let mut invalid = None;
     for directory in directories {
-        let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-        let files = BTreeSet::from_iter(entries.map(|entry| entry.path()));
-        let is_spec = |file: &&PathBuf| {
-            file.extension()
-                .is_some_and(|extension| extension == "json" || extension == "yaml")
-        };
-        for file in files.iter().filter(is_spec) {
-            let spec = read(file).unwrap_or_else(|error| {
-                invalid = Some(Box::new((file.clone(), error)));
-                Spec::default()
-            });
-            let devices = spec.devices.iter();
-            let found =
-                devices.filter(|device| missing.remove(&format!("{}={}", spec.kind, device.name)));
-            let found = Vec::from_iter(found);
-            // The edits at the top of a file apply once if any of its devices is used.
-            for file_or_device in (!found.is_empty())
-                .then_some(&spec)
-                .into_iter()
-                .chain(found)
-            {
-                add(&mut edits, &file_or_device.container_edits).map_err(|feature| {
-                    CdiError::Unsupported {
-                        file: file.clone(),
-                        feature,
-                    }
-                })?;
+        for file in spec_files(directory) {
+            match read(&file) {
+                Ok(spec) => add_missing_devices(&mut edits, &spec, &mut missing)
+                    .map_err(|feature| CdiError::Unsupported { file, feature })?,
+                Err(error) => invalid = Some(Box::new((file, error))),
             }
         }
     }
@@ -136,6 +114,46 @@ pub(super) fn resolve(mut edits: Edits, directories: &[&str]) -> Result<Edits, C
         directories: directories.join(" or "),
         invalid,
     })
+}
+
+/// Lists the JSON and YAML files in `directory`, sorted by name. An unreadable directory has none.
+fn spec_files(directory: &str) -> BTreeSet<PathBuf> {
+    let Ok(entries) = std::fs::read_dir(directory) else {
+        return BTreeSet::new();
+    };
+    let is_spec = |file: &PathBuf| {
+        file.extension()
+            .is_some_and(|extension| extension == "json" || extension == "yaml")
+    };
+    entries
+        .flatten()
+        .map(|entry| entry.path())
+        .filter(is_spec)
+        .collect()
+}
+
+/// Adds the edits of the `missing` devices that `spec` defines, and removes those devices from
+/// `missing`. An error is the name of an unsupported feature.
+fn add_missing_devices(
+    edits: &mut Edits,
+    spec: &Spec,
+    missing: &mut BTreeSet<String>,
+) -> Result<(), &'static str> {
+    let mut found = Vec::new();
+    for device in &spec.devices {
+        let was_missing = missing.remove(&format!("{}={}", spec.kind, device.name));
+        if was_missing {
+            found.push(device);
+        }
+    }
+    // The edits at the top of a file apply once if any of its devices is used.
+    if !found.is_empty() {
+        add(edits, &spec.container_edits)?;
+    }
+    for device in found {
+        add(edits, &device.container_edits)?;
+    }
+    Ok(())
 }
 
 fn read(file: &Path) -> Result<Spec, SpecError> {
@@ -205,6 +223,7 @@ mod tests {
     #[test]
     fn a_device_resolves_to_its_own_edits_and_those_of_its_file() {
         let directory = tempfile::tempdir().unwrap();
+        // The file has a byte order mark and Windows line endings. The mode 432 is 0o660.
         let spec = "\u{feff}kind: a.com/gpu\r\ncontainerEdits: {env: [ALL=1]}\r\ndevices:\r\n\
             - {name: '0', containerEdits: {env: [ONE=a=b], deviceNodes: [{path: /dev/gpu0}, {path: /b, type: b, major: 1, fileMode: 432, gid: 44}], mounts: [{options: [ro, bind, noexec]}]}}\r\n\
             - {name: '1', containerEdits: {env: [OTHER=1]}}\r\n";

@@ -14,8 +14,8 @@ pub struct Edits {
     pub(super) env: BTreeMap<String, String>,
     pub(super) mounts: Vec<Mount>,
     pub(super) devices: Vec<Device>,
-    /// Names of CDI devices. They are resolved at each start, since their spec files change when
-    /// the driver is upgraded.
+    /// Names of Container Device Interface (CDI) devices. They are resolved at each start, since
+    /// their spec files change when the driver is upgraded.
     pub(super) cdi: Vec<String>,
     /// Variables from CDI. They override the container's own variables.
     #[serde(skip)]
@@ -29,24 +29,27 @@ pub struct Edits {
 impl From<Allocation> for Edits {
     fn from(allocation: Allocation) -> Self {
         let mounts = allocation.mounts.into_iter();
+        let mounts =
+            mounts.map(|mount| Mount::bind(mount.host_path, mount.container_path, mount.read_only));
         let devices = allocation.devices.into_iter().map(|device| Device {
             source: device.host_path.into(),
             target: device.container_path.into(),
             permissions: device.permissions,
             ..Default::default()
         });
-        let annotations = allocation.annotations.iter();
-        let annotated = annotations.filter(|(key, _)| key.starts_with("cdi.k8s.io/"));
-        let annotated = annotated.flat_map(|(_, names)| names.split(',').map(str::to_owned));
+        // A plugin can name CDI devices both in annotations and in a field of their own.
+        let mut cdi = Vec::new();
+        for (key, names) in &allocation.annotations {
+            if key.starts_with("cdi.k8s.io/") {
+                cdi.extend(names.split(',').map(str::to_owned));
+            }
+        }
+        cdi.extend(allocation.cdi.into_iter().map(|device| device.name));
         Self {
             env: allocation.env,
-            mounts: (mounts
-                .map(|mount| Mount::bind(mount.host_path, mount.container_path, mount.read_only)))
-            .collect(),
+            mounts: mounts.collect(),
             devices: devices.collect(),
-            cdi: annotated
-                .chain(allocation.cdi.into_iter().map(|device| device.name))
-                .collect(),
+            cdi,
             ..Self::default()
         }
     }
@@ -79,8 +82,10 @@ impl Edits {
                 .all(|existing| existing.target != mount.target)
             {
                 // `foreign` marks a source that belongs to the host, as with a `hostPath` volume.
-                let foreign = true;
-                spec.mounts.push(Mount { foreign, ..mount });
+                spec.mounts.push(Mount {
+                    foreign: true,
+                    ..mount
+                });
             }
         }
         for device in self.devices {

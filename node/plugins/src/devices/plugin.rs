@@ -45,15 +45,16 @@ pub(crate) async fn connect(
     let deadline = Instant::now() + CONNECT_TIMEOUT;
     // A plugin may register a moment before it listens, so retry unless the failure is definite.
     let options = loop {
-        match call(CONNECT_TIMEOUT, Empty {}, |request| {
+        let response = call(CONNECT_TIMEOUT, Empty {}, |request| {
             client.get_device_plugin_options(request)
         })
-        .await
-        {
+        .await;
+        match response {
             Err(failure) if !failure.is_final() && Instant::now() < deadline => {
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
-            response => break response.map_err(RegistrationError::Dial)?,
+            Err(failure) => return Err(RegistrationError::Dial(failure)),
+            Ok(options) => break options,
         }
     };
     Ok(Plugin {
@@ -65,7 +66,7 @@ pub(crate) async fn connect(
 
 fn check(resource: &str, versions: &[String]) -> Result<(), RegistrationError> {
     // Use the API's rule for extended resource names: a quota must be able to name the resource
-    // with the prefix `requests.`.
+    // with the prefix `requests.`. `qualified_name` returns the problems of a name.
     let is_extended = resource.contains('/')
         && !resource.contains("kubernetes.io/")
         && !resource.starts_with("requests.")
@@ -82,8 +83,11 @@ fn check(resource: &str, versions: &[String]) -> Result<(), RegistrationError> {
 /// Watches the devices until the plugin disconnects, or until another plugin registers the same
 /// resource.
 pub(crate) async fn watch(devices: &Devices, plugin: Plugin) {
-    let subscription = Subscription(devices, Arc::new(plugin));
-    let resource = &subscription.1.resource;
+    let subscription = Subscription {
+        devices,
+        plugin: Arc::new(plugin),
+    };
+    let resource = &subscription.plugin.resource;
     if let Err(error) = subscription.run().await {
         let message = format!("the device plugin of {resource} has stopped: {error}");
         devices
@@ -92,13 +96,19 @@ pub(crate) async fn watch(devices: &Devices, plugin: Plugin) {
     }
 }
 
-/// A watch of one plugin (`.1`) on behalf of the device manager (`.0`). Dropping the watch marks
-/// the plugin as disconnected.
-struct Subscription<'a>(&'a Devices, Arc<Plugin>);
+/// A watch of one plugin's devices. Dropping the watch marks the plugin as disconnected.
+///
+/// Two plugins can serve one resource for a while, as during a rolling update. The newer plugin
+/// takes the resource over with its first update. The older watch then stops at its next update,
+/// and no longer changes the resource, even when it is dropped.
+struct Subscription<'a> {
+    devices: &'a Devices,
+    plugin: Arc<Plugin>,
+}
 
 impl Subscription<'_> {
     async fn run(&self) -> Result<(), WatchError> {
-        let (devices, name) = (self.0, &self.1.resource);
+        let (devices, name) = (self.devices, &self.plugin.resource);
         // Record the resource's name on disk. A container that requests a recorded resource cannot
         // start until it has been allocated devices.
         {
@@ -109,19 +119,21 @@ impl Subscription<'_> {
             known.insert(name.clone());
         }
         devices.state.save().await?;
-        let mut client = self.1.client.clone();
+        let mut client = self.plugin.client.clone();
         let updates = client.list_and_watch(Empty {}).await;
         let mut updates = updates.map_err(RpcError::from)?.into_inner();
         let mut is_first = true;
         while let Some(update) = updates.message().await.map_err(RpcError::from)? {
             let resource = Resource {
-                plugin: Ok(self.1.clone()),
+                plugin: Ok(self.plugin.clone()),
                 devices: update.all.into_iter().map(convert_device).collect(),
             };
             let is_current = devices.update_resources(|all| {
                 // The first update takes the resource over from any earlier plugin.
                 let is_current = is_first || self.resource_if_current(all).is_some();
-                all.extend(is_current.then(|| (name.clone(), resource)));
+                if is_current {
+                    all.insert(name.clone(), resource);
+                }
                 is_current
             });
             if !is_current {
@@ -137,19 +149,15 @@ impl Subscription<'_> {
         &self,
         all: &'a mut BTreeMap<String, Resource>,
     ) -> Option<&'a mut Resource> {
-        let is_own = |resource: &&mut Resource| {
-            resource
-                .plugin
-                .iter()
-                .any(|plugin| Arc::ptr_eq(plugin, &self.1))
-        };
-        all.get_mut(&self.1.resource).filter(is_own)
+        let resource = all.get_mut(&self.plugin.resource)?;
+        let connected = resource.plugin.as_ref().ok()?;
+        Arc::ptr_eq(connected, &self.plugin).then_some(resource)
     }
 }
 
 impl Drop for Subscription<'_> {
     fn drop(&mut self) {
-        self.0.update_resources(|all| {
+        self.devices.update_resources(|all| {
             if let Some(resource) = self.resource_if_current(all) {
                 resource.plugin = Err(Instant::now());
             }

@@ -1,9 +1,5 @@
 //! Serves the kubelet's PodResources API, through which monitoring agents such as NVIDIA's DCGM
 //! exporter learn which container has which device.
-//!
-//! `Devices` is the node's device manager. Its `resources` are the devices that plugins advertise,
-//! its `allocations` say which container got which of them, and its `dra` knows the devices of
-//! ResourceClaims.
 
 use caravel_api::ObjectMetaExt;
 use caravel_kubelet::pod_resources::devices::{NumaNode, Topology};
@@ -21,7 +17,10 @@ use tonic::{Request, Response, Status};
 use super::{Device, Devices};
 use crate::socket::{self, ServeError};
 
-struct Lister(Devices);
+struct Lister {
+    /// The node's device manager.
+    manager: Devices,
+}
 
 impl Devices {
     /// Returns the supervised task that serves the PodResources API on its Unix socket.
@@ -35,11 +34,11 @@ async fn serve(devices: Devices) -> Result<(), ServeError> {
         .settings
         .kubelet_dir
         .join("pod-resources/kubelet.sock");
-    let routes = Routes::new(PodResourcesListerServer::new(Lister(devices)));
+    let routes = Routes::new(PodResourcesListerServer::new(Lister { manager: devices }));
     socket::serve(path, routes).await
 }
 
-fn describe(resource: &str, id: &str, device: Option<&Device>) -> ContainerDevices {
+fn describe_device(resource: &str, id: &str, device: Option<&Device>) -> ContainerDevices {
     let nodes = device.iter().flat_map(|device| &device.numa_nodes);
     let nodes = Vec::from_iter(nodes.map(|&id| NumaNode { id }));
     ContainerDevices {
@@ -50,26 +49,26 @@ fn describe(resource: &str, id: &str, device: Option<&Device>) -> ContainerDevic
 }
 
 impl Lister {
-    fn pod(&self, view: &PodView) -> Pod {
-        let mut allocations = self.0.state.lock().allocations.clone();
+    fn describe_pod(&self, view: &PodView) -> Pod {
+        let mut allocations = self.manager.state.lock().allocations.clone();
         allocations.retain(|allocation| allocation.pod == view.uid);
-        let resources = self.0.resources.lock();
-        let container = |container: &k8s_openapi::api::core::v1::Container| {
+        // The resources are the devices that plugins advertise.
+        let resources = self.manager.resources.lock();
+        let describe_container = |container: &k8s_openapi::api::core::v1::Container| {
             let name = container.name.clone();
             let mut devices = Vec::new();
             for allocation in allocations
                 .iter()
                 .filter(|allocation| allocation.container == name)
             {
-                let device = |id| resources.get(&allocation.resource)?.devices.get(id);
-                devices.extend(
-                    allocation
-                        .ids
-                        .iter()
-                        .map(|id| describe(&allocation.resource, id, device(id))),
-                );
+                let resource = resources.get(&allocation.resource);
+                for id in &allocation.ids {
+                    let device = resource.and_then(|resource| resource.devices.get(id));
+                    devices.push(describe_device(&allocation.resource, id, device));
+                }
             }
-            let claims = self.0.dra.of_container(&view.pod, container);
+            // These are the devices of ResourceClaims.
+            let claims = self.manager.dra.of_container(&view.pod, container);
             let claims = claims.unwrap_or_default();
             Container {
                 name,
@@ -86,7 +85,7 @@ impl Lister {
         Pod {
             name: view.pod.metadata.name().to_owned(),
             namespace: view.pod.metadata.namespace().to_owned(),
-            containers: containers.map(container).collect(),
+            containers: containers.map(describe_container).collect(),
         }
     }
 }
@@ -94,9 +93,9 @@ impl Lister {
 #[tonic::async_trait]
 impl PodResourcesLister for Lister {
     async fn list(&self, _: Request<Empty>) -> Result<Response<Pods>, Status> {
-        let mut views = self.0.pods.list();
+        let mut views = self.manager.pods.list();
         views.retain(|view| !caravel_pod::status::is_terminal(&view.pod));
-        let all = views.iter().map(|view| self.pod(view)).collect();
+        let all = views.iter().map(|view| self.describe_pod(view)).collect();
         Ok(Response::new(Pods { all }))
     }
 
@@ -105,11 +104,11 @@ impl PodResourcesLister for Lister {
         _: Request<Empty>,
     ) -> Result<Response<Allocatable>, Status> {
         let mut devices = Vec::new();
-        for (name, resource) in self.0.resources.lock().iter() {
+        for (name, resource) in self.manager.resources.lock().iter() {
             devices.extend(
                 resource
                     .healthy()
-                    .map(|(id, device)| describe(name, id, Some(device))),
+                    .map(|(id, device)| describe_device(name, id, Some(device))),
             );
         }
         Ok(Response::new(Allocatable { devices }))
@@ -118,8 +117,12 @@ impl PodResourcesLister for Lister {
     async fn get(&self, request: Request<Name>) -> Result<Response<OnePod>, Status> {
         let Name { name, namespace } = request.into_inner();
         let missing = || Status::unknown(format!("pod {name} in namespace {namespace} not found"));
-        let view = self.0.pods.get(&namespace, &name).ok_or_else(missing)?;
-        let pod = Some(self.pod(&view));
+        let view = self
+            .manager
+            .pods
+            .get(&namespace, &name)
+            .ok_or_else(missing)?;
+        let pod = Some(self.describe_pod(&view));
         Ok(Response::new(OnePod { pod }))
     }
 }

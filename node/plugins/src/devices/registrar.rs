@@ -51,7 +51,10 @@ async fn run(devices: Devices) -> Result<(), ServeError> {
 /// Removes the old sockets. A plugin notices that its own socket or `kubelet.sock` is gone, and
 /// registers again.
 fn remove_sockets(directory: &Path) {
-    for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
+    let Ok(entries) = std::fs::read_dir(directory) else {
+        return;
+    };
+    for entry in entries.flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_socket()) {
             let _ = std::fs::remove_file(entry.path());
         }
@@ -73,7 +76,10 @@ impl Registration for Registrar {
         let directory = settings.kubelet_dir.join(DIRECTORY);
         let endpoint = directory.join(request.endpoint.trim_start_matches('/'));
         match plugin::connect(&request.resource, &endpoint, &[request.version]).await {
-            Ok(plugin) => drop(self.registered.send(plugin).await),
+            Ok(plugin) => {
+                // This fails only if `run` has ended.
+                let _ = self.registered.send(plugin).await;
+            }
             Err(error) => {
                 let message = format!("a device plugin was refused: {error}");
                 events.warn_node(&settings.node_name, "PluginRegistrationFailed", message);

@@ -27,13 +27,16 @@ const GRACE: Duration = Duration::from_secs(30);
 const CHECK_PERIOD: Duration = Duration::from_secs(3);
 
 /// Deregisters the driver when dropped.
-pub(crate) struct Registered<'a>(&'a Dra, Arc<Driver>);
+pub(crate) struct Registered<'a> {
+    dra: &'a Dra,
+    driver: Arc<Driver>,
+}
 
 impl Drop for Registered<'_> {
     fn drop(&mut self) {
-        self.0
+        self.dra
             .drivers
-            .send_modify(|all| all.retain(|driver| !Arc::ptr_eq(driver, &self.1)));
+            .send_modify(|all| all.retain(|other| !Arc::ptr_eq(other, &self.driver)));
     }
 }
 
@@ -56,7 +59,7 @@ pub(crate) fn register<'a>(
     });
     dra.drivers.send_modify(|all| all.push(driver.clone()));
     tracing::info!(driver = name, "DRA driver registered");
-    Ok(Registered(dra, driver))
+    Ok(Registered { dra, driver })
 }
 
 /// Returns the driver of this name, waiting briefly for it to register. If several have the name,
@@ -64,10 +67,12 @@ pub(crate) fn register<'a>(
 pub(super) async fn find(dra: &Dra, name: &str) -> Result<Arc<Driver>, DraError> {
     let mut drivers = dra.drivers.subscribe();
     let registered = drivers.wait_for(|all| all.iter().any(|driver| driver.name == name));
+    // After a timeout, `named` is empty, and the error below is returned.
     let _ = tokio::time::timeout(REGISTRATION_WAIT, registered).await;
     let mut named = drivers.borrow().clone();
     named.retain(|driver| driver.name == name);
     for driver in named.iter().rev() {
+        // A sole driver is not probed, because there is no other to fall back to.
         if named.len() == 1 || driver.is_listening().await {
             return Ok(driver.clone());
         }
@@ -88,18 +93,24 @@ impl Dra {
     }
 }
 
+/// Deletes a driver's ResourceSlices once the driver has not been listening for `GRACE`.
 async fn delete_orphaned_slices(dra: Dra) {
     let mut drivers = dra.drivers.subscribe();
-    let published = loop {
-        match slices(&dra).await {
-            Ok(found) => break found,
+    let existing_slices = loop {
+        match list_slices(&dra).await {
+            Ok(slices) => break slices,
             Err(_) => tokio::time::sleep(GRACE).await,
         }
     };
-    let published = published.into_iter().map(|slice| slice.spec.driver);
-    let mut last_seen = BTreeMap::from_iter(published.map(|name| (name, Instant::now())));
+    // The time at which each driver was last listening. The drivers of existing slices are
+    // included, so that a driver which never registers again loses its slices too.
+    let mut last_seen = BTreeMap::new();
+    for slice in existing_slices {
+        last_seen.insert(slice.spec.driver, Instant::now());
+    }
     loop {
         let registered = drivers.borrow_and_update().clone();
+        // On a node without DRA drivers, sleep until one registers.
         if registered.is_empty() && last_seen.is_empty() {
             let _ = drivers.changed().await;
             continue;
@@ -114,16 +125,20 @@ async fn delete_orphaned_slices(dra: Dra) {
         let expired = last_seen.iter().filter(|(_, seen)| seen.elapsed() >= GRACE);
         for name in Vec::from_iter(expired.map(|(name, _)| name.clone())) {
             match delete_slices(&dra, &name).await {
-                Ok(()) => drop(last_seen.remove(&name)),
+                Ok(()) => {
+                    last_seen.remove(&name);
+                }
                 Err(error) => tracing::warn!(%error, driver = name, "ResourceSlices not deleted"),
             }
         }
         drop(stall_guard);
+        // Sleep until the next check, or until a driver comes or goes.
         let _ = tokio::time::timeout(CHECK_PERIOD, drivers.changed()).await;
     }
 }
 
-async fn slices(dra: &Dra) -> kube::Result<Vec<ResourceSlice>> {
+/// Lists the ResourceSlices of this node.
+async fn list_slices(dra: &Dra) -> kube::Result<Vec<ResourceSlice>> {
     let api = caravel_client::Api::<ResourceSlice>::all(dra.api.client());
     let own = ListParams::default().fields(&format!("spec.nodeName={}", dra.settings.node_name));
     Ok(dra.api.request(api.list(&own)).await?.items)
@@ -131,12 +146,18 @@ async fn slices(dra: &Dra) -> kube::Result<Vec<ResourceSlice>> {
 
 async fn delete_slices(dra: &Dra, driver: &str) -> kube::Result<()> {
     let api = caravel_client::Api::<ResourceSlice>::all(dra.api.client());
-    let all = slices(dra).await?;
+    let all = list_slices(dra).await?;
     for slice in all.iter().filter(|slice| slice.spec.driver == driver) {
         let name = slice.metadata.name();
-        match (dra.api.request(api.delete(name, &DeleteParams::default()))).await {
-            Err(error) if code(&error) != Some(404) => return Err(error),
-            _ => {}
+        match dra
+            .api
+            .request(api.delete(name, &DeleteParams::default()))
+            .await
+        {
+            Ok(_) => {}
+            // The slice is already gone.
+            Err(error) if code(&error) == Some(404) => {}
+            Err(error) => return Err(error),
         }
     }
     Ok(())

@@ -47,9 +47,11 @@ impl Dra {
             let used = all.iter().filter(|(_, claim)| claim.pods.contains(pod_uid));
             Vec::from_iter(used.map(|(uid, _)| uid.clone()))
         };
+        // Try every claim, and keep the first error.
         let mut outcome = Ok(());
         for uid in used {
-            outcome = outcome.and(release_claim(self, &uid, pod_uid).await);
+            let released = release_claim(self, &uid, pod_uid).await;
+            outcome = outcome.and(released);
         }
         outcome.inspect_err(|error| {
             let reason = "FailedUnprepareDynamicResources";
@@ -104,6 +106,9 @@ fn check_predecessor(
     }
 }
 
+/// Adds the pod to the claim's record, and has the claim's drivers prepare it unless they already
+/// have in this boot. The record is saved before the drivers are called, so that they are asked to
+/// unprepare the claim even after a crash. It is saved again with their devices.
 async fn prepare_claim(dra: &Dra, pod: &Pod, claim: &ResourceClaim) -> Result<(), DraError> {
     let meta = &claim.metadata;
     let uid = meta.uid().to_owned();
@@ -115,7 +120,7 @@ async fn prepare_claim(dra: &Dra, pod: &Pod, claim: &ResourceClaim) -> Result<()
         name: meta.name().to_owned(),
         ..Claim::default()
     });
-    let (names, allocation) = allocated(claim);
+    let (driver_names, allocation) = allocated(claim);
     // The allocation can differ from the record's if the previous pod was force-deleted and the
     // claim was allocated again.
     if !record.pods.is_empty() && record.allocation != allocation {
@@ -130,7 +135,7 @@ async fn prepare_claim(dra: &Dra, pod: &Pod, claim: &ResourceClaim) -> Result<()
         // Find every driver before the record is saved. If a missing driver were recorded, the
         // pod's deletion would wait for that driver, although it has nothing to unprepare.
         let mut drivers = Vec::new();
-        for name in names {
+        for name in driver_names {
             drivers.push(driver::find(dra, &name).await?);
             record.drivers.entry(name).or_default();
         }
@@ -170,15 +175,17 @@ fn allocated(claim: &ResourceClaim) -> (BTreeSet<String>, BTreeSet<String>) {
         .unzip()
 }
 
-/// Removes the pod with the UID `pod` from the record of the claim `uid`. If no other pod uses the
-/// claim, its drivers unprepare it first.
-async fn release_claim(dra: &Dra, uid: &str, pod: &str) -> Result<(), DraError> {
+/// Removes the pod from the record of the claim `uid`. If no other pod uses the claim,
+/// its drivers unprepare it first.
+async fn release_claim(dra: &Dra, uid: &str, pod_uid: &str) -> Result<(), DraError> {
     let _guard = dra.locks.lock(uid).await;
     let Some(mut record) = dra.claims.lock().get(uid).cloned() else {
         return Ok(());
     };
-    if record.pods.iter().all(|user| user == pod) {
+    let is_last_user = record.pods.iter().all(|user| user == pod_uid);
+    if is_last_user {
         record.prepared_in = None;
+        // Save before each call, so that a retry calls only the drivers that have not finished.
         while let Some(name) = record.drivers.keys().next().cloned() {
             save(dra, uid, &record).await?;
             let driver = driver::find(dra, &name).await?;
@@ -189,17 +196,17 @@ async fn release_claim(dra: &Dra, uid: &str, pod: &str) -> Result<(), DraError> 
             record.drivers.remove(&name);
         }
     }
-    record.pods.remove(pod);
+    record.pods.remove(pod_uid);
     save(dra, uid, &record).await
 }
 
 /// Saves the record to disk, or deletes it if no pod uses the claim.
 async fn save(dra: &Dra, uid: &str, record: &Claim) -> Result<(), DraError> {
     if record.pods.is_empty() {
-        dra.claims.lock().remove(uid)
+        dra.claims.lock().remove(uid);
     } else {
-        dra.claims.lock().insert(uid.to_owned(), record.clone())
-    };
+        dra.claims.lock().insert(uid.to_owned(), record.clone());
+    }
     Ok(dra.claims.save().await?)
 }
 

@@ -53,11 +53,17 @@ pub fn is_provided_by_claim(pod: &Pod, resource: &str) -> bool {
 /// Returns the names of the pod's claims. The value is true for a claim that was generated for this
 /// pod, and that the pod must therefore own.
 pub(super) fn of_pod(pod: &Pod) -> Result<BTreeMap<&str, bool>, DraError> {
-    let mut all = BTreeMap::from_iter(extended_resource_claim(pod).map(|(name, _)| (name, true)));
-    for entry in entries(pod) {
-        all.extend(claim_name(pod, entry)?.map(|name| (name, entry.resource_claim_name.is_none())));
+    let mut must_own = BTreeMap::new();
+    if let Some((name, _)) = extended_resource_claim(pod) {
+        must_own.insert(name, true);
     }
-    Ok(all)
+    for entry in entries(pod) {
+        if let Some(name) = claim_name(pod, entry)? {
+            let is_generated = entry.resource_claim_name.is_none();
+            must_own.insert(name, is_generated);
+        }
+    }
+    Ok(must_own)
 }
 
 /// Returns the claims by name, with the requests that the container uses. An empty request name
@@ -66,30 +72,31 @@ pub(super) fn of_container(
     pod: &Pod,
     container: &Container,
 ) -> Result<BTreeMap<String, Vec<String>>, DraError> {
-    let mut all = BTreeMap::<String, Vec<String>>::new();
-    for used in container
+    let mut requests_by_claim = BTreeMap::<String, Vec<String>>::new();
+    let mut add = |claim: &str, request: String| {
+        requests_by_claim
+            .entry(claim.to_owned())
+            .or_default()
+            .push(request);
+    };
+    let used_claims = container
         .resources
         .iter()
-        .flat_map(|resources| &resources.claims)
-        .flatten()
-    {
-        let entry = entries(pod).find(|entry| entry.name == used.name);
-        if let Some(name) = entry
-            .map(|entry| claim_name(pod, entry))
-            .transpose()?
-            .flatten()
-        {
-            (all.entry(name.to_owned()).or_default())
-                .push(used.request.clone().unwrap_or_default());
+        .flat_map(|resources| &resources.claims);
+    for used in used_claims.flatten() {
+        let Some(entry) = entries(pod).find(|entry| entry.name == used.name) else {
+            continue;
+        };
+        if let Some(name) = claim_name(pod, entry)? {
+            add(name, used.request.clone().unwrap_or_default());
         }
     }
     if let Some((name, requests)) = extended_resource_claim(pod) {
-        for request in requests
-            .iter()
-            .filter(|request| request.container_name == container.name)
-        {
-            (all.entry(name.to_owned()).or_default()).push(request.request_name.clone());
+        for request in requests {
+            if request.container_name == container.name {
+                add(name, request.request_name.clone());
+            }
         }
     }
-    Ok(all)
+    Ok(requests_by_claim)
 }
