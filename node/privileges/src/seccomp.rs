@@ -44,10 +44,11 @@ pub(crate) fn allow_only_serving() -> Result<(), SeccompError> {
     for call in calls(SERVICE_ALLOWLIST) {
         filter.add_rule(ScmpAction::Allow, call)?;
     }
-    let (low_32_bits, thread) = (u64::from(u32::MAX), libc::CLONE_THREAD as u64);
+    let (low_32_bits, thread_flag) = (u64::from(u32::MAX), libc::CLONE_THREAD as u64);
     // The calls that are allowed only with certain arguments, as (name, argument index, mask, value).
     for (name, argument, mask, value) in [
-        ("clone", 0, thread, thread),
+        // `clone` may create threads, but no processes.
+        ("clone", 0, thread_flag, thread_flag),
         ("socket", 0, low_32_bits, libc::AF_INET as u64),
         ("socket", 0, low_32_bits, libc::AF_INET6 as u64),
         ("socket", 0, low_32_bits, libc::AF_UNIX as u64),
@@ -78,8 +79,8 @@ pub(crate) fn deny_administration() -> Result<(), SeccompError> {
     }
     // Deny new user namespaces. That rules out the other kinds of namespace too: to create those
     // without `CAP_SYS_ADMIN`, a process needs a user namespace of its own.
-    let users = libc::CLONE_NEWUSER as u64;
-    let matches = ScmpArgCompare::new(0, ScmpCompareOp::MaskedEqual(users), users);
+    let new_user_flag = libc::CLONE_NEWUSER as u64;
+    let matches = ScmpArgCompare::new(0, ScmpCompareOp::MaskedEqual(new_user_flag), new_user_flag);
     filter.add_rule_conditional(
         ScmpAction::Errno(libc::EPERM),
         ScmpSyscall::from_name("clone")?,

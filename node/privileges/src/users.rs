@@ -25,8 +25,8 @@ impl Service {
     pub fn user(self) -> Option<u32> {
         static MAP: LazyLock<Option<String>> =
             LazyLock::new(|| std::fs::read_to_string("/proc/self/uid_map").ok());
-        self.user_in(MAP.as_deref())
-            .filter(|_| nix::unistd::geteuid().is_root())
+        let uid = self.user_in(MAP.as_deref())?;
+        nix::unistd::geteuid().is_root().then_some(uid)
     }
 
     /// Adds the service's index to `FIRST_UID` and to `FIRST_UID_IN_NAMESPACE`, and returns the
