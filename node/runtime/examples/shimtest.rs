@@ -1,6 +1,9 @@
 //! Tests the real runtime against the real kernel, with a root file system that contains busybox:
 //! `shimtest <rootfs> <scratch directory>`. It needs root, prints one line for each check, and
-//! stops at the first failure. The runtime also runs this program as each container's shim.
+//! stops at the first failure. A third argument, such as `exec`, runs only that scenario.
+//!
+//! `Shims` is the runtime. It supervises each container with a *shim* process, for which it runs
+//! this same program again.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,6 +30,18 @@ fn main() {
 fn check(what: &str, ok: bool, seen: impl std::fmt::Debug) {
     println!("{} {what}: {seen:?}", if ok { "ok  " } else { "FAIL" });
     assert!(ok, "{what}");
+}
+
+async fn read_stdout(session: &mut Session) -> String {
+    let mut text = String::new();
+    session
+        .stdout
+        .take()
+        .expect("stdout")
+        .read_to_string(&mut text)
+        .await
+        .expect("read");
+    text
 }
 
 struct Fixture {
@@ -70,6 +85,7 @@ impl Fixture {
             .join("|")
     }
 
+    /// Runs a script in a running container, and returns its exit code and output.
     async fn sh(&self, id: &str, script: &str) -> (i32, String) {
         let args = vec!["sh".to_owned(), "-c".to_owned(), script.to_owned()];
         let out = self
@@ -92,6 +108,7 @@ async fn run(rootfs: &Path, scratch: &Path, only: Option<&str>) {
         cgroup_parent: "/caravel-shimtest".into(),
     };
     let shims = Shims::open(config.clone()).await.expect("open");
+    // Remove whatever an earlier, failed run has left.
     for container in shims.list().await.expect("list") {
         shims.remove(container.id()).await.expect("remove");
     }
@@ -157,6 +174,7 @@ async fn run(rootfs: &Path, scratch: &Path, only: Option<&str>) {
     check("no cgroup left", !group.exists(), ());
 }
 
+/// A container gets its mounts, environment and working directory, and its exit is reported.
 async fn basic(fixture: &Fixture) {
     let mut exits = fixture.shims.exits();
     let mut spec = fixture.container(
@@ -204,6 +222,7 @@ async fn basic(fixture: &Fixture) {
     );
 }
 
+/// A failed start names its cause, and a confined container has no privileges.
 async fn errors(fixture: &Fixture) {
     let mut spec = fixture.container("bad", "");
     spec.args = vec!["nosuchprogram".into()];
@@ -264,6 +283,7 @@ async fn errors(fixture: &Fixture) {
     fixture.shims.remove("user").await.expect("remove");
 }
 
+/// A container sees its cgroup v1 limits, and is OOM-killed when `tail /dev/zero` exceeds them.
 async fn limits(fixture: &Fixture) {
     let mut spec = fixture.container("limit", "cat /sys/fs/cgroup/memory/memory.limit_in_bytes; cat /sys/fs/cgroup/cpuacct/cpuacct.usage; cat /sys/fs/cgroup/pids/pids.max; echo 1 > /sys/fs/cgroup/memory/memory.limit_in_bytes; tail /dev/zero");
     spec.resources.memory_limit = Some(32 << 20);
@@ -294,6 +314,7 @@ async fn limits(fixture: &Fixture) {
     );
 }
 
+/// An exec passes its streams, terminal and exit code, and is killed after a timeout.
 #[expect(clippy::too_many_lines, reason = "one test scenario")]
 async fn exec(fixture: &Fixture) {
     let mut spec = fixture.container("exec", "trap 'exit 7' TERM; while true; do sleep 0.1; done");
@@ -318,14 +339,7 @@ async fn exec(fixture: &Fixture) {
     let mut stdin = session.stdin.take().expect("stdin");
     stdin.write_all(b"through").await.expect("write");
     drop(stdin);
-    let mut text = String::new();
-    session
-        .stdout
-        .take()
-        .expect("stdout")
-        .read_to_string(&mut text)
-        .await
-        .expect("read");
+    let text = read_stdout(&mut session).await;
     check(
         "stdin",
         text == "through" && session.exit.await.expect("exit") == 0,
@@ -342,14 +356,7 @@ async fn exec(fixture: &Fixture) {
         ..ExecSpec::default()
     };
     let mut session = fixture.shims.exec("exec", exec).await.expect("exec");
-    let mut text = String::new();
-    session
-        .stdout
-        .take()
-        .expect("stdout")
-        .read_to_string(&mut text)
-        .await
-        .expect("read");
+    let text = read_stdout(&mut session).await;
     let code = session.exit.await.expect("exit");
     check(
         "terminal",
@@ -414,6 +421,7 @@ async fn exec(fixture: &Fixture) {
     );
 }
 
+/// A client can attach to a container's streams, and to its terminal.
 async fn attach(fixture: &Fixture) {
     let mut spec = fixture.container(
         "attach",
@@ -424,14 +432,7 @@ async fn attach(fixture: &Fixture) {
     let mut session = fixture.shims.attach("attach", true).await.expect("attach");
     let mut stdin = session.stdin.take().expect("stdin");
     stdin.write_all(b"one\nend\n").await.expect("write");
-    let mut text = String::new();
-    session
-        .stdout
-        .take()
-        .expect("stdout")
-        .read_to_string(&mut text)
-        .await
-        .expect("read");
+    let text = read_stdout(&mut session).await;
     check("attach", text == "got one\ngot end\n", &text);
     check("attach's exit", session.exit.await.expect("exit") == 4, ());
     let mut spec = fixture.container("tty", "exec sh");
@@ -455,14 +456,7 @@ async fn attach(fixture: &Fixture) {
         .write_all(b"echo a$((6*7)); stty size; exit\n")
         .await
         .expect("write");
-    let mut text = String::new();
-    session
-        .stdout
-        .take()
-        .expect("stdout")
-        .read_to_string(&mut text)
-        .await
-        .expect("read");
+    let text = read_stdout(&mut session).await;
     check(
         "terminal",
         text.contains("a42") && text.contains("11 77"),
@@ -470,6 +464,16 @@ async fn attach(fixture: &Fixture) {
     );
 }
 
+/// Returns the PID of a container's shim, which is the parent of the container's process.
+fn shim_of(pid: impl std::fmt::Display) -> i32 {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("stat");
+    // The line is `PID (NAME) STATE PARENT ...`.
+    let (_, after_name) = stat.rsplit_once(") ").expect("name");
+    let parent = after_name.split(' ').nth(1).expect("ppid");
+    parent.parse().expect("pid")
+}
+
+/// A restarted daemon adopts a running container, and notices a shim that was killed.
 async fn adopt(fixture: &Fixture, config: ShimsConfig) {
     let mut spec = fixture.container("adopt", "while true; do echo tick; sleep 0.05; done");
     spec.labels.insert("name".into(), "x".into());
@@ -484,13 +488,7 @@ async fn adopt(fixture: &Fixture, config: ShimsConfig) {
         found.spec == spec && found.state == ContainerState::Running(started),
         &found.state,
     );
-    let stat = std::fs::read_to_string(format!("/proc/{}/stat", started.pid)).expect("stat");
-    let shim = stat
-        .rsplit(')')
-        .next()
-        .and_then(|s| s.split(' ').nth(2))
-        .expect("ppid")
-        .to_owned();
+    let shim = shim_of(started.pid);
     let status = std::fs::read_to_string(format!("/proc/{shim}/status")).expect("status");
     let memory: Vec<&str> = status
         .lines()
@@ -504,14 +502,7 @@ async fn adopt(fixture: &Fixture, config: ShimsConfig) {
     // When a shim is killed, its container is killed too, and is no longer reported as running.
     let spec = fixture.container("lost", "exec sleep 1000");
     let started = second.start(spec).await.expect("start");
-    let stat = std::fs::read_to_string(format!("/proc/{}/stat", started.pid)).expect("stat");
-    let shim: i32 = stat
-        .rsplit(')')
-        .next()
-        .and_then(|s| s.split(' ').nth(2))
-        .expect("ppid")
-        .parse()
-        .expect("pid");
+    let shim = shim_of(started.pid);
     let _ = std::process::Command::new("kill")
         .args(["-9", &shim.to_string()])
         .status();
@@ -536,6 +527,7 @@ async fn adopt(fixture: &Fixture, config: ShimsConfig) {
     second.remove("lost").await.expect("remove");
 }
 
+/// The containers of a pod share a PID namespace, whose PID 1 is the pod's pause process.
 async fn shared_pid_namespace(fixture: &Fixture) {
     let spec = SandboxSpec {
         pod_uid: "pod2".into(),
@@ -562,6 +554,7 @@ async fn shared_pid_namespace(fixture: &Fixture) {
         ps.contains("sleep 2000") && ps.contains("pause") && ps.contains("80"),
         &ps,
     );
+    // The first process of `a` is not PID 1, so the runtime itself must kill its child.
     fixture.shims.signal("a", 9).await.expect("signal");
     fixture.wait_for_exit("a").await;
     let (_, ps) = fixture.sh("b", "ps").await;
@@ -570,6 +563,7 @@ async fn shared_pid_namespace(fixture: &Fixture) {
         !ps.contains("sleep 1000") && ps.contains("sleep 3000"),
         &ps,
     );
+    // Killing the pause process kills the namespace. The next start must create a new one.
     let pause_pid = sandbox.pause.expect("pause").pid;
     let _ = std::process::Command::new("kill")
         .args(["-9", &pause_pid.to_string()])

@@ -57,7 +57,7 @@ pub struct Fake {
 struct State {
     sandboxes: BTreeMap<String, Sandbox>,
     containers: BTreeMap<String, Container>,
-    next_pid: i32,
+    last_pid: i32,
     deadlines: Option<Deadlines>,
 }
 
@@ -225,9 +225,9 @@ impl Runtime for Fake {
         self.check_deadline(&spec)
             .inspect_err(|_| self.programs.signal(&spec.id, libc::SIGKILL))?;
         let mut state = self.state.lock();
-        state.next_pid += 1;
+        state.last_pid += 1;
         let started = Started {
-            pid: state.next_pid,
+            pid: state.last_pid,
             start_time: 1,
             started_at: machine_now(),
         };

@@ -180,6 +180,7 @@ pub trait Runtime: Send + Sync + 'static {
             kill_children: true,
             ..ExecSpec::default()
         };
+        // One timer covers both starting the command and running it.
         let mut expired = std::pin::pin!(tokio::time::sleep(timeout));
         let session = tokio::select! {
             biased;
@@ -189,6 +190,7 @@ pub trait Runtime: Send + Sync + 'static {
         let (mut output, mut errors) = (Vec::new(), Vec::new());
         let mut exit = session.exit;
         let mut code = None;
+        // Collect the output and the exit code, until all are complete or the timer expires.
         let run = async {
             tokio::join!(
                 read_up_to(session.stdout, limit, &mut output),
@@ -205,17 +207,25 @@ pub trait Runtime: Send + Sync + 'static {
         // have exited in time, while one of its children still holds the output open. As in the
         // kubelet, the command's exit code then counts. If the command dies from this SIGKILL, the
         // result is a timeout.
-        if let (true, Some(kill)) = (code.is_none(), session.kill) {
+        if code.is_none()
+            && let Some(kill) = session.kill
+        {
             kill();
-            let late = tokio::time::timeout(KILL_TIMEOUT, exit).await;
-            code = late
-                .ok()
-                .filter(|code| code.as_ref().is_ok_and(|code| *code != 128 + libc::SIGKILL));
+            let exited_by_itself = |result: &Result<i32, RuntimeError>| {
+                result
+                    .as_ref()
+                    .is_ok_and(|code| *code != 128 + libc::SIGKILL)
+            };
+            let after_kill = tokio::time::timeout(KILL_TIMEOUT, exit).await;
+            code = after_kill.ok().filter(exited_by_itself);
         }
         output.extend_from_slice(&errors);
         output.truncate(limit);
-        let code = code.ok_or(RuntimeError::Timeout(timeout))??;
-        Ok(ExecOutput { code, output })
+        match code {
+            Some(Ok(code)) => Ok(ExecOutput { code, output }),
+            Some(Err(error)) => Err(error),
+            None => Err(RuntimeError::Timeout(timeout)),
+        }
     }
 }
 

@@ -56,52 +56,20 @@ pub fn create(
         .limit(&group, &spec.resources)
         .map_err(with_context("pod control group"))?;
     // With `hostUsers: false`, reserve a range of host UIDs and GIDs for the pod's user namespace.
-    let first_id = spec
-        .own_users
-        .then(|| id_ranges::reserve(dir, &spec.pod_uid));
-    let first_id = first_id
-        .transpose()
-        .map_err(with_context("user namespace"))?;
+    let first_id = if spec.own_users {
+        Some(id_ranges::reserve(dir, &spec.pod_uid).map_err(with_context("user namespace"))?)
+    } else {
+        None
+    };
     let shm = (!spec.host_ipc).then(|| dir.join("shm"));
     if let Some(shm) = &shm {
-        fs::create_dir_all(shm)?;
-        let mut data = format!(
-            "mode=1777,size={}",
-            spec.shm_size.unwrap_or(DEFAULT_SHM_BYTES)
-        );
-        data.extend(first_id.map(|id| format!(",uid={id},gid={id}")));
-        let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
-        mount(Some("shm"), shm, Some("tmpfs"), flags, Some(data.as_str()))
-            .map_err(io::Error::from)
-            .map_err(with_context("mounting /dev/shm"))?;
+        mount_shm(shm, spec.shm_size.unwrap_or(DEFAULT_SHM_BYTES), first_id)?;
     }
+    let user_namespace =
+        enter_namespaces(dir, &spec, first_id).map_err(with_context("new namespaces"))?;
+    configure_namespaces(&spec, user_namespace.as_ref())?;
     let own_network = !spec.host_network;
-    let mut flags = CloneFlags::empty();
-    if own_network {
-        flags |= CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWUTS;
-    }
-    if !spec.host_ipc {
-        flags |= CloneFlags::CLONE_NEWIPC;
-    }
-    let users = match first_id {
-        Some(first) => users::enter(&dir.join("user"), first, flags).map(Some),
-        None => unshare(flags).map(|()| None).map_err(io::Error::from),
-    };
-    let users = users.map_err(with_context("new namespaces"))?;
-    if own_network {
-        nix::unistd::sethostname(&spec.hostname)
-            .map_err(io::Error::from)
-            .map_err(with_context("host name"))?;
-        loopback_up().map_err(with_context("loopback"))?;
-        for (name, value) in NETWORK_SYSCTLS {
-            // Errors are ignored, because a user namespace does not map all the groups of
-            // `ping_group_range`.
-            let _ = pod_sysctl(users.as_ref(), name, value);
-        }
-    }
-    for (name, value) in &spec.sysctls {
-        pod_sysctl(users.as_ref(), name, value).map_err(with_context(format!("sysctl {name}")))?;
-    }
+    // Bind-mount each new namespace in `dir`, so that it outlives this thread.
     let keep_if_wanted = |name: &str, wanted: bool| -> io::Result<Option<PathBuf>> {
         if !wanted {
             return Ok(None);
@@ -115,7 +83,7 @@ pub fn create(
         uts: keep_if_wanted("uts", own_network)?,
         ipc: keep_if_wanted("ipc", !spec.host_ipc)?,
         pid: None,
-        users,
+        users: user_namespace,
         pause: None,
         shm,
         cgroup: group,
@@ -124,12 +92,72 @@ pub fn create(
     })
 }
 
+/// Mounts the tmpfs for `/dev/shm`. `owner` is the host UID and GID that owns it, if not root.
+fn mount_shm(target: &Path, bytes: u64, owner: Option<u32>) -> io::Result<()> {
+    fs::create_dir_all(target)?;
+    let mut options = format!("mode=1777,size={bytes}");
+    if let Some(id) = owner {
+        options.push_str(&format!(",uid={id},gid={id}"));
+    }
+    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+    mount(
+        Some("shm"),
+        target,
+        Some("tmpfs"),
+        flags,
+        Some(options.as_str()),
+    )
+    .map_err(io::Error::from)
+    .map_err(with_context("mounting /dev/shm"))
+}
+
+/// Moves this thread into the pod's new namespaces. With a `first_id`, it also creates and returns
+/// the pod's user namespace, which must own the other namespaces.
+fn enter_namespaces(
+    dir: &Path,
+    spec: &SandboxSpec,
+    first_id: Option<u32>,
+) -> io::Result<Option<Users>> {
+    let mut flags = CloneFlags::empty();
+    if !spec.host_network {
+        flags |= CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWUTS;
+    }
+    if !spec.host_ipc {
+        flags |= CloneFlags::CLONE_NEWIPC;
+    }
+    let Some(first_id) = first_id else {
+        unshare(flags)?;
+        return Ok(None);
+    };
+    users::enter(&dir.join("user"), first_id, flags).map(Some)
+}
+
+/// Sets the pod's host name, loopback and sysctls. This thread must be in the pod's namespaces.
+fn configure_namespaces(spec: &SandboxSpec, user_namespace: Option<&Users>) -> io::Result<()> {
+    if !spec.host_network {
+        nix::unistd::sethostname(&spec.hostname)
+            .map_err(io::Error::from)
+            .map_err(with_context("host name"))?;
+        loopback_up().map_err(with_context("loopback"))?;
+        for (name, value) in NETWORK_SYSCTLS {
+            // Errors are ignored, because a user namespace does not map all the groups of
+            // `ping_group_range`.
+            let _ = pod_sysctl(user_namespace, name, value);
+        }
+    }
+    for (name, value) in &spec.sysctls {
+        pod_sysctl(user_namespace, name, value).map_err(with_context(format!("sysctl {name}")))?;
+    }
+    Ok(())
+}
+
 /// Bind-mounts a namespace at `target`, which keeps the namespace alive.
 pub fn persist_namespace(namespace: &Path, target: &Path) -> io::Result<()> {
     File::create(target)?;
     let none = None::<&str>;
     mount(Some(namespace), target, none, MsFlags::MS_BIND, none)
-        .map_err(|errno| with_context(target.display())(errno.into()))
+        .map_err(io::Error::from)
+        .map_err(with_context(target.display()))
 }
 
 /// Removes the sandbox, including whatever a failed or interrupted `create` left. Blocks.
@@ -146,6 +174,7 @@ pub fn remove(dir: &Path, hierarchy: &Hierarchy, parent: &str, pod_uid: &str) ->
     }
     match sandbox {
         Some(sandbox) => hierarchy.remove(&sandbox.cgroup)?,
+        // Without the sandbox's file, the pod's QoS class is unknown, so try every class.
         None => {
             use crate::spec::Qos;
             for qos in [Qos::Guaranteed, Qos::Burstable, Qos::BestEffort] {
@@ -157,29 +186,35 @@ pub fn remove(dir: &Path, hierarchy: &Hierarchy, parent: &str, pod_uid: &str) ->
     caravel_tree::remove(dir).map_err(with_context(dir.display()))
 }
 
+/// Unmounts `path` repeatedly, until nothing is mounted there.
 fn unmount(path: &Path) -> io::Result<()> {
     loop {
         match umount2(path, MntFlags::MNT_DETACH) {
             Ok(()) => {}
             // The path is no longer a mount point, or does not exist.
             Err(Errno::EINVAL | Errno::ENOENT) => return Ok(()),
-            Err(errno) => return Err(with_context(path.display())(errno.into())),
+            Err(errno) => {
+                let add_path = with_context(path.display());
+                return Err(add_path(errno.into()));
+            }
         }
     }
 }
 
-/// Writes a sysctl for the pod. `users` is the pod's user namespace, if it has one.
-fn pod_sysctl(users: Option<&Users>, name: &str, value: &str) -> io::Result<()> {
-    let Some(users) = users else {
+/// Writes a sysctl for the pod.
+fn pod_sysctl(user_namespace: Option<&Users>, name: &str, value: &str) -> io::Result<()> {
+    let Some(user_namespace) = user_namespace else {
         return sysctl(name, value);
     };
+    // This thread is outside the pod's user namespace, so the kernel expects host GIDs.
     if name == "net.ipv4.ping_group_range" {
-        let groups = users::host_groups(users, value);
+        let groups = users::host_groups(user_namespace, value);
         return sysctl(name, &groups.ok_or(Errno::EINVAL)?);
     }
     match sysctl(name, value) {
+        // Since Linux 6.9, only the pod's root user may write the sysctls of its IPC namespace.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            users::as_root_of(users, || sysctl(name, value))
+            users::as_root_of(user_namespace, || sysctl(name, value))
         }
         written => written,
     }
@@ -202,8 +237,9 @@ fn sysctl_file(name: &str) -> io::Result<PathBuf> {
         other => other,
     };
     let path: String = name.chars().map(swapped).collect();
-    let bad = |part: &str| part.chars().all(|character| character == '.');
-    if path.split('/').any(bad) {
+    // This refuses the parts `.` and `..`, and an empty part.
+    let has_only_dots = |part: &str| part.chars().all(|character| character == '.');
+    if path.split('/').any(has_only_dots) {
         return Err(io::Error::from(io::ErrorKind::InvalidInput));
     }
     Ok(Path::new("/proc/sys").join(path))

@@ -72,21 +72,22 @@ pub struct ShimInputs {
 /// - `trial <JSON>` runs a throwaway container, to check that this machine can run containers.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
     let args: Vec<OsString> = args.into_iter().collect();
-    let [verb, dir] = args.as_slice() else {
+    let [verb, argument] = args.as_slice() else {
         std::process::exit(2)
     };
-    let dir = PathBuf::from(dir);
+    let dir = PathBuf::from(argument);
     detach();
     crate::host::inherited::reset_umask();
     crate::host::inherited::reset_affinity();
     let stdout = || fds::duplicate(std::io::stdout()).map(File::from);
     let code = match verb.to_str() {
+        // Each child that the parent forks becomes a shim, by calling `run` below.
         Some("parent") => parent::run(run),
         // An earlier release's daemon starts shims with this verb. During an upgrade, that daemon
         // still runs for a moment after its executable has been replaced by this release's.
         Some("run") => stdout().map_or(1, |report| run(&dir, report)),
         Some("pause") => stdout().map_or(1, |report| pause::run(&dir, report)),
-        Some("trial") => trial::run(dir.as_os_str().as_encoded_bytes()),
+        Some("trial") => trial::run(argument.as_encoded_bytes()),
         _ => 2,
     };
     std::process::exit(code)
@@ -138,6 +139,8 @@ fn record_exit(dir: &Path, exit: &crate::state::Exit) {
     }
 }
 
+/// Runs the shim of the container in `dir`: starts the container, writes the result to the pipe
+/// `report`, and supervises the container until it exits. Returns the shim's own exit code.
 fn run(dir: &Path, mut report: File) -> i32 {
     if redirect_streams(dir).is_err() {
         return 1;
@@ -167,23 +170,27 @@ fn run(dir: &Path, mut report: File) -> i32 {
 /// Reads the inputs in `dir`, launches the container, and returns the relay, which copies its
 /// output to the log and to attached clients.
 fn start_container(dir: &Path) -> Result<(relay::Relay, Started), launch::Failure> {
-    let text = |error: &dyn std::fmt::Display| error.to_string();
+    let describe = |error: &dyn std::fmt::Display| error.to_string();
+    // Record this process first, so that the daemon can find the shim and kill it.
     let me = Process::of(std::process::id() as i32).ok_or("/proc is not mounted")?;
     write_atomic(
         &dir.join(paths::SHIM_PID),
-        &serde_json::to_vec(&me).map_err(|error| text(&error))?,
+        &serde_json::to_vec(&me).map_err(|error| describe(&error))?,
     )
-    .map_err(|error| text(&error))?;
+    .map_err(|error| describe(&error))?;
     let absent = || "the container's directory is incomplete".to_owned();
     let spec: ContainerSpec = read_json(&dir.join(paths::SPEC))
-        .map_err(|error| text(&error))?
+        .map_err(|error| describe(&error))?
         .ok_or_else(absent)?;
     let inputs: ShimInputs = read_json(&dir.join(paths::SHIM_INPUTS))
-        .map_err(|error| text(&error))?
+        .map_err(|error| describe(&error))?
         .ok_or_else(absent)?;
-    nix::sys::prctl::set_child_subreaper(true).map_err(|error| text(&error))?;
+    // A short-lived child launches the container. As a subreaper, the shim becomes the container's
+    // parent when that child exits, and so gets the container's exit status.
+    nix::sys::prctl::set_child_subreaper(true).map_err(|error| describe(&error))?;
     let log =
         log::Log::open(&spec.log).map_err(|error| format!("failed to open the log: {error}"))?;
+    // Clients attach to the container through this socket.
     let socket = dir.join(paths::SOCKET);
     let _ = std::fs::remove_file(&socket);
     // `SocketPath` is a short alias, because the real path may be too long for a Unix socket.
@@ -196,13 +203,13 @@ fn start_container(dir: &Path) -> Result<(relay::Relay, Started), launch::Failur
     let started = launch::started(launched.process);
     write_atomic(
         &dir.join(paths::STARTED),
-        &serde_json::to_vec(&started).map_err(|error| text(&error))?,
+        &serde_json::to_vec(&started).map_err(|error| describe(&error))?,
     )
-    .map_err(|error| text(&error))?;
+    .map_err(|error| describe(&error))?;
     // SIGCHLD is blocked only now, because a signal that is blocked before the fork stays blocked in the container.
     let mut sigchld = SigSet::empty();
     sigchld.add(Signal::SIGCHLD);
-    sigchld.thread_block().map_err(|error| text(&error))?;
+    sigchld.thread_block().map_err(|error| describe(&error))?;
     let has_own_pid_namespace = oci::owns_pid_namespace(&spec, &inputs.sandbox);
     let relay = relay::Relay::new(
         dir.to_owned(),
@@ -214,6 +221,6 @@ fn start_container(dir: &Path) -> Result<(relay::Relay, Started), launch::Failur
         log,
         has_own_pid_namespace,
     )
-    .map_err(|error| text(&error))?;
+    .map_err(|error| describe(&error))?;
     Ok((relay, started))
 }

@@ -5,6 +5,9 @@
 //! so a restarted daemon finds everything again by scanning those subdirectories. A reboot clears
 //! them. Each container therefore also has a *run record* (`Record`), which is stored with its
 //! writable layer in the data directory.
+//!
+//! A container's state is derived from four files in its subdirectory. The daemon writes `SPEC`.
+//! The shim writes `SHIM_PID` at once, `STARTED` when the container runs, and `EXIT` at its exit.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -95,9 +98,9 @@ impl Shims {
                 .map_err(RuntimeError::io(format!("creating {}", dir.display())))?;
         }
         let (boot_id, opened_at) = (record::boot_id(), caravel_host::clock::machine_now());
-        let for_thread = (paths.clone(), boot_id.clone());
+        let (thread_paths, thread_boot_id) = (paths.clone(), boot_id.clone());
         background::on_own_thread(move || {
-            recovery::recover(&for_thread.0, &for_thread.1, opened_at);
+            recovery::recover(&thread_paths, &thread_boot_id, opened_at);
             Ok(())
         })
         .await
@@ -214,6 +217,7 @@ impl Shims {
         if let Some(exit) = read_json::<Exit>(&dir.join(paths::EXIT)).map_err(read(paths::EXIT))? {
             return Ok(ContainerState::Exited(exit));
         }
+        // After a reboot, only the run record is left.
         if !dir.join(paths::SPEC).exists() {
             let earlier = self.of_earlier_boot(id).map(|container| container.state);
             return earlier.ok_or_else(|| RuntimeError::NoContainer(id.to_owned()));
@@ -223,6 +227,7 @@ impl Shims {
         Ok(match started {
             Some(started) if alive => ContainerState::Running(started),
             None if alive || self.starting.lock().contains(id) => ContainerState::Creating,
+            // No shim is alive, and none has recorded an exit.
             _ => ContainerState::Lost,
         })
     }
@@ -324,18 +329,17 @@ impl Shims {
 struct Starting<'a>(&'a Shims, String);
 
 impl<'a> Starting<'a> {
+    /// Returns `None` if `name` is already being created.
     fn begin(shims: &'a Shims, name: &str) -> Option<Self> {
-        shims
-            .starting
-            .lock()
-            .insert(name.to_owned())
-            .then(|| Starting(shims, name.to_owned()))
+        let is_new = shims.starting.lock().insert(name.to_owned());
+        is_new.then(|| Starting(shims, name.to_owned()))
     }
 }
 
 impl Drop for Starting<'_> {
     fn drop(&mut self) {
-        self.0.starting.lock().remove(&self.1);
+        let Self(shims, name) = self;
+        shims.starting.lock().remove(name.as_str());
     }
 }
 
@@ -353,6 +357,7 @@ impl Runtime for Shims {
                 self.restart_pause_if_dead(&pod_uid).await?;
                 return self.sandbox(&pod_uid);
             }
+            // An earlier attempt was interrupted, so start again from nothing.
             Err(_) if dir.exists() => self.remove_sandbox(&pod_uid).await?,
             Err(_) => {}
         }
@@ -441,6 +446,7 @@ impl Runtime for Shims {
             Record::new(&spec, &self.boot_id, caravel_host::clock::machine_now()),
             self.paths.layer(&id),
         );
+        // Save the run record before the shim starts, so that no run goes unrecorded.
         let report = match background::on_own_thread(move || record.save(&layer)).await {
             Ok(()) => self.start_shim(&dir).await,
             Err(error) => Err(RuntimeError::io("writing the run record")(error)),
@@ -455,6 +461,7 @@ impl Runtime for Shims {
             Ok(Report::Paused(_)) => Err(failed("unexpected report of the shim".into())),
             Err(error) => Err(error),
         };
+        // The start has failed. Remove what it left, so that it can be repeated.
         self.remove(&id).await?;
         result
     }

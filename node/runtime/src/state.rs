@@ -83,7 +83,7 @@ pub enum ContainerState {
     Creating,
     Running(Started),
     Exited(Exit),
-    /// The shim died without writing a status (kill -9 of the shim); the container was killed with it.
+    /// The shim died without writing a status (kill -9); the container was killed with it.
     Lost,
     /// The container was running when the machine went down. The `Exit` is a placeholder with code
     /// 255 and the time at which the runtime noticed the interruption.
@@ -91,6 +91,7 @@ pub enum ContainerState {
 }
 
 impl ContainerState {
+    /// A container that is being created counts as running too.
     pub fn is_running(&self) -> bool {
         matches!(self, ContainerState::Running(_) | ContainerState::Creating)
     }
@@ -110,6 +111,7 @@ impl Container {
     pub fn id(&self) -> &str {
         &self.spec.id
     }
+
     pub fn labels(&self) -> &BTreeMap<String, String> {
         &self.spec.labels
     }

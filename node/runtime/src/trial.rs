@@ -1,6 +1,8 @@
-//! The *trial*: a throwaway container without an image, which checks that this machine can run containers in its data directory.
+//! The *trial*: a throwaway container without an image, which checks that this machine can run
+//! containers in its data directory. This module has the trial's inputs and errors.
 //!
-//! `caravel shim trial` creates the container (see `shim/trial.rs`), since libcontainer needs a single-threaded process.
+//! A separate process, `caravel shim trial`, creates the container, since libcontainer needs a
+//! single-threaded process.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -68,7 +70,9 @@ impl TrialError {
 /// creates it again.
 pub(crate) const REPLACED_DIRECTORY: &str = "replaced";
 
-/// Runs in the trial container instead of a program. It makes overlayfs create a whiteout, an opaque directory and a new file.
+/// The trial container's only work, since it has no image and so no program. These writes make
+/// overlayfs create a whiteout, an opaque directory and a new file, which not every file system
+/// supports.
 pub(crate) fn write_files(root: &Path) -> io::Result<()> {
     let directory = root.join(REPLACED_DIRECTORY);
     std::fs::remove_file(directory.join("file"))?;

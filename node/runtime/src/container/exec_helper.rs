@@ -57,7 +57,7 @@ pub enum Message {
 /// along with the process.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
     let args: Vec<OsString> = args.into_iter().collect();
-    let [dir, process, mode] = args.as_slice() else {
+    let [dir, process_file, mode] = args.as_slice() else {
         std::process::exit(2)
     };
     crate::host::inherited::reset_umask();
@@ -66,12 +66,12 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
         Ok(control) => control,
         Err(_) => std::process::exit(1),
     };
-    let process = PathBuf::from(process);
-    let message = match run(Path::new(dir), &process, mode, &control) {
+    let process_file = PathBuf::from(process_file);
+    let message = match run(Path::new(dir), &process_file, mode, &control) {
         Ok(code) => Message::Exited(code),
         Err(error) => Message::Failed(error),
     };
-    let _ = std::fs::remove_file(&process);
+    let _ = std::fs::remove_file(&process_file);
     report(&control, &message, None);
     std::process::exit(0)
 }
@@ -129,6 +129,7 @@ fn prepare_process(
         terminal = Some(openpty(size.as_ref(), None)?);
         process.set_terminal(Some(false));
     }
+    // libcontainer does not join the pod's user namespace, so it needs the host's IDs.
     let mut user = process.user().clone();
     let groups = user.additional_gids().iter().flatten();
     user.set_additional_gids(Some(groups.map(|gid| sandbox.host_id(*gid)).collect()));
@@ -149,6 +150,7 @@ fn prepare_process(
             .and_then(|linux| linux.seccomp().clone()),
         subreaper,
     };
+    // The executor drops the capabilities instead, in the right order with the seccomp filter.
     process.set_capabilities(None);
     process.set_oom_score_adj(spec.oom_score_adj.and_then(oom_score::attainable));
     let env = oci::with_home(process.env().clone().unwrap_or_default(), "/");
@@ -185,69 +187,132 @@ fn remove_stale_sockets(dir: &Path) {
     }
 }
 
-fn run(dir: &Path, process: &Path, mode: &OsStr, control: &OwnedFd) -> Result<i32, String> {
-    let (tty, probe) = (mode == "tty", mode == "probe");
+/// The process's stdin, stdout and stderr, as far as the daemon has sent them.
+struct ReceivedStreams {
+    /// The letter `i`, `o` or `e` for each stream that was sent.
+    letters: Vec<u8>,
+    /// The descriptors that have not been taken yet, the next one last.
+    remaining: Vec<OwnedFd>,
+}
+
+impl ReceivedStreams {
+    fn receive(control: &OwnedFd) -> Result<Self, String> {
+        let (letters, mut remaining) = fds::receive(control).map_err(|error| error.to_string())?;
+        remaining.reverse();
+        Ok(Self { letters, remaining })
+    }
+
+    /// Takes a stream, or opens `/dev/null` if it was not sent. The streams must be taken in the
+    /// order stdin, stdout, stderr.
+    fn take(&mut self, letter: u8) -> Result<OwnedFd, String> {
+        if self.letters.contains(&letter)
+            && let Some(fd) = self.remaining.pop()
+        {
+            return Ok(fd);
+        }
+        let null = OpenOptions::new().read(true).write(true).open("/dev/null");
+        null.map(OwnedFd::from).map_err(|error| error.to_string())
+    }
+}
+
+/// The input and output of the process, and the ends of them that the helper keeps.
+struct ProcessIo {
+    streams: Streams,
+    master: TerminalMaster,
+    /// A probe's stdout and stderr, which are polled to notice children that keep them open.
+    probe_outputs: Vec<OwnedFd>,
+}
+
+enum TerminalMaster {
+    NoTerminal,
+    Open(OwnedFd),
+    /// The runtime sends the master to this socket when it starts the process.
+    ArrivesAt(UnixListener),
+}
+
+impl ProcessIo {
+    /// The process gets a terminal from the node's `/dev` as three plain streams.
+    fn on_node_terminal(terminal: OpenptyResult) -> Result<Self, String> {
+        let OpenptyResult { master, slave } = terminal;
+        let stream = || slave.try_clone().map_err(|error| error.to_string());
+        Ok(Self {
+            streams: Streams::Pipes([stream()?, stream()?, stream()?]),
+            master: TerminalMaster::Open(master),
+            probe_outputs: Vec::new(),
+        })
+    }
+
+    /// The runtime allocates the terminal from the container's `/dev`.
+    fn on_container_terminal(console_path: &SocketPath) -> Result<Self, String> {
+        let listener =
+            UnixListener::bind(console_path).map_err(|error| format!("console socket: {error}"))?;
+        Ok(Self {
+            streams: Streams::Terminal(console_path.as_ref().to_owned()),
+            master: TerminalMaster::ArrivesAt(listener),
+            probe_outputs: Vec::new(),
+        })
+    }
+
+    fn on_received_streams(received: &mut ReceivedStreams, is_probe: bool) -> Result<Self, String> {
+        let stdin = received.take(b'i')?;
+        let stdout = received.take(b'o')?;
+        let stderr = received.take(b'e')?;
+        let mut probe_outputs = Vec::new();
+        if is_probe {
+            probe_outputs.extend(read_end(&stdout));
+            probe_outputs.extend(read_end(&stderr));
+        }
+        Ok(Self {
+            streams: Streams::Pipes([stdin, stdout, stderr]),
+            master: TerminalMaster::NoTerminal,
+            probe_outputs,
+        })
+    }
+}
+
+/// Runs the process that `process_file` describes, and returns its exit code.
+fn run(dir: &Path, process_file: &Path, mode: &OsStr, control: &OwnedFd) -> Result<i32, String> {
+    let is_probe = mode == "probe";
     confinement::leave_daemon_session();
     // libcontainer fails on mounts whose paths are not UTF-8.
     crate::host::mount_table::hide_undecodable()
         .map_err(|error| format!("mount table: {error}"))?;
     remove_stale_sockets(dir);
     nix::sys::prctl::set_child_subreaper(true).map_err(|errno| errno.to_string())?;
-    // The daemon's message carries up to three descriptors: stdin, stdout and stderr, in that
-    // order. Its text has the letter `i`, `o` or `e` for each descriptor that is present.
-    let (wanted, mut streams) = fds::receive(control).map_err(|error| error.to_string())?;
-    streams.reverse();
-    let mut stream = |letter: u8| -> Result<OwnedFd, String> {
-        if wanted.contains(&letter)
-            && let Some(fd) = streams.pop()
-        {
-            return Ok(fd);
-        }
-        let null = OpenOptions::new().read(true).write(true).open("/dev/null");
-        null.map(OwnedFd::from).map_err(|error| error.to_string())
-    };
+    let mut received = ReceivedStreams::receive(control)?;
+
+    // The lock keeps the container from being removed until the process has started.
     let removal_lock = crate::shims::removal::postpone(dir).ok_or("the container is gone")?;
     let shim_inputs: Option<ShimInputs> = read_json(&dir.join(paths::SHIM_INPUTS)).unwrap_or(None);
     let shim_inputs = shim_inputs.ok_or("the container is gone")?;
+    // The file needs no preparation if an external OCI runtime, such as crun, runs the container.
     let external = ExternalRuntime::of(&shim_inputs.sandbox, dir);
-    let prepared = external
-        .is_none()
-        .then(|| prepare_process(dir, &shim_inputs.sandbox, process, probe));
-    let (executor, node_terminal) = prepared
-        .transpose()
-        .map_err(|error| error.to_string())?
-        .unzip();
-    let console_path = SocketPath::of(&process.with_extension("sock"))
-        .map_err(|error| format!("console socket: {error}"))?;
-    let (mut console, mut master, mut outputs) = (None, None, Vec::new());
-    let streams = if let Some(terminal) = node_terminal.flatten() {
-        let slave = || {
-            terminal
-                .slave
-                .try_clone()
-                .map_err(|error| error.to_string())
-        };
-        let streams = Streams::Pipes([slave()?, slave()?, slave()?]);
-        master = Some(terminal.master);
-        streams
-    } else if tty {
-        console = Some(
-            UnixListener::bind(&console_path)
-                .map_err(|error| format!("console socket: {error}"))?,
-        );
-        Streams::Terminal(console_path.as_ref().to_owned())
+    let (executor, node_terminal) = if external.is_none() {
+        let (executor, terminal) =
+            prepare_process(dir, &shim_inputs.sandbox, process_file, is_probe)
+                .map_err(|error| error.to_string())?;
+        (Some(executor), terminal)
     } else {
-        let all = [stream(b'i')?, stream(b'o')?, stream(b'e')?];
-        if probe {
-            outputs.extend(all[1..].iter().filter_map(read_end));
-        }
-        Streams::Pipes(all)
+        (None, None)
     };
+
+    let console_path = SocketPath::of(&process_file.with_extension("sock"))
+        .map_err(|error| format!("console socket: {error}"))?;
+    let ProcessIo {
+        streams,
+        master,
+        probe_outputs,
+    } = match node_terminal {
+        Some(terminal) => ProcessIo::on_node_terminal(terminal)?,
+        None if mode == "tty" => ProcessIo::on_container_terminal(&console_path)?,
+        None => ProcessIo::on_received_streams(&mut received, is_probe)?,
+    };
+
     let started = match (external, executor) {
-        (Some(runtime), _) => runtime.exec(process, streams).map(Pid::from_raw),
+        (Some(runtime), _) => runtime.exec(process_file, streams).map(Pid::from_raw),
         (None, executor) => start(
             dir,
-            process,
+            process_file,
             executor.ok_or("the container is gone")?,
             streams,
         ),
@@ -255,37 +320,43 @@ fn run(dir: &Path, process: &Path, mode: &OsStr, control: &OwnedFd) -> Result<i3
     let _ = std::fs::remove_file(&console_path);
     drop(removal_lock);
     let pid = started?;
-    let terminal = match console {
-        Some(listener) => {
+
+    let terminal = match master {
+        TerminalMaster::NoTerminal => None,
+        TerminalMaster::Open(fd) => Some(fd),
+        TerminalMaster::ArrivesAt(listener) => {
             Some(fds::receive_one(&listener).map_err(|error| format!("console: {error}"))?)
         }
-        None => master,
     };
     report(control, &Message::Started, terminal.as_ref());
     // Only the daemon may hold the terminal's master, so that the daemon sees the terminal close.
     drop(terminal);
-    if probe && !wait_until_finished(pid, &outputs, control) {
+
+    // If the daemon gives up on a probe, kill everything that the probe started.
+    if is_probe && !wait_until_finished(pid, &probe_outputs, control) {
         children::kill(pid.as_raw(), &shim_inputs.group);
     }
-    wait(pid, control)
+    reap(pid, control)
 }
 
+/// Starts the process through libcontainer.
 fn start(
     dir: &Path,
-    process: &Path,
+    process_file: &Path,
     executor: CommandExecutor,
     streams: Streams,
 ) -> Result<Pid, String> {
     let error_log =
-        ErrorLog::collect(process.with_extension("log")).map_err(|error| error.to_string())?;
+        ErrorLog::collect(process_file.with_extension("log")).map_err(|error| error.to_string())?;
     let builder = ContainerBuilder::new(LIBCONTAINER_ID.to_owned(), SyscallType::default())
         .with_executor(executor)
         .with_root_path(dir)
         .map_err(|error| error_log.explain(&error))?;
+    // libcontainer sets the process's OOM score on this helper, so restore the helper's afterwards.
     let own_score = oom_score::own();
     let built = confinement::with_streams(builder, streams)
         .as_tenant()
-        .with_process(Some(process))
+        .with_process(Some(process_file))
         .with_detach(true)
         .build();
     oom_score::set_own(own_score);
@@ -301,27 +372,36 @@ fn read_end(write_end: &OwnedFd) -> Option<OwnedFd> {
     is_pipe.then(|| pipe.into())
 }
 
-/// Waits until the process has exited and no other process holds its `outputs` open. Returns false if the daemon closes the socket first.
-/// The process is not reaped, so that its PID still identifies its session.
+/// Waits until the process has exited and no other process holds its `outputs` open. Returns false
+/// if the daemon closes the socket first. The process is not reaped, so that its PID still
+/// identifies its session.
 fn wait_until_finished(pid: Pid, outputs: &[OwnedFd], control: &OwnedFd) -> bool {
-    let Ok(process) = pidfd_open(pid.as_raw()) else {
+    let Ok(pidfd) = pidfd_open(pid.as_raw()) else {
         return true;
     };
-    let hang_ups = outputs.iter().map(|output| (output, PollFlags::empty()));
-    [(&process, PollFlags::POLLIN)]
-        .into_iter()
-        .chain(hang_ups)
-        .all(|(fd, events)| {
-            let mut watched = [
-                PollFd::new(fd.as_fd(), events),
-                PollFd::new(control.as_fd(), PollFlags::POLLIN),
-            ];
-            while poll(&mut watched, PollTimeout::NONE) == Err(nix::errno::Errno::EINTR) {}
-            watched[0].any() == Some(true)
-        })
+    if !wait_for_event(&pidfd, PollFlags::POLLIN, control) {
+        return false;
+    }
+    // With empty flags, `poll` reports only a pipe's hang-up.
+    let hang_up = PollFlags::empty();
+    outputs
+        .iter()
+        .all(|output| wait_for_event(output, hang_up, control))
 }
 
-fn wait(pid: Pid, control: &OwnedFd) -> Result<i32, String> {
+/// Waits for one of `events` on `fd`. Returns false if the daemon closes the socket first.
+fn wait_for_event(fd: &OwnedFd, events: PollFlags, control: &OwnedFd) -> bool {
+    let mut watched = [
+        PollFd::new(fd.as_fd(), events),
+        PollFd::new(control.as_fd(), PollFlags::POLLIN),
+    ];
+    while poll(&mut watched, PollTimeout::NONE) == Err(nix::errno::Errno::EINTR) {}
+    let [on_fd, _on_control] = watched;
+    on_fd.any() == Some(true)
+}
+
+/// Reaps the process and returns its exit code. Kills it if the daemon closes the socket first.
+fn reap(pid: Pid, control: &OwnedFd) -> Result<i32, String> {
     let mut hung_up = false;
     loop {
         match waitpid(pid, Some(WaitPidFlag::WNOHANG)) {

@@ -1,7 +1,12 @@
 //! The last step inside the container: validating the command, and executing it.
 //!
-//! This replaces libcontainer's executor for two reasons. A wrong command is the most common mistake, and should get upstream's error
-//! message. And this program's signal settings must not leak into the container.
+//! This replaces libcontainer's executor for two reasons. A wrong command is the most common
+//! mistake, and should get upstream's error message. And this program's signal settings must not
+//! leak into the container.
+//!
+//! libcontainer calls `validate` and later `exec`, both in the new process. Only an error from
+//! `validate` fails the start. So `validate` also does the setup that can fail: it applies the
+//! confinement, and enters the working directory.
 #![allow(unsafe_code)]
 
 use std::collections::{HashMap, HashSet};
@@ -107,6 +112,7 @@ impl CommandExecutor {
             .map(|(name, value)| (name, value.as_bytes()))
             .chain(binary)
             .collect();
+        // Go backwards to keep the last of each name, and then restore the order.
         let mut seen = HashSet::new();
         let last = all.iter().rev().filter(|(name, _)| seen.insert(*name));
         let entries =
@@ -174,7 +180,7 @@ fn path_variable(spec: &Spec) -> &str {
 
 /// Finds an executable like Go's `exec.LookPath`, with the same error messages. Their prefix
 /// includes the opening quote of the name.
-fn find(name: &str, path: &str) -> Result<PathBuf, String> {
+fn find(name: &str, search_path: &str) -> Result<PathBuf, String> {
     if name.is_empty() {
         return Err(format!("{EXEC_ERROR_PREFIX}\": the command is empty"));
     }
@@ -190,7 +196,7 @@ fn find(name: &str, path: &str) -> Result<PathBuf, String> {
         };
     }
     let mut refused = false;
-    for directory in path.split(':') {
+    for directory in search_path.split(':') {
         let candidate = Path::new(if directory.is_empty() { "." } else { directory }).join(name);
         match executable(&candidate) {
             Ok(()) => return Ok(candidate),

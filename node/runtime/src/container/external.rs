@@ -143,12 +143,15 @@ impl<'a> ExternalRuntime<'a> {
         let status = child.wait().map_err(|error| failed(&error))?;
         let why = last_error(&std::fs::read_to_string(log).unwrap_or_default());
         let _ = std::fs::remove_file(log);
+        if !has_exited {
+            let seconds = TIMEOUT.as_secs();
+            return Err(failed(&format!("no response within {seconds} s")));
+        }
+        if status.success() {
+            return Ok(());
+        }
         match why {
-            _ if !has_exited => Err(failed(&format!(
-                "no response within {} s",
-                TIMEOUT.as_secs()
-            ))),
-            _ if status.success() => Ok(()),
+            // The runtime's message is cut to 900 characters.
             Some(why) => Err(failed(&format!("{why:.900}"))),
             None => Err(failed(&status)),
         }

@@ -30,6 +30,14 @@ pub use mounts::{is_covered, is_default_device, is_late};
 const DEFAULT_PATH_ENTRY: &str =
     "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
+/// A container's soft limit on open files is raised to this, as far as the hard limit allows.
+const WANTED_OPEN_FILES: u64 = 1_048_576;
+// These are the kernel's bounds and default for the CPU controller.
+const MIN_CPU_SHARES: u64 = 2;
+const MAX_CPU_SHARES: u64 = 262_144;
+const MIN_CPU_QUOTA_MICROS: i64 = 1000;
+const DEFAULT_CPU_PERIOD_MICROS: u64 = 100_000;
+
 /// The paths that are masked in a container. They are the same as in containerd.
 const MASKED_PATHS: &[&str] = &[
     "/proc/acpi",
@@ -107,17 +115,17 @@ fn process(context: &Context<'_>, capabilities: &BTreeSet<&str>) -> Result<Proce
         .collect();
     // No capability is ambient, so the kernel itself drops all of them at exec if the user is not
     // root.
-    let mut kept = LinuxCapabilitiesBuilder::default()
+    let mut capability_sets = LinuxCapabilitiesBuilder::default()
         .bounding(set.clone())
         .effective(set.clone())
         .permitted(set)
         .build()?;
-    kept.set_inheritable(None);
-    kept.set_ambient(None);
+    capability_sets.set_inheritable(None);
+    capability_sets.set_ambient(None);
     let (soft, hard) = context.machine.open_files;
     let files = PosixRlimitBuilder::default()
         .typ(PosixRlimitType::RlimitNofile)
-        .soft(soft.max(hard.min(1_048_576)))
+        .soft(soft.max(hard.min(WANTED_OPEN_FILES)))
         .hard(hard)
         .build()?;
     let mut rlimits = vec![files];
@@ -146,7 +154,7 @@ fn process(context: &Context<'_>, capabilities: &BTreeSet<&str>) -> Result<Proce
         .args(spec.args.clone())
         .env(environment(context))
         .cwd(spec.cwd.clone().unwrap_or_else(|| PathBuf::from("/")))
-        .capabilities(kept)
+        .capabilities(capability_sets)
         .rlimits(rlimits)
         .build()?;
     // Omit the field instead of writing false. After a rollback, an earlier release reads this
@@ -181,7 +189,8 @@ fn environment(context: &Context<'_>) -> Vec<String> {
     with_home(env, context.identity.home.as_deref().unwrap_or("/"))
 }
 
-/// Sets `HOME` if it is missing or empty, as runc does. libcontainer would otherwise look the user up through the image's NSS modules.
+/// Sets `HOME` if it is missing or empty, as runc does. libcontainer would otherwise look the user
+/// up through the image's NSS modules.
 pub fn with_home(mut env: Vec<String>, home: &str) -> Vec<String> {
     env.retain(|entry| entry != "HOME=");
     if !env.iter().any(|entry| entry.starts_with("HOME=")) {
@@ -193,24 +202,7 @@ pub fn with_home(mut env: Vec<String>, home: &str) -> Vec<String> {
 fn linux(context: &Context<'_>, capabilities: &BTreeSet<&str>) -> Result<Linux, OciSpecError> {
     let spec = context.spec;
     let security = &spec.security;
-    // A privileged container gets all of the host's devices, except those that a volume hides.
-    let devices: Vec<LinuxDevice> = if security.privileged {
-        context
-            .machine
-            .devices
-            .iter()
-            .filter(|node| !mounts::is_covered(spec, &node.path))
-            .map(|node| device(node, &node.path))
-            .collect::<Result<_, _>>()?
-    } else {
-        Vec::new()
-    };
-    let extra = context.devices.iter().zip(&spec.devices);
-    let extra = extra
-        .map(|(node, wanted)| device(node, &wanted.target))
-        .collect::<Result<Vec<_>, _>>()?;
-    let devices: Vec<LinuxDevice> = devices.into_iter().chain(extra).collect();
-
+    let devices = container_devices(context)?;
     let mut linux = Linux::default();
     linux.set_namespaces(Some(namespaces(context)?));
     linux.set_devices(Some(devices).filter(|devices| !devices.is_empty()));
@@ -279,6 +271,8 @@ fn namespaces(context: &Context<'_>) -> Result<Vec<LinuxNamespace>, OciSpecError
     if let Some(users) = &sandbox.users {
         list.push(join(LinuxNamespaceType::User, &users.namespace)?);
     }
+    // An ephemeral container joins the PID namespace of its target. Any other container stays in
+    // the host's, joins the pod's shared one, or gets its own.
     match (&context.spec.pid, &context.target_pid, &sandbox.pid) {
         (PidMode::Container(_), Some(target), _) => {
             list.push(join(LinuxNamespaceType::Pid, target)?)
@@ -290,9 +284,28 @@ fn namespaces(context: &Context<'_>) -> Result<Vec<LinuxNamespace>, OciSpecError
     Ok(list)
 }
 
-/// Whether the container has its own PID namespace, so that the kernel kills all its processes when the first one exits.
+/// Whether the container has its own PID namespace, so that the kernel kills all its processes
+/// when the first one exits.
 pub fn owns_pid_namespace(spec: &ContainerSpec, sandbox: &Sandbox) -> bool {
     spec.pid == PidMode::Sandbox && !sandbox.spec.host_pid && sandbox.pid.is_none()
+}
+
+/// The devices that were assigned to the container. A privileged container also gets all of the
+/// host's devices, except those that a volume hides.
+fn container_devices(context: &Context<'_>) -> Result<Vec<LinuxDevice>, OciSpecError> {
+    let spec = context.spec;
+    let mut devices = Vec::new();
+    if spec.security.privileged {
+        for node in context.machine.devices.iter() {
+            if !mounts::is_covered(spec, &node.path) {
+                devices.push(device(node, &node.path)?);
+            }
+        }
+    }
+    for (node, assigned) in context.devices.iter().zip(&spec.devices) {
+        devices.push(device(node, &assigned.target)?);
+    }
+    Ok(devices)
 }
 
 fn device(node: &DeviceNode, target: &Path) -> Result<LinuxDevice, OciSpecError> {
@@ -313,6 +326,7 @@ fn device(node: &DeviceNode, target: &Path) -> Result<LinuxDevice, OciSpecError>
 
 fn resources(context: &Context<'_>) -> Result<LinuxResources, OciSpecError> {
     let mut resources = limits(&context.spec.resources)?;
+    // The first rule covers all devices. It denies them, unless the container is privileged.
     let mut rules: Vec<LinuxDeviceCgroup> = vec![
         LinuxDeviceCgroupBuilder::default()
             .allow(context.spec.security.privileged)
@@ -347,10 +361,14 @@ fn resources(context: &Context<'_>) -> Result<LinuxResources, OciSpecError> {
 /// container is created, because libcontainer fails if the hugetlb cgroup controller is missing.
 pub fn limits(wanted: &Resources) -> Result<LinuxResources, OciSpecError> {
     let mut cpu = LinuxCpuBuilder::default().build()?;
-    cpu.set_shares(wanted.cpu_shares.map(|shares| shares.clamp(2, 262_144)));
+    cpu.set_shares(
+        wanted
+            .cpu_shares
+            .map(|shares| shares.clamp(MIN_CPU_SHARES, MAX_CPU_SHARES)),
+    );
     if let Some(quota) = wanted.cpu_quota.filter(|quota| *quota > 0) {
-        cpu.set_quota(Some(quota.max(1000)));
-        cpu.set_period(Some(wanted.cpu_period.unwrap_or(100_000)));
+        cpu.set_quota(Some(quota.max(MIN_CPU_QUOTA_MICROS)));
+        cpu.set_period(Some(wanted.cpu_period.unwrap_or(DEFAULT_CPU_PERIOD_MICROS)));
     }
     cpu.set_cpus(wanted.cpuset.clone());
     let mut builder = LinuxResourcesBuilder::default().cpu(cpu);

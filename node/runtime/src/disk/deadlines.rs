@@ -69,7 +69,11 @@ impl Deadlines {
 
     /// The pod's term, or `None` if it is not fenced. A deadline that cannot be read counts as expired.
     pub fn term(&self, uid: &str) -> Option<Term> {
-        let deadline = read_json(&self.deadlines.join(uid)).unwrap_or(Some(Duration::ZERO))?;
+        let deadline = match read_json(&self.deadlines.join(uid)) {
+            Ok(Some(deadline)) => deadline,
+            Ok(None) => return None,
+            Err(_) => Duration::ZERO,
+        };
         let stopped_for = read_json(&self.stopped.join(uid)).unwrap_or_default();
         Some(Term::at(now(), deadline, stopped_for))
     }

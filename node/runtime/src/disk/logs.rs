@@ -3,6 +3,14 @@
 //! As in Kubernetes, only the current file is read. A *follower* is a reader that waits for more
 //! output, as with `kubectl logs -f`. If the file is rotated, a follower reads the old file to its
 //! end, and continues with the new file. Upstream: `pkg/kubelet/kuberuntime/logs/logs.go`.
+//!
+//! The file has one entry per line. A long line of output is split into partial entries (`P`),
+//! and ends with a full one (`F`). These two entries are returned as the one line `hello`:
+//!
+//! ```text
+//! 2026-01-01T00:00:03Z stdout P hel
+//! 2026-01-01T00:00:04Z stdout F lo
+//! ```
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -50,10 +58,11 @@ struct Reader {
     /// Whether the next entry continues the previous line, and so gets no timestamp.
     in_partial_line: bool,
     /// The rest of `limit_bytes`.
-    bytes_left: Option<u64>,
+    output_bytes_left: Option<u64>,
     /// How many more bytes may be read from the file. Reading stops at the size that the file had
     /// when the request arrived. A follower has no such limit.
-    unread: u64,
+    input_bytes_left: u64,
+    /// Whether `limit_bytes` has been reached.
     done: bool,
 }
 
@@ -70,12 +79,12 @@ pub async fn read(
         None => 0,
     };
     file.seek(io::SeekFrom::Start(start)).await?;
-    let unread = if options.follow {
+    let input_bytes_left = if options.follow {
         u64::MAX
     } else {
         size - start
     };
-    let bytes_left = options.limit_bytes;
+    let output_bytes_left = options.limit_bytes;
     let reader = Reader {
         path,
         file,
@@ -83,8 +92,8 @@ pub async fn read(
         alive,
         raw: Vec::new(),
         in_partial_line: false,
-        bytes_left,
-        unread,
+        output_bytes_left,
+        input_bytes_left,
         done: false,
     };
     Ok(futures::stream::try_unfold(
@@ -94,6 +103,7 @@ pub async fn read(
 }
 
 impl Reader {
+    /// Reads blocks until one yields output. Returns `None` at the end of the log.
     async fn next(&mut self) -> io::Result<Option<Bytes>> {
         loop {
             if self.done {
@@ -102,8 +112,11 @@ impl Reader {
             // Check before reading, so that output which is written just before the container exits is not missed.
             let may_grow = self.options.follow && (self.alive)();
             let mut block = vec![0u8; BLOCK_BYTES];
-            let length = (&mut self.file).take(self.unread).read(&mut block).await?;
-            self.unread -= length as u64;
+            let length = (&mut self.file)
+                .take(self.input_bytes_left)
+                .read(&mut block)
+                .await?;
+            self.input_bytes_left -= length as u64;
             if length > 0 {
                 self.raw.extend_from_slice(&block[..length]);
                 let chunk = self.render();
@@ -112,6 +125,8 @@ impl Reader {
                 }
                 continue;
             }
+            // This is the end of the file. A follower continues in a rotated file, or waits for
+            // more output while the container runs.
             if !self.options.follow {
                 return Ok(None);
             }
@@ -162,19 +177,13 @@ impl Reader {
             }
             return out;
         };
-        for raw in self.raw[..end].split(|byte| *byte == b'\n') {
-            let Some(line) = line::parse(raw) else {
+        for entry in self.raw[..end].split(|byte| *byte == b'\n') {
+            let Some(line) = line::parse(entry) else {
                 continue;
             };
-            let unwanted = self
-                .options
-                .stderr
-                .is_some_and(|stderr| stderr != line.stderr)
-                || self
-                    .options
-                    .since
-                    .is_some_and(|since| line.is_before(since));
-            if unwanted {
+            let LogOptions { stderr, since, .. } = self.options;
+            let is_other_stream = stderr.is_some_and(|stderr| stderr != line.stderr);
+            if is_other_stream || since.is_some_and(|since| line.is_before(since)) {
                 continue;
             }
             if self.options.timestamps && !self.in_partial_line {
@@ -188,7 +197,7 @@ impl Reader {
             }
         }
         self.raw.drain(..=end);
-        if let Some(bytes_left) = &mut self.bytes_left {
+        if let Some(bytes_left) = &mut self.output_bytes_left {
             if out.len() as u64 >= *bytes_left {
                 out.truncate(*bytes_left as usize);
                 self.done = true;
@@ -199,7 +208,8 @@ impl Reader {
     }
 }
 
-/// Returns the offset at which the last `lines` lines begin.
+/// Returns the offset at which the last `lines` lines begin. It reads the file backwards, block by
+/// block, and counts the newlines.
 async fn tail_start(file: &mut File, size: u64, lines: u64) -> io::Result<u64> {
     if lines == 0 {
         return Ok(size);
@@ -339,8 +349,10 @@ mod tests {
             .append(true)
             .open(&path)
             .unwrap();
+        // An entry without its newline is held back.
         file.write_all(b"T stdout F two\nT stdout F thr").unwrap();
         assert_eq!(stream.next().await.unwrap().unwrap(), "two\n");
+        // The entry is completed just before a rotation, and must not be lost with the old file.
         file.write_all(b"ee\n").unwrap();
         std::fs::rename(&path, dir.path().join("0.log.1")).unwrap();
         std::fs::write(&path, "T stdout F four\n").unwrap();

@@ -5,8 +5,9 @@
 
 use std::path::{Path, PathBuf};
 
-/// The `ContainerSpec`. This file, and the following ones up to `ROOTFS`, are in a container's run
-/// directory, which the shim and the node daemon share.
+// These names are in a container's run directory, which the shim and the node daemon share.
+
+/// The `ContainerSpec`.
 pub const SPEC: &str = "spec.json";
 /// The shim's other inputs: the sandbox, the container's cgroup, and the path of the container's
 /// writable layer.
@@ -19,6 +20,9 @@ pub const STARTED: &str = "started.json";
 pub const EXIT: &str = "exit.json";
 pub const SOCKET: &str = "shim.sock";
 pub const ROOTFS: &str = "rootfs";
+
+// These names are below the data directory.
+
 /// The subdirectory of the data directory that has a directory for each container.
 pub const LAYERS: &str = "containers";
 /// The directory beside a writable layer that holds the image's `VOLUME`s.
@@ -26,6 +30,7 @@ pub const VOLUMES: &str = "volumes";
 /// The file beside a writable layer that counts the bytes and inodes that were copied from the
 /// image into `VOLUMES`.
 pub const COPIED_USAGE_FILE: &str = "copied.json";
+
 /// libcontainer keeps its own state in `<dir>/<LIBCONTAINER_ID>`. The name is short, because the
 /// directory contains sockets, whose paths are limited to 107 bytes.
 pub const LIBCONTAINER_ID: &str = "c";

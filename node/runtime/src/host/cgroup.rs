@@ -50,24 +50,26 @@ impl Hierarchy {
         let mut controllers = BTreeMap::new();
         let mut unified = None;
         for line in mountinfo.lines() {
-            let Some((left, right)) = line.split_once(" - ") else {
+            // A line is `ID PARENT DEVICE ROOT MOUNT-POINT OPTIONS - TYPE SOURCE OPTIONS`.
+            let Some((mount, file_system)) = line.split_once(" - ") else {
                 continue;
             };
-            let Some(point) = left.split(' ').nth(4) else {
+            let Some(point) = mount.split(' ').nth(4) else {
                 continue;
             };
             let point = PathBuf::from(point);
             if !point.starts_with(ROOT) {
                 continue;
             }
-            match right.split(' ').next() {
+            match file_system.split(' ').next() {
                 // Named hierarchies, such as `name=systemd`, have no controller.
-                Some("cgroup") if !right.contains("name=") => {
+                Some("cgroup") if !file_system.contains("name=") => {
                     if let Some(name) = point.file_name().and_then(|name| name.to_str()) {
                         controllers.insert(name.to_owned(), point.clone());
                     }
                 }
                 Some("cgroup2") if point == Path::new(ROOT) => unified = Some(point),
+                // Another file system is mounted over the root, and hides any earlier mount.
                 _ if point == Path::new(ROOT) => unified = None,
                 _ => {}
             }
@@ -180,10 +182,13 @@ impl Hierarchy {
     pub fn confine_memory(&self, group: &str, limit: Option<i64>) -> io::Result<()> {
         let settings = match self {
             Hierarchy::V2 { .. } => vec![("memory.oom.group", 1), ("memory.swap.max", 0)],
-            Hierarchy::V1 { .. } => {
-                let limit = limit.map(|limit| if limit > 0 { limit } else { -1 });
-                Vec::from_iter(limit.map(|limit| ("memory.memsw.limit_in_bytes", limit)))
-            }
+            Hierarchy::V1 { .. } => match limit {
+                Some(limit) => {
+                    let limit = if limit > 0 { limit } else { -1 };
+                    vec![("memory.memsw.limit_in_bytes", limit)]
+                }
+                None => Vec::new(),
+            },
         };
         let Some(directory) = self.directory("memory", group) else {
             return Ok(());
@@ -234,7 +239,8 @@ impl Hierarchy {
             ));
         }
         let mut last = Ok(());
-        for attempt in 0..40 {
+        const MAX_ATTEMPTS: u32 = 40;
+        for attempt in 0..MAX_ATTEMPTS {
             if attempt > 0 {
                 self.kill(group);
                 std::thread::sleep(Duration::from_millis(50));

@@ -13,6 +13,7 @@ use crate::host::cgroup::{self, Hierarchy};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeviceNode {
     pub path: PathBuf,
+    /// Whether this is a block device. Otherwise it is a character device.
     pub block: bool,
     pub major: i64,
     pub minor: i64,
@@ -44,7 +45,7 @@ impl DeviceNode {
     /// requests.
     pub fn of(device: &crate::spec::Device) -> std::io::Result<Option<DeviceNode>> {
         let [mode, uid, gid] = device.access;
-        Ok(Self::on_machine(device)?.map(|node| DeviceNode {
+        Ok(Self::from_number_or_file(device)?.map(|node| DeviceNode {
             mode: mode.map_or(node.mode, |bits| bits & 0o777),
             uid: uid.unwrap_or(node.uid),
             gid: gid.unwrap_or(node.gid),
@@ -54,7 +55,7 @@ impl DeviceNode {
 
     /// Builds the device node from the device's major and minor number, if they are given.
     /// Otherwise it reads the host's device file at `device.source`.
-    fn on_machine(device: &crate::spec::Device) -> std::io::Result<Option<DeviceNode>> {
+    fn from_number_or_file(device: &crate::spec::Device) -> std::io::Result<Option<DeviceNode>> {
         let Some((block, major, minor)) = device.number else {
             return Self::read(&device.source);
         };
@@ -92,28 +93,40 @@ impl Machine {
     pub fn observe(with_devices: bool) -> std::io::Result<Machine> {
         let status = std::fs::read_to_string("/proc/self/status")?;
         let open_files = getrlimit(Resource::RLIMIT_NOFILE)?;
-        let cpus = std::fs::read_dir("/sys/devices/system/cpu")
-            .into_iter()
-            .flatten();
-        let thermal = cpus
-            .flatten()
-            .map(|cpu| cpu.path().join("thermal_throttle"));
-        let thermal = thermal.filter(|path| path.exists());
         let mut devices = Vec::new();
         if with_devices {
-            collect(Path::new("/dev"), 0, &mut devices);
+            collect_devices(Path::new("/dev"), MAX_DEV_DEPTH, &mut devices);
         }
         Ok(Machine {
             hierarchy: cgroup::Hierarchy::detect(),
             bounding: capabilities::bounding(&status),
             open_files,
-            max_processes: getrlimit(Resource::RLIMIT_NPROC)?.1,
-            max_core_bytes: getrlimit(Resource::RLIMIT_CORE)?.1,
-            thermal_paths: thermal.map(|path| path.display().to_string()).collect(),
+            max_processes: hard_limit(Resource::RLIMIT_NPROC)?,
+            max_core_bytes: hard_limit(Resource::RLIMIT_CORE)?,
+            thermal_paths: thermal_throttle_paths(),
             devices,
         })
     }
 }
+
+fn hard_limit(resource: Resource) -> std::io::Result<u64> {
+    let (_soft, hard) = getrlimit(resource)?;
+    Ok(hard)
+}
+
+fn thermal_throttle_paths() -> Vec<String> {
+    let Ok(cpus) = std::fs::read_dir("/sys/devices/system/cpu") else {
+        return Vec::new();
+    };
+    cpus.flatten()
+        .map(|cpu| cpu.path().join("thermal_throttle"))
+        .filter(|path| path.exists())
+        .map(|path| path.display().to_string())
+        .collect()
+}
+
+/// How many levels of subdirectories of `/dev` are searched.
+const MAX_DEV_DEPTH: u32 = 4;
 
 /// The entries of `/dev` that are not passed to privileged containers, because each container has
 /// its own. containerd skips the same entries.
@@ -128,7 +141,7 @@ const PER_CONTAINER: &[&str] = &[
     ".lxd-mounts",
 ];
 
-fn collect(directory: &Path, depth: u32, into: &mut Vec<DeviceNode>) {
+fn collect_devices(directory: &Path, levels_left: u32, into: &mut Vec<DeviceNode>) {
     let Ok(entries) = std::fs::read_dir(directory) else {
         return;
     };
@@ -139,8 +152,8 @@ fn collect(directory: &Path, depth: u32, into: &mut Vec<DeviceNode>) {
         let Ok(kind) = entry.file_type() else {
             continue;
         };
-        if kind.is_dir() && depth < 4 {
-            collect(&entry.path(), depth + 1, into);
+        if kind.is_dir() && levels_left > 0 {
+            collect_devices(&entry.path(), levels_left - 1, into);
         } else if (kind.is_block_device() || kind.is_char_device())
             && let Ok(Some(node)) = DeviceNode::read(&entry.path())
         {

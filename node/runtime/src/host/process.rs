@@ -23,6 +23,7 @@ fn parse_stat(stat: &str) -> Option<u64> {
     if matches!(fields.next()?, "Z" | "X") {
         return None;
     }
+    // Skip fields 4 to 21.
     fields.nth(18)?.parse().ok()
 }
 

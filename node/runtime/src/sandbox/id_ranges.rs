@@ -24,7 +24,8 @@ fn directory(sandbox: &Path) -> PathBuf {
         .with_file_name("id-ranges")
 }
 
-/// Reserves a free range of `Users::COUNT` (65536) IDs, and returns its first ID.
+/// Reserves a free range of `Users::COUNT` (65536) IDs, and returns its first ID. The range is a
+/// part of the subordinate IDs of the user `kubelet` if it has any, and otherwise of `DEFAULT`.
 pub fn reserve(sandbox: &Path, pod_uid: &str) -> io::Result<u32> {
     let read = |path| kubelet_range(&fs::read_to_string(path).unwrap_or_default());
     let ids = match (read("/etc/subuid"), read("/etc/subgid")) {
@@ -40,19 +41,20 @@ pub fn reserve(sandbox: &Path, pod_uid: &str) -> io::Result<u32> {
     fs::create_dir_all(&directory)?;
     for first in ids.step_by(Users::COUNT as usize) {
         match std::os::unix::fs::symlink(pod_uid, directory.join(first.to_string())) {
+            Ok(()) => return Ok(first),
+            // Another pod has this range.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            taken => return taken.map(|()| first),
+            Err(error) => return Err(error),
         }
     }
     Err(io::Error::other("every range of user IDs is in use"))
 }
 
 pub fn release(sandbox: &Path, pod_uid: &str) -> io::Result<()> {
-    for entry in fs::read_dir(directory(sandbox))
-        .into_iter()
-        .flatten()
-        .flatten()
-    {
+    let Ok(entries) = fs::read_dir(directory(sandbox)) else {
+        return Ok(());
+    };
+    for entry in entries.flatten() {
         if fs::read_link(entry.path()).is_ok_and(|owner| owner == Path::new(pod_uid)) {
             fs::remove_file(entry.path())?;
         }
@@ -70,14 +72,24 @@ fn kubelet_range(text: &str) -> Result<Option<Range<u32>>, ()> {
     let Some(line) = lines.next() else {
         return Ok(None);
     };
-    let number = |text: &str| {
-        (text.parse().ok()).filter(|value: &u32| *value > 0 && value.is_multiple_of(Users::COUNT))
-    };
-    let range = line.split_once(':').and_then(|(start, length)| {
-        let start = number(start)?;
-        Some(start..start.checked_add(number(length)?)?)
-    });
-    range.filter(|_| lines.next().is_none()).map(Some).ok_or(())
+    let has_several_ranges = lines.next().is_some();
+    match parse_range(line) {
+        Some(range) if !has_several_ranges => Ok(Some(range)),
+        _ => Err(()),
+    }
+}
+
+/// Parses `START:LENGTH`. Both numbers must be positive multiples of `Users::COUNT`.
+fn parse_range(text: &str) -> Option<Range<u32>> {
+    let (start_text, length_text) = text.split_once(':')?;
+    let start: u32 = start_text.parse().ok()?;
+    let length: u32 = length_text.parse().ok()?;
+    let is_valid = |number: u32| number > 0 && number.is_multiple_of(Users::COUNT);
+    if !is_valid(start) || !is_valid(length) {
+        return None;
+    }
+    let end = start.checked_add(length)?;
+    Some(start..end)
 }
 
 #[cfg(test)]
@@ -92,8 +104,11 @@ mod tests {
                 "me:1:2\r\nkubelet:65536:131072\r\n",
                 Ok(Some(65536..196_608)),
             ),
+            // The range includes root.
             ("kubelet:0:65536", Err(())),
+            // The start is not a multiple of 65536.
             ("kubelet:100000:65536", Err(())),
+            // The end overflows 32 bits.
             ("kubelet:4294901760:131072", Err(())),
             ("kubelet:65536:65536\nkubelet:131072:65536", Err(())),
         ] {

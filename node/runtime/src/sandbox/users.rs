@@ -98,9 +98,11 @@ fn run_child(socket: i32, steps: [CloneFlags; 2]) -> ! {
 /// Runs `work` with the pod's root as this thread's effective user. Since Linux 6.9, no other user
 /// may write the sysctls of the pod's IPC namespace.
 pub fn as_root_of<T>(users: &Users, work: impl FnOnce() -> T) -> T {
+    // The real and the saved user ID stay as they are.
+    const KEEP: u32 = u32::MAX;
     // SAFETY: the system call takes no pointers. Unlike the C library's `setresuid`, it changes
     // only this thread.
-    let set = |uid: u32| unsafe { libc::syscall(libc::SYS_setresuid, u32::MAX, uid, u32::MAX) };
+    let set = |uid: u32| unsafe { libc::syscall(libc::SYS_setresuid, KEEP, uid, KEEP) };
     set(users.first);
     let result = work();
     set(0);

@@ -2,6 +2,11 @@
 //! disk that start with the image's content and are deleted with the container.
 //!
 //! They are outside the container's overlay, so they can hold another overlay's upper layer, as `docker:dind` and BuildKit need.
+//!
+//! `targets` selects the volumes' directories. For each of them, `mount` has a `Copier` copy the
+//! content out of the image, and adds a bind mount of the copy. A volume that cannot be copied
+//! stays in the container's writable layer.
+//!
 //! Upstream: containerd `volumeMounts` and `WithVolumes`.
 
 use std::collections::{BTreeSet, HashMap};
@@ -53,14 +58,15 @@ pub fn mount(
         let in_image = rootfs.join(target.strip_prefix("/").unwrap_or(&target));
         let on_disk = volumes.join(index.to_string());
         fs::create_dir_all(&volumes)?;
-        let mut copy = Copier {
+        let mut copier = Copier {
             first_id,
             budget,
             links: HashMap::new(),
-            buffer: vec![0; XATTR_BYTES],
+            xattr_buffer: vec![0; XATTR_BYTES],
         };
-        if index < MAX_VOLUMES && copy.copy_entry(&in_image, &on_disk, 0).is_ok() {
-            budget = copy.budget;
+        if index < MAX_VOLUMES && copier.copy_entry(&in_image, &on_disk, 0).is_ok() {
+            // A failed copy is deleted, so only a successful one uses up bytes and entries.
+            budget = copier.budget;
             mounts.push(Mount::bind(on_disk, target, false));
             continue;
         }
@@ -87,6 +93,7 @@ pub fn mount(
         }
     }
     let mut with_volumes = spec.clone();
+    // The volumes go before the mounts that `spec` already has.
     with_volumes.mounts.splice(..0, mounts);
     Ok(with_volumes)
 }
@@ -107,31 +114,39 @@ fn targets(spec: &ContainerSpec, rootfs: &Path) -> io::Result<Vec<PathBuf>> {
     }
     let top = rootfs.canonicalize()?;
     let resolve = |path: &Path| -> io::Result<PathBuf> {
-        let found = inside::resolve(rootfs, path)?;
-        Ok(Path::new("/").join(found.strip_prefix(&top).map_err(io::Error::other)?))
+        let on_host = inside::resolve(rootfs, path)?;
+        let relative = on_host.strip_prefix(&top).map_err(io::Error::other)?;
+        Ok(Path::new("/").join(relative))
     };
+    // `covered` has the paths at which something else is mounted.
     let mut covered = Vec::from(KERNEL_MOUNTS.map(PathBuf::from));
     covered.extend(spec.mounts.iter().map(|mount| mount.target.clone()));
-    let mut found = BTreeSet::new();
+    // First pass: create and resolve each volume, unless its path as written is covered.
+    let mut resolved = BTreeSet::new();
     for volume in &spec.writable {
         let volume = Path::new("/").join(volume);
         if covered.iter().any(|outer| volume.starts_with(outer)) {
             continue;
         }
         match inside::make_directory(rootfs, &volume) {
-            Ok(()) => drop(found.insert(resolve(&volume)?)),
+            Ok(()) => {
+                resolved.insert(resolve(&volume)?);
+            }
             // Skip a volume that is a file. Other runtimes accept such images too.
             Err(error)
                 if matches!(error.kind(), ErrorKind::NotADirectory | ErrorKind::NotFound) => {}
             Err(error) => return Err(error),
         }
     }
-    found.remove(Path::new("/"));
+    resolved.remove(Path::new("/"));
+    // Second pass: compare the resolved paths. If `/link` is a symlink to `/real`, a mount at
+    // `/link` also covers a volume at `/real`.
     covered.extend(spec.mounts.iter().flat_map(|mount| resolve(&mount.target)));
     let mut targets: Vec<PathBuf> = Vec::new();
-    for volume in found {
-        let mut outer = covered.iter().chain(targets.last());
-        if !outer.any(|outer| volume.starts_with(outer)) {
+    for volume in resolved {
+        // `resolved` is sorted, so only the last volume that was kept can enclose this one.
+        let mut enclosing = covered.iter().chain(targets.last());
+        if !enclosing.any(|outer| volume.starts_with(outer)) {
             targets.push(volume);
         }
     }
@@ -147,14 +162,13 @@ struct Budget {
 }
 
 impl Budget {
+    /// Deducts the amounts. Fails if either is not available, or if the deadline has passed.
     fn take(&mut self, bytes: u64, entries: u32) -> io::Result<()> {
-        let left = self
-            .bytes
-            .checked_sub(bytes)
-            .zip(self.entries.checked_sub(entries));
-        (self.bytes, self.entries) = left
-            .filter(|_| Instant::now() < self.deadline)
-            .ok_or(ErrorKind::QuotaExceeded)?;
+        if bytes > self.bytes || entries > self.entries || Instant::now() >= self.deadline {
+            return Err(ErrorKind::QuotaExceeded.into());
+        }
+        self.bytes -= bytes;
+        self.entries -= entries;
         Ok(())
     }
 }
@@ -165,7 +179,7 @@ struct Copier {
     budget: Budget,
     /// The first copy of each file with several hard links, by device and inode.
     links: HashMap<(u64, u64), PathBuf>,
-    buffer: Vec<u8>,
+    xattr_buffer: Vec<u8>,
 }
 
 impl Copier {
@@ -174,15 +188,16 @@ impl Copier {
             return Err(ErrorKind::InvalidFilename.into());
         }
         self.budget.take(0, 1)?;
-        let found = from.symlink_metadata()?;
-        if !found.is_dir() && found.nlink() > 1 {
-            let first = self.links.entry((found.dev(), found.ino()));
-            let first = first.or_insert_with(|| to.to_owned());
-            if first != to {
-                return fs::hard_link(first, to);
+        let metadata = from.symlink_metadata()?;
+        // A file with several hard links is copied once. Its other names become links to that copy.
+        if !metadata.is_dir() && metadata.nlink() > 1 {
+            let inode = (metadata.dev(), metadata.ino());
+            if let Some(first_copy) = self.links.get(&inode) {
+                return fs::hard_link(first_copy, to);
             }
+            self.links.insert(inode, to.to_owned());
         }
-        match FileType::from_raw_mode(found.mode()) {
+        match FileType::from_raw_mode(metadata.mode()) {
             FileType::Directory => {
                 fs::create_dir(to)?;
                 let names = fs::read_dir(from)?.map(|entry| Ok(entry?.file_name()));
@@ -191,39 +206,43 @@ impl Copier {
                 }
             }
             FileType::RegularFile => {
-                self.budget.take(found.len(), 0)?;
+                self.budget.take(metadata.len(), 0)?;
                 io::copy(&mut File::open(from)?, &mut File::create_new(to)?)?;
             }
             FileType::Symlink => symlink(fs::read_link(from)?, to)?,
-            special => rustix::fs::mknodat(CWD, to, special, Mode::empty(), found.rdev())?,
+            special => rustix::fs::mknodat(CWD, to, special, Mode::empty(), metadata.rdev())?,
         }
-        self.copy_attributes(from, to, &found)
+        self.copy_attributes(from, to, &metadata)
     }
 
-    fn copy_attributes(&mut self, from: &Path, to: &Path, found: &Metadata) -> io::Result<()> {
+    fn copy_attributes(&mut self, from: &Path, to: &Path, metadata: &Metadata) -> io::Result<()> {
         // In a pod with a user namespace, the root file system shows IDs shifted by `first_id`. The
         // copy will get an ID-mapped mount with the same shift, so the copy must have the unshifted
         // IDs on disk.
         let unmapped = |id: u32| Some(id.checked_sub(self.first_id).unwrap_or(id));
-        lchown(to, unmapped(found.uid()), unmapped(found.gid()))?;
-        if !found.is_symlink() {
-            fs::set_permissions(to, Permissions::from_mode(found.mode() & 0o7777))?;
+        lchown(to, unmapped(metadata.uid()), unmapped(metadata.gid()))?;
+        if !metadata.is_symlink() {
+            fs::set_permissions(to, Permissions::from_mode(metadata.mode() & 0o7777))?;
         }
-        let length = rustix::fs::llistxattr(from, &mut self.buffer[..]).unwrap_or(0);
-        let names = self.buffer[..length].to_vec();
+        let length = rustix::fs::llistxattr(from, &mut self.xattr_buffer[..]).unwrap_or(0);
+        let names = self.xattr_buffer[..length].to_vec();
         for name in names
             .split(|byte| *byte == 0)
             .filter(|name| !name.is_empty())
         {
-            if let Ok(length) = rustix::fs::lgetxattr(from, name, &mut self.buffer[..]) {
+            if let Ok(length) = rustix::fs::lgetxattr(from, name, &mut self.xattr_buffer[..]) {
                 // Errors are ignored, because not every file system supports every kind of attribute.
-                let _ =
-                    rustix::fs::lsetxattr(to, name, &self.buffer[..length], XattrFlags::empty());
+                let _ = rustix::fs::lsetxattr(
+                    to,
+                    name,
+                    &self.xattr_buffer[..length],
+                    XattrFlags::empty(),
+                );
             }
         }
         let modified = Timespec {
-            tv_sec: found.mtime(),
-            tv_nsec: found.mtime_nsec(),
+            tv_sec: metadata.mtime(),
+            tv_nsec: metadata.mtime_nsec(),
         };
         let times = Timestamps {
             last_access: modified,

@@ -2,10 +2,8 @@
 //! the OCI bundle, and calls libcontainer or an external runtime. This runs only in the
 //! single-threaded shim, the process that supervises the container.
 //!
-//! Throughout, `dir` is the container's run directory, `layer` is the directory of its writable
-//! layer, and `group` is its cgroup. `spec` is Caravel's description of the container, and `oci` is
-//! the OCI specification that is built from it. `sandbox.users` is set if the pod has a user
-//! namespace. An `IdMapper` then makes its ID-mapped mounts.
+//! `spec` is Caravel's description of the container, and `oci` is the OCI specification that is
+//! built from it.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -79,7 +77,16 @@ impl From<&str> for Failure {
     }
 }
 
-/// Creates and starts the container.
+/// Creates and starts the container, in five steps:
+///
+/// 1. Mount the root file system, and prepare the volumes' mount points.
+/// 2. Build the OCI specification, and save it as the bundle's `config.json`.
+/// 3. Create the container with its streams. Its process now exists, but waits to be started.
+/// 4. Limit the memory, and check that the pod may still run.
+/// 5. Start the container, which then executes its command.
+///
+/// `dir` is the container's run directory, `layer` is the directory of its writable layer, and
+/// `group` is its cgroup.
 pub fn launch(
     dir: &Path,
     layer: &Path,
@@ -88,7 +95,9 @@ pub fn launch(
     group: &str,
 ) -> Result<Launched, Failure> {
     confinement::leave_daemon_session();
+    // Step 1: the root file system and the mount points.
     prepare_mount_namespace(&spec.mounts)?;
+    // A pod with a user namespace needs ID-mapped mounts, which `mapper` makes.
     let mapper = sandbox.users.as_ref().map(IdMapper::enter).transpose();
     let mapper = mapper.map_err(|error| format!("user namespace: {error}"))?;
     let rootfs = dir.join(ROOTFS);
@@ -96,23 +105,27 @@ pub fn launch(
         .map_err(|error| format!("failed to mount rootfs: {error}"))?;
     let mut spec = image_volumes::mount(spec, &rootfs, layer, sandbox.host_id(0))
         .map_err(|error| format!("failed to create the image's volumes: {error}"))?;
+    // `external` is set if an OCI runtime such as crun replaces libcontainer for this pod.
     let external = ExternalRuntime::of(sandbox, dir);
     // libcontainer creates devices only in `/dev`. Any other device is created there too, and
     // `volumes::finish_mounts` later mounts it at its real path.
-    let devices = match external.is_none() && mapper.is_none() {
+    let device_mounts = match external.is_none() && mapper.is_none() {
         true => volumes::relocate_devices(&mut spec),
         false => Vec::new(),
     };
     spec.mounts = mount_points::prepare(&rootfs, &spec.mounts)?;
     let spec = &spec;
     check_supported(spec, sandbox)?;
+
+    // Step 2: the OCI specification.
     let mut oci = build_oci_spec(spec, sandbox, group, dir, &rootfs).map_err(Failure::Create)?;
     prepare_working_directory(spec, sandbox, &rootfs, &mut oci)?;
     let uid = oci
         .process()
         .as_ref()
         .map_or(0, |process| process.user().uid());
-    let uid = sandbox.host_id(uid);
+    // The container's user will own its pipes or its terminal.
+    let host_uid = sandbox.host_id(uid);
     let save = |oci: &oci_spec::runtime::Spec| {
         (oci.save(dir.join("config.json")))
             .map_err(|error| format!("failed to write the bundle: {error}"))
@@ -125,6 +138,8 @@ pub fn launch(
         None => save(&oci)?,
     }
 
+    // Step 3: create the container. Without a terminal, it gets pipes. With a terminal, the runtime
+    // opens that terminal, and sends its master side back over the socket `console`.
     let console_path = SocketPath::of(&dir.join("console.sock"))
         .map_err(|error| format!("console socket: {error}"))?;
     let console = spec.tty.then(|| UnixListener::bind(&console_path));
@@ -136,42 +151,38 @@ pub fn launch(
             Streams::default(),
             external::Streams::Terminal(console_path.as_ref().to_owned()),
         ),
-        false => pipes(spec.stdin, uid).map_err(|error| format!("pipe: {error}"))?,
+        false => pipes(spec.stdin, host_uid).map_err(|error| format!("pipe: {error}"))?,
     };
     let (pid, created) = match external {
         Some(runtime) => (
             runtime.create(container_streams)?,
             Created::External(runtime),
         ),
-        None => create(dir, spec, container_streams)?,
+        None => create_with_libcontainer(dir, spec, container_streams)?,
     };
     if let Some(listener) = console {
         let failed = |error| format!("console: {error}");
         let master = fds::receive_one(&listener).map_err(failed)?;
-        confinement::chown_terminal(&master, uid).map_err(failed)?;
+        confinement::chown_terminal(&master, host_uid).map_err(failed)?;
         streams.terminal = Some(master);
         let _ = std::fs::remove_file(&console_path);
     }
     // Identify the process before it starts, because until then it cannot have been reaped.
     let process = Process::of(pid).ok_or("the container's process exited before it was started")?;
+
+    // Step 4: the memory limits and the pod's deadline.
     limit_memory(group, &spec.resources)?;
-    // A pod that has opted in to fencing may run only until a deadline, which is extended each time
-    // the node renews its Lease. The process is already in the pod's cgroup, so if the deadline
-    // passes after this check, the process is killed with that cgroup. A trial container, which
-    // only tests the machine, has no pod. `dir` is `<run directory>/containers/<ID>`.
-    if let Some(run_dir) = dir.ancestors().nth(2)
-        && !spec.is_trial
-        && !Deadlines::new(run_dir).allows(&spec.pod_uid)
-    {
-        return Err(deadlines::EXPIRED_MESSAGE.into());
-    }
+    check_fencing_deadline(dir, spec)?;
+
+    // Step 5: start the container. libcontainer leaves the device rules and some mounts to the
+    // shim.
     match created {
         Created::External(runtime) => runtime.start()?,
         Created::Libcontainer(mut container, error_log) => {
             restrict_devices(&oci, group).map_err(|error| {
                 format!("failed to deny access to the machine's devices: {error}")
             })?;
-            volumes::finish_mounts(pid, spec, &devices)
+            volumes::finish_mounts(pid, spec, &device_mounts)
                 .map_err(|error| format!("failed to finish the mounts: {error}"))?;
             (container.start()).map_err(|error| error_log.explain(&error))?;
         }
@@ -211,6 +222,25 @@ fn prepare_mount_namespace(mounts: &[Mount]) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Fails if the pod may no longer run. A pod that has opted in to fencing may run only until a
+/// deadline, which is extended each time the node renews its Lease.
+///
+/// The container's process must already be in the pod's cgroup. If the deadline passes after this
+/// check, the process is then killed with that cgroup.
+fn check_fencing_deadline(dir: &Path, spec: &ContainerSpec) -> Result<(), Failure> {
+    // A trial container only tests the machine, and has no pod.
+    if spec.is_trial {
+        return Ok(());
+    }
+    // `dir` is `<run directory>/containers/<ID>`.
+    if let Some(run_dir) = dir.ancestors().nth(2)
+        && !Deadlines::new(run_dir).allows(&spec.pod_uid)
+    {
+        return Err(deadlines::EXPIRED_MESSAGE.into());
+    }
+    Ok(())
+}
+
 /// Limits the swap and the huge pages of the container's cgroup.
 fn limit_memory(group: &str, resources: &Resources) -> Result<(), Failure> {
     if let Err(error) = Hierarchy::detect().confine_memory(group, resources.memory_limit) {
@@ -243,16 +273,21 @@ fn check_supported(spec: &ContainerSpec, sandbox: &Sandbox) -> Result<(), String
     // A *late* mount is one in `/dev` that can only be made after libcontainer has created the
     // container.
     let late = spec.mounts.iter().find(|mount| oci::is_late(spec, mount));
-    match (late, spec.binary_env.first()) {
-        (Some(mount), _) if sandbox.users.is_some() && !is_external => Err(format!(
+    if let Some(mount) = late
+        && sandbox.users.is_some()
+        && !is_external
+    {
+        return Err(format!(
             "a pod with hostUsers: false cannot mount a volume at {:?}",
             mount.target
-        )),
-        (_, Some((name, _))) if is_external => Err(format!(
-            "environment variable {name} is not UTF-8, which an external runtime needs"
-        )),
-        _ => Ok(()),
+        ));
     }
+    if is_external && let Some((name, _)) = spec.binary_env.first() {
+        return Err(format!(
+            "environment variable {name} is not UTF-8, which an external runtime needs"
+        ));
+    }
+    Ok(())
 }
 
 /// Creates the pipes for the container's streams. Returns the shim's ends and the container's ends.
@@ -261,11 +296,12 @@ fn pipes(has_stdin: bool, uid: u32) -> io::Result<(Streams, external::Streams)> 
         let ends = pipe2(OFlag::O_CLOEXEC)?;
         confinement::chown_stream(&ends.0, uid).map(|()| ends)
     };
-    let (stdin_end, stdin) = match has_stdin {
+    let (container_stdin, stdin) = match has_stdin {
         true => pipe().map(|(read, write)| (read, Some(write)))?,
         false => (File::open("/dev/null")?.into(), None),
     };
-    let ((stdout, stdout_end), (stderr, stderr_end)) = (pipe()?, pipe()?);
+    let (stdout, container_stdout) = pipe()?;
+    let (stderr, container_stderr) = pipe()?;
     let ours = Streams {
         stdin,
         stdout: Some(stdout),
@@ -274,11 +310,12 @@ fn pipes(has_stdin: bool, uid: u32) -> io::Result<(Streams, external::Streams)> 
     };
     Ok((
         ours,
-        external::Streams::Pipes([stdin_end, stdout_end, stderr_end]),
+        external::Streams::Pipes([container_stdin, container_stdout, container_stderr]),
     ))
 }
 
-fn create(
+/// Creates the container with libcontainer, without starting it. Returns its PID and its handle.
+fn create_with_libcontainer(
     dir: &Path,
     spec: &ContainerSpec,
     streams: external::Streams,
@@ -294,7 +331,7 @@ fn create(
         })
         .with_root_path(dir)
         .map_err(|error| error_log.explain(&error))?;
-    let before = oom_score::own();
+    let shim_score = oom_score::own();
     let built = confinement::with_streams(builder, streams)
         .as_init(dir)
         .with_systemd(false)
@@ -302,7 +339,7 @@ fn create(
         .build();
     // libcontainer has set the container's OOM score on this process, so that the container
     // inherits it. Restore the shim's own score.
-    oom_score::set_own(before);
+    oom_score::set_own(shim_score);
     let (container, _) = built
         .map_err(|error| blame_memory(error_log.explain(&error), spec.resources.memory_limit))?;
     let pid = container
@@ -342,6 +379,8 @@ pub fn started(process: Process) -> Started {
     }
 }
 
+/// Reads the facts that the specification depends on, such as the image's users, the machine's
+/// devices and the seccomp profile, and passes them to `oci::build`.
 fn build_oci_spec(
     spec: &ContainerSpec,
     sandbox: &Sandbox,
@@ -362,7 +401,9 @@ fn build_oci_spec(
     let mut ids = [identity.uid, identity.gid]
         .into_iter()
         .chain(identity.additional.iter().copied());
-    if let Some(id) = ids.find(|id| sandbox.users.is_some() && *id >= Users::COUNT) {
+    if sandbox.users.is_some()
+        && let Some(id) = ids.find(|id| *id >= Users::COUNT)
+    {
         return Err(format!(
             "user or group {id} is above 65535, the highest ID with hostUsers: false"
         ));
@@ -410,6 +451,7 @@ fn build_oci_spec(
     .map_err(|error| error.to_string())
 }
 
+/// Creates the working directory if it is missing. It may be in a volume or in `/dev/shm`.
 fn prepare_working_directory(
     spec: &ContainerSpec,
     sandbox: &Sandbox,
@@ -444,6 +486,10 @@ fn prepare_working_directory(
 }
 
 /// Mounts the container's overlay. The mount options are limited to one page, so short symlinks replace the layers' many long paths.
+///
+/// The symlinks are in `<dir>/l`, which is the current directory during the mount. An image with
+/// three layers gets the options `lowerdir=0:1:2,upperdir=u,workdir=w`. With a user namespace, `0`,
+/// `1` and `2` are ID-mapped mounts instead of symlinks.
 pub(super) fn mount_root(
     dir: &Path,
     layer: &Path,

@@ -13,6 +13,8 @@ use crate::spec::LogSpec;
 
 /// A longer line is split into partial (`P`) entries.
 const MAX_LINE: usize = 16 * 1024;
+const FULL_TAG: u8 = b'F';
+const PARTIAL_TAG: u8 = b'P';
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
@@ -75,7 +77,7 @@ impl Log {
         let mut rest = bytes;
         while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
             self.append_to_line(source, &rest[..end]);
-            self.write_entry(source, b'F');
+            self.write_entry(source, FULL_TAG);
             rest = &rest[end + 1..];
         }
         self.append_to_line(source, rest);
@@ -86,7 +88,7 @@ impl Log {
     pub fn finish(&mut self) {
         for source in [Source::Stdout, Source::Stderr] {
             if !self.unfinished(source).is_empty() {
-                self.write_entry(source, b'P');
+                self.write_entry(source, PARTIAL_TAG);
             }
         }
         self.flush();
@@ -107,13 +109,13 @@ impl Log {
                 return;
             }
             self.unfinished(source).extend_from_slice(&bytes[..room]);
-            self.write_entry(source, b'P');
+            self.write_entry(source, PARTIAL_TAG);
             bytes = &bytes[room..];
         }
     }
 
     fn write_entry(&mut self, source: Source, tag: u8) {
-        let line = std::mem::take(self.unfinished(source));
+        let mut line = std::mem::take(self.unfinished(source));
         self.batch.extend_from_slice((self.now)().as_bytes());
         self.batch.extend_from_slice(match source {
             Source::Stdout => b" stdout ",
@@ -123,7 +125,6 @@ impl Log {
         self.batch.extend_from_slice(&line);
         self.batch.push(b'\n');
         // Put the emptied buffer back, to reuse its allocation.
-        let mut line = line;
         line.clear();
         *self.unfinished(source) = line;
     }
@@ -161,10 +162,10 @@ impl Log {
             _ => {}
         }
         self.open_file(&path)?;
-        let rotated = rotated(&path)?;
+        let old_files = rotated(&path)?;
         // `max_files` includes the current file.
         let keep = self.spec.max_files.max(2) as usize - 1;
-        for surplus in rotated.iter().rev().skip(keep) {
+        for surplus in old_files.iter().rev().skip(keep) {
             fs::remove_file(surplus)?;
         }
         Ok(())

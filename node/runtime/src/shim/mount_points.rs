@@ -17,8 +17,7 @@ use crate::spec::Mount;
 
 /// The kernel's limit on the symlinks in one path.
 const MAX_LINKS: usize = 40;
-/// The limit on rounds of sorting and resolving. The mount order depends on the symlinks, and the
-/// visible symlinks depend on the order. Four rounds are enough unless symlinks chain through many
+/// The limit on the rounds in [`prepare`]. Four are enough unless symlinks chain through many
 /// volumes.
 const MAX_ROUNDS: usize = 4;
 /// The kernel file systems that libcontainer mounts in every container. They hide the image's files
@@ -38,46 +37,78 @@ struct Location<'a> {
     rest: &'a Path,
 }
 
+/// A mount as it was requested, with the depth that its target had in the last round.
+struct Request<'a> {
+    mount: &'a Mount,
+    depth: usize,
+}
+
 /// Creates the mount points, and returns the mounts with resolved targets in mount order. An error is a message for the pod's status.
+///
+/// Outer mounts must come first, so the mounts are sorted by the depth of their targets. Resolving
+/// a target can change its depth, and the order in turn decides which volumes' symlinks are
+/// visible. So sorting and resolving repeat in *rounds* until the order is stable. If the image
+/// links `/var/run` to `/run`:
+///
+/// ```text
+/// round 1   /run/x, /var/run   resolve to   /run/x, /run   which is not sorted by depth
+/// round 2   /var/run, /run/x   resolve to   /run, /run/x   which is the result
+/// ```
 pub fn prepare(rootfs: &Path, wanted: &[Mount]) -> Result<Vec<Mount>, String> {
-    let failed = |mount: &Mount, error: io::Error| {
-        format!("cannot mount a volume at {:?}: {error}", mount.target)
-    };
-    let depth = |mount: &Mount| mount.target.components().count();
-    let mut order: Vec<(usize, &Mount)> =
-        wanted.iter().map(|mount| (depth(mount), mount)).collect();
+    let mut requests: Vec<Request<'_>> = wanted
+        .iter()
+        .map(|mount| Request {
+            mount,
+            depth: depth_of(&mount.target),
+        })
+        .collect();
     let mut resolved_mounts = Vec::new();
     for _ in 0..MAX_ROUNDS {
-        order.sort_by_key(|(depth, _)| *depth);
-        resolved_mounts.clear();
-        for (target_depth, mount) in &mut order {
-            let view = View {
-                rootfs,
-                mounts: &resolved_mounts,
-            };
-            let target = view
-                .resolve(&mount.target)
-                .map_err(|error| failed(mount, error))?;
-            let resolved = Mount {
-                target,
-                ..mount.clone()
-            };
-            *target_depth = depth(&resolved);
-            resolved_mounts.push(resolved);
-        }
-        if order.is_sorted_by_key(|(depth, _)| *depth) {
+        requests.sort_by_key(|request| request.depth);
+        resolved_mounts = resolve_in_order(rootfs, &mut requests)?;
+        if requests.is_sorted_by_key(|request| request.depth) {
             break;
         }
     }
-    for (index, (mount, (_, original))) in resolved_mounts.iter().zip(order).enumerate() {
+    // Create each mount point in the tree that the mounts before it form.
+    for (index, request) in requests.iter().enumerate() {
         let view = View {
             rootfs,
             mounts: &resolved_mounts[..index],
         };
-        view.make_mount_point(mount)
-            .map_err(|error| failed(original, error))?;
+        view.make_mount_point(&resolved_mounts[index])
+            .map_err(|error| failure_message(request.mount, &error))?;
     }
     Ok(resolved_mounts)
+}
+
+/// Runs one round. It resolves each target in the tree that the mounts before it form, and updates
+/// the depth of its request.
+fn resolve_in_order(rootfs: &Path, requests: &mut [Request<'_>]) -> Result<Vec<Mount>, String> {
+    let mut resolved_mounts = Vec::new();
+    for request in requests {
+        let view = View {
+            rootfs,
+            mounts: &resolved_mounts,
+        };
+        let target = view
+            .resolve(&request.mount.target)
+            .map_err(|error| failure_message(request.mount, &error))?;
+        request.depth = depth_of(&target);
+        resolved_mounts.push(Mount {
+            target,
+            ..request.mount.clone()
+        });
+    }
+    Ok(resolved_mounts)
+}
+
+fn depth_of(path: &Path) -> usize {
+    path.components().count()
+}
+
+fn failure_message(mount: &Mount, error: &io::Error) -> String {
+    format!("cannot mount a volume at {:?}: {error}", mount.target)
 }
 
 /// Creates the working directory, which may be in a volume. Fails with `PermissionDenied` if the
@@ -85,7 +116,8 @@ pub fn prepare(rootfs: &Path, wanted: &[Mount]) -> Result<Vec<Mount>, String> {
 pub fn make_working_directory(rootfs: &Path, mounts: &[Mount], cwd: &Path) -> io::Result<()> {
     let view = View { rootfs, mounts };
     let cwd = view.resolve(cwd)?;
-    view.ensure(&cwd, true)?;
+    let is_directory = true;
+    view.ensure(&cwd, is_directory)?;
     if let Some(Location {
         mount: Some(_),
         root,
@@ -101,6 +133,7 @@ pub fn make_working_directory(rootfs: &Path, mounts: &[Mount], cwd: &Path) -> io
 impl<'a> View<'a> {
     /// Finds a container path on the host. Returns `None` if it is in one of the kernel's file systems.
     fn locate(&self, path: &'a Path) -> Option<Location<'a>> {
+        // A later mount hides an earlier one, so the last match counts.
         let mount = self
             .mounts
             .iter()
@@ -114,16 +147,22 @@ impl<'a> View<'a> {
         Some(Location { mount, root, rest })
     }
 
+    /// Resolves the symlinks and `..` in a container path. Its parts need not exist.
     fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
         let parts = |path: &Path| path.iter().rev().map(OsString::from).collect::<Vec<_>>();
-        let (mut pending, mut resolved, mut links) = (parts(path), PathBuf::from("/"), 0);
+        // `pending` is a stack of the parts that remain, with the next part on top.
+        let mut pending = parts(path);
+        let mut resolved = PathBuf::from("/");
+        let mut links = 0;
         while let Some(part) = pending.pop() {
             if part == ".." {
                 resolved.pop();
                 continue;
             }
             // Pushing `/`, the first part of an absolute path, starts at the root again.
-            resolved.extend(Some(part).filter(|part| part != "."));
+            if part != "." {
+                resolved.push(part);
+            }
             if resolved.as_os_str().len() >= libc::PATH_MAX as usize {
                 return Err(io::Error::from_raw_os_error(libc::ENAMETOOLONG));
             }
@@ -132,6 +171,7 @@ impl<'a> View<'a> {
                 if links > MAX_LINKS {
                     return Err(io::Error::from_raw_os_error(libc::ELOOP));
                 }
+                // Replace the symlink with the parts of its target.
                 resolved.pop();
                 pending.extend(parts(&link));
             }
@@ -165,26 +205,27 @@ impl<'a> View<'a> {
         self.ensure(&mount.target, source.is_dir())
     }
 
-    /// Creates the resolved `path` unless it exists. It must be a directory if `directory` is true,
-    /// and otherwise a file.
-    fn ensure(&self, path: &Path, directory: bool) -> io::Result<()> {
+    /// Creates the resolved `path` unless it exists. It must be a directory if `is_directory` is
+    /// true, and otherwise a file.
+    fn ensure(&self, path: &Path, is_directory: bool) -> io::Result<()> {
         let Some(Location { mount, root, rest }) = self.locate(path) else {
-            if directory && crate::container::oci::is_default_device(path) {
+            // The path is in `/dev`, `/proc` or `/sys`, which are not mounted yet.
+            if is_directory && crate::container::oci::is_default_device(path) {
                 return Err(io::Error::other(
                     "a directory is needed, but the container has a device there",
                 ));
             }
             return Ok(());
         };
-        let found = if rest.as_os_str().is_empty() {
+        let existing = if rest.as_os_str().is_empty() {
             root.metadata()
         } else {
             inside::open_nofollow(root, rest).and_then(|entry| entry.metadata())
         };
         let refused = |why: &str| Err(io::Error::other(why));
-        match found {
-            Ok(found) if found.is_dir() == directory => return Ok(()),
-            Ok(_) if directory => {
+        match existing {
+            Ok(metadata) if metadata.is_dir() == is_directory => return Ok(()),
+            Ok(_) if is_directory => {
                 return refused("a directory is needed, but the container has a file there");
             }
             Ok(_) => {
@@ -198,12 +239,12 @@ impl<'a> View<'a> {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }
-        let read_only = mount.filter(|mount| mount.read_only);
+        let read_only_volume = mount.filter(|mount| mount.read_only);
         // No mount point is created in a read-only volume that belongs to the node (`foreign`),
         // such as a `hostPath`. `/dev` is an exception: `/dev/termination-log` needs a mount point
         // there, and runc too writes to `/dev` before making it read-only.
         if let Some(outer) =
-            read_only.filter(|outer| outer.foreign && outer.target != Path::new("/dev"))
+            read_only_volume.filter(|outer| outer.foreign && outer.target != Path::new("/dev"))
         {
             return refused(&format!(
                 "it does not exist in the read-only volume at {:?}; create {} on the node",
@@ -211,12 +252,12 @@ impl<'a> View<'a> {
                 root.join(rest).display()
             ));
         }
-        match (directory, read_only) {
-            (true, _) => inside::make_directory(root, rest),
-            // Mode 0 lets a ConfigMap or Secret volume distinguish the mount point from its own files.
-            (false, Some(_)) => inside::make_file(root, rest, 0),
-            (false, None) => inside::make_file(root, rest, 0o644),
+        if is_directory {
+            return inside::make_directory(root, rest);
         }
+        // Mode 0 lets a ConfigMap or Secret volume distinguish the mount point from its own files.
+        let mode = if read_only_volume.is_some() { 0 } else { 0o644 };
+        inside::make_file(root, rest, mode)
     }
 }
 
@@ -270,6 +311,8 @@ mod tests {
 
     #[test]
     fn targets_are_resolved_as_the_container_sees_them() {
+        // The columns are the mounts, their resolved targets in mount order, and a mount point that
+        // must then exist on the host. In the first row, the mount point of `b` is created in `a`.
         for (mounts, targets, created_path) in [
             (&["b:/x/y/z", "a:/x"][..], "/x /x/y/z", "a/y/z"),
             (&["a:/x", "file:/x/sub/f"], "/x /x/sub/f", "a/sub/f"),

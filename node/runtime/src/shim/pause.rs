@@ -1,4 +1,12 @@
 //! The pause process: PID 1 of a pod's shared PID namespace. It only reaps orphans and waits.
+//!
+//! Three processes take part in starting it:
+//!
+//! 1. The helper that the daemon has started runs `run`, and stays in the host's namespaces.
+//! 2. The helper's child runs `join_and_fork`. It joins the pod's namespaces, creates the PID
+//!    namespace, forks, sends the new PID to the helper, and exits.
+//! 3. The grandchild is the pause process, and runs `wait_for_ever`. The helper bind-mounts its PID
+//!    namespace, reports to the daemon, and exits.
 #![allow(unsafe_code)]
 
 use std::fs::File;
@@ -48,6 +56,7 @@ fn start_through_child(dir: &Path) -> std::io::Result<Process> {
     drop(writer);
     let mut reply = String::new();
     reader.read_to_string(&mut reply)?;
+    // The reply is either the PID or an error message.
     let pid: i32 = reply.parse().map_err(|_| std::io::Error::other(reply))?;
     let process = Process::of(pid).ok_or_else(|| std::io::Error::other("it exited immediately"))?;
     // A bind mount keeps the PID namespace alive. The pause process is recorded in the same kind of

@@ -1,6 +1,15 @@
 //! The main loop of a shim, the process that supervises one container. One `poll` loop relays
 //! between the container's streams, its log and attached clients, until the container exits.
 //!
+//! ```text
+//! container's stdout and stderr --read_output--> the log, and each attached Client::output
+//! Client::output --flush--> client's socket
+//! client's socket --read_from_client, handle_frame--> pending_stdin
+//! pending_stdin --write_stdin--> container's stdin
+//! ```
+//!
+//! If the container has a terminal, that one descriptor replaces stdin, stdout and stderr.
+//!
 //! Nothing in the loop blocks, and every buffer has a limit. A slow client applies backpressure to
 //! the container. A client that reads nothing for `STALL_TIMEOUT` is disconnected.
 
@@ -50,9 +59,9 @@ struct Client {
     output: Vec<u8>,
     attached: bool,
     /// Whether the client may write to the container's stdin.
-    stdin: bool,
+    may_write_stdin: bool,
     /// Since when the client has had a full buffer without reading.
-    stalled: Option<Instant>,
+    stalled_since: Option<Instant>,
     is_disconnected: bool,
 }
 
@@ -74,8 +83,15 @@ pub struct Relay {
     close_stdin: bool,
     /// The container has its own PID namespace, so all its processes have exited once the first one has.
     has_own_pid_namespace: bool,
-    /// The exit code and the signal of the container's first process, once it has exited.
-    exit_status: Option<(i32, Option<i32>)>,
+    /// The status of the container's first process, once it has exited.
+    exit_status: Option<ExitStatus>,
+}
+
+#[derive(Clone, Copy)]
+struct ExitStatus {
+    code: i32,
+    /// The signal that killed the process, if any.
+    signal: Option<i32>,
 }
 
 impl Relay {
@@ -125,6 +141,8 @@ impl Relay {
         })
     }
 
+    /// Relays until the container's first process exits, then drains the remaining output, and
+    /// finally records the exit.
     pub fn run(mut self) {
         // Reap first: if a child exited before SIGCHLD was blocked, `signals` never reports it.
         self.reap();
@@ -132,24 +150,31 @@ impl Relay {
             self.poll_once(None);
         }
         let oom_kills = stats::oom_kills(&self.hierarchy, &self.group);
+        // In a shared PID namespace, the container's other processes outlive the first one.
         if !self.has_own_pid_namespace {
             self.hierarchy.kill(&self.group);
         }
         let deadline = Instant::now() + DRAIN_TIMEOUT;
-        while (self.streams.stdout.is_some()
-            || self.streams.stderr.is_some()
-            || self.streams.terminal.is_some())
-            && Instant::now() < deadline
-        {
+        while self.has_open_output() && Instant::now() < deadline {
             self.poll_once(Some(deadline));
         }
         self.finish(oom_kills);
     }
 
-    /// Records the exit status, reports it to attached clients, and cleans up. `oom_kills` is the number of OOM kills.
+    /// Whether any output stream has not ended. `read_output` sets a stream to `None` at its end.
+    fn has_open_output(&self) -> bool {
+        let streams = &self.streams;
+        streams.stdout.is_some() || streams.stderr.is_some() || streams.terminal.is_some()
+    }
+
+    /// Records the exit status, reports it to attached clients, and cleans up.
     fn finish(mut self, oom_kills: u64) {
         self.log.finish();
-        let (code, signal) = self.exit_status.unwrap_or((255, None));
+        let unknown = ExitStatus {
+            code: 255,
+            signal: None,
+        };
+        let ExitStatus { code, signal } = self.exit_status.unwrap_or(unknown);
         let exit = Exit {
             code,
             signal,
@@ -179,77 +204,16 @@ impl Relay {
 
     /// Waits for events, until `deadline` if there is one, and handles them.
     fn poll_once(&mut self, deadline: Option<Instant>) {
-        let buffer_limit = CLIENT_BUFFER + self.exit_status.map_or(0, |_| EXTRA_BUFFER_AFTER_EXIT);
-        let congested = self
-            .clients
-            .iter()
-            .any(|client| client.output.len() > buffer_limit);
-        let stdin_full = self.pending_stdin.len() > STDIN_BUFFER;
-        let mut watched: Vec<(Watch, BorrowedFd<'_>, PollFlags)> = vec![
-            (Watch::Signals, self.signals.as_fd(), PollFlags::POLLIN),
-            (Watch::Listener, self.listener.as_fd(), PollFlags::POLLIN),
-        ];
-        let read = if congested {
-            PollFlags::empty()
-        } else {
-            PollFlags::POLLIN
-        };
-        let write = |wanted: bool| {
-            if wanted {
-                PollFlags::POLLOUT
-            } else {
-                PollFlags::empty()
-            }
-        };
-        if let Some(fd) = &self.streams.terminal {
-            watched.push((
-                Watch::Terminal,
-                fd.as_fd(),
-                read | write(!self.pending_stdin.is_empty()),
-            ));
-        }
-        for (watch, fd) in [
-            (Watch::Stdout, &self.streams.stdout),
-            (Watch::Stderr, &self.streams.stderr),
-        ] {
-            if let Some(fd) = fd.as_ref().filter(|_| !congested) {
-                watched.push((watch, fd.as_fd(), PollFlags::POLLIN));
-            }
-        }
-        if let Some(fd) = self
-            .streams
-            .stdin
-            .as_ref()
-            .filter(|_| !self.pending_stdin.is_empty())
-        {
-            watched.push((Watch::Stdin, fd.as_fd(), PollFlags::POLLOUT));
-        }
-        for (index, client) in self.clients.iter().enumerate() {
-            let read = if stdin_full {
-                PollFlags::empty()
-            } else {
-                PollFlags::POLLIN
-            };
-            watched.push((
-                Watch::Client(index),
-                client.stream.as_fd(),
-                read | write(!client.output.is_empty()),
-            ));
-        }
+        let congested = self.is_congested();
+        let watched = self.descriptors_to_poll(congested);
         let timeout = match deadline {
-            Some(deadline) => deadline
-                .saturating_duration_since(Instant::now())
-                .as_millis()
-                .min(100) as u16,
+            Some(deadline) => {
+                let left = deadline.saturating_duration_since(Instant::now());
+                PollTimeout::from(left.as_millis().min(100) as u16)
+            }
             // Wake up every second, to check for stalled clients.
-            None if congested => 1000,
-            // This value stands for no timeout.
-            None => u16::MAX,
-        };
-        let timeout = if timeout == u16::MAX {
-            PollTimeout::NONE
-        } else {
-            PollTimeout::from(timeout)
+            None if congested => PollTimeout::from(1000u16),
+            None => PollTimeout::NONE,
         };
         let mut polled: Vec<PollFd<'_>> = watched
             .iter()
@@ -268,6 +232,69 @@ impl Relay {
             self.handle_event(watch, events);
         }
         self.drop_lost_clients();
+    }
+
+    /// Whether a client's buffer is so full that the container's output must not be read.
+    fn is_congested(&self) -> bool {
+        let mut limit = CLIENT_BUFFER;
+        if self.exit_status.is_some() {
+            limit += EXTRA_BUFFER_AFTER_EXIT;
+        }
+        self.clients
+            .iter()
+            .any(|client| client.output.len() > limit)
+    }
+
+    /// Lists the descriptors to wait for, each with its events. Backpressure works by leaving reads
+    /// out: of the container's output while `congested`, and of the clients while `stdin_full`.
+    fn descriptors_to_poll(&self, congested: bool) -> Vec<(Watch, BorrowedFd<'_>, PollFlags)> {
+        let stdin_full = self.pending_stdin.len() > STDIN_BUFFER;
+        let mut watched: Vec<(Watch, BorrowedFd<'_>, PollFlags)> = vec![
+            (Watch::Signals, self.signals.as_fd(), PollFlags::POLLIN),
+            (Watch::Listener, self.listener.as_fd(), PollFlags::POLLIN),
+        ];
+        let read_if = |wanted: bool| {
+            if wanted {
+                PollFlags::POLLIN
+            } else {
+                PollFlags::empty()
+            }
+        };
+        let write_if = |wanted: bool| {
+            if wanted {
+                PollFlags::POLLOUT
+            } else {
+                PollFlags::empty()
+            }
+        };
+        if let Some(fd) = &self.streams.terminal {
+            watched.push((
+                Watch::Terminal,
+                fd.as_fd(),
+                read_if(!congested) | write_if(!self.pending_stdin.is_empty()),
+            ));
+        }
+        for (watch, fd) in [
+            (Watch::Stdout, &self.streams.stdout),
+            (Watch::Stderr, &self.streams.stderr),
+        ] {
+            if !congested && let Some(fd) = fd {
+                watched.push((watch, fd.as_fd(), PollFlags::POLLIN));
+            }
+        }
+        if !self.pending_stdin.is_empty()
+            && let Some(fd) = &self.streams.stdin
+        {
+            watched.push((Watch::Stdin, fd.as_fd(), PollFlags::POLLOUT));
+        }
+        for (index, client) in self.clients.iter().enumerate() {
+            watched.push((
+                Watch::Client(index),
+                client.stream.as_fd(),
+                read_if(!stdin_full) | write_if(!client.output.is_empty()),
+            ));
+        }
+        watched
     }
 
     fn handle_event(&mut self, watch: Watch, events: PollFlags) {
@@ -299,12 +326,21 @@ impl Relay {
         }
     }
 
+    /// Reaps every child that has exited, and keeps the status of the container's first process.
     fn reap(&mut self) {
         loop {
             let (pid, status) = match waitpid(Pid::from_raw(-1), Some(WaitPidFlag::WNOHANG)) {
-                Ok(WaitStatus::Exited(pid, code)) => (pid, (code, None)),
+                Ok(WaitStatus::Exited(pid, code)) => (pid, ExitStatus { code, signal: None }),
                 Ok(WaitStatus::Signaled(pid, signal, _)) => {
-                    (pid, (128 + signal as i32, Some(signal as i32)))
+                    // As in a shell, the code is 128 plus the signal's number.
+                    let code = 128 + signal as i32;
+                    (
+                        pid,
+                        ExitStatus {
+                            code,
+                            signal: Some(signal as i32),
+                        },
+                    )
                 }
                 Ok(WaitStatus::StillAlive) | Err(_) => return,
                 Ok(_) => continue,
@@ -325,8 +361,8 @@ impl Relay {
                 input: Vec::new(),
                 output: Vec::new(),
                 attached: false,
-                stdin: false,
-                stalled: None,
+                may_write_stdin: false,
+                stalled_since: None,
                 is_disconnected: false,
             });
         }
@@ -376,6 +412,7 @@ impl Relay {
                 self.pending_stdin.drain(..length);
             }
             Err(Errno::EAGAIN | Errno::EINTR) => {}
+            // Writing has failed for good, as when the container has closed its stdin.
             Err(_) => {
                 self.streams.stdin = None;
                 self.pending_stdin.clear();
@@ -420,14 +457,14 @@ impl Relay {
             protocol::ATTACH => {
                 client.attached = true;
                 // The first byte says whether the client attaches to stdin.
-                client.stdin = payload.first() == Some(&1);
+                client.may_write_stdin = payload.first() == Some(&1);
             }
-            protocol::STDIN if client.stdin => {
+            protocol::STDIN if client.may_write_stdin => {
                 self.pending_stdin.extend_from_slice(payload);
                 self.write_stdin();
             }
-            protocol::CLOSE_STDIN if client.stdin => {
-                client.stdin = false;
+            protocol::CLOSE_STDIN if client.may_write_stdin => {
+                client.may_write_stdin = false;
                 self.on_stdin_client_done();
             }
             protocol::RESIZE => {
@@ -472,11 +509,16 @@ impl Relay {
         let mut has_lost_stdin_client = false;
         for client in &mut self.clients {
             if client.output.len() <= CLIENT_BUFFER {
-                client.stalled = None;
-            } else if client.stalled.get_or_insert_with(Instant::now).elapsed() > STALL_TIMEOUT {
-                client.is_disconnected = true;
+                client.stalled_since = None;
+            } else {
+                let stalled_since = *client.stalled_since.get_or_insert_with(Instant::now);
+                if stalled_since.elapsed() > STALL_TIMEOUT {
+                    client.is_disconnected = true;
+                }
             }
-            has_lost_stdin_client |= client.is_disconnected && client.stdin;
+            if client.is_disconnected && client.may_write_stdin {
+                has_lost_stdin_client = true;
+            }
         }
         self.clients.retain(|client| !client.is_disconnected);
         if has_lost_stdin_client {
@@ -503,7 +545,7 @@ impl Client {
             match self.stream.write(&self.output) {
                 Ok(length) => {
                     self.output.drain(..length);
-                    self.stalled = None;
+                    self.stalled_since = None;
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,

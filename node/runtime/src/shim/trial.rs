@@ -30,6 +30,17 @@ pub fn run(argument: &[u8]) -> i32 {
     let Ok(trial) = serde_json::from_slice::<Trial>(argument) else {
         return 2;
     };
+    let result = attempt_and_clean_up(&trial);
+    let report = serde_json::to_vec(&result).unwrap_or_default();
+    let mut stdout = io::stdout();
+    match stdout.write_all(&report).and_then(|()| stdout.flush()) {
+        Ok(()) => 0,
+        Err(_) => 1,
+    }
+}
+
+/// Runs the trial, and removes its directory and cgroup, as well as those of earlier trials.
+fn attempt_and_clean_up(trial: &Trial) -> Result<(), TrialError> {
     // `trial.data` is the node's data directory, which may not exist yet. Work in its directory for
     // layers, or else in the nearest ancestor that exists.
     let layers = trial.data.join(LAYERS);
@@ -37,41 +48,38 @@ pub fn run(argument: &[u8]) -> i32 {
     let parent = parent.unwrap_or(Path::new("."));
     let parent = parent.canonicalize().unwrap_or_else(|_| parent.to_owned());
     let name = format!("{PREFIX}{}", std::process::id());
-    let group = |name: &str| format!("{}/{name}", trial.cgroup_parent.trim_end_matches('/'));
+    let cgroup_of = |name: &str| format!("{}/{name}", trial.cgroup_parent.trim_end_matches('/'));
     let hierarchy = Hierarchy::detect();
     let remove = |name: &str| {
-        let _ = hierarchy.remove(&group(name));
+        let _ = hierarchy.remove(&cgroup_of(name));
         let _ = caravel_tree::remove(&parent.join(name));
     };
     for leftover in leftovers(&parent) {
         remove(&leftover);
     }
-    let result = attempt(&trial, &parent.join(&name), &hierarchy, &group(&name));
+    let result = attempt(trial, &parent.join(&name), &hierarchy, &cgroup_of(&name));
     let _ = nix::mount::umount2(
         &parent.join(&name).join("run"),
         nix::mount::MntFlags::MNT_DETACH,
     );
     // Check for a full disk, which the error may not show: without space for its work directory,
     // overlayfs mounts read-only instead of failing.
-    let is_full = nix::sys::statvfs::statvfs(&parent).is_ok_and(|disk| {
-        disk.blocks() > 0 && disk.blocks_free() < 64 || disk.files() > 0 && disk.files_free() < 64
-    });
-    let result = result.map_err(|error| {
-        if is_full {
-            TrialError::DiskFull(trial.data.clone())
-        } else {
-            error
-        }
-    });
+    let is_full = is_nearly_full(&parent);
     remove(&name);
-    let report = serde_json::to_vec(&result).unwrap_or_default();
-    let mut stdout = io::stdout();
-    i32::from(
-        stdout
-            .write_all(&report)
-            .and_then(|()| stdout.flush())
-            .is_err(),
-    )
+    match result {
+        Err(_) if is_full => Err(TrialError::DiskFull(trial.data.clone())),
+        result => result,
+    }
+}
+
+/// Whether the file system of `path` has almost no free blocks or inodes.
+fn is_nearly_full(path: &Path) -> bool {
+    let Ok(disk) = nix::sys::statvfs::statvfs(path) else {
+        return false;
+    };
+    let lacks_blocks = disk.blocks() > 0 && disk.blocks_free() < 64;
+    let lacks_inodes = disk.files() > 0 && disk.files_free() < 64;
+    lacks_blocks || lacks_inodes
 }
 
 /// The directories of earlier trials whose process was killed.
@@ -85,12 +93,12 @@ fn leftovers(parent: &Path) -> Vec<String> {
         .collect()
 }
 
-/// Runs the container in the cgroup `group`, with all its files below the directory `top`.
+/// Runs the container in `cgroup`, with all its files below the directory `top`.
 fn attempt(
     trial: &Trial,
     top: &Path,
     hierarchy: &Hierarchy,
-    group: &str,
+    cgroup: &str,
 ) -> Result<(), TrialError> {
     let data_error = |step: &str, error: io::Error| TrialError::of_data(&trial.data, step, &error);
     let (image, run) = (top.join("image"), top.join("run"));
@@ -139,21 +147,21 @@ fn attempt(
         resources,
         ..SandboxSpec::default()
     };
-    let sandbox = sandbox::create(&run.join("sandbox"), pod, hierarchy, group)
+    let sandbox = sandbox::create(&run.join("sandbox"), pod, hierarchy, cgroup)
         .map_err(|error| TrialError::Sandbox(error.to_string()))?;
     let failed = |error: nix::Error| TrialError::Start(error.to_string());
     nix::sys::prctl::set_child_subreaper(true).map_err(failed)?;
-    let own_group = format!("{}/trial", sandbox.cgroup);
+    let container_cgroup = format!("{}/trial", sandbox.cgroup);
     let launched = launch::launch(
         &run.join("container"),
         &top.join("layer"),
         &spec,
         &sandbox,
-        &own_group,
+        &container_cgroup,
     );
     let launched = launched.map_err(|failure| {
         let message = failure.to_string();
-        if is_disk_full(&message) {
+        if reports_full_disk(&message) {
             return TrialError::DiskFull(trial.data.clone());
         }
         TrialError::Start(message)
@@ -173,7 +181,7 @@ fn attempt(
 
 /// Whether the root filesystem could not be prepared for lack of space. This matches on the
 /// message, because libcontainer passes only the text of an error between its processes.
-fn is_disk_full(message: &str) -> bool {
+fn reports_full_disk(message: &str) -> bool {
     message.contains("No space left on device") && message.contains("rootfs")
 }
 

@@ -23,7 +23,7 @@ impl Shims {
     pub(super) async fn attach_session(
         &self,
         id: &str,
-        stdin: bool,
+        wants_stdin: bool,
     ) -> Result<Session, RuntimeError> {
         let dir = self.directory(id)?;
         let spec: Option<ContainerSpec> = read_json(&dir.join(paths::SPEC))
@@ -42,9 +42,9 @@ impl Shims {
                 source,
             },
         })?;
-        let stdin = stdin && spec.stdin;
+        let has_stdin = wants_stdin && spec.stdin;
         socket
-            .write_all(&protocol::frame(protocol::ATTACH, &[u8::from(stdin)]))
+            .write_all(&protocol::frame(protocol::ATTACH, &[u8::from(has_stdin)]))
             .await
             .map_err(RuntimeError::io("attaching"))?;
         // A background task relays between the socket and these pipes. It gets the `*_end` halves.
@@ -56,10 +56,10 @@ impl Shims {
         background::spawn_relay(
             socket,
             RelayEnds {
-                stdin: stdin.then_some(input_end),
+                stdin: has_stdin.then_some(input_end),
                 // Without `stdinOnce`, or with a terminal, the container's stdin stays open. The
                 // end of the client's input then only detaches the client.
-                detaches_on_eof: stdin && (!spec.stdin_once || spec.tty),
+                detaches_on_eof: has_stdin && (!spec.stdin_once || spec.tty),
                 resize: sizes,
                 stdout: stdout_end,
                 stderr: stderr_end,
@@ -68,7 +68,7 @@ impl Shims {
         );
         Ok(Session {
             kill: None,
-            stdin: stdin.then(|| Box::new(input) as Input),
+            stdin: has_stdin.then(|| Box::new(input) as Input),
             stdout: Some(Box::new(stdout)),
             stderr: if spec.tty {
                 None

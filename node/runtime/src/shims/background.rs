@@ -71,7 +71,7 @@ pub struct RelayEnds {
 /// Spawns the relay between the shim's socket and the session. The relay stops when the shim closes
 /// the socket, or the caller drops the session.
 pub fn spawn_relay(socket: UnixStream, ends: RelayEnds) {
-    let (from, to) = socket.into_split();
+    let (from_shim, to_shim) = socket.into_split();
     let RelayEnds {
         stdin,
         detaches_on_eof,
@@ -82,14 +82,18 @@ pub fn spawn_relay(socket: UnixStream, ends: RelayEnds) {
     } = ends;
     caravel_host::spawn(async move {
         let result = tokio::select! {
-            result = forward_output(from, stdout, stderr) => result,
+            // The container has exited, or the connection to the shim has failed.
+            result = forward_output(from_shim, stdout, stderr) => result,
+            // The input has ended. A client that detaches now gets the exit code 0 after `LINGER`.
+            // Any other client keeps waiting for the first branch.
             () = async {
-                let _socket = forward_input(to, stdin, resize, detaches_on_eof).await;
+                let _kept_open = forward_input(to_shim, stdin, resize, detaches_on_eof).await;
                 match detaches_on_eof {
                     true => tokio::time::sleep(LINGER).await,
                     false => std::future::pending().await,
                 }
             } => Ok(0),
+            // The caller has dropped the session.
             () = exit.closed() => return,
         };
         let _ = exit.send(result);
@@ -98,7 +102,7 @@ pub fn spawn_relay(socket: UnixStream, ends: RelayEnds) {
 
 /// Copies the container's output from the shim to the session, and returns the exit code.
 async fn forward_output(
-    mut from: OwnedReadHalf,
+    mut from_shim: OwnedReadHalf,
     mut stdout: DuplexStream,
     mut stderr: DuplexStream,
 ) -> Result<i32, RuntimeError> {
@@ -123,7 +127,7 @@ async fn forward_output(
                 _ => {}
             }
         }
-        if from.read_buf(&mut buffer).await.map_err(read_error)? == 0 {
+        if from_shim.read_buf(&mut buffer).await.map_err(read_error)? == 0 {
             return Err(RuntimeError::Refused(
                 "the shim closed the connection".into(),
             ));
@@ -134,12 +138,13 @@ async fn forward_output(
 /// Forwards stdin and terminal sizes to the shim. Returns the socket when the input has ended,
 /// because closing the socket would end the session before the output has arrived.
 async fn forward_input(
-    mut to: OwnedWriteHalf,
+    mut to_shim: OwnedWriteHalf,
     mut stdin: Option<DuplexStream>,
     mut resize: mpsc::Receiver<Size>,
     detaches_on_eof: bool,
 ) -> OwnedWriteHalf {
     let mut buffer = vec![0u8; 16 * 1024];
+    // `stdin` becomes `None`, and `resizable` becomes false, when the caller closes that input.
     let mut resizable = true;
     loop {
         let input = async {
@@ -164,10 +169,10 @@ async fn forward_input(
                 }
             },
         };
-        if to.write_all(&frame).await.is_err()
-            || (stdin.is_none() && (detaches_on_eof || !resizable))
-        {
-            return to;
+        // A client that stays attached after the end of its stdin may still resize the terminal.
+        let is_last_frame = stdin.is_none() && (detaches_on_eof || !resizable);
+        if to_shim.write_all(&frame).await.is_err() || is_last_frame {
+            return to_shim;
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::host::cgroup::Hierarchy;
 use crate::shim::ShimInputs;
 use crate::state::Process;
 
-/// This function blocks.
+/// Kills the container and removes its files. This blocks the calling thread.
 pub(super) fn remove_container(paths: &Paths, hierarchy: &Hierarchy, id: &str) -> io::Result<()> {
     let state_dir = paths.container(id);
     // This lock keeps new execs from starting in the container.
@@ -23,8 +23,8 @@ pub(super) fn remove_container(paths: &Paths, hierarchy: &Hierarchy, id: &str) -
     if let Some(shim_inputs) = shim_inputs {
         // Continue after an error, because a broken or uninstalled external OCI runtime must not
         // keep a pod from being deleted.
-        if let Some(Err(error)) =
-            ExternalRuntime::of(&shim_inputs.sandbox, &state_dir).map(|runtime| runtime.delete())
+        if let Some(runtime) = ExternalRuntime::of(&shim_inputs.sandbox, &state_dir)
+            && let Err(error) = runtime.delete()
         {
             tracing::debug!(
                 error,

@@ -1,9 +1,9 @@
 //! Runs the Caravel binary from a read-only mount, as runc does with its own binary.
 //!
 //! A container's process starts as a fork of this binary, which runs as the container's supervisor
-//! (its shim) or as an exec helper. It stays so until it executes the container's command. Without
-//! the read-only mount, a container's root user could open the node's binary through
-//! `/proc/self/exe`, and change its mode or contents.
+//! (its shim) or as an exec helper. Until the fork executes the container's command, its
+//! `/proc/self/exe` is the node's binary. Without the read-only mount, a container's root user
+//! could open that path, and change the binary's mode or contents.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};

@@ -40,6 +40,8 @@ pub(super) fn recover(paths: &Paths, boot_id: &str, now: Timestamp) {
 /// gets another attempt.
 fn discard_unstarted(paths: &Paths, id: &str) -> io::Result<()> {
     let state_dir = paths.container(id);
+    // This function renames the spec before it deletes anything (see below). The new name already
+    // exists if an earlier recovery was interrupted.
     let (spec, withdrawn_spec) = (
         state_dir.join(paths::SPEC),
         state_dir.join("withdrawn.json"),
@@ -75,17 +77,24 @@ fn is_container_id(name: &str) -> bool {
     matches!(name.len(), 32 | 64) && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
+/// Brings one layer directory and its record up to date. `boot_id` identifies the current boot.
 fn recover_one(paths: &Paths, id: &str, boot_id: &str, now: Timestamp) -> io::Result<()> {
     let (state_dir, layer) = (paths.container(id), paths.layer(id));
     let mut record = match Record::load(&layer) {
+        // Only the daemon has restarted, so the container may still be running.
         Some(record) if state_dir.exists() && record.boot_id == boot_id => {
             return copy_exit(&state_dir, &layer);
         }
+        // The record is from an earlier boot, or its state directory is gone.
         Some(record) => record,
+        // An earlier release started this container, and wrote no record.
         None if state_dir.exists() => return adopt(&state_dir, &layer, boot_id, now),
+        // Nothing refers to this layer any more.
         None if is_container_id(id) => return remove(&layer),
+        // The directory does not belong to a container.
         None => return Ok(()),
     };
+    // The container no longer runs. Free its disk space, and keep only its record.
     if state_dir.exists() {
         // The state directory survived the reboot. Its process IDs now belong to other processes.
         unmount_all(&state_dir.join(paths::ROOTFS))?;
@@ -93,6 +102,7 @@ fn recover_one(paths: &Paths, id: &str, boot_id: &str, now: Timestamp) -> io::Re
         remove(&paths.sandbox(&record.pod_uid))?;
     }
     remove_writable_layer(&layer)?;
+    // Without an exit status, the container was interrupted. Only the first recovery sets the time.
     if record.interrupted_at.is_none() && record::load_exit(&layer).is_none() {
         record.interrupted_at = Some(now);
         record.save(&layer)?;
@@ -159,10 +169,11 @@ mod tests {
 
     #[test]
     fn a_run_is_remembered_across_reboots() {
-        // Try all combinations of the three conditions.
+        // Each bit of `case` is one condition, so all combinations are tried.
         for case in 0..8 {
-            let (old_release, exited, state_survives_reboot) =
-                (case & 1 > 0, case & 2 > 0, case & 4 > 0);
+            let old_release = case & 0b001 != 0;
+            let exited = case & 0b010 != 0;
+            let state_survives_reboot = case & 0b100 != 0;
             let top = tempfile::tempdir().unwrap();
             let paths = Paths::new(top.path().join("run"), top.path().join("data"));
             let (state_dir, layer) = (paths.container("c"), paths.layer("c"));
@@ -187,6 +198,8 @@ mod tests {
             if !state_survives_reboot {
                 remove(&state_dir).unwrap();
             }
+            // The machine reboots twice. The time of an interruption must stay that of the first
+            // reboot.
             recover(&paths, "second", at(60));
             recover(&paths, "third", at(120));
             assert!(

@@ -21,15 +21,18 @@ const MAX_REPORT: u64 = 64 * 1024;
 impl Shims {
     pub(super) async fn start_shim(&self, dir: &Path) -> Result<Report, RuntimeError> {
         // `parent` is a helper process that forks the shims. It returns the pipe for the report.
-        let report = async { read(self.parent.fork(&self.config.program, dir).await?).await };
-        self.wait_for(dir, report).await
+        let start_and_read = async {
+            let pipe = self.parent.fork(&self.config.program, dir).await?;
+            read(pipe).await
+        };
+        self.wait_for(dir, start_and_read).await
     }
 
     /// Starts the pause process by a fresh exec, not by a fork like a shim, because the pod may be
     /// able to read the pause process's memory. After the exec, the process shares no memory layout
     /// with the shims. It also gets none of the daemon's environment, which may hold a join token.
     pub(super) async fn start_pause(&self, dir: &Path) -> Result<Report, RuntimeError> {
-        let report = async {
+        let start_and_read = async {
             let mut child = program::command(&self.config.program)
                 .env_clear()
                 .args([OsStr::new("shim"), OsStr::new("pause"), dir.as_os_str()])
@@ -37,20 +40,21 @@ impl Shims {
                 .stdout(Stdio::piped())
                 .stderr(Stdio::null())
                 .spawn()?;
-            let report = read(child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?).await;
+            let pipe = child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
+            let output = read(pipe).await;
             child.wait().await?;
-            report
+            output
         };
-        self.wait_for(dir, report).await
+        self.wait_for(dir, start_and_read).await
     }
 
     /// Waits for the report and parses it. After a timeout, the shim is killed.
     async fn wait_for(
         &self,
         dir: &Path,
-        report: impl Future<Output = io::Result<Vec<u8>>>,
+        start_and_read: impl Future<Output = io::Result<Vec<u8>>>,
     ) -> Result<Report, RuntimeError> {
-        let Ok(report) = tokio::time::timeout(START_TIMEOUT, report).await else {
+        let Ok(output) = tokio::time::timeout(START_TIMEOUT, start_and_read).await else {
             if let Ok(Some(shim)) = read_json::<Process>(&dir.join(paths::SHIM_PID)) {
                 let _ = shim.signal(libc::SIGKILL);
             }
@@ -62,7 +66,8 @@ impl Shims {
             return Err(RuntimeError::StartTimeout(START_TIMEOUT));
         };
         let operation = format!("running {}", self.config.program.display());
-        serde_json::from_slice(&report.map_err(RuntimeError::io(operation))?).map_err(|_| {
+        let json = output.map_err(RuntimeError::io(operation))?;
+        serde_json::from_slice(&json).map_err(|_| {
             let log = std::fs::read_to_string(dir.join("shim.log")).unwrap_or_default();
             let excerpt: String = log.chars().take(500).collect();
             RuntimeError::Refused(format!("the shim exited without a report: {excerpt}"))

@@ -15,7 +15,10 @@ use crate::host::fds;
 /// An upper bound on what a terminal's buffers hold.
 const MAX_BUFFERED_BYTES: usize = 128 * 1024;
 
-pub struct Terminal(AsyncFd<OwnedFd>, ReadMode);
+pub struct Terminal {
+    master: AsyncFd<OwnedFd>,
+    mode: ReadMode,
+}
 
 enum ReadMode {
     Always,
@@ -30,13 +33,19 @@ enum ReadMode {
 impl Terminal {
     pub fn new(fd: OwnedFd) -> io::Result<Terminal> {
         fds::set_nonblocking(&fd)?;
-        Ok(Terminal(fds::watch(fd)?, ReadMode::Always))
+        Ok(Terminal {
+            master: fds::watch(fd)?,
+            mode: ReadMode::Always,
+        })
     }
 
     /// Makes the stream end once `exited` resolves and the buffered output has been read, even if
     /// background jobs keep the terminal open. A login session behaves the same way.
     pub fn until(self, exited: oneshot::Receiver<()>) -> Terminal {
-        Terminal(self.0, ReadMode::Until(exited))
+        Terminal {
+            master: self.master,
+            mode: ReadMode::Until(exited),
+        }
     }
 }
 
@@ -46,20 +55,21 @@ impl AsyncRead for Terminal {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if let ReadMode::Until(exited) = &mut self.1
+        if let ReadMode::Until(exited) = &mut self.mode
             && Pin::new(exited).poll(cx).is_ready()
         {
-            self.1 = ReadMode::Rest(MAX_BUFFERED_BYTES);
+            self.mode = ReadMode::Rest(MAX_BUFFERED_BYTES);
         }
-        if let ReadMode::Rest(left) = self.1 {
+        // After the exit, never wait. An empty read ends the stream, and `Rest(0)` keeps it ended.
+        if let ReadMode::Rest(left) = self.mode {
             let room = buf.initialize_unfilled_to(left.min(buf.remaining()));
-            let length = nix::unistd::read(&self.0, room).unwrap_or(0);
+            let length = nix::unistd::read(&self.master, room).unwrap_or(0);
             buf.advance(length);
-            self.1 = ReadMode::Rest(if length == 0 { 0 } else { left - length });
+            self.mode = ReadMode::Rest(if length == 0 { 0 } else { left - length });
             return Poll::Ready(Ok(()));
         }
         loop {
-            let mut guard = ready!(self.0.poll_read_ready(cx))?;
+            let mut guard = ready!(self.master.poll_read_ready(cx))?;
             let read = guard.try_io(|fd| {
                 nix::unistd::read(fd, buf.initialize_unfilled()).map_err(io::Error::from)
             });
@@ -85,7 +95,7 @@ impl AsyncWrite for Terminal {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         loop {
-            let mut guard = ready!(self.0.poll_write_ready(cx))?;
+            let mut guard = ready!(self.master.poll_write_ready(cx))?;
             let written =
                 guard.try_io(|fd| nix::unistd::write(fd.get_ref(), bytes).map_err(io::Error::from));
             if let Ok(result) = written {

@@ -32,7 +32,9 @@ pub fn kill(leader: i32, group: &str) {
             .collect();
         let before = stopped.len();
         for pid in session_and_descendants(leader, &all) {
-            if let (false, Some(process)) = (stopped.contains_key(&pid), Process::of(pid)) {
+            if let Some(process) = Process::of(pid)
+                && !stopped.contains_key(&pid)
+            {
                 let _ = process.signal(libc::SIGSTOP);
                 stopped.insert(pid, process);
             }
@@ -51,8 +53,10 @@ fn relations(pid: i32) -> Option<Relations> {
     let stat = String::from_utf8_lossy(&stat);
     // After the command's name: state, parent, process group, session.
     let mut fields = stat.rsplit_once(") ")?.1.split(' ');
-    let parent = fields.nth(1)?.parse().ok()?;
-    let session = fields.nth(1)?.parse().ok()?;
+    let _state = fields.next()?;
+    let parent = fields.next()?.parse().ok()?;
+    let _process_group = fields.next()?;
+    let session = fields.next()?.parse().ok()?;
     Some(Relations {
         pid,
         parent,

@@ -42,13 +42,15 @@ pub fn is_default_device(path: &Path) -> bool {
 }
 
 pub fn build(context: &Context<'_>) -> Result<Vec<Mount>, OciSpecError> {
-    // A default mount is omitted if a volume has taken its path, except for `/dev`.
-    let taken = |target: &str| target != "/dev" && is_covered(context.spec, Path::new(target));
+    // A default mount is omitted if a volume hides it. `/dev` and `/dev/pts` are always mounted:
+    // libcontainer needs `/dev/pts` for a terminal, even if a late mount hides it afterwards.
+    let is_needed = |target: &str| {
+        matches!(target, "/dev" | "/dev/pts") || !is_covered(context.spec, Path::new(target))
+    };
     let mut list = Vec::new();
     let mut add =
         |target: &str, typ: &str, source: &str, options: &[&str]| -> Result<(), OciSpecError> {
-            // libcontainer needs `/dev/pts` for a terminal, even if a late mount hides it afterwards.
-            if target == "/dev/pts" || !taken(target) {
+            if is_needed(target) {
                 list.push(mount(
                     target,
                     typ,
@@ -135,6 +137,7 @@ fn add_system_mounts(context: &Context<'_>, add: &mut AddMount<'_>) -> Result<()
 
 fn add_cgroups(context: &Context<'_>, add: &mut AddMount<'_>) -> Result<(), OciSpecError> {
     let privileged = context.spec.security.privileged;
+    let access = if privileged { "rw" } else { "ro" };
     match &context.machine.hierarchy {
         // In the host's cgroup namespace, a new mount would reset the host's options, such as
         // nsdelegate. A privileged container without a user namespace is in that cgroup namespace,
@@ -148,12 +151,11 @@ fn add_cgroups(context: &Context<'_>, add: &mut AddMount<'_>) -> Result<(), OciS
             )?;
         }
         Hierarchy::V2 { .. } => {
-            let writable = if privileged { "rw" } else { "ro" };
             add(
                 CGROUPS,
                 "cgroup",
                 "cgroup",
-                &["nosuid", "noexec", "nodev", "relatime", writable],
+                &["nosuid", "noexec", "nodev", "relatime", access],
             )?;
         }
         // Bind-mount the container's own cgroup directories. libcontainer's emulation of a `cgroup`
@@ -168,7 +170,6 @@ fn add_cgroups(context: &Context<'_>, add: &mut AddMount<'_>) -> Result<(), OciS
             )?;
             for (name, mount_point) in controllers {
                 let source = format!("{}{}", mount_point.display(), context.cgroup);
-                let writable = if privileged { "rw" } else { "ro" };
                 // A combined hierarchy such as `cpu,cpuacct` is also mounted as `cpu` and as
                 // `cpuacct`.
                 let parts = name.split(',').filter(|part| part != name);
@@ -177,7 +178,7 @@ fn add_cgroups(context: &Context<'_>, add: &mut AddMount<'_>) -> Result<(), OciS
                         &format!("{CGROUPS}/{name}"),
                         "bind",
                         &source,
-                        &["bind", "nosuid", "noexec", "nodev", writable],
+                        &["bind", "nosuid", "noexec", "nodev", access],
                     )?;
                 }
             }

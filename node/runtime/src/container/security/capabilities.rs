@@ -75,8 +75,8 @@ pub fn bounding(status: &str) -> BTreeSet<&'static str> {
         .find_map(|line| line.strip_prefix("CapBnd:"))
         .and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok())
         .unwrap_or(0);
-    (0..)
-        .zip(ALL)
+    ALL.iter()
+        .enumerate()
         .filter(|(bit, _)| mask & (1u64 << bit) != 0)
         .map(|(_, name)| *name)
         .collect()
@@ -151,6 +151,7 @@ mod tests {
                 vec!["SYS_ADMIN"],
                 vec!["SYS_TIME"],
             ),
+            // Dropping `ALL` wins over adding it.
             (
                 false,
                 strings(&["ALL"]),
@@ -158,6 +159,7 @@ mod tests {
                 vec![],
                 vec!["CHOWN"],
             ),
+            // A privileged container ignores `drop`.
             (
                 true,
                 strings(&[]),

@@ -42,12 +42,15 @@ impl Confinement {
         ] {
             chown_stream(stream, uid).map_err(|error| format!("chown of the streams: {error}"))?;
         }
-        // SAFETY: this ioctl takes a number, not a pointer.
-        if self.take_terminal && unsafe { libc::ioctl(0, libc::TIOCSCTTY, 0) } < 0 {
-            return Err(format!(
-                "controlling terminal: {}",
-                io::Error::last_os_error()
-            ));
+        if self.take_terminal {
+            // SAFETY: this ioctl takes a number, not a pointer.
+            let result = unsafe { libc::ioctl(libc::STDIN_FILENO, libc::TIOCSCTTY, 0) };
+            if result < 0 {
+                return Err(format!(
+                    "controlling terminal: {}",
+                    io::Error::last_os_error()
+                ));
+            }
         }
         if let Some(users) = &self.users {
             nix::sched::setns(users, nix::sched::CloneFlags::CLONE_NEWUSER)
@@ -56,7 +59,8 @@ impl Confinement {
         if self.subreaper {
             nix::sys::prctl::set_child_subreaper(true).map_err(|errno| errno.to_string())?;
         }
-        // Load the filter as late as possible, because the profile may deny the calls that drop capabilities.
+        // Load the filter as late as possible, because the profile may deny the calls that drop
+        // capabilities.
         let has_no_new_privs = process.no_new_privileges() == Some(true);
         if !has_no_new_privs {
             self.load_filter()?;
@@ -70,14 +74,11 @@ impl Confinement {
     }
 
     fn load_filter(&self) -> Result<(), String> {
-        match self
-            .seccomp
-            .as_ref()
-            .map(libcontainer::seccomp::initialize_seccomp)
-        {
-            Some(Err(error)) => Err(format!("failed to load the seccomp profile: {error}")),
-            _ => Ok(()),
+        if let Some(profile) = &self.seccomp {
+            libcontainer::seccomp::initialize_seccomp(profile)
+                .map_err(|error| format!("failed to load the seccomp profile: {error}"))?;
         }
+        Ok(())
     }
 }
 
@@ -91,7 +92,8 @@ pub fn with_streams(builder: ContainerBuilder, streams: Streams) -> ContainerBui
     }
 }
 
-/// Makes `uid` the owner of a pipe or a terminal, because opening `/dev/stdout` checks the permissions again. `/dev/null` is left alone.
+/// Makes `uid` the owner of a pipe or a terminal, because opening `/dev/stdout` checks the
+/// permissions again. `/dev/null` is left alone.
 pub fn chown_stream(stream: impl AsFd, uid: u32) -> io::Result<()> {
     let kind = FileType::from_raw_mode(rustix::fs::fstat(&stream)?.st_mode);
     if kind == FileType::Fifo || io::IsTerminal::is_terminal(&stream.as_fd()) {
@@ -112,11 +114,12 @@ pub fn chown_terminal(master: &OwnedFd, uid: u32) -> io::Result<()> {
     chown_stream(unsafe { OwnedFd::from_raw_fd(peer) }, uid)
 }
 
-/// Resets what this process inherited from the daemon and would pass on: the umask, and the session keyring, which all containers would
-/// otherwise share.
+/// Resets what this process inherited from the daemon and would pass on: the umask, and the session
+/// keyring, which all containers would otherwise share.
 pub fn leave_daemon_session() {
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
-    // SAFETY: a null name asks for a new anonymous keyring. The call fails on a kernel without keyrings, where none is shared.
+    // SAFETY: a null name asks for a new anonymous keyring. The call fails on a kernel without
+    // keyrings, where none is shared.
     unsafe {
         let anonymous = std::ptr::null::<libc::c_char>();
         libc::syscall(

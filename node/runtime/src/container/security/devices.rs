@@ -3,6 +3,9 @@
 //!
 //! On cgroup v1, libcontainer writes the rules to files. For cgroup v2, this file compiles the same
 //! rules to an eBPF program. Upstream: runc libcontainer/cgroups/devices, with its default devices.
+//!
+//! `rules` reads the allowlist from the OCI specification, `compile` translates it, and
+//! `attach_filter` loads the program and attaches it to the container's cgroup.
 #![allow(unsafe_code)]
 
 use std::fs::File;
@@ -13,11 +16,13 @@ use std::path::Path;
 use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit, setrlimit};
 use oci_spec::runtime::{LinuxDeviceCgroup, LinuxDeviceType, Spec};
 
+// The kernel's bits for the kinds of access.
 const MKNOD: u32 = 1;
 const READ: u32 = 2;
 const WRITE: u32 = 4;
 const ALL: u32 = MKNOD | READ | WRITE;
 
+// The kernel's numbers for the kinds of device.
 const BLOCK: u32 = 1;
 const CHARACTER: u32 = 2;
 
@@ -53,23 +58,22 @@ const fn mknod_any(kind: u32) -> Rule {
 const DEFAULT_RULES: &[Rule] = &[
     mknod_any(CHARACTER),
     mknod_any(BLOCK),
-    // null, zero, full, random, urandom; tty, ptmx; pts; net/tun
-    character(1, Some(3)),
-    character(1, Some(5)),
-    character(1, Some(7)),
-    character(1, Some(8)),
-    character(1, Some(9)),
-    character(5, Some(0)),
-    character(5, Some(2)),
-    character(136, None),
-    character(10, Some(200)),
+    character(1, Some(3)),    // /dev/null
+    character(1, Some(5)),    // /dev/zero
+    character(1, Some(7)),    // /dev/full
+    character(1, Some(8)),    // /dev/random
+    character(1, Some(9)),    // /dev/urandom
+    character(5, Some(0)),    // /dev/tty
+    character(5, Some(2)),    // /dev/ptmx
+    character(136, None),     // /dev/pts/*
+    character(10, Some(200)), // /dev/net/tun
 ];
 
-/// Denies the machine's console in the cgroup v1 `directory`, unless `rules` allow it. This is
-/// needed because libcontainer allows the console to every container.
+/// Denies the machine's console (5:1) in the cgroup v1 `directory`, unless `rules` allow it. This
+/// is needed because libcontainer allows the console to every container.
 pub fn deny_console(directory: &Path, rules: &[Rule]) -> io::Result<()> {
     let is_console =
-        |rule: &Rule| (rule.kind, rule.major, rule.minor) == (CHARACTER, Some(5), Some(1));
+        |rule: &Rule| rule.kind == CHARACTER && rule.major == Some(5) && rule.minor == Some(1);
     let file = directory.join("devices.deny");
     if rules.iter().any(is_console) || !file.exists() {
         return Ok(());
@@ -98,21 +102,23 @@ pub fn rules(oci: &Spec) -> Option<Vec<Rule>> {
 }
 
 fn convert_rule(kind: LinuxDeviceType, rule: &LinuxDeviceCgroup) -> Rule {
-    let number = |number: Option<i64>| number.and_then(|number| u32::try_from(number).ok());
-    let access = rule.access().as_deref().unwrap_or_default();
-    let letters = [('m', MKNOD), ('r', READ), ('w', WRITE)];
-    let given = letters
-        .iter()
-        .filter(|(letter, _)| access.contains(*letter));
+    let to_u32 = |number: Option<i64>| number.and_then(|number| u32::try_from(number).ok());
+    let letters = rule.access().as_deref().unwrap_or_default();
+    let mut access = 0;
+    for (letter, bit) in [('m', MKNOD), ('r', READ), ('w', WRITE)] {
+        if letters.contains(letter) {
+            access |= bit;
+        }
+    }
     Rule {
         kind: if kind == LinuxDeviceType::B {
             BLOCK
         } else {
             CHARACTER
         },
-        major: number(rule.major()),
-        minor: number(rule.minor()),
-        access: given.map(|(_, bit)| bit).sum(),
+        major: to_u32(rule.major()),
+        minor: to_u32(rule.minor()),
+        access,
     }
 }
 
@@ -127,6 +133,7 @@ struct Instruction {
     value: i32,
 }
 
+// The opcodes.
 const LOAD: u8 = 0x61;
 const COPY: u8 = 0xbc;
 const SET: u8 = 0xb7;
@@ -135,79 +142,134 @@ const SHIFT_RIGHT: u8 = 0x74;
 const JUMP_UNLESS_EQUAL: u8 = 0x55;
 const EXIT: u8 = 0x95;
 
-const fn instruction(code: u8, to: u8, from: u8, offset: i16, value: u32) -> Instruction {
-    Instruction {
-        code,
-        registers: to | from << 4,
-        offset,
-        value: value.cast_signed(),
+// The registers. The kernel passes a pointer in `REQUEST`, and reads the verdict from `RESULT`.
+const RESULT: u8 = 0;
+const REQUEST: u8 = 1;
+const KIND: u8 = 2;
+const ACCESS: u8 = 3;
+const MAJOR: u8 = 4;
+const MINOR: u8 = 5;
+
+// The verdicts.
+const DENY: u32 = 0;
+const ALLOW: u32 = 1;
+
+impl Instruction {
+    /// Combines or compares `register` with a constant. The offset of a jump is set afterwards.
+    const fn with_constant(code: u8, register: u8, constant: u32) -> Self {
+        Self {
+            code,
+            registers: register,
+            offset: 0,
+            value: constant.cast_signed(),
+        }
+    }
+
+    /// Loads the 32 bits at the byte `offset` of the request.
+    const fn load(to: u8, offset: i16) -> Self {
+        Self {
+            code: LOAD,
+            registers: to | (REQUEST << 4),
+            offset,
+            value: 0,
+        }
+    }
+
+    const fn copy(to: u8, from: u8) -> Self {
+        Self {
+            code: COPY,
+            registers: to | (from << 4),
+            offset: 0,
+            value: 0,
+        }
+    }
+
+    const fn exit() -> Self {
+        Self {
+            code: EXIT,
+            registers: 0,
+            offset: 0,
+            value: 0,
+        }
     }
 }
 
-/// Compiles the rules. The program receives a pointer to (access << 16 | kind, major, minor) in
-/// register 1, and returns 1 if a single rule allows every requested kind of access.
-fn program(rules: &[Rule]) -> Vec<Instruction> {
-    const RESULT: u8 = 0;
-    const KIND: u8 = 2;
-    const ACCESS: u8 = 3;
-    const MAJOR: u8 = 4;
-    const MINOR: u8 = 5;
+/// Compiles a program that allows a request if a single rule allows every requested kind of access.
+/// A request consists of three 32-bit words: `access << 16 | kind`, `major` and `minor`.
+fn compile(rules: &[Rule]) -> Vec<Instruction> {
     let mut program = vec![
-        instruction(LOAD, KIND, 1, 0, 0),
-        instruction(COPY, ACCESS, KIND, 0, 0),
-        instruction(SHIFT_RIGHT, ACCESS, 0, 0, 16),
-        instruction(AND, KIND, 0, 0, 0xffff),
-        instruction(LOAD, MAJOR, 1, 4, 0),
-        instruction(LOAD, MINOR, 1, 8, 0),
+        Instruction::load(KIND, 0),
+        Instruction::copy(ACCESS, KIND),
+        Instruction::with_constant(SHIFT_RIGHT, ACCESS, 16),
+        Instruction::with_constant(AND, KIND, 0xffff),
+        Instruction::load(MAJOR, 4),
+        Instruction::load(MINOR, 8),
     ];
     for rule in rules {
-        let mut steps = vec![
-            instruction(JUMP_UNLESS_EQUAL, KIND, 0, 0, rule.kind),
-            instruction(COPY, RESULT, ACCESS, 0, 0),
-            instruction(AND, RESULT, 0, 0, ALL & !rule.access),
-            instruction(JUMP_UNLESS_EQUAL, RESULT, 0, 0, 0),
-        ];
-        let numbers = [(MAJOR, rule.major), (MINOR, rule.minor)];
-        steps.extend(numbers.iter().filter_map(|(register, number)| {
-            number.map(|number| instruction(JUMP_UNLESS_EQUAL, *register, 0, 0, number))
-        }));
-        steps.push(instruction(SET, RESULT, 0, 0, 1));
-        steps.push(instruction(EXIT, 0, 0, 0, 0));
-        let length = steps.len();
-        for (at, step) in steps.iter_mut().enumerate() {
-            if step.code == JUMP_UNLESS_EQUAL {
-                // A mismatch jumps to the next rule. The offset fits, because a rule has at most eight instructions.
-                step.offset = i16::try_from(length - at - 1).unwrap_or_default();
-            }
-        }
-        program.extend(steps);
+        program.extend(compile_rule(rule));
     }
-    program.push(instruction(SET, RESULT, 0, 0, 0));
-    program.push(instruction(EXIT, 0, 0, 0, 0));
+    // No rule has matched.
+    program.push(Instruction::with_constant(SET, RESULT, DENY));
+    program.push(Instruction::exit());
     program
+}
+
+/// The rule that allows reading the block device 8:16 becomes:
+///
+/// ```text
+/// if KIND != BLOCK, go to the next rule
+/// RESULT = ACCESS & (MKNOD | WRITE)         the requested access that the rule does not allow
+/// if RESULT != 0, go to the next rule
+/// if MAJOR != 8, go to the next rule
+/// if MINOR != 16, go to the next rule
+/// return ALLOW
+/// ```
+fn compile_rule(rule: &Rule) -> Vec<Instruction> {
+    let forbidden_access = ALL & !rule.access;
+    let mut steps = vec![
+        Instruction::with_constant(JUMP_UNLESS_EQUAL, KIND, rule.kind),
+        Instruction::copy(RESULT, ACCESS),
+        Instruction::with_constant(AND, RESULT, forbidden_access),
+        Instruction::with_constant(JUMP_UNLESS_EQUAL, RESULT, 0),
+    ];
+    if let Some(major) = rule.major {
+        steps.push(Instruction::with_constant(JUMP_UNLESS_EQUAL, MAJOR, major));
+    }
+    if let Some(minor) = rule.minor {
+        steps.push(Instruction::with_constant(JUMP_UNLESS_EQUAL, MINOR, minor));
+    }
+    steps.push(Instruction::with_constant(SET, RESULT, ALLOW));
+    steps.push(Instruction::exit());
+    // Each jump skips the rule's remaining instructions, of which there are fewer than eight.
+    for (remaining, step) in steps.iter_mut().rev().enumerate() {
+        if step.code == JUMP_UNLESS_EQUAL {
+            step.offset = i16::try_from(remaining).unwrap_or_default();
+        }
+    }
+    steps
 }
 
 /// `BPF_PROG_LOAD`'s part of `union bpf_attr`.
 #[repr(C)]
 struct Load {
-    kind: u32,
-    length: u32,
+    program_type: u32,
+    instruction_count: u32,
     program: u64,
     license: u64,
     log: [u64; 2],
     version: u32,
     flags: u32,
     name: [u8; 16],
-    interface: u32,
-    attached_as: u32,
+    interface_index: u32,
+    expected_attach_type: u32,
 }
 
 /// `BPF_PROG_ATTACH`'s part of `union bpf_attr`.
 #[repr(C)]
 struct Attach {
-    group: u32,
-    program: u32,
-    kind: u32,
+    cgroup_fd: u32,
+    program_fd: u32,
+    attach_type: u32,
     flags: u32,
 }
 
@@ -232,31 +294,31 @@ fn bpf<T>(command: libc::c_long, attributes: &T) -> io::Result<i32> {
 /// Attaches a device filter to the cgroup at `directory`. The filter denies everything that `rules`
 /// do not allow.
 pub fn attach_filter(directory: &Path, rules: &[Rule]) -> io::Result<()> {
-    let program = program(rules);
+    let program = compile(rules);
     let load = Load {
-        kind: CGROUP_DEVICE_PROGRAM,
-        length: u32::try_from(program.len()).map_err(io::Error::other)?,
+        program_type: CGROUP_DEVICE_PROGRAM,
+        instruction_count: u32::try_from(program.len()).map_err(io::Error::other)?,
         program: program.as_ptr() as u64,
         license: c"Apache-2.0".as_ptr() as u64,
         log: [0; 2],
         version: 0,
         flags: 0,
         name: *b"caravel_devices\0",
-        interface: 0,
-        attached_as: 0,
+        interface_index: 0,
+        expected_attach_type: 0,
     };
     // Kernels before 5.11 count eBPF programs against `RLIMIT_MEMLOCK`, so lift it while loading.
-    let limit = getrlimit(Resource::RLIMIT_MEMLOCK)?;
+    let (soft, hard) = getrlimit(Resource::RLIMIT_MEMLOCK)?;
     let _ = setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY);
-    let loaded = bpf(PROG_LOAD, &load);
-    let _ = setrlimit(Resource::RLIMIT_MEMLOCK, limit.0, limit.1);
+    let load_result = bpf(PROG_LOAD, &load);
+    let _ = setrlimit(Resource::RLIMIT_MEMLOCK, soft, hard);
     // SAFETY: the kernel has just made this descriptor, and nobody else holds it.
-    let loaded = unsafe { OwnedFd::from_raw_fd(loaded?) };
-    let group = File::open(directory)?;
+    let loaded = unsafe { OwnedFd::from_raw_fd(load_result?) };
+    let cgroup = File::open(directory)?;
     let attach = Attach {
-        group: group.as_raw_fd().cast_unsigned(),
-        program: loaded.as_raw_fd().cast_unsigned(),
-        kind: CGROUP_DEVICE,
+        cgroup_fd: cgroup.as_raw_fd().cast_unsigned(),
+        program_fd: loaded.as_raw_fd().cast_unsigned(),
+        attach_type: CGROUP_DEVICE,
         flags: ALLOW_MULTI,
     };
     bpf(PROG_ATTACH, &attach).map(drop)
@@ -278,7 +340,7 @@ mod tests {
 
     /// An eBPF interpreter for the instructions that these programs use.
     fn run(program: &[Instruction], kind: u32, access: u32, major: u32, minor: u32) -> bool {
-        let given = [access << 16 | kind, major, minor];
+        let request = [access << 16 | kind, major, minor];
         let mut registers = [0u32; 16];
         let mut at = 0;
         loop {
@@ -292,7 +354,7 @@ mod tests {
             let value = value.cast_unsigned();
             at += 1;
             match code {
-                LOAD => registers[to] = given[usize::try_from(offset).unwrap() / 4],
+                LOAD => registers[to] = request[usize::try_from(offset).unwrap() / 4],
                 COPY => registers[to] = registers[from],
                 SET => registers[to] = value,
                 AND => registers[to] &= value,
@@ -301,31 +363,35 @@ mod tests {
                     at += usize::try_from(offset).unwrap()
                 }
                 JUMP_UNLESS_EQUAL => {}
-                EXIT => return registers[0] == 1,
+                EXIT => return registers[usize::from(RESULT)] == ALLOW,
                 other => panic!("{other:x}"),
             }
         }
     }
 
-    /// A device rule: whether it allows or denies, the type, the major and minor number, and the
-    /// access.
-    type Rule<'a> = (bool, LinuxDeviceType, Option<i64>, Option<i64>, &'a str);
+    /// A rule that allows or denies all access to all devices.
+    fn all_devices(allow: bool) -> LinuxDeviceCgroup {
+        let rule = LinuxDeviceCgroupBuilder::default()
+            .allow(allow)
+            .typ(LinuxDeviceType::A)
+            .access("rwm".to_owned())
+            .build();
+        rule.unwrap()
+    }
 
-    fn spec(rules: &[Rule<'_>]) -> Spec {
-        let rules: Vec<LinuxDeviceCgroup> = rules
-            .iter()
-            .map(|(allow, kind, major, minor, access)| {
-                let mut rule = LinuxDeviceCgroupBuilder::default()
-                    .allow(*allow)
-                    .typ(*kind)
-                    .access((*access).to_owned())
-                    .build()
-                    .unwrap();
-                rule.set_major(*major);
-                rule.set_minor(*minor);
-                rule
-            })
-            .collect();
+    fn read_only_disk(major: i64, minor: i64) -> LinuxDeviceCgroup {
+        let mut rule = LinuxDeviceCgroupBuilder::default()
+            .allow(true)
+            .typ(LinuxDeviceType::B)
+            .access("r".to_owned())
+            .build()
+            .unwrap();
+        rule.set_major(Some(major));
+        rule.set_minor(Some(minor));
+        rule
+    }
+
+    fn spec_with(rules: Vec<LinuxDeviceCgroup>) -> Spec {
         let resources = LinuxResourcesBuilder::default().devices(rules).build();
         let linux = LinuxBuilder::default()
             .resources(resources.unwrap())
@@ -337,13 +403,12 @@ mod tests {
 
     #[test]
     fn only_assigned_and_default_devices_can_be_opened() {
-        use LinuxDeviceType::{A, B};
-        assert_eq!(rules(&spec(&[(true, A, None, None, "rwm")])), None);
-        let given = spec(&[
-            (false, A, None, None, "rwm"),
-            (true, B, Some(8), Some(16), "r"),
-        ]);
-        let program = program(&rules(&given).unwrap());
+        let (allow_all, deny_all) = (all_devices(true), all_devices(false));
+        assert_eq!(rules(&spec_with(vec![allow_all])), None);
+        let given = spec_with(vec![deny_all, read_only_disk(8, 16)]);
+        let program = compile(&rules(&given).unwrap());
+        // Columns: the case, the device's kind, the access, the major and minor number, and whether
+        // the access is allowed.
         for (what, kind, access, major, minor, allowed) in [
             ("read the assigned disk", BLOCK, READ, 8, 16, true),
             (

@@ -14,11 +14,12 @@ use oci_spec::runtime::{
     LinuxSeccompBuilder, LinuxSeccompOperator, LinuxSyscall, LinuxSyscallBuilder, Spec,
 };
 
-/// The denied system calls. Each entry starts with capabilities, separated by spaces. A container
-/// with any one of them may make the entry's calls. With `""`, the calls are always denied.
-const DENIED_SYSCALLS: &[(&str, &[&str])] = &[
+/// The denied system calls. Each entry has a list of capabilities, and a list of calls. A container
+/// with any one of the capabilities may make the calls.
+const DENIED_SYSCALLS: &[(&[&str], &[&str])] = &[
     (
-        "",
+        // No capability permits these calls.
+        &[],
         &[
             "add_key",
             "request_key",
@@ -38,7 +39,7 @@ const DENIED_SYSCALLS: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "SYS_ADMIN",
+        &["SYS_ADMIN"],
         &[
             "fsopen",
             "fsconfig",
@@ -64,23 +65,23 @@ const DENIED_SYSCALLS: &[(&str, &[&str])] = &[
             "fanotify_init",
         ],
     ),
-    ("SYS_ADMIN BPF", &["bpf"]),
-    ("SYS_ADMIN PERFMON", &["perf_event_open"]),
-    ("SYS_ADMIN SYSLOG", &["syslog"]),
-    ("SYS_CHROOT", &["chroot"]),
-    ("SYS_BOOT", &["reboot"]),
+    (&["SYS_ADMIN", "BPF"], &["bpf"]),
+    (&["SYS_ADMIN", "PERFMON"], &["perf_event_open"]),
+    (&["SYS_ADMIN", "SYSLOG"], &["syslog"]),
+    (&["SYS_CHROOT"], &["chroot"]),
+    (&["SYS_BOOT"], &["reboot"]),
     (
-        "SYS_MODULE",
+        &["SYS_MODULE"],
         &["init_module", "finit_module", "delete_module"],
     ),
-    ("SYS_PACCT", &["acct"]),
-    ("SYS_RAWIO", &["iopl", "ioperm"]),
+    (&["SYS_PACCT"], &["acct"]),
+    (&["SYS_RAWIO"], &["iopl", "ioperm"]),
     (
-        "SYS_TIME",
+        &["SYS_TIME"],
         &["settimeofday", "clock_settime", "stime", "clock_settime64"],
     ),
     (
-        "SYS_NICE",
+        &["SYS_NICE"],
         &[
             "mbind",
             "set_mempolicy",
@@ -90,57 +91,83 @@ const DENIED_SYSCALLS: &[(&str, &[&str])] = &[
             "migrate_pages",
         ],
     ),
-    ("DAC_READ_SEARCH", &["open_by_handle_at"]),
-    ("SYS_TTY_CONFIG", &["vhangup"]),
-    ("SYS_PTRACE", &["kcmp", "pidfd_getfd", "process_madvise"]),
+    (&["DAC_READ_SEARCH"], &["open_by_handle_at"]),
+    (&["SYS_TTY_CONFIG"], &["vhangup"]),
+    (&["SYS_PTRACE"], &["kcmp", "pidfd_getfd", "process_madvise"]),
 ];
 
-/// CLONE_NEWNS | NEWCGROUP | NEWUTS | NEWIPC | NEWUSER | NEWPID | NEWNET
+/// The flags of `clone` that create a namespace:
+/// CLONE_NEWNS | NEWCGROUP | NEWUTS | NEWIPC | NEWUSER | NEWPID | NEWNET.
 const NEW_NAMESPACES: u64 = 0x7e02_0000;
+/// The only flags that `personality` may set.
+const PER_LINUX32: u64 = 0x8;
+const UNAME26: u64 = 0x2_0000;
 
 pub fn runtime_default(capabilities: &BTreeSet<&str>) -> Result<LinuxSeccomp, OciSpecError> {
-    let mut calls: Vec<LinuxSyscall> = Vec::new();
-    for (capability, names) in DENIED_SYSCALLS {
-        if !capability
-            .split(' ')
-            .any(|permitting| capabilities.contains(permitting))
-        {
+    let mut rules: Vec<LinuxSyscall> = Vec::new();
+    for (permitting, names) in DENIED_SYSCALLS {
+        let is_permitted = permitting
+            .iter()
+            .any(|capability| capabilities.contains(*capability));
+        if !is_permitted {
             let names: Vec<String> = names.iter().map(|name| name.to_string()).collect();
-            calls.push(deny(names, libc::EPERM, None)?);
+            rules.push(deny(names, libc::EPERM, None)?);
         }
     }
     if !capabilities.contains("SYS_ADMIN") {
-        for bit in (0..64)
-            .map(|bit| 1u64 << bit)
-            .filter(|bit| NEW_NAMESPACES & bit != 0)
-        {
-            calls.push(deny_if_argument("clone", bit, bit)?);
-        }
-        // The flags of `clone3` are in memory, where the filter cannot inspect them. With ENOSYS, libc falls back to `clone`.
-        calls.push(deny(vec!["clone3".into()], libc::ENOSYS, None)?);
+        rules.extend(namespace_rules()?);
     }
     for family in [libc::AF_ALG, libc::AF_VSOCK] {
-        calls.push(deny_if_argument("socket", u32::MAX.into(), family as u64)?);
+        let mask = u64::from(u32::MAX);
+        rules.push(deny_if_argument("socket", mask, family as u64)?);
     }
-    // `personality` may set only PER_LINUX32 and UNAME26. The argument 0xffffffff only queries, and
-    // is allowed too. So a value with bit 31 set is denied if any other bit is clear. A value with
-    // bit 31 clear is denied if any bit outside `permitted` is set.
-    let (permitted, query) = (0x2_0008, 1 << 31);
-    for bit in (0..31).map(|bit| 1u64 << bit) {
-        calls.push(deny_if_argument("personality", query | bit, query)?);
-        if bit & permitted == 0 {
-            calls.push(deny_if_argument("personality", query | bit, bit)?);
-        }
-    }
+    rules.extend(personality_rules()?);
     LinuxSeccompBuilder::default()
         .default_action(LinuxSeccompAction::ScmpActAllow)
         .architectures(architectures())
-        .syscalls(calls)
+        .syscalls(rules)
         .build()
 }
 
-/// Parses a profile with runc's semantics. For `SCMP_CMP_MASKED_EQ`, runc takes `value` as the
-/// mask, but libcontainer takes `valueTwo` as the mask, so the two fields are swapped here.
+/// Denies the creation of namespaces with `clone` and `clone3`.
+fn namespace_rules() -> Result<Vec<LinuxSyscall>, OciSpecError> {
+    let mut rules = Vec::new();
+    // A rule can only test `argument & mask == value`, so denying any of several flags takes one
+    // rule per flag.
+    for position in 0..64 {
+        let flag = 1_u64 << position;
+        if NEW_NAMESPACES & flag != 0 {
+            rules.push(deny_if_argument("clone", flag, flag)?);
+        }
+    }
+    // The flags of `clone3` are in memory, where the filter cannot inspect them. With ENOSYS, libc
+    // falls back to `clone`.
+    rules.push(deny(vec!["clone3".into()], libc::ENOSYS, None)?);
+    Ok(rules)
+}
+
+/// Denies `personality`, except with these arguments:
+///
+/// - With the top bit set: only 0xffffffff, which queries the personality and changes nothing.
+/// - With the top bit clear: any combination of `PER_LINUX32` and `UNAME26`.
+fn personality_rules() -> Result<Vec<LinuxSyscall>, OciSpecError> {
+    const TOP_BIT: u64 = 1 << 31;
+    let mut rules = Vec::new();
+    for position in 0..31 {
+        let flag = 1_u64 << position;
+        let mask = TOP_BIT | flag;
+        // The top bit is set and `flag` is clear, so the argument is not 0xffffffff.
+        rules.push(deny_if_argument("personality", mask, TOP_BIT)?);
+        if flag != PER_LINUX32 && flag != UNAME26 {
+            // The top bit is clear, and a forbidden `flag` is set.
+            rules.push(deny_if_argument("personality", mask, flag)?);
+        }
+    }
+    Ok(rules)
+}
+
+/// Parses a `Localhost` profile with runc's semantics. For `SCMP_CMP_MASKED_EQ`, runc takes `value`
+/// as the mask, but libcontainer takes `valueTwo` as the mask, so the two fields are swapped here.
 pub fn localhost(json: &[u8]) -> Result<LinuxSeccomp, OciSpecError> {
     let mut profile: LinuxSeccomp = serde_json::from_slice(json)?;
     let mut calls = profile.syscalls().clone();
@@ -148,7 +175,9 @@ pub fn localhost(json: &[u8]) -> Result<LinuxSeccomp, OciSpecError> {
         let mut args = call.args().clone();
         for arg in args.iter_mut().flatten() {
             if arg.op() == LinuxSeccompOperator::ScmpCmpMaskedEq {
-                *arg = masked(arg.index(), arg.value(), arg.value_two().unwrap_or(0))?;
+                let mask = arg.value();
+                let value = arg.value_two().unwrap_or(0);
+                *arg = masked(arg.index(), mask, value)?;
             }
         }
         call.set_args(args);
@@ -182,7 +211,9 @@ pub fn migrate(container: &mut Spec) -> bool {
         return false;
     };
     let mut profile = linux.seccomp().clone();
-    profile.iter_mut().for_each(drop_needless_errnos);
+    if let Some(profile) = &mut profile {
+        drop_needless_errnos(profile);
+    }
     let has_changed = profile != *linux.seccomp();
     linux.set_seccomp(profile);
     has_changed
@@ -197,6 +228,7 @@ fn deny_if_argument(name: &str, mask: u64, value: u64) -> Result<LinuxSyscall, O
     )
 }
 
+/// The condition `argument & mask == value` on the argument at `index`, in libcontainer's form.
 fn masked(index: usize, mask: u64, value: u64) -> Result<LinuxSeccompArg, OciSpecError> {
     LinuxSeccompArgBuilder::default()
         .index(index)
@@ -234,7 +266,8 @@ mod tests {
     #![allow(unsafe_code)]
     use super::*;
 
-    /// Whether each call, with this first argument, fails with EPERM on a thread that has the filter.
+    /// Whether each call, with this first argument, fails with EPERM on a thread that has the
+    /// filter.
     fn refusals(profile: LinuxSeccomp, calls: Vec<(libc::c_long, u64)>) -> Vec<bool> {
         let confined = std::thread::spawn(move || {
             nix::sys::prctl::set_no_new_privs().unwrap();
@@ -252,15 +285,21 @@ mod tests {
 
     #[test]
     fn the_default_profile_filters_by_argument() {
+        const QUERY: u64 = 0xffff_ffff;
+        const ADDR_NO_RANDOMIZE: u64 = 0x4_0000;
         // Each row has a system call with its first argument, and whether it is denied.
         let (calls, want): (Vec<_>, Vec<_>) = [
             ((libc::SYS_socket, libc::AF_INET as u64), false),
             ((libc::SYS_socket, libc::AF_VSOCK as u64), true),
             ((libc::SYS_socket, libc::AF_ALG as u64), true),
-            ((libc::SYS_personality, 0xffff_ffff), false),
-            ((libc::SYS_personality, 0x2_0000), false),
-            ((libc::SYS_personality, 0x4_0000), true),
-            ((libc::SYS_personality, 0x8004_0000), true),
+            ((libc::SYS_personality, QUERY), false),
+            ((libc::SYS_personality, UNAME26), false),
+            ((libc::SYS_personality, ADDR_NO_RANDOMIZE), true),
+            // The top bit alone does not make the call a query.
+            (
+                (libc::SYS_personality, 0x8000_0000 | ADDR_NO_RANDOMIZE),
+                true,
+            ),
         ]
         .into_iter()
         .unzip();
@@ -297,6 +336,7 @@ mod tests {
     fn masked_comparisons_in_a_localhost_profile_work_as_in_runc() {
         let profile = br#"{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{"names": ["socket"], "action": "SCMP_ACT_ERRNO",
             "args": [{"index": 0, "value": 2, "valueTwo": 0, "op": "SCMP_CMP_MASKED_EQ"}]}]}"#;
+        // With the mask 2 and the value 0, the rule denies an argument in which that bit is clear.
         let calls = vec![(libc::SYS_socket, 1), (libc::SYS_socket, 2)];
         assert_eq!(refusals(localhost(profile).unwrap(), calls), [true, false]);
     }

@@ -31,6 +31,7 @@ struct Account<'a> {
     home: &'a str,
 }
 
+/// Parses `/etc/passwd`, whose lines are `name:password:UID:GID:comment:home:shell`.
 fn accounts(passwd: &str) -> impl Iterator<Item = Account<'_>> {
     passwd.lines().filter_map(|line| {
         let mut fields = line.split(':');
@@ -46,9 +47,9 @@ fn accounts(passwd: &str) -> impl Iterator<Item = Account<'_>> {
     })
 }
 
-/// Parses `/etc/group` into each group's name, GID and members.
-fn groups(group: &str) -> impl Iterator<Item = (&str, u32, &str)> {
-    group.lines().filter_map(|line| {
+/// Parses the `name:password:GID:members` lines of `/etc/group` into name, GID and members.
+fn groups(group_file: &str) -> impl Iterator<Item = (&str, u32, &str)> {
+    group_file.lines().filter_map(|line| {
         let mut fields = line.split(':');
         let name = fields.next()?;
         let gid = fields.nth(1)?.parse().ok()?;
@@ -56,7 +57,14 @@ fn groups(group: &str) -> impl Iterator<Item = (&str, u32, &str)> {
     })
 }
 
-pub fn resolve(spec: &UserSpec, passwd: &str, group: &str) -> Result<Identity, UserError> {
+/// Resolves the identity from the contents of the image's `/etc/passwd` and `/etc/group`.
+///
+/// - The user is `runAsUser`, or else the user in the image's `USER`, or else root.
+/// - The group is `runAsGroup`, or else the group in the image's `USER`, or else the user's primary
+///   group.
+/// - The additional groups are the pod's supplemental groups. Unless `strict_groups` is set
+///   (`supplementalGroupsPolicy: Strict`), the groups that list the user as a member are added.
+pub fn resolve(spec: &UserSpec, passwd: &str, group_file: &str) -> Result<Identity, UserError> {
     let (image_user, image_group) = match spec.image.split_once(':') {
         Some((user, group)) => (user, Some(group).filter(|group| !group.is_empty())),
         None => (spec.image.as_str(), None),
@@ -68,44 +76,42 @@ pub fn resolve(spec: &UserSpec, passwd: &str, group: &str) -> Result<Identity, U
         "" => Some(0),
         user => user.parse().ok(),
     };
-    // `Err` holds a UID that has no entry in `/etc/passwd`.
-    let account = match spec.uid.or(numeric_uid) {
-        Some(uid) => accounts(passwd)
-            .find(|account| account.uid == uid)
-            .ok_or(uid),
-        None => Ok(accounts(passwd)
-            .find(|account| account.name == image_user)
-            .ok_or_else(|| UserError::NoUser(image_user.to_owned()))?),
-    };
-    let (uid, primary, name, home) = match &account {
-        Ok(account) => (
-            account.uid,
-            account.gid,
-            Some(account.name),
-            Some(account.home.to_owned()),
-        ),
-        Err(uid) => (*uid, 0, None, None),
+    // A name must have an entry in `/etc/passwd`, but a UID need not.
+    let (uid, account) = match spec.uid.or(numeric_uid) {
+        Some(uid) => (uid, accounts(passwd).find(|account| account.uid == uid)),
+        None => {
+            let account = accounts(passwd)
+                .find(|account| account.name == image_user)
+                .ok_or_else(|| UserError::NoUser(image_user.to_owned()))?;
+            (account.uid, Some(account))
+        }
     };
     let gid = match (spec.gid, image_group) {
         (Some(gid), _) => gid,
         // The image's group applies only if the pod does not override the image's user.
         (None, Some(wanted)) if spec.uid.is_none() => {
-            let by_name = || Some(groups(group).find(|(name, ..)| *name == wanted)?.1);
+            let by_name = || {
+                let (_, gid, _) = groups(group_file).find(|(name, ..)| *name == wanted)?;
+                Some(gid)
+            };
             let gid = wanted.parse().ok().or_else(by_name);
             gid.ok_or_else(|| UserError::NoGroup(wanted.to_owned()))?
         }
-        _ => primary,
+        _ => account.as_ref().map_or(0, |account| account.gid),
     };
     let mut additional: BTreeSet<u32> = spec.supplemental.iter().copied().collect();
-    if let Some(name) = name.filter(|_| !spec.strict_groups) {
+    if !spec.strict_groups
+        && let Some(account) = &account
+    {
         additional.extend(
-            groups(group)
-                .filter(|(_, _, members)| members.split(',').any(|member| member == name))
+            groups(group_file)
+                .filter(|(_, _, members)| members.split(',').any(|member| member == account.name))
                 .map(|(_, gid, _)| gid),
         );
     }
     // The primary group is always part of the set (CVE-2023-25173).
     additional.insert(gid);
+    let home = account.map(|account| account.home.to_owned());
     Ok(Identity {
         uid,
         gid,
@@ -131,6 +137,8 @@ mod tests {
             gid,
             ..UserSpec::default()
         };
+        // Columns: the image's `USER` with `runAsUser` and `runAsGroup`, and then the expected UID,
+        // GID and additional groups.
         for (spec, uid, gid, additional) in [
             (spec("", None, None), 0, 0, vec![0, 26]),
             (spec("nginx", None, None), 101, 102, vec![26, 102]),

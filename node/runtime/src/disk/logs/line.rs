@@ -16,14 +16,15 @@ pub struct Line<'a> {
 /// Parses `line`, which must not include its newline. Returns `None` if it is malformed, for
 /// example because a full disk cut the write short.
 pub fn parse(line: &[u8]) -> Option<Line<'_>> {
-    let (timestamp, rest) = split(line)?;
-    let (stream, rest) = split(rest)?;
-    let (tags, content) = split(rest).unwrap_or((rest, b""));
+    let (timestamp, rest) = split_at_space(line)?;
+    let (stream, rest) = split_at_space(rest)?;
+    let (tags, content) = split_at_space(rest).unwrap_or((rest, b""));
     let stderr = match stream {
         b"stdout" => false,
         b"stderr" => true,
         _ => return None,
     };
+    // Further tags may follow the first, separated by colons.
     let partial = match tags.split(|byte| *byte == b':').next()? {
         b"P" => true,
         b"F" => false,
@@ -37,7 +38,7 @@ pub fn parse(line: &[u8]) -> Option<Line<'_>> {
     })
 }
 
-fn split(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+fn split_at_space(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let end = bytes.iter().position(|byte| *byte == b' ')?;
     Some((&bytes[..end], &bytes[end + 1..]))
 }

@@ -89,10 +89,11 @@ pub fn read(hierarchy: &Hierarchy, group: &str) -> Details {
     let processes = file("memory", "cgroup.procs");
     Details {
         oom_kills: oom_kills(hierarchy, group),
-        pids_limit: limit(&file("pids", "pids.max")),
+        pids_limit: finite_number(&file("pids", "pids.max")),
         processes: processes.lines().flat_map(str::parse).collect(),
         ..match hierarchy {
             Hierarchy::V1 { .. } => version_1(&file),
+            // On cgroup v2, all controllers share one directory.
             Hierarchy::V2 { .. } => version_2(&|name| file("", name)),
         }
     }
@@ -100,7 +101,7 @@ pub fn read(hierarchy: &Hierarchy, group: &str) -> Details {
 
 fn version_1(file: &dyn Fn(&str, &str) -> String) -> Details {
     const TICK_NANOS: u64 = 10_000_000;
-    let number = |controller, name| limit(&file(controller, name));
+    let number = |controller, name| finite_number(&file(controller, name));
     let (cpu, memory) = (
         file("cpuacct", "cpuacct.stat"),
         file("memory", "memory.stat"),
@@ -158,23 +159,23 @@ fn version_2(file: &dyn Fn(&str) -> String) -> Details {
         };
         Some((line.split_once(' ')?.0.to_owned(), io))
     };
-    let swap_limit = limit(&file("memory.swap.max"));
-    let both_limits = limit(&file("memory.max")).zip(swap_limit);
+    let swap_limit = finite_number(&file("memory.swap.max"));
+    let both_limits = finite_number(&file("memory.max")).zip(swap_limit);
     Details {
         user_nanos: stat_value(&cpu, "user_usec") * 1000,
         system_nanos: stat_value(&cpu, "system_usec") * 1000,
         // Map the weight's range, 1 to 10000, linearly to the range of shares.
-        cpu_shares: limit(&file("cpu.weight"))
+        cpu_shares: finite_number(&file("cpu.weight"))
             .map_or(0, |weight| 2 + weight.saturating_sub(1) * 262_142 / 9999),
-        cpu_quota: limit(quota),
-        cpu_period: limit(period).unwrap_or(0),
-        memory_peak: limit(&file("memory.peak")).unwrap_or(0),
+        cpu_quota: finite_number(quota),
+        cpu_period: finite_number(period).unwrap_or(0),
+        memory_peak: finite_number(&file("memory.peak")).unwrap_or(0),
         memory_kernel: stat_value(&memory, "kernel"),
         mapped_file: stat_value(&memory, "file_mapped"),
         active_file: stat_value(&memory, "active_file"),
         inactive_file: stat_value(&memory, "inactive_file"),
         limit_hits: stat_value(&file("memory.events"), "max"),
-        memory_reservation: limit(&file("memory.min")),
+        memory_reservation: finite_number(&file("memory.min")),
         memory_swap_limit: both_limits.map(|(memory, swap)| memory + swap),
         swap_limit,
         io: file("io.stat").lines().filter_map(device).collect(),
@@ -186,7 +187,7 @@ fn version_2(file: &dyn Fn(&str) -> String) -> Details {
 }
 
 /// Parses a limit or another number. Returns `None` for every spelling of "no limit".
-fn limit(text: &str) -> Option<u64> {
+fn finite_number(text: &str) -> Option<u64> {
     text.trim().parse().ok().filter(|value| *value < UNLIMITED)
 }
 

@@ -11,6 +11,37 @@ use crate::state::{Stats, Written};
 /// value.
 pub(super) const UNLIMITED: u64 = 1 << 62;
 
+/// The names of two files, and of five keys in `memory.stat`, which differ between cgroup versions.
+struct MemoryNames {
+    usage_file: &'static str,
+    limit_file: &'static str,
+    inactive: &'static str,
+    rss: &'static str,
+    cache: &'static str,
+    faults: &'static str,
+    major_faults: &'static str,
+}
+
+const V1_NAMES: MemoryNames = MemoryNames {
+    usage_file: "memory.usage_in_bytes",
+    limit_file: "memory.limit_in_bytes",
+    inactive: "total_inactive_file",
+    rss: "total_rss",
+    cache: "total_cache",
+    faults: "total_pgfault",
+    major_faults: "total_pgmajfault",
+};
+
+const V2_NAMES: MemoryNames = MemoryNames {
+    usage_file: "memory.current",
+    limit_file: "memory.max",
+    inactive: "inactive_file",
+    rss: "anon",
+    cache: "file",
+    faults: "pgfault",
+    major_faults: "pgmajfault",
+};
+
 pub fn read(hierarchy: &Hierarchy, group: &str) -> Stats {
     let file = |controller: &str, name: &str| -> String {
         hierarchy
@@ -21,28 +52,9 @@ pub fn read(hierarchy: &Hierarchy, group: &str) -> Stats {
     let number = |controller, name| file(controller, name).trim().parse::<u64>().unwrap_or(0);
     let stat = file("memory", "memory.stat");
     let v2 = matches!(hierarchy, Hierarchy::V2 { .. });
-    // The names of two files, and of four keys in `memory.stat`.
-    let (usage, limit, inactive, rss, faults, major) = if v2 {
-        (
-            "memory.current",
-            "memory.max",
-            "inactive_file",
-            "anon",
-            "pgfault",
-            "pgmajfault",
-        )
-    } else {
-        (
-            "memory.usage_in_bytes",
-            "memory.limit_in_bytes",
-            "total_inactive_file",
-            "total_rss",
-            "total_pgfault",
-            "total_pgmajfault",
-        )
-    };
+    let names = if v2 { V2_NAMES } else { V1_NAMES };
     let cpu = file("cpu", "cpu.stat");
-    let memory_usage = number("memory", usage);
+    let memory_usage = number("memory", names.usage_file);
     Stats {
         cgroup: group.to_owned(),
         memory_swap: if v2 {
@@ -56,9 +68,9 @@ pub fn read(hierarchy: &Hierarchy, group: &str) -> Stats {
             number("cpuacct", "cpuacct.usage")
         },
         memory_usage,
-        memory_working_set: memory_usage.saturating_sub(stat_value(&stat, inactive)),
-        memory_rss: stat_value(&stat, rss),
-        memory_cache: stat_value(&stat, if v2 { "file" } else { "total_cache" }),
+        memory_working_set: memory_usage.saturating_sub(stat_value(&stat, names.inactive)),
+        memory_rss: stat_value(&stat, names.rss),
+        memory_cache: stat_value(&stat, names.cache),
         cpu_periods: stat_value(&cpu, "nr_periods"),
         throttled_periods: stat_value(&cpu, "nr_throttled"),
         throttled_nanos: if v2 {
@@ -66,10 +78,10 @@ pub fn read(hierarchy: &Hierarchy, group: &str) -> Stats {
         } else {
             stat_value(&cpu, "throttled_time")
         },
-        memory_limit: Some(number("memory", limit))
+        memory_limit: Some(number("memory", names.limit_file))
             .filter(|limit| *limit > 0 && *limit < UNLIMITED),
-        page_faults: stat_value(&stat, faults),
-        major_page_faults: stat_value(&stat, major),
+        page_faults: stat_value(&stat, names.faults),
+        major_page_faults: stat_value(&stat, names.major_faults),
         pids: number("pids", "pids.current"),
     }
 }
