@@ -96,6 +96,7 @@ impl Server {
     /// Serves one request without a socket, as if `caller` had presented a client certificate. The
     /// request is authorized like any other.
     pub async fn handle(&self, caller: Caller, request: Request<Bytes>) -> Response<Body> {
+        // `routes` takes a body that can fail, so convert this body's `Infallible` error.
         let request = request.map(|body| Full::new(body).map_err(|never| match never {}).boxed());
         routes::handle(&self.0, &Slot::unpooled(), Some(caller), request).await
     }

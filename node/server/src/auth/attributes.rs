@@ -37,14 +37,18 @@ pub(crate) fn of(node: &str, method: &Method, path: &str, headers: &HeaderMap) -
         Method::DELETE => "delete",
         _ => "get",
     };
-    let first = path.split('/').find(|part| !part.is_empty());
-    let found = SUBRESOURCES
+    let first_segment = path.split('/').find(|part| !part.is_empty());
+    let row = SUBRESOURCES
         .iter()
-        .find(|(segment, _)| first == Some(*segment));
+        .find(|(segment, _)| first_segment == Some(*segment));
+    let subresources = match row {
+        Some((_, names)) => names.to_vec(),
+        None => vec!["proxy"],
+    };
     Attributes {
         verb,
         node: node.to_owned(),
-        subresources: found.map_or(&["proxy"][..], |(_, names)| names).to_vec(),
+        subresources,
     }
 }
 
@@ -64,7 +68,8 @@ mod tests {
 
     #[test]
     fn subresources() {
-        for (method, path, upgrade, expected) in [
+        // The expected text is the verb, followed by the subresources.
+        for (method, path, is_websocket, expected) in [
             (Method::GET, "/stats/summary", false, "get stats"),
             (Method::GET, "/metrics", false, "get metrics"),
             (Method::GET, "//metrics/cadvisor", false, "get metrics"),
@@ -76,7 +81,7 @@ mod tests {
             (Method::GET, "/exec/a/b/c", true, "create proxy"),
         ] {
             let mut headers = HeaderMap::new();
-            if upgrade {
+            if is_websocket {
                 headers.insert(header::UPGRADE, http::HeaderValue::from_static("websocket"));
             }
             let got = of("n", &method, path, &headers);

@@ -14,6 +14,9 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{listener, tls};
 use crate::server::tests::{Fixture, certificates};
 
+/// As an expected response, this matches the status 200 with any body.
+const ANY_OK: &str = "200 ";
+
 struct Node {
     ca: String,
     address: std::net::SocketAddr,
@@ -21,7 +24,7 @@ struct Node {
     _fixture: Fixture,
 }
 
-async fn node(authority: &Authority) -> Node {
+async fn start_node(authority: &Authority) -> Node {
     let fixture = Fixture::start(&[]).await;
     let acceptor = tls::acceptor(&certificates(authority)).unwrap();
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -89,13 +92,13 @@ async fn send(
 async fn only_the_api_server_and_authorized_users_are_served() {
     let cluster_ca = Authority::create("https://ours").unwrap();
     let other_ca = Authority::create("https://theirs").unwrap();
-    let node = node(&cluster_ca).await;
+    let node = start_node(&cluster_ca).await;
     let issue_client = |authority: &Authority, name: &str, group: Option<&str>| {
         authority.issue_client(name, group).unwrap()
     };
     let api_server = cluster_ca.issue_kubelet_client().unwrap();
     let other_node = issue_client(&cluster_ca, "system:node:n2", Some("system:nodes"));
-    let user = issue_client(&cluster_ca, "jane", None);
+    let jane = issue_client(&cluster_ca, "jane", None);
     let scraper = issue_client(&cluster_ca, "scraper", None);
     let exec = "POST /exec/default/p/c?command=id&output=1";
     let forbidden = |user: &str, verb: &str, subresources: &str| {
@@ -104,7 +107,7 @@ async fn only_the_api_server_and_authorized_users_are_served() {
         )
     };
     // In the fixture, a token is its user's name. "scraper" may read metrics and health, "nobody"
-    // has no permissions, and the TokenReview of "broken" fails. "200 " matches any body.
+    // has no permissions, and the TokenReview of "broken" fails.
     for (certificate, token, request, expected) in [
         (None, None, "GET /healthz", "401 Unauthorized".into()),
         (None, None, "GET /metrics", "401 Unauthorized".into()),
@@ -139,7 +142,7 @@ async fn only_the_api_server_and_authorized_users_are_served() {
             exec,
             forbidden("scraper", "create", "proxy"),
         ),
-        (None, Some("scraper"), "GET /metrics", "200 ".into()),
+        (None, Some("scraper"), "GET /metrics", ANY_OK.into()),
         (None, Some("scraper"), "GET /healthz", "200 ok".into()),
         (
             None,
@@ -148,14 +151,14 @@ async fn only_the_api_server_and_authorized_users_are_served() {
             "500 send a TokenReview to the API server: ServiceError: gone".into(),
         ),
         (
-            Some(&user),
+            Some(&jane),
             None,
             "GET /pods",
             forbidden("jane", "get", "pods proxy"),
         ),
         // A certificate takes precedence over a token.
         (
-            Some(&user),
+            Some(&jane),
             Some("scraper"),
             "GET /metrics",
             forbidden("jane", "get", "metrics"),
@@ -166,7 +169,7 @@ async fn only_the_api_server_and_authorized_users_are_served() {
             exec,
             forbidden("system:node:n2", "create", "proxy"),
         ),
-        (Some(&scraper), None, "GET /metrics", "200 ".into()),
+        (Some(&scraper), None, "GET /metrics", ANY_OK.into()),
         (Some(&api_server), None, "GET /healthz", "200 ok".into()),
         (
             Some(&api_server),
@@ -176,7 +179,7 @@ async fn only_the_api_server_and_authorized_users_are_served() {
         ),
     ] {
         let got = send(&node, certificate, token, request).await.unwrap();
-        let is_expected = if expected == "200 " {
+        let is_expected = if expected == ANY_OK {
             got.starts_with(&expected)
         } else {
             got == expected

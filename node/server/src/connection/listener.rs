@@ -64,7 +64,8 @@ pub(super) async fn accept(
                     let Ok(slot) = pool.admit(source.ip()) else { continue };
                     let (acceptor, state) = (acceptor.clone(), state.clone());
                     let disconnect = slot.disconnect.clone();
-                    connections.spawn(disconnect.run_until_cancelled_owned(serve(stream, acceptor, state, Arc::new(slot))));
+                    let serving = serve(stream, acceptor, state, Arc::new(slot));
+                    connections.spawn(disconnect.run_until_cancelled_owned(serving));
                 }
                 Err(error) => {
                     // The process is probably out of file descriptors, so retrying at once would spin.
@@ -83,9 +84,8 @@ async fn serve(stream: TcpStream, acceptor: TlsAcceptor, state: Arc<State>, slot
         Ok(Err(error)) => return tracing::debug!(%error, "TLS handshake"),
         Err(_) => return,
     };
-    let caller = tls
-        .get_ref()
-        .1
+    let (_, session) = tls.get_ref();
+    let caller = session
         .peer_certificates()
         .and_then(|chain| chain.first())
         .and_then(|leaf| Caller::of_certificate(leaf));

@@ -44,8 +44,13 @@ pub(crate) struct Slot {
     /// Cancelling this token closes the connection. The pool cancels the token to evict the
     /// connection.
     pub disconnect: CancellationToken,
-    /// The holder that is currently charged, and its permit.
-    charge: Mutex<(Holder, Option<Permit<Holder>>)>,
+    charge: Mutex<Charge>,
+}
+
+/// The holder that is currently charged for a connection, and its permit.
+struct Charge {
+    holder: Holder,
+    permit: Option<Permit<Holder>>,
 }
 
 impl Connections {
@@ -65,7 +70,10 @@ impl Connections {
         Ok(Slot {
             pool: self.0.clone(),
             disconnect,
-            charge: Mutex::new((holder, Some(permit))),
+            charge: Mutex::new(Charge {
+                holder,
+                permit: Some(permit),
+            }),
         })
     }
 }
@@ -76,7 +84,10 @@ impl Slot {
         Self {
             pool: Pool::new(MAX_CONNECTIONS),
             disconnect: CancellationToken::new(),
-            charge: Mutex::new((Holder::User(String::new()), None)),
+            charge: Mutex::new(Charge {
+                holder: Holder::User(String::new()),
+                permit: None,
+            }),
         }
     }
 
@@ -84,14 +95,19 @@ impl Slot {
     /// over its share.
     pub fn charge_to(&self, holder: Holder) {
         let mut charge = self.charge.lock();
-        if charge.0 != holder {
+        if charge.holder != holder {
             // Release the previous holder's permit first.
-            charge.1 = None;
+            charge.permit = None;
             match self
                 .pool
                 .take_cancelling(holder.clone(), 1, self.disconnect.clone())
             {
-                Ok(permit) => *charge = (holder, Some(permit)),
+                Ok(permit) => {
+                    *charge = Charge {
+                        holder,
+                        permit: Some(permit),
+                    }
+                }
                 Err(OverShare) => self.disconnect.cancel(),
             }
         }

@@ -80,6 +80,7 @@ pub(crate) async fn serve(
         container.to_owned(),
         path.clone(),
     );
+    // With `follow`, the reader waits for more lines only while this closure returns true.
     let is_still_written = Arc::new(move || {
         let view = pods.get(&namespace, &pod);
         let container = view.as_ref().and_then(|view| view.containers.get(&name));
@@ -109,6 +110,14 @@ pub(crate) async fn serve(
     }
 }
 
+/// Selects the log file to serve. The node knows the log of the container's newest run (`log`), and
+/// of the run before it (`previous_log`). `previous` means the run in `lastState`:
+///
+/// ```text
+/// container's state            lastState   without previous   with previous
+/// run 2 is running             run 1       log                previous_log
+/// run 2 has exited, back-off   run 2       log                log
+/// ```
 fn log_file<'a>(
     view: &'a PodView,
     pod: &'a str,
@@ -116,34 +125,27 @@ fn log_file<'a>(
     previous: bool,
 ) -> Result<PathBuf, NoLog<'a>> {
     let spec = view.pod.spec.as_ref();
-    let known = spec.is_some_and(|spec| {
-        spec.containers
-            .iter()
-            .map(|declared| &declared.name)
-            .chain(
-                spec.init_containers
-                    .iter()
-                    .flatten()
-                    .map(|declared| &declared.name),
-            )
-            .any(|name| name == container)
-            || spec
-                .ephemeral_containers
-                .iter()
-                .flatten()
-                .any(|declared| declared.name == container)
+    let is_declared = spec.is_some_and(|spec| {
+        let init = spec.init_containers.iter().flatten();
+        let mut regular_and_init = spec.containers.iter().chain(init);
+        let mut ephemeral = spec.ephemeral_containers.iter().flatten();
+        regular_and_init.any(|declared| declared.name == container)
+            || ephemeral.any(|declared| declared.name == container)
     });
-    if !known {
+    if !is_declared {
         return Err(NoLog::UnknownContainer { pod, container });
     }
-    let logs = view.containers.get(container);
-    if previous && !status(view, container).is_some_and(newest_run_is_last_state) {
-        let path = logs.and_then(|logs| logs.previous_log.clone());
+    let files = view.containers.get(container);
+    let wants_older_run =
+        previous && !status(view, container).is_some_and(newest_run_is_last_state);
+    if wants_older_run {
+        let path = files.and_then(|files| files.previous_log.clone());
         return path.ok_or(NoLog::NoPrevious { pod, container });
     }
-    if let Some(path) = logs.and_then(|logs| logs.log.clone()) {
+    if let Some(path) = files.and_then(|files| files.log.clone()) {
         return Ok(path);
     }
+    // The container has no log yet, so explain what it is waiting for.
     let waiting = status(view, container)
         .and_then(|status| status.state.as_ref()?.waiting.as_ref()?.reason.as_deref());
     let reason = match waiting {
@@ -248,6 +250,8 @@ mod tests {
 
     #[test]
     fn previous_selects_the_log_of_the_run_in_last_state() {
+        // The newest run is `c://2`. The columns are its state, the run in `lastState`, and the
+        // log.
         for (state, last, expected) in
             [("running", "c://1", "1.log"), ("waiting", "c://2", "2.log")]
         {

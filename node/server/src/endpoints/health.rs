@@ -52,6 +52,7 @@ impl HealthChecks {
             Some(status) => status.problem(),
             None => Some("is not running".to_owned()),
         };
+        // `ping` and `log` never have a problem.
         let mut checks = vec![
             check("ping", None),
             check("log", None),

@@ -108,7 +108,9 @@ async fn respond(
 
 async fn read(request: Request<RequestBody>) -> Option<PeerRequest> {
     let body = Limited::new(request.into_body(), MAX_REQUEST_BYTES).collect();
-    let body = tokio::time::timeout(BODY_TIMEOUT, body).await.ok()?.ok()?;
+    let Ok(Ok(body)) = tokio::time::timeout(BODY_TIMEOUT, body).await else {
+        return None;
+    };
     serde_json::from_slice(&body.to_bytes()).ok()
 }
 
@@ -146,7 +148,10 @@ mod tests {
         for (chunks_before_deletion, expected) in [(u32::MAX, "timed out"), (1, "deleted")] {
             let (sender, _receiver) = mpsc::channel(2);
             let checks = std::cell::Cell::new(0);
-            let is_cluster_node = || checks.replace(checks.get() + 1) < chunks_before_deletion;
+            let is_cluster_node = || {
+                checks.set(checks.get() + 1);
+                checks.get() <= chunks_before_deletion
+            };
             let sent = send(Box::new(io::repeat(0)), &sender, is_cluster_node).await;
             assert!(sent.unwrap_err().to_string().contains(expected));
         }

@@ -48,7 +48,7 @@ impl Introspection {
     }
 
     pub(crate) fn flagz(&self, headers: &HeaderMap) -> Response<Body> {
-        if let Some(mut object) = structured(headers, "Flagz") {
+        if let Some(mut object) = json_skeleton_if_accepted(headers, "Flagz") {
             object["flags"] = json!(self.flags);
             return json(&object);
         }
@@ -66,7 +66,7 @@ impl Introspection {
             .max(0);
         let started = caravel_api::time::rfc3339(self.started);
         let binary = GIT_VERSION.trim_start_matches('v');
-        if let Some(mut object) = structured(headers, "Statusz") {
+        if let Some(mut object) = json_skeleton_if_accepted(headers, "Statusz") {
             object["startTime"] = json!(started);
             object["uptimeSeconds"] = json!(up);
             object["binaryVersion"] = json!(binary);
@@ -86,7 +86,7 @@ impl Introspection {
 
 /// Returns a JSON response with only `kind`, `apiVersion` and `metadata`, if the client accepts
 /// `application/json;g=config.k8s.io;v=VERSION;as=KIND`.
-fn structured(headers: &HeaderMap, kind: &str) -> Option<Value> {
+fn json_skeleton_if_accepted(headers: &HeaderMap, kind: &str) -> Option<Value> {
     let accepted = headers.get(header::ACCEPT)?.to_str().ok()?;
     accepted.split(',').find_map(|range| {
         let has = |wanted: &str| range.split(';').any(|part| part.trim() == wanted);

@@ -94,11 +94,11 @@ impl LogSearch {
             .map_err(SearchError::Query)?;
         let mut has_more = true;
         while has_more && Instant::now() < deadline {
-            let slice = move |end| {
+            let advance = move |end| {
                 let has_more = search.advance(&mut || std::time::Instant::now() >= end);
                 (search, has_more)
             };
-            (search, has_more) = self.in_turn(&namespace, slice).await;
+            (search, has_more) = self.in_turn(&namespace, advance).await;
         }
         (self.in_turn(&namespace, move |_| encode(search)).await).map_err(SearchError::Encode)
     }
@@ -131,6 +131,7 @@ async fn decode(request: Request<RequestBody>) -> Option<wire::Request> {
 fn encode(search: Search) -> serde_json::Result<Vec<u8>> {
     let (lines, summary) = search.finish();
     let mut body = Vec::new();
+    // The response has the newest line first.
     let records = lines.into_iter().rev().map(Record::Line);
     for record in records.chain([Record::End(summary)]) {
         serde_json::to_writer(&mut body, &record)?;

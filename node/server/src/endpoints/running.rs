@@ -70,7 +70,7 @@ pub(crate) fn pod_list(pods: &Pods) -> Value {
 }
 
 /// Builds the metrics of the pods that have not terminated, and of their volumes.
-fn active(pods: &Pods) -> caravel_exporter::prometheus::Result<Vec<MetricFamily>> {
+fn active_pod_metrics(pods: &Pods) -> caravel_exporter::prometheus::Result<Vec<MetricFamily>> {
     let gauge =
         |name: &str, help: &str, labels: &[&str]| IntGaugeVec::new(Opts::new(name, help), labels);
     let active = gauge(
@@ -91,8 +91,8 @@ fn active(pods: &Pods) -> caravel_exporter::prometheus::Result<Vec<MetricFamily>
         active
             .with_label_values(&[if is_static(&view.uid) { "true" } else { "" }])
             .inc();
-        // The closure excludes the volumes that only ephemeral containers use.
-        for volume in caravel_pod::volumes::used_with(&view.pod, &|_| false) {
+        let no_ephemeral_containers = |_: &str| false;
+        for volume in caravel_pod::volumes::used_with(&view.pod, &no_ephemeral_containers) {
             let gauge_for = |state| volumes.with_label_values(&[metrics::plugin(volume), state]);
             gauge_for("desired_state_of_world").inc();
             gauge_for("actual_state_of_world").add(view.volumes.contains_key(&volume.name).into());
@@ -115,14 +115,14 @@ impl Collector for PodCollector {
                 .filter(|container| container.running)
                 .count()
         };
-        let all: usize = views.iter().map(|view| running(&view)).sum();
-        let pods = views.iter().filter(|view| running(view) > 0).count();
+        let running_containers: usize = views.iter().map(|view| running(&view)).sum();
+        let running_pods = views.iter().filter(|view| running(view) > 0).count();
         let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
-        let mut families = active(&self.0).unwrap_or_default();
+        let mut families = active_pod_metrics(&self.0).unwrap_or_default();
         families.retain(|family| !family.get_metric().is_empty());
         let name = "kubelet_running_pods";
         if let Ok(gauge) = IntGauge::new(name, "Number of pods that have a running pod sandbox") {
-            gauge.set(count(pods));
+            gauge.set(count(running_pods));
             families.extend(gauge.collect());
         }
         let containers = Opts::new(
@@ -130,7 +130,9 @@ impl Collector for PodCollector {
             "Number of containers currently running",
         );
         if let Ok(gauge) = IntGaugeVec::new(containers, &["container_state"]) {
-            gauge.with_label_values(&["running"]).set(count(all));
+            gauge
+                .with_label_values(&["running"])
+                .set(count(running_containers));
             families.extend(gauge.collect());
         }
         families

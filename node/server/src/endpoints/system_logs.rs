@@ -35,6 +35,7 @@ pub(crate) async fn serve(root: &Path, parts: &[&str]) -> Response<Body> {
         Ok(LogPath::File(file, length)) => {
             let chunks = ReaderStream::new(tokio::fs::File::from_std(file).take(length));
             let body = StreamBody::new(chunks.map_ok(Frame::data)).boxed_unsync();
+            // Take the headers of a text response, and replace its body.
             let mut response = text(StatusCode::OK, "").map(|_| body);
             let nosniff = http::HeaderValue::from_static("nosniff");
             (response.headers_mut()).insert(header::X_CONTENT_TYPE_OPTIONS, nosniff);
@@ -58,6 +59,7 @@ fn open(root: &Path, path: &[u8]) -> io::Result<LogPath> {
     }
     if kind.is_file() {
         let file = open_beneath(OFlags::NONBLOCK | OFlags::NOCTTY)?;
+        // Check again, because the path may have been replaced in the meantime.
         let metadata = file.metadata()?;
         if metadata.is_file() {
             return Ok(LogPath::File(file, metadata.len()));

@@ -77,6 +77,13 @@ fn node(state: &State) -> Node {
     }
 }
 
+/// Reads the job from the request's first line, starts it, and returns the response's body. The
+/// archive passes through a pipe, whose direction depends on the job:
+///
+/// ```text
+/// export      job's thread -> pipe -> response
+/// any other   request -> `feeder` task -> pipe -> job's thread -> reports -> response
+/// ```
 async fn start(
     state: &Arc<State>,
     body: RequestBody,
@@ -107,7 +114,7 @@ async fn start(
         return Ok(archive.inspect(move |_| _ = &running).boxed());
     }
     let mut writer = pipe::Sender::from_owned_fd(writer.into())?;
-    let (control, result) = spawn(state, job, reader.into())?;
+    let (guard, receiver) = spawn(state, job, reader.into())?;
     let feeder = AbortOnDropHandle::new(caravel_host::spawn(async move {
         let _ = tokio::io::copy_buf(&mut body, &mut writer).await;
         drop(writer);
@@ -115,30 +122,50 @@ async fn start(
         // job's result would be lost.
         tokio::io::copy_buf(&mut body, &mut tokio::io::sink()).await
     }));
-    // Report progress until the job finishes. `result` is `None` once the final reports have been
-    // sent.
-    let reports = stream::unfold(
-        (control, Some(result), feeder),
-        |(control, result, feeder)| async move {
-            let Some(mut result) = result else {
-                let _ = timeout(REQUEST_TIMEOUT, feeder).await;
-                return None;
-            };
-            let (reports, result) = match timeout(REPORT_INTERVAL, &mut result).await {
-                Ok(reports) => (reports.ok()?, None),
-                Err(_) => (vec![Report::Progress(control.0.progress())], Some(result)),
-            };
-            let mut lines = String::new();
-            for report in reports {
-                lines += &(serde_json::to_string(&report).ok()? + "\n");
-            }
-            Some((Ok(lines.into()), (control, result, feeder)))
-        },
-    );
-    Ok(reports.boxed())
+    let reporter = Reporter {
+        guard,
+        final_reports: Some(receiver),
+        feeder,
+    };
+    Ok(stream::unfold(reporter, Reporter::next_chunk).boxed())
 }
 
-/// Starts the job's thread. A cancelled job reports no result, so the leader retries it.
+/// Produces the response of a job that is not an export. Dropping it cancels the job and `feeder`.
+struct Reporter {
+    guard: CancelOnDrop,
+    /// This is `None` once the final reports have been sent.
+    final_reports: Option<oneshot::Receiver<Vec<Report>>>,
+    feeder: AbortOnDropHandle<io::Result<u64>>,
+}
+
+impl Reporter {
+    /// Returns either a progress report or the job's final reports, as lines of JSON. Returns
+    /// `None` at the end of the response.
+    async fn next_chunk(mut self) -> Option<(io::Result<Bytes>, Self)> {
+        let Some(receiver) = &mut self.final_reports else {
+            // Let `feeder` drain the request before the response ends.
+            let _ = timeout(REQUEST_TIMEOUT, self.feeder).await;
+            return None;
+        };
+        let received = timeout(REPORT_INTERVAL, receiver).await;
+        let reports = match received {
+            Ok(Ok(reports)) => {
+                self.final_reports = None;
+                reports
+            }
+            Ok(Err(_cancelled)) => return None,
+            Err(_still_running) => vec![Report::Progress(self.guard.0.progress())],
+        };
+        let mut lines = String::new();
+        for report in reports {
+            lines += &(serde_json::to_string(&report).ok()? + "\n");
+        }
+        Some((Ok(lines.into()), self))
+    }
+}
+
+/// Starts the job's thread. Returns the guard that cancels the job, and the receiver of the job's
+/// final reports. A cancelled job reports no result, so the leader retries it.
 fn spawn(
     state: &Arc<State>,
     job: Job,
@@ -146,7 +173,7 @@ fn spawn(
 ) -> io::Result<(CancelOnDrop, oneshot::Receiver<Vec<Report>>)> {
     let control = Arc::<Control>::default();
     let guard = CancelOnDrop(control.clone());
-    let (sender, result) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     let state = state.clone();
     caravel_host::spawn_thread("volume-job", move || {
         let result = state
@@ -159,16 +186,16 @@ fn spawn(
                 tracing::warn!(volume = job.volume.name, %error, "a backup, restore or move failed");
             }
         }
-        let _ = sender.send(last_reports(result, job.work.expects_checks()));
+        let _ = sender.send(final_reports(result, job.work.expects_checks()));
     })?;
-    Ok((guard, result))
+    Ok((guard, receiver))
 }
 
 /// Builds the final reports of a job. `expects_checks` is false if the leader may be of release
 /// 0.5.0, which does not know that backup repositories are checked for damage. Such a leader cannot
 /// parse `Report::Damaged` or `Outcome::Current`, so the first is omitted and the second is sent as
 /// `Outcome::Unchanged`.
-fn last_reports(result: Result<Outcome, JobError>, expects_checks: bool) -> Vec<Report> {
+fn final_reports(result: Result<Outcome, JobError>, expects_checks: bool) -> Vec<Report> {
     match result {
         Ok(Outcome::Current { backup, .. }) if !expects_checks => {
             vec![Report::Done(Outcome::Unchanged(backup))]
@@ -202,7 +229,7 @@ mod tests {
             (Err(JobError::Incomplete), false, "[Failed"),
             (Err(JobError::InUse), true, "[Failed"),
         ] {
-            let reports = format!("{:?}", last_reports(result, expects_checks));
+            let reports = format!("{:?}", final_reports(result, expects_checks));
             assert!(reports.starts_with(expected), "{reports}");
         }
     }

@@ -2,9 +2,10 @@
 //! deletes the directory of a local-path volume. The response's body is the directory's path.
 //!
 //! A *root* is a directory that contains volume directories. The default root is in the node's data
-//! directory, and others are below a StorageClass's `nodePath`. A deletion first *retires* the
-//! volume's directory by renaming it. A separate thread then *purges* (deletes) the data, and does
-//! not retry.
+//! directory, and others are below a StorageClass's `nodePath`.
+//!
+//! A deletion has two steps: `apply` *retires* the volume's directory by renaming it, and `purge`
+//! deletes the data in the background.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -56,32 +57,27 @@ pub(crate) async fn serve(
     let Ok(size) = query.text("size").map(str::parse).transpose() else {
         return text(StatusCode::BAD_REQUEST, "size is not a number of bytes");
     };
-    let parent = root.path.clone();
-    let path = parent.join(name);
-    let captured = (method.clone(), name.to_owned(), state.paths.volumes.clone());
-    let mounter = state.mounter.clone();
+    let requested_parent = root.path.clone();
+    let path = requested_parent.join(name);
     // Run on a separate thread, which continues even if this request times out.
-    let work = detached(Operation::Provision, &path, move || {
-        let (method, name, default) = captured;
-        // If the node's data directory was moved, the request still names the former default root.
-        let is_moved = !root.is_default
-            && method != Method::PUT
-            && local_path::moved::belongs_to(&default, &root.path, &name)?;
-        let root = if is_moved {
-            Root {
-                path: default,
-                is_default: true,
-            }
-        } else {
-            root
-        };
-        apply(&method, &root, &name, size, &*mounter).map(|directory| (root.path, directory))
+    let work = detached(Operation::Provision, &path, {
+        let method = method.clone();
+        let name = name.to_owned();
+        let default_root = state.paths.volumes.clone();
+        let mounter = state.mounter.clone();
+        move || {
+            let root = actual_root(root, default_root, &method, &name)?;
+            apply(&method, &root, &name, size, &*mounter).map(|directory| (root.path, directory))
+        }
     });
-    let done = timeout(DISK_TIMEOUT, work).await.ok().flatten();
-    match done.unwrap_or_else(|| Err(io::Error::other("the disk does not respond"))) {
-        Ok((parent, directory)) => {
+    let result = match timeout(DISK_TIMEOUT, work).await {
+        Ok(Some(result)) => result,
+        Ok(None) | Err(_) => Err(io::Error::other("the disk does not respond")),
+    };
+    match result {
+        Ok((actual_parent, directory)) => {
             if method == Method::DELETE {
-                let _ = timeout(PURGE_WAIT, purge(parent, vec![name.to_owned()])).await;
+                let _ = timeout(PURGE_WAIT, purge(actual_parent, vec![name.to_owned()])).await;
             }
             // The volume may have moved with the node's data directory. Respond with the requested
             // path anyway, since that is the path in the PersistentVolume.
@@ -98,11 +94,34 @@ pub(crate) async fn serve(
             text(StatusCode::BAD_REQUEST, &error.to_string())
         }
         Err(error) => {
-            let message = format!("volume directory in {}: {error}", parent.display());
+            let message = format!(
+                "volume directory in {}: {error}",
+                requested_parent.display()
+            );
             tracing::warn!(%error, %method, name, "a request for a volume's directory failed");
             text(StatusCode::INTERNAL_SERVER_ERROR, &message)
         }
     }
+}
+
+/// Returns the root that holds the volume. If the node's data directory was moved, a request for an
+/// existing volume still names the former default root. Blocks.
+fn actual_root(
+    requested: Root,
+    default_root: PathBuf,
+    method: &Method,
+    name: &str,
+) -> io::Result<Root> {
+    if requested.is_default || method == Method::PUT {
+        return Ok(requested);
+    }
+    if !local_path::moved::belongs_to(&default_root, &requested.path, name)? {
+        return Ok(requested);
+    }
+    Ok(Root {
+        path: default_root,
+        is_default: true,
+    })
 }
 
 /// Finishes deleting the volumes that were retired before the daemon restarted.
@@ -129,6 +148,7 @@ fn purge(root: PathBuf, names: Vec<String>) -> oneshot::Receiver<()> {
     finished
 }
 
+/// Creates (PUT), resizes (PATCH) or retires (DELETE) the volume `name` in `root`. Blocks.
 fn apply(
     method: &Method,
     root: &Root,
@@ -166,13 +186,21 @@ fn apply(
 
 /// Finds the root that a request refers to. Rejects a request for another node, or for a path that
 /// no volume can have. Servers of release 0.2 send neither `node` nor `path`.
+///
+/// For the volume `pvc-1`, and the default root `/data/volumes`:
+///
+/// ```text
+/// no path, or path=/data/volumes/pvc-1   the default root
+/// path=/ssd/volumes/pvc-1                the root /ssd/volumes, below the nodePath /ssd
+/// path=/elsewhere/pvc-1                  an error
+/// ```
 fn requested_root(
     node: &str,
     default: &Path,
     name: &str,
     query: &Query,
 ) -> Result<Root, LocationError> {
-    let given = |name| query.text(name).filter(|value| !value.is_empty());
+    let given = |parameter| query.text(parameter).filter(|value| !value.is_empty());
     if let Some(other) = given("node").filter(|other| *other != node) {
         return Err(LocationError::OtherNode {
             requested: other.to_owned(),
@@ -227,6 +255,7 @@ mod tests {
             is_default: false,
         };
         std::fs::create_dir_all(root.path.join("pvc-1")).unwrap();
+        // The root has no marker yet, so the deletion is refused. The PUT below adds the marker.
         assert!(
             apply(
                 &Method::DELETE,

@@ -22,13 +22,19 @@ use super::reports::LoadReports;
 /// This is added to the threshold, so that smaller rises are not reported.
 const MARGIN_CORES: f64 = 0.02;
 
-/// A reading of a pod's cumulative CPU time, in nanoseconds.
+/// A reading of a pod's cumulative CPU time.
 #[derive(Clone, Copy)]
-struct Sample(Instant, u64);
+struct Sample {
+    at: Instant,
+    cpu_nanos: u64,
+}
 
 impl Sample {
+    /// The average usage between two samples: 50 ms of CPU time within 100 ms are 0.5 cores.
     fn cores_since(self, earlier: Self) -> f64 {
-        self.1.saturating_sub(earlier.1) as f64 / (self.0 - earlier.0).as_nanos().max(1) as f64
+        let used_nanos = self.cpu_nanos.saturating_sub(earlier.cpu_nanos);
+        let elapsed_nanos = (self.at - earlier.at).as_nanos().max(1);
+        used_nanos as f64 / elapsed_nanos as f64
     }
 }
 
@@ -56,12 +62,16 @@ pub(super) async fn watch(
     reports: &LoadReports,
 ) {
     let mut watched = BTreeMap::<String, WatchedPod>::new();
-    let read = |cgroup: &str| Sample(Instant::now(), machine.cgroup_cpu_nanos(cgroup));
+    let read = |cgroup: &str| Sample {
+        at: Instant::now(),
+        cpu_nanos: machine.cgroup_cpu_nanos(cgroup),
+    };
     loop {
         // Wait until the leader has selected at least one pod.
         let selected_uids = reports.wait_for_interest(true).await;
         // The supervisor reports a stall if this guard is held for too long.
         let stall_guard = caravel_supervisor::busy();
+        // Rebuild `watched`, which forgets the pods that have stopped or are no longer selected.
         let mut known = std::mem::take(&mut watched);
         let mut rises = Vec::new();
         let views = pods.list().into_iter();
@@ -71,6 +81,7 @@ pub(super) async fn watch(
                 rises.extend(pod.advance(runtime, &view, sample).await);
                 watched.insert(view.uid.clone(), pod);
             } else if let Ok(stats) = runtime.pod_stats(&view.uid).await {
+                // A newly selected pod only gets its first sample.
                 let pod = WatchedPod {
                     last: read(&stats.cgroup),
                     cgroup: stats.cgroup,
@@ -96,8 +107,10 @@ impl WatchedPod {
         view: &Arc<PodView>,
         sample: Sample,
     ) -> Option<PodRise> {
-        let cores = sample.cores_since(std::mem::replace(&mut self.last, sample));
+        let cores = sample.cores_since(self.last);
+        self.last = sample;
         let detector = (self.detector).get_or_insert_with(|| Detector::starting_at(cores));
+        // The detector returns the threshold if the usage has exceeded it. Start a measurement.
         if let Some(threshold) = detector.observe(cores, MARGIN_CORES) {
             self.measurement = Some(Measurement {
                 start: sample,
@@ -105,10 +118,12 @@ impl WatchedPod {
                 containers: counters(runtime, view).await,
             });
         }
-        let is_complete =
-            |measurement: &mut Measurement| sample.0 - measurement.start.0 >= TICK * MEASURED_TICKS;
+        let is_complete = |measurement: &mut Measurement| {
+            sample.at - measurement.start.at >= TICK * MEASURED_TICKS
+        };
         let measured = self.measurement.take_if(is_complete)?;
-        if sample.cores_since(measured.start) <= measured.threshold {
+        let was_short_spike = sample.cores_since(measured.start) <= measured.threshold;
+        if was_short_spike {
             return None;
         }
         let containers = counters(runtime, view).await.into_iter();
@@ -124,7 +139,7 @@ impl WatchedPod {
             namespace: view.pod.metadata.namespace().to_owned(),
             name: view.pod.metadata.name().to_owned(),
             at: caravel_host::clock::machine_now().as_millisecond(),
-            window_ms: u32::try_from((sample.0 - measured.start.0).as_millis()).ok()?,
+            window_ms: u32::try_from((sample.at - measured.start.at).as_millis()).ok()?,
             containers: containers.collect(),
         })
     }

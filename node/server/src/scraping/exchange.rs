@@ -42,7 +42,7 @@ pub(super) async fn send(
     request: Request<Full<Bytes>>,
     max_bytes: usize,
 ) -> Result<(Parts, Bytes), ExchangeError> {
-    let read = |response| read(response, max_bytes);
+    let read = |response| read_response(response, max_bytes);
     let name = match peer.tls.filter(|tls| !tls.server_name.is_empty()) {
         Some(tls) => ServerName::try_from(tls.server_name.clone())?,
         None => ServerName::from(peer.address.ip()),
@@ -50,7 +50,7 @@ pub(super) async fn send(
     let stream = probe::dial(&peer.address.to_string()).await?;
     // If the server's certificate is not verified and there is no client certificate, use the TLS
     // configuration of HTTP probes, which supports more cipher suites.
-    let needs_config = |tls: &&Tls| peer.https && !(tls.skip_verify && tls.identity.is_empty());
+    let needs_config = |tls: &&Tls| peer.https && (!tls.skip_verify || !tls.identity.is_empty());
     let Some(tls) = peer.tls.filter(needs_config) else {
         let name = peer.https.then_some(name);
         return probe::exchange(stream, name, Protocol::Http1, request, read).await;
@@ -71,7 +71,7 @@ pub(super) async fn send(
     probe::exchange(stream, None, Protocol::Http1, request, read).await
 }
 
-async fn read(
+async fn read_response(
     response: Response<Incoming>,
     max_bytes: usize,
 ) -> Result<(Parts, Bytes), ExchangeError> {

@@ -22,6 +22,9 @@ pub(super) struct Failures {
     reported: Option<(String, Instant)>,
     /// The time at which a full [`MAX_BURST`] is allowed again. Each Event postpones it by
     /// [`REFILL_INTERVAL`].
+    ///
+    /// For example, six Events at minute 0 set this time to minute 30. A seventh would move it to
+    /// minute 35. It may be at most 30 minutes ahead, so the seventh is allowed from minute 5 on.
     burst_refilled_at: Option<Instant>,
 }
 
@@ -33,28 +36,35 @@ impl Failures {
     /// Records a scrape with its error message, if any, and returns whether to report the error as
     /// an Event.
     pub fn record(&mut self, error: Option<&str>, now: Instant) -> bool {
-        let Some(cause) = error.map(cause) else {
+        let Some(cause) = error.map(cause_of) else {
             self.consecutive = 0;
             return false;
         };
         self.consecutive = self.consecutive.saturating_add(1);
-        let is_known =
-            |(known, at): &(String, Instant)| *known == cause && now - *at < REPEAT_INTERVAL;
-        let burst_refilled_at = self.burst_refilled_at.unwrap_or(now).max(now) + REFILL_INTERVAL;
-        if !self.is_failing()
-            || self.reported.as_ref().is_some_and(is_known)
-            || burst_refilled_at > now + REFILL_INTERVAL * MAX_BURST
+        if !self.is_failing() {
+            return false;
+        }
+        if let Some((last_cause, reported_at)) = &self.reported
+            && *last_cause == cause
+            && now - *reported_at < REPEAT_INTERVAL
         {
             return false;
         }
-        (self.reported, self.burst_refilled_at) = (Some((cause, now)), Some(burst_refilled_at));
+        let refilled_without_event = self.burst_refilled_at.map_or(now, |at| at.max(now));
+        let refilled_with_event = refilled_without_event + REFILL_INTERVAL;
+        let exceeds_burst = refilled_with_event > now + REFILL_INTERVAL * MAX_BURST;
+        if exceeds_burst {
+            return false;
+        }
+        self.reported = Some((cause, now));
+        self.burst_refilled_at = Some(refilled_with_event);
         true
     }
 }
 
 /// Removes what varies while the cause stays the same: numbers, and any text that is quoted from
 /// the response. HTTP statuses still differ in their reason phrase.
-fn cause(message: &str) -> String {
+fn cause_of(message: &str) -> String {
     let unquoted = message.split('"').next().unwrap_or_default();
     unquoted.replace(|character: char| character.is_ascii_digit(), "")
 }
@@ -66,11 +76,15 @@ mod tests {
     /// Returns the positions of the reported scrapes, which are 15 s apart. `ok` is a success.
     fn reported(errors: &[&str]) -> Vec<u32> {
         let (mut failures, start) = (Failures::default(), Instant::now());
-        let scrapes = (0..).zip(errors).filter(|(at, error)| {
-            let error = Some(**error).filter(|error| *error != "ok");
-            failures.record(error, start + Duration::from_secs(15) * *at)
-        });
-        scrapes.map(|(at, _)| at).collect()
+        let mut positions = Vec::new();
+        for (position, &result) in (0_u32..).zip(errors) {
+            let error = (result != "ok").then_some(result);
+            let now = start + Duration::from_secs(15) * position;
+            if failures.record(error, now) {
+                positions.push(position);
+            }
+        }
+        positions
     }
 
     #[test]
@@ -88,7 +102,8 @@ mod tests {
             // The same cause is repeated after `REPEAT_INTERVAL`, which is 40 scrapes.
             (&[denied; 43], &[1, 41]),
             // A cause that keeps changing gets a burst of Events, and then one in each
-            // `REFILL_INTERVAL`.
+            // `REFILL_INTERVAL`, which is 20 scrapes. Scrape 41 has the same cause as 21, so it is
+            // not reported.
             (&[refused, denied].repeat(22), &[1, 2, 3, 4, 5, 6, 21, 42]),
         ] {
             assert_eq!(reported(errors), expected, "{errors:?}");

@@ -40,26 +40,33 @@ pub(super) enum FetchError {
 pub(super) async fn fetch(
     target: &Target,
     monitored: &Monitored,
-    token: &TokenCache,
+    token_cache: &TokenCache,
 ) -> Result<Response, FetchError> {
     let timeout = match monitored.timeout_ms {
         0 => DEFAULT_TIMEOUT,
         ms => Duration::from_millis(ms.into()).min(MAX_TIMEOUT),
     };
-    let fetched = Box::pin(follow_redirects(target.clone(), monitored, token, timeout));
-    let fetched = tokio::time::timeout(timeout, fetched).await;
-    fetched.unwrap_or(Err(FetchError::Timeout(timeout)))
+    let fetching = Box::pin(follow_redirects(
+        target.clone(),
+        monitored,
+        token_cache,
+        timeout,
+    ));
+    match tokio::time::timeout(timeout, fetching).await {
+        Ok(result) => result,
+        Err(_) => Err(FetchError::Timeout(timeout)),
+    }
 }
 
 async fn follow_redirects(
     mut target: Target,
     monitored: &Monitored,
-    token: &TokenCache,
+    token_cache: &TokenCache,
     timeout: Duration,
 ) -> Result<Response, FetchError> {
     let credentials = monitored.credentials.clone().unwrap_or_default();
     let authorization = match &credentials.token_request {
-        Some(request) => token.authorization(request).await?.into_bytes(),
+        Some(request) => token_cache.authorization(request).await?.into_bytes(),
         None => credentials.authorization.clone(),
     };
     for _ in 0..MAX_REQUESTS {
@@ -103,7 +110,7 @@ async fn follow_redirects(
             }
             _ => {
                 if head.status == StatusCode::UNAUTHORIZED {
-                    token.forget();
+                    token_cache.forget();
                 }
                 return Err(FetchError::Status(head.status));
             }

@@ -1,6 +1,14 @@
 //! Reads the request counters of the node's Ingress proxy, and converts them to series for custom
 //! metrics and to text for Prometheus. One `Traffic` holds the counters of one Ingress or route for
 //! one Service.
+//!
+//! `Proxy::traffic` reads the counters, and `series` turns one `Traffic` into its series. `samples`
+//! groups those series for custom metrics, and `Proxy::metrics` formats them as text. Without its
+//! prefix, one series looks like this:
+//!
+//! ```text
+//! requests_total{namespace="shop",ingress="front",service="web",code="2xx"} 17
+//! ```
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -55,7 +63,9 @@ fn series<'a>(
     let labels = move || vec![(*label, &**origin), ("service", &*counters.service)];
     let with_code = move |code| [labels(), vec![("code", code)]].concat();
     let requests = STATUS_CLASSES.into_iter().zip(counters.requests);
-    (requests.map(move |(code, count)| (REQUESTS_METRIC, with_code(code), count as f64))).chain([
+    let by_status_class =
+        requests.map(move |(code, count)| (REQUESTS_METRIC, with_code(code), count as f64));
+    by_status_class.chain([
         (RECEIVED_METRIC, labels(), counters.received as f64),
         (SECONDS_METRIC, labels(), counters.seconds),
         (IN_FLIGHT_METRIC, labels(), counters.in_flight_seconds),
@@ -67,7 +77,7 @@ fn series<'a>(
 pub(super) fn samples(traffic: Vec<Traffic>) -> Vec<(Recorded, Samples)> {
     let mut by_namespace = BTreeMap::<String, Samples>::new();
     for counters in traffic {
-        let named = |(name, labels, value)| {
+        let to_sample = |(name, labels, value)| {
             Some((
                 Series::new(&format!("{INGRESS_PREFIX}{name}"), labels)?,
                 Sample {
@@ -79,7 +89,7 @@ pub(super) fn samples(traffic: Vec<Traffic>) -> Vec<(Recorded, Samples)> {
         by_namespace
             .entry(counters.namespace.clone())
             .or_default()
-            .extend(series(&counters, &origin(&counters)).filter_map(named));
+            .extend(series(&counters, &origin(&counters)).filter_map(to_sample));
     }
     let recorded_for = |namespace| Recorded {
         key: format!("{KEY_PREFIX}{namespace}"),
@@ -125,8 +135,12 @@ impl Proxy {
     /// Formats the counters for Prometheus. The label values are object names, which need no
     /// escaping.
     pub async fn metrics(&self) -> String {
-        let (traffic, mut text) = (self.traffic().await, String::new());
-        let kinds = [
+        let traffic = self.traffic().await;
+        let mut text = String::new();
+        if traffic.is_empty() {
+            return text;
+        }
+        let help_by_metric = [
             (
                 REQUESTS_METRIC,
                 "Requests that Ingresses and Gateways routed to a Service.",
@@ -144,13 +158,14 @@ impl Proxy {
                 "Requests in flight, integrated over time.",
             ),
         ];
-        for (wanted, help) in kinds.into_iter().filter(|_| !traffic.is_empty()) {
+        // The text format needs all series of a metric together.
+        for (wanted, help) in help_by_metric {
             let name = format!("{INGRESS_PREFIX}{wanted}");
             // Write the `HELP` and `TYPE` lines.
             family(&mut text, &name, "counter", help);
             for counters in &traffic {
                 for (_, labels, value) in
-                    series(counters, &origin(counters)).filter(|series| series.0 == wanted)
+                    series(counters, &origin(counters)).filter(|(metric, ..)| *metric == wanted)
                 {
                     let labels: String = labels
                         .iter()

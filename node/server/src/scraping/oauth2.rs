@@ -58,6 +58,26 @@ enum Seconds {
     Text(String),
 }
 
+impl Grant {
+    /// The token's lifetime, which is `MAX_LIFETIME` if the server states none or a longer one.
+    fn lifetime(&self) -> Duration {
+        let seconds = match &self.expires_in {
+            Some(Seconds::Number(number)) => Some(*number),
+            Some(Seconds::Text(text)) => text.parse().ok(),
+            None => None,
+        };
+        let stated = seconds.map_or(MAX_LIFETIME, Duration::from_secs);
+        stated.min(MAX_LIFETIME)
+    }
+}
+
+/// Where a token request has the client's credentials.
+#[derive(Clone, Copy)]
+enum CredentialsIn {
+    Header,
+    Form,
+}
+
 impl TokenCache {
     /// Returns the value of the header `Authorization`.
     pub async fn authorization(&self, request: &TokenRequest) -> Result<String, TokenError> {
@@ -69,21 +89,15 @@ impl TokenCache {
         }
         // Try HTTP Basic authentication first. Some servers accept the client's credentials only in
         // the form body, so retry that way after an error status.
-        let grant = match request_token(request, false).await {
-            Err(TokenError::Status(_)) => request_token(request, true).await?,
+        let grant = match request_token(request, CredentialsIn::Header).await {
+            Err(TokenError::Status(_)) => request_token(request, CredentialsIn::Form).await?,
             other => other?,
         };
-        let seconds = match grant.expires_in {
-            Some(Seconds::Number(seconds)) => Some(seconds),
-            Some(Seconds::Text(seconds)) => seconds.parse().ok(),
-            None => None,
-        };
-        let lifetime = seconds.map_or(MAX_LIFETIME, Duration::from_secs);
         let authorization = format!("Bearer {}", grant.access_token);
         *self.0.lock() = Some(Issued {
             request: request.clone(),
             authorization: authorization.clone(),
-            expires: Instant::now() + lifetime.min(MAX_LIFETIME),
+            expires: Instant::now() + grant.lifetime(),
         });
         Ok(authorization)
     }
@@ -94,9 +108,8 @@ impl TokenCache {
     }
 }
 
-/// Requests a token. The credentials are sent in the form body if `in_form` is true, and otherwise
-/// in a header. They are already URL-encoded in `request`.
-async fn request_token(request: &TokenRequest, in_form: bool) -> Result<Grant, TokenError> {
+/// Requests a token. The credentials in `request` are already URL-encoded.
+async fn request_token(request: &TokenRequest, place: CredentialsIn) -> Result<Grant, TokenError> {
     let (Ok(url), Ok(address)) = (request.url.parse::<Uri>(), request.address.parse()) else {
         return Err(TokenError::Url);
     };
@@ -108,11 +121,14 @@ async fn request_token(request: &TokenRequest, in_form: bool) -> Result<Grant, T
     let mut post = Request::post(path.as_str())
         .header(header::HOST, host.as_str())
         .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded");
-    if in_form {
-        form += &format!("&client_id={id}&client_secret={secret}");
-    } else {
-        let login = BASE64_STANDARD.encode(format!("{id}:{secret}"));
-        post = post.header(header::AUTHORIZATION, format!("Basic {login}"));
+    match place {
+        CredentialsIn::Form => {
+            form += &format!("&client_id={id}&client_secret={secret}");
+        }
+        CredentialsIn::Header => {
+            let login = BASE64_STANDARD.encode(format!("{id}:{secret}"));
+            post = post.header(header::AUTHORIZATION, format!("Basic {login}"));
+        }
     }
     let peer = Peer {
         address,

@@ -1,5 +1,8 @@
 //! Stores the samples of pods and of the Ingress proxy until the control plane's leader requests
 //! them for custom metrics.
+//!
+//! The leader calls `series`, and that request keeps scraping going for `IDLE_TIMEOUT`. Meanwhile,
+//! the scraper's loop adds the pods' samples to `windows`, and calls `sample_proxy` and `prune`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,14 +26,20 @@ pub(crate) struct Recorder {
     pub reports: reports::LoadReports,
     /// Takes an extra sample of a namespace's traffic when that traffic has risen sharply.
     pub(super) traffic_rises: traffic::TrafficRises,
-    /// When the proxy was last sampled, and the namespaces that the proxy served then.
-    last_proxy_sample: Mutex<(Option<Instant>, BTreeSet<String>)>,
+    last_proxy_sample: Mutex<ProxySample>,
     began: Instant,
     /// The recent samples of every series.
     pub(super) windows: Mutex<Windows>,
     last_request: Mutex<Option<Instant>>,
     /// The endpoints that ServiceMonitors and PodMonitors select, as the leader last sent them.
     pub(super) monitored: Mutex<Vec<Arc<Monitored>>>,
+}
+
+/// When the proxy was last sampled, and the namespaces that the proxy served then.
+#[derive(Default)]
+struct ProxySample {
+    at: Option<Instant>,
+    namespaces: BTreeSet<String>,
 }
 
 impl Recorder {
@@ -59,14 +68,14 @@ impl Recorder {
     /// Samples the proxy's traffic, unless the last sample is younger than `max_age`.
     pub(super) async fn sample_proxy(&self, max_age: Duration) {
         {
-            let last = &mut self.last_proxy_sample.lock().0;
+            let last = &mut self.last_proxy_sample.lock().at;
             if last.is_some_and(|at| at.elapsed() < max_age) {
                 return;
             }
             *last = Some(Instant::now());
         }
         let mut traffic = self.ingress_proxy.traffic().await;
-        self.last_proxy_sample.lock().1 = traffic
+        self.last_proxy_sample.lock().namespaces = traffic
             .iter()
             .map(|counters| counters.namespace.clone())
             .collect();
@@ -91,9 +100,10 @@ impl Recorder {
     /// proxy no longer serves.
     pub(super) fn prune(&self, is_target: impl Fn(&str) -> bool) {
         let is_proxied = |namespace: &str| {
-            self.last_proxy_sample.lock().1.contains(namespace)
+            self.last_proxy_sample.lock().namespaces.contains(namespace)
                 || self.traffic_rises.was_just_measured(namespace)
         };
+        // A key is either a scrape target's, or `ingress NAMESPACE` for the proxy's samples.
         self.windows.lock().retain(
             |key| {
                 is_target(key)

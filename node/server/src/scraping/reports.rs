@@ -30,7 +30,7 @@ struct Pending {
     has_changes: bool,
     /// The sequence number of the newest poll. Only the newest poll gets the changes, since an
     /// older poll may belong to a dead leader.
-    poll: u64,
+    newest_poll: u64,
 }
 
 /// The last poll's request: until when to monitor load, and the UIDs of the pods to monitor.
@@ -44,27 +44,30 @@ impl LoadReports {
     /// Serves a poll. Returns when there are changes, when the poll's wait expires, or when a newer
     /// poll arrives. A leader's first poll returns at once.
     pub async fn poll(&self, poll: Poll) -> Changes {
+        // Tell the tasks that monitor load what this leader wants.
         self.interest.send_replace(Interest {
             until: Some(Instant::now() + IDLE_TIMEOUT),
             pods: Arc::new(poll.pods.into_iter().take(MAX_ITEMS).collect()),
         });
+        // Become the newest poll, which makes any older poll return without changes.
         let mut this_poll = 0;
         self.pending.send_modify(|pending| {
-            pending.poll += 1;
+            pending.newest_poll += 1;
             pending.has_changes |= poll.is_first;
-            this_poll = pending.poll;
+            this_poll = pending.newest_poll;
         });
         let mut pending = self.pending.subscribe();
         let wait_for_changes = async {
             _ = pending
-                .wait_for(|pending| pending.has_changes || pending.poll != this_poll)
+                .wait_for(|pending| pending.has_changes || pending.newest_poll != this_poll)
                 .await
         };
         let wait = Duration::from_secs(poll.wait_seconds.into());
         _ = timeout(wait.min(LONGEST_POLL), wait_for_changes).await;
+        // Take the changes, unless a newer poll has arrived in the meantime.
         let mut changes = Changes::default();
         self.pending.send_if_modified(|pending| {
-            if pending.poll == this_poll {
+            if pending.newest_poll == this_poll {
                 changes = std::mem::take(&mut pending.changes);
                 // Keep the current state, so that a new leader gets it too.
                 pending.changes.in_use.clone_from(&changes.in_use);
@@ -94,7 +97,9 @@ impl LoadReports {
     /// UIDs of the selected pods.
     pub async fn wait_for_interest(&self, needs_pods: bool) -> Arc<BTreeSet<String>> {
         let is_wanted = |interest: &Interest| {
-            interest.until > Some(Instant::now()) && !(needs_pods && interest.pods.is_empty())
+            let is_leader_polling = interest.until.is_some_and(|until| until > Instant::now());
+            let lacks_pods = needs_pods && interest.pods.is_empty();
+            is_leader_polling && !lacks_pods
         };
         let mut interest = self.interest.subscribe();
         let wanted = interest.wait_for(is_wanted).await;
@@ -124,17 +129,22 @@ mod tests {
             reports.add(|changes| changes.in_use.push(ServiceInUse::default()));
             reports.add(|changes| changes.objects.push(Object::default()));
         };
+        // Two polls wait, and then the changes arrive. Only the second poll may get them.
         let (old, new, ()) =
             tokio::join!(biased; reports.poll(poll(false)), reports.poll(poll(false)), add_changes);
         assert_eq!(old, Changes::default());
         assert_eq!((new.in_use.len(), new.objects.len()), (1, 1));
+        // A new leader gets the current state at once, but not the event that was delivered.
         let first = reports.poll(poll(true)).await;
         assert_eq!((first.in_use.len(), first.objects.len()), (1, 0));
         assert_eq!(start.elapsed(), Duration::ZERO);
 
+        // With nothing to report, a poll waits for as long as it may.
         reports.add(|changes| changes.in_use.clear());
         assert_eq!(reports.poll(poll(false)).await, Changes::default());
         assert_eq!(start.elapsed(), LONGEST_POLL);
+        // The leader has selected no pods, so the first wait times out. By then the last poll is
+        // older than `IDLE_TIMEOUT`, so the second wait times out too.
         assert!(
             timeout(IDLE_TIMEOUT, reports.wait_for_interest(true))
                 .await

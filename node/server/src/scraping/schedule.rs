@@ -16,7 +16,9 @@ const MAX_PER_NAMESPACE: usize = 6;
 const MAX_FAILING_PER_NAMESPACE: usize = 4;
 
 #[derive(Debug, Default)]
-pub(super) struct Schedule(BTreeMap<String, Entry>);
+pub(super) struct Schedule {
+    by_target: BTreeMap<String, Entry>,
+}
 
 #[derive(Debug)]
 struct Entry {
@@ -24,6 +26,14 @@ struct Entry {
     next: Instant,
     is_running: bool,
     failures: Failures,
+}
+
+/// The running scrapes of one namespace.
+#[derive(Clone, Copy, Default)]
+struct Running {
+    all: usize,
+    /// Those that go to failing targets.
+    failing: usize,
 }
 
 impl Schedule {
@@ -36,7 +46,8 @@ impl Schedule {
         limit: usize,
         now: Instant,
     ) -> Vec<String> {
-        let mut known = std::mem::take(&mut self.0);
+        // Rebuild the map. A new target is due at once, and a target that is gone is forgotten.
+        let mut known = std::mem::take(&mut self.by_target);
         for (target, namespace) in targets {
             let entry = known.remove(target).unwrap_or_else(|| Entry {
                 namespace: namespace.to_owned(),
@@ -44,34 +55,38 @@ impl Schedule {
                 is_running: false,
                 failures: Failures::default(),
             });
-            self.0.insert(target.clone(), entry);
+            self.by_target.insert(target.clone(), entry);
         }
         std::iter::from_fn(|| self.start_next(now))
             .take(limit)
             .collect()
     }
 
+    /// Picks one due target that is within its namespace's limits, and marks it as running.
     fn start_next(&mut self, now: Instant) -> Option<String> {
-        // For each namespace: the number of running scrapes, and how many of them go to failing
-        // targets.
-        let mut running: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
-        for entry in self.0.values().filter(|entry| entry.is_running) {
-            let (all, failing) = running.entry(&entry.namespace).or_default();
-            *all += 1;
-            *failing += usize::from(entry.failures.is_failing());
+        let mut by_namespace: BTreeMap<&str, Running> = BTreeMap::new();
+        for entry in self.by_target.values().filter(|entry| entry.is_running) {
+            let running = by_namespace.entry(&entry.namespace).or_default();
+            running.all += 1;
+            running.failing += usize::from(entry.failures.is_failing());
         }
         let due = self
-            .0
+            .by_target
             .iter()
             .filter(|(_, entry)| !entry.is_running && entry.next <= now);
         let allowed = due.filter_map(|(target, entry)| {
-            let (all, failing) = running.get(&*entry.namespace).copied().unwrap_or_default();
-            let is_allowed = all < MAX_PER_NAMESPACE
-                && (!entry.failures.is_failing() || failing < MAX_FAILING_PER_NAMESPACE);
-            is_allowed.then_some((all, entry.next, target))
+            let running = by_namespace
+                .get(&*entry.namespace)
+                .copied()
+                .unwrap_or_default();
+            let is_allowed = running.all < MAX_PER_NAMESPACE
+                && (!entry.failures.is_failing() || running.failing < MAX_FAILING_PER_NAMESPACE);
+            is_allowed.then_some((running.all, entry.next, target))
         });
-        let target = allowed.min()?.2.clone();
-        let entry = self.0.get_mut(&target)?;
+        // The tuples sort by the namespace's running scrapes, and then by the due time.
+        let (_, _, target) = allowed.min()?;
+        let target = target.clone();
+        let entry = self.by_target.get_mut(&target)?;
         entry.is_running = true;
         // Keep to the period, but after a late scrape leave at least half a period until the next.
         entry.next = (entry.next + PERIOD).max(now + PERIOD / 2);
@@ -81,16 +96,20 @@ impl Schedule {
     /// Records a scrape with its error message, if any, and returns whether to report the error as
     /// an Event.
     pub fn done(&mut self, target: &str, error: Option<&str>, now: Instant) -> bool {
-        self.0.get_mut(target).is_some_and(|entry| {
-            entry.is_running = false;
-            entry.failures.record(error, now)
-        })
+        let Some(entry) = self.by_target.get_mut(target) else {
+            return false;
+        };
+        entry.is_running = false;
+        entry.failures.record(error, now)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// A limit that exceeds the number of targets.
+    const ALL: usize = 9;
 
     fn in_one_namespace(targets: &[String]) -> impl Iterator<Item = (&String, &str)> {
         targets.iter().map(|target| (target, "one"))
@@ -105,6 +124,7 @@ mod tests {
             schedule.due(in_one_namespace(&slow), 8, now).len(),
             MAX_PER_NAMESPACE
         );
+        // Two of the node's eight scrapes are left.
         let other = "other".to_owned();
         assert_eq!(
             schedule.due(in_one_namespace(&slow).chain([(&other, "two")]), 2, now),
@@ -123,17 +143,24 @@ mod tests {
             ["a", "b"]
         );
         assert_eq!(schedule.due(in_one_namespace(&targets), 2, at(1)), ["c"]);
-        assert!(!schedule.done("a", None, at(1)) && !schedule.done("b", Some("refused"), at(5)));
+        // `done` returns whether to report an error, and a first failure is not reported.
+        assert!(!schedule.done("a", None, at(1)));
+        assert!(!schedule.done("b", Some("refused"), at(5)));
         // `c` is still being scraped.
-        assert_eq!(schedule.due(in_one_namespace(&targets), 9, at(14)), [""; 0]);
+        assert!(
+            schedule
+                .due(in_one_namespace(&targets), ALL, at(14))
+                .is_empty()
+        );
         assert_eq!(
-            schedule.due(in_one_namespace(&targets), 9, at(15)),
+            schedule.due(in_one_namespace(&targets), ALL, at(15)),
             ["a", "b"]
         );
         // The second consecutive failure is reported, and `b` keeps its interval.
-        assert!(!schedule.done("a", None, at(16)) && schedule.done("b", Some("refused"), at(20)));
+        assert!(!schedule.done("a", None, at(16)));
+        assert!(schedule.done("b", Some("refused"), at(20)));
         assert_eq!(
-            schedule.due(in_one_namespace(&targets), 9, at(30)),
+            schedule.due(in_one_namespace(&targets), ALL, at(30)),
             ["a", "b"]
         );
         assert!(
@@ -141,9 +168,9 @@ mod tests {
             "the same error was reported recently"
         );
         // A target that is removed and added again is due at once.
-        schedule.due(in_one_namespace(&targets[..1]), 9, at(86));
+        schedule.due(in_one_namespace(&targets[..1]), ALL, at(86));
         assert_eq!(
-            schedule.due(in_one_namespace(&targets), 9, at(87)),
+            schedule.due(in_one_namespace(&targets), ALL, at(87)),
             ["b", "c"]
         );
     }

@@ -95,19 +95,19 @@ impl Scraper {
             let _stall_guard = caravel_supervisor::busy();
             // Scrape only while the leader keeps requesting samples. The node's Ingress proxy is
             // sampled then too.
-            let targets = if recorder.is_wanted() {
+            let jobs = if recorder.is_wanted() {
                 recorder.sample_proxy(ingress::PERIOD).await;
-                targets(self.pods.list(), &recorder.monitored.lock())
+                list_jobs(self.pods.list(), &recorder.monitored.lock())
             } else {
                 BTreeMap::new()
             };
-            recorder.prune(|key| targets.contains_key(key));
-            tokens.retain(|key, _| targets.contains_key(key));
-            let namespaces = targets
+            recorder.prune(|key| jobs.contains_key(key));
+            tokens.retain(|key, _| jobs.contains_key(key));
+            let namespaces = jobs
                 .iter()
                 .map(|(key, job)| (key, job.view.pod.metadata.namespace()));
             for key in schedule.due(namespaces, MAX_CONCURRENT - running.len(), Instant::now()) {
-                if let Some(job) = targets.get(&key).cloned() {
+                if let Some(job) = jobs.get(&key).cloned() {
                     let scraper = self.clone();
                     let token = tokens.entry(key.clone()).or_default().clone();
                     running.spawn(async move {
@@ -150,7 +150,8 @@ impl Scraper {
     ) -> Result<(), ScrapeError> {
         let pod = &job.view.pod;
         let target = job.target.clone()?;
-        let fetched = fetch(&target, &job.monitored.clone().unwrap_or_default(), token).await?;
+        let settings = job.monitored.clone().unwrap_or_default();
+        let fetched = fetch(&target, &settings, token).await?;
         let source = Recorded {
             key: key.to_owned(),
             namespace: pod.metadata.namespace().to_owned(),
@@ -181,61 +182,58 @@ impl Scraper {
     }
 }
 
-/// Lists the targets by pod and URL. A target that both annotations and a monitor select is
-/// scraped only once, because sums would otherwise count its series twice.
-fn targets(pods: Vec<Arc<PodView>>, monitored: &[Arc<Monitored>]) -> BTreeMap<String, ScrapeJob> {
-    let mut targets = BTreeMap::new();
+/// Returns a job for each target, keyed by the pod's UID and the URL. A target that both
+/// annotations and a monitor select is scraped only once, because sums would otherwise count its
+/// series twice.
+fn list_jobs(pods: Vec<Arc<PodView>>, endpoints: &[Arc<Monitored>]) -> BTreeMap<String, ScrapeJob> {
+    let mut jobs = BTreeMap::new();
     for view in pods {
-        let annotated = Target::of(&view.pod, view.ip);
-        let annotated = annotated.transpose().map(|target| (target, None));
-        let selected = monitored
-            .iter()
-            .filter(|endpoint| endpoint.pod_uid == view.uid)
-            .filter_map(|endpoint| {
-                Some((
-                    Ok(Target::monitored(endpoint, view.ip?)?),
-                    Some(endpoint.clone()),
-                ))
-            });
-        for (target, monitored) in annotated.into_iter().chain(selected) {
+        let mut add = |target: Result<Target, Refusal>, monitored: Option<Arc<Monitored>>| {
             let url = target.as_ref().map(Target::url).unwrap_or_default();
-            let (key, view) = (format!("{} {url}", view.uid), view.clone());
-            targets.insert(
-                key,
-                ScrapeJob {
-                    view,
-                    target,
-                    monitored,
-                },
-            );
+            let job = ScrapeJob {
+                view: view.clone(),
+                target,
+                monitored,
+            };
+            jobs.insert(format!("{} {url}", view.uid), job);
+        };
+        if let Some(annotated) = Target::of(&view.pod, view.ip).transpose() {
+            add(annotated, None);
+        }
+        let Some(ip) = view.ip else { continue };
+        for endpoint in endpoints {
+            if endpoint.pod_uid == view.uid
+                && let Some(target) = Target::monitored(endpoint, ip)
+            {
+                add(Ok(target), Some(endpoint.clone()));
+            }
         }
     }
-    targets
+    jobs
 }
 
-/// The Services that select a pod.
+/// The sorted names of the Services that select a pod.
 fn services(all: &[Arc<Service>], pod: &Pod) -> Vec<String> {
-    let labels = pod.metadata.labels.as_ref();
-    let selects = |service: &&Arc<Service>| {
-        let selector = service
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.selector.as_ref());
-        service.metadata.namespace == pod.metadata.namespace
-            && selector.is_some_and(|selector| {
-                !selector.is_empty()
-                    && selector.iter().all(|(key, value)| {
-                        labels.and_then(|labels| labels.get(key)) == Some(value)
-                    })
-            })
-    };
-    let names = all
+    let mut names: Vec<String> = all
         .iter()
-        .filter(selects)
-        .filter_map(|service| service.metadata.name.clone());
-    let mut names: Vec<String> = names.collect();
+        .filter(|service| selects(service, pod))
+        .filter_map(|service| service.metadata.name.clone())
+        .collect();
     names.sort();
     names
+}
+
+fn selects(service: &Service, pod: &Pod) -> bool {
+    let spec = service.spec.as_ref();
+    let Some(selector) = spec.and_then(|spec| spec.selector.as_ref()) else {
+        return false;
+    };
+    let label = |key: &String| pod.metadata.labels.as_ref()?.get(key);
+    service.metadata.namespace == pod.metadata.namespace
+        && !selector.is_empty()
+        && selector
+            .iter()
+            .all(|(key, value)| label(key) == Some(value))
 }
 
 #[cfg(test)]

@@ -4,6 +4,9 @@
 //! A *measurement* is two samples of a namespace's counters, taken `TICK * MEASURED_TICKS` apart.
 //! It gives the leader a current rate without waiting for the next scrape. `LoadReports` collects
 //! the changes in load until the leader polls for them.
+//!
+//! Two loops run concurrently. `forward_reports` adds the Services whose load has risen to a queue.
+//! `measure` takes them from the queue, samples their namespaces twice, and tells the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -33,16 +36,18 @@ pub(crate) struct TrafficRises {
     services: Mutex<BTreeSet<ObjectName>>,
     arrived: Notify,
     /// When the last measurement began, for each namespace that was measured recently.
-    measured: Mutex<BTreeMap<String, Instant>>,
+    began_at: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl TrafficRises {
     /// Whether the namespace is being measured, or its measurement ended less than `MIN_INTERVAL`
     /// ago.
     pub fn was_just_measured(&self, namespace: &str) -> bool {
-        let measured = self.measured.lock();
+        let began_at = self.began_at.lock();
         let end = |began: &Instant| *began + TICK * MEASURED_TICKS + MIN_INTERVAL;
-        measured.get(namespace).map(end) > Some(Instant::now())
+        began_at
+            .get(namespace)
+            .is_some_and(|began| end(began) > Instant::now())
     }
 
     /// Forwards the proxy's reports, and queues the Services whose load has risen. Never returns.
@@ -92,6 +97,7 @@ impl TrafficRises {
             if self.services.lock().is_empty() {
                 self.arrived.notified().await;
             }
+            // A Service stays in the queue until its namespace may be measured again.
             let is_due = |service: &ObjectName| !self.was_just_measured(&service.namespace);
             let due = BTreeSet::from_iter(self.services.lock().extract_if(.., is_due));
             if due.is_empty() {
@@ -100,10 +106,11 @@ impl TrafficRises {
             }
             let namespaces =
                 BTreeSet::from_iter(due.iter().map(|service| service.namespace.clone()));
+            // Mark the namespaces as being measured, and forget old measurements.
             {
-                let mut measured = self.measured.lock();
-                measured.retain(|_, began| began.elapsed() < 2 * MIN_INTERVAL);
-                measured.extend(
+                let mut began_at = self.began_at.lock();
+                began_at.retain(|_, began| began.elapsed() < 2 * MIN_INTERVAL);
+                began_at.extend(
                     namespaces
                         .iter()
                         .map(|namespace| (namespace.clone(), Instant::now())),
@@ -114,16 +121,18 @@ impl TrafficRises {
                 traffic.retain(|counters| namespaces.contains(&counters.namespace));
                 traffic
             };
+            // Take the two samples of the measurement.
             record(sample().await);
             sleep(TICK * MEASURED_TICKS).await;
             let traffic = sample().await;
             let has_risen = |counters: &&Traffic| {
                 due.contains(&ObjectName::new(&counters.namespace, &counters.service))
             };
-            let objects = BTreeSet::from_iter(traffic.iter().filter(has_risen).flat_map(objects));
+            let risen_objects =
+                BTreeSet::from_iter(traffic.iter().filter(has_risen).flat_map(objects));
             record(traffic);
             // Tell the leader which objects have new samples.
-            reports.add(|changes| changes.objects.extend(objects));
+            reports.add(|changes| changes.objects.extend(risen_objects));
         }
     }
 }

@@ -198,7 +198,7 @@ impl Fixture {
 
 #[tokio::test(start_paused = true)]
 async fn health_checks_report_the_state_of_the_components() {
-    let list = |rest| format!("[+]ping ok\n[+]log ok\n[+]syncloop ok\n[+]pods ok\n{rest}\n");
+    let report = |rest| format!("[+]ping ok\n[+]log ok\n[+]syncloop ok\n[+]pods ok\n{rest}\n");
     // The failing component, the path after `/healthz`, and the expected response.
     for (failing, path, status, body) in [
         ("", "", 200, "ok"),
@@ -206,14 +206,14 @@ async fn health_checks_report_the_state_of_the_components() {
             "",
             "?verbose",
             200,
-            &list("[+]extra ok\nhealthz check passed"),
+            &report("[+]extra ok\nhealthz check passed"),
         ),
         ("", "/unknown", 404, "404 page not found\n"),
         (
             "extra",
             "",
             500,
-            &list("[-]extra failed: reason withheld\nhealthz check failed"),
+            &report("[-]extra failed: reason withheld\nhealthz check failed"),
         ),
         ("extra", "?exclude=extra", 200, "ok"),
         ("extra", "/syncloop", 200, "ok"),

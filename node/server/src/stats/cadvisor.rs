@@ -63,10 +63,32 @@ pub(crate) fn pod_labels(pod: &PodStats) -> String {
     format!("namespace=\"{}\",pod=\"{}\"", meta.namespace(), meta.name())
 }
 
+/// The values of the labels that identify a container.
+#[derive(Clone, Copy)]
+struct ContainerLabels<'a> {
+    container: &'a str,
+    image: &'a str,
+    /// cAdvisor puts the container's ID in this label.
+    name: &'a str,
+}
+
+const NO_CONTAINER: ContainerLabels<'static> = ContainerLabels {
+    container: "",
+    image: "",
+    name: "",
+};
+
+/// Builds the response. The statistics come cgroup by cgroup, but the text format needs all samples
+/// of a metric family together. So the response is built in three steps:
+///
+/// 1. `select_cgroup` sets the labels of one cgroup.
+/// 2. `put` and `put_with` add lines with those labels to `samples`. For example,
+///    `put("threads", 3)` adds `container_threads{container="c",id="/podu/id1",...} 3`.
+/// 3. After all cgroups, `text` joins the families in the order of `FAMILIES`.
 struct Exposition<'a> {
     node: &'a NodeStats,
     /// The labels of the cgroup whose samples are being added.
-    labels: String,
+    current_labels: String,
     /// The lines of each family.
     samples: BTreeMap<String, String>,
 }
@@ -75,7 +97,7 @@ impl<'a> Exposition<'a> {
     fn new(node: &'a NodeStats) -> Self {
         Self {
             node,
-            labels: String::new(),
+            current_labels: String::new(),
             samples: BTreeMap::new(),
         }
     }
@@ -98,8 +120,10 @@ impl<'a> Exposition<'a> {
         text
     }
 
+    /// Adds one line. Every label in `current_labels` and `extra_labels` has a leading comma, as in
+    /// `,cpu="total"`, so the two can be concatenated. The function `labels` builds this form.
     fn sample(&mut self, name: String, extra_labels: &str, value: impl Display) {
-        let all = format!("{}{extra_labels}", self.labels);
+        let all = format!("{}{extra_labels}", self.current_labels);
         let line = format!("{name}{{{}}} {value}\n", all.trim_start_matches(','));
         self.samples.entry(name).or_default().push_str(&line);
     }
@@ -118,7 +142,11 @@ impl<'a> Exposition<'a> {
         &mut self,
         id: &str,
         pod: Option<&PodStats>,
-        [container, image, name]: [&str; 3],
+        ContainerLabels {
+            container,
+            image,
+            name,
+        }: ContainerLabels<'_>,
     ) {
         let own = labels(&[
             ("container", container),
@@ -127,21 +155,21 @@ impl<'a> Exposition<'a> {
             ("name", name),
         ]);
         let of_pod = pod.map_or_else(|| "namespace=\"\",pod=\"\"".to_owned(), pod_labels);
-        self.labels = format!("{own},{of_pod}");
+        self.current_labels = format!("{own},{of_pod}");
     }
 
+    /// Adds the cgroups that belong to no pod, and the machine's network, file systems and disks.
     fn node(&mut self) {
         let node = self.node;
-        // Report the cgroups of the node daemon, of all pods and the QoS classes, and of the whole
-        // machine.
-        for group in node
+        // `pod_parents` has the cgroup of all pods, and those of the QoS classes.
+        let cgroups = node
             .daemon
             .iter()
             .chain(&node.pod_parents)
-            .chain([&node.root])
-        {
-            self.select_cgroup(&group.stats.cgroup, None, [""; 3]);
-            self.group(&group.stats, &group.details, node.at);
+            .chain([&node.root]);
+        for cgroup in cgroups {
+            self.select_cgroup(&cgroup.stats.cgroup, None, NO_CONTAINER);
+            self.cgroup(&cgroup.stats, &cgroup.details, node.at);
         }
         // The machine's root cgroup is still selected, so it gets the following samples.
         self.put(
@@ -151,11 +179,15 @@ impl<'a> Exposition<'a> {
         self.network(&node.network);
         // The two file systems may be the same device, which is then reported once.
         let file_systems = node.node_fs.iter().chain(&node.image_fs);
-        for file_system in
-            BTreeMap::from_iter(file_systems.map(|found| (&found.device, found))).into_values()
-        {
+        let by_device = BTreeMap::from_iter(file_systems.map(|found| (&found.device, found)));
+        for file_system in by_device.into_values() {
             self.file_system(file_system, file_system.space.bytes.used);
         }
+        self.disks();
+    }
+
+    fn disks(&mut self) {
+        let node = self.node;
         // `index` is the position among the counters of a line of `/proc/diskstats`.
         for (device, counters) in node.disks.values() {
             let device = labels(&[("device", device)]);
@@ -168,6 +200,7 @@ impl<'a> Exposition<'a> {
             ] {
                 self.put_with(&format!("fs_{name}"), &device, counters[index]);
             }
+            // These counters are in milliseconds.
             for (name, index) in [
                 ("read", 3),
                 ("write", 7),
@@ -183,11 +216,12 @@ impl<'a> Exposition<'a> {
         }
     }
 
+    /// Adds the `machine_*` metrics, which describe the hardware and belong to no cgroup.
     fn machine(&mut self, machine: &Machine, cpuinfo: &str) {
-        self.labels.clear();
+        self.current_labels.clear();
         self.put("scrape_error", 0);
         self.sample("machine_scrape_error".into(), "", 0);
-        self.labels = labels(&[
+        self.current_labels = labels(&[
             ("boot_id", &machine.boot_id),
             ("machine_id", &machine.machine_id),
             ("system_uuid", &machine.system_uuid),
@@ -198,6 +232,8 @@ impl<'a> Exposition<'a> {
                 .find(|line| line.starts_with(key))
                 .map(str::to_owned)
         };
+        // `/proc/cpuinfo` has a paragraph for each logical CPU. Each distinct pair of a socket
+        // (`physical id`) and a `core id` is one physical core.
         let cores = cpuinfo
             .split("\n\n")
             .filter_map(|cpu| field(cpu, "physical id").zip(field(cpu, "core id")));
@@ -221,8 +257,8 @@ impl<'a> Exposition<'a> {
     }
 
     fn pod(&mut self, pod: &PodStats) {
-        self.select_cgroup(&pod.stats.cgroup, Some(pod), [""; 3]);
-        self.group(&pod.stats, &pod.details, pod.at);
+        self.select_cgroup(&pod.stats.cgroup, Some(pod), NO_CONTAINER);
+        self.cgroup(&pod.stats, &pod.details, pod.at);
         if let Some(started) = pod
             .view
             .pod
@@ -234,21 +270,26 @@ impl<'a> Exposition<'a> {
         }
         // Dashboards filter network series by `image!=""`, because upstream's network series have
         // the pause container's image. So these series get the placeholder image `sandbox`.
-        self.select_cgroup(&pod.stats.cgroup, Some(pod), ["", "sandbox", &pod.view.uid]);
+        let sandbox = ContainerLabels {
+            container: "",
+            image: "sandbox",
+            name: &pod.view.uid,
+        };
+        self.select_cgroup(&pod.stats.cgroup, Some(pod), sandbox);
         self.network(&pod.network);
         for container in &pod.containers {
-            let image = pod.view.image(&container.name);
-            self.select_cgroup(
-                &container.stats.cgroup,
-                Some(pod),
-                [&container.name, image, &container.id],
-            );
+            let container_labels = ContainerLabels {
+                container: &container.name,
+                image: pod.view.image(&container.name),
+                name: &container.id,
+            };
+            self.select_cgroup(&container.stats.cgroup, Some(pod), container_labels);
             self.container(container);
         }
     }
 
     fn container(&mut self, container: &ContainerStats) {
-        self.group(&container.stats, &container.details, container.at);
+        self.cgroup(&container.stats, &container.details, container.at);
         self.put(
             "start_time_seconds",
             container.started.unwrap_or_default().as_second(),
@@ -277,8 +318,15 @@ impl<'a> Exposition<'a> {
     }
 
     /// Adds the samples that every cgroup has.
-    fn group(&mut self, stats: &Stats, details: &Details, at: Timestamp) {
+    fn cgroup(&mut self, stats: &Stats, details: &Details, at: Timestamp) {
         self.put("last_seen", at.as_second());
+        self.cpu_time(stats, details);
+        self.limits_and_usage(stats, details);
+        self.pressure(details);
+        self.block_io(details);
+    }
+
+    fn cpu_time(&mut self, stats: &Stats, details: &Details) {
         self.put_with(
             "cpu_usage_seconds_total",
             ",cpu=\"total\"",
@@ -295,6 +343,9 @@ impl<'a> Exposition<'a> {
                 seconds(stats.throttled_nanos),
             );
         }
+    }
+
+    fn limits_and_usage(&mut self, stats: &Stats, details: &Details) {
         for (name, value) in [
             ("spec_cpu_period", details.cpu_period),
             ("spec_cpu_shares", details.cpu_shares),
@@ -333,21 +384,27 @@ impl<'a> Exposition<'a> {
                 self.put_with("memory_failures_total", &extra_labels, count);
             }
         }
+    }
+
+    /// Adds the pressure stall information (PSI).
+    fn pressure(&mut self, details: &Details) {
         for (resource, pressure) in [
             ("cpu", details.cpu_pressure),
             ("memory", details.memory_pressure),
             ("io", details.io_pressure),
         ] {
-            for (kind, stall) in pressure
-                .iter()
-                .flat_map(|both| [("waiting", both.some), ("stalled", both.full)])
-            {
+            let Some(pressure) = pressure else { continue };
+            for (kind, stall) in [("waiting", pressure.some), ("stalled", pressure.full)] {
                 self.put(
                     &format!("pressure_{resource}_{kind}_seconds_total"),
                     stall.total_micros as f64 / 1e6,
                 );
             }
         }
+    }
+
+    fn block_io(&mut self, details: &Details) {
+        // `number` is a device's `MAJOR:MINOR`, which also serves as its name if that is unknown.
         for (number, io) in &details.io {
             let device = self.node.disks.get(number).map_or(number, |(name, _)| name);
             self.io(device, io);

@@ -1,8 +1,6 @@
 //! Measures the pods' disk usage: writable layers, logs and volumes.
 //!
-//! Measuring a directory tree is a slow *walk*, so `state.tree_sizes` caches the results. A
-//! `Written` is the bytes and inodes of a tree. A `VolumeUsage` has bytes and then inodes, each as
-//! `[total, available, used]`. A `PodView` is the node's state of one pod.
+//! Walking a directory tree is slow, so `state.tree_sizes` caches the results.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -16,6 +14,7 @@ use caravel_node_state::pods::PodView;
 use caravel_node_state::pods::VolumeUsage;
 use caravel_runtime::Written;
 use caravel_volumes::space::{self, Space};
+use k8s_openapi::api::core::v1::Volume;
 use tokio::time::Instant;
 
 use super::walks::MAX_WAIT;
@@ -34,17 +33,22 @@ impl FileSystem {
     pub fn of(path: &Path) -> Option<Self> {
         let path = path.canonicalize().ok()?;
         let table = caravel_tree::mounts::table().ok()?;
+        // The innermost mount that contains `path` is the one with the longest mount point.
         let (_, line) = caravel_tree::mounts::mount_points(&table)
             .filter(|(point, _)| path.starts_with(point))
             .max_by_key(|(point, _)| point.components().count())?;
+        // A line of `mountinfo` ends with ` - TYPE SOURCE OPTIONS`.
         let line = String::from_utf8_lossy(line);
+        let (_, type_source_options) = line.split_once(" - ")?;
+        let source = type_source_options.split(' ').nth(1)?;
         Some(Self {
-            device: line.split_once(" - ")?.1.split(' ').nth(1)?.to_owned(),
+            device: source.to_owned(),
             space: space::of(&path).ok()?,
         })
     }
 }
 
+/// Returns the bytes and then the inodes of a file system, each as `[total, available, used]`.
 pub(crate) fn file_system_usage(space: &Space) -> VolumeUsage {
     [space.bytes, space.inodes]
         .map(|amounts| Some([amounts.total, amounts.available, amounts.used]))
@@ -56,8 +60,8 @@ pub(crate) fn tree_usage(space: &Space, used: Written) -> VolumeUsage {
         .map(|(amounts, used)| Some([amounts.total, amounts.available, used]))
 }
 
-/// Returns the size of a directory tree. If the walk is not done by `deadline`, returns the last
-/// known size.
+/// Returns the bytes and inodes of a directory tree. If the walk is not done by `deadline`, returns
+/// the last known size.
 pub(crate) async fn tree_size(
     state: &State,
     directory: &Path,
@@ -73,6 +77,7 @@ pub(crate) async fn tree_size(
         .await
 }
 
+/// Measures the writable layer of the container `id`.
 pub(crate) async fn writable_layer(state: &State, id: &str, deadline: Instant) -> Option<Written> {
     let (runtime, container) = (state.runtime.clone(), id.to_owned());
     let walk = async move { runtime.written(&container).await.ok() };
@@ -86,12 +91,9 @@ pub(crate) async fn logs(
     container: &str,
     deadline: Instant,
 ) -> Option<Written> {
-    tree_size(
-        state,
-        view.containers.get(container)?.log.as_ref()?.parent()?,
-        deadline,
-    )
-    .await
+    let log_file = view.containers.get(container)?.log.as_ref()?;
+    let log_directory = log_file.parent()?;
+    tree_size(state, log_directory, deadline).await
 }
 
 /// Formats the metric `kubelet_container_log_filesystem_used_bytes`.
@@ -148,31 +150,46 @@ pub(crate) async fn volumes(
         let Some(path) = view.volumes.get(&volume.name) else {
             continue;
         };
-        let is_node_managed = volume.empty_dir.is_some()
-            || volume.config_map.is_some()
-            || volume.secret.is_some()
-            || volume.projected.is_some()
-            || volume.downward_api.is_some();
-        let usage = if is_node_managed {
-            let used = tree_size(state, path, deadline).await;
-            used.and_then(|used| Some(tree_usage(&space::of(path).ok()?, used)))
+        let usage = if is_node_managed(volume) {
+            directory_usage(state, path, deadline).await
         } else {
             claims
                 .get(path)
                 .copied()
                 .or_else(|| state.pods.volume_usage(path))
         };
-        // Only an `emptyDir` on disk and a ConfigMap volume count as ephemeral storage.
-        let is_empty_dir_on_disk = volume
-            .empty_dir
-            .as_ref()
-            .map(|source| source.medium.as_deref().is_none_or(str::is_empty));
-        all.extend(usage.map(|usage| VolumeStats {
+        let Some(usage) = usage else {
+            continue;
+        };
+        all.push(VolumeStats {
             name: volume.name.clone(),
             claim: claim_of(&view.pod.metadata, volume).map(|claim| claim.to_string()),
-            is_ephemeral: is_empty_dir_on_disk.unwrap_or(volume.config_map.is_some()),
+            is_ephemeral: is_ephemeral_storage(volume),
             usage,
-        }));
+        });
     }
     all
+}
+
+/// Whether the volume is a directory that the node itself creates.
+fn is_node_managed(volume: &Volume) -> bool {
+    volume.empty_dir.is_some()
+        || volume.config_map.is_some()
+        || volume.secret.is_some()
+        || volume.projected.is_some()
+        || volume.downward_api.is_some()
+}
+
+async fn directory_usage(state: &State, path: &Path, deadline: Instant) -> Option<VolumeUsage> {
+    let used = tree_size(state, path, deadline).await?;
+    let file_system = space::of(path).ok()?;
+    Some(tree_usage(&file_system, used))
+}
+
+/// Only an `emptyDir` on disk and a ConfigMap volume count as ephemeral storage.
+fn is_ephemeral_storage(volume: &Volume) -> bool {
+    match &volume.empty_dir {
+        Some(empty_dir) => empty_dir.medium.as_deref().is_none_or(str::is_empty),
+        None => volume.config_map.is_some(),
+    }
 }

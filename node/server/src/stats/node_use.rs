@@ -18,6 +18,11 @@ use crate::state::State;
 const TICK_NANOS: u64 = 10_000_000;
 /// The size of a sector in `/proc/diskstats`.
 const SECTOR_BYTES: u64 = 512;
+// The positions of a disk's counters in `/proc/diskstats`.
+const READS: usize = 0;
+const SECTORS_READ: usize = 2;
+const WRITES: usize = 4;
+const SECTORS_WRITTEN: usize = 6;
 
 #[derive(Debug, Default)]
 pub(crate) struct CgroupStats {
@@ -90,10 +95,10 @@ pub(crate) fn read_or_empty(path: &str) -> String {
 fn value(text: &str, key: &str) -> u64 {
     let found = text.lines().find_map(|line| {
         let mut words = line.split_whitespace();
-        words
-            .next()
-            .filter(|word| *word == key)
-            .and(words.next()?.parse().ok())
+        if words.next()? != key {
+            return None;
+        }
+        words.next()?.parse().ok()
     });
     found.unwrap_or(0)
 }
@@ -133,10 +138,10 @@ fn root(machine: &MachineStats, disks: &BTreeMap<String, (String, Vec<u64>)>) ->
     let user_nanos = ticks.iter().sum::<u64>() * TICK_NANOS;
     let pressure = |name: &str| Pressure::parse(&read_or_empty(&format!("/proc/pressure/{name}")));
     let io = |counters: &[u64]| DeviceIo {
-        reads: counters[0],
-        read_bytes: counters[2] * SECTOR_BYTES,
-        writes: counters[4],
-        written_bytes: counters[6] * SECTOR_BYTES,
+        reads: counters[READS],
+        read_bytes: counters[SECTORS_READ] * SECTOR_BYTES,
+        writes: counters[WRITES],
+        written_bytes: counters[SECTORS_WRITTEN] * SECTOR_BYTES,
     };
     let (pids, pids_limit) = threads();
     CgroupStats {
@@ -177,20 +182,23 @@ fn root(machine: &MachineStats, disks: &BTreeMap<String, (String, Vec<u64>)>) ->
 }
 
 /// Parses `/proc/diskstats`. It keeps the devices that have done I/O and have at least 11 counters.
+/// A line has the major and minor number, the name and the counters: `8 0 sda 120 3 ...`.
 fn disks(diskstats: &str) -> BTreeMap<String, (String, Vec<u64>)> {
     let disk = |line: &str| {
         let mut words = line.split_whitespace();
         let number = format!("{}:{}", words.next()?, words.next()?);
         let name = format!("/dev/{}", words.next()?);
         let counters: Vec<u64> = words.flat_map(str::parse).collect();
-        (counters.len() >= 11 && counters[0] + counters[4] > 0)
-            .then_some((number, (name, counters)))
+        let has_done_io = counters.len() >= 11 && counters[READS] + counters[WRITES] > 0;
+        has_done_io.then_some((number, (name, counters)))
     };
     diskstats.lines().filter_map(disk).collect()
 }
 
 /// Finds the daemon's cgroup: the memory controller's path in cgroup v1, or else the v2 path.
 /// Returns `None` for the root.
+///
+/// A line is `ID:CONTROLLERS:PATH`, such as `4:memory:/daemon`. The v2 line has no controllers.
 fn own_cgroup(cgroups: &str) -> Option<&str> {
     let path_of = |controller: &str| {
         cgroups.lines().find_map(|line| {

@@ -14,54 +14,61 @@ use crate::message::{Body, respond};
 use crate::state::State;
 
 pub(crate) async fn serve(state: &State) -> Response<Body> {
-    let pods = pods(state, StatsScope::Counters).await;
-    let text = render(&pods, &machine(state));
+    let pod_stats = pods(state, StatsScope::Counters).await;
+    let text = render(&pod_stats, &machine(state));
     respond(StatusCode::OK, caravel_exporter::TEXT, text)
 }
 
-/// A metric's name, type and help.
-type Family = (&'static str, &'static str, &'static str);
+/// A metric family, which is all samples with one name.
+#[derive(Clone, Copy)]
+struct Family {
+    name: &'static str,
+    kind: &'static str,
+    help: &'static str,
+}
 
-const CONTAINER_CPU: Family = (
-    "container_cpu_usage_seconds_total",
-    "counter",
-    "Cumulative cpu time consumed by the container in core-seconds",
-);
-const CONTAINER_MEMORY: Family = (
-    "container_memory_working_set_bytes",
-    "gauge",
-    "Current working set of the container in bytes",
-);
-const CONTAINER_START: Family = (
-    "container_start_time_seconds",
-    "gauge",
-    "Start time of the container since unix epoch in seconds",
-);
-const NODE_CPU: Family = (
-    "node_cpu_usage_seconds_total",
-    "counter",
-    "Cumulative cpu time consumed by the node in core-seconds",
-);
-const NODE_MEMORY: Family = (
-    "node_memory_working_set_bytes",
-    "gauge",
-    "Current working set of the node in bytes",
-);
-const POD_CPU: Family = (
-    "pod_cpu_usage_seconds_total",
-    "counter",
-    "Cumulative cpu time consumed by the pod in core-seconds",
-);
-const POD_MEMORY: Family = (
-    "pod_memory_working_set_bytes",
-    "gauge",
-    "Current working set of the pod in bytes",
-);
-const ERRORS: Family = (
-    "resource_scrape_error",
-    "gauge",
-    "1 if there was an error while getting container metrics, 0 otherwise",
-);
+const NO_LABELS: &str = "";
+
+const CONTAINER_CPU: Family = Family {
+    name: "container_cpu_usage_seconds_total",
+    kind: "counter",
+    help: "Cumulative cpu time consumed by the container in core-seconds",
+};
+const CONTAINER_MEMORY: Family = Family {
+    name: "container_memory_working_set_bytes",
+    kind: "gauge",
+    help: "Current working set of the container in bytes",
+};
+const CONTAINER_START: Family = Family {
+    name: "container_start_time_seconds",
+    kind: "gauge",
+    help: "Start time of the container since unix epoch in seconds",
+};
+const NODE_CPU: Family = Family {
+    name: "node_cpu_usage_seconds_total",
+    kind: "counter",
+    help: "Cumulative cpu time consumed by the node in core-seconds",
+};
+const NODE_MEMORY: Family = Family {
+    name: "node_memory_working_set_bytes",
+    kind: "gauge",
+    help: "Current working set of the node in bytes",
+};
+const POD_CPU: Family = Family {
+    name: "pod_cpu_usage_seconds_total",
+    kind: "counter",
+    help: "Cumulative cpu time consumed by the pod in core-seconds",
+};
+const POD_MEMORY: Family = Family {
+    name: "pod_memory_working_set_bytes",
+    kind: "gauge",
+    help: "Current working set of the pod in bytes",
+};
+const ERRORS: Family = Family {
+    name: "resource_scrape_error",
+    kind: "gauge",
+    help: "1 if there was an error while getting container metrics, 0 otherwise",
+};
 
 fn render(pods: &[PodStats], machine: &MachineStats) -> String {
     let mut text = Text(String::with_capacity(4096 + pods.len() * 1024));
@@ -74,7 +81,7 @@ fn render(pods: &[PodStats], machine: &MachineStats) -> String {
             })
         })
     };
-    text.family(CONTAINER_CPU);
+    text.header(CONTAINER_CPU);
     for (labels, container) in containers() {
         text.sample(
             CONTAINER_CPU,
@@ -83,49 +90,63 @@ fn render(pods: &[PodStats], machine: &MachineStats) -> String {
             container.at,
         );
     }
-    text.family(CONTAINER_MEMORY);
+    text.header(CONTAINER_MEMORY);
     for (labels, container) in containers() {
         let bytes = container.stats.memory_working_set;
         text.sample(CONTAINER_MEMORY, &labels, bytes, container.at);
     }
-    text.family(CONTAINER_START);
+    text.header(CONTAINER_START);
     for (labels, container) in containers() {
         if let Some(started) = container.started {
             let nanos = u64::try_from(started.as_nanosecond()).unwrap_or(0);
             text.sample_without_time(CONTAINER_START, &labels, seconds(nanos));
         }
     }
-    text.family(NODE_CPU);
-    text.sample(NODE_CPU, "", seconds(machine.cpu_nanos), machine.at);
-    text.family(NODE_MEMORY);
-    text.sample(NODE_MEMORY, "", machine.working_set(), machine.at);
-    text.family(POD_CPU);
+    text.header(NODE_CPU);
+    text.sample(NODE_CPU, NO_LABELS, seconds(machine.cpu_nanos), machine.at);
+    text.header(NODE_MEMORY);
+    text.sample(NODE_MEMORY, NO_LABELS, machine.working_set(), machine.at);
+    text.header(POD_CPU);
     for pod in pods {
         let labels = format!("{{{}}}", pod_labels(pod));
         text.sample(POD_CPU, &labels, seconds(pod.stats.cpu_nanos), pod.at);
     }
-    text.family(POD_MEMORY);
+    text.header(POD_MEMORY);
     for pod in pods {
         let labels = format!("{{{}}}", pod_labels(pod));
         text.sample(POD_MEMORY, &labels, pod.stats.memory_working_set, pod.at);
     }
-    text.family(ERRORS);
-    text.sample_without_time(ERRORS, "", 0);
+    text.header(ERRORS);
+    // This gauge always reports that there was no error.
+    text.sample_without_time(ERRORS, NO_LABELS, 0);
     text.0
 }
 
+/// Metrics in Prometheus's text format.
 struct Text(String);
 
 impl Text {
-    fn family(&mut self, (name, kind, help): Family) {
+    /// Writes the `HELP` and `TYPE` lines that precede a family's samples.
+    fn header(&mut self, Family { name, kind, help }: Family) {
         family(&mut self.0, name, kind, format_args!("[STABLE] {help}"));
     }
 
-    fn sample(&mut self, (name, ..): Family, labels: &str, value: impl Display, at: Timestamp) {
+    fn sample(
+        &mut self,
+        Family { name, .. }: Family,
+        labels: &str,
+        value: impl Display,
+        at: Timestamp,
+    ) {
         let _ = writeln!(self.0, "{name}{labels} {value} {}", at.as_millisecond());
     }
 
-    fn sample_without_time(&mut self, (name, ..): Family, labels: &str, value: impl Display) {
+    fn sample_without_time(
+        &mut self,
+        Family { name, .. }: Family,
+        labels: &str,
+        value: impl Display,
+    ) {
         let _ = writeln!(self.0, "{name}{labels} {value}");
     }
 }

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use caravel_api::time::rfc3339;
 use caravel_node_state::pods::VolumeUsage;
 use caravel_runtime::Stats;
 use caravel_runtime::cgroup::details::{Details, Pressure, Stall};
@@ -37,6 +38,9 @@ const OTHER_RESOURCES: [&str; 10] = [
     "logs",
 ];
 
+/// The key of the machine's own CPU rate in `state.cpu_rates`.
+const WHOLE_MACHINE: &str = "";
+
 struct Summary<'a> {
     state: &'a State,
     node: NodeStats,
@@ -65,41 +69,44 @@ pub(crate) async fn serve(state: &State, only_cpu_and_memory: bool) -> Response<
         pod_objects.push(summary.pod(pod).await);
     }
     let mut response = json!({"node": summary.node().await, "pods": pod_objects});
-    prune(
-        &mut response,
-        if only_cpu_and_memory {
-            &OTHER_RESOURCES
-        } else {
-            &[]
-        },
-    );
+    let unwanted: &[&str] = if only_cpu_and_memory {
+        &OTHER_RESOURCES
+    } else {
+        &[]
+    };
+    prune(&mut response, unwanted);
     json_response(&response)
 }
 
 impl Summary<'_> {
     async fn node(&self) -> Value {
         let (node, at) = (&self.node, self.node.at);
-        let started = booted().map(time);
-        let system = |name: &str, group: &CgroupStats| {
-            let mut object = self.group(&group.stats.cgroup, &group.stats, &group.details, at);
+        let started = booted().map(rfc3339);
+        let system_container = |name: &str, cgroup: &CgroupStats| {
+            let mut object =
+                self.cgroup_fields(&cgroup.stats.cgroup, &cgroup.stats, &cgroup.details, at);
             object["name"] = json!(name);
             object["startTime"] = json!(started);
             object
         };
-        let mut containers =
-            Vec::from_iter(node.daemon.iter().map(|daemon| system("kubelet", daemon)));
+        let mut containers = Vec::from_iter(
+            node.daemon
+                .iter()
+                .map(|daemon| system_container("kubelet", daemon)),
+        );
         // The first cgroup contains all pods.
-        containers.push(system("pods", &node.pod_parents[0]));
-        let store = self.state.paths.data.join("image-store");
-        let images = disks::tree_size(self.state, &store, self.deadline).await;
-        let image_fs = node.image_fs.as_ref().map(|found| {
-            let usage = images.map_or_else(
-                || disks::file_system_usage(&found.space),
-                |used| disks::tree_usage(&found.space, used),
-            );
+        containers.push(system_container("pods", &node.pod_parents[0]));
+        let image_store = self.state.paths.data.join("image-store");
+        let image_store_size = disks::tree_size(self.state, &image_store, self.deadline).await;
+        let image_fs = node.image_fs.as_ref().map(|disk| {
+            let usage = match image_store_size {
+                Some(used) => disks::tree_usage(&disk.space, used),
+                None => disks::file_system_usage(&disk.space),
+            };
             file_system(usage, at)
         });
-        let mut object = self.group("", &node.root.stats, &node.root.details, at);
+        let mut object =
+            self.cgroup_fields(WHOLE_MACHINE, &node.root.stats, &node.root.details, at);
         object["nodeName"] = json!(self.state.node);
         object["startTime"] = json!(started);
         object["systemContainers"] = json!(containers);
@@ -114,14 +121,14 @@ impl Summary<'_> {
                 .map(|found| file_system(disks::file_system_usage(&found.space), at))
         );
         object["runtime"] = json!({"imageFs": image_fs, "containerFs": image_fs});
-        object["rlimit"] = json!({"time": time(at), "maxpid": node.root.details.pids_limit, "curproc": node.root.stats.pids});
+        object["rlimit"] = json!({"time": rfc3339(at), "maxpid": node.root.details.pids_limit, "curproc": node.root.stats.pids});
         object
     }
 
     async fn pod(&self, pod: &PodStats) -> Value {
         let (view, meta) = (&pod.view, &pod.view.pod.metadata);
         let mut ephemeral = caravel_runtime::Written::default();
-        let mut add = |bytes, inodes| {
+        let mut add_ephemeral = |bytes, inodes| {
             ephemeral.bytes += bytes;
             ephemeral.inodes += inodes;
         };
@@ -129,17 +136,18 @@ impl Summary<'_> {
         for container in &pod.containers {
             let logs = disks::logs(self.state, view, &container.name, self.deadline).await;
             for used in logs.iter().chain(&container.writable_layer) {
-                add(used.bytes, used.inodes);
+                add_ephemeral(used.bytes, used.inodes);
             }
             containers.push(self.container(container, logs));
         }
         let mut volumes = Vec::new();
         for volume in disks::volumes(self.state, view, &self.claims, self.deadline).await {
-            // The usage has `[total, available, used]` for bytes and for inodes.
-            if let ([Some([.., bytes]), Some([.., inodes])], true) =
-                (volume.usage, volume.is_ephemeral)
+            let [bytes, inodes] = volume.usage;
+            if volume.is_ephemeral
+                && let Some([_total, _available, used_bytes]) = bytes
+                && let Some([_total, _available, used_inodes]) = inodes
             {
-                add(bytes, inodes);
+                add_ephemeral(used_bytes, used_inodes);
             }
             let mut object = file_system(volume.usage, pod.at);
             object["name"] = json!(volume.name);
@@ -159,7 +167,7 @@ impl Summary<'_> {
             .containers
             .iter()
             .map(|container| container.details.processes.len());
-        let mut object = self.group(&view.uid, &pod.stats, &pod.details, pod.at);
+        let mut object = self.cgroup_fields(&view.uid, &pod.stats, &pod.details, pod.at);
         object["podRef"] = json!({"name": meta.name, "namespace": meta.namespace, "uid": view.uid});
         object["startTime"] = json!(started);
         object["containers"] = json!(containers);
@@ -176,14 +184,14 @@ impl Summary<'_> {
         container: &ContainerStats,
         logs: Option<caravel_runtime::Written>,
     ) -> Value {
-        let mut object = self.group(
+        let mut object = self.cgroup_fields(
             &container.id,
             &container.stats,
             &container.details,
             container.at,
         );
         object["name"] = json!(container.name);
-        object["startTime"] = json!(container.started.map(time));
+        object["startTime"] = json!(container.started.map(rfc3339));
         object["rootfs"] = tree_stats(
             self.node.image_fs.as_ref(),
             container.writable_layer,
@@ -194,10 +202,9 @@ impl Summary<'_> {
     }
 
     /// Builds the fields that all cgroups have. `id` is the key under which `state.cpu_rates` has
-    /// the cgroup's CPU rate, and is empty for the whole machine. The rate is absent until the
-    /// cgroup has been sampled twice.
-    fn group(&self, id: &str, stats: &Stats, details: &Details, at: Timestamp) -> Value {
-        let time = time(at);
+    /// the cgroup's CPU rate. The rate is absent until the cgroup has been sampled twice.
+    fn cgroup_fields(&self, id: &str, stats: &Stats, details: &Details, at: Timestamp) -> Value {
+        let time = rfc3339(at);
         json!({
             "cpu": {
                 "time": time,
@@ -226,18 +233,16 @@ impl Summary<'_> {
 }
 
 fn psi(pressure: Pressure) -> Value {
-    let data = |Stall {
-                    total_micros,
-                    averages: [avg10, avg60, avg300],
-                }| {
-        json!({"total": total_micros, "avg10": avg10, "avg60": avg60, "avg300": avg300})
+    let data = |stall: Stall| {
+        let [avg10, avg60, avg300] = stall.averages;
+        json!({"total": stall.total_micros, "avg10": avg10, "avg60": avg60, "avg300": avg300})
     };
     json!({"some": data(pressure.some), "full": data(pressure.full)})
 }
 
-/// Builds the network statistics. As upstream, the top-level fields repeat one interface: `main`,
-/// or else the first.
-fn network(interfaces: &Interfaces, main: &str, at: Timestamp) -> Value {
+/// Builds the network statistics. As upstream, the top-level fields repeat one interface: the one
+/// named `main_name`, or else the first.
+fn network(interfaces: &Interfaces, main_name: &str, at: Timestamp) -> Value {
     let interface = |(name, counters): (&String, &NetworkStats)| {
         json!({
             "name": name,
@@ -248,13 +253,13 @@ fn network(interfaces: &Interfaces, main: &str, at: Timestamp) -> Value {
         })
     };
     let Some(main) = interfaces
-        .get_key_value(main)
+        .get_key_value(main_name)
         .or(interfaces.first_key_value())
     else {
         return Value::Null;
     };
     let mut object = interface(main);
-    object["time"] = json!(time(at));
+    object["time"] = json!(rfc3339(at));
     object["interfaces"] = interfaces.iter().map(interface).collect();
     object
 }
@@ -265,22 +270,23 @@ fn tree_stats(
     used: Option<caravel_runtime::Written>,
     at: Timestamp,
 ) -> Value {
-    json!(
-        disk.zip(used)
-            .map(|(disk, used)| file_system(disks::tree_usage(&disk.space, used), at))
-    )
+    match (disk, used) {
+        (Some(disk), Some(used)) => file_system(disks::tree_usage(&disk.space, used), at),
+        _ => Value::Null,
+    }
 }
 
 fn file_system([bytes, inodes]: VolumeUsage, at: Timestamp) -> Value {
-    let mut object = json!({"time": time(at)});
-    let bytes = ["capacityBytes", "availableBytes", "usedBytes"]
-        .into_iter()
-        .zip(bytes.into_iter().flatten());
-    let inodes = ["inodes", "inodesFree", "inodesUsed"]
-        .into_iter()
-        .zip(inodes.into_iter().flatten());
-    for (key, amount) in bytes.chain(inodes) {
-        object[key] = json!(amount);
+    let mut object = json!({"time": rfc3339(at)});
+    if let Some([total, available, used]) = bytes {
+        object["capacityBytes"] = json!(total);
+        object["availableBytes"] = json!(available);
+        object["usedBytes"] = json!(used);
+    }
+    if let Some([total, available, used]) = inodes {
+        object["inodes"] = json!(total);
+        object["inodesFree"] = json!(available);
+        object["inodesUsed"] = json!(used);
     }
     object
 }
@@ -295,8 +301,4 @@ fn prune(value: &mut Value, unwanted: &[&str]) {
         Value::Array(items) => items.iter_mut().for_each(|item| prune(item, unwanted)),
         _ => {}
     }
-}
-
-fn time(at: Timestamp) -> String {
-    caravel_api::time::rfc3339(at)
 }

@@ -109,8 +109,8 @@ fn read_details(hierarchy: &Hierarchy, pod: &mut PodStats) {
 
 /// Returns `None` if the container has exited meanwhile, which removes its cgroup.
 async fn container_stats(state: &State, name: &str, id: &str) -> Option<ContainerStats> {
-    let started = match state.runtime.state(id).await {
-        Ok(ContainerState::Running(started)) => Some(started),
+    let running = match state.runtime.state(id).await {
+        Ok(ContainerState::Running(process)) => Some(process),
         _ => None,
     };
     let at = caravel_host::clock::machine_now();
@@ -121,8 +121,8 @@ async fn container_stats(state: &State, name: &str, id: &str) -> Option<Containe
     Some(ContainerStats {
         name: name.to_owned(),
         id: id.to_owned(),
-        started: started.map(|started| started.started_at),
-        pid: started.map(|started| started.pid),
+        started: running.map(|process| process.started_at),
+        pid: running.map(|process| process.pid),
         at,
         stats,
         ..ContainerStats::default()

@@ -16,23 +16,31 @@ use crate::state::State;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The name and help of each series, in the order of the values of a [`VolumeUsage`]: total,
-/// available and used, first for bytes and then for inodes.
-const SERIES: [(&str, &str); 6] = [
-    ("capacity_bytes", "Size of the volume."),
-    ("available_bytes", "Bytes that can still be written."),
-    ("used_bytes", "Bytes in use."),
-    ("inodes", "Inodes of the volume."),
-    ("inodes_free", "Free inodes."),
-    ("inodes_used", "Inodes in use."),
+/// The name and help of each series, in the layout of a [`VolumeUsage`]: total, available and used,
+/// first for bytes and then for inodes.
+const SERIES: [[(&str, &str); 3]; 2] = [
+    [
+        ("capacity_bytes", "Size of the volume."),
+        ("available_bytes", "Bytes that can still be written."),
+        ("used_bytes", "Bytes in use."),
+    ],
+    [
+        ("inodes", "Inodes of the volume."),
+        ("inodes_free", "Free inodes."),
+        ("inodes_used", "Inodes in use."),
+    ],
 ];
 
 pub(crate) async fn metrics(state: &State) -> String {
-    let measured = of_claims(state).await;
-    let usages = claims(&state.pods)
-        .into_iter()
-        .filter_map(|(labels, path)| Some((labels, *measured.get(&path)?)));
-    render(&Vec::from_iter(BTreeMap::from_iter(usages)))
+    let usage_by_path = of_claims(state).await;
+    // A claim that several pods use is reported once.
+    let mut usage_by_labels = BTreeMap::new();
+    for (labels, path) in claim_mounts(&state.pods) {
+        if let Some(usage) = usage_by_path.get(&path) {
+            usage_by_labels.insert(labels, *usage);
+        }
+    }
+    render(&usage_by_labels)
 }
 
 /// Returns the usage of every pod's PersistentVolumeClaims, by mount path. A volume that does not
@@ -42,7 +50,7 @@ pub(crate) async fn of_claims(state: &State) -> BTreeMap<PathBuf, VolumeUsage> {
     // measuring.
     let _guard = state.measuring_claims.lock().await;
     let pods = &state.pods;
-    let paths = BTreeSet::from_iter(claims(pods).into_iter().map(|(_, path)| path));
+    let paths = BTreeSet::from_iter(claim_mounts(pods).into_iter().map(|(_, path)| path));
     let measurements = paths.into_iter().map(|path| async move {
         let usage = match pods.volume_usage(&path) {
             Some(reported) => reported,
@@ -59,7 +67,7 @@ pub(crate) async fn of_claims(state: &State) -> BTreeMap<PathBuf, VolumeUsage> {
 
 /// Lists each claim's metric labels with its mount path. A claim appears once for each pod that
 /// uses it.
-fn claims(pods: &Pods) -> Vec<(String, PathBuf)> {
+fn claim_mounts(pods: &Pods) -> Vec<(String, PathBuf)> {
     let mut found = Vec::new();
     // A `cleaned` pod has already released its volumes.
     for view in pods.list().into_iter().filter(|view| !view.cleaned) {
@@ -87,18 +95,27 @@ async fn measure(path: PathBuf) -> Option<VolumeUsage> {
     let measured = detached(Operation::Statistics, &path.clone(), move || {
         probe::space(&path, &KernelMounter)
     });
-    let space = timeout(TIMEOUT, measured).await.ok()??.ok()?;
+    let Ok(Some(probed)) = timeout(TIMEOUT, measured).await else {
+        // The call has timed out, or was not started, as when an earlier one still hangs.
+        return None;
+    };
+    let space = probed.ok()?;
     Some(super::disks::file_system_usage(&space))
 }
 
-fn render(usages: &[(String, VolumeUsage)]) -> String {
+fn render(usage_by_labels: &BTreeMap<String, VolumeUsage>) -> String {
     let mut out = String::new();
-    for (index, (name, help)) in SERIES.iter().enumerate().filter(|_| !usages.is_empty()) {
-        let name = format!("kubelet_volume_stats_{name}");
-        family(&mut out, &name, "gauge", help);
-        for (labels, usage) in usages {
-            if let Some(values) = usage[index / 3] {
-                let _ = writeln!(out, "{name}{{{labels}}} {}", values[index % 3]);
+    if usage_by_labels.is_empty() {
+        return out;
+    }
+    for (unit, series_of_unit) in SERIES.iter().enumerate() {
+        for (position, (suffix, help)) in series_of_unit.iter().enumerate() {
+            let name = format!("kubelet_volume_stats_{suffix}");
+            family(&mut out, &name, "gauge", help);
+            for (labels, usage) in usage_by_labels {
+                if let Some(values) = usage[unit] {
+                    let _ = writeln!(out, "{name}{{{labels}}} {}", values[position]);
+                }
             }
         }
     }

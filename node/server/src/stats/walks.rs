@@ -70,10 +70,12 @@ impl Walks {
             };
             let entry = entries.entry(key.to_owned()).or_insert(new);
             entry.requested = now;
-            // Return the cached size if no walk is due, or if one is already running.
-            if entry.due.take_if(|due| *due <= now).is_none() {
+            let is_due = entry.due.is_some_and(|due| due <= now);
+            if !is_due {
                 return entry.size;
             }
+            // Mark the walk as running, so that no other request starts one.
+            entry.due = None;
         }
         let (entries, name) = (self.entries.clone(), key.to_owned());
         let permits = self.permits.clone();

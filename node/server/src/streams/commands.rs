@@ -52,7 +52,7 @@ pub(crate) async fn exec(
     query: &Query,
     request: Request<RequestBody>,
 ) -> Response<Body> {
-    let options = options(query);
+    let options = stream_options(query);
     let args = query.all("command");
     if args.is_empty() {
         return text(
@@ -69,7 +69,7 @@ pub(crate) async fn attach(
     query: &Query,
     request: Request<RequestBody>,
 ) -> Response<Body> {
-    let options = options(query);
+    let options = stream_options(query);
     open(
         state,
         path,
@@ -84,7 +84,7 @@ pub(crate) async fn attach(
 
 /// The API server sends `input`, `output` and `error` for `stdin`, `stdout` and `stderr`. Both
 /// forms are accepted.
-fn options(query: &Query) -> StreamOptions {
+fn stream_options(query: &Query) -> StreamOptions {
     let flag = |a: &str, b: &str| query.flag(a) || query.flag(b);
     StreamOptions {
         stdin: flag("input", "stdin"),
@@ -122,7 +122,8 @@ fn open(
             &format!("container not found ({container:?})"),
         );
     };
-    upgrade(state.runtime.clone(), id, options, work, request, ())
+    let no_guard = ();
+    upgrade(state.runtime.clone(), id, options, work, request, no_guard)
 }
 
 /// Negotiates the streaming protocol and starts the session, which keeps `guard`, such as a permit,
@@ -142,14 +143,14 @@ pub fn upgrade<B>(
     let response = accepted
         .response()
         .map(|()| respond(StatusCode::OK, "text/plain", "").into_body());
-    let upgrade = hyper::upgrade::on(&mut request);
+    let on_upgrade = hyper::upgrade::on(&mut request);
     caravel_host::spawn(async move {
         let _guard = guard;
-        let mut remote = match RemoteCommand::open(upgrade, &accepted, options).await {
+        let mut remote = match RemoteCommand::open(on_upgrade, &accepted, options).await {
             Ok(remote) => remote,
             Err(error) => return tracing::debug!(%error, "opening a client's streams"),
         };
-        let attach = matches!(work, Work::Attach { .. });
+        let is_attach = matches!(work, Work::Attach { .. });
         let (session, prefix) = match work {
             Work::Exec(mut spec) => {
                 if let Some(size) = remote.first_size(FIRST_SIZE_WAIT).await {
@@ -171,7 +172,7 @@ pub fn upgrade<B>(
         run_command(
             remote,
             session
-                .map(|session| process(session, options, attach))
+                .map(|session| process(session, options, is_attach))
                 .map_err(|error| failure(prefix, &error)),
         )
         .await;
@@ -184,7 +185,7 @@ fn failure(prefix: &str, error: &RuntimeError) -> Outcome {
 }
 
 /// Adapts the runtime's session to the streaming crate, which has its own `Size` type.
-fn process(session: Session, options: StreamOptions, attach: bool) -> Process {
+fn process(session: Session, options: StreamOptions, is_attach: bool) -> Process {
     let Session {
         stdin,
         stdout,
@@ -193,11 +194,11 @@ fn process(session: Session, options: StreamOptions, attach: bool) -> Process {
         exit,
         ..
     } = session;
-    let resize = resize.map(|to| {
-        let (sizes, mut from) = mpsc::channel::<caravel_streaming::Size>(8);
+    let resize = resize.map(|to_runtime| {
+        let (sizes, mut from_client) = mpsc::channel::<caravel_streaming::Size>(8);
         caravel_host::spawn(async move {
-            while let Some(size) = from.recv().await {
-                let _ = to
+            while let Some(size) = from_client.recv().await {
+                let _ = to_runtime
                     .send(Size {
                         width: size.width,
                         height: size.height,
@@ -216,7 +217,7 @@ fn process(session: Session, options: StreamOptions, attach: bool) -> Process {
             match exit.await {
                 // An attached client only sees the streams close. The exit code is in the pod's
                 // status.
-                Ok(_) if attach => Outcome::Exited(0),
+                Ok(_) if is_attach => Outcome::Exited(0),
                 Ok(code) => Outcome::Exited(code),
                 Err(error) => Outcome::Failed(error.to_string()),
             }
