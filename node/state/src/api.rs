@@ -20,7 +20,7 @@ const DEADLINE: Duration = Duration::from_secs(10);
 const LONG_DEADLINE: Duration = Duration::from_secs(65);
 const LONG_DEADLINE_PERIOD: Duration = Duration::from_secs(300);
 /// The minimum time between two attempts to connect.
-const RECONNECT: Duration = Duration::from_secs(2);
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
 pub struct Api(Arc<Inner>);
@@ -50,7 +50,7 @@ impl Api {
                 }
                 Err(error) => tracing::warn!(%error, "no API server yet"),
             }
-            tokio::time::sleep(RECONNECT).await;
+            tokio::time::sleep(RECONNECT_INTERVAL).await;
         }
     }
 
@@ -160,7 +160,7 @@ impl Api {
     /// connections.
     pub async fn reconnect(&self) {
         let mut last_reconnect = self.0.last_reconnect.lock().await;
-        if last_reconnect.is_some_and(|at| at.elapsed() < RECONNECT) {
+        if last_reconnect.is_some_and(|at| at.elapsed() < RECONNECT_INTERVAL) {
             return;
         }
         if let Ok(client) = self.0.connector.connect(self.0.transport).await {

@@ -45,6 +45,7 @@ impl Changes {
                     object.name().unwrap_or_default(),
                 ));
             }
+            // A list has completed, there are too many names, or all objects are already marked.
             _ => *changed = Changed::All,
         }
     }

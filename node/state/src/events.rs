@@ -1,7 +1,7 @@
 //! Events about pods and the node, as `kubectl describe` shows them.
 //!
-//! Emitting never blocks: the queue is bounded, and drops what does not fit. A repeated event increases the count of the
-//! existing one (upstream: client-go/tools/record/events_cache.go).
+//! Emitting never blocks: the queue is bounded, and drops what does not fit. A repeated event
+//! increases the count of the existing one (upstream: client-go/tools/record/events_cache.go).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -114,24 +114,15 @@ impl Events {
     }
 
     fn emit(&self, about: ObjectReference, kind: Kind, reason: &str, mut message: String) {
-        if message.len() > MAX_MESSAGE_BYTES {
-            let end = (0..=MAX_MESSAGE_BYTES)
-                .rev()
-                .find(|at| message.is_char_boundary(*at))
-                .unwrap_or(0);
-            message.truncate(end);
-        }
-        if self
-            .0
-            .try_send(QueuedEvent {
-                about,
-                kind,
-                reason: reason.to_owned(),
-                message,
-                at: time::now(),
-            })
-            .is_err()
-        {
+        message.truncate(message.floor_char_boundary(MAX_MESSAGE_BYTES));
+        let queued = QueuedEvent {
+            about,
+            kind,
+            reason: reason.to_owned(),
+            message,
+            at: time::now(),
+        };
+        if self.0.try_send(queued).is_err() {
             tracing::debug!(reason, "event dropped: too many at once");
         }
     }
@@ -175,18 +166,32 @@ impl EventWriter {
     }
 }
 
+/// Events with the same key are repetitions of each other.
+#[derive(PartialEq, Eq, Hash)]
+struct EventKey {
+    uid: String,
+    field_path: String,
+    reason: String,
+    message: String,
+}
+
 /// Deduplicates and rate-limits Events.
 #[derive(Default)]
 struct Recorder {
-    /// The name and count of each written Event, by object UID, field path, reason and message.
-    known: HashMap<(String, String, String, String), (String, i32)>,
-    /// The rate limiter's state by object UID and Event type: the time at which the full burst is available again.
+    /// The name and count of each written Event.
+    known: HashMap<EventKey, (String, i32)>,
+    /// The rate limiter's state by object UID and Event type: the time at which the full burst is
+    /// available again.
     burst_refilled_at: HashMap<(String, Kind), Instant>,
 }
 
 impl Recorder {
     /// Applies the rate limit to one Event. Returns true, and counts the Event, if it may be
     /// written.
+    ///
+    /// Each Event postpones `burst_refilled_at` by one `PERIOD`, and that time may be at most
+    /// `BURST` periods ahead. So 25 Events at once move it 125 minutes ahead, and the next Event is
+    /// allowed 5 minutes later.
     fn try_acquire(&mut self, uid: &str, kind: Kind, now: Instant) -> bool {
         if self.burst_refilled_at.len() >= MAX_REMEMBERED_EVENTS {
             self.burst_refilled_at.clear();
@@ -203,7 +208,9 @@ impl Recorder {
         allowed
     }
 
-    async fn record(&mut self, api: &Api, host: &str, queued: QueuedEvent) {
+    /// Writes one Event, unless the rate limit suppresses it. A repetition of a known Event patches
+    /// that Event's count. Any other Event is created.
+    async fn record(&mut self, api: &Api, node: &str, queued: QueuedEvent) {
         let QueuedEvent {
             about,
             kind,
@@ -212,23 +219,23 @@ impl Recorder {
             at,
         } = queued;
         let namespace = about.namespace.clone().unwrap_or_else(|| "default".into());
-        let key = (
-            about.uid.clone().unwrap_or_default(),
-            about.field_path.clone().unwrap_or_default(),
-            reason.clone(),
-            message.clone(),
-        );
-        if !self.try_acquire(&key.0, kind, Instant::now()) {
-            // A suppressed Event is still counted, so that the next one that is written has the true count.
+        let key = EventKey {
+            uid: about.uid.clone().unwrap_or_default(),
+            field_path: about.field_path.clone().unwrap_or_default(),
+            reason: reason.clone(),
+            message: message.clone(),
+        };
+        if !self.try_acquire(&key.uid, kind, Instant::now()) {
+            // A suppressed Event is still counted, so that the next write has the true count.
             self.known
                 .entry(key)
                 .and_modify(|(_, count)| *count = count.saturating_add(1));
             return;
         }
         let events = api.namespaced::<Event>(&namespace);
-        let now = time::time(at);
+        let occurred = time::time(at);
         if let Some((name, count)) = self.known.get(&key).cloned() {
-            let patch = serde_json::json!({"count": count + 1, "lastTimestamp": now});
+            let patch = serde_json::json!({"count": count + 1, "lastTimestamp": occurred});
             let patched = api
                 .request(events.patch(&name, &PatchParams::default(), &Patch::Merge(&patch)))
                 .await;
@@ -238,7 +245,9 @@ impl Recorder {
                     return;
                 }
                 // The Event has expired, so a new one is created below.
-                Err(error) if code(&error) == Some(404) => drop(self.known.remove(&key)),
+                Err(error) if code(&error) == Some(404) => {
+                    self.known.remove(&key);
+                }
                 Err(error) => {
                     tracing::debug!(%error, reason, "event not counted");
                     return;
@@ -249,6 +258,10 @@ impl Recorder {
             about.name.as_deref().unwrap_or_default(),
             time::now_micro().as_nanosecond(),
         );
+        let type_name = match kind {
+            Kind::Normal => "Normal",
+            Kind::Warning => "Warning",
+        };
         let event = Event {
             metadata: ObjectMeta {
                 name: Some(name.clone()),
@@ -256,25 +269,18 @@ impl Recorder {
                 ..ObjectMeta::default()
             },
             involved_object: about,
-            type_: Some(
-                if kind == Kind::Normal {
-                    "Normal"
-                } else {
-                    "Warning"
-                }
-                .into(),
-            ),
+            type_: Some(type_name.into()),
             reason: Some(reason.clone()),
             message: Some(message),
             count: Some(1),
-            first_timestamp: Some(now.clone()),
-            last_timestamp: Some(now),
+            first_timestamp: Some(occurred.clone()),
+            last_timestamp: Some(occurred),
             source: Some(EventSource {
                 component: Some("kubelet".into()),
-                host: Some(host.to_owned()),
+                host: Some(node.to_owned()),
             }),
             reporting_component: Some("kubelet".into()),
-            reporting_instance: Some(host.to_owned()),
+            reporting_instance: Some(node.to_owned()),
             ..Event::default()
         };
         match api

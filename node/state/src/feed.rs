@@ -2,9 +2,8 @@
 //! (ADR 87), or from watches if the server has no feed.
 //!
 //! The *node feed* is one stream from the API server that replaces those three watches. It delivers
-//! a snapshot and then *batches* of changes, which are applied to a *table* of all the objects. The
-//! objects have only the fields that routing needs. *Relays* pass the table on to the node's DNS
-//! server and Ingress proxy, which are separate processes.
+//! a snapshot and then batches of changes, which are applied to a [`Table`] of all the objects. The
+//! objects have only the fields that routing needs.
 
 use std::convert::Infallible;
 use std::path::Path;
@@ -71,8 +70,9 @@ impl NodeFeed {
         Component::restarting("node-feed", self.clone(), Self::run)
     }
 
-    /// Returns the supervised task that runs the relays. The task is *auxiliary*: if it fails, the
-    /// node stays Ready, because the DNS server and the proxy then watch the API themselves.
+    /// Returns the supervised task that relays the table to the node's DNS server and Ingress
+    /// proxy, which are separate processes. If the task fails, the node stays Ready, because those
+    /// processes then watch the API themselves.
     pub fn relay_component(&self, run_dir: &Path) -> Component {
         let relay = |directory: &str, kinds: &'static [Kind]| Relay {
             directory: run_dir.join(directory),
@@ -87,8 +87,15 @@ impl NodeFeed {
         .auxiliary()
     }
 
+    /// Alternates between two modes:
+    ///
+    /// 1. `follow` fills the stores from the feed, until the feed turns out to be unusable.
+    /// 2. The three watches fill the stores, until `probe` gets a snapshot from the feed again.
+    ///
+    /// An offline node stays in the second mode.
     async fn run(self) -> Infallible {
         let _stop = StopOnDrop(&self.state);
+        // The snapshot that `probe` got, from which `follow` resumes.
         let mut probed = None;
         loop {
             if !self.is_offline {
@@ -128,17 +135,19 @@ impl NodeFeed {
         // The table that the stores have now. It can differ from the server's `table` for a short
         // time after an outage, when `grace` keeps the last endpoints of a Service ready although
         // the server has marked them as not ready.
-        let mut stored = None;
+        let mut published = None;
         let mut grace = Grace::default();
         let mut outage = Outage::default();
         loop {
             let batch = match follower.next(&self.api.client()).await {
                 Ok(batch) => batch,
+                // The server refuses the feed (401, 403 or 404), or the feed cannot be parsed.
                 Err(error) if error.is_refusal() || matches!(error, FeedError::Malformed) => {
                     return error;
                 }
                 // If the server works except for its feed, fall back to the watches.
                 Err(error) if outage.affects_only_feed(&self.api).await => return error,
+                // In the remaining cases, the next call of `follower.next` reconnects.
                 Err(FeedError::Closed) => continue,
                 Err(error) => {
                     tracing::warn!(%error, "node feed interrupted");
@@ -147,17 +156,20 @@ impl NodeFeed {
                 }
             };
             outage = Outage::default();
-            let apply = || {
-                let next = table.clone().unwrap_or_default().apply(&batch);
-                next.inspect(|next| {
-                    let amended = grace.amend(stored.as_ref(), next, Instant::now());
-                    self.store(stored.as_ref(), &amended);
-                    stored = Some(amended);
-                })
+            let apply = || match table.clone().unwrap_or_default().apply(&batch) {
+                Ok(next) => {
+                    let amended = grace.amend(published.as_ref(), &next, Instant::now());
+                    self.publish(published.as_ref(), &amended);
+                    published = Some(amended);
+                    Ok(next)
+                }
+                Err(error) => Err(error),
             };
             match caravel_host::blocking(apply) {
                 Ok(next) => table = Some(next),
+                // Even a snapshot cannot be applied, so requesting another would not help.
                 Err(error) if table.is_none() => return error,
+                // The batch is malformed, or the result differs from the server's table.
                 Err(error) => {
                     tracing::info!(%error, "requesting a snapshot of the node feed");
                     follower.reset();
@@ -168,7 +180,7 @@ impl NodeFeed {
     }
 
     /// Publishes `table` to the relays, and applies its differences from `earlier` to the stores.
-    fn store(&self, earlier: Option<&Table>, table: &Table) {
+    fn publish(&self, earlier: Option<&Table>, table: &Table) {
         self.state.send_replace(FeedState::Synced(table.clone()));
         for kind in Kind::ALL {
             for event in events_between(earlier, table, kind) {

@@ -12,6 +12,8 @@ use caravel_runtime::Qos;
 use caravel_runtime::cgroup::{self, Hierarchy};
 use caravel_volumes::space::{self, Space};
 
+const NANOS_PER_TICK: u64 = 10_000_000;
+
 /// Everything that the node's decisions read from /proc, /sys, /etc and `statvfs`. Each call may block.
 pub trait MachineInfo: Send + Sync {
     /// Capacity and identity. `storage` is a path on the file system that holds pods.
@@ -80,7 +82,7 @@ impl MachineInfo for LocalMachine {
     }
 
     fn cpu_nanos(&self) -> u64 {
-        busy_ticks(&fs::read_to_string("/proc/stat").unwrap_or_default()) * 10_000_000
+        busy_ticks(&fs::read_to_string("/proc/stat").unwrap_or_default()) * NANOS_PER_TICK
     }
 
     fn cgroup_cpu_nanos(&self, cgroup: &str) -> u64 {
@@ -116,8 +118,8 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// A value that changes when the machine is resized. Storage is rounded to GiB, because some file systems constantly report slightly
-    /// different sizes.
+    /// A value that changes when the machine is resized. Storage is rounded to GiB, because some
+    /// file systems constantly report slightly different sizes.
     pub fn size(&self) -> (i64, i64, i64, huge_pages::Reserved) {
         (
             self.cpu_milli,
@@ -138,17 +140,11 @@ impl Machine {
         let to_text = |value: Option<&std::ffi::OsStr>| {
             value.unwrap_or_default().to_string_lossy().into_owned()
         };
+        let cpus = count_cpus(&text("/sys/devices/system/cpu/online"))
+            .or_else(available_cpus)
+            .unwrap_or(1);
         Self {
-            cpu_milli: count_cpus(&text("/sys/devices/system/cpu/online"))
-                .or_else(|| {
-                    std::thread::available_parallelism()
-                        .ok()?
-                        .get()
-                        .try_into()
-                        .ok()
-                })
-                .unwrap_or(1)
-                * 1000,
+            cpu_milli: cpus * 1000,
             swap: meminfo("SwapTotal:").unwrap_or_default(),
             memory: meminfo("MemTotal:").unwrap_or_default(),
             huge_pages: huge_pages::read(),
@@ -171,6 +167,11 @@ impl Machine {
     }
 }
 
+fn available_cpus() -> Option<i64> {
+    let count = std::thread::available_parallelism().ok()?;
+    i64::try_from(count.get()).ok()
+}
+
 /// Counts the CPUs in a list such as `0-3,8`. The daemon's own affinity is ignored, because containers do not inherit it.
 fn count_cpus(list: &str) -> Option<i64> {
     let count = |range: &str| {
@@ -187,6 +188,7 @@ fn busy_ticks(stat: &str) -> u64 {
         return 0;
     };
     let fields = line.split_whitespace().enumerate();
+    // The columns are user, nice, system, idle, iowait, irq and softirq.
     fields
         .filter(|(index, _)| [0, 1, 2, 5, 6].contains(index))
         .filter_map(|(_, field)| field.parse::<u64>().ok())

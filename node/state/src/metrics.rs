@@ -207,15 +207,15 @@ impl Metrics {
     /// Records an attempt to set up a pod's volumes.
     pub fn mounted(&self, pod: &Pod, began: Instant, succeeded: bool) {
         let status = if succeeded { "success" } else { "fail-unknown" };
-        for plugin in caravel_pod::volumes::used(pod).map(plugin) {
+        for plugin_name in caravel_pod::volumes::used(pod).map(plugin) {
             observe(
                 &self.storage_duration,
-                &["volume_mount", status, plugin],
+                &["volume_mount", status, plugin_name],
                 began,
             );
             let errors = self
                 .storage_errors
-                .with_label_values(&["volume_mount", plugin]);
+                .with_label_values(&["volume_mount", plugin_name]);
             errors.inc_by(u64::from(!succeeded));
         }
     }

@@ -152,7 +152,11 @@ where
             self.changes.record(event);
         };
         match event {
-            Event::Init | Event::InitApply(_) => return write(),
+            // The store shows a list only once it is complete, so no subscriber is woken yet.
+            Event::Init | Event::InitApply(_) => {
+                write();
+                return;
+            }
             Event::Apply(_) | Event::Delete(_) => write(),
             Event::InitDone => {
                 // This may take a while, because it frees the objects of the previous list.

@@ -22,11 +22,17 @@ const PERIOD: Duration = Duration::from_secs(30);
 /// Batches that were queued during a short outage arrive within this time after its end.
 const BACKLOG: Duration = Duration::from_secs(2);
 
+struct Outage {
+    ended: Instant,
+    /// The table that the node routed by during the outage.
+    table: Table,
+}
+
 #[derive(Default)]
 pub(super) struct Grace {
     last_batch: Option<Instant>,
-    /// When the last outage ended, and the table that the node used during the outage.
-    outage: Option<(Instant, Table)>,
+    /// The last outage, while it is recent.
+    outage: Option<Outage>,
     /// The keys of the slices whose old endpoints are being kept. These slices have had no ready
     /// endpoint since the outage. A slice that loses its endpoints later gets no grace period.
     held: BTreeSet<String>,
@@ -34,34 +40,56 @@ pub(super) struct Grace {
 
 impl Grace {
     /// Returns the table to route by after a batch. `routed` is the table in use so far, and
-    /// `table` is the one from the server.
+    /// `table` is the one from the server. For a slice with the single endpoint `a`:
+    ///
+    /// ```text
+    /// second   the server says   the node routes by
+    ///      0   a is ready        a is ready
+    ///     60   a is not ready    a is ready       the gap was an outage, so the slice is held
+    ///     70   a is not ready    a is ready       and likewise at 80
+    ///     90   a is not ready    a is not ready   PERIOD has passed
+    /// ```
     pub fn amend(&mut self, routed: Option<&Table>, table: &Table, now: Instant) -> Table {
-        if self
-            .last_batch
-            .replace(now)
-            .is_some_and(|last| now > last + HEARTBEAT + BACKLOG)
-        {
-            self.outage = routed.map(|routed| (now, routed.clone()));
+        let previous_batch = self.last_batch.replace(now);
+        let ends_outage = previous_batch.is_some_and(|last| now > last + HEARTBEAT + BACKLOG);
+        if ends_outage {
+            self.outage = routed.map(|routed| Outage {
+                ended: now,
+                table: routed.clone(),
+            });
         }
-        let held = std::mem::take(&mut self.held);
+        // The loop below fills `self.held` again, with the slices that still need to be held.
+        let held_so_far = std::mem::take(&mut self.held);
         // Forget the outage after `PERIOD`, or already after `BACKLOG` if no slice is held.
-        self.outage
-            .take_if(|(end, _)| now >= *end + if held.is_empty() { BACKLOG } else { PERIOD });
+        let lifetime = if held_so_far.is_empty() {
+            BACKLOG
+        } else {
+            PERIOD
+        };
+        if let Some(outage) = &self.outage
+            && now >= outage.ended + lifetime
+        {
+            self.outage = None;
+        }
         let mut amended = table.clone();
-        let Some((end, before)) = &self.outage else {
+        let Some(outage) = &self.outage else {
             return amended;
         };
         for (key, old, new) in table
             .section(Kind::EndpointSlice)
-            .changes_since(before.section(Kind::EndpointSlice))
+            .changes_since(outage.table.section(Kind::EndpointSlice))
         {
-            if (now < *end + BACKLOG || held.contains(key))
-                && let Some(slice) = old.zip(new).and_then(|(old, new)| restore(old, new))
-            {
-                // The 0 is the object's revision.
+            // A slice that was created or deleted has nothing to restore.
+            let (Some(old), Some(new)) = (old, new) else {
+                continue;
+            };
+            // A slice can begin to be held only within `BACKLOG` of the outage's end.
+            let may_hold = now < outage.ended + BACKLOG || held_so_far.contains(key);
+            if may_hold && let Some(slice) = restore(old, new) {
+                let revision = 0;
                 amended
                     .section_mut(Kind::EndpointSlice)
-                    .put(key, 0, slice.as_bytes());
+                    .put(key, revision, slice.as_bytes());
                 self.held.insert(key.to_owned());
             }
         }
@@ -126,13 +154,19 @@ mod tests {
         for (batches, expected) in [
             ("0: a+ b+; 10: a- b-", "a- b-"),
             ("0: a+ b+; 60: a- b-", "a+ b+"),
+            // The change was queued during the outage, and arrives within `BACKLOG`.
             ("0: a+; 20: a+; 21: a-", "a+"),
+            // The grace period lasts until second 90.
             ("0: a+; 60: a-; 70: a-; 80: a-; 89: a-", "a+"),
             ("0: a+; 60: a-; 70: a-; 80: a-; 90: a-", "a-"),
+            // A slice that still has a ready endpoint is not held.
             ("0: a+ b+; 60: a+ b-", "a+ b-"),
+            // Only an endpoint that was ready, still exists and is not terminating is restored.
             ("0: a+ b- c+ d+; 60: a- b- c! e-", "a+ b- c! e-"),
+            // A new ready endpoint ends the grace period.
             ("0: a+; 60: a-; 65: a- b+", "a- b+"),
             ("0: a+; 60:", ""),
+            // In the last two rows, the second slice loses its endpoint after the outage.
             ("0: a+, b+; 60: a-, b+; 65: a-, b-", "a+, b-"),
             ("0: a+, b+; 60: a-, b-; 63: a-, b+; 65: a-, b-", "a+, b-"),
         ] {

@@ -35,8 +35,11 @@ impl Server {
             .is_some_and(|path| uri.starts_with(path));
         let (status, body): (u16, _) = match (uri.strip_prefix(&format!("{PATH}?since=")), table) {
             _ if fails => (503, Vec::new()),
+            // A request for the feed. `since=0` asks for a snapshot.
             (Some(since), Some(table)) => {
-                *self.snapshots.lock() += usize::from(since == "0");
+                if since == "0" {
+                    *self.snapshots.lock() += 1;
+                }
                 let mut publisher = Publisher::default();
                 publisher.publish(table);
                 let mut delivery = publisher.open(since.parse().unwrap());
@@ -47,7 +50,9 @@ impl Server {
                         .collect(),
                 )
             }
+            // An older release refuses the feed's path.
             (Some(_), None) => (403, Vec::new()),
+            // A watch never delivers anything, and any other request is a list.
             _ if uri.contains("watch=") => std::future::pending().await,
             _ => {
                 let list = json!({"metadata": {"resourceVersion": "1"}, "items": [{"metadata": {"name": "listed"}}]});
@@ -88,14 +93,17 @@ fn table(revision: u64, name: &str, written_at: u64) -> Table {
 async fn the_stores_stay_current_across_an_upgrade_a_restore_and_a_downgrade() {
     let server = Server::default();
     let api = Api::connect(Arc::new(server.clone()), Transport::Multiplexed).await;
-    let feed = NodeFeed::new(api, false);
+    let is_offline = false;
+    let feed = NodeFeed::new(api, is_offline);
     let running = caravel_host::spawn(feed.clone().run());
     // Each step has the server's table, the seconds to wait, and the name of the Service that the
     // client's store must then contain.
     for (table, seconds, expected) in [
         (None, 1, "listed"),
+        // The server is upgraded. The client tries the feed again within 60 seconds.
         (Some(table(5, "upgraded", 5)), 61, "upgraded"),
         (Some(table(7, "changed", 7)), 4, "changed"),
+        // A restore brings back an object that is older than the client's revision, 7.
         (Some(table(1000, "restored", 2)), 7, "restored"),
         (None, 4, "listed"),
     ] {
@@ -122,15 +130,19 @@ async fn the_client_falls_back_to_watches_if_only_the_feed_fails() {
     let server = Server::default();
     *server.table.lock() = Some(table(5, "fed", 5));
     let api = Api::connect(Arc::new(server.clone()), Transport::Multiplexed).await;
-    let feed = NodeFeed::new(api, false);
+    let is_offline = false;
+    let feed = NodeFeed::new(api, is_offline);
     let running = caravel_host::spawn(feed.clone().run());
     // Each step has the path that fails, the seconds to wait, the name of the Service that the
     // client's store must then contain, and the total number of snapshot requests.
     for (failing, seconds, expected, snapshots) in [
         (None, 1, "fed", 1),
+        // The whole server is down, so the client keeps its table and does not fall back.
         (Some("/"), 600, "fed", 1),
+        // Only the feed fails. Falling back takes three successful lists, 30 to 60 seconds apart.
         (Some(PATH), 59, "fed", 1),
         (Some(PATH), 140, "listed", 1),
+        // The feed works again, and one snapshot is enough to return to it.
         (None, 61, "fed", 2),
     ] {
         *server.failing.lock() = failing;
@@ -148,13 +160,15 @@ async fn the_client_falls_back_to_watches_if_only_the_feed_fails() {
 async fn an_endpoint_that_became_unready_during_an_outage_has_a_grace_period() {
     let server = Server::default();
     let api = Api::connect(Arc::new(server.clone()), Transport::Multiplexed).await;
-    let feed = NodeFeed::new(api, false);
+    let is_offline = false;
+    let feed = NodeFeed::new(api, is_offline);
     let running = caravel_host::spawn(feed.clone().run());
     // The server reports the endpoint as ready only at revision 1. Each step has the revision, the
     // path that fails, the seconds to wait, and whether the node then treats the endpoint as ready.
     for (revision, failing, seconds, expected) in [
         (1, None, 1, true),
         (2, Some("/"), 50, true),
+        // The outage is over, and the grace period of 30 seconds begins.
         (2, None, 20, true),
         (2, None, 20, false),
     ] {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use caravel_api::Quantity;
 use k8s_openapi::api::core::v1::NodeStatus;
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 
 /// Maps each page size, in bytes, to the bytes that are reserved in pages of that size.
 pub type Reserved = BTreeMap<i64, i64>;
@@ -21,9 +21,9 @@ pub(super) fn read() -> Reserved {
         let pages = std::fs::read_to_string(entry.path().join("nr_hugepages")).ok()?;
         Some((kib * 1024, kib * 1024 * pages.trim().parse::<i64>().ok()?))
     };
-    let entries = std::fs::read_dir("/sys/kernel/mm/hugepages")
-        .into_iter()
-        .flatten();
+    let Ok(entries) = std::fs::read_dir("/sys/kernel/mm/hugepages") else {
+        return Reserved::new();
+    };
     entries.flatten().filter_map(of_size).collect()
 }
 
@@ -57,15 +57,18 @@ pub fn advertise(reserved: &Reserved, status: &mut NodeStatus) {
         (number, unit) => format!("{number}{unit}i"),
     };
     for list in [&mut status.capacity, &mut status.allocatable] {
-        let all = reserved
-            .iter()
-            .map(|(size, bytes)| (format!("hugepages-{}", text(*size)), Text(text(*bytes))));
-        list.get_or_insert_default().extend(all);
+        let resources = reserved.iter().map(|(size, bytes)| {
+            (
+                format!("hugepages-{}", text(*size)),
+                ApiQuantity(text(*bytes)),
+            )
+        });
+        list.get_or_insert_default().extend(resources);
     }
     if let Some(memory) = (status.allocatable.as_mut()).and_then(|list| list.get_mut("memory")) {
-        let all = Quantity::parse(&memory.0).map_or(0, |quantity| quantity.value());
-        let left = (all - reserved.values().sum::<i64>()).max(0);
-        *memory = Text(format!("{}Ki", left / 1024));
+        let total = Quantity::parse(&memory.0).map_or(0, |quantity| quantity.value());
+        let left = (total - reserved.values().sum::<i64>()).max(0);
+        *memory = ApiQuantity(format!("{}Ki", left / 1024));
     }
 }
 

@@ -23,6 +23,17 @@ use super::{METRICS, count, observe};
 /// The wrapped runtime, and the channel on which its events are published.
 pub struct Measured(pub Arc<dyn Runtime>, pub Feed);
 
+impl Measured {
+    fn runtime(&self) -> &dyn Runtime {
+        &*self.0
+    }
+
+    fn feed(&self) -> &Feed {
+        &self.1
+    }
+}
+
+/// Offloads a call, and records its count, its duration and whether it failed.
 async fn measure<T>(
     operation: &str,
     call: impl Future<Output = Result<T, RuntimeError>>,
@@ -31,6 +42,7 @@ async fn measure<T>(
     let result = offload(call).await;
     count(&METRICS.operations, &[operation]);
     observe(&METRICS.operation_duration, &[operation], began);
+    // A success adds 0, so that the series exists before the first error.
     let errors = METRICS.operation_errors.with_label_values(&[operation]);
     errors.inc_by(u64::from(result.is_err()));
     result
@@ -47,17 +59,18 @@ async fn time_cgroup<T>(operation: &str, call: impl Future<Output = T>) -> T {
 #[async_trait]
 impl Runtime for Measured {
     async fn create_sandbox(&self, spec: SandboxSpec) -> Result<Sandbox, RuntimeError> {
-        let create = time_cgroup("create", self.0.create_sandbox(spec));
+        let create = time_cgroup("create", self.runtime().create_sandbox(spec));
         let sandbox = measure("run_podsandbox", create).await?;
         let pod = &sandbox.spec.pod_uid;
-        (self.1).publish(|| Transition::SandboxCreated { pod: pod.clone() });
+        self.feed()
+            .publish(|| Transition::SandboxCreated { pod: pod.clone() });
         Ok(sandbox)
     }
 
     async fn remove_sandbox(&self, pod_uid: &str) -> Result<(), RuntimeError> {
-        let remove = time_cgroup("destroy", self.0.remove_sandbox(pod_uid));
+        let remove = time_cgroup("destroy", self.runtime().remove_sandbox(pod_uid));
         measure("remove_podsandbox", remove).await?;
-        self.1.publish(|| Transition::SandboxRemoved {
+        self.feed().publish(|| Transition::SandboxRemoved {
             pod: pod_uid.into(),
         });
         Ok(())
@@ -70,20 +83,20 @@ impl Runtime for Measured {
     ) -> Result<(), RuntimeError> {
         measure(
             "update_podsandbox_resources",
-            time_cgroup("update", self.0.update_sandbox(pod_uid, resources)),
+            time_cgroup("update", self.runtime().update_sandbox(pod_uid, resources)),
         )
         .await
     }
 
     async fn sandboxes(&self) -> Result<Vec<Sandbox>, RuntimeError> {
-        measure("list_podsandbox", self.0.sandboxes()).await
+        measure("list_podsandbox", self.runtime().sandboxes()).await
     }
 
     async fn start(&self, spec: ContainerSpec) -> Result<Started, RuntimeError> {
         let pod = spec.pod_uid.clone();
         let id = spec.id.clone();
-        let started = measure("start_container", self.0.start(spec)).await?;
-        self.1.publish(|| Transition::Started {
+        let started = measure("start_container", self.runtime().start(spec)).await?;
+        self.feed().publish(|| Transition::Started {
             pod: pod.clone(),
             id: id.clone(),
         });
@@ -91,29 +104,30 @@ impl Runtime for Measured {
     }
 
     async fn state(&self, id: &str) -> Result<ContainerState, RuntimeError> {
-        measure("container_status", self.0.state(id)).await
+        measure("container_status", self.runtime().state(id)).await
     }
 
     async fn list(&self) -> Result<Vec<Container>, RuntimeError> {
-        measure("list_containers", self.0.list()).await
+        measure("list_containers", self.runtime().list()).await
     }
 
     async fn signal(&self, id: &str, signal: i32) -> Result<(), RuntimeError> {
-        measure("stop_container", self.0.signal(id, signal)).await
+        measure("stop_container", self.runtime().signal(id, signal)).await
     }
 
     async fn remove(&self, id: &str) -> Result<(), RuntimeError> {
-        measure("remove_container", self.0.remove(id)).await?;
-        self.1.publish(|| Transition::Removed { id: id.into() });
+        measure("remove_container", self.runtime().remove(id)).await?;
+        self.feed()
+            .publish(|| Transition::Removed { id: id.into() });
         Ok(())
     }
 
     async fn update(&self, id: &str, resources: Resources) -> Result<(), RuntimeError> {
-        measure("update_container", self.0.update(id, resources)).await
+        measure("update_container", self.runtime().update(id, resources)).await
     }
 
     async fn exec(&self, id: &str, spec: ExecSpec) -> Result<Session, RuntimeError> {
-        measure("exec", self.0.exec(id, spec)).await
+        measure("exec", self.runtime().exec(id, spec)).await
     }
 
     async fn exec_sync(
@@ -123,50 +137,54 @@ impl Runtime for Measured {
         timeout: Duration,
         limit: usize,
     ) -> Result<ExecOutput, RuntimeError> {
-        measure("exec_sync", self.0.exec_sync(id, args, timeout, limit)).await
+        measure(
+            "exec_sync",
+            self.runtime().exec_sync(id, args, timeout, limit),
+        )
+        .await
     }
 
     async fn attach(&self, id: &str, stdin: bool) -> Result<Session, RuntimeError> {
-        measure("attach", self.0.attach(id, stdin)).await
+        measure("attach", self.runtime().attach(id, stdin)).await
     }
 
     async fn prune(&self) -> Result<(), RuntimeError> {
-        offload(self.0.prune()).await
+        offload(self.runtime().prune()).await
     }
 
     async fn trial(&self, root_only: bool) -> Result<(), TrialError> {
-        offload(self.0.trial(root_only)).await
+        offload(self.runtime().trial(root_only)).await
     }
 
     async fn user(&self, id: &str) -> Option<User> {
-        offload(self.0.user(id)).await
+        offload(self.runtime().user(id)).await
     }
 
     async fn sandbox_of(&self, pod_uid: &str) -> Result<Option<Sandbox>, RuntimeError> {
-        offload(self.0.sandbox_of(pod_uid)).await
+        offload(self.runtime().sandbox_of(pod_uid)).await
     }
 
     async fn container(&self, id: &str) -> Result<Option<Container>, RuntimeError> {
-        offload(self.0.container(id)).await
+        offload(self.runtime().container(id)).await
     }
 
     async fn bundle(&self, id: &str) -> Option<Vec<u8>> {
-        offload(self.0.bundle(id)).await
+        offload(self.runtime().bundle(id)).await
     }
 
     async fn stats(&self, id: &str) -> Result<Stats, RuntimeError> {
-        offload(self.0.stats(id)).await
+        offload(self.runtime().stats(id)).await
     }
 
     async fn written(&self, id: &str) -> Result<Written, RuntimeError> {
-        offload(self.0.written(id)).await
+        offload(self.runtime().written(id)).await
     }
 
     async fn pod_stats(&self, pod_uid: &str) -> Result<Stats, RuntimeError> {
-        offload(self.0.pod_stats(pod_uid)).await
+        offload(self.runtime().pod_stats(pod_uid)).await
     }
 
     fn exits(&self) -> broadcast::Receiver<ContainerExit> {
-        self.0.exits()
+        self.runtime().exits()
     }
 }
