@@ -172,18 +172,24 @@ pub async fn run_command(mut remote: RemoteCommand, process: Result<Process, Out
             copy_output(stderr, Channel::Stderr, &*remote.out),
         )
     };
+    // `work` drives all four streams, and completes when the process and its output have ended.
     let work = async {
-        let exit_and_output = async { tokio::join!(exit, output).0 };
+        let exit_and_output = async {
+            let (outcome, _) = tokio::join!(exit, output);
+            outcome
+        };
         tokio::select! {
             outcome = exit_and_output => outcome,
-            // `input` and `sizes` never complete. They are only driven here until the process
-            // exits.
-            ((), ()) = async { tokio::join!(input, sizes) } => std::future::pending().await,
+            ((), ()) = async { tokio::join!(input, sizes) } => {
+                // `input` and `sizes` never complete. This branch only keeps them running.
+                std::future::pending().await
+            }
         }
     };
     let mut disconnected = remote.disconnected.clone();
     let outcome = tokio::select! {
         outcome = work => outcome,
+        // Returning drops `exit`, which tells the process's owner that the client has left.
         _ = disconnected.wait_for(|disconnected| *disconnected) => return,
     };
     remote.finish(&outcome).await;

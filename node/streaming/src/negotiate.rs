@@ -58,8 +58,7 @@ impl fmt::Display for Refused {
 const STREAM_PROTOCOL: &str = "x-stream-protocol-version";
 
 /// The WebSocket sub-protocols for exec and attach with their transports, in order of preference.
-/// The empty name is for a client that requests none. Older versions are written as
-/// `websocket_before_v5(base64, status)`.
+/// The empty name is for a client that requests none.
 const COMMAND_WEBSOCKET: &[(&str, Transport)] = &[
     (
         "v5.channel.k8s.io",
@@ -69,13 +68,30 @@ const COMMAND_WEBSOCKET: &[(&str, Transport)] = &[
             status: true,
         },
     ),
-    ("v4.channel.k8s.io", websocket_before_v5(false, true)),
-    ("base64.v4.channel.k8s.io", websocket_before_v5(true, true)),
-    ("v4.base64.channel.k8s.io", websocket_before_v5(true, true)),
-    ("channel.k8s.io", websocket_before_v5(false, false)),
-    ("base64.channel.k8s.io", websocket_before_v5(true, false)),
-    ("", websocket_before_v5(false, false)),
+    (
+        "v4.channel.k8s.io",
+        websocket_before_v5(BINARY, STATUS_OBJECT),
+    ),
+    (
+        "base64.v4.channel.k8s.io",
+        websocket_before_v5(BASE64, STATUS_OBJECT),
+    ),
+    (
+        "v4.base64.channel.k8s.io",
+        websocket_before_v5(BASE64, STATUS_OBJECT),
+    ),
+    ("channel.k8s.io", websocket_before_v5(BINARY, STATUS_TEXT)),
+    (
+        "base64.channel.k8s.io",
+        websocket_before_v5(BASE64, STATUS_TEXT),
+    ),
+    ("", websocket_before_v5(BINARY, STATUS_TEXT)),
 ];
+
+const BASE64: bool = true;
+const BINARY: bool = false;
+const STATUS_OBJECT: bool = true;
+const STATUS_TEXT: bool = false;
 
 const fn websocket_before_v5(base64: bool, status: bool) -> Transport {
     Transport::WebSocket {
@@ -94,9 +110,15 @@ const COMMAND_SPDY: &[(&str, Transport)] = &[
 ];
 const FORWARD_WEBSOCKET: &[(&str, Transport)] = &[
     ("SPDY/3.1+portforward.k8s.io", Transport::Tunnel),
-    ("v4.channel.k8s.io", websocket_before_v5(false, false)),
-    ("v4.base64.channel.k8s.io", websocket_before_v5(true, false)),
-    ("", websocket_before_v5(false, false)),
+    (
+        "v4.channel.k8s.io",
+        websocket_before_v5(BINARY, STATUS_TEXT),
+    ),
+    (
+        "v4.base64.channel.k8s.io",
+        websocket_before_v5(BASE64, STATUS_TEXT),
+    ),
+    ("", websocket_before_v5(BINARY, STATUS_TEXT)),
 ];
 const FORWARD_SPDY: &[(&str, Transport)] =
     &[("portforward.k8s.io", Transport::Spdy { status: false })];

@@ -67,7 +67,7 @@ pub(crate) async fn serve(
     let mut unpaired: HashMap<String, Stream> = HashMap::new();
     let mut forwards: Vec<tokio::task::AbortHandle> = Vec::new();
     loop {
-        forwards.retain(|forward| !forward.is_finished());
+        forwards.retain(|task| !task.is_finished());
         let stream = tokio::select! {
             stream = tokio::time::timeout(IDLE_TIMEOUT, streams.recv()) => match stream {
                 Ok(Some(stream)) => stream,
@@ -126,7 +126,7 @@ fn pair_key(stream: &Stream) -> String {
     }
 }
 
-async fn forward(data: Stream, error: Stream, pod: String, dial: Arc<dyn Dial>) {
+async fn forward(data: Stream, error_stream: Stream, pod: String, dial: Arc<dyn Dial>) {
     let port = data
         .headers
         .get("port")
@@ -145,10 +145,10 @@ async fn forward(data: Stream, error: Stream, pod: String, dial: Arc<dyn Dial>) 
         let text = format!(
             "an error occurred forwarding {port} -> {port}: error forwarding port {port} to pod {pod}: {message}"
         );
-        let _ = error.writer.send(text.into()).await;
+        let _ = error_stream.writer.send(text.into()).await;
     }
     let _ = data.writer.finish().await;
-    let _ = error.writer.finish().await;
+    let _ = error_stream.writer.finish().await;
 }
 
 async fn copy_both_ways(

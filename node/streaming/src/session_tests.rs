@@ -22,6 +22,23 @@ const ALL_STREAMS: StreamOptions = StreamOptions {
     tty: false,
 };
 
+// These select a SPDY protocol version that reports the outcome as a `Status`, and that supports
+// resizing the terminal.
+const REPORTS_STATUS: bool = true;
+const SUPPORTS_RESIZE: bool = true;
+
+// These are the IDs of the SPDY streams that the client opens for a command.
+const ERROR_ID: u32 = 1;
+const STDIN_ID: u32 = 3;
+const STDOUT_ID: u32 = 5;
+const STDERR_ID: u32 = 7;
+const COMMAND_STREAMS: [(u32, &str); 4] = [
+    (ERROR_ID, "error"),
+    (STDIN_ID, "stdin"),
+    (STDOUT_ID, "stdout"),
+    (STDERR_ID, "stderr"),
+];
+
 /// Returns a process that echoes stdin to stdout, writes `err` to stderr, and exits with 3.
 fn echo() -> Process {
     let (outside, inside) = tokio::io::duplex(1024);
@@ -103,28 +120,31 @@ impl Client {
 async fn command_over_spdy() {
     let (client_io, server_io) = tokio::io::duplex(64 * 1024);
     let server = tokio::spawn(async move {
-        // The two flags select a protocol version that reports the outcome as a `Status`, and that
-        // supports resizing the terminal.
-        let remote = spdy::command::open(Connection::serve(server_io), ALL_STREAMS, true, true)
-            .await
-            .unwrap();
+        let remote = spdy::command::open(
+            Connection::serve(server_io),
+            ALL_STREAMS,
+            REPORTS_STATUS,
+            SUPPORTS_RESIZE,
+        )
+        .await
+        .unwrap();
         run_command(remote, Ok(echo())).await;
     });
     let mut client = Client::new(client_io);
-    for (id, kind) in [(1, "error"), (3, "stdin"), (5, "stdout"), (7, "stderr")] {
+    for (id, kind) in COMMAND_STREAMS {
         client.open(id, &[("streamtype", kind)]).await;
     }
     client.send(Frame::Ping(1)).await;
     client
         .send(Frame::Data {
-            id: 3,
+            id: STDIN_ID,
             fin: false,
             bytes: Bytes::from_static(b"hello "),
         })
         .await;
     client
         .send(Frame::Data {
-            id: 3,
+            id: STDIN_ID,
             fin: true,
             bytes: Bytes::from_static(b"you"),
         })
@@ -132,10 +152,10 @@ async fn command_over_spdy() {
     let data = client.read_remaining().await;
     drop(client);
     assert_eq!(
-        (&data[&5][..], &data[&7][..]),
+        (&data[&STDOUT_ID][..], &data[&STDERR_ID][..]),
         (&b"hello you"[..], &b"err"[..])
     );
-    let status: serde_json::Value = serde_json::from_slice(&data[&1]).unwrap();
+    let status: serde_json::Value = serde_json::from_slice(&data[&ERROR_ID]).unwrap();
     assert_eq!(status["reason"], "NonZeroExitCode");
     assert_eq!(status["details"]["causes"][0]["message"], "3");
     server.await.unwrap();
@@ -234,18 +254,23 @@ async fn late_output_reaches_a_slow_websocket_client() {
 async fn a_slow_spdy_client_may_ping_until_it_has_read_everything() {
     let (client_io, server_io) = tokio::io::duplex(1024 * 1024);
     let server = tokio::spawn(async move {
-        let opened = spdy::command::open(Connection::serve(server_io), ALL_STREAMS, true, true);
+        let opened = spdy::command::open(
+            Connection::serve(server_io),
+            ALL_STREAMS,
+            REPORTS_STATUS,
+            SUPPORTS_RESIZE,
+        );
         run_command(opened.await.unwrap(), Ok(late_writer())).await;
     });
     let mut client = Client::new(client_io);
-    for (id, kind) in [(1, "error"), (3, "stdin"), (5, "stdout"), (7, "stderr")] {
+    for (id, kind) in COMMAND_STREAMS {
         client.open(id, &[("streamtype", kind)]).await;
     }
     for _ in 0..10 {
         tokio::time::sleep(MINUTE).await;
         client.send(Frame::Ping(1)).await;
     }
-    assert_eq!(client.read_remaining().await[&5].len(), 100_000);
+    assert_eq!(client.read_remaining().await[&STDOUT_ID].len(), 100_000);
     drop(client);
     server.await.unwrap();
 }
@@ -284,7 +309,13 @@ async fn a_disconnect_cancels_the_process() {
 #[tokio::test(start_paused = true)]
 async fn a_client_that_opens_no_streams_times_out() {
     let (_client_io, server_io) = tokio::io::duplex(1024);
-    let opened = spdy::command::open(Connection::serve(server_io), ALL_STREAMS, true, true).await;
+    let opened = spdy::command::open(
+        Connection::serve(server_io),
+        ALL_STREAMS,
+        REPORTS_STATUS,
+        SUPPORTS_RESIZE,
+    )
+    .await;
     assert!(matches!(opened, Err(crate::StreamError::NoStreams(_))));
 }
 
@@ -305,6 +336,7 @@ async fn forwarding_over_spdy() {
         crate::port_forward::serve(Connection::serve(server_io), "p_ns", dial).await
     });
     let mut client = Client::new(client_io);
+    // Streams 1 and 3 forward the open port 80. Streams 5 and 7 forward the closed port 81.
     for (id, kind, port, request) in [
         (1, "error", "80", "0"),
         (3, "data", "80", "0"),

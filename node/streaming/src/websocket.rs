@@ -216,9 +216,11 @@ async fn read_messages<S>(
             Some((STDIN, bytes)) => {
                 if let Some(sender) = &stdin
                     && !bytes.is_empty()
-                    && sender.send(bytes).await.is_err()
                 {
-                    stdin = None;
+                    let is_receiver_gone = sender.send(bytes).await.is_err();
+                    if is_receiver_gone {
+                        stdin = None;
+                    }
                 }
             }
             Some((RESIZE, bytes)) => {

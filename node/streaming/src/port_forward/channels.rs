@@ -14,6 +14,9 @@ use crate::command::IDLE_TIMEOUT;
 use crate::websocket::{accept, close, decode, encode};
 use crate::{StreamError, half_close};
 
+/// Connects to all `ports`, relays data until the pod has closed every connection or the client has
+/// disconnected, and then closes the WebSocket. For the ports 80 and 443, channels 0 and 1 belong
+/// to port 80, and channels 2 and 3 to port 443.
 pub(super) async fn serve<S>(
     io: S,
     base64: bool,
@@ -35,8 +38,11 @@ where
             .await
             .map_err(|_| StreamError::Gone)
     };
+    // Each reader is a future that copies one connection's data from the pod to the client. The
+    // writers are the connections' other halves, by data channel.
     let (mut readers, mut writers) = (Vec::new(), std::collections::BTreeMap::new());
-    for (data_channel, port) in (0..u8::MAX).step_by(2).zip(ports) {
+    let even_channels = (0..u8::MAX).step_by(2);
+    for (data_channel, port) in even_channels.zip(ports) {
         for channel in [data_channel, data_channel + 1] {
             send(encode(channel, &port.to_le_bytes(), base64)).await?;
         }
@@ -58,6 +64,7 @@ where
             }
         }
     }
+    // `to_pod` completes only when the client disconnects.
     let to_pod = async {
         while let Some(Ok(message)) = client.next().await {
             if let Some((channel, bytes)) = decode(message, base64)

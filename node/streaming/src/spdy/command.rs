@@ -73,9 +73,9 @@ pub(crate) async fn open(
             expected.push(name);
         }
     }
-    let mut open: BTreeMap<String, Stream> = BTreeMap::new();
+    let mut opened: BTreeMap<String, Stream> = BTreeMap::new();
     let collect = async {
-        while !expected.iter().all(|name| open.contains_key(*name)) {
+        while !expected.iter().all(|name| opened.contains_key(*name)) {
             let stream = streams.recv().await.ok_or(StreamError::Gone)?;
             let name = stream
                 .headers
@@ -87,21 +87,21 @@ pub(crate) async fn open(
                     "unexpected stream type: {name:?}"
                 )));
             }
-            open.insert(name, stream);
+            opened.insert(name, stream);
         }
         Ok(())
     };
     tokio::time::timeout(OPEN_TIMEOUT, collect)
         .await
         .map_err(|_| StreamError::NoStreams(OPEN_TIMEOUT))??;
-    let error = open.remove("error").ok_or(StreamError::Gone)?;
-    let stdin = open.remove("stdin").map(|stream| stream.incoming);
-    let resize = open.remove("resize").map(|stream| {
+    let error = opened.remove("error").ok_or(StreamError::Gone)?;
+    let stdin = opened.remove("stdin").map(|stream| stream.incoming);
+    let resize = opened.remove("resize").map(|stream| {
         let (sizes, resize) = mpsc::channel(8);
         spawn::task(read_sizes(stream.incoming, sizes));
         resize
     });
-    let mut writer = |name| open.remove(name).map(|stream| stream.writer);
+    let mut writer = |name| opened.remove(name).map(|stream| stream.writer);
     let out = Arc::new(OutgoingStreams {
         error: error.writer,
         stdout: writer("stdout"),

@@ -1,6 +1,14 @@
 //! The server side of one SPDY connection, with a reader task, a writer task, and its streams. The
 //! number of streams and their buffers are bounded. As in Go's `moby/spdystream`, a stream that is
 //! not read blocks the whole connection.
+//!
+//! Channels connect the two tasks to the code that handles the streams:
+//!
+//! ```text
+//! socket -> read_frames -> Connection::streams   each stream that the client opens
+//!                       -> Stream::incoming      that stream's data
+//! StreamWriter, Closer and read_frames -> the queue `out` -> write_frames -> socket
+//! ```
 
 use std::collections::HashMap;
 
@@ -16,6 +24,7 @@ use crate::{StreamError, spawn};
 const MAX_STREAMS: usize = 512;
 /// The capacity of each stream's queue of incoming frames, and of the outgoing queue.
 const QUEUED_FRAMES: usize = 64;
+/// SPDY's status code for resetting a stream that the server does not accept.
 const REFUSED_STREAM: u32 = 3;
 /// The largest payload of an outgoing data frame.
 const MAX_DATA_FRAME: usize = 16 * 1024;
@@ -145,9 +154,11 @@ async fn write_frames<S: AsyncRead + AsyncWrite + Send>(
                 let Ok(bytes) = encoder.encode(&frame) else {
                     return;
                 };
-                if io.write_all(&bytes).await.is_err()
-                    || (requests.is_empty() && io.flush().await.is_err())
-                {
+                if io.write_all(&bytes).await.is_err() {
+                    return;
+                }
+                // Flush only once no further frame is queued.
+                if requests.is_empty() && io.flush().await.is_err() {
                     return;
                 }
             }
@@ -170,80 +181,109 @@ async fn read_frames<S: AsyncRead + AsyncWrite + Send>(
 ) {
     let mut decoder = Decoder::default();
     let mut buffer = BytesMut::new();
-    // The sending end of each open stream's `incoming` channel, by stream ID.
-    let mut streams: HashMap<u32, mpsc::Sender<Bytes>> = HashMap::new();
+    let mut dispatcher = Dispatcher {
+        incoming_senders: HashMap::new(),
+        opened,
+        out,
+    };
     loop {
-        loop {
-            let frame = match decoder.take(&mut buffer) {
-                Ok(Some(frame)) => frame,
-                Ok(None) => break,
-                Err(error) => {
-                    tracing::debug!(%error, "ending a SPDY connection");
+        match decoder.take(&mut buffer) {
+            Ok(Some(frame)) => {
+                if dispatcher.dispatch(frame).await.is_err() {
                     return;
                 }
-            };
-            match frame {
-                Frame::Open { id, fin, headers } => {
-                    // Streams whose handler has exited do not count, although the client still sees
-                    // them as open.
-                    streams.retain(|_, sender| !sender.is_closed());
-                    if streams.len() >= MAX_STREAMS {
-                        let reset = Frame::Reset {
-                            id,
-                            status: REFUSED_STREAM,
-                        };
-                        if out.send(WriteRequest::Frame(reset)).await.is_err() {
-                            return;
-                        }
-                        continue;
-                    }
-                    let (sender, incoming) = mpsc::channel(QUEUED_FRAMES);
-                    if !fin {
-                        streams.insert(id, sender);
-                    }
-                    if out
-                        .send(WriteRequest::Frame(Frame::Reply { id }))
-                        .await
-                        .is_err()
-                    {
-                        return;
-                    }
-                    let writer = StreamWriter {
-                        id,
-                        out: out.clone(),
-                    };
-                    let _ = opened
-                        .send(Stream {
-                            id,
-                            headers,
-                            incoming,
-                            writer,
-                        })
-                        .await;
-                }
-                Frame::Data { id, fin, bytes } => {
-                    if let Some(sender) = streams.get(&id)
-                        && !bytes.is_empty()
-                    {
-                        let _ = sender.send(bytes).await;
-                    }
-                    if fin {
-                        streams.remove(&id);
-                    }
-                }
-                Frame::Reset { id, .. } => drop(streams.remove(&id)),
-                // Pings with odd IDs originate from the client, and must be echoed.
-                Frame::Ping(id) if id % 2 == 1 => {
-                    // Ignore errors: after the writing side is shut down, the client still pings
-                    // while it reads.
-                    let _ = out.send(WriteRequest::Frame(Frame::Ping(id))).await;
-                }
-                Frame::Ping(_) | Frame::Reply { .. } | Frame::GoAway | Frame::Other(_) => {}
+            }
+            // The buffer holds no complete frame.
+            Ok(None) => match io.read_buf(&mut buffer).await {
+                Ok(0) | Err(_) => return,
+                Ok(_) => {}
+            },
+            Err(error) => {
+                tracing::debug!(%error, "ending a SPDY connection");
+                return;
             }
         }
-        match io.read_buf(&mut buffer).await {
-            Ok(0) | Err(_) => return,
-            Ok(_) => {}
+    }
+}
+
+/// Passes the client's frames to their streams, and answers its control frames.
+struct Dispatcher {
+    /// The sending end of each open stream's `incoming` channel, by stream ID.
+    incoming_senders: HashMap<u32, mpsc::Sender<Bytes>>,
+    opened: mpsc::Sender<Stream>,
+    out: mpsc::Sender<WriteRequest>,
+}
+
+impl Dispatcher {
+    /// Fails if a new stream cannot be answered, because the writer task has ended.
+    async fn dispatch(&mut self, frame: Frame) -> Result<(), StreamError> {
+        match frame {
+            Frame::Open { id, fin, headers } => self.open_stream(id, fin, headers).await?,
+            Frame::Data { id, fin, bytes } => {
+                if let Some(sender) = self.incoming_senders.get(&id)
+                    && !bytes.is_empty()
+                {
+                    let _ = sender.send(bytes).await;
+                }
+                if fin {
+                    self.incoming_senders.remove(&id);
+                }
+            }
+            Frame::Reset { id, .. } => {
+                self.incoming_senders.remove(&id);
+            }
+            // Pings with odd IDs originate from the client, and must be echoed.
+            Frame::Ping(id) if id % 2 == 1 => {
+                // Ignore errors: after the writing side is shut down, the client still pings while
+                // it reads.
+                let _ = self.answer(Frame::Ping(id)).await;
+            }
+            Frame::Ping(_) | Frame::Reply { .. } | Frame::GoAway | Frame::Other(_) => {}
         }
+        Ok(())
+    }
+
+    /// Accepts a stream that the client opens, or refuses it if there are too many.
+    async fn open_stream(
+        &mut self,
+        id: u32,
+        fin: bool,
+        headers: Headers,
+    ) -> Result<(), StreamError> {
+        // Streams whose handler has exited do not count, although the client still sees them as
+        // open.
+        self.incoming_senders
+            .retain(|_, sender| !sender.is_closed());
+        if self.incoming_senders.len() >= MAX_STREAMS {
+            let reset = Frame::Reset {
+                id,
+                status: REFUSED_STREAM,
+            };
+            return self.answer(reset).await;
+        }
+        let (sender, incoming) = mpsc::channel(QUEUED_FRAMES);
+        // With `fin`, the client will send no data. `sender` is then dropped, which closes
+        // `incoming`.
+        if !fin {
+            self.incoming_senders.insert(id, sender);
+        }
+        self.answer(Frame::Reply { id }).await?;
+        let writer = StreamWriter {
+            id,
+            out: self.out.clone(),
+        };
+        let stream = Stream {
+            id,
+            headers,
+            incoming,
+            writer,
+        };
+        let _ = self.opened.send(stream).await;
+        Ok(())
+    }
+
+    async fn answer(&self, frame: Frame) -> Result<(), StreamError> {
+        let sent = self.out.send(WriteRequest::Frame(frame)).await;
+        sent.map_err(|_| StreamError::Gone)
     }
 }

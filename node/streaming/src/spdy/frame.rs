@@ -1,4 +1,13 @@
-//! Encodes and decodes SPDY/3.1 frames.
+//! Encodes and decodes SPDY/3.1 frames. A frame has a header of eight bytes, and then a body:
+//!
+//! ```text
+//!           bytes 0 to 3                                byte 4   bytes 5 to 7
+//! data      a zero bit, stream ID (31 bits)             flags    length of the body
+//! control   a one bit, version (15), type (16 bits)     flags    length of the body
+//! ```
+//!
+//! For example, `80 03 00 06 00 00 00 04` starts a PING (version 3, type 6) with four bytes of
+//! body.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -8,34 +17,51 @@ use super::headers::{Deflate, Headers, Inflate};
 const MAX_FRAME: usize = 1024 * 1024;
 /// The flag that marks a sender's last frame on a stream.
 const FIN: u8 = 1;
+const HEADER_BYTES: usize = 8;
+const VERSION: u16 = 3;
+/// The highest bit of a frame's first two bytes, which marks a control frame.
+const CONTROL_BIT: u16 = 0x8000;
+/// Stream IDs have 31 bits.
+const LOW_31_BITS: u32 = 0x7fff_ffff;
+/// The fields of SYN_STREAM that are not used: the associated stream ID, the priority and the
+/// credential slot.
+const UNUSED_SYN_STREAM_BYTES: usize = 6;
+
+// The types of control frames.
+const SYN_STREAM: u16 = 1;
+const SYN_REPLY: u16 = 2;
+const RST_STREAM: u16 = 3;
+const PING: u16 = 6;
+const GOAWAY: u16 = 7;
+const HEADERS: u16 = 8;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Frame {
-    /// SYN_STREAM, the control frame of type 1.
+    /// SYN_STREAM, which opens a stream.
     Open {
         id: u32,
         fin: bool,
         headers: Headers,
     },
-    /// SYN_REPLY, type 2.
+    /// SYN_REPLY, which accepts a stream.
     Reply {
         id: u32,
     },
-    /// RST_STREAM, type 3.
+    /// RST_STREAM, which aborts a stream.
     Reset {
         id: u32,
         status: u32,
     },
-    /// PING, type 6.
+    /// PING, with its ID.
     Ping(u32),
-    /// GOAWAY, type 7.
+    /// GOAWAY, which announces the end of the connection.
     GoAway,
     Data {
         id: u32,
         fin: bool,
         bytes: Bytes,
     },
-    /// A control frame that is ignored, such as SETTINGS, WINDOW_UPDATE or HEADERS (type 8). The
+    /// A control frame that is ignored, such as SETTINGS, WINDOW_UPDATE or HEADERS. The
     /// number is the frame's type.
     Other(u16),
 }
@@ -62,75 +88,83 @@ pub struct Decoder {
 impl Decoder {
     /// Removes and decodes the first frame of `buffer`, or returns `None` if it is incomplete.
     pub fn take(&mut self, buffer: &mut BytesMut) -> Result<Option<Frame>, FrameError> {
-        let Some(head) = buffer.first_chunk::<8>().copied() else {
+        let Some(head) = buffer.first_chunk::<HEADER_BYTES>().copied() else {
             return Ok(None);
         };
         let length = u32::from_be_bytes([0, head[5], head[6], head[7]]) as usize;
         if length > MAX_FRAME {
             return Err(FrameError::TooLarge(length));
         }
-        if buffer.len() < 8 + length {
+        if buffer.len() < HEADER_BYTES + length {
             return Ok(None);
         }
-        buffer.advance(8);
-        let mut body = buffer.split_to(length).freeze();
-        let first = u32::from_be_bytes([head[0], head[1], head[2], head[3]]);
+        buffer.advance(HEADER_BYTES);
+        let body = buffer.split_to(length).freeze();
         let fin = head[4] & FIN != 0;
-        // A data frame starts with a zero bit and its stream ID. A control frame starts with a one
-        // bit, 15 bits of version and 16 bits of type.
-        if first & 0x8000_0000 == 0 {
+        let bit_and_version = u16::from_be_bytes([head[0], head[1]]);
+        let is_data = bit_and_version & CONTROL_BIT == 0;
+        if is_data {
+            let id = u32::from_be_bytes([head[0], head[1], head[2], head[3]]);
             return Ok(Some(Frame::Data {
-                id: first,
+                id,
                 fin,
                 bytes: body,
             }));
         }
-        if (first >> 16) & 0x7fff != 3 {
+        if bit_and_version != (CONTROL_BIT | VERSION) {
             return Err(FrameError::Version);
         }
-        let kind = first as u16;
-        // The variants of `Frame` give the meaning of each type number.
+        let kind = u16::from_be_bytes([head[2], head[3]]);
+        self.decode_control(kind, fin, body).map(Some)
+    }
+
+    fn decode_control(
+        &mut self,
+        kind: u16,
+        fin: bool,
+        mut body: Bytes,
+    ) -> Result<Frame, FrameError> {
         let min_length = match kind {
-            1 => 10,
-            3 => 8,
-            2 | 6 => 4,
+            SYN_STREAM => 10,
+            RST_STREAM => 8,
+            SYN_REPLY | PING => 4,
             _ => 0,
         };
         if body.len() < min_length {
             return Err(FrameError::Truncated);
         }
-        let mut read_u31 = || body.get_u32() & 0x7fff_ffff;
-        Ok(Some(match kind {
-            1 => {
+        let mut read_u31 = || body.get_u32() & LOW_31_BITS;
+        Ok(match kind {
+            SYN_STREAM => {
                 let id = read_u31();
-                // Skip the associated stream ID, the priority and the credential slot.
-                body.advance(6);
+                body.advance(UNUSED_SYN_STREAM_BYTES);
                 Frame::Open {
                     id,
                     fin,
                     headers: self.inflate.decode(&body)?,
                 }
             }
-            2 => {
+            SYN_REPLY => {
                 let id = read_u31();
                 // The headers are not needed, but must still be decompressed, because all header
                 // blocks of a connection share one compression state.
                 self.inflate.decode(&body)?;
                 Frame::Reply { id }
             }
-            3 => Frame::Reset {
+            RST_STREAM => Frame::Reset {
                 id: read_u31(),
                 status: read_u31(),
             },
-            6 => Frame::Ping(body.get_u32()),
-            7 => Frame::GoAway,
-            8 if body.len() >= 4 => {
+            PING => Frame::Ping(body.get_u32()),
+            GOAWAY => Frame::GoAway,
+            // Skip the stream ID, and decompress the headers for the same reason as above.
+            HEADERS if body.len() >= 4 => {
                 body.advance(4);
                 self.inflate.decode(&body)?;
                 Frame::Other(kind)
             }
             _ => Frame::Other(kind),
-        }))
+        })
     }
 }
 
@@ -143,38 +177,48 @@ impl Encoder {
     pub fn encode(&mut self, frame: &Frame) -> Result<Vec<u8>, FrameError> {
         Ok(match frame {
             Frame::Data { id, fin, bytes } => {
-                let mut out = Vec::with_capacity(8 + bytes.len());
-                out.extend_from_slice(&(id & 0x7fff_ffff).to_be_bytes());
-                out.extend_from_slice(&(u32::from(*fin) << 24 | bytes.len() as u32).to_be_bytes());
-                out.extend_from_slice(bytes);
-                out
+                assemble((id & LOW_31_BITS).to_be_bytes(), flags_of(*fin), bytes)
             }
             Frame::Open { id, fin, headers } => {
                 let mut body = id.to_be_bytes().to_vec();
-                body.extend_from_slice(&[0; 6]);
+                body.extend_from_slice(&[0; UNUSED_SYN_STREAM_BYTES]);
                 body.extend(self.deflate.encode(headers)?);
-                control(1, u8::from(*fin), &body)
+                control(SYN_STREAM, flags_of(*fin), &body)
             }
             Frame::Reply { id } => {
                 let mut body = id.to_be_bytes().to_vec();
                 body.extend(self.deflate.encode(&Headers::new())?);
-                control(2, 0, &body)
+                control(SYN_REPLY, 0, &body)
             }
-            Frame::Reset { id, status } => {
-                control(3, 0, &[id.to_be_bytes(), status.to_be_bytes()].concat())
-            }
-            Frame::Ping(id) => control(6, 0, &id.to_be_bytes()),
-            Frame::GoAway => control(7, 0, &[0; 8]),
+            Frame::Reset { id, status } => control(
+                RST_STREAM,
+                0,
+                &[id.to_be_bytes(), status.to_be_bytes()].concat(),
+            ),
+            Frame::Ping(id) => control(PING, 0, &id.to_be_bytes()),
+            // The last accepted stream ID and the status are both zero.
+            Frame::GoAway => control(GOAWAY, 0, &[0; 8]),
             Frame::Other(kind) => control(*kind, 0, &[]),
         })
     }
 }
 
+fn flags_of(fin: bool) -> u8 {
+    if fin { FIN } else { 0 }
+}
+
 fn control(kind: u16, flags: u8, body: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(8 + body.len());
-    out.extend_from_slice(&[0x80, 3]);
-    out.extend_from_slice(&kind.to_be_bytes());
-    out.extend_from_slice(&(u32::from(flags) << 24 | body.len() as u32).to_be_bytes());
+    let [a, b] = (CONTROL_BIT | VERSION).to_be_bytes();
+    let [c, d] = kind.to_be_bytes();
+    assemble([a, b, c, d], flags, body)
+}
+
+/// Builds a frame of either sort, whose first four bytes are `start`.
+fn assemble(start: [u8; 4], flags: u8, body: &[u8]) -> Vec<u8> {
+    let flags_and_length = (u32::from(flags) << 24) | body.len() as u32;
+    let mut out = Vec::with_capacity(HEADER_BYTES + body.len());
+    out.extend_from_slice(&start);
+    out.extend_from_slice(&flags_and_length.to_be_bytes());
     out.extend_from_slice(body);
     out
 }
@@ -206,6 +250,7 @@ mod tests {
         for frame in &frames {
             wire.extend_from_slice(&encoder.encode(frame).unwrap());
         }
+        // Hold back the end of the last frame, which must be decoded only once it is complete.
         let last = wire.split_off(wire.len() - 3);
         let mut got = Vec::new();
         while let Some(frame) = decoder.take(&mut wire).unwrap() {
@@ -214,10 +259,12 @@ mod tests {
         wire.unsplit(last);
         got.extend(decoder.take(&mut wire).unwrap());
         assert_eq!(got, frames);
+        // This is a control frame of version 2.
         assert_eq!(
             decoder.take(&mut BytesMut::from(&b"\x80\x02\0\x01\0\0\0\0"[..])),
             Err(FrameError::Version)
         );
+        // This data frame announces a body of almost 16 MiB.
         assert_eq!(
             decoder.take(&mut BytesMut::from(&b"\0\0\0\x01\0\xff\0\0"[..])),
             Err(FrameError::TooLarge(0xff_0000))

@@ -1,6 +1,13 @@
 //! Encodes and decodes SPDY header blocks. They are compressed by zlib with SPDY's own dictionary,
 //! with one compressor for each direction of a connection. The dictionary is that of the SPDY/3
 //! draft, section 2.6.10.1.
+//!
+//! An uncompressed block has the number of headers, and then each name and value with its length
+//! in front. Every number has four bytes, big-endian:
+//!
+//! ```text
+//! 1 | 10 "streamtype" | 5 "error"
+//! ```
 
 use std::collections::BTreeMap;
 
@@ -11,6 +18,7 @@ use super::frame::FrameError;
 static DICTIONARY: &[u8] = include_bytes!("dictionary.bin");
 /// The size limit of an uncompressed header block. A larger one closes the connection.
 const MAX_BLOCK: usize = 64 * 1024;
+const WITH_ZLIB_HEADER: bool = true;
 
 pub type Headers = BTreeMap<String, String>;
 
@@ -18,13 +26,14 @@ pub struct Inflate(Decompress);
 
 impl Default for Inflate {
     fn default() -> Self {
-        Inflate(Decompress::new(true))
+        Inflate(Decompress::new(WITH_ZLIB_HEADER))
     }
 }
 
 impl Inflate {
     pub fn decode(&mut self, mut block: &[u8]) -> Result<Headers, FrameError> {
         let mut out = Vec::with_capacity(4096);
+        // `decompress_vec` only fills the spare capacity of `out`, so double that when it is full.
         while !block.is_empty() {
             if out.len() == out.capacity() {
                 if out.len() >= MAX_BLOCK {
@@ -38,6 +47,7 @@ impl Inflate {
                 .decompress_vec(block, &mut out, FlushDecompress::Sync)
             {
                 Ok(_) => {}
+                // zlib asks for the dictionary in the connection's first block.
                 Err(error) if error.needs_dictionary().is_some() => {
                     self.0
                         .set_dictionary(DICTIONARY)
@@ -46,7 +56,9 @@ impl Inflate {
                 Err(_) => return Err(FrameError::Headers),
             }
             let used = (self.0.total_in() - before_in) as usize;
-            if used == 0 && out.len() == before_out && out.len() < out.capacity() {
+            // Without this check, input that zlib does not consume would loop forever.
+            let is_stuck = used == 0 && out.len() == before_out && out.len() < out.capacity();
+            if is_stuck {
                 return Err(FrameError::Headers);
             }
             block = &block[used..];
@@ -99,7 +111,7 @@ pub struct Deflate(Compress);
 
 impl Default for Deflate {
     fn default() -> Self {
-        let mut compress = Compress::new(Compression::default(), true);
+        let mut compress = Compress::new(Compression::default(), WITH_ZLIB_HEADER);
         // This can fail only after compression has started.
         let _ = compress.set_dictionary(DICTIONARY);
         Deflate(compress)
