@@ -28,7 +28,8 @@ pub fn remove(path: &Path) -> io::Result<()> {
     };
     match File::open(Path::new(".").join(parent)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        parent => remove_at(parent?, name),
+        Err(error) => Err(error),
+        Ok(directory) => remove_at(directory, name),
     }
 }
 

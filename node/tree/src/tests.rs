@@ -46,7 +46,7 @@ fn a_deep_tree_needs_few_open_files() {
 
 #[test]
 fn random_trees_are_counted_and_removed() {
-    for seed in 0..8 {
+    for seed in 0..8_u64 {
         let mut random = StdRng::seed_from_u64(seed);
         let top = tempfile::tempdir().unwrap();
         let (root, outside) = (top.path().join("root"), top.path().join("outside"));
@@ -57,7 +57,11 @@ fn random_trees_are_counted_and_removed() {
         for number in 0..600 {
             // Even seeds make a wide tree, odd ones a deep one.
             let offset = random.random_range(0..directories.len().min(3));
-            let index = [offset, directories.len() - 1 - offset][seed as usize % 2];
+            let index = if seed.is_multiple_of(2) {
+                offset
+            } else {
+                directories.len() - 1 - offset
+            };
             let path = directories[index].join(number.to_string());
             match random.random_range(0..4) {
                 0 => symlink(&outside, path).unwrap(),
@@ -125,6 +129,7 @@ fn a_bind_mount_of_the_same_file_system_is_not_entered() {
     let inodes = usage(&root).inodes;
     let results = [&root, &point].map(|path| remove(path).map_err(|error| error.kind()));
     umount(&point).unwrap();
+    // Only `a` and `file` count.
     assert_eq!(inodes, 2);
     assert_eq!(results, [Err(ErrorKind::ResourceBusy); 2]);
     assert!(disk.join("kept").exists() && !root.join("file").exists());

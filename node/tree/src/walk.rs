@@ -55,43 +55,57 @@ impl Entry<'_> {
 /// A directory on the path from the top to the current one.
 struct Level {
     name: CString,
-    /// The directory's device (major and minor number) and inode.
-    identity: (u32, u32, u64),
+    identity: Identity,
     /// The offset at which its listing continues.
     offset: u64,
+    /// This is `None` for a closed level, and for the current one, whose descriptor `walk` holds.
     fd: Option<OwnedFd>,
 }
 
-/// Calls `visit` for everything below the directory `top`. Entries that are moved or deleted meanwhile may be skipped.
+/// Identifies a directory, even after it was moved.
+#[derive(PartialEq)]
+struct Identity {
+    /// The major and the minor number.
+    device: (u32, u32),
+    inode: u64,
+}
+
+/// Calls `visit` for everything below the directory `top`. Entries that are moved or deleted
+/// meanwhile may be skipped.
 ///
 /// # Errors
 /// The first error of `visit`, or a directory that cannot be read.
 pub fn walk(top: impl AsFd, mut visit: impl FnMut(&Entry<'_>) -> io::Result<()>) -> io::Result<()> {
+    // `current` is the descriptor of the directory that is being listed, and `level` describes it.
     let mut current = open_directory(top.as_fd(), c".")?;
     let mut level = Level::of(c".".to_owned(), &current)?;
     let mut ancestors: Vec<Level> = Vec::new();
     loop {
+        // Continue the listing. At a subdirectory, descend into it.
         if let Some((name, child)) = next_directory(&current, &mut level, &mut visit)? {
-            let mut parent = std::mem::replace(&mut level, Level::of(name, &child)?);
-            parent.fd = Some(std::mem::replace(&mut current, child));
-            ancestors.push(parent);
+            let child_level = Level::of(name, &child)?;
+            level.fd = Some(current);
+            ancestors.push(level);
+            level = child_level;
+            current = child;
             close_distant(&mut ancestors);
             continue;
         }
-        let depth = ancestors.len();
-        let Some((parent, fd)) = ascend(&mut ancestors) else {
+        // The listing is complete, so go back up. The walk ends when the top is complete.
+        let finished_depth = ancestors.len();
+        let Some((ancestor, fd)) = ascend(&mut ancestors) else {
             return Ok(());
         };
-        let finished = std::mem::replace(&mut level, parent);
+        let finished = level;
+        level = ancestor;
         current = fd;
-        // Visit the finished directory, unless `ascend` went up more than one level because an
-        // ancestor was moved.
-        if ancestors.len() + 1 == depth
-            && let Ok(stat) = stat(current.as_fd(), &finished.name)
-        {
+        // `ascend` goes up more than one level if an ancestor was moved. The finished directory is
+        // then not visited.
+        let is_in_parent = ancestors.len() + 1 == finished_depth;
+        if is_in_parent && let Ok(stat) = read_stat(current.as_fd(), &finished.name) {
             visit(&Entry {
                 parent: current.as_fd(),
-                parent_inode: level.identity.2,
+                parent_inode: level.identity.inode,
                 name: &finished.name,
                 stat: &stat,
             })?;
@@ -121,7 +135,7 @@ fn next_directory(
         if name == c"." || name == c".." {
             continue;
         }
-        let Ok(stat) = &stat(parent, name) else {
+        let Ok(stat) = &read_stat(parent, name) else {
             continue;
         };
         if file_type(stat) == FileType::Directory && !is_mount(stat) {
@@ -136,7 +150,7 @@ fn next_directory(
         }
         visit(&Entry {
             parent,
-            parent_inode: level.identity.2,
+            parent_inode: level.identity.inode,
             name,
             stat,
         })?;
@@ -150,7 +164,8 @@ fn close_distant(ancestors: &mut [Level]) {
     let steps = (0..usize::BITS).map(|power| 1usize << power);
     for step in steps.take_while(|step| REACH * step < depth) {
         let index = depth - REACH * step;
-        if index % (2 * step) == step {
+        let is_odd_multiple = index % (2 * step) == step;
+        if is_odd_multiple {
             ancestors[index].fd = None;
         }
     }
@@ -160,8 +175,11 @@ fn close_distant(ancestors: &mut [Level]) {
 /// returns the deepest level that is still in place.
 fn ascend(ancestors: &mut Vec<Level>) -> Option<(Level, OwnedFd)> {
     let deepest_open = ancestors.iter().rposition(|level| level.fd.is_some())?;
+    // Reopen each level below the deepest open one through its parent.
     for index in deepest_open + 1..ancestors.len() {
-        let Some(fd) = ancestors[index].reopen(ancestors[index - 1].fd.as_ref()?) else {
+        let parent = ancestors[index - 1].fd.as_ref()?;
+        let Some(fd) = ancestors[index].reopen(parent) else {
+            // This directory was moved or deleted. Abandon it, and the levels below it.
             ancestors.truncate(index);
             break;
         };
@@ -195,15 +213,19 @@ pub(crate) fn open_directory(parent: BorrowedFd<'_>, name: &CStr) -> rustix::io:
     openat2(parent, name, flags, Mode::empty(), ResolveFlags::NO_XDEV)
 }
 
-/// Reads an entry's metadata, without waiting for the server of a network file system that is mounted at `name`.
-fn stat(parent: BorrowedFd<'_>, name: &CStr) -> rustix::io::Result<Statx> {
+/// Reads an entry's metadata, without waiting for the server of a network file system that is
+/// mounted at `name`.
+fn read_stat(parent: BorrowedFd<'_>, name: &CStr) -> rustix::io::Result<Statx> {
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT | AtFlags::STATX_DONT_SYNC;
     statx(parent, name, flags, StatxFlags::BASIC_STATS)
 }
 
-fn identity(fd: &OwnedFd) -> rustix::io::Result<(u32, u32, u64)> {
+fn identity(fd: &OwnedFd) -> rustix::io::Result<Identity> {
     let stat = statx(fd, c"", AtFlags::EMPTY_PATH, StatxFlags::INO)?;
-    Ok((stat.stx_dev_major, stat.stx_dev_minor, stat.stx_ino))
+    Ok(Identity {
+        device: (stat.stx_dev_major, stat.stx_dev_minor),
+        inode: stat.stx_ino,
+    })
 }
 
 fn file_type(stat: &Statx) -> FileType {
